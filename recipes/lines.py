@@ -1,4 +1,4 @@
-"""Text files as editors, Windows, browsers and spreadsheets save them."""
+"""Read text, JSON and CSV files in the encodings and dialects that editors, Windows and spreadsheets produce."""
 
 from __future__ import annotations
 
@@ -10,70 +10,110 @@ import re
 import unicodedata
 import warnings
 import zlib
+from collections.abc import Iterator
 from io import StringIO
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
 MARKS = {
     codecs.BOM_UTF8: "utf-8",
-    codecs.BOM_UTF32_LE: "utf-32-le",  # begins with the mark of UTF-16
+    codecs.BOM_UTF32_LE: "utf-32-le",  # starts with the UTF-16 mark, so it is tried first
     codecs.BOM_UTF32_BE: "utf-32-be",
     codecs.BOM_UTF16_LE: "utf-16-le",
     codecs.BOM_UTF16_BE: "utf-16-be",
 }
 
-LOOKS = {0xFEFF: None, 0x200B: None, 0x00AD: None, 0x00A0: " "}
-"""What these look like: byte-order marks, also between texts that were joined, spaces of no width, and hyphens for the
-end of a line alone look like nothing; a space at which no line breaks looks like a space."""
+INVISIBLE = {"\ufeff": "", "\u200b": "", "\u00ad": "", "\u00a0": " "}
+"""Replacements for byte-order marks (also within concatenated files), zero-width spaces, soft hyphens and no-break
+spaces."""
+
+BLOCK_BYTES = 2**20
+"""Number of bytes that are decoded at a time."""
 
 
 def read_text(path: Path) -> str:
-    r"""The text of a file in UTF-8, or in what its byte-order mark says, whether it is compressed with gzip or not.
+    r"""Return the text of a file in UTF-8 or in the encoding of its byte-order mark, optionally compressed with gzip.
 
-    Text that looks the same is the same: ``\n`` ends all lines, a letter with an accent is one character, and what
-    nobody sees is left out.
+    The text is normalized: lines end in ``\n``, accents are composed (NFC), and invisible characters are removed.
 
     Raises:
-        ValueError: if it is no such text; names the line.
+        ValueError: if the file cannot be decoded; the message names the file and the line.
     """
-    content = path.read_bytes()
-    if content.startswith(b"\x1f\x8b"):  # whatever its name: browsers unpack .gz, and downloads lose endings
+    return "".join(read_chunks(path))
+
+
+def read_chunks(path: Path) -> Iterator[str]:
+    """Yield the text of :func:`read_text` in chunks, for files of any size. Chunks are cut only before white space."""
+    has_line_feeds = any("\n" in block for block in _decoded_blocks(path))
+    pending: list[str] = []
+    for block in _decoded_blocks(path):
+        block = block if has_line_feeds else block.replace("\r", "\n")
+        last_space = max(0, block.rfind(" "), block.rfind("\n"))
+        if head := block[:last_space].rstrip("\r"):
+            yield _normalize("".join([*pending, head]))
+            pending = []
+        pending.append(block[len(head) :])
+    yield _normalize("".join(pending))
+
+
+def _normalize(text: str) -> str:
+    if "\r" in text:
+        text = re.sub("\r+\n", "\n", text)
+    for character, replacement in INVISIBLE.items():
+        text = text.replace(character, replacement)
+    return unicodedata.normalize("NFC", text)
+
+
+def _decoded_blocks(path: Path) -> Iterator[str]:
+    blocks = _blocks(path)
+    first = next(blocks, b"")
+    encoding = next((name for mark, name in MARKS.items() if first.startswith(mark)), "utf-8")
+    decoder, line = codecs.getincrementaldecoder(encoding)(), 1
+    for block in chain([first], blocks, [b""]):
+        if encoding == "utf-8" and b"\0" in block:
+            raise ValueError(
+                f"{path} has zero bytes: it is a binary file, or UTF-16 without a byte-order mark. Save it as UTF-8."
+            )
         try:
-            content = gzip.decompress(content)
-        except (EOFError, OSError, zlib.error) as error:
+            text = decoder.decode(block, final=not block)
+        except UnicodeDecodeError as error:
+            line += error.object[: error.start].count(b"\n")
+            raise ValueError(
+                f"{path} is not {encoding.upper()}: line {line} has the byte 0x{error.object[error.start]:02x}. Save "
+                "it as UTF-8. Text from Windows is often WINDOWS-1252: `iconv -f WINDOWS-1252 -t UTF-8` converts it."
+            ) from None
+        line += text.count("\n")
+        yield text
+
+
+def _blocks(path: Path) -> Iterator[bytes]:
+    with path.open("rb") as file:
+        compressed = file.read(2) == b"\x1f\x8b"  # the suffix is unreliable: browsers unpack .gz and keep the name
+        file.seek(0)
+        stream = gzip.GzipFile(fileobj=file) if compressed else file
+        try:
+            while block := stream.read(BLOCK_BYTES):
+                yield block
+        except (EOFError, gzip.BadGzipFile, zlib.error) as error:
             raise ValueError(f"{path} cannot be unpacked: {error}. Copy or download it again.") from None
-    encoding = next((name for mark, name in MARKS.items() if content.startswith(mark)), "utf-8")
-    if encoding == "utf-8" and b"\0" in content:
-        raise ValueError(
-            f"{path} has zero bytes: it is no text, or UTF-16 without a byte-order mark. Save it as UTF-8."
-        )
-    try:
-        text = content.decode(encoding)
-    except UnicodeDecodeError as error:
-        line = content[: error.start].count(b"\n") + 1
-        raise ValueError(
-            f"{path} is not {encoding.upper()}: line {line} has the byte 0x{content[error.start]:02x}. Save it as "
-            "UTF-8. Text of Windows often is in WINDOWS-1252, from which `iconv -f WINDOWS-1252 -t UTF-8` takes it."
-        ) from None
-    text = re.sub("\r+\n", "\n", text) if "\n" in text else text.replace("\r", "\n")
-    return unicodedata.normalize("NFC", text.translate(LOOKS))
 
 
 def read_lines(path: Path) -> list[str]:
-    """The lines of a text file, as :func:`read_text` reads it."""
+    """Return the lines of a text file, decoded by :func:`read_text`."""
     return read_text(path).removesuffix("\n").split("\n")
 
 
 def read_json(path: Path) -> Any:
-    """What a JSON file holds, as :func:`read_text` reads it.
+    """Parse a JSON file, decoded by :func:`read_text`.
 
     Raises:
-        ValueError: if it is no JSON; names the line.
+        ValueError: if the file is not valid JSON; the message names the file and the line.
     """
     try:
         return json.loads(read_text(path))
     except json.JSONDecodeError as error:
-        raise ValueError(f"{path} is no JSON: {error}.") from None
+        raise ValueError(f"{path} is not valid JSON: {error}.") from None
 
 
 def read_numbers(path: Path) -> list[dict[str, float]]:
@@ -105,10 +145,10 @@ def read_numbers(path: Path) -> list[dict[str, float]]:
 
 
 def read_pairs(source: Path, target: Path) -> list[tuple[str, str]]:
-    """The sentence pairs of two text files. Those of which a side is blank are left out, and it is said how many.
+    """Return the sentence pairs of two line-aligned files. Pairs with a blank side are skipped, with a warning.
 
     Raises:
-        ValueError: if the files have different numbers of lines, or no pair.
+        ValueError: if the files have different numbers of lines, or contain no pair.
     """
     sides = [read_lines(path) for path in (source, target)]
     for longer, other in (sides, sides[::-1]):

@@ -1,6 +1,7 @@
 # Any text file; the last tenth of it is for evaluation.
 _target_: recipes.text.TextFile
 path: CHANGELOG.md
+cache: ${oc.env:XDG_CACHE_HOME,${oc.env:HOME,.}/.cache}/lightning-slowmo  # for the tokens of files above 1 MB
 tokens: character  # or byte_pair
 vocabulary: 256
 length: 64

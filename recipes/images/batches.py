@@ -1,12 +1,12 @@
-"""Batches of images that are cut out of memory, and augmented, as a whole.
+"""Batch sampling and augmentation of whole batches of in-memory images.
 
-The transforms of torchvision's v2 make one choice for a batch; here each image of it has its own.
+torchvision's v2 transforms draw one random crop per batch; the transform here draws one per image.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -19,27 +19,26 @@ Batch = tuple[Tensor, Tensor]
 
 
 class Batches:
-    """This worker's batches of indices, as many on every worker.
+    """A batch sampler that shards the samples across workers and gives every worker the same number of batches.
 
-    In training, all examples are shuffled anew each epoch and dealt to the workers; what does not fill a batch on every
-    worker is left out. In evaluation every example comes once, so batches differ in size by one. Their order is mixed,
-    always in the same way: files lie class by class, and the first batches alone shall be a fair sample.
+    In training, the samples are reshuffled in each epoch, and a remainder that does not fill a batch on every worker is
+    dropped. In evaluation every sample occurs exactly once, so batch sizes differ by one. Evaluation uses a fixed
+    permutation, because files are sorted by class and the first few batches should be a representative sample.
 
-    Workers may also have shares of their own, which they keep: then each shuffles its own.
+    With ``shares``, each worker keeps a fixed partition and shuffles only within it.
 
     Args:
-        examples: number of all examples.
-        batch_size: of one worker.
-        rank: of this worker.
-        workers: number of workers.
-        shuffle: whether it is for training.
-        seed: of the shuffles.
-        device: where tensors of indices are wanted; None: lists.
-        shares: for training, the examples of this worker alone; of simulated workers, whose batches take turns, those
-            of each.
+        examples: the total number of samples.
+        batch_size: the batch size per worker.
+        rank: the index of this worker.
+        workers: the number of workers.
+        shuffle: whether the batches are for training.
+        seed: the seed for shuffling.
+        device: the device of the index tensors; None yields lists.
+        shares: the sample indices of this worker, or of each simulated worker, whose batches are then interleaved.
 
     Raises:
-        ValueError: if there are too few examples.
+        ValueError: if there are too few samples.
     """
 
     def __init__(
@@ -64,15 +63,15 @@ class Batches:
 
     @property
     def sampler(self) -> Batches:
-        """Where Lightning looks for :meth:`set_epoch`, should this be a DataLoader's batch sampler."""
+        """This object: Lightning calls ``batch_sampler.sampler.set_epoch``."""
         return self
 
     def set_epoch(self, epoch: int) -> None:
-        """Say which shuffle comes next; Lightning does so."""
+        """Select the permutation of an epoch."""
         self.epoch = epoch
 
     def __len__(self) -> int:
-        """Number of batches."""
+        """Return the number of batches."""
         if self.shares:
             return sum(len(share) // self.batch_size for share in self.shares)
         if self.shuffle:
@@ -80,11 +79,11 @@ class Batches:
         return math.ceil(self.examples / (self.batch_size * self.workers))
 
     def __iter__(self) -> Iterator[Any]:
-        """Go through one epoch."""
+        """Yield the batches of one epoch."""
         parts = self._parts()
         yield from parts if self.device is not None else (part.tolist() for part in parts)
 
-    def _parts(self) -> Sequence[Tensor]:
+    def _parts(self) -> Iterable[Tensor]:
         generator = torch.Generator().manual_seed(self.seed * 1_000_003 + self.epoch if self.shuffle else 0)
         if self.shares:
             generator.manual_seed(generator.initial_seed() * 10_007 + self.rank)
@@ -92,24 +91,27 @@ class Batches:
             steps = zip(*(order.split(self.batch_size) for order in orders), strict=True)
             return [part.to(self.device or "cpu") for step in steps for part in step][: len(self)]
         mine = torch.randperm(self.examples, generator=generator)[self.rank :: self.workers].to(self.device or "cpu")
-        return mine.split(self.batch_size)[: len(self)] if self.shuffle else mine.tensor_split(len(self))
+        if not self.shuffle:
+            return mine.tensor_split(len(self))
+        # Lazily: a large text has millions of batches, and each view takes more memory than its indices.
+        return (mine.narrow(0, batch * self.batch_size, self.batch_size) for batch in range(len(self)))
 
 
 def skewed(labels: Sequence[int] | Tensor, workers: int, concentration: float, seed: int) -> list[Tensor]:
-    """Shares of the examples in which each worker has classes in proportions of its own, and all have equally many.
+    """Partition the samples into equally large non-IID shares, each with its own class proportions.
 
     The proportions are drawn from a symmetric Dirichlet distribution, as in Hsu, Qi, Brown, "Measuring the Effects of
-    Non-Identical Data Distribution for Federated Visual Classification", 2019, https://arxiv.org/abs/1909.06335. One
-    worker takes its share after the other; what a class no longer has comes from the others.
+    Non-Identical Data Distribution for Federated Visual Classification", 2019, https://arxiv.org/abs/1909.06335. The
+    shares are drawn one after another; when a class is exhausted, the remaining classes fill the share.
 
     Args:
-        labels: the class of each example.
-        workers: how many.
-        concentration: of the distribution, above 0: 0.1 gives most workers one or two classes, 100 nearly equal shares.
-        seed: of the draw, the same on all workers.
+        labels: the class of each sample.
+        workers: the number of shares.
+        concentration: the Dirichlet parameter: 0.1 gives most workers one or two classes, 100 is nearly IID.
+        seed: the random seed, which must be the same on all workers.
 
     Raises:
-        ValueError: if the concentration is not above 0.
+        ValueError: if the concentration is not positive.
     """
     if concentration <= 0:
         raise ValueError(f"data.dirichlet must be above 0, got {concentration}.")
@@ -130,7 +132,7 @@ def skewed(labels: Sequence[int] | Tensor, workers: int, concentration: float, s
 
 
 class TensorBatches(Dataset):
-    """Images and labels in memory, of the CPU or a GPU, a whole batch at a time."""
+    """Images and labels in CPU or GPU memory, indexed by a whole batch at a time."""
 
     def __init__(self, images: Tensor, labels: Tensor) -> None:
         self.images, self.labels = images, labels
@@ -140,14 +142,14 @@ class TensorBatches(Dataset):
 
 
 class CropAndFlip(nn.Module):
-    """Pad by reflection, cut out a window of the old size, and mirror half of the images, each by a choice of its own.
+    """Random crop with reflection padding and random horizontal flip, drawn independently for each image.
 
-    All of it is one gathering of pixels, by a table that says which ones each choice takes.
+    Both are a single gather, with a precomputed table of the source pixels of every crop and flip.
 
     Args:
-        crop: pixels of padding on each side; 0 does not crop.
-        flip: whether images are mirrored.
-        generator: source of randomness, on the CPU.
+        crop: the padding in pixels on each side; 0 disables cropping.
+        flip: whether images are randomly flipped.
+        generator: the random number generator, on the CPU.
     """
 
     def __init__(self, crop: int, flip: bool, generator: torch.Generator) -> None:
@@ -161,12 +163,12 @@ class CropAndFlip(nn.Module):
         if not (self.crop or self.flip):
             return images
         count, channels, height, width = images.shape
-        choices = self._choices(count).to(images.device, non_blocking=True)  # else the host would wait for a GPU
+        choices = self._choices(count).to(images.device, non_blocking=True)  # avoids a host-device sync
         pixels = self._table_for(height, width, images.device)[choices]
         return images.flatten(2).gather(2, pixels[:, None].expand(-1, channels, -1)).view_as(images)
 
     def _choices(self, count: int) -> Tensor:
-        """A row of the table for each image. NumPy takes a tenth of torch's time for arithmetic of so few numbers."""
+        """Draw a table row for each image. On so few numbers, NumPy's arithmetic is ten times faster than torch's."""
         places = 2 * self.crop + 1
         top = left = np.zeros(count, dtype=np.int64)
         if self.crop:
@@ -175,7 +177,7 @@ class CropAndFlip(nn.Module):
         return torch.from_numpy((2 * top + mirrored) * places + left)
 
     def _table_for(self, height: int, width: int, device: torch.device) -> Tensor:
-        """The pixels of every choice: by place of the upper edge, whether mirrored, and place of the left edge."""
+        """Return the source pixels of every choice, ordered by top offset, flip and left offset."""
         if self._table is None or self._made_for != (height, width, device):
             rows, columns = (_windows(size, self.crop) for size in (height, width))
             views = torch.stack([columns, columns.flip(1)])
@@ -185,18 +187,18 @@ class CropAndFlip(nn.Module):
 
 
 def _windows(size: int, padding: int) -> Tensor:
-    """The pixels of a row of ``size``, padded by reflection, that a window as long takes, at each of its places."""
+    """Return the indices of every window of length ``size`` in a reflection-padded row of that length."""
     return torch.from_numpy(np.pad(np.arange(size), padding, mode="reflect")).unfold(0, size, 1)
 
 
 class Normalize(nn.Module):
-    """Bytes to floating-point numbers of mean 0 and deviation 1.
+    """Convert uint8 images to floats with mean 0 and standard deviation 1.
 
-    Torchvision's transform copies mean and deviation to the device for every batch, for which the host waits.
+    torchvision's transform copies its statistics to the device for every batch, which forces a host-device sync.
 
     Args:
-        mean: of each channel, in [0, 1].
-        std: of each channel.
+        mean: the mean of each channel, in [0, 1].
+        std: the standard deviation of each channel.
     """
 
     def __init__(self, mean: Sequence[float], std: Sequence[float]) -> None:

@@ -1,4 +1,4 @@
-"""Language modelling: a small GPT of this project's own, and a data module for any text file."""
+"""Language modelling: a small GPT and a data module for any text file."""
 
 from recipes.text.data import TextFile
 from recipes.text.gpt import LanguageModel

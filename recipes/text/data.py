@@ -1,37 +1,49 @@
-"""A text file, cut into pieces of equal length."""
+"""A data module that tokenizes a text file and cuts it into sequences of equal length."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
 
 import lightning as L
 import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
+from tqdm import tqdm
 
+from recipes.cache import atomic_write, cache_file, warn_unwritable
 from recipes.images.batches import Batches
-from recipes.lines import read_text
+from recipes.lines import read_chunks
 from recipes.text.tokens import BytePairs, Characters, Kind
+
+FORMAT = 1
+"""Version of the cached tokens; raising it invalidates older cache files."""
+
+MIN_CACHED_BYTES = 2**20
+"""Size from which a file's tokens are cached. Smaller files are tokenized by every process."""
 
 
 class TextFile(L.LightningDataModule):
-    """Any text file: its first part for training, the rest for validation and test.
+    """A text file whose first part is the training set and whose end is the test set.
+
+    A large file is tokenized once, in chunks, into a cache file that all processes of a machine memory-map. A token
+    takes one byte if ``vocabulary`` is at most 256, two up to 32,768, and four above.
 
     Args:
-        path: of the file, in UTF-8 or with a byte-order mark; it may be compressed (``.gz``).
-        tokens: ``"character"`` or ``"byte_pair"``.
-        vocabulary: how many tokens there may be.
-        length: tokens of an example; each is to be told from those before it.
-        batch_size: examples of one process in a step.
-        test_batch_size: examples of one process in a step of evaluation.
-        test_share: share of the text that is kept for evaluation.
-        seed: of the shuffles.
-        held_out: share of the text before that, which is not trained on but validated, for choosing by; 0: what is
-            tested is validated, too.
+        path: the file, in UTF-8 or with a byte-order mark, optionally compressed with gzip.
+        tokens: the tokenizer, ``"character"`` or ``"byte_pair"``.
+        vocabulary: the maximum size of the vocabulary.
+        length: the context length in tokens.
+        batch_size: the number of sequences per process and training step.
+        test_batch_size: the number of sequences per process and evaluation step.
+        test_share: the fraction of the text that forms the test set.
+        seed: the seed for shuffling.
+        held_out: the fraction of the training text that is held out for validation; 0 validates on the test set.
+        cache: the folder for the token file.
 
     Raises:
         FileNotFoundError: from :meth:`prepare_data`, if the file is missing.
-        ValueError: if ``tokens`` is unknown, the vocabulary does not fit the text, or that is too short.
+        ValueError: if ``tokens`` is unknown, the vocabulary is too small, or the text is too short.
     """
 
     def __init__(
@@ -45,6 +57,7 @@ class TextFile(L.LightningDataModule):
         test_share: float = 0.1,
         seed: int = 0,
         held_out: float = 0,
+        cache: str = "~/.cache/lightning-slowmo",
     ) -> None:
         super().__init__()
         if tokens not in ("character", "byte_pair"):
@@ -52,46 +65,80 @@ class TextFile(L.LightningDataModule):
         self.path, self.kind, self.vocabulary = Path(path).expanduser(), tokens, vocabulary
         self.length, self.test_share, self.seed, self.held_out = length, test_share, seed, held_out
         self.batch_size, self.test_batch_size = batch_size, test_batch_size
+        self.cache = Path(cache).expanduser()
+        self.dtype = torch.uint8 if vocabulary <= 2**8 else torch.int16 if vocabulary <= 2**15 else torch.int32
         self.parts: dict[str, Tensor] = {}
 
     def prepare_data(self) -> None:
-        """Look whether the file is there."""
+        """Check that the file exists, and fill the cache."""
         if not self.path.is_file():
-            raise FileNotFoundError(f"There is no {self.path}. Give data.path= any text file.")
+            raise FileNotFoundError(f"There is no {self.path}. Set data.path= to a text file.")
+        self._token_file()
+
+    def _token_file(self) -> Path | None:
+        """Return the cache file, writing it if needed; None if the text is small or the cache is not writable."""
+        if self.path.stat().st_size < MIN_CACHED_BYTES:
+            return None
+        path = cache_file(self.cache, self.path, f"{FORMAT} {self.kind} {self.vocabulary}", ".tokens")
+        if not path.exists():
+            try:
+                with atomic_write(path) as file:
+                    file.writelines(chunk.numpy().data for chunk in self._tokenize())
+            except OSError as error:
+                if error.filename == str(self.path):
+                    raise
+                warn_unwritable(self.cache, error)
+                return None
+        return path
+
+    def _tokenize(self) -> Iterator[Tensor]:
+        """Yield the tokens chunk by chunk, after a first pass over the file that builds the vocabulary."""
+        tokenizer = (Characters if self.kind == "character" else BytePairs)(self._read("scanning"), self.vocabulary)
+        for chunk in self._read("tokenizing"):
+            yield tokenizer.encode(chunk).to(self.dtype)
+
+    def _read(self, task: str) -> Iterator[str]:
+        size = self.path.stat().st_size  # of a compressed file this is too low, and the bar becomes a counter
+        with tqdm(desc=f"{task} {self.path.name}", total=size, unit="B", unit_scale=True, delay=2) as bar:
+            for chunk in read_chunks(self.path):
+                yield chunk
+                bar.update(len(chunk.encode()))
 
     def setup(self, stage: str) -> None:
-        """Read the file and make its tokens."""
+        """Load the tokens and split them."""
         if self.parts:
             return
-        text = read_text(self.path)
-        tokens = (Characters if self.kind == "character" else BytePairs)(text, self.vocabulary).encode(text)
+        if file := self._token_file():
+            tokens = torch.from_file(str(file), size=file.stat().st_size // self.dtype.itemsize, dtype=self.dtype)
+        else:
+            tokens = torch.cat(list(self._tokenize()))
         end = round(len(tokens) * (1 - self.test_share))
         parts = {"train": tokens[:end], "test": tokens[end:]}
         if self.held_out:
             parts["train"], parts["held"] = tokens[:end].tensor_split([round(end * (1 - self.held_out))])
         if min(map(len, parts.values())) <= self.length:
             raise ValueError(
-                f"{self.path} has {len(tokens)} tokens: too few to train and to test on pieces of {self.length}. Give "
-                "data.path= a longer text, or lower data.length."
+                f"{self.path} has {len(tokens)} tokens: too few to train and test on sequences of {self.length}. Set "
+                "data.path= to a longer text, or lower data.length."
             )
         self.parts = parts
 
     def train_dataloader(self) -> DataLoader:
-        """Shuffled batches."""
+        """Return shuffled training batches."""
         return self._loader("train", self.batch_size)
 
     def val_dataloader(self) -> DataLoader:
-        """The rest of the text, or what is held out."""
+        """Return batches of the held-out text, or of the test set if nothing is held out."""
         return self._loader("held" if self.held_out else "test", self.test_batch_size)
 
     def test_dataloader(self) -> DataLoader:
-        """The rest of the text."""
+        """Return batches of the test set."""
         return self._loader("test", self.test_batch_size)
 
     def _loader(self, split: str, batch_size: int) -> DataLoader:
-        """Every data-parallel process has its share; processes of a tensor-parallel group have the same one."""
+        """Shard the batches by data-parallel rank; the ranks of a tensor-parallel group get the same shard."""
         assert self.trainer is not None
-        alone = {"rank": 0, "num_replicas": 1}  # one process, also if it plays all workers
+        alone = {"rank": 0, "num_replicas": 1}  # a single process, which may simulate all workers
         place = getattr(self.trainer.strategy, "distributed_sampler_kwargs", alone)
         data = Pieces(self.parts[split], self.length)
         batches = Batches(
@@ -101,21 +148,21 @@ class TextFile(L.LightningDataModule):
 
 
 class Pieces(Dataset):
-    """Pieces of a row of tokens, with the one token more that the last one of them is to tell.
+    """Consecutive sequences of a token stream, each with one more token as the target of its last position.
 
     Args:
-        tokens: the row.
-        length: of a piece.
+        tokens: the token stream, of any integer type.
+        length: the context length in tokens.
     """
 
     def __init__(self, tokens: Tensor, length: int) -> None:
         self.tokens, self.length = tokens, length
 
     def __len__(self) -> int:
-        """Number of pieces."""
+        """Return the number of sequences."""
         return max(0, (len(self.tokens) - 1) // self.length)
 
     def __getitem__(self, numbers: list[int]) -> Tensor:
-        """A batch of pieces."""
+        """Return a batch of sequences as int64."""
         starts = self.length * torch.tensor(numbers)
-        return self.tokens[starts[:, None] + torch.arange(self.length + 1)]
+        return self.tokens[starts[:, None] + torch.arange(self.length + 1)].long()

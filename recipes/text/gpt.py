@@ -1,4 +1,4 @@
-"""A small GPT, and its training: whole on every worker, or sharded where the strategy has a mesh."""
+"""A small GPT and its LightningModule, sharded with FSDP2 if the strategy has a device mesh."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from recipes.schedules import scheduled
 
 
 class Block(nn.Module):
-    """Attention to what came before, then a dense layer, each on a normalized input.
+    """A pre-norm transformer block: causal self-attention, then an MLP.
 
     Args:
-        width: of the residual stream.
-        heads: of attention; they divide the width.
+        width: the width of the residual stream.
+        heads: the number of attention heads, which must divide ``width``.
     """
 
     def __init__(self, width: int, heads: int) -> None:
@@ -31,7 +31,7 @@ class Block(nn.Module):
         self.dense = nn.Sequential(nn.Linear(width, 4 * width), nn.GELU(), nn.Linear(4 * width, width))
 
     def forward(self, hidden: Tensor) -> Tensor:
-        """Hidden states of shape (batch, length, width)."""
+        """Transform hidden states of shape (batch, length, width)."""
         parts = self.attend(self.norms[0](hidden)).chunk(3, -1)
         query, key, value = (part.unflatten(-1, (self.heads, -1)).transpose(1, 2) for part in parts)
         seen = nn.functional.scaled_dot_product_attention(query, key, value, is_causal=True)
@@ -40,17 +40,17 @@ class Block(nn.Module):
 
 
 class GPT(nn.Module):
-    """Tokens to logits of the next ones.
+    """A decoder-only transformer that maps tokens to next-token logits.
 
-    Radford et al., "Language Models are Unsupervised Multitask Learners", 2019, without dropout; the embedding is
-    also the last layer.
+    Radford et al., "Language Models are Unsupervised Multitask Learners", 2019, without dropout. The output layer is
+    tied to the token embedding.
 
     Args:
-        vocabulary: number of tokens.
-        length: tokens at most.
-        layers: blocks.
-        width: of the residual stream.
-        heads: of attention.
+        vocabulary: the size of the vocabulary.
+        length: the maximum context length.
+        layers: the number of transformer blocks.
+        width: the width of the residual stream.
+        heads: the number of attention heads.
     """
 
     def __init__(self, vocabulary: int, length: int, layers: int, width: int, heads: int) -> None:
@@ -64,7 +64,7 @@ class GPT(nn.Module):
                 nn.init.normal_(parameter, std=0.02 / math.sqrt(2 * layers) if deep else 0.02)
 
     def forward(self, tokens: Tensor) -> Tensor:
-        """Logits of shape (batch, length, vocabulary)."""
+        """Return logits of shape (batch, length, vocabulary)."""
         hidden = self.tokens(tokens) + self.places(torch.arange(tokens.shape[1], device=tokens.device))
         for block in self.blocks:
             hidden = block(hidden)
@@ -72,16 +72,16 @@ class GPT(nn.Module):
 
 
 class LanguageModel(L.LightningModule):
-    """Training of a GPT. Logs ``train/loss``, ``val/loss`` and ``test/loss``, in nats per token.
+    """Trains a GPT. Logs ``train/loss``, ``val/loss`` and ``test/loss``, in nats per token.
 
     Args:
-        optimizer: makes the optimizer of parameters.
-        schedule: makes the learning-rate scheduler, see :mod:`recipes.schedules`.
-        vocabulary: number of tokens.
-        length: tokens of an example at most.
-        layers: blocks.
-        width: of the residual stream.
-        heads: of attention.
+        optimizer: a function that builds the optimizer from parameters.
+        schedule: a function that builds the learning-rate scheduler, see :mod:`recipes.schedules`.
+        vocabulary: the size of the vocabulary.
+        length: the maximum context length.
+        layers: the number of transformer blocks.
+        width: the width of the residual stream.
+        heads: the number of attention heads.
     """
 
     def __init__(
@@ -110,25 +110,25 @@ class LanguageModel(L.LightningModule):
         self.sharded = True
 
     def training_step(self, tokens: Tensor, batch_idx: int) -> Tensor:
-        """The loss of a batch."""
+        """Return the loss of a batch."""
         loss = self.loss(tokens)
         self.log("train/loss", loss)
         return loss
 
     def validation_step(self, tokens: Tensor, batch_idx: int) -> None:
-        """The loss of a batch."""
+        """Log the loss of a batch."""
         self.log("val/loss", self.loss(tokens), sync_dist=True, batch_size=len(tokens), prog_bar=True)
 
     def test_step(self, tokens: Tensor, batch_idx: int) -> None:
-        """The loss of a batch."""
+        """Log the loss of a batch."""
         self.log("test/loss", self.loss(tokens), sync_dist=True, batch_size=len(tokens))
 
     def loss(self, tokens: Tensor) -> Tensor:
-        """Cross-entropy of each token after those before it."""
+        """Return the next-token cross-entropy."""
         logits = self.network(tokens[:, :-1])
         return nn.functional.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten())
 
     def configure_optimizers(self) -> Any:
-        """The optimizer, and the schedule over all steps of the training."""
+        """Return the optimizer and a schedule that spans the whole run."""
         optimizer = self.make_optimizer(self.parameters())
         return scheduled(self.trainer, optimizer, self.make_schedule)

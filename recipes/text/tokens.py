@@ -1,13 +1,18 @@
-"""Tokens of a text: its characters, or pairs of bytes that occur often together."""
+"""Tokenizers: one token per character, or byte-level byte-pair encoding (BPE)."""
 
 from __future__ import annotations
 
 import re
+import sys
+from array import array
 from collections import Counter, defaultdict
+from collections.abc import Iterable
+from functools import partial
 from heapq import heapify, heappop, heappush
 from itertools import pairwise
 from typing import Literal
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -16,66 +21,80 @@ Kind = Literal["character", "byte_pair"]
 Pair = tuple[int, int]
 
 END = -1
-"""Stands between words where pairs are counted."""
+"""Separator between words in the sequence in which pairs are counted."""
 
 WORDS = re.compile(r"\s?\S+|\s")
-"""What byte pairs do not reach beyond: a word with the blank before it."""
+"""Pre-tokenization: a word with the preceding space. Merges do not cross these boundaries."""
 
 
 class Characters:
-    """One token for each character that occurs in a text.
+    """One token for each distinct character of a text, numbered in code-point order.
 
     Args:
-        text: the text.
-        size: how many there may be.
+        text: the text, whole or in chunks.
+        size: the maximum size of the vocabulary.
 
     Raises:
-        ValueError: if it has more different characters.
+        ValueError: if the text has more distinct characters than ``size``.
     """
 
-    def __init__(self, text: str, size: int) -> None:
-        self.characters = sorted(set(text))
+    def __init__(self, text: str | Iterable[str], size: int) -> None:
+        occurs = np.zeros(sys.maxunicode + 1, dtype=bool)
+        for chunk in _chunks(text):
+            occurs[_code_points(chunk)] = True
+        self.characters = [chr(code) for code in np.flatnonzero(occurs)]
+        self._tokens = np.where(occurs, occurs.cumsum() - 1, -1)  # by code point
         if len(self.characters) > size:
             raise ValueError(
                 f"The text has {len(self.characters)} different characters, more than vocabulary={size}. Raise "
-                "data.vocabulary, or take data.tokens=byte_pair."
+                "data.vocabulary, or use data.tokens=byte_pair."
             )
 
     def encode(self, text: str) -> Tensor:
-        """The tokens of a text, all of whose characters are known."""
-        places = {character: place for place, character in enumerate(self.characters)}
-        return torch.tensor([places[character] for character in text])
+        """Return the tokens of a text.
+
+        Raises:
+            KeyError: if a character is not in the vocabulary.
+        """
+        tokens = self._tokens[_code_points(text)]
+        if tokens.min(initial=0) < 0:
+            raise KeyError(text[tokens.argmin()])
+        return torch.from_numpy(tokens)
 
     def decode(self, tokens: Tensor) -> str:
-        """The text of tokens."""
+        """Return the text of a token sequence."""
         return "".join(self.characters[token] for token in tokens.tolist())
 
 
 class BytePairs:
-    """Bytes, and the pairs of tokens that were merged, the most frequent one first, until the vocabulary was full.
+    """Byte-level BPE: merges the most frequent pair of adjacent tokens until the vocabulary is full.
 
     Sennrich, Haddow, Birch, "Neural Machine Translation of Rare Words with Subword Units", ACL 2016,
-    https://arxiv.org/abs/1508.07909, on bytes instead of characters, so that every text has tokens.
+    https://arxiv.org/abs/1508.07909, on bytes instead of characters, so that no text has unknown tokens. Memory grows
+    with the number of distinct words, not with the length of the text.
 
     Args:
-        text: of which pairs are counted.
-        size: of the vocabulary, 256 at least.
+        text: the text from which the merges are learned, whole or in chunks that are cut before white space.
+        size: the size of the vocabulary, at least 256.
 
     Raises:
-        ValueError: if the vocabulary is too small for bytes.
+        ValueError: if ``size`` is below 256.
     """
 
-    def __init__(self, text: str, size: int) -> None:
+    def __init__(self, text: str | Iterable[str], size: int) -> None:
         if size < 256:
             raise ValueError(f"vocabulary must be at least 256 for byte_pair, got {size}.")
-        words = Counter(WORDS.findall(text))
-        tokens, weights = [END], [0]  # of all words, one after the other, with an end between them
+        words: Counter[str] = Counter()
+        for chunk in _chunks(text):
+            words.update(WORDS.findall(chunk))
+        tokens, weights = array("i", [END]), array("q", [0])  # all distinct words, separated by END
         for word, count in words.items():
-            tokens += [*word.encode(), END]
-            weights += [count] * (len(tokens) - len(weights))
-        left, right = ([place + step for place in range(len(tokens))] for step in (-1, 1))  # neighbours
+            tokens.extend([*word.encode(), END])
+            weights.extend([count] * (len(tokens) - len(weights)))
+        left, right = (array("i", range(step, len(tokens) + step)) for step in (-1, 1))  # a doubly linked list
         pairs: Counter[Pair] = Counter()
-        places: defaultdict[Pair, list[int]] = defaultdict(list)  # of a pair's first token, also where it is gone
+        # Positions of each pair's first token. Entries become stale and are checked when they are used.
+        places: defaultdict[Pair, array[int]] = defaultdict(partial(array, "i"))
         for place, pair in enumerate(pairwise(tokens)):
             if END not in pair:
                 pairs[pair] += weights[place]
@@ -86,7 +105,7 @@ class BytePairs:
         while queue and len(self.merges) < size - 256:
             count, first, second = heappop(queue)
             best = -first, -second
-            if pairs[best] != -count:  # it has become rarer since
+            if pairs[best] != -count:  # stale entry: the count has decreased
                 if pairs[best]:
                     heappush(queue, (-pairs[best], first, second))
                 continue
@@ -99,15 +118,15 @@ class BytePairs:
                 before, after, weight = left[place], right[other], weights[place]
                 tokens[place], tokens[other], right[place], left[after] = token, END, after, place
                 pairs[best] -= weight
-                for start, gone, come in (
+                for start, removed, added in (
                     (before, (tokens[before], best[0]), (tokens[before], token)),
                     (place, (best[1], tokens[after]), (token, tokens[after])),
                 ):
-                    if END not in come:
-                        pairs[gone] -= weight
-                        pairs[come] += weight
-                        places[come].append(start)
-                        new.add(come)
+                    if END not in added:
+                        pairs[removed] -= weight
+                        pairs[added] += weight
+                        places[added].append(start)
+                        new.add(added)
             for pair in filter(pairs.get, new):
                 heappush(queue, (-pairs[pair], -pair[0], -pair[1]))
         self.known: dict[str, list[int]] = {}  # the tokens of each word
@@ -120,26 +139,34 @@ class BytePairs:
             place = right[place]
 
     def encode(self, text: str) -> Tensor:
-        """The tokens of a text."""
+        """Return the tokens of a text."""
         words = WORDS.findall(text)
-        for word in set(words) - self.known.keys():
+        for word in set(words).difference(self.known):
             tokens = list(word.encode())
             while pairs := [pair for pair in pairwise(tokens) if pair in self.merges]:
                 first = min(pairs, key=self.merges.__getitem__)
                 tokens = _merged(tokens, first, self.merges[first])
             self.known[word] = tokens
-        return torch.tensor([token for word in words for token in self.known[word]])
+        return torch.tensor([token for word in words for token in self.known[word]], dtype=torch.long)
 
     def decode(self, tokens: Tensor) -> str:
-        """The text of tokens."""
+        """Return the text of a token sequence."""
         spelled = {token: bytes([token]) for token in range(256)}
         for (left, right), token in self.merges.items():
             spelled[token] = spelled[left] + spelled[right]
         return b"".join(spelled[token] for token in tokens.tolist()).decode(errors="replace")
 
 
+def _chunks(text: str | Iterable[str]) -> Iterable[str]:
+    return [text] if isinstance(text, str) else text
+
+
+def _code_points(text: str) -> np.ndarray:
+    return np.frombuffer(text.encode("utf-32-le", "surrogatepass"), dtype="<u4")
+
+
 def _merged(tokens: list[int], pair: Pair, token: int) -> list[int]:
-    """Tokens with a pair replaced by one token wherever it occurs, from the left."""
+    """Replace every occurrence of a pair by one token, from left to right."""
     merged: list[int] = []
     place = 0
     while place < len(tokens):

@@ -8,7 +8,7 @@ import unicodedata
 
 import pytest
 
-from recipes.lines import read_lines, read_pairs, read_text
+from recipes.lines import read_chunks, read_lines, read_pairs, read_text
 
 LINES = ["Ein Café.", "", "Grüße – 日本"]
 TEXT = "\n".join(LINES) + "\n"
@@ -37,6 +37,24 @@ SAVED = {
 def test_the_same_lines_are_read_however_they_are_saved(name, content, tmp_path):
     (tmp_path / name).write_bytes(content)
     assert read_lines(tmp_path / name) == LINES
+
+
+@pytest.mark.parametrize("content", SAVED.values(), ids=SAVED)
+def test_the_text_does_not_depend_on_where_blocks_end(content, tmp_path, monkeypatch):
+    (tmp_path / "text").write_bytes(content)
+    for size in range(4, 20):
+        monkeypatch.setattr("recipes.lines.BLOCK_BYTES", size)
+        first, *others = read_chunks(tmp_path / "text")
+        assert "".join([first, *others]).removesuffix("\n") == TEXT.removesuffix("\n")
+        assert all(chunk[0].isspace() for chunk in others)
+
+
+@pytest.mark.parametrize("end", [b"\xe9 au lait", b"\xc3"], ids=["Latin-1", "truncated"])
+def test_a_decoding_error_in_a_later_block_names_its_line(end, tmp_path, monkeypatch):
+    monkeypatch.setattr("recipes.lines.BLOCK_BYTES", 16)
+    (tmp_path / "text").write_bytes("Café\n".encode() * 40 + b"Caf" + end)
+    with pytest.raises(ValueError, match=f"text is not UTF-8: line 41 has the byte {end[0]:#x}"):
+        read_text(tmp_path / "text")
 
 
 def test_only_line_ends_end_a_line(tmp_path):

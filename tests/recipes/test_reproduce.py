@@ -214,7 +214,7 @@ def test_choices_of_the_search_are_read_as_editors_save_them(tmp_path, capsys):
     (words,) = commands(capsys, *asked)
     assert "optimizer.lr=0.3" in words
     for text, message in (
-        ('{\n"digits_ddp": ,}', "tuned.json is no JSON: .*line 2"),
+        ('{\n"digits_ddp": ,}', "tuned.json is not valid JSON: .*line 2"),
         ('{"digits_ddp": 0.3}', "must have .*overrides"),
     ):
         tuned.write_text(text)
@@ -227,7 +227,9 @@ def test_a_damaged_record_is_named(tmp_path, capsys):
     done = tmp_path / "digits/digits_ddp/seed_1/result.json"
     done.parent.mkdir(parents=True)
     done.write_text("")
-    with pytest.raises(SystemExit, match=r"seed_1/result\.json is no JSON: .* Remove it, and the run is made again"):
+    with pytest.raises(
+        SystemExit, match=r"seed_1/result\.json is not valid JSON: .* Remove it, and the run is made again"
+    ):
         commands(capsys, "digits", "--rows", "ddp", "--folder", str(tmp_path))
 
 

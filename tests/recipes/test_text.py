@@ -1,6 +1,9 @@
 """The text recipe: tokens, batches, and the same small GPT whole and in shards."""
 
 import math
+import sys
+import tracemalloc
+from pathlib import Path
 
 import pytest
 import torch
@@ -33,7 +36,7 @@ def test_byte_pairs_merge_the_most_frequent_pair_first_and_come_back():
         BytePairs(TEXT, 100)
 
 
-def test_pieces_overlap_by_the_token_that_is_to_be_told():
+def test_sequences_overlap_by_the_last_target_token():
     pieces = Pieces(torch.arange(10), 3)
     assert len(pieces) == 3
     assert pieces[[0, 2]].tolist() == [[0, 1, 2, 3], [6, 7, 8, 9]]
@@ -43,7 +46,7 @@ def test_pieces_overlap_by_the_token_that_is_to_be_told():
 def test_a_text_has_to_be_long_enough(kind, tmp_path):
     for text in ("", "a text"):
         (tmp_path / "text").write_text(text)
-        with pytest.raises(ValueError, match=f"text has {len(text)} tokens: too few .* pieces of 64"):
+        with pytest.raises(ValueError, match=f"text has {len(text)} tokens: too few .* sequences of 64"):
             TextFile(str(tmp_path / "text"), kind).setup("fit")
 
 
@@ -55,6 +58,61 @@ def test_text_that_is_held_out_lies_between_what_is_trained_and_tested_on(tmp_pa
     assert torch.equal(held.parts["test"], every.parts["test"])
     assert torch.equal(torch.cat([held.parts["train"], held.parts["held"]]), every.parts["train"])
     assert len(held.parts["held"]) == pytest.approx(0.2 * len(every.parts["train"]), abs=1)
+
+
+@pytest.fixture
+def small_chunks(monkeypatch):
+    """Cache every file, and read it in many chunks."""
+    monkeypatch.setattr("recipes.text.data.MIN_CACHED_BYTES", 0)
+    monkeypatch.setattr("recipes.lines.BLOCK_BYTES", 50)
+
+
+@pytest.mark.parametrize(
+    ("kind", "vocabulary", "token_bytes"), [("character", 256, 1), ("byte_pair", 270, 2), ("character", 40_000, 4)]
+)
+def test_cached_tokens_equal_the_tokens_of_the_whole_text(kind, vocabulary, token_bytes, small_chunks, tmp_path):
+    text = (TEXT + "  \n\n" + "".join(map(chr, range(0x4E00, 0x4E00 + 200)))) * 5
+    (tmp_path / "text").write_text(text, encoding="utf-8")
+    expected = (Characters if kind == "character" else BytePairs)(text, vocabulary).encode(text)
+    options = {"length": 8, "cache": str(tmp_path / "cache")}
+    TextFile(str(tmp_path / "text"), kind, vocabulary, **options).prepare_data()
+    (file,) = (tmp_path / "cache").iterdir()
+    assert file.stat().st_size == token_bytes * len(expected)
+    data = TextFile(str(tmp_path / "text"), kind, vocabulary, **options)
+    data._tokenize = None  # another process only maps the file
+    data.setup("fit")
+    assert torch.equal(torch.cat([data.parts["train"], data.parts["test"]]).long(), expected)
+    torch.testing.assert_close(Pieces(data.parts["train"], 8)[[1]], expected[None, 8:17])
+    if sys.platform == "linux":
+        assert str(file) in Path("/proc/self/maps").read_text()
+
+
+def test_tokenizing_takes_less_memory_than_the_file(tmp_path, monkeypatch):
+    monkeypatch.setattr("recipes.lines.BLOCK_BYTES", 2**16)
+    (tmp_path / "text").write_text(TEXT * 250_000, encoding="utf-8")
+    tracemalloc.start()  # sees Python's and NumPy's allocations
+    try:
+        TextFile(str(tmp_path / "text"), cache=str(tmp_path / "cache")).setup("fit")
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak < (tmp_path / "text").stat().st_size  # 43 MB; the table of code points takes 20
+
+
+def test_an_edited_text_is_tokenized_again(small_chunks, tmp_path):
+    for text in ("ab " * 100, "ba " * 101):
+        (tmp_path / "text").write_text(text)
+        data = TextFile(str(tmp_path / "text"), length=8, cache=str(tmp_path / "cache"))
+        data.setup("fit")
+    assert data.parts["train"][:3].tolist() == [2, 1, 0]
+
+
+def test_a_text_is_kept_in_memory_if_the_cache_is_not_writable(small_chunks, tmp_path):
+    (tmp_path / "text").write_text("ab " * 100)
+    data = TextFile(str(tmp_path / "text"), length=8, cache=str(tmp_path / "text" / "cache"))
+    with pytest.warns(UserWarning, match="text/cache cannot be written .* Set data.cache="):
+        data.setup("fit")
+    assert data.parts["train"].tolist() == [1, 2, 0] * 90
 
 
 @pytest.mark.faults

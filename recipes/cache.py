@@ -1,0 +1,54 @@
+"""Cache files for preprocessed data, which the processes of a machine memory-map and share."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from secrets import token_hex
+from typing import IO
+
+from lightning.fabric.utilities.rank_zero import rank_zero_warn
+
+
+def cache_file(cache: Path, source: Path, settings: str, suffix: str, names: Iterable[str] = ("",)) -> Path:
+    """Return the path of a source's cache file. It changes with the settings and with each file's size and mtime.
+
+    Args:
+        cache: the cache folder.
+        source: the file or folder that is preprocessed.
+        settings: everything else that determines the content, including the version of the format.
+        suffix: the suffix of the cache file.
+        names: the relative paths of the files in ``source``, if it is a folder.
+    """
+    source = source.resolve()
+    digest = hashlib.sha256(os.fsencode(f"{settings} {source}"))
+    for name in names:
+        status = (source / name).stat()
+        digest.update(os.fsencode(f"{name} {status.st_size} {status.st_mtime_ns}\n"))
+    return cache / f"{source.name.split('.')[0]}-{digest.hexdigest()[:12]}{suffix}"
+
+
+@contextmanager
+def atomic_write(path: Path) -> Iterator[IO[bytes]]:
+    """Open a file that appears complete or not at all, even if several processes write it concurrently."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    partial = path.with_suffix(f".{token_hex(8)}")
+    try:
+        with partial.open("wb") as file:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+        os.replace(partial, path)
+    finally:
+        partial.unlink(missing_ok=True)
+
+
+def warn_unwritable(cache: Path, error: Exception) -> None:
+    """Warn that training continues without the cache."""
+    rank_zero_warn(
+        f"The cache {cache} cannot be written ({error}), so every process preprocesses the data and keeps its own "
+        "copy in memory. Set data.cache= to a writable folder."
+    )
