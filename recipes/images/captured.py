@@ -1,7 +1,7 @@
-"""Loss and gradients of a batch as one CUDA graph: one launch in place of Python, autograd and hundreds of kernels.
+"""Capture the forward and backward pass of a training step as one CUDA graph.
 
-A small network's step takes a GPU less time than it takes the host to ask for it. What a step launches is the same each
-time, so it is captured once and replayed.
+Small networks are launch-bound: the GPU runs their kernels faster than Python and autograd can launch them. Every step
+launches the same kernels, so they are captured once and replayed.
 """
 
 from __future__ import annotations
@@ -13,23 +13,23 @@ import torch
 from torch import Tensor, nn
 
 Objective = Callable[[Tensor, Tensor], Tensor]
-"""Images and labels to a loss."""
+"""A function from images and labels to a loss."""
 
 DEVICE = "cuda"
 
 WARM_UP = 3
-"""Steps before the capture, in which libraries choose their kernels and compilers compile."""
+"""Number of steps before the capture, for autotuning and compilation."""
 
 
 class CapturedObjective:
-    """An objective of which loss and gradients come from a replay.
+    """An objective whose loss and gradients are computed by replaying a CUDA graph.
 
-    It is captured anew when shapes change, or what is trained. Gradients go to the parameters past autograd, whose
-    thread takes the host longer than the replay; so hooks on them, such as DDP's, are not called.
+    The graph is recaptured when shapes or the set of trainable parameters change. Gradients are assigned without
+    autograd, which would take the host longer than the replay, so gradient hooks such as DDP's are not called.
 
     Args:
-        objective: what to capture; its operations must be the same each time, and wait for nothing on the host.
-        module: whose parameters get gradients, and whose buffers the objective changes. It keeps both.
+        objective: the function to capture. It must run the same operations every time, without a host-device sync.
+        module: the module whose parameters receive gradients and whose buffers the objective updates.
     """
 
     def __init__(self, objective: Objective, module: nn.Module) -> None:
@@ -38,44 +38,45 @@ class CapturedObjective:
         self._made_for: Any = None
 
     def __call__(self, images: Tensor, labels: Tensor) -> Tensor:
-        """The loss of a batch, for which :meth:`backward` takes the place of autograd.
+        """Return the loss of a batch. Call :meth:`backward` instead of ``loss.backward()``.
 
         Raises:
-            ValueError: if the batch is not on a GPU, or the objective is computed in float16, whose gradients vanish
-                unless the loss is scaled before they are computed.
+            ValueError: if the batch is not on a GPU, or under float16 autocast, whose gradients underflow without loss
+                scaling.
         """
         if images.device.type != DEVICE:
-            raise ValueError(f"capture=True needs a GPU, and the batch is on {images.device}. Leave it out there.")
+            raise ValueError(f"capture=True needs a GPU, and the batch is on {images.device}. Remove the option.")
         if torch.is_autocast_enabled(DEVICE) and torch.get_autocast_dtype(DEVICE) is torch.float16:
-            raise ValueError("capture=True does not scale losses. Use precision='bf16-mixed' in place of '16-mixed'.")
+            raise ValueError("capture=True does not scale losses. Use precision='bf16-mixed' instead of '16-mixed'.")
         kinds = [(p.dtype, p.requires_grad) for p in self._module.parameters()]
         made_for = images.shape, images.dtype, labels.shape, kinds, torch.is_autocast_enabled(DEVICE)
         if self._capture is None or made_for != self._made_for:
-            self._capture = None  # its memory goes first
+            self._capture = None  # free the old graph's memory first
             self._capture = Capture(self._objective, images, labels, self._module)
             self._made_for = made_for
         return self._capture.replay(images, labels)
 
     def backward(self, share: float = 1.0) -> None:
-        """Give the parameters the gradients of the last batch's loss, or add them to those that they have.
+        """Accumulate the gradients of the last batch into the parameters' ``grad``.
 
         Args:
-            share: of the loss in what is minimized: less than one where steps are accumulated.
+            share: the factor for the gradients, below 1 with gradient accumulation.
         """
         assert self._capture is not None
         self._capture.hand_over(share)
 
 
 class Capture:
-    """One captured graph, with the memory that it reads and writes.
+    """One captured graph with its static input and output tensors.
 
-    It has copies of parameters and buffers of its own, as those of the module may move: simulated workers take turns.
+    It keeps its own copies of parameters and buffers, because the module's tensors change address when simulated
+    workers take turns.
 
     Args:
-        objective: images and labels to a loss.
-        images: of a first batch.
-        labels: of a first batch.
-        module: whose parameters get gradients.
+        objective: a function from images and labels to a loss.
+        images: the images of an example batch.
+        labels: the labels of an example batch.
+        module: the module whose parameters receive gradients.
     """
 
     def __init__(self, objective: Objective, images: Tensor, labels: Tensor, module: nn.Module) -> None:
@@ -87,32 +88,32 @@ class Capture:
 
         def gradients() -> tuple[Tensor, tuple[Tensor, ...]]:
             dtype, enabled = torch.get_autocast_dtype(DEVICE), torch.is_autocast_enabled(DEVICE)
-            # Casts of weights that autocast keeps would outlive the graph, in whose memory they lie.
+            # Autocast's cached weight casts would be allocated in the graph's memory pool and outlive the graph.
             with torch.enable_grad(), torch.autocast(DEVICE, dtype=dtype, enabled=enabled, cache_enabled=False):
                 loss = objective(self._images, self._labels)
             found = torch.autograd.grad(loss, self._parameters)
             return loss.detach(), tuple(map(_laid_out, found, self._parameters))
 
         self._swap()
-        beside, present = torch.cuda.Stream(images.device), torch.cuda.current_stream(images.device)
-        beside.wait_stream(present)
-        with torch.cuda.stream(beside):
+        side_stream, main_stream = torch.cuda.Stream(images.device), torch.cuda.current_stream(images.device)
+        side_stream.wait_stream(main_stream)
+        with torch.cuda.stream(side_stream):
             for _ in range(WARM_UP):
                 gradients()
-        present.wait_stream(beside)
+        main_stream.wait_stream(side_stream)
         self._graph = torch.cuda.CUDAGraph()
         with torch.cuda.graph(self._graph, capture_error_mode="thread_local"):  # a loader's thread pins memory
             self._loss, self._gradients = gradients()
         self._swap()
 
     def _swap(self) -> None:
-        """Let the module have the copies, or its own memory again."""
+        """Swap the storage of the module's tensors with the static copies."""
         for live, copy in zip(self._live, self._copies, strict=True):
             live.data, copy.data = copy.data, live.data
 
     @torch.no_grad()
     def replay(self, images: Tensor, labels: Tensor) -> Tensor:
-        """Compute loss and gradients of a batch; returns the loss."""
+        """Compute the loss and gradients of a batch, and return the loss."""
         torch._foreach_copy_([*self._copies, self._images, self._labels], [*self._live, images, labels])
         self._graph.replay()
         if self._buffers:
@@ -120,7 +121,7 @@ class Capture:
         return self._loss.clone()
 
     def hand_over(self, share: float) -> None:
-        """Give the parameters a share of their gradients, or add it to those that they have."""
+        """Accumulate ``share`` times the gradients into the parameters' ``grad``."""
         for parameter, gradient in zip(self._parameters, self._gradients, strict=True):
             if parameter.grad is None:
                 parameter.grad = gradient * share
@@ -129,5 +130,5 @@ class Capture:
 
 
 def _laid_out(gradient: Tensor, parameter: Tensor) -> Tensor:
-    """A gradient in the order of its parameter's memory, as autograd leaves it: fused optimizers rely on that."""
+    """Return the gradient with its parameter's strides, as autograd does: fused optimizers require that."""
     return gradient if gradient.stride() == parameter.stride() else torch.empty_like(parameter).copy_(gradient)

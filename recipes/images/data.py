@@ -1,11 +1,13 @@
-"""Data modules for small images in memory (digits, CIFAR-10) and for folders of JPEG files (ImageNet)."""
+"""Data modules for small images in memory (digits, CIFAR-10) and for folders of image files (ImageNet)."""
 
 from __future__ import annotations
 
+import math
 import os
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -17,20 +19,24 @@ from torchvision.transforms import v2
 
 from recipes.images import files
 from recipes.images.batches import Batch, Batches, CropAndFlip, Normalize, TensorBatches, skewed
+from recipes.images.decoding import WHITE_16_BIT, decoded, load, white_level
 from recipes.images.files import Images
 
 FIELDS = ("images", "labels")
 
+WHITE_LEVEL_SAMPLES = 64
+"""Number of training images from which :class:`ImageNet` infers the white level of high-depth images."""
+
 
 def held_out_of(count: int, held_out: float) -> tuple[Tensor, Tensor]:
-    """The numbers of the examples that are not trained on but validated, and of the others: the same for all seeds.
+    """Return the indices of the held-out samples and of the training samples. The split is the same for all seeds.
 
     Args:
-        count: of all examples.
-        held_out: how many, or below 1 which share of them.
+        count: the total number of samples.
+        held_out: the number of samples to hold out, or their fraction if below 1.
 
     Raises:
-        ValueError: if none would be left.
+        ValueError: if no training sample would remain.
     """
     if not 0 <= held_out < count:
         raise ValueError(f"held_out must be at least 0 and less than the {count} images, got {held_out}.")
@@ -46,37 +52,36 @@ def batches_of(
     training: bool,
     device: torch.device | None = None,
 ) -> Batches:
-    """The batches of this process, of examples with these labels."""
+    """Return this process's batch sampler for samples with these labels."""
     trainer, shares = module.trainer, None
     assert trainer is not None
     if training and module.dirichlet is not None:
-        played = getattr(trainer.strategy, "number", 1)  # workers that are simulated in this process
-        first = trainer.global_rank * played
-        shares = skewed(labels, trainer.world_size * played, module.dirichlet, module.seed)[first : first + played]
+        simulated = getattr(trainer.strategy, "number", 1)  # number of workers in this process
+        first = trainer.global_rank * simulated
+        shares = skewed(labels, trainer.world_size * simulated, module.dirichlet, module.seed)
+        shares = shares[first : first + simulated]
     places = trainer.global_rank, trainer.world_size
     return Batches(len(labels), batch_size, *places, training, module.seed, device, shares)
 
 
 class InMemoryImages(L.LightningDataModule):
-    """Small images in memory: one byte tensor that the workers of a machine share, or, on a GPU, in the GPU's memory.
+    """Small images in one uint8 tensor, which the workers of a machine share, or which is copied to the GPU.
 
-    The test images also serve as validation images, as in the papers, unless some are held out; nothing is chosen by
-    them.
+    Without a validation split or held-out images, validation uses the test set, as in the papers.
 
     Args:
-        batch_size: images of one worker in a step.
-        test_batch_size: images of one worker in a step of evaluation.
-        crop: pixels by which training images are padded before a random crop; 0 does not crop.
-        flip: whether half of the training images are mirrored.
-        mean: of each channel, in [0, 1].
-        std: of each channel.
-        seed: of shuffles and augmentation.
-        held_out: training images, or below 1 the share of them, drawn once for all seeds, that are not trained on but
-            validated: for choosing by. Then the test images are tested alone. 0: all are trained on, and the test
-            images are validated.
-        dirichlet: gives each worker a share of the training images that it keeps, with classes in proportions of its
-            own, see :func:`~recipes.images.batches.skewed`: the smaller the number, the fewer classes. None: all images
-            are dealt out anew in each epoch.
+        batch_size: the number of images per worker and training step.
+        test_batch_size: the number of images per worker and evaluation step.
+        crop: the padding in pixels before a random crop of training images; 0 disables cropping.
+        flip: whether training images are randomly flipped horizontally.
+        mean: the mean of each channel, in [0, 1].
+        std: the standard deviation of each channel.
+        seed: the seed for shuffling and augmentation.
+        held_out: the number of training images, or their fraction if below 1, that are held out as the validation set
+            for hyperparameter tuning. They are the same for all seeds.
+        dirichlet: the concentration of a non-IID partition of the training images, see
+            :func:`~recipes.images.batches.skewed`: the smaller, the fewer classes per worker. None reshuffles all
+            images across the workers in each epoch.
     """
 
     def __init__(
@@ -99,14 +104,14 @@ class InMemoryImages(L.LightningDataModule):
 
     @abstractmethod
     def read(self) -> Images:
-        """All images."""
+        """Return all splits."""
 
     def prepare_data(self) -> None:
-        """Read the images once, before any worker needs them."""
+        """Read the images once per machine, which fills the cache."""
         self.read()
 
     def setup(self, stage: str) -> None:
-        """Read the images, and make this worker's augmentation."""
+        """Load the images and seed this worker's augmentation."""
         assert self.trainer is not None
         images, device = self.images or self._split(self.read()), self.trainer.strategy.root_device
         self.images = {name: tensor.to(device) for name, tensor in images.items()} if device.type == "cuda" else images
@@ -114,23 +119,23 @@ class InMemoryImages(L.LightningDataModule):
         self.augment = CropAndFlip(self.crop, self.flip, generator)
 
     def _split(self, images: Images) -> Images:
-        """Images with those for validation."""
+        """Add the validation split."""
         val, train = held_out_of(len(images["train_labels"]), self.held_out)
         if not self.held_out:
-            return images | {"val_images": images["test_images"], "val_labels": images["test_labels"]}
+            return {"val_images": images["test_images"], "val_labels": images["test_labels"]} | images
         parts = {"train": train, "val": val}
         return images | {f"{k}_{what}": images[f"train_{what}"][v] for k, v in parts.items() for what in FIELDS}
 
     def train_dataloader(self) -> DataLoader:
-        """Shuffled batches."""
+        """Return shuffled training batches."""
         return self._loader("train", self.batch_size)
 
     def val_dataloader(self) -> DataLoader:
-        """The images that are held out, or else the test images."""
+        """Return batches of the held-out images, else of the validation split, else of the test set."""
         return self._loader("val", self.test_batch_size)
 
     def test_dataloader(self) -> DataLoader:
-        """The test images."""
+        """Return batches of the test set."""
         return self._loader("test", self.test_batch_size)
 
     def _loader(self, split: str, batch_size: int) -> DataLoader:
@@ -140,7 +145,7 @@ class InMemoryImages(L.LightningDataModule):
         return DataLoader(data, batch_size=None, sampler=batches)
 
     def on_after_batch_transfer(self, batch: Batch, dataloader_idx: int) -> Batch:
-        """Augment in training, and normalize, where the model is."""
+        """Augment training batches and normalize all batches, on the model's device."""
         assert self.trainer is not None
         images, labels = batch
         if self.trainer.training:
@@ -149,10 +154,10 @@ class InMemoryImages(L.LightningDataModule):
 
 
 class Digits(InMemoryImages):
-    """1,797 handwritten digits of 8 x 8 pixels that come with scikit-learn, a fifth of them for testing."""
+    """The 1,797 handwritten digits of 8 x 8 pixels that ship with scikit-learn; a fifth is the test set."""
 
     def read(self) -> Images:
-        """All images."""
+        """Return all splits."""
         from sklearn.datasets import load_digits
 
         pixels, digits = load_digits(return_X_y=True)
@@ -171,20 +176,22 @@ class Digits(InMemoryImages):
 class Cifar10(InMemoryImages):
     """60,000 photographs of 32 x 32 pixels in 10 classes: Krizhevsky, "Learning Multiple Layers of Features", 2009.
 
+    The arguments from ``batch_size`` on are described in :class:`InMemoryImages`.
+
     Args:
-        root: folder of torchvision's files, the archive that they come in, or an image tree ``train/<class>``,
-            ``test/<class>`` as folder or tar.
-        download: whether torchvision may fetch its files into ``root`` if they are missing.
-        cache: folder for the images as tensors.
-        batch_size: and the others, see :class:`InMemoryImages`.
-        test_batch_size: see there.
-        crop: see there.
-        flip: see there.
-        mean: see there.
-        std: see there.
-        seed: see there.
-        held_out: see there.
-        dirichlet: see there.
+        root: the folder of torchvision's files, their archive, or a folder or tar archive with ``train/<class>/`` and
+            ``test/<class>/``, ``val/<class>/`` or both.
+        download: whether torchvision may download missing files into ``root``.
+        cache: the folder for the decoded images.
+        batch_size: the training batch size per worker.
+        test_batch_size: the evaluation batch size per worker.
+        crop: the padding before a random crop.
+        flip: whether training images are randomly flipped.
+        mean: the mean of each channel.
+        std: the standard deviation of each channel.
+        seed: the seed for shuffling and augmentation.
+        held_out: the number or fraction of training images that form the validation set.
+        dirichlet: the concentration of a non-IID partition.
     """
 
     def __init__(
@@ -209,11 +216,11 @@ class Cifar10(InMemoryImages):
         """Download if allowed and needed, and fill the cache.
 
         Raises:
-            FileNotFoundError: if the data is missing; says how to get it.
+            FileNotFoundError: if the data is missing; the message says how to get it.
         """
         if self.download:
-            with suppress(FileNotFoundError):  # there is nothing, or no image in it
-                if not (self.root / files.ARCHIVE).exists():  # else a download may have been broken off
+            with suppress(FileNotFoundError):  # root is missing or has no images
+                if not (self.root / files.ARCHIVE).exists():  # an archive may be an interrupted download
                     self.read()
                     return
             from torchvision.datasets import CIFAR10
@@ -222,45 +229,48 @@ class Cifar10(InMemoryImages):
         self.read()
 
     def read(self) -> Images:
-        """All images, from the cache if they are there."""
+        """Return all splits, from the cache if possible."""
         if not self.root.exists():
-            return files.read_cifar10(self.root)  # says what is missing
+            return files.read_cifar10(self.root)  # raises an error that says how to get the data
         source = files.source_of_cifar10(self.root)
         return files.cached(source, self.cache, lambda: files.read_cifar10(self.root))
 
 
 class ImageFiles(Dataset):
-    """Image files with the numbers of their classes, decoded when they are asked for."""
+    """Pairs of an image path and a class index; images are decoded on access."""
 
-    def __init__(self, rows: Sequence[tuple[str, int]], transform: Callable[[Any], Tensor]) -> None:
-        self.rows, self.transform = rows, transform
+    def __init__(
+        self, rows: Sequence[tuple[str, int]], transform: Callable[[Any], Tensor], white: float = WHITE_16_BIT
+    ) -> None:
+        self.rows, self.transform, self.white = rows, transform, white
 
     def __len__(self) -> int:
-        """How many there are."""
+        """Return the number of images."""
         return len(self.rows)
 
     def __getitem__(self, number: int) -> tuple[Tensor, int]:
         path, label = self.rows[number]
-        return self.transform(files.decoded(path, path)), label
+        return self.transform(decoded(path, path, self.white)), label
 
 
 class ImageNet(L.LightningDataModule):
-    """Photographs of any size in ``train/<class>/`` and ``val/<class>/``, decoded by worker processes.
+    """Images of any size in ``<split>/<class>/``, decoded by DataLoader workers.
 
     Args:
-        root: folder of ``train`` and ``val``. Classes have their numbers from ``train``.
-        batch_size: images of one process in a step.
-        test_batch_size: images of one process in a step of evaluation.
-        size: pixels of a training crop, and of the centre crop in evaluation.
-        resize: pixels of the shorter side before the centre crop.
-        num_workers: processes of each worker that decode.
-        seed: of the shuffles.
-        dirichlet: as for :class:`InMemoryImages`.
-        held_out: as for :class:`InMemoryImages`; else the images of ``val`` serve for validation and test.
+        root: the folder with ``train`` and with ``val``, ``test`` or both. A single evaluation split serves for both
+            validation and test. Class indices come from ``train``.
+        batch_size: the number of images per process and training step.
+        test_batch_size: the number of images per process and evaluation step.
+        size: the side in pixels of the random training crop and of the centre crop in evaluation.
+        resize: the length in pixels of the shorter side before the centre crop.
+        num_workers: the number of DataLoader workers per process.
+        seed: the seed for shuffling.
+        dirichlet: the concentration of a non-IID partition, see :class:`InMemoryImages`.
+        held_out: the number or fraction of training images that form the validation set, see :class:`InMemoryImages`.
 
     Raises:
-        FileNotFoundError: from :meth:`prepare_data`, if ``train`` or ``val`` has no images; says how to get them.
-        ValueError: from there, if ``val`` has classes that ``train`` has not.
+        FileNotFoundError: from :meth:`prepare_data`, if a split is missing; the message says how to get the data.
+        ValueError: from :meth:`prepare_data`, if a class has no training images.
     """
 
     MEAN, STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
@@ -290,50 +300,60 @@ class ImageNet(L.LightningDataModule):
         self.test_transform = v2.Compose([image, v2.Resize(resize, antialias=True), v2.CenterCrop(size), *last])
 
     def prepare_data(self) -> None:
-        """Look whether the images are there."""
+        """Check that the images exist."""
         self.found()
 
     def found(self) -> dict[str, list[tuple[str, int]]]:
-        """Paths of the images of ``train`` and ``val``, with the numbers of their classes."""
+        """Return the paths and class indices of ``train`` and ``val``, and of ``test`` if that is a third split."""
         if not self._found:
             images: dict[str, list[files.Found]] = {}
             names = files.listed(self.root) if self.root.is_dir() else []
             for image, _ in sorted(files.images_among(((name, None) for name in names), names)):
                 images.setdefault(image.split, []).append(image)
-            val = next((folder for folder in ("val", "valid", "validation", "test") if folder in images), "val")
-            for folder in ("train", val):
-                if folder not in images:
+            labels = {folder: [image.label for image in images[folder]] for folder in images}
+            folders = files.assign_splits(self.root, labels)
+            if "val" not in folders and "test" in folders:
+                folders["val"] = folders.pop("test")
+            for split in ("train", "val"):
+                if split not in folders:
                     raise FileNotFoundError(
-                        f"{self.root} has no images in {folder}/<class>/. Give data.root= a folder with "
+                        f"{self.root} has no images in {split}/<class>/. Set data.root= to a folder with "
                         "train/<class>/*.JPEG and val/<class>/*.JPEG. ImageNet (ILSVRC2012) is at "
                         "https://image-net.org/download after registration; its validation images have to be sorted "
                         "into folders by class."
                     )
-            labels = {folder: [image.label for image in images[folder]] for folder in ("train", val)}
-            numbers = {folder: files.numbered(labels[folder], labels["train"]) for folder in labels}
-            for split, folder in (("train", "train"), ("val", val)):
+            found = {}
+            for split, folder in folders.items():
                 paths = [os.path.join(self.root, image.name) for image in images[folder]]
-                self._found[split] = list(zip(paths, numbers[folder], strict=True))
+                numbers = files.numbered(labels[folder], labels[folders["train"]], f"{self.root}/{folder}")
+                found[split] = list(zip(paths, numbers, strict=True))
+            self._found = found
         return self._found
 
+    @cached_property
+    def _white(self) -> float:
+        """The white level of high-depth images, from an evenly spaced sample that is the same on all ranks."""
+        rows = self.found()["train"]
+        return white_level(load(path, path) for path, _ in rows[:: math.ceil(len(rows) / WHITE_LEVEL_SAMPLES)])
+
     def train_dataloader(self) -> DataLoader:
-        """Shuffled batches of random crops."""
+        """Return shuffled batches of random crops."""
         return self._loader("train", self.batch_size)
 
     def val_dataloader(self) -> DataLoader:
-        """Centre crops of the validation images, or of those that are held out."""
+        """Return centre crops of the held-out images, else of the validation split."""
         return self._loader("held" if self.held_out else "val", self.test_batch_size)
 
     def test_dataloader(self) -> DataLoader:
-        """The validation images again: the labels of the test images are not public."""
-        return self._loader("val", self.test_batch_size)
+        """Return centre crops of the test split, else of the validation split: ImageNet's test labels are private."""
+        return self._loader("test" if "test" in self.found() else "val", self.test_batch_size)
 
     def _loader(self, split: str, batch_size: int) -> DataLoader:
         training, rows = split == "train", self.found()["train" if split == "held" else split]
-        if self.held_out and split != "val":
+        if self.held_out and split in ("train", "held"):
             held, others = held_out_of(len(rows), self.held_out)
             rows = [rows[number] for number in (others.sort().values if training else held).tolist()]
-        data = ImageFiles(rows, self.train_transform if training else self.test_transform)
+        data = ImageFiles(rows, self.train_transform if training else self.test_transform, self._white)
         batches = batches_of(self, [label for _, label in data.rows], batch_size, training)
         return DataLoader(
             data,

@@ -1,61 +1,69 @@
-"""Image files on disk: folders and tars of classes, CIFAR-10's own files, and a cache of tensors.
+"""Read image data sets from disk: class folders, tar archives of them, and CIFAR-10's own files.
 
-What is read into memory is kept as one file in a cache folder; workers map it and share it.
+A data set that is read into memory is cached as one file of tensors, which all workers of a machine memory-map.
 """
 
 from __future__ import annotations
 
-import hashlib
+import gzip
 import io
+import lzma
 import os
+import pickle
 import tarfile
 import tempfile
 import unicodedata
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+import zlib
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path, PurePath
-from secrets import token_hex
 from typing import IO, NamedTuple, NoReturn, TypeVar
 
-import numpy as np
 import torch
 from lightning.fabric.utilities.rank_zero import rank_zero_warn
-from PIL import Image, ImageOps, UnidentifiedImageError
 from torch import Tensor
 from torchvision.transforms.v2.functional import pil_to_tensor
 from tqdm import tqdm
 
-FORMAT = 2
-"""Counts changes of what is read, so that older caches are not."""
+from recipes.cache import atomic_write, cache_file, warn_unwritable
+from recipes.images.decoding import decoded, load, to_rgb, white_level  # noqa: F401  (decoded is re-exported)
 
-SPLITS = {"train": "train", "test": "test", "val": "test", "valid": "test", "validation": "test"}
-"""Names of folders that hold a split, in small letters or not."""
+FORMAT = 3
+"""Version of the cached tensors; raising it invalidates older cache files."""
+
+SPLITS = {
+    **dict.fromkeys(("train", "training"), "train"),
+    **dict.fromkeys(("val", "valid", "validation"), "val"),
+    **dict.fromkeys(("test", "testing"), "test"),
+}
+"""The split of each folder name, in order of preference. Case is ignored."""
 
 SUFFIXES = {".avif", ".bmp", ".gif", ".jfif", ".jpeg", ".jpg", ".pgm", ".png", ".ppm", ".tif", ".tiff", ".webp"}
 
 Images = dict[str, Tensor]
-"""``train_images`` and ``test_images``, bytes [N, channels, height, width]; ``train_labels`` and ``test_labels``."""
+"""``<split>_images``, uint8 [N, channels, height, width], and ``<split>_labels``, for ``train``, ``test`` and
+optionally ``val``."""
 
 BATCHES, ARCHIVE = "cifar-10-batches-py", "cifar-10-python.tar.gz"
-"""What torchvision reads CIFAR-10 from, and what that comes in."""
+"""The folder from which torchvision reads CIFAR-10, and the archive that contains it."""
 
 GET_CIFAR10 = (
-    f"Give data.root= one of: a folder with torchvision's files ({BATCHES}/) or their {ARCHIVE}, a folder or a .tar, "
-    ".tar.gz or .tar.xz of train/<class>/*.jpg and test/<class>/*.jpg; or data.download=true to let torchvision fetch "
+    f"Set data.root= to one of: a folder with torchvision's files ({BATCHES}/) or their {ARCHIVE}, a folder or a .tar, "
+    ".tar.gz or .tar.xz of train/<class>/*.jpg and test/<class>/*.jpg. With data.download=true torchvision fetches "
     f"https://www.cs.toronto.edu/~kriz/{ARCHIVE} (170 MB) into data.root."
 )
 
 TINY_IMAGENET = (
-    "The test images are all in one folder, images/, as Tiny-ImageNet comes: val_annotations.txt beside it has their "
-    "classes. In that folder, `while read -r name label _; do mkdir -p $label; mv images/$name $label; done "
-    "< val_annotations.txt; rmdir images` sorts them; then remove test/, whose classes are not public."
+    "The evaluation images are all in one folder, images/, as in Tiny-ImageNet, where val_annotations.txt lists their "
+    "classes. In the folder of that file, `while read -r name label _; do mkdir -p $label; mv images/$name $label; "
+    "done < val_annotations.txt; rmdir images` sorts them."
 )
 
 Content = TypeVar("Content")
 
 
 class Found(NamedTuple):
-    """An image file by its place: the folder of its split, in small letters, its class, and its path."""
+    """An image file: the lower-case name of its split folder, its class, and its path."""
 
     split: str
     label: str
@@ -63,7 +71,7 @@ class Found(NamedTuple):
 
 
 def listed(root: Path) -> list[str]:
-    """Paths of all files below a folder, sorted, through links, too."""
+    """Return the sorted relative paths of all files below a folder, following symbolic links."""
 
     def fail(error: OSError) -> NoReturn:
         raise error
@@ -73,98 +81,115 @@ def listed(root: Path) -> list[str]:
 
 
 def images_among(files: Iterable[tuple[str, Content]], names: Iterable[str]) -> Iterator[tuple[Found, Content]]:
-    """Those of named files that are images in ``<split>/<class>/``, or in a folder below; folders above do not matter.
+    """Yield the files that are images in or below ``<split>/<class>/``, at any depth of the tree.
 
-    Classes may have the names of splits: the splits are where there are two of them side by side. Hidden files and
-    folders are left out, and macOS's ``._*`` and ``__MACOSX`` are such. Of others there is a warning.
+    A class may be named like a split: the split folders are the first that have another split as a sibling. Hidden
+    files and ``__MACOSX`` are skipped silently; other files in split folders are skipped with a warning.
 
     Args:
-        files: names with anything that belongs to them.
-        names: of all files.
+        files: pairs of a file's path and any value, which is passed through.
+        names: the paths of all files.
     """
-    beside: dict[tuple[str, ...], set[str]] = {}
+    siblings: dict[tuple[str, ...], set[str]] = {}
     for name in names:
         for depth, part in enumerate((parts := PurePath(name).parts)[:-2]):
             if part.lower() in SPLITS:
-                beside.setdefault(parts[:depth], set()).add(SPLITS[part.lower()])
-    others = []
+                siblings.setdefault(parts[:depth], set()).add(SPLITS[part.lower()])
+    not_images, unlabelled, parents = [], [], set()
     for name, content in files:
-        above = PurePath(name).parts[:-2]
-        depths = [depth for depth, part in enumerate(above) if part.lower() in SPLITS]
+        parts = PurePath(unicodedata.normalize("NFC", name)).parts  # macOS decomposes accents
+        original, is_image = PurePath(name).parts, PurePath(name).suffix.lower() in SUFFIXES
+        depths = [depth for depth, part in enumerate(parts[:-1]) if part.lower() in SPLITS]
         if not depths:
             continue
-        depth = next((depth for depth in depths if len(beside[above[:depth]]) > 1), depths[0])
-        parts = PurePath(unicodedata.normalize("NFC", name)).parts  # macOS takes accents apart
+        depth = next((depth for depth in depths if len(siblings.get(original[:depth], ())) > 1), depths[0])
         if "__MACOSX" in parts or any(part.startswith(".") for part in parts[depth:]):
             continue
-        if PurePath(name).suffix.lower() in SUFFIXES:
+        if depth == len(parts) - 2:
+            unlabelled += [name] if is_image else []
+        elif is_image:
+            parents.add(PurePath(*parts[:depth]))
             yield Found(parts[depth].lower(), parts[depth + 1], name), content
         else:
-            others.append(name)
-    if others:
-        rank_zero_warn(f"{len(others)} files in folders of classes are no images and left out: {', '.join(others[:5])}")
+            not_images.append(name)
+    for skipped, kind in ((not_images, "files that are not images"), (unlabelled, "images without a class folder")):
+        if skipped:
+            rank_zero_warn(f"Skipping {len(skipped)} {kind}: {', '.join(skipped[:5])}")
+    if len(parents) > 1:  # such as an archive that was extracted twice
+        rank_zero_warn(
+            f"Merging the splits found in {', '.join(f'{parent}/' for parent in sorted(parents)[:5])}. If these are "
+            "copies or different data sets, keep only one below data.root."
+        )
 
 
-def decoded(name: str, file: IO[bytes] | str) -> Image.Image:
-    """An image in RGB, turned as the camera was held.
+def assign_splits(root: Path, classes: Mapping[str, Collection[str]]) -> dict[str, str]:
+    """Choose the folder of each split, and warn about folders that are not used.
 
-    Raises:
-        ValueError: if it cannot be read; names it.
+    A test folder without any training class, such as ``test/unknown/``, is unlabelled and yields to a validation
+    folder.
+
+    Args:
+        root: the data set, for messages.
+        classes: the class names in each split folder.
+
+    Returns:
+        The folder name of each of ``train``, ``val`` and ``test`` that exists.
     """
-    try:
-        image: Image.Image = Image.open(file)
-        ImageOps.exif_transpose(image, in_place=True)
-        if image.mode.startswith("I"):  # 16 bits of grey, which PIL would cut off at 255
-            image = Image.fromarray((np.asarray(image).clip(0, 65535) // 257).astype(np.uint8))
-        return image.convert("RGB")
-    except (OSError, SyntaxError, ValueError) as error:  # PIL raises all of them
-        why = "it holds none" if isinstance(error, UnidentifiedImageError) else error
-        raise ValueError(f"{name} cannot be read as an image: {why}. Remove it, or get it again.") from None
+    chosen: dict[str, str] = {}
+    for folder in (folder for folder in SPLITS if folder in classes):
+        split = SPLITS[folder]
+        if split in chosen:
+            rank_zero_warn(f"{root}: {folder}/ is ignored, because {chosen[split]}/ is the {split} split.")
+        elif split == "test" and len(chosen) == 2 and set(classes[folder]).isdisjoint(classes[chosen["train"]]):
+            rank_zero_warn(
+                f"{root}: {folder}/ has none of the training classes and is ignored; {chosen['val']}/ is the test set."
+            )
+        else:
+            chosen[split] = folder
+    return chosen
 
 
 def cached(source: Path, cache: Path, read: Callable[[], Images]) -> Images:
-    """What ``read`` returns, from the cache if it is there.
+    """Return the result of ``read``, from the cache if possible.
 
     Args:
-        source: what is read: a file, or a folder. It is read anew if a file in it has changed, come or gone.
-        cache: folder of the cache; made if needed.
-        read: called if the cache does not have the source.
+        source: the file or folder that ``read`` reads. Changing, adding or removing a file invalidates the cache.
+        cache: the cache folder, which is created if needed.
+        read: the function that is called on a cache miss.
 
     Returns:
-        Tensors that are mapped from the file, so processes share them.
+        Memory-mapped tensors, which processes share; if the cache is not writable, private ones, with a warning.
     """
-    path = source.resolve()
-    digest = hashlib.sha256(f"{FORMAT} {path}".encode())
-    for name in listed(path) if path.is_dir() else [""]:
-        state = (path / name).stat()
-        digest.update(f"{name} {state.st_size} {state.st_mtime_ns}\n".encode())
-    file = cache / f"{path.name.split('.')[0]}-{digest.hexdigest()[:12]}.pt"
-    if not file.exists():
-        images = read()
-        cache.mkdir(parents=True, exist_ok=True)
-        part = file.with_suffix(f".{token_hex(8)}")
-        torch.save(images, part)
-        os.replace(part, file)  # whole or not at all, whoever else is writing it
+    file = cache_file(cache, source, str(FORMAT), ".pt", listed(source) if source.is_dir() else [""])
+    with suppress(OSError, RuntimeError, pickle.UnpicklingError):  # missing, or truncated by a copy
+        return torch.load(file, mmap=True, weights_only=True)
+    images = read()
+    try:
+        with atomic_write(file) as out:
+            torch.save(images, out)
+    except (OSError, RuntimeError) as error:  # torch reports a full disk as a RuntimeError
+        warn_unwritable(cache, error)
+        return images
     return torch.load(file, mmap=True, weights_only=True)
 
 
 def source_of_cifar10(root: Path) -> Path:
-    """What there is to read in a folder: torchvision's files, the archive that they come in, or an image tree."""
+    """Return torchvision's folder or archive if ``root`` contains one, else ``root`` itself."""
     return next((path for path in (root / BATCHES, root / ARCHIVE) if path.exists()), root)
 
 
 def read_cifar10(root: Path) -> Images:
-    """CIFAR-10 from torchvision's files, from the archive that they come in, or from an image tree.
+    """Read CIFAR-10 from torchvision's files, from their archive, or from an image tree.
 
     Raises:
-        FileNotFoundError: if none is there; says how to get them.
-        ValueError: if torchvision's files are not what they were.
+        FileNotFoundError: if none exists; the message says how to get the data.
+        ValueError: if the files are damaged.
     """
     source = source_of_cifar10(root)
     if source.name == BATCHES:
         return read_batches(source.parent)
     if source.name == ARCHIVE:
-        with tempfile.TemporaryDirectory() as folder, tarfile.open(source) as archive:
+        with tempfile.TemporaryDirectory() as folder, _open_tar(source) as archive:
             archive.extractall(folder, filter="data")
             return read_batches(Path(folder))
     if source.exists():
@@ -173,14 +198,14 @@ def read_cifar10(root: Path) -> Images:
 
 
 def read_batches(root: Path) -> Images:
-    """The files that torchvision downloads and checks."""
+    """Read the pickled batches that torchvision downloads, verifying their checksums."""
     from torchvision.datasets import CIFAR10
 
     images = {}
     for split in ("train", "test"):
         try:
             data = CIFAR10(str(root), train=split == "train")
-        except RuntimeError:  # says that it can be downloaded, and not what is wrong
+        except RuntimeError:  # torchvision's message does not give the cause
             raise ValueError(f"{BATCHES} is incomplete or damaged: its checksums differ. {GET_CIFAR10}") from None
         images[f"{split}_images"] = torch.from_numpy(data.data).permute(0, 3, 1, 2).contiguous()
         images[f"{split}_labels"] = torch.tensor(data.targets)
@@ -188,82 +213,96 @@ def read_batches(root: Path) -> Images:
 
 
 def read_tree(root: Path, advice: str = "") -> Images:
-    """All images of a tree ``<split>/<class>/<image>``, in a folder or a tar, in the order of their names.
+    """Read all images of a tree ``<split>/<class>/<image>``, ordered by class and path.
 
     Args:
-        root: the folder or tar; folders above those of the splits do not matter. Splits are ``train``, and ``test`` or
-            ``val``.
-        advice: what to say if there are no such images.
+        root: a folder or tar archive with a training split, and a validation split, a test split or both. A single
+            evaluation split is returned as ``test``.
+        advice: a sentence that is appended to the error if a split is missing.
 
     Raises:
-        FileNotFoundError: if a split has no images.
-        ValueError: if images differ in size or splits in classes, an image is damaged, or there are more than two
-            splits.
+        FileNotFoundError: if the training split or both evaluation splits are missing.
+        ValueError: if the images differ in size, an image is damaged, or a class has no training images.
     """
-    found: dict[str, list[tuple[str, str, Tensor]]] = {"train": [], "test": []}
-    folders, first = set(), None
-    files = tqdm(_files(root), desc=f"reading {root.name}, once", unit=" images", mininterval=1)
-    for (folder, label, name), file in images_among(files, _names(root)):
-        image = pil_to_tensor(decoded(f"{root}/{name}", file))
-        first = first or (name, image.shape)
-        if image.shape != first[1]:
-            sizes = [f"{each} has {shape[2]} x {shape[1]}" for each, shape in (first, (name, image.shape))]
-            raise ValueError(f"{root}: images must all be of one size, but {' and '.join(sizes)} pixels.")
-        folders.add(folder)
-        found[SPLITS[folder]].append((label, name, image))
-    if not all(found.values()):
+    found: dict[str, list[Found]] = {}
+    files = tqdm(_files(root), desc=f"reading {root.name}", unit=" images", mininterval=1)
+    images = {image: load(f"{root}/{image.name}", file) for image, file in images_among(files, _names(root))}
+    for image in sorted(images):
+        found.setdefault(image.split, []).append(image)
+    folders = assign_splits(root, {folder: {image.label for image in found[folder]} for folder in found})
+    if "train" not in folders or len(folders) < 2:
         raise FileNotFoundError(
             f"{root} has no images in train/<class>/ and test/<class>/ (or val/<class>/). {advice}".strip()
         )
-    images = {}
-    for split, rows in found.items():
-        rows.sort(key=lambda row: row[:2])
-        images[f"{split}_images"] = torch.stack([image for _, _, image in rows])
-        images[f"{split}_labels"] = torch.tensor(numbered([row[0] for row in rows], [row[0] for row in found["train"]]))
-    if len(folders) > 2:
-        raise ValueError(f"{root} must have two splits, got {', '.join(sorted(folders))}.")
-    return images
+    if "test" not in folders:
+        folders["test"] = folders.pop("val")
+    used = sorted(image for folder in folders.values() for image in found[folder])
+    if other := next((image for image in used if images[image].size != images[used[0]].size), None):
+        sizes = [f"{each.name} has {images[each].width} x {images[each].height}" for each in (used[0], other)]
+        raise ValueError(f"{root}: images must all be of one size, but {' and '.join(sizes)} pixels.")
+    white, tensors = white_level(images[image] for image in used), {}
+    labels = {split: [image.label for image in found[folder]] for split, folder in folders.items()}
+    for split, folder in folders.items():
+        tensors[f"{split}_labels"] = torch.tensor(numbered(labels[split], labels["train"], f"{root}/{folder}"))
+        rgb = (to_rgb(f"{root}/{image.name}", images.pop(image), white) for image in found[folder])
+        tensors[f"{split}_images"] = torch.stack([pil_to_tensor(image) for image in rgb])
+    return tensors
 
 
-def numbered(labels: Sequence[str], of_training: Sequence[str]) -> list[int]:
-    """Classes by their numbers in the training images, whether or not the others have them all.
+def numbered(labels: Sequence[str], of_training: Sequence[str], folder: str = "The split") -> list[int]:
+    """Map class names to their indices among the sorted training classes.
+
+    Args:
+        labels: the class names to map.
+        of_training: the class names of the training images.
+        folder: the folder of ``labels``, for messages.
 
     Raises:
-        ValueError: if the training images lack one.
+        ValueError: if a class has no training images.
     """
     numbers = {label: number for number, label in enumerate(sorted(set(of_training)))}
     unknown = {label for label in labels if label not in numbers}
     if unknown == {"images"}:
-        raise ValueError(TINY_IMAGENET)
+        raise ValueError(f"{folder}: {TINY_IMAGENET}")
     if unknown:
-        raise ValueError(f"There are test images of classes that train has not: {', '.join(sorted(unknown))}.")
+        raise ValueError(
+            f"{folder} has classes without training images: {', '.join(sorted(unknown))}. Rename or remove them."
+        )
     return [numbers[label] for label in labels]
 
 
+@contextmanager
+def _open_tar(path: Path) -> Iterator[tarfile.TarFile]:
+    """Open a tar archive; errors while it is read name the file."""
+    try:
+        with tarfile.open(path) as archive:
+            yield archive
+    except (tarfile.ReadError, EOFError, lzma.LZMAError, zlib.error, gzip.BadGzipFile):
+        raise ValueError(
+            f"{path} is neither a folder nor a tar archive, or it is truncated. Copy or download it again; extract "
+            "other kinds of archive first."
+        ) from None
+
+
 def _names(root: Path) -> list[str]:
-    """Names of all files in a folder or a tar."""
+    """Return the paths of all files in a folder or a tar archive."""
     if root.is_dir():
         return listed(root)
-    with suppress(tarfile.ReadError), tarfile.open(root) as archive:
+    with _open_tar(root) as archive:
         return archive.getnames()
-    return []  # whoever reads it says what is wrong
 
 
 def _files(root: Path) -> Iterator[tuple[str, IO[bytes]]]:
-    """Names and contents of all files in a folder or a tar."""
+    """Yield the path and content of each file in a folder or a tar archive."""
     if root.is_dir():
         for name in listed(root):
             with (root / name).open("rb") as file:
                 yield name, file
         return
-    try:
-        archive = tarfile.open(root)  # noqa: SIM115 (closed below)
-    except tarfile.ReadError:
-        raise ValueError(f"{root} is neither a folder nor a tar.") from None
-    with archive:
+    with _open_tar(root) as archive:
         for member in archive:
             try:
-                content = archive.extractfile(member)  # of links, what they lead to; None of folders
+                content = archive.extractfile(member)  # follows links; None for folders
             except KeyError as error:
                 raise ValueError(f"{root}: {error}. Pack it with tar's option --dereference.") from None
             if content is not None:

@@ -16,29 +16,29 @@ from recipes.images.captured import CapturedObjective, Objective
 from recipes.schedules import scheduled
 
 GRAPHS = ("reduce-overhead", "max-autotune")
-"""Modes of ``torch.compile`` that capture graphs."""
+"""Modes of ``torch.compile`` that use CUDA graphs."""
 
 
 class ImageClassifier(L.LightningModule):
-    """Cross-entropy training of a network.
+    """Trains a network with cross-entropy.
 
-    Logs ``train/loss``, and ``loss`` and ``accuracy`` (in percent) of ``val`` and ``test``.
+    Logs ``train/loss``, and ``loss`` and ``accuracy`` (in percent) under ``val/`` and ``test/``.
 
     Args:
-        network: images to logits.
-        optimizer: makes the optimizer of parameters or of parameter groups.
-        schedule: makes the learning-rate scheduler, see :mod:`recipes.schedules`.
-        label_smoothing: share of the target that is spread over all classes.
-        decay_norms: whether weight decay also applies to biases and the parameters of norms.
-        average_views: whether test images are classified by the mean of the logits of their :func:`views`.
-        channels_last: whether the network's memory format is channels last, which some hardware likes.
-        compile: mode of ``torch.compile`` for network and loss in training, such as ``"default"`` or
-            ``"reduce-overhead"``; None does not compile them.
-        capture: whether loss and gradients of a training step are captured as one CUDA graph, for a GPU that would wait
-            for the host: see :mod:`recipes.images.captured`.
+        network: a module from images to logits.
+        optimizer: a function that builds the optimizer from parameters or parameter groups.
+        schedule: a function that builds the learning-rate scheduler, see :mod:`recipes.schedules`.
+        label_smoothing: the probability mass that is spread over all classes.
+        decay_norms: whether weight decay also applies to biases and normalization layers.
+        average_views: whether the test uses test-time augmentation: logits are averaged over :func:`views`.
+        channels_last: whether the network uses the channels-last memory format, which is faster on some hardware.
+        compile: the ``torch.compile`` mode for the training loss, such as ``"default"`` or ``"reduce-overhead"``; None
+            disables compilation.
+        capture: whether the forward and backward pass are captured as one CUDA graph, which helps launch-bound
+            networks; see :mod:`recipes.images.captured`.
 
     Raises:
-        ValueError: if a mode of ``torch.compile`` that captures graphs by itself is to be captured.
+        ValueError: if ``capture`` is combined with a compile mode that uses CUDA graphs itself.
     """
 
     def __init__(
@@ -74,11 +74,11 @@ class ImageClassifier(L.LightningModule):
         return self.loss(self(images), labels)
 
     def forward(self, images: Tensor) -> Tensor:
-        """Logits."""
+        """Return the logits."""
         return self.network(images.contiguous(memory_format=self.memory_format))
 
     def training_step(self, batch: Batch, batch_idx: int) -> Tensor:
-        """The loss of a batch."""
+        """Return the loss of a batch."""
         images, labels = batch
         loss = self.objective(images, labels)
         if self._logs:
@@ -86,7 +86,7 @@ class ImageClassifier(L.LightningModule):
         return loss
 
     def backward(self, loss: Tensor, *args: Any, **kwargs: Any) -> None:
-        """Compute gradients, or take those that were captured with the loss."""
+        """Run autograd, or assign the gradients that the CUDA graph computed."""
         if isinstance(self.objective, CapturedObjective):
             self.objective.backward(share=1 / self.trainer.accumulate_grad_batches)
         else:
@@ -94,28 +94,28 @@ class ImageClassifier(L.LightningModule):
 
     @property
     def _logs(self) -> bool:
-        """Whether loggers take what this step logs; for any other, logging takes a fast step's host a tenth longer."""
+        """Whether loggers record this step. Logging every step would add a tenth to a fast step's host time."""
         trainer: Any = self.trainer
         period = trainer.log_every_n_steps
         return bool(period) and (trainer.global_step + 1) % period == 0
 
     def on_train_start(self) -> None:
-        """Refuse DDP where gradients go past it.
+        """Check that captured gradients are not combined with DDP.
 
         Raises:
-            ValueError: if gradients are captured, and DDP waits for them.
+            ValueError: if they are, because DDP would wait for gradient hooks that are never called.
         """
         if isinstance(self.objective, CapturedObjective) and isinstance(
             self.trainer.strategy.model, DistributedDataParallel
         ):
-            raise ValueError("capture=True hands gradients over past DDP's hooks. Use strategy=allreduce in its place.")
+            raise ValueError("capture=True bypasses DDP's hooks. Use strategy=allreduce instead.")
 
     def validation_step(self, batch: Batch, batch_idx: int) -> None:
-        """Loss and accuracy of a batch."""
+        """Log the loss and accuracy of a batch."""
         self._evaluate("val", self(batch[0]), batch[1])
 
     def test_step(self, batch: Batch, batch_idx: int) -> None:
-        """Loss and accuracy of a batch."""
+        """Log the loss and accuracy of a batch."""
         images, labels = batch
         seen = views(images) if self.average_views else [images]
         self._evaluate("test", torch.stack([self(view) for view in seen]).mean(0), labels)
@@ -128,7 +128,7 @@ class ImageClassifier(L.LightningModule):
         self.log_dict(values, on_epoch=True, sync_dist=True, batch_size=len(labels), prog_bar=True)
 
     def configure_optimizers(self) -> Any:
-        """The optimizer, and the schedule over all steps of the training."""
+        """Return the optimizer and a schedule that spans the whole run."""
         optimizer = self.make_optimizer(self._groups())
         return scheduled(self.trainer, optimizer, self.make_schedule)
 
@@ -143,7 +143,7 @@ class ImageClassifier(L.LightningModule):
 
 
 def views(images: Tensor) -> list[Tensor]:
-    """Return images as they are, and moved by a pixel up left and down right; each of these also mirrored."""
+    """Return six views: the images shifted diagonally by -1, 0 and 1 pixels, each also flipped."""
     height, width = images.shape[-2:]
     padded = nn.functional.pad(images, (1, 1, 1, 1), mode="reflect")
     moved = [padded[..., place : place + height, place : place + width] for place in range(3)]

@@ -22,7 +22,7 @@ class ResidualBlock(nn.Module):
         self.stride, self.widening = stride, after - before
 
     def forward(self, x: Tensor) -> Tensor:
-        """The block's output."""
+        """Return the block's output."""
         y = torch.relu(self.first_norm(self.first(x)))
         y = self.second_norm(self.second(y))
         if self.stride > 1 or self.widening:
@@ -66,7 +66,7 @@ def cifar_resnet18(classes: int = 10, zero_init_residual: bool = False) -> nn.Mo
 
     Args:
         classes: number of classes.
-        zero_init_residual: whether the last norm of each residual block begins at 0, so that blocks begin as shortcuts.
+        zero_init_residual: whether the last norm of each block starts at 0, so that blocks start as identities.
     """
     network = resnet18(num_classes=classes, zero_init_residual=zero_init_residual)
     network.conv1 = nn.Conv2d(3, 64, 3, padding=1, bias=False)
@@ -75,12 +75,12 @@ def cifar_resnet18(classes: int = 10, zero_init_residual: bool = False) -> nn.Mo
 
 
 class Frequencies(nn.Module):
-    """The lowest frequencies of 4 x 4 patches, two pixels apart, each scaled to deviation 1.
+    """The lowest DCT frequencies of 4 x 4 patches at stride 2, each normalized to unit variance.
 
-    A first layer without parameters, about as good as whitened patches, with which networks learn fast in few epochs.
+    A first layer without parameters that works about as well as patch whitening, which speeds up short runs.
 
     Args:
-        channels: how many frequencies, up to 48.
+        channels: the number of frequencies, up to 48.
     """
 
     filters: Tensor
@@ -96,7 +96,7 @@ class Frequencies(nn.Module):
         self.norm = nn.BatchNorm2d(channels, affine=False)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Half as many rows and columns."""
+        """Return feature maps of half the height and width."""
         return self.norm(nn.functional.conv2d(x, self.filters, stride=2, padding=1))
 
 
@@ -104,17 +104,17 @@ class Residual(nn.Sequential):
     """Layers whose input is added to their output."""
 
     def forward(self, x: Tensor) -> Tensor:
-        """The sum."""
+        """Return the input plus the layers' output."""
         return x + super().forward(x)
 
 
 class ScaledLinear(nn.Linear):
-    """A dense layer whose output is multiplied by a number.
+    """A linear layer whose output is multiplied by a constant.
 
     Args:
-        before: length of the input.
-        after: length of the output.
-        scale: the number; small ones let networks learn faster at the start.
+        before: the number of input features.
+        after: the number of output features.
+        scale: the constant; small values speed up early training.
     """
 
     def __init__(self, before: int, after: int, scale: float) -> None:
@@ -122,21 +122,21 @@ class ScaledLinear(nn.Linear):
         self.scale = scale
 
     def forward(self, x: Tensor) -> Tensor:
-        """The scaled output."""
+        """Return the scaled output."""
         return self.scale * super().forward(x)
 
 
 def small_cnn(
     classes: int = 10, width: int = 64, stages: int = 2, activation: str = "ReLU", scale: float = 1.0
 ) -> nn.Module:
-    """Two convolutions in each stage, one of them with a shortcut, and a dense layer: CIFAR-10 in minutes on a CPU.
+    """Build a small residual CNN with two convolutions per stage, which trains on CIFAR-10 in minutes on a CPU.
 
     Args:
         classes: number of classes.
-        width: channels of the first stage; each has twice as many as the one before, and half as many rows and columns.
-        stages: how many, up to 4.
-        activation: a class of ``torch.nn``.
-        scale: factor of the logits.
+        width: channels of the first stage; each further stage doubles the channels and halves the resolution.
+        stages: number of stages, up to 4.
+        activation: name of a class in ``torch.nn``.
+        scale: factor for the logits.
     """
 
     def convolution(before: int, after: int, pool: bool = False) -> list[nn.Module]:
@@ -152,7 +152,7 @@ def small_cnn(
 
 
 def mlp(inputs: int = 64, hidden: int = 64, classes: int = 10) -> nn.Module:
-    """Two dense layers.
+    """Build an MLP with one hidden layer.
 
     Args:
         inputs: pixels times channels.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import shutil
 import subprocess
@@ -72,15 +73,70 @@ def test_the_order_of_a_tar_does_not_matter(tmp_path):
     assert all(torch.equal(folder[name], tar[name]) for name in folder)
 
 
-def test_validation_and_test_images_are_not_mixed(tmp_path):
-    write_tree(tmp_path, train=2, held_out=1)
-    write_tree(tmp_path / "more", train=1, held_out=1, split="val")
-    (tmp_path / "more" / "val").rename(tmp_path / "val")
-    with pytest.raises(ValueError, match="must have two splits, got test, train, val"):
-        files.read_tree(tmp_path)
+def split_sizes(data):
+    """Return the number of images that the validation and test loaders of a data module yield."""
+    data.trainer = L.Trainer(accelerator="cpu", logger=False, enable_checkpointing=False)
+    data.prepare_data()
+    data.setup("fit")
+    return tuple(sum(len(labels) for _, labels in loader) for loader in (data.val_dataloader(), data.test_dataloader()))
 
 
-def test_a_changed_tar_is_read_anew(tmp_path):
+def both_readers(root, **options):
+    cache = str(root.parent / "cache")
+    return Cifar10(str(root), cache=cache, **options), ImageNet(str(root), size=8, resize=8, num_workers=0, **options)
+
+
+@pytest.mark.parametrize("folders", ["train valid test", "Training Validation Testing", "a/train a/val a/test"])
+@pytest.mark.parametrize(("held_out", "expected"), [(0, (4, 6)), (3, (3, 6))])
+def test_three_splits_are_trained_validated_and_tested_on(folders, held_out, expected, tmp_path):
+    counts = zip(folders.split(), (5, 2, 3), strict=True)
+    write_images(tmp_path / "data", [f"{split}/{c}/{i}.png" for split, n in counts for c in "ab" for i in range(n)])
+    assert [split_sizes(data) for data in both_readers(tmp_path / "data", held_out=held_out)] == [expected] * 2
+
+
+@pytest.mark.parametrize(
+    ("extra", "warning", "size"),
+    [
+        ("test/unknown/0.png", "test/ has none of the training classes and is ignored; val/ is the test set", 2),
+        ("test/0.png", "Skipping 1 images without a class folder: test/0.png", 2),
+        ("validation/a/0.png", "validation/ is ignored, because val/ is the val split", 2),
+        ("copy/val/a/0.png", r"Merging the splits found in \./, copy/", 3),
+    ],
+)
+def test_images_that_are_ignored_or_merged_cause_a_warning(extra, warning, size, tmp_path):
+    write_images(tmp_path / "data", [extra, *(f"{split}/{c}/0.png" for split in ("train", "val") for c in "ab")])
+    for data in both_readers(tmp_path / "data"):
+        with pytest.warns(UserWarning, match=warning):
+            assert split_sizes(data) == (size, size)
+
+
+def test_images_are_kept_in_memory_if_the_cache_is_not_writable(tmp_path):
+    write_tree(tmp_path, train=1, held_out=1, size=8)
+    (tmp_path / "file").touch()
+    with pytest.warns(UserWarning, match="file/cache cannot be written .* Set data.cache="):
+        assert split_sizes(Cifar10(str(tmp_path), cache=str(tmp_path / "file" / "cache"))) == (4, 4)
+
+
+@pytest.mark.parametrize("kept", [0, 0.5])
+def test_a_truncated_cache_file_is_rebuilt(kept, tmp_path):
+    write_tree(tmp_path / "data", train=1, held_out=1, size=8)
+    data = Cifar10(str(tmp_path / "data"), cache=str(tmp_path / "cache"))
+    expected = data.read()["train_images"].clone()
+    (file,) = (tmp_path / "cache").iterdir()
+    os.truncate(file, int(kept * file.stat().st_size))
+    assert torch.equal(data.read()["train_images"], expected)
+
+
+@pytest.mark.parametrize("name", ["tree.tar", "tree.tar.gz", "tree.tar.xz", "cifar-10-python.tar.gz"])
+def test_a_truncated_archive_is_named(name, tmp_path):
+    write_tree(tmp_path / "tree", train=4, held_out=1)
+    write_tar(tmp_path / "tree", tmp_path / name)
+    os.truncate(tmp_path / name, (tmp_path / name).stat().st_size // 2 + 100)
+    with pytest.raises(ValueError, match=f"{name} is .* truncated"):
+        files.read_cifar10(tmp_path / name)
+
+
+def test_a_changed_tar_is_read_again(tmp_path):
     calls = []
     source = tmp_path / "a.tar"
 
@@ -97,7 +153,7 @@ def test_a_changed_tar_is_read_anew(tmp_path):
     assert len(list((tmp_path / "cache").iterdir())) == 2
 
 
-def test_a_changed_folder_is_read_anew(tmp_path):
+def test_a_changed_folder_is_read_again(tmp_path):
     write_tree(tmp_path / "data", train=1, held_out=1, size=8)
     data = Cifar10(str(tmp_path / "data"), cache=str(tmp_path / "cache"))
     before = data.read()["train_images"].clone()
@@ -135,7 +191,7 @@ def spelled_otherwise(root):
     (root / "Train/bird/0000.jpg").rename(root / "Train/bird/0000.JPEG")
 
 
-@pytest.mark.filterwarnings("ignore:1 files in folders of classes are no images and left out. train/cat/Thumbs.db")
+@pytest.mark.filterwarnings("ignore:Skipping 1 files that are not images. train/cat/Thumbs.db")
 @pytest.mark.parametrize("change", [hidden, linked, deeper, spelled_otherwise])
 def test_trees_as_people_save_them_are_read_as_the_clean_one(change, tmp_path):
     write_tree(tmp_path / "data", train=2, held_out=1, size=8)
@@ -154,7 +210,7 @@ def test_classes_have_their_numbers_from_the_training_images(tmp_path):
     assert files.read_tree(tmp_path)["test_labels"].tolist() == [1, 2, 3]
     assert [label for _, label in ImageNet(str(tmp_path)).found()["val"]] == [1, 2, 3]
     (tmp_path / "train/cat").rename(tmp_path / "train/Cat")
-    with pytest.raises(ValueError, match="classes that train has not: cat"):
+    with pytest.raises(ValueError, match="/val has classes without training images: cat"):
         ImageNet(str(tmp_path)).prepare_data()
 
 
@@ -172,6 +228,46 @@ def test_sixteen_bits_of_grey_are_not_cut_off_and_photographs_stand_upright(tmp_
     turned[0x0112] = 6
     Image.new("RGB", (2, 3)).save(tmp_path / "turned.jpg", exif=turned)
     assert files.decoded("turned", str(tmp_path / "turned.jpg")).size == (3, 2)
+
+
+@pytest.mark.parametrize(
+    ("dtype", "white"), [("uint16", 255), ("uint16", 4095), ("uint16", 65535), ("int32", 2**20 - 1), ("float32", 1)]
+)
+def test_high_depth_images_share_a_scale_that_follows_from_the_data(dtype, white, tmp_path):
+    for split in ("train", "val"):
+        for label, value in (("bright", white), ("dark", white / 5)):
+            (tmp_path / split / label).mkdir(parents=True)
+            Image.fromarray(np.full((8, 8), value, dtype)).save(tmp_path / split / label / "0.tif")
+    assert files.read_tree(tmp_path)["test_images"][:, 0, 0, 0].tolist() == [255, 51]
+    data = ImageNet(str(tmp_path), num_workers=0)
+    data.trainer = L.Trainer(accelerator="cpu", logger=False, enable_checkpointing=False)
+    data.test_transform = lambda image: image.getpixel((0, 0))
+    assert list(data.val_dataloader().dataset) == [((255, 255, 255), 0), ((51, 51, 51), 1)]
+
+
+@pytest.mark.parametrize("value", [-1000, 3, 5000])
+def test_an_image_that_does_not_fit_the_scale_is_named(value, tmp_path):
+    Image.fromarray(np.full((2, 2), value, np.int32)).save(tmp_path / "scan.tif")
+    with pytest.warns(UserWarning, match=f"scan.tif has pixel values from {value} .* clipped or black"):
+        files.decoded("scan.tif", str(tmp_path / "scan.tif"), white=4095)
+
+
+def test_an_image_above_pils_pixel_limit_is_named(tmp_path, monkeypatch):
+    write_images(tmp_path, ["scan.png"])
+    monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", 10)
+    with pytest.raises(ValueError, match=r"scan\.png is too large: .* Scale it down"):
+        files.decoded("scan.png", str(tmp_path / "scan.png"))
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning:PIL")
+@pytest.mark.parametrize("suffix", [".png", ".gif", ".tif", ".webp", ".bmp", ".ppm"])
+def test_a_truncated_image_of_any_format_is_named(suffix, tmp_path):
+    path = tmp_path / f"photo{suffix}"
+    Image.fromarray(np.random.default_rng(0).integers(256, size=(16, 16, 3), dtype=np.uint8)).save(path)
+    content = path.read_bytes()
+    for size in range(0, len(content) * 3 // 4, 23):
+        with pytest.raises(ValueError, match=f"{path.name} cannot be read as an image"):
+            files.decoded(path.name, io.BytesIO(content[:size]))
 
 
 @pytest.mark.parametrize("content", [b"", b"<html>404</html>", None], ids=["empty", "page", "half"])
@@ -460,7 +556,7 @@ def test_a_captured_step_needs_a_gpu_and_no_other_capture(tmp_path):
     with pytest.raises(ValueError, match="capture=True needs a GPU, and the batch is on cpu"):
         fitting.fit(module, datamodule=Digits())
     ddp = L.Trainer(accelerator="cpu", strategy="ddp", devices=1, max_steps=1, logger=False, default_root_dir=tmp_path)
-    with pytest.raises(ValueError, match=r"past DDP's hooks. Use strategy=allreduce"):
+    with pytest.raises(ValueError, match=r"bypasses DDP's hooks. Use strategy=allreduce"):
         ddp.fit(module, datamodule=Digits())
 
 
@@ -517,11 +613,12 @@ def test_photographs_that_are_held_out_are_not_trained_on(tmp_path):
     assert not held["val"] & held["train"]
 
 
+@pytest.mark.filterwarnings("ignore:.*test/ has none of the training classes")
 def test_tiny_imagenet_as_it_comes_is_named(tmp_path):
     write_images(tmp_path, ["train/n01/images/n01_0.png", "val/images/val_0.png", "test/images/test_0.png"])
     (tmp_path / "val/val_annotations.txt").write_text("val_0.png\tn01\t0\t0\t7\t7\n")
     for read in (lambda: files.read_tree(tmp_path), ImageNet(str(tmp_path)).found):
-        with pytest.raises(ValueError, match="as Tiny-ImageNet comes") as error:
+        with pytest.raises(ValueError, match="as in Tiny-ImageNet") as error:
             read()
     sort = str(error.value).split("`")[1]
     subprocess.run(["bash", "-ec", sort], cwd=tmp_path / "val", check=True)
