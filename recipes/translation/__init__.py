@@ -1,4 +1,4 @@
-"""Translation with fairseq: its models, criterion, batches and beam search, under any strategy of Lightning.
+"""Translation with fairseq: its models, criterion, batches and beam search, under any Lightning strategy.
 
 >>> from recipes.translation import RawText, Translation, TranslationData
 """

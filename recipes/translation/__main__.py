@@ -1,12 +1,12 @@
-r"""Makes the data of ``data=wmt16_en_de`` from text.
+r"""Preprocess parallel text for ``data=wmt16_en_de``.
 
     python -m recipes.translation TEXT data/wmt16_en_de
     python -m recipes.translation wmt16_en_de_bpe32k data/wmt16_en_de --encoded --train train.tok.clean.bpe.32000 \
         --valid newstest2013.tok.bpe.32000 --test newstest2014.tok.bpe.32000
 
-The first line takes raw text: ``train.en``, ``train.de``, ``valid.en`` and so on, also as ``.gz``. It is tokenized and
-gets a byte-pair encoding for both languages, then fairseq binarizes it. The second takes the WMT'16 text of fairseq's
-``examples/scaling_nmt``, which comes tokenized and encoded.
+The first command reads raw text (``train.en``, ``train.de``, ``valid.en`` and so on, optionally ``.gz``), tokenizes it,
+learns a joint byte-pair encoding (BPE) and binarizes it with fairseq. The second reads the WMT'16 text of fairseq's
+``examples/scaling_nmt``, which is already tokenized and BPE-encoded.
 """
 
 from __future__ import annotations
@@ -16,37 +16,40 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
+from lightning_slowmo.quantities import count
 from recipes.translation.text import RawText
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Write the folder.
+    """Write the binarized data.
 
     Args:
-        arguments: of the command line.
+        arguments: the command-line arguments.
     """
     parser = argparse.ArgumentParser(
         prog="python -m recipes.translation", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("text", type=Path, help="folder of the text")
-    parser.add_argument("folder", type=Path, help="for the data, which data.root= then names; must not be there yet")
-    parser.add_argument("--source", default="en", metavar="LANGUAGE", help="to translate from; en if left out")
-    parser.add_argument("--target", default="de", metavar="LANGUAGE", help="to translate into; de if left out")
+    add = parser.add_argument
+    add("text", type=Path, help="folder of the text files")
+    add("folder", type=Path, help="output folder, later passed as data.root=; must not exist yet")
+    add("--source", default="en", metavar="LANGUAGE", help="source language, the suffix of its files (default: en)")
+    add("--target", default="de", metavar="LANGUAGE", help="target language, the suffix of its files (default: de)")
     for split in ("train", "valid", "test"):
-        parser.add_argument(f"--{split}", default=split, metavar="NAME", help="of its files, without the language")
-    parser.add_argument("--merges", type=int, default=32000, help="of the byte-pair encoding; 32000 if left out")
-    parser.add_argument("--encoded", action="store_true", help="the text has been tokenized and encoded already")
-    parser.add_argument("--processes", type=int, default=os.cpu_count() or 1, help="all processors if left out")
+        add(f"--{split}", default=split, metavar="NAME", help=f"file name without the language (default: {split})")
+    add("--merges", type=count, default=32000, help="number of BPE merge operations (default: 32000)")
+    add("--encoded", action="store_true", help="the text is already tokenized and BPE-encoded")
+    add("--processes", type=int, default=os.cpu_count() or 1, help="number of processes (default: one per CPU)")
     a = parser.parse_args(arguments)
     folder = a.folder.expanduser().absolute()
     if folder.exists():
-        parser.error(f"{folder} is there already. Remove it, or name another folder.")
+        parser.error(f"{folder} already exists. Remove it, or choose another folder.")
     try:
         text = RawText(a.train, a.valid, a.test, None if a.encoded else a.merges)
         text.write(a.text.expanduser(), a.source, a.target, folder, a.processes)
     except (OSError, ValueError) as error:
         parser.error(str(error))
-    print(f"Written. To train with it: python -m recipes.reproduce wmt16 data.root={folder}")
+    languages = "" if (a.source, a.target) == ("en", "de") else f" data.source={a.source} data.target={a.target}"
+    print(f"Written. To train with it: python -m recipes.reproduce wmt16 data.root={folder}{languages}")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,8 @@
-"""fairseq's binarized translation data for Lightning: batches of so many tokens, sharded by worker."""
+"""A data module for fairseq's binarized translation data, batched by token count and sharded across workers."""
 
 from __future__ import annotations
 
+import struct
 import warnings
 from collections.abc import Callable, Iterator
 from itertools import islice
@@ -18,28 +19,28 @@ from fairseq.data.iterators import EpochBatchIterator
 from fairseq.tasks.translation import TranslationConfig, TranslationTask
 
 from recipes.lines import read_lines
+from recipes.translation.languages import language_code
 from recipes.translation.text import RawText
 
-# fairseq pins memory wherever it loads, which torch has to say something about on machines without a GPU.
+# fairseq always pins memory, and torch warns about that on machines without a GPU.
 warnings.filterwarnings("ignore", ".*'pin_memory' argument is set as true but no accelerator.*")
 
 
 class Batches:
-    """A fairseq epoch iterator as Lightning wants a loader: sized, and with the right epoch.
+    """Adapts fairseq's epoch iterator to Lightning: it has a length and follows the Trainer's epoch.
 
-    fairseq deals the batches of an epoch out to the workers in turn and fills the last turn up with empty batches.
-    For training that turn is left out: each worker has equally many batches, none of them empty, and which sentences
-    are left out changes with each epoch's shuffle. For evaluation everything is seen, and empty batches (``{}``) must
-    be skipped.
+    fairseq assigns batches to the workers round-robin and pads the last round with empty batches. Training drops an
+    incomplete last round, so every worker has the same number of non-empty batches; the dropped sentences change with
+    each epoch's shuffle. Evaluation covers every sentence, and the caller must skip empty batches (``{}``).
 
     Args:
-        iterator: fairseq's iterator, of this worker's shard.
-        epoch: says the present epoch, counted from 0; the order of the batches depends on it. None: always the same
-            order, and all sentences.
-        start: how many batches of the first epoch to leave out, for training that is resumed.
+        iterator: fairseq's iterator over this worker's shard.
+        epoch: a function that returns the current epoch, from 0, which determines the batch order. None selects
+            evaluation: a fixed order and all sentences.
+        start: the number of batches to skip in the first epoch, when resuming.
 
     Raises:
-        ValueError: if training has fewer batches than workers.
+        ValueError: if there are fewer training batches than workers.
     """
 
     def __init__(self, iterator: EpochBatchIterator, epoch: Callable[[], int] | None = None, start: int = 0) -> None:
@@ -70,25 +71,25 @@ class Batches:
 
 
 class TranslationData(L.LightningDataModule):
-    """What ``fairseq-preprocess`` wrote, or raw text that is prepared so first.
+    """The output of ``fairseq-preprocess``, for either direction, or raw text that is preprocessed first.
 
     Args:
-        root: folder of the binarized data (``dict.en.txt``, ``train.en-de.en.bin``, ...), or of the raw text.
-        source: language to translate from.
-        target: language to translate into.
-        text: how to prepare raw text. None: the data in ``root`` are binarized already.
-        max_tokens: at most so many tokens in a batch of a worker, padding included, on either side.
-        test_max_tokens: likewise for validation and test; None: as many as for training.
-        max_length: sentences of more tokens than this, on either side, are left out, and it is said how many; None: of
-            more than a batch or the model takes.
-        batch_multiple: make the number of sentences in a batch a multiple of this, where they are more.
-        num_workers: processes that load data for each worker.
-        seed: of the shuffle; must be equal on all workers.
-        bpe: what joins the pieces of a word in the data, ``"@@ "`` as written by subword-nmt.
+        root: the folder of the binarized data (``dict.en.txt``, ``train.en-de.en.bin``, ...) or of the raw text.
+        source: the source language, spelled as in the file names.
+        target: the target language, spelled as in the file names.
+        text: the preprocessing of raw text; None if the data in ``root`` are already binarized.
+        max_tokens: the maximum number of source or target tokens in a worker's batch, including padding.
+        test_max_tokens: the same limit for validation and test; None uses ``max_tokens``.
+        max_length: the number of tokens above which a sentence pair is skipped, with a warning; None uses the limit of
+            the batch or the model.
+        batch_multiple: the number of sentences in a larger batch is rounded down to a multiple of this.
+        num_workers: the number of DataLoader workers per process.
+        seed: the seed for shuffling, which must be the same on all workers.
+        bpe: the BPE continuation marker; subword-nmt writes ``"@@ "``.
 
     Raises:
-        FileNotFoundError: if the data are not there; says how to get them.
-        ValueError: if ``max_length`` is more than ``max_tokens``.
+        FileNotFoundError: if the data are missing; the message says how to get them.
+        ValueError: if ``max_length`` exceeds ``max_tokens``.
     """
 
     def __init__(
@@ -122,22 +123,22 @@ class TranslationData(L.LightningDataModule):
         self._task: TranslationTask | None = None
         self._train: Batches | None = None
         self._start = 0
-        self._moses = sacremoses.MosesDetokenizer(target)
+        self._moses = sacremoses.MosesDetokenizer(language_code(target))
 
     @property
     def folder(self) -> Path:
-        """Where the binarized data are."""
+        """The folder of the binarized data."""
         return self.root if self.text is None else self.text.folder(self.root, self.source, self.target)
 
     def prepare_data(self) -> None:
-        """Binarize raw text; Lightning calls this on one process of each machine, while the others wait."""
+        """Binarize raw text. Lightning calls this in one process per machine, while the others wait."""
         if self.text is not None:
             self.text.binarize(self.root, self.source, self.target)
         self._check_files()
 
     @property
     def task(self) -> TranslationTask:
-        """What fairseq calls a task: the dictionaries and the data that are open."""
+        """The fairseq task, which holds the dictionaries and the loaded splits."""
         if self._task is None:
             self._check_files()
             config = translation_config(str(self.folder), self.source, self.target)
@@ -145,39 +146,62 @@ class TranslationData(L.LightningDataModule):
         return self._task
 
     def _check_files(self) -> None:
-        folder, pair = self.folder, f"{self.source}-{self.target}"
+        folder = self.folder
         names = [f"dict.{language}.txt" for language in (self.source, self.target)]
-        names += [f"{split}.{pair}.{self.source}.idx" for split in ("train", "valid", "test")]
+        names += [f"{self._prefix(folder, split)}.{self.source}.idx" for split in ("train", "valid", "test")]
         missing = [name for name in names if not (folder / name).is_file()]
         if missing:
             raise FileNotFoundError(
                 f"No {', '.join(missing)} in {folder}. `python -m recipes.translation TEXT {folder} --source "
-                f"{self.source} --target {self.target}` makes them of the text in a folder TEXT. "
-                "examples/scaling_nmt in fairseq's repository says where to get that of WMT'16 English-German; it is "
-                "encoded already, so add --encoded."
+                f"{self.source} --target {self.target}` creates them from the text in a folder TEXT. "
+                "examples/scaling_nmt in fairseq's repository links to the WMT'16 English-German text, which is "
+                "already encoded, so add --encoded."
             )
 
+    def _prefix(self, folder: Path, split: str) -> str:
+        """Return the prefix of a split's files. As in fairseq, files written for the reverse direction work too."""
+        prefixes = f"{split}.{self.source}-{self.target}", f"{split}.{self.target}-{self.source}"
+        return next((each for each in prefixes if (folder / f"{each}.{self.source}.idx").is_file()), prefixes[0])
+
     def setup(self, stage: str) -> None:
-        """Open the data of a stage; they stay on disk and are mapped into memory."""
+        """Memory-map the splits that a stage needs."""
         for split in {"fit": ("train", "valid"), "validate": ("valid",)}.get(stage, ("test",)):
-            self.task.load_dataset(split)
+            self._load(split)
+
+    def _load(self, split: str) -> None:
+        """Load a split. fairseq's own errors for incomplete files omit their names, or occur in mid-epoch."""
+        task, folder = self.task, Path(self.task.cfg.data)
+        prefix = folder / self._prefix(folder, split)
+        for language in (self.source, self.target):
+            for path in (Path(f"{prefix}.{language}.{suffix}") for suffix in ("idx", "bin")):
+                if not path.is_file():
+                    raise FileNotFoundError(f"There is no {path}. Copy it, or preprocess the text again.")
+        try:
+            task.load_dataset(split)
+            dataset = task.dataset(split)
+            dataset[len(dataset) - 1]  # fails if a .bin file is truncated
+        except (AssertionError, ValueError, struct.error) as error:
+            raise ValueError(
+                f"The files {prefix}.* are truncated or not line-aligned ({error}). Copy them again, or preprocess "
+                "the text with `python -m recipes.translation`."
+            ) from None
 
     @property
     def _fit(self) -> L.Trainer:
         if self.trainer is None:
-            raise RuntimeError("Training data belong to a Trainer: use fit(model, datamodule=TranslationData(...)).")
+            raise RuntimeError("The training data need a Trainer: use fit(model, datamodule=TranslationData(...)).")
         return self.trainer
 
     def train_dataloader(self) -> Batches:
-        """This worker's shard of the training data."""
+        """Return this worker's shard of the training data."""
         iterator = self._iterator("train", self.max_tokens)
         self._train = Batches(iterator, epoch=lambda: self._fit.current_epoch, start=self._start)
         self._start = 0
         return self._train
 
     def state_dict(self) -> dict[str, int]:
-        """How many batches of the epoch have been trained on; the same on all workers."""
-        # Lightning asks loaders for a state too, but gives it back too late where a schedule wants the total steps.
+        """Return the number of batches consumed in this epoch, which is the same on all workers."""
+        # Lightning also saves a loader's state, but restores it too late if a schedule needs the total step count.
         done = self._train.position if self._train is not None else 0
         return {"position": done if done < self._fit.num_training_batches else 0}
 
@@ -187,11 +211,11 @@ class TranslationData(L.LightningDataModule):
             self._start = state["position"]
 
     def val_dataloader(self) -> Batches:
-        """This worker's shard of the validation data."""
+        """Return this worker's shard of the validation data."""
         return Batches(self._iterator("valid", self.test_max_tokens))
 
     def test_dataloader(self) -> Batches:
-        """This worker's shard of the test data."""
+        """Return this worker's shard of the test data."""
         return Batches(self._iterator("test", self.test_max_tokens))
 
     def _iterator(self, split: str, max_tokens: int) -> EpochBatchIterator:
@@ -221,15 +245,15 @@ class TranslationData(L.LightningDataModule):
         )
 
     def decode(self, tokens: torch.Tensor, unknown: str = "<unk>") -> str:
-        """The text of a target sentence: pieces joined to words, and Moses' tokens to a sentence."""
+        """Return the text of a target sentence, with BPE removed and Moses tokenization undone."""
         joined = self.task.target_dictionary.string(tokens, bpe_symbol=self.bpe, unk_string=unknown)
         return self._moses.detokenize(joined.split())
 
     def references(self, split: str) -> list[str]:
-        """Human translations of ``"valid"`` or ``"test"``, in the order of the files.
+        """Return the reference translations of ``"valid"`` or ``"test"``, in file order.
 
-        The raw text where it stands beside the binarized data (``test.de``), else what can be put together from the
-        tokens; unknown words of the latter never match.
+        They come from the raw text if the folder of the binarized data contains it (``test.de``). Otherwise they are
+        decoded from the tokens, and their unknown words never match.
         """
         raw = self.folder / f"{split}.{self.target}"
         dataset = self.task.dataset(split)
@@ -242,7 +266,7 @@ class TranslationData(L.LightningDataModule):
 
 
 def translation_config(folder: str, source: str, target: str) -> TranslationConfig:
-    """The configuration of fairseq's task; those of its fields that refer to other configurations are filled in."""
+    """Return the configuration of fairseq's task, with the fields that interpolate other configurations filled in."""
     return TranslationConfig(
         data=folder,
         source_lang=source,

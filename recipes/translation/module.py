@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from recipes.translation.quiet_fairseq import sacrebleu  # isort: skip
+import recipes.translation.quiet_fairseq  # noqa: F401  # isort: skip
 from fairseq.criterions.label_smoothed_cross_entropy import LabelSmoothedCrossEntropyCriterion
 from fairseq.data import Dictionary
 from fairseq.dataclass.configs import GenerationConfig
@@ -24,28 +24,29 @@ from fairseq.tasks.translation import TranslationTask
 
 from recipes.schedules import scheduled
 from recipes.translation.data import TranslationData, translation_config
+from recipes.translation.languages import corpus_bleu
 
 
 class Translation(L.LightningModule):
-    """Trains an architecture of fairseq with label-smoothed cross-entropy, and translates with its beam search.
+    """Trains a fairseq architecture with label-smoothed cross-entropy, and translates with fairseq's beam search.
 
-    Losses are per target token and in bits, as fairseq logs them: ``train/loss`` and ``val/loss`` are label-smoothed,
-    ``val/nll`` is not, and ``val/perplexity`` is 2 to its power. Each worker's gradient is the mean over the tokens of
-    its own batch, where fairseq's data-parallel training divides by the tokens of all workers. BLEU is sacreBLEU's
-    with its defaults, of detokenized text. Use it with :class:`TranslationData`, which has the dictionaries.
+    Losses are in bits per target token, as fairseq logs them: ``train/loss`` and ``val/loss`` are label-smoothed,
+    ``val/nll`` is not, and ``val/perplexity`` is 2 to its power. Each worker normalizes its gradient by the tokens of
+    its own batch, whereas fairseq's data-parallel training divides by the tokens of all workers. BLEU is sacreBLEU on
+    detokenized text, with the tokenizer for the target language. The dictionaries come from :class:`TranslationData`.
 
     Args:
         architecture: a name that is registered with fairseq, such as ``transformer_vaswani_wmt_en_de_big``.
-        optimizer: makes an optimizer of parameters.
-        schedule: ``schedule(optimizer, *, total_steps, steps_per_epoch)`` makes a learning-rate schedule that is
-            stepped with the optimizer; None for a constant rate.
-        settings: fields of the architecture that differ from what its name stands for (``{"dropout": 0.1}``).
-        label_smoothing: probability that is spread over all tokens.
+        optimizer: a function that builds the optimizer from parameters.
+        schedule: a function ``schedule(optimizer, *, total_steps, steps_per_epoch)`` that builds a per-step
+            learning-rate scheduler; None keeps the rate constant.
+        settings: overrides of the architecture's hyperparameters, such as ``{"dropout": 0.1}``.
+        label_smoothing: the probability mass that is spread over all tokens.
         generation: fields of fairseq's ``GenerationConfig`` for the test.
-        val_beam: size of the beam for ``val/bleu``, 1 for greedy search; None to save its time and log none.
+        val_beam: the beam size for ``val/bleu``, 1 for greedy search; None skips BLEU in validation.
 
     Raises:
-        ValueError: if fairseq knows no such architecture, setting of it, or field of the generation.
+        ValueError: if the architecture, or a key of ``settings`` or ``generation``, is unknown to fairseq.
 
     Example:
         >>> model = Translation("transformer_iwslt_de_en", torch.optim.Adam, settings={"dropout": 0.3})
@@ -89,7 +90,7 @@ class Translation(L.LightningModule):
 
     @property
     def data(self) -> TranslationData:
-        """The Trainer's data."""
+        """The Trainer's data module."""
         data = getattr(self.trainer, "datamodule", None)
         if not isinstance(data, TranslationData):
             raise TypeError(
@@ -105,19 +106,19 @@ class Translation(L.LightningModule):
         )
 
     def configure_optimizers(self) -> Any:
-        """The optimizer, and its schedule for as many steps as the Trainer will take."""
+        """Return the optimizer and a schedule that spans the whole run."""
         optimizer = self.optimizer(self.parameters())
         if self.schedule is None:
             return optimizer
         return scheduled(self.trainer, optimizer, self.schedule)
 
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
-        """Add the dictionaries, without which the weights mean nothing."""
+        """Save the dictionaries, which the embeddings depend on."""
         checkpoint["dictionaries"] = dictionary_texts(self.task)
         checkpoint["languages"] = {"source": self.task.cfg.source_lang, "target": self.task.cfg.target_lang}
 
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
-        """Build the network for ``load_from_checkpoint``, and refuse data of other dictionaries."""
+        """Build the network for ``load_from_checkpoint``, or check that the data have the checkpoint's dictionaries."""
         texts, languages = checkpoint["dictionaries"], checkpoint["languages"]
         if self.network is None:
             source, target = (Dictionary.load(StringIO(texts[side])) for side in ("source", "target"))
@@ -129,48 +130,48 @@ class Translation(L.LightningModule):
     # Steps ------------------------------------------------------------------------------------------------------------
 
     def training_step(self, batch: dict[str, Any], batch_idx: int) -> Tensor:
-        """The loss per token of this worker's batch."""
+        """Return the loss per token of this worker's batch."""
         loss, tokens, _ = self.criterion(self.network, batch)
         loss = loss / tokens
         self.log("train/loss", loss.detach() / math.log(2), batch_size=tokens, prog_bar=True)
         return loss
 
     def on_validation_epoch_start(self) -> None:
-        """Nothing has been seen yet."""
+        """Reset the accumulated losses and translations."""
         self._sums = torch.zeros(3, dtype=torch.float64, device=self.device)
         self._translations: list[tuple[int, str]] = []
 
     on_test_epoch_start = on_validation_epoch_start
 
     def validation_step(self, batch: dict[str, Any], batch_idx: int) -> None:
-        """Loss, and a quick translation where that is wanted."""
+        """Accumulate the loss, and translate with ``val_beam`` if it is set."""
         self._evaluate(batch, {"beam": self.val_beam} if self.val_beam else None)
 
     def test_step(self, batch: dict[str, Any], batch_idx: int) -> None:
-        """Loss, and a translation by beam search."""
+        """Accumulate the loss, and translate with beam search."""
         self._evaluate(batch, {})
 
-    def _evaluate(self, batch: dict[str, Any], differently: dict[str, Any] | None) -> None:
+    def _evaluate(self, batch: dict[str, Any], generation: dict[str, Any] | None) -> None:
         if not batch:  # this worker's shard is shorter than others'
             return
         _, tokens, logged = self.criterion(self.network, batch)
         self._sums += torch.stack([logged["loss"], logged["nll_loss"], logged["loss"].new_tensor(tokens)]).double()
-        if differently is not None:
-            best = self.translate(batch, **differently)
+        if generation is not None:
+            best = self.translate(batch, **generation)
             texts = map(self.data.decode, best)
             self._translations += zip(batch["id"].tolist(), texts, strict=True)
 
     def translate(self, batch: dict[str, Any], **generation: Any) -> list[Tensor]:
-        """The best translations of a batch, as tokens on the CPU.
+        """Return the best hypothesis for each sentence of a batch.
 
         Args:
-            batch: as :class:`TranslationData` has it.
-            generation: what to do otherwise than ``self.generation`` says.
+            batch: a batch of :class:`TranslationData`.
+            generation: overrides of ``self.generation``.
 
         Returns:
-            One tensor for each sentence of the batch.
+            One CPU tensor of tokens per sentence.
         """
-        # Made anew each time: it would be a part of the module, and so of its checkpoints, if it were kept.
+        # Rebuilt for each batch: as an attribute it would become a submodule and be saved in checkpoints.
         generator = self.task.build_generator([self.network], Namespace(**self.generation | generation))
         found = self.task.inference_step(generator, [self.network], batch)
         return [hypotheses[0]["tokens"].int().cpu() for hypotheses in found]
@@ -180,7 +181,7 @@ class Translation(L.LightningModule):
         self._log_evaluation("val", "valid")
 
     def on_test_epoch_end(self) -> None:
-        """Likewise for the test."""
+        """Log the losses and BLEU over the shards of all workers."""
         self._log_evaluation("test", "test")
 
     def _log_evaluation(self, name: str, split: str) -> None:
@@ -190,18 +191,18 @@ class Translation(L.LightningModule):
         if name == "test" or self.val_beam:
             logged["bleu"] = self._bleu(split)
         values = {f"{name}/{key}": value for key, value in logged.items()}
-        self.log_dict(values, prog_bar=name == "val", sync_dist=True)  # equal everywhere; Lightning warns without
+        self.log_dict(values, prog_bar=name == "val", sync_dist=True)  # equal on all ranks; avoids a warning
 
     def _bleu(self, split: str) -> float:
-        """BLEU of all workers' translations; sentences that were not translated (in a short test) do not count."""
+        """Collective: return BLEU over all workers' translations, without sentences that a batch limit skipped."""
         translations = dict(gather(self._translations))
         references = self.data.references(split)
         chosen = sorted(translations)
-        return sacrebleu.corpus_bleu([translations[i] for i in chosen], [[references[i] for i in chosen]]).score
+        return corpus_bleu([translations[i] for i in chosen], [references[i] for i in chosen], self.data.target)
 
 
 def check_names(argument: str, given: Mapping[str, Any], known: set[str]) -> None:
-    """Refuse names that fairseq would silently ignore."""
+    """Raise a ValueError for keys that fairseq would silently ignore."""
     unknown = sorted(set(given) - known)
     if unknown:
         close = sorted({match for name in unknown for match in get_close_matches(name, known)})
@@ -210,7 +211,7 @@ def check_names(argument: str, given: Mapping[str, Any], known: set[str]) -> Non
 
 
 def gather(items: list[Any]) -> list[Any]:
-    """The items of all workers, the same list on each of them."""
+    """Collective: all-gather and concatenate the items of all workers."""
     if not (dist.is_available() and dist.is_initialized()):
         return items
     everyone: list[Any] = [None] * dist.get_world_size()
@@ -219,7 +220,7 @@ def gather(items: list[Any]) -> list[Any]:
 
 
 def dictionary_texts(task: TranslationTask) -> dict[str, str]:
-    """The dictionaries as fairseq writes them to files."""
+    """Return the dictionaries in fairseq's file format."""
     texts = {"source": StringIO(), "target": StringIO()}
     task.source_dictionary.save(texts["source"])
     task.target_dictionary.save(texts["target"])

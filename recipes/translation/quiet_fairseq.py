@@ -1,11 +1,10 @@
-"""Imports fairseq once: with a clear error where that fails, and without what the import does to others.
+"""Import fairseq with a clear error if that fails, and undo the side effects of the import.
 
-Some of fairseq's modules call ``logging.basicConfig``, even at DEBUG; every library of the process would then write all
-that it has to say. And fairseq stores its own configurations with Hydra under names such as ``optimizer/adam``, against
-which Hydra would from then on, in the second run of a sweep, validate files of the same names in ``conf/``.
+Some fairseq modules call ``logging.basicConfig``, even at level DEBUG, which would enable debug output for every
+library. fairseq also registers Hydra configs under names such as ``optimizer/adam``; from the second job of a sweep on,
+Hydra would validate the files of the same names in ``conf/`` against them.
 
-It also compiles a few functions with ``torch.jit.script``, which torch has no more since 2.16. They are plain Python,
-and stay so then.
+fairseq decorates a few functions with ``torch.jit.script``, which torch 2.16 removed. They then run as plain Python.
 """
 
 import copy
@@ -28,7 +27,7 @@ _scripts = hasattr(torch.jit, "script")
 if not _scripts:
     torch.jit.script = lambda function: function  # type: ignore[attr-defined]
 try:
-    with warnings.catch_warnings():  # deprecated calls of fairseq's own, of which who translates can do nothing
+    with warnings.catch_warnings():  # deprecation warnings within fairseq, which users cannot act on
         if not sys.warnoptions:
             warnings.simplefilter("ignore")
         import fairseq
@@ -42,9 +41,9 @@ except Exception as error:
             f"Translation needs fairseq, sacrebleu, sacremoses and subword-nmt, but {error.name!r} cannot be imported. "
             "Install them with: pip install 'lightning-slowmo[translation]'"
         ) from error
-    raise ImportError(  # a part of a package, say, that a newer one has no more
-        f"Translation needs fairseq, which does not fit torch {torch.__version__} and numpy {numpy.__version__}: "
-        f"{type(error).__name__}: {error}. Install earlier versions of these."
+    raise ImportError(  # for example, fairseq imports a submodule that a newer torch has removed
+        f"Translation needs fairseq, which is incompatible with torch {torch.__version__} and numpy "
+        f"{numpy.__version__}: {type(error).__name__}: {error}. Install older versions of them."
     ) from error
 finally:
     if not _scripts:

@@ -1,7 +1,7 @@
-"""From raw parallel text to fairseq's binarized format, once, into a cache.
+"""Preprocess raw parallel text into fairseq's binarized format, and cache the result.
 
-Moses tokenization, one byte-pair encoding for both languages (Sennrich et al. 2016), and ``fairseq-preprocess`` with a
-joined dictionary: what the translation papers do, so that their binarized data and ours are read by the same code.
+The pipeline is the one of the translation papers: Moses tokenization, a joint byte-pair encoding (Sennrich et al. 2016)
+and ``fairseq-preprocess`` with a joined dictionary. The same code therefore reads their binarized data and ours.
 """
 
 from __future__ import annotations
@@ -21,22 +21,23 @@ from subword_nmt.apply_bpe import BPE
 from subword_nmt.learn_bpe import learn_bpe
 
 from recipes.lines import read_pairs, read_text
+from recipes.translation.languages import language_code
 
-FORMAT = 2
-"""Counts changes of what is written, so that older caches are not read."""
+FORMAT = 3
+"""Version of the preprocessed data; raising it invalidates older cache folders."""
 
 
 @dataclass(frozen=True)
 class RawText:
-    """Text in files such as ``train.en.gz`` and ``train.de.gz``, one sentence a line, and what is made of it.
+    """Parallel text in files such as ``train.en.gz`` and ``train.de.gz``, one sentence per line, and its preprocessing.
 
     Args:
-        train: name of the training files, without language and ``.gz``; they may also be uncompressed.
-        valid: likewise for validation.
-        test: likewise for the test.
-        merges: operations of the byte-pair encoding, learned on both languages of the training text; None for text that
-            has been tokenized and encoded already.
-        cache: folder for the results, one sub-folder for each text and setting; ``~`` is the home.
+        train: the name of the training files, without the language and the optional ``.gz``.
+        valid: the name of the validation files.
+        test: the name of the test files.
+        merges: the number of BPE merge operations, learned jointly on both sides of the training text; None if the
+            text is already tokenized and encoded.
+        cache: the cache folder, with one subfolder for each text and setting.
 
     Example:
         >>> RawText(test="test2016").binarize("multi30k", "en", "de")
@@ -54,11 +55,11 @@ class RawText:
             raise ValueError(f"merges must be a whole number of at least 1, got {self.merges!r}.")
 
     def files(self, root: str | Path, source: str, target: str) -> dict[str, Path]:
-        """The six files, by ``<split>.<language>``.
+        """Return the paths of the six files, keyed by ``<split>.<language>``.
 
         Raises:
-            FileNotFoundError: if some are missing; names them.
-            ValueError: if one is there twice, with other text.
+            FileNotFoundError: if files are missing; the message names them.
+            ValueError: if a file exists both compressed and uncompressed, with different text.
         """
         found, missing = {}, []
         for split in ("train", "valid", "test"):
@@ -83,39 +84,46 @@ class RawText:
         return found
 
     def folder(self, root: str | Path, source: str, target: str) -> Path:
-        """Where the binarized data are or will be; the name tells different text and settings apart."""
+        """Return the cache folder for this text and these settings; it may not exist yet."""
         digest = hashlib.sha256(json.dumps([FORMAT, source, target, self.merges]).encode())
         for name, path in sorted(self.files(root, source, target).items()):
             digest.update(name.encode() + hashlib.sha256(path.read_bytes()).digest())
         return Path(self.cache).expanduser().absolute() / f"{source}-{target}-{digest.hexdigest()[:16]}"
 
     def binarize(self, root: str | Path, source: str, target: str) -> Path:
-        """Prepare the data unless the cache has them. Several processes may do so at the same time.
+        """Preprocess the text unless it is cached. Several processes may call this concurrently.
 
         Args:
-            root: folder of the raw files.
-            source: language to translate from, the ending of its files.
-            target: language to translate into.
+            root: the folder of the raw files.
+            source: the source language, which is the suffix of its files.
+            target: the target language.
 
         Returns:
-            A folder as ``fairseq-preprocess`` writes it, beside which the raw validation and test text is kept, for
-            BLEU is measured against that.
+            A folder in the format of ``fairseq-preprocess``, with the raw validation and test text as BLEU references.
+
+        Raises:
+            OSError: if the cache is not writable.
         """
         folder = self.folder(root, source, target)
         if not folder.is_dir():
-            rank_zero_info(f"Tokenizing and binarizing the text of {root} into {folder}, once.")
-            self.write(root, source, target, folder)
+            rank_zero_info(f"Tokenizing and binarizing the text of {root} into {folder}.")
+            try:
+                self.write(root, source, target, folder)
+            except OSError as error:  # computing the folder's name has already read the text files
+                raise OSError(
+                    f"The cache {folder.parent} cannot be written ({error}). Set data.text.cache= to a writable folder."
+                ) from None
         return folder
 
     def write(self, root: str | Path, source: str, target: str, folder: Path, processes: int = 1) -> None:
-        """Prepare the data in a folder that is not there yet, as :meth:`binarize` does in the cache.
+        """Preprocess the text into a new folder.
 
         Args:
-            root: as for :meth:`binarize`.
-            source: as for :meth:`binarize`.
-            target: as for :meth:`binarize`.
-            folder: for the result; it appears whole or not at all.
-            processes: that fairseq reads the text with.
+            root: the folder of the raw files.
+            source: the source language, which is the suffix of its files.
+            target: the target language.
+            folder: the output folder, which is created atomically.
+            processes: the number of processes for ``fairseq-preprocess``.
         """
         folder.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=folder.parent, prefix=".unfinished-") as unfinished:
@@ -123,7 +131,7 @@ class RawText:
             try:
                 made.rename(folder)
             except OSError:
-                if not folder.is_dir():  # else another process was faster, with the same result
+                if not folder.is_dir():  # otherwise another process has written the same result first
                     raise
 
     def _make(self, files: dict[str, Path], folder: Path, source: str, target: str, processes: int) -> Path:
@@ -138,7 +146,7 @@ class RawText:
             for name in pieces:
                 if not name.startswith("train."):
                     _write(made / name, pieces[name])
-                moses = sacremoses.MosesTokenizer(name.rpartition(".")[2])
+                moses = sacremoses.MosesTokenizer(language_code(name.partition(".")[2]))
                 pieces[name] = [moses.tokenize(line, return_str=True, escape=False) for line in pieces[name]]
             codes = StringIO()
             training = [line for language in (source, target) for line in pieces[f"train.{language}"]]
@@ -157,7 +165,8 @@ class RawText:
 
 
 def _write(path: Path, lines: list[str]) -> None:
-    path.write_text("".join(line + "\n" for line in lines), encoding="utf-8")
+    """Write one sentence per line, collapsing white space: fairseq would end a line at a carriage return."""
+    path.write_text("".join(" ".join(line.split()) + "\n" for line in lines), encoding="utf-8")
 
 
 def fairseq_preprocess(*arguments: str) -> None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import gzip
+import os
 import random
 import re
+import shutil
 import sys
 from pathlib import Path
 from typing import Any
@@ -258,7 +260,7 @@ def test_one_command_makes_the_data_that_an_error_asks_for(folder, capsys):
     assert len(names) == 14
     assert all((made / name).read_bytes() == (folder / "binarized" / name).read_bytes() for name in names)
     for arguments, message in (
-        ([str(folder), str(made)], "is there already"),
+        ([str(folder), str(made)], "already exists"),
         ([str(folder), str(folder / "elsewhere"), "--test", "newstest"], r"No newstest\.en\.gz, newstest\.de\.gz in"),
     ):
         with pytest.raises(SystemExit):
@@ -316,7 +318,7 @@ def test_bleu_is_that_of_sacrebleu_for_all_test_sentences_against_the_raw_text(w
         assert worker["tested"]["test/loss"] > worker["tested"]["test/nll"] > 0
 
 
-def test_resumed_training_goes_on_with_the_next_batch_to_the_same_weights(workers):
+def test_resumed_training_continues_with_the_next_batch_to_the_same_weights(workers):
     for worker in workers:
         assert worker["resumed ids"] == worker["ids"][worker["stop"] :]
         assert worker["resumed weights"] == worker["weights"]
@@ -423,6 +425,112 @@ def test_references_come_from_the_tokens_where_there_is_no_raw_text(folder):
     assert data.references("test") == raw
 
 
+# Other languages, and files as people have them -----------------------------------------------------------------------
+
+
+def preprocess(folder: Path, sides: dict[str, list[str]], *options: str) -> Any:
+    """Run the preprocessing command with the same sentences in every split, and return the loaded data module."""
+    from recipes.translation import TranslationData
+    from recipes.translation.__main__ import main
+
+    for split in SIZES:
+        for language, lines in sides.items():
+            (folder / f"{split}.{language}").write_bytes("".join(line + "\n" for line in lines).encode())
+    source, target = sides
+    main([str(folder), str(folder / "data"), "--source", source, "--target", target, "--processes", "1", *options])
+    data = TranslationData(folder / "data", source, target)
+    data.setup("test")
+    return data
+
+
+@pytest.mark.parametrize("options", [["--encoded"], ["--merges", "20"]], ids=["encoded", "raw"])
+def test_white_space_within_a_line_does_not_misalign_pairs(options, tmp_path):
+    spaces = "\r\t\x0b\x0c\x1c\x85\u2028\u2029\u3000"
+    english = [f"house{space}number {n}" for n, space in enumerate(spaces)]
+    data = preprocess(tmp_path, {"en": english, "de": [f"Haus {n}" for n in range(len(spaces))]}, *options)
+    pairs = data.task.dataset("test")
+    found = [(data.decode(pairs.src[n]), data.decode(pairs.tgt[n])) for n in range(len(pairs))]
+    assert found == [(f"house number {n}", f"Haus {n}") for n in range(len(spaces))]
+
+
+SENTENCES = {
+    "en": ["The dog's owner didn't see it.", "She isn't here, and he won't wait."],
+    "fr": ["L'homme n'a pas dit qu'il part.", "Aujourd'hui, c'est l'été qu'elle préfère."],
+    "zh": ["我们今天去市场买新鲜的蔬菜和水果。", "这本书讲的是一个小村庄的历史。"],
+    "ja": ["今日は市場へ新鮮な野菜を買いに行きます。", "この本は小さな村の歴史について書いています。"],
+    "th": ["วันนี้เราไปตลาดเพื่อซื้อผักสด", "หนังสือเล่มนี้เล่าเรื่องหมู่บ้านเล็ก"],
+}
+
+
+@pytest.mark.filterwarnings("ignore:BLEU for data.target")
+@pytest.mark.parametrize(
+    ("name", "language"),
+    [("en_US", "en"), ("EN", "en"), ("eng_Latn", "en"), ("fr-FR", "fr"), ("zh_CN", "zh"), ("th", "th")],
+)
+def test_a_perfect_translation_has_bleu_100_however_the_language_is_named(name, language, tmp_path):
+    from recipes.translation.languages import corpus_bleu
+
+    data = preprocess(tmp_path, {"de": ["Ein Haus.", "Ein Hund."], name: SENTENCES[language]}, "--merges", "10")
+    translations = [data.decode(tokens) for tokens in data.task.dataset("test").tgt]
+    assert corpus_bleu(translations, data.references("test"), name) == pytest.approx(100)
+
+
+@pytest.mark.parametrize(
+    ("name", "language", "tokenizer"),
+    [("zh", "zh", "zh"), ("zho_Hans", "zh", "zh"), ("tgt", "zh", "char"), ("th", "th", "char"), ("fr", "fr", "13a")],
+)
+def test_bleu_uses_a_tokenizer_that_can_split_the_target_language(name, language, tokenizer, recwarn):
+    from recipes.translation.languages import corpus_bleu, sacrebleu
+
+    references = [f"{sentence} (2024)" for sentence in SENTENCES[language]]  # "zh" and "char" split digits differently
+    translations = [sentence[:3] + sentence[4:] for sentence in references]
+    expected = sacrebleu.corpus_bleu(translations, [references], tokenize=tokenizer).score
+    assert corpus_bleu(translations, references, name) == expected > 50
+    assert any("tokenizer 'char'" in str(warning.message) for warning in recwarn) == (tokenizer == "char")
+
+
+def test_japanese_without_mecab_is_scored_by_characters_with_a_warning(monkeypatch):
+    from recipes.translation.languages import corpus_bleu
+
+    monkeypatch.setattr("sacrebleu.tokenizers.tokenizer_ja_mecab.MeCab", None)
+    with pytest.warns(UserWarning, match=r"tokenizer 'char'.*pip install 'sacrebleu\[ja\]'"):
+        assert corpus_bleu([sentence[1:] for sentence in SENTENCES["ja"]], SENTENCES["ja"], "ja_JP") > 90
+
+
+def test_binarized_data_serve_both_directions(folder):
+    from recipes.translation import TranslationData
+
+    data = TranslationData(folder / "binarized", source="de", target="en")
+    data.prepare_data()
+    data.setup("test")
+    assert data.references("test") == gzip.decompress((folder / "raw/test.en.gz").read_bytes()).decode().splitlines()
+
+
+@pytest.mark.parametrize("name", ["test.en-de.de.bin", "test.en-de.de.idx", "test.en-de.en.bin"])
+@pytest.mark.parametrize("kept", [None, 0, 0.5], ids=["missing", "empty", "truncated"])
+@pytest.mark.filterwarnings("ignore:Exception ignored in.*MMapIndexedDataset")  # fairseq's __del__ after the failure
+def test_an_incomplete_copy_of_binarized_data_is_named(name, kept, folder, tmp_path):
+    from recipes.translation import TranslationData
+
+    path = shutil.copytree(folder / "binarized", tmp_path / "copy") / name
+    if kept is None:
+        path.unlink()
+    else:
+        os.truncate(path, int(kept * path.stat().st_size))
+    with pytest.raises((FileNotFoundError, ValueError), match=r"copy/test\.en-de\..* Copy"):
+        TranslationData(tmp_path / "copy").setup("test")
+
+
+def test_an_unwritable_cache_names_its_option(folder):
+    from recipes.translation import RawText
+
+    with pytest.raises(OSError, match=r"train\.en/cache cannot be written .* Set data\.text\.cache="):
+        RawText(merges=5, cache=str(folder / "train.en" / "cache")).binarize(folder / "raw", "en", "de")
+
+
+# Importing fairseq ----------------------------------------------------------------------------------------------------
+
+
 def import_it(rank: int, folder: str, conf: str) -> tuple[list[bool], str]:
     import logging
     import warnings
@@ -465,8 +573,11 @@ def train_with(rank: int, folder: str, fairseq: str) -> str:
     ("fairseq", "message"),
     [
         ("import not_there", "'not_there' cannot be imported. Install them with: pip install"),
-        ("import torch; torch.gone", "does not fit torch .*AttributeError: module 'torch' has no attribute 'gone'"),
-        ("import torch.gone", "does not fit torch .*No module named 'torch.gone'"),
+        (
+            "import torch; torch.gone",
+            "is incompatible with torch .*AttributeError: module 'torch' has no attribute 'gone'",
+        ),
+        ("import torch.gone", "is incompatible with torch .*No module named 'torch.gone'"),
     ],
 )
 def test_where_fairseq_cannot_be_imported_one_sentence_says_so(fairseq, message, tmp_path):
