@@ -50,7 +50,7 @@ from benchmarks.contenders import row_of, rows
 from benchmarks.network import Network, Unavailable, check, enter, interface_bytes
 from benchmarks.processes import run_trainers, waited
 from benchmarks.sizes import MODELS, Nothing, Paused
-from lightning_slowmo.communication.links import plan
+from lightning_slowmo.communication.cost_model import plan
 from lightning_slowmo.quantities import bandwidth, duration
 
 LEAST_WARMUP = 4

@@ -22,7 +22,7 @@ from lightning_slowmo import quantities
 from lightning_slowmo.algorithms.all_reduce import AllReduce
 from lightning_slowmo.algorithms.base import Algorithm
 from lightning_slowmo.checks import check_integer
-from lightning_slowmo.communication.links import HIDDEN, RECOMMENDED, seconds
+from lightning_slowmo.communication.cost_model import HIDDEN, RECOMMENDED, seconds
 from lightning_slowmo.communication.workers import SyncError
 from lightning_slowmo.presets import configuration
 from lightning_slowmo.strategies.simulated import SimulatedStrategy
@@ -245,7 +245,7 @@ def compare(
         ddp_seconds = ddp_seconds or watch.step
         slower = max(1, watch.step / ddp_seconds)  # by compression and outer steps
         computing = slower * (alone or ddp_seconds / workers)
-        hidden = HIDDEN["ddp"] if name == "ddp" else algorithm.hidden
+        hidden = HIDDEN["ddp"] if name == "ddp" else algorithm.overlap_steps
         how = algorithm.messages(workers)[0], made / max(total.count, 1), hidden
         link = sum(p.numel() for p in copy.parameters()), workers, rate, delay
         minutes = made * seconds(computing, total.bytes_sent / made, *how, *link) / 60

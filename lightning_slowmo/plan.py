@@ -17,8 +17,8 @@ from collections.abc import Callable, Sequence
 from statistics import fmean
 from typing import Any
 
-from lightning_slowmo.communication.links import EXCHANGES, HIDDEN, KEPT, RECOMMENDED, TRAFFIC, plan, seconds  # noqa: F401  (programs find all of them here)
-from lightning_slowmo.earlier import flags
+from lightning_slowmo.communication.cost_model import EXCHANGES, HIDDEN, KEPT, RECOMMENDED, TRAFFIC, plan, seconds  # noqa: F401  (programs find all of them here)
+from lightning_slowmo.compat import flags
 from lightning_slowmo.quantities import bandwidth, count, duration, latency
 
 PRESETS = TRAFFIC
@@ -99,7 +99,7 @@ def try_out(algorithm: Any) -> tuple[float, float]:
             engine.after_backward()
             optimizer.step()
             engine.after_step()
-            kept = [(running.state, getattr(running, "on_their_way", ())) for running in engine._running()]
+            kept = [(runtime.state, getattr(runtime, "on_their_way", ())) for runtime in engine.all_runtimes()]
             most = max(most, sum(t.nbytes for t in tree_leaves(kept) if isinstance(t, torch.Tensor)))
         count = sum(p.numel() for p in parameters)
         return (workers.sent - before) / steps / count, most / 4 / count
@@ -120,7 +120,7 @@ def plan_of(
     every = getattr(getattr(algorithm, "base", None) or algorithm, "sync_every", 1)  # the base exchanges more often
     link = params, workers, bandwidth, latency
     between = every // parts(every, getattr(algorithm, "fragments", 1))
-    return {"step": seconds(step, sent, messages, between, algorithm.hidden, *link), "sent": sent, "kept": kept}
+    return {"step": seconds(step, sent, messages, between, algorithm.overlap_steps, *link), "sent": sent, "kept": kept}
 
 
 def measure(given: argparse.Namespace) -> int:

@@ -55,11 +55,13 @@ def latency(text: str) -> float:
 
 def duration(text: str) -> float:
     """Seconds, from milliseconds where a number from 1 on has no unit: ``170``, ``170ms``, ``0.17s``."""
-    units = SECONDS | {"": 1e-3}
+    runtimes = SECONDS | {"": 1e-3}
     match = NUMBER.fullmatch(text.strip())
     if match and not match[2] and 0 < float(match[1]) < 1:  # most likely seconds
         raise Unreadable(f"must have a unit where it is below 1: {text.strip()}s or {text.strip()}ms")
-    return _read(text, lambda unit: units.get(unit.lower()), "above 0, of milliseconds or with a unit of us, ms or s")
+    return _read(
+        text, lambda unit: runtimes.get(unit.lower()), "above 0, of milliseconds or with a unit of us, ms or s"
+    )
 
 
 def count(text: str) -> int:

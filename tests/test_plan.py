@@ -13,7 +13,7 @@ import torch
 
 from lightning_slowmo import PRESETS, Engine, Stages, Workers, together
 from lightning_slowmo.algorithms.schedules import parts
-from lightning_slowmo.communication.links import AT_FIRST, EXCHANGES, HIDDEN, KEPT, PARTS, TRAFFIC, plan
+from lightning_slowmo.communication.cost_model import AT_FIRST, EXCHANGES, HIDDEN, KEPT, PARTS, TRAFFIC, plan
 from lightning_slowmo.plan import main, plan_of, written
 
 QUICK = ("slowmo", "iso_loco", "lean", "qprsgd", "sparse_loco", "apmsqueeze")
@@ -25,7 +25,7 @@ COMMAND = ["--params", "25.6M", "--step-ms", "170", "--workers", "32", "--bandwi
 def test_the_table_says_of_presets_what_they_say_themselves():
     for name, algorithm in PRESETS.items():
         assert EXCHANGES[TRAFFIC[name][1]](8) == algorithm.messages(8), name
-        assert HIDDEN.get(name, 0) == algorithm.hidden, name
+        assert HIDDEN.get(name, 0) == algorithm.overlap_steps, name
         periods = getattr(algorithm, "sync_every", None)
         assert PARTS.get(name, 1) == parts(periods, getattr(algorithm, "fragments", 1)), name
         if isinstance(periods, Stages):

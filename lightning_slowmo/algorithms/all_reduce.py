@@ -53,7 +53,7 @@ class AveragedGradients(Running):
         super().__init__(optimizer, workers)
         self.later, self.until = later, until
 
-    def now(self) -> Running:
+    def active_phase(self) -> Running:
         """This, and after ``until`` steps what takes over."""
         if self.later is None or self.steps < self.until:
             return self
@@ -72,7 +72,7 @@ class AveragedGradients(Running):
 
 def bind(algorithm: Algorithm, optimizer: Optimizer, workers: Workers) -> Running:
     """Make what runs on one optimizer; with :class:`~lightning_slowmo.PostLocal`, gradients are averaged at first."""
-    running, schedule = algorithm.bind(optimizer, workers), getattr(algorithm, "sync_every", None)
+    runtime, schedule = algorithm.bind(optimizer, workers), getattr(algorithm, "sync_every", None)
     if not isinstance(schedule, PostLocal):
-        return running
-    return AveragedGradients(optimizer, workers, running, schedule.start).now()
+        return runtime
+    return AveragedGradients(optimizer, workers, runtime, schedule.start).active_phase()

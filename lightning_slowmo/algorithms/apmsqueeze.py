@@ -24,8 +24,8 @@ from torch.optim import Adam, Optimizer
 from lightning_slowmo.algorithms.all_reduce import average_gradients
 from lightning_slowmo.algorithms.base import Algorithm, Running
 from lightning_slowmo.checks import check_integer, check_number
-from lightning_slowmo.communication.buckets import Bucket, buckets, norms, trainable, values
-from lightning_slowmo.communication.means import CompressedMean
+from lightning_slowmo.communication.buckets import Bucket, buckets, local_tensor, norms, trainable
+from lightning_slowmo.communication.compressed_all_reduce import CompressedMean
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, Sign
 
@@ -142,13 +142,13 @@ class SqueezedAdam(Running):
         if self.pending % (round(1 / (1 - beta[self.late[0]])) if steps == "auto" else steps):
             return False
         known = [p for p in self.late if adam.get(p)]
-        v = {p: values(adam[p]["exp_avg_sq"]) / (1 - beta[p] ** float(adam[p]["step"])) for p in known}
+        v = {p: local_tensor(adam[p]["exp_avg_sq"]) / (1 - beta[p] ** float(adam[p]["step"])) for p in known}
         norm = torch.tensor([sum(float(v_p.sum()) for v_p in v.values())])
         before, self.norm = self.norm, float(self.workers.gather_numbers(norm)()[0])
         if not self.norm or (steps == "auto" and 0.96 * max(before, self.norm) >= min(before, self.norm)):
             return False
         for p in self.late:
-            v_p = v.get(p, torch.zeros_like(values(p)))
+            v_p = v.get(p, torch.zeros_like(local_tensor(p)))
             floor = self.config.floor if p.numel() >= self.config.uncompressed_below else 0
             self.state[p]["v"] = torch.where(v_p > 0, v_p.clamp(min=v_p.mean() * floor**2), 0)
         return True

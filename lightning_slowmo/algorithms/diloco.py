@@ -11,7 +11,7 @@ from lightning_slowmo.algorithms.base import Algorithm, Running
 from lightning_slowmo.algorithms.outer_loop import OuterLoop, OuterOptimizer, growing, split_ramp
 from lightning_slowmo.algorithms.schedules import Ramp, Schedule, check_momentum, check_sync_every, parts
 from lightning_slowmo.checks import check_rate
-from lightning_slowmo.communication.means import CompressedMean
+from lightning_slowmo.communication.compressed_all_reduce import CompressedMean
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor
 

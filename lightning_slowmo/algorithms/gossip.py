@@ -26,7 +26,7 @@ from torch.optim import Optimizer
 from lightning_slowmo.algorithms.base import Algorithm, Running
 from lightning_slowmo.algorithms.schedules import Schedule
 from lightning_slowmo.checks import check_integer
-from lightning_slowmo.communication.buckets import Bucket, buckets, pipeline, trainable, values
+from lightning_slowmo.communication.buckets import Bucket, buckets, local_tensor, pipeline, trainable
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.topology import make
 
@@ -127,7 +127,7 @@ class PushSum(Running):
             self.overlap > 0 or not self.topology.doubly_stochastic or not self.adapt_first
         )
         self.w = np.ones(workers.size)
-        self.on_their_way: deque[tuple[np.ndarray, Messages]] = deque()
+        self.in_flight: deque[tuple[np.ndarray, Messages]] = deque()
 
     def start(self) -> None:
         """Take the parameters for z."""
@@ -139,8 +139,8 @@ class PushSum(Running):
         P = self.topology.weights(self.syncs)
         p_ii, to, sources = self.topology.exchange(self.workers.rank, self.syncs)
         w, leaving = P.diagonal() * self.w, Messages()
-        self.on_their_way.append((P @ self.w - w, leaving))
-        raised, arriving = self.on_their_way.popleft() if len(self.on_their_way) > self.overlap else (0 * w, {})
+        self.in_flight.append((P @ self.w - w, leaving))
+        raised, arriving = self.in_flight.popleft() if len(self.in_flight) > self.overlap else (0 * w, {})
         w += raised  # w_i = sum_j p_ij w_j
 
         def mix(bucket: Bucket) -> Callable[[], None]:
@@ -184,24 +184,24 @@ class PushSum(Running):
         """Let the parameters hold the sum of all x over n, messages on their way included."""
         for bucket in buckets(trainable(self.optimizer)):
             x, d = self._split(bucket)
-            bucket.write(sum((self._others(*late, bucket) for late in self.on_their_way), x.add_(d)))
+            bucket.write(sum((self._others(*late, bucket) for late in self.in_flight), x.add_(d)))
         super().mean()
 
     def after_lone_step(self) -> None:
         """Move all mass that is this worker's as far as its parameters were moved, also that on its way here."""
         for bucket in buckets(trainable(self.optimizer)) if self.keeps_z else ():
             _, move = self._split(bucket)
-            for raised, messages in self.on_their_way:
+            for raised, messages in self.in_flight:
                 if tuple(bucket.parameters) in messages:
                     messages[tuple(bucket.parameters)]().add_(move, alpha=float(raised[self.workers.rank]))
             self.slow_bucket(bucket, "z").write(bucket.read())
 
     def restart(self) -> None:
         """Begin anew from the present parameters, with w = 1."""
-        for _, messages in self.on_their_way:
+        for _, messages in self.in_flight:
             for total in messages.values():
                 total()
-        self.w, self.on_their_way = np.ones(self.workers.size), deque()
+        self.w, self.in_flight = np.ones(self.workers.size), deque()
         self.syncs += min(self.pending, 1)  # a mean in place of a round counts as one
         super().restart()
 
@@ -214,7 +214,7 @@ class PushSum(Running):
             saved["w"] = self.w.tolist()
             saved["on_their_way"] = [
                 (raised.tolist(), [([names[p] for p in known], total()) for known, total in messages.items()])
-                for raised, messages in self.on_their_way
+                for raised, messages in self.in_flight
             ]
         return saved
 
@@ -227,6 +227,6 @@ class PushSum(Running):
         for raised, messages in saved.get("on_their_way", ()):
             arrived = {tuple(parameters[name] for name in known): total for known, total in messages}
             late: Messages = {
-                known: cache(partial(total.to, values(known[0]).device)) for known, total in arrived.items()
+                known: cache(partial(total.to, local_tensor(known[0]).device)) for known, total in arrived.items()
             }
-            self.on_their_way.append((np.array(raised), late))
+            self.in_flight.append((np.array(raised), late))

@@ -12,7 +12,7 @@ from lightning_slowmo.algorithms.gossip import Gossip, PushSum
 from lightning_slowmo.algorithms.schedules import Schedule, check_sync_every
 from lightning_slowmo.checks import check_integer, check_number, check_rate
 from lightning_slowmo.communication.buckets import Bucket
-from lightning_slowmo.communication.links import EXCHANGES
+from lightning_slowmo.communication.cost_model import EXCHANGES
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.topology import make
 
@@ -77,7 +77,7 @@ class Pairs(PushSum):
 
     def _adopt(self, bucket: Bucket, mean: Tensor) -> None:
         phi, m = self.slow_bucket(bucket, "z").read().to(mean.device), self.vector(bucket, "m", mean)
-        if self.disturbed:  # phi may be far from weights that were set by hand
+        if self.externally_modified:  # phi may be far from weights that were set by hand
             phi, m = mean.clone(), m.zero_()
         m.mul_(self.mu).add_(mean.sub_(phi), alpha=self.eta)  # m_i = mu m_i + eta (mean_G x_j - phi_i)
         super()._adopt(bucket, phi.add_(m))  # phi_i = phi_i + m_i and x_i = phi_i

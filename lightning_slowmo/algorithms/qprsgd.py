@@ -13,7 +13,7 @@ from lightning_slowmo.algorithms.gossip import to_peers
 from lightning_slowmo.algorithms.outer_loop import OuterLoop
 from lightning_slowmo.algorithms.schedules import Schedule
 from lightning_slowmo.algorithms.squarm import CompressedGossip, _check
-from lightning_slowmo.communication.means import CompressedMean, Message
+from lightning_slowmo.communication.compressed_all_reduce import CompressedMean, Message
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import QSGD, Compressor
 
@@ -83,12 +83,12 @@ class QPRSGD(Algorithm):
         if self.transport != "gossip":
             average = CompressedMean(self.compressor, self.transport, self.message, self.error_feedback, self.seed)
             return OuterLoop(optimizer, workers, self.sync_every, average=average)
-        running = CompressedGossip(optimizer, workers, self, None, blank=math.inf if self.message == "model" else 0)
-        if not running.W.doubly_stochastic:
+        runtime = CompressedGossip(optimizer, workers, self, None, blank=math.inf if self.message == "model" else 0)
+        if not runtime.W.doubly_stochastic:
             raise ValueError(f"The mixing weights of {self.topology!r} are not doubly stochastic.")
-        if self.message == "difference" and running.W.period != 1:
+        if self.message == "difference" and runtime.W.period != 1:
             raise ValueError(
                 f"Differences need the same neighbours at every sync, which {self.topology!r} does not give. Use a "
                 "static topology such as 'ring', or message='model'."
             )
-        return running
+        return runtime

@@ -17,7 +17,7 @@ from lightning_slowmo.algorithms.local_sgd import LocalSGD
 from lightning_slowmo.algorithms.outer_loop import InnerBuffers, OuterLoop, check_buffers, growing, split_ramp
 from lightning_slowmo.algorithms.schedules import Ramp, Schedule, check_momentum, check_sync_every
 from lightning_slowmo.checks import check_rate
-from lightning_slowmo.communication.means import CompressedMean
+from lightning_slowmo.communication.compressed_all_reduce import CompressedMean
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor
 
@@ -140,9 +140,9 @@ class SlowMo(Algorithm):
         return self.base.messages(workers) if self.base else super().messages(workers)
 
     @property
-    def hidden(self) -> float:
+    def overlap_steps(self) -> float:
         """``overlap``, here or in the base."""
-        return self.overlap or (self.base.hidden if self.base else 0)
+        return self.overlap or (self.base.overlap_steps if self.base else 0)
 
     def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
         """Make what runs on one optimizer."""

@@ -15,8 +15,8 @@ from lightning_slowmo.algorithms.schedules import Schedule
 from lightning_slowmo.algorithms.squarm import _check
 from lightning_slowmo.checks import check_integer, check_rate
 from lightning_slowmo.communication.buckets import Bucket
-from lightning_slowmo.communication.links import EXCHANGES
-from lightning_slowmo.communication.means import common_point
+from lightning_slowmo.communication.compressed_all_reduce import global_parameters
+from lightning_slowmo.communication.cost_model import EXCHANGES
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import ChunkedTopK, Compressor, seeded_generator
 
@@ -35,10 +35,10 @@ class DecayedMean:
     beta: float
     seed: int = 0
 
-    def __call__(self, running: Running, bucket: Bucket, x_i: Tensor) -> Callable[[], Tensor]:
+    def __call__(self, runtime: Running, bucket: Bucket, x_i: Tensor) -> Callable[[], Tensor]:
         """Begin the mean of a bucket, given this worker's values in it."""
-        x, e, workers = common_point(running, bucket).read(), running.vector(bucket, "error", x_i), running.workers
-        generator = seeded_generator(self.seed, workers.rank, running.syncs)
+        x, e, workers = global_parameters(runtime, bucket).read(), runtime.vector(bucket, "error", x_i), runtime.workers
+        generator = seeded_generator(self.seed, workers.rank, runtime.syncs)
         e.mul_(self.beta).add_(x).sub_(x_i)  # e_i = beta e_i + D_i
         message = self.compressor.compress(e, bucket.sizes, generator)
         arriving = workers.all_gather(message)

@@ -21,7 +21,7 @@ from lightning_slowmo.algorithms.base import Algorithm, Running
 from lightning_slowmo.algorithms.gossip import to_peers
 from lightning_slowmo.algorithms.schedules import Schedule, check_sync_every
 from lightning_slowmo.checks import check_integer, check_number
-from lightning_slowmo.communication.buckets import buckets, precise, trainable, values
+from lightning_slowmo.communication.buckets import buckets, local_tensor, precise, trainable
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, SignTopK, TopK, seeded_generator
 from lightning_slowmo.topology import make
@@ -103,7 +103,7 @@ class CompressedGossip(Running):
     def start(self) -> None:
         """Let everybody know the parameters, which are equal on all workers."""
         for p in (p for group in trainable(self.optimizer) for p in group if "h" not in self.state[p]):
-            h = values(p).to(precise(values(p).dtype), copy=True).mul_(self.syncs >= self.blank)
+            h = local_tensor(p).to(precise(local_tensor(p).dtype), copy=True).mul_(self.syncs >= self.blank)
             self.state[p] |= {"h": h, "Wh": h.clone()}
 
     finish = Running.restart
@@ -112,7 +112,7 @@ class CompressedGossip(Running):
         """Tell the neighbours what has changed, if it is worth it, and move towards what is known of them."""
         groups, i, C = trainable(self.optimizer), self.workers.rank, self.config.compressor
         self.pending = 0
-        if self.disturbed or any("h" not in self.state[p] for group in groups for p in group):
+        if self.externally_modified or any("h" not in self.state[p] for group in groups for p in group):
             self.mean()  # compressed messages would take long to tell so much
             self.restart()
             return
@@ -271,7 +271,7 @@ class SQuARM(Algorithm):
 
     def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
         """Make what runs on one optimizer."""
-        lengths = [values(p).numel() for group in trainable(optimizer) for p in group]
+        lengths = [local_tensor(p).numel() for group in trainable(optimizer) for p in group]
         setting = (self.topology, self.compressor, workers.size, self.mixing, lengths)
         largest, gamma = largest_consensus_step(*setting), suggest_consensus_step(*setting)
         if not largest:

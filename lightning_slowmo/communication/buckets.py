@@ -23,7 +23,7 @@ owned: WeakKeyDictionary[Any, set[int]] = WeakKeyDictionary()
 slow momenta, one parameter would be thrown back and forth."""
 
 
-def values(tensor: Tensor) -> Tensor:
+def local_tensor(tensor: Tensor) -> Tensor:
     """The memory of a tensor in this process, as real numbers: of a ``DTensor``, the local shard."""
     tensor = getattr(tensor, "_local_tensor", tensor).detach()
     return torch.view_as_real(tensor) if tensor.is_complex() else tensor
@@ -75,7 +75,7 @@ class Bucket:
 
     def __init__(self, parameters: Sequence[Tensor], group: int = 0, tensors: Iterable[Tensor] | None = None) -> None:
         self.parameters, self.group = parameters, group
-        self.tensors = [values(t) for t in (parameters if tensors is None else tensors)]
+        self.tensors = [local_tensor(t) for t in (parameters if tensors is None else tensors)]
         self.sizes = [t.numel() for t in self.tensors]
 
     def read(self) -> Tensor:
@@ -101,7 +101,7 @@ class Bucket:
         return [piece.view(t.shape) for piece, t in zip(x.split(self.sizes), self.tensors, strict=True)]
 
 
-def largest(groups: Iterable[Sequence[Tensor]]) -> int:
+def bucket_numel(groups: Iterable[Sequence[Tensor]]) -> int:
     """Elements of a bucket that suit the device of some parameters."""
     return LARGEST * (ON_GPU if any(p.is_cuda for group in groups for p in group) else 1)
 
@@ -127,12 +127,12 @@ def buckets(groups: Iterable[Sequence[Tensor]], most: int | None = None) -> Iter
 
 def pipeline(transfers: Iterable[Callable[[], None]], depth: int = 2) -> None:
     """Let a few transfers be on their way at once: taking one from the iterable begins it, calling it ends it."""
-    on_their_way: deque[Callable[[], None]] = deque()
+    in_flight: deque[Callable[[], None]] = deque()
     for end in transfers:
-        on_their_way.append(end)
-        if len(on_their_way) == depth:
-            on_their_way.popleft()()
-    for end in on_their_way:
+        in_flight.append(end)
+        if len(in_flight) == depth:
+            in_flight.popleft()()
+    for end in in_flight:
         end()
 
 
@@ -140,13 +140,13 @@ WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 """Whole numbers by size in bytes."""
 
 
-def sums_of_bits(tensors: Iterable[Tensor]) -> Tensor:
+def checksums(tensors: Iterable[Tensor]) -> Tensor:
     """A number for each tensor, another one if any of its bits changes, or some of its elements change places."""
-    sums = torch.stack([torch.zeros((), dtype=torch.int64), *(_sum_of_bits(values(t)).cpu() for t in tensors)])[1:]
+    sums = torch.stack([torch.zeros((), dtype=torch.int64), *(_checksum(local_tensor(t)).cpu() for t in tensors)])[1:]
     return (sums ^ sums >> 32) % 2**52  # float64 holds that exactly; round numbers differ in their first bits alone
 
 
-def _sum_of_bits(x: Tensor) -> Tensor:
+def _checksum(x: Tensor) -> Tensor:
     """Sum up the bits of all elements, read as whole numbers, with a factor that depends on where they are."""
     words = x.view(WORDS[x.itemsize])
     words = words.view(1, -1) if words.dim() < 2 else words
@@ -157,12 +157,12 @@ def _sum_of_bits(x: Tensor) -> Tensor:
 
 def norms(tensors: Iterable[Tensor]) -> Tensor:
     """The 1-norm of each tensor: tells whether tensors are finite, and whether they differ."""
-    return begin_norms(tensors)()
+    return launch_norms(tensors)()
 
 
-def begin_norms(tensors: Iterable[Tensor]) -> Callable[[], Tensor]:
+def launch_norms(tensors: Iterable[Tensor]) -> Callable[[], Tensor]:
     """Begin to compute :func:`norms`; the result waits for them."""
-    found = [values(t) for t in tensors]
+    found = [local_tensor(t) for t in tensors]
     found = [t if t.is_floating_point() else t.double() for t in found]
     parts = []
     for kind in {(t.dtype, t.device) for t in found}:

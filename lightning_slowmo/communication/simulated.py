@@ -19,7 +19,7 @@ T = TypeVar("T")
 class SimulatedWorkers(Workers):
     """One of several workers of this process; see :class:`Workers` for the methods."""
 
-    look_seconds = 0.0
+    poll_seconds = 0.0
 
     def __init__(self, rank: int, size: int, called: dict[int | str, int], timeout: timedelta = TIMEOUT) -> None:
         super().__init__(timeout=timeout)
@@ -76,7 +76,7 @@ class SimulatedWorkers(Workers):
     def gather_objects(self, value: Any) -> list[Any]:
         return self._everyones(value)
 
-    def later(self, second_half: Callable[[], T]) -> Callable[[], T]:
+    def defer(self, second_half: Callable[[], T]) -> Callable[[], T]:
         """Begin it now: messages arrive at once, and no worker may take its turn in the middle of another's step."""
         begun = second_half()
         return lambda: begun

@@ -9,7 +9,7 @@ from typing import Any
 import torch.distributed as dist
 
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.elastic.door import check_secret
+from lightning_slowmo.elastic.client import check_secret
 from lightning_slowmo.elastic.engine import ElasticEngine
 from lightning_slowmo.quantities import address as host_and_port
 

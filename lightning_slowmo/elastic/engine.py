@@ -35,19 +35,19 @@ from torch.optim import Optimizer
 
 from lightning_slowmo.algorithms.base import Algorithm, learning_rates
 from lightning_slowmo.algorithms.outer_loop import OuterLoop
-from lightning_slowmo.communication.buckets import Bucket, buckets, norms, values
-from lightning_slowmo.communication.means import ERRORS, CompressedMean, common_point
+from lightning_slowmo.communication.buckets import Bucket, buckets, local_tensor, norms
+from lightning_slowmo.communication.compressed_all_reduce import ERRORS, CompressedMean, global_parameters
 from lightning_slowmo.communication.workers import SyncError
-from lightning_slowmo.elastic.door import Door, OtherVersion, WrongSecret
+from lightning_slowmo.elastic.client import OtherVersion, RendezvousClient, WrongSecret
 from lightning_slowmo.elastic.exchange import Exchange, Members, keep_errors, own_address
-from lightning_slowmo.elastic.handover import Host, load, unreached
 from lightning_slowmo.elastic.progress import ElasticSampler, Schedules, seed_apart
 from lightning_slowmo.elastic.rendezvous import main  # noqa: F401  (programs find it here)
 from lightning_slowmo.elastic.state import pack, take_over, unpack
-from lightning_slowmo.engine.consensus import Consensus, sums_of_bits
+from lightning_slowmo.elastic.state_transfer import StateServer, load, unreached
+from lightning_slowmo.engine.averaged_model import AveragedModel, checksums
 from lightning_slowmo.engine.engine import EQUAL_BATCHES, Engine, SyncReport
-from lightning_slowmo.engine.report import drift_of, sample
-from lightning_slowmo.engine.state import averaged, following, outer_step, shared
+from lightning_slowmo.engine.report import relative_drift, sample
+from lightning_slowmo.engine.state import averaged_tensors, outer_step, shared_tensors, shift_weight_copies
 
 if TYPE_CHECKING:
     from lightning_slowmo.elastic.configuration import Elastic
@@ -72,7 +72,7 @@ class ElasticEngine(Engine):
 
     workers: Elastic
     module: Module
-    agreed: LatestMean
+    averaged_model: LatestMean
 
     def __init__(
         self, algorithm: Algorithm, optimizers: Sequence[Optimizer], workers: Elastic, module: Module, **options: Any
@@ -83,29 +83,31 @@ class ElasticEngine(Engine):
         if getattr(algorithm, "sgd_share", 1.0) == "auto":  # which goes by the number of workers
             algorithm = replace(algorithm, sgd_share=0.5)  # type: ignore[type-var]
         super().__init__(algorithm, optimizers, workers, module, **options)
-        running: Any = self.units[0]
-        running.holds |= getattr(algorithm, "as_far", False)  # the outer step that all take is in the mean
-        plain = type(running) is OuterLoop and running.fragments == 1 and running.inner_buffers != "average"
-        compressed = isinstance(getattr(running, "average", None), CompressedMean)
-        special = plain and (running.base or running.alone or not running.holds or bool(running.average) != compressed)
+        runtime: Any = self.runtimes[0]
+        runtime.blocking_sync |= getattr(algorithm, "as_far", False)  # the outer step that all take is in the mean
+        plain = type(runtime) is OuterLoop and runtime.fragments == 1 and runtime.inner_buffers != "average"
+        compressed = isinstance(getattr(runtime, "average", None), CompressedMean)
+        special = plain and (
+            runtime.base or runtime.alone or not runtime.blocking_sync or bool(runtime.average) != compressed
+        )
         if not plain or special or len(optimizers) > 1 or getattr(algorithm, "block_momentum", 0) is None:
             raise ValueError(
                 "Workers that come and go need one optimizer, and LocalSGD, SlowMo, DiLoCo, IsoLoCo, or BMUF with a "
                 "number as block_momentum, without fragments, PostLocal, divided=True and inner_buffers='average', got "
                 f"{algorithm!r}."
             )
-        self.running: OuterLoop = running
-        self.agreed = LatestMean(module, workers, self.units)
+        self.runtime: OuterLoop = runtime
+        self.averaged_model = LatestMean(module, workers, self.runtimes)
         self.part = dist.get_rank() if workers.node else 0  # this process in its worker, for which the first speaks
         self.name = workers.gather_objects(token_hex())[0]  # of this worker
         seed_apart(self.name)
         self.gradient, self.compared = 0.0, False  # norm of the first one since the last sync; whether others' is alike
         self.training = ""  # its identity, drawn at its first sync
         self.point = self.parent = ""  # the last sync of which this worker has the state, and the one before
-        running.steps = self.age = workers.steps  # of the training: now, and at the last sync
+        runtime.steps = self.age = workers.steps  # of the training: now, and at the last sync
         self.made = 0  # steps of this worker, and of the one whose state it has taken over
-        self.schedules = Schedules(running, workers)
-        self.door: Door | None = None
+        self.schedules = Schedules(runtime, workers)
+        self.door: RendezvousClient | None = None
         self.host: Any = None  # where others find this worker
         self.ports: list[int] = []  # of the hosts of its processes
         self.exchange = Exchange(self.part, workers.timeout)
@@ -132,31 +134,31 @@ class ElasticEngine(Engine):
 
     def after_step(self, index: int = 0, last: bool = False) -> SyncReport | None:
         """Count an optimizer step, and sync if this worker or another one needs it."""
-        self.running.after_step()
+        self.runtime.after_step()
         self.made += 1
-        if self.running.pending == 1 and not self.compared:
+        if self.runtime.pending == 1 and not self.compared:
             self.gradient = float(norms(p.grad for p in self._parameters() if p.grad is not None).sum())
         self.schedules.behind = 1
-        left, step = self.running.period - self.running.pending, time.monotonic() - self.stepped
+        left, step = self.runtime.period - self.runtime.pending, time.monotonic() - self.stepped
         report = self._sync_with_others() if self._use(lambda door: door.called(step, left)) else None
         self.stop |= self.schedules.end_now()
         self.schedules.behind = 0
-        self.meetings.told = set(self.meetings.wishes)  # others need not know
+        self.membership.agreed_requests = set(self.membership.requests)  # others need not know
         self.stepped = time.monotonic()
         return report
 
     def meet(self, *_: Any, **__: Any) -> None:
         """Go on: there are no meetings but syncs."""
-        self.meetings.all_here = True
+        self.membership.all_here = True
 
     def finish(self) -> None:
         """End training: take part in the syncs of the others until all end, and keep the mean."""
-        self.agreed.leave()
+        self.averaged_model.leave()
         while not self.all_ended:
             self._sync_with_others(last=True)
-        self.agreed.enter()  # with the buffers' mean
-        self.agreed.own = None
-        self.running.finish()
+        self.averaged_model.enter()  # with the buffers' mean
+        self.averaged_model.local_values = None
+        self.runtime.finish()
         self._leave_training()
 
     # Syncs ------------------------------------------------------------------------------------------------------------
@@ -174,10 +176,10 @@ class ElasticEngine(Engine):
             SyncError: if this worker's parameters are not finite, or it does not belong to the training.
         """
         start = time.perf_counter()
-        self.leave()
+        self.leave_consensus()
         if not all(self.workers.gather_objects(bool(norms(self._parameters()).isfinite().all()))):
             self._refuse("The parameters of this worker have become NaN or infinite. Lower the learning rate.")
-        own = sample(self.running)
+        own = sample(self.runtime)
         while True:
             found = self._be_found()
             answer = self._use(lambda door: door.ask(self._description(last))) if found else None
@@ -192,7 +194,7 @@ class ElasticEngine(Engine):
                     self._adopt(answer, means)
                     # With fewer, it was made to let others in.
                     if len(members) >= self.workers.min_workers or any(member["last"] for member in members):
-                        return self._add(SyncReport(drift=drift_of(own, sample(self.running))), start)
+                        return self._add(SyncReport(drift=relative_drift(own, sample(self.runtime))), start)
             elif "load" in answer:
                 if self._load(answer) and not last and len(self.names) >= self.workers.min_workers:
                     return None
@@ -201,7 +203,7 @@ class ElasticEngine(Engine):
             else:
                 self._pause(answer)
 
-    def _use(self, function: Callable[[Door], Any]) -> Any:
+    def _use(self, function: Callable[[RendezvousClient], Any]) -> Any:
         """Call a function with the connection to the rendezvous, for this worker's processes; None if it is lost."""
         answer = None
         try:
@@ -215,13 +217,13 @@ class ElasticEngine(Engine):
             raise answer
         return answer
 
-    def _find_rendezvous(self) -> Door | None:
+    def _find_rendezvous(self) -> RendezvousClient | None:
         """Connect to the rendezvous, unless there is a connection; look for it once in a while."""
         start = time.monotonic()
         if self.door is None and start > self.next_try and not self.part:
             try:
                 workers, waited = self.workers, start - self.came
-                self.door = Door(workers.place, workers.secret, bool(self.point), waited, workers.run or "")
+                self.door = RendezvousClient(workers.place, workers.secret, bool(self.point), waited, workers.run or "")
                 self.next_try = 0.0
             except OSError as error:
                 if isinstance(error, OtherVersion):
@@ -248,25 +250,26 @@ class ElasticEngine(Engine):
         if address and (self.host is None or self.host.address != address):
             if self.host:
                 self.host.close()
-            self.host = Host(address, self.workers.secret, self.workers.grace)
+            self.host = StateServer(address, self.workers.secret, self.workers.grace)
             self.store_port = self.exchange.open(address)
             self.ports = self.workers.gather_objects(self.host.port)
         return bool(address)
 
     def _description(self, last: bool) -> dict[str, Any]:
         """What the others need to know of this worker."""
-        running, workers, tensors = self.running, self.workers, self._tensors()
-        own = {name: getattr(running, name) for name in ("syncs", "pending", "disturbed")}
+        runtime, workers, tensors = self.runtime, self.workers, self._tensors()
+        own = {name: getattr(runtime, name) for name in ("syncs", "pending")}
+        own["disturbed"] = runtime.externally_modified
         if not self.point:
-            self.made = self.age = running.steps  # which a checkpoint may have set
-        own |= {"steps": self.made, "age": self.age, "rates": learning_rates(running.optimizer)}
+            self.made = self.age = runtime.steps  # which a checkpoint may have set
+        own |= {"steps": self.made, "age": self.age, "rates": learning_rates(runtime.optimizer)}
         own |= {"name": self.name, "training": self.training, "point": self.point or self.name}
         own |= {"min_workers": workers.min_workers, "grace": workers.grace}
-        own |= {"due": running.due() or not running.pending, "last": last, "stop": self.stop}
+        own |= {"due": runtime.due() or not runtime.pending, "last": last, "stop": self.stop}
         own["gradient"] = self.gradient
-        own |= {"size": sum(values(p).nbytes for p in self._parameters()), **self.loaded, "about": self._about()}
+        own |= {"size": sum(local_tensor(p).nbytes for p in self._parameters()), **self.loaded, "about": self._about()}
         trains = set(self._parameters())
-        before = set(running.synced) if self.point else trains
+        before = set(runtime.synced) if self.point else trains
         own["trains"] = "".join(str((p in trains) + (p in before)) for p in tensors)
         own["ahead"] = self.schedules.say()
         own["handed"] = [getattr(each, "handed", 0) for each in workers.state]
@@ -275,7 +278,7 @@ class ElasticEngine(Engine):
 
     def _about(self) -> dict[str, Any]:
         """What all workers of a training have in common, by the name that an error gives it."""
-        optimizer, tensors = self.running.optimizer, self._tensors()
+        optimizer, tensors = self.runtime.optimizer, self._tensors()
         given = {name: value for name, value in optimizer.defaults.items() if isinstance(value, (int, float, tuple))}
         return {
             "model": crc32(repr([list(p.shape) for p in tensors]).encode()),
@@ -286,31 +289,31 @@ class ElasticEngine(Engine):
 
     def _tensors(self) -> list[Tensor]:
         """All that may be trained at some time, in an order that all workers have."""
-        parameters = [t for t in shared(self.module).values() if isinstance(t, Parameter)]
-        others = [p for group in self.running.optimizer.param_groups for p in group["params"]]
+        parameters = [t for t in shared_tensors(self.module).values() if isinstance(t, Parameter)]
+        others = [p for group in self.runtime.optimizer.param_groups for p in group["params"]]
         return list(dict.fromkeys([*parameters, *(p for p in others if p.numel() and not hasattr(p, "_ddp_ignored"))]))
 
     def _exchange(self, sync: str, members: list[dict[str, Any]]) -> Means | None:
         """Take the means of all parameters with the members of a sync; None if not all of them have got everything."""
         rank = next(rank for rank, member in enumerate(members) if member["name"] == self.name)
         if any(member["pending"] for member in members):
-            outer_step(self.running)  # it is still due if this worker has made no step since the last sync
-        running, names = self.running, [member["name"] for member in members]
-        errors = {p: {name: own[name].clone() for name in ERRORS if name in own} for p, own in running.state.items()}
-        exactly = running.average is None or len(members) == 1
+            outer_step(self.runtime)  # it is still due if this worker has made no step since the last sync
+        runtime, names = self.runtime, [member["name"] for member in members]
+        errors = {p: {name: own[name].clone() for name in ERRORS if name in own} for p, own in runtime.state.items()}
+        exactly = runtime.average is None or len(members) == 1
         exactly |= any(member["disturbed"] or member["last"] for member in members)  # at the end, all keep the mean
 
         def begin(present: Members, bucket: Bucket, shares: list[float]) -> Callable[[], Tensor]:
             present.shares = [share * len(members) for share in shares]
-            if exactly or not all("anchor" in running.state[p] for p in bucket.parameters):
+            if exactly or not all("anchor" in runtime.state[p] for p in bucket.parameters):
                 x = bucket.read().cpu()
                 return present.mean(x if shares[rank] else x.zero_())
             if self.owners not in ([], names):
-                keep_errors(running, bucket, self.owners.index(self.name), len(self.owners), len(members))
-            return running.average(running, bucket, bucket.read())  # type: ignore[misc]
+                keep_errors(runtime, bucket, self.owners.index(self.name), len(self.owners), len(members))
+            return runtime.average(runtime, bucket, bucket.read())  # type: ignore[misc]
 
         def average(present: Members) -> Means:
-            running.workers, present.sent, present.received = present, 0, 0
+            runtime.workers, present.sent, present.received = present, 0, 0
             begun = [(bucket, begin(present, bucket, shares)) for bucket, shares in self._parts(members)]
             return [(bucket, mean()) for bucket, mean in begun]
 
@@ -333,10 +336,10 @@ class ElasticEngine(Engine):
             means = self.exchange.meet(sync, self.host.address, members, rank, average, hopeless)
         except RuntimeError as error:
             log.info("A sync begins anew with those who are left. (%s)", str(error).partition("\n")[0][:200])
-        if running.workers is not self.workers:
-            self.workers.sent += running.workers.sent
-            self.workers.received += running.workers.received
-            running.workers = self.workers
+        if runtime.workers is not self.workers:
+            self.workers.sent += runtime.workers.sent
+            self.workers.received += runtime.workers.received
+            runtime.workers = self.workers
         complete = all(self.workers.gather_objects(means is not None))
         # If the rendezvous is lost, the others find out at the next sync if one of them has not got everything.
         said = {"sync": sync, "ok": complete, "unreached": lost}
@@ -344,7 +347,7 @@ class ElasticEngine(Engine):
         if not answer["ok"]:
             self.exchange.members = None
             for p, own in errors.items():  # what was sent has not come
-                running.state[p] = {k: v for k, v in running.state[p].items() if k not in ERRORS} | own
+                runtime.state[p] = {k: v for k, v in runtime.state[p].items() if k not in ERRORS} | own
             return None
         self.owners = self.owners if exactly else names
         self.donor = bool(answer.get("beside")) and rank == 0
@@ -363,13 +366,13 @@ class ElasticEngine(Engine):
         for moved, parameters in alike.items():
             if any(moved):
                 yield from ((bucket, shares(moved)) for bucket in buckets([parameters]))
-        means = averaged(self.module)
-        statistics = [t for t in shared(self.module).values() if t in means and not isinstance(t, Parameter)]
+        means = averaged_tensors(self.module)
+        statistics = [t for t in shared_tensors(self.module).values() if t in means and not isinstance(t, Parameter)]
         yield from ((bucket, shares([True] * len(members))) for bucket in buckets([statistics]))
 
     def _adopt(self, answer: dict[str, Any], means: Means) -> None:
         """Go on from what all members of a sync have got."""
-        running, members = self.running, answer["members"]
+        runtime, members = self.runtime, answer["members"]
         names = [member["name"] for member in members]
         if set(names) != set(self.names) and not self.part:
             log.info("Workers that train together: %d.", len(names))
@@ -378,12 +381,12 @@ class ElasticEngine(Engine):
             if len(gradients) == 1 and any(gradients):
                 warnings.warn(EQUAL_BATCHES, stacklevel=2)
         fastest = max(members, key=lambda member: member["steps"])
-        running.steps = self.age = fastest["steps"]
+        runtime.steps = self.age = fastest["steps"]
         self.schedules.follow(fastest["ahead"])
         rates = zip_longest(*(member["rates"] for member in members))  # some may have added layers
-        running.rates = [fmean(rate for rate in group if rate is not None) for group in rates]
-        del running.rates[len(running.optimizer.param_groups) :]
-        running.disturbed = any(member["disturbed"] for member in members)
+        runtime.rates = [fmean(rate for rate in group if rate is not None) for group in rates]
+        del runtime.rates[len(runtime.optimizer.param_groups) :]
+        runtime.externally_modified = any(member["disturbed"] for member in members)
         self.stop |= any(member["stop"] or member["last"] for member in members)
         self.all_ended = all(member["last"] for member in members)
         for index, each in enumerate(self.workers.state):
@@ -392,12 +395,14 @@ class ElasticEngine(Engine):
         tensors = self._tensors()
         for p, *flags in zip(tensors, *(member["trains"] for member in members), strict=True):
             if set(flags) != {"2"}:  # not all have trained it since the last sync: no outer step, here or there
-                running.state.pop(p, None)
-        running.synced, moved = self._parameters(), set(tensors)  # what else has a mean is shown alone
-        with following(running):
-            running.go_on_from((b, mean.to(b.tensors[0].device)) for b, mean in means if b.parameters[0] in moved)
+                runtime.state.pop(p, None)
+        runtime.synced, moved = self._parameters(), set(tensors)  # what else has a mean is shown alone
+        with shift_weight_copies(runtime):
+            runtime.start_next_period(
+                (b, mean.to(b.tensors[0].device)) for b, mean in means if b.parameters[0] in moved
+            )
         self.parent, self.point, self.training = self.point, answer["sync"], answer["training"]
-        self.names, self.agreed.latest, self.pause = names, means, 1.0
+        self.names, self.averaged_model.latest, self.pause = names, means, 1.0
         if self.donor:
             self.host.offer(self.point, pack(self))
 
@@ -411,7 +416,7 @@ class ElasticEngine(Engine):
         lost = self.workers.gather_objects([] if self.part else unreached(self.host, members, back=True))[0]
         state, size = None, 0
         if not lost:
-            place, known = (donor["address"], donor["ports"][self.part]), shared(self.module).values()
+            place, known = (donor["address"], donor["ports"][self.part]), shared_tensors(self.module).values()
             try:
                 state, size = load(place, self.workers.secret, self.workers.grace, point, known)
             except (OSError, ValueError) as error:
@@ -434,25 +439,25 @@ class ElasticEngine(Engine):
 
     def _take_over(self, answer: dict[str, Any], content: dict[str, Any]) -> None:
         """Go on from the state of the last sync, with this worker's steps if it has missed this one alone."""
-        running, pending, late = self.running, self.running.pending, []
+        runtime, pending, late = self.runtime, self.runtime.pending, []
         if pending and self.point == content["parent"]:
-            for bucket, mean in self.agreed.latest:
+            for bucket, mean in self.averaged_model.latest:
                 x = bucket.read()
-                before = common_point(running, bucket).read() if running.outer else mean.to(x)
+                before = global_parameters(runtime, bucket).read() if runtime.outer else mean.to(x)
                 late.append((bucket, x.sub_(before)))
         take_over(self, content)
         self.parent, self.point, self.training = content["parent"], answer["load"], answer["training"]
         self.names, self.pause = [member["name"] for member in answer["members"]], 1.0
-        running.disturbed, running.synced = content["disturbed"], self._parameters()
-        del running.rates[len(running.optimizer.param_groups) :]  # the others may have added layers
-        self.made = self.age = running.steps
+        runtime.externally_modified, runtime.synced = content["disturbed"], self._parameters()
+        del runtime.rates[len(runtime.optimizer.param_groups) :]  # the others may have added layers
+        self.made = self.age = runtime.steps
         self.schedules.follow(content["ahead"])
-        self.agreed.latest = [(bucket, bucket.read().cpu()) for bucket, _ in self._parts(answer["members"])]
+        self.averaged_model.latest = [(bucket, bucket.read().cpu()) for bucket, _ in self._parts(answer["members"])]
         if late:
-            outer_step(running)
+            outer_step(runtime)
             for bucket, steps in late:
                 bucket.write(bucket.read().add_(steps))
-            running.pending = pending
+            runtime.pending = pending
         if not self.part:
             log.info("This worker has the state of the training, and takes part.")
 
@@ -501,7 +506,7 @@ class ElasticEngine(Engine):
             self.host.close()
 
 
-class LatestMean(Consensus):
+class LatestMean(AveragedModel):
     """Shows the mean of the last sync: no worker has to wait for others to validate, or to save."""
 
     latest: Means = ()
@@ -509,8 +514,8 @@ class LatestMean(Consensus):
     @torch.no_grad()
     def enter(self, exact: Sequence[bool] = ()) -> None:
         """Let the module hold the mean, and keep this worker's own values."""
-        self.drop_gathered()
-        self.own = [(t, values(t).clone()) for bucket, _ in self.latest for t in bucket.parameters]
+        self.reshard()
+        self.local_values = [(t, local_tensor(t).clone()) for bucket, _ in self.latest for t in bucket.parameters]
         for bucket, mean in self.latest:
             bucket.write(mean)
-        self._shown = sums_of_bits(t for t, _ in self.own)
+        self._shown = checksums(t for t, _ in self.local_values)

@@ -16,8 +16,8 @@ from torch import Tensor
 
 from lightning_slowmo.algorithms.outer_loop import OuterLoop
 from lightning_slowmo.communication.buckets import Bucket
+from lightning_slowmo.communication.compressed_all_reduce import ERRORS, Chunks, CompressedMean
 from lightning_slowmo.communication.interfaces import address_of
-from lightning_slowmo.communication.means import ERRORS, Chunks, CompressedMean
 from lightning_slowmo.communication.workers import Workers
 
 T = TypeVar("T")
@@ -69,17 +69,17 @@ def attempt(function: Callable[[], Any], hopeless: Callable[[], bool]) -> Any:
     return results[0]
 
 
-def keep_errors(running: OuterLoop, bucket: Bucket, rank: int, size: int, now: int) -> None:
+def keep_errors(runtime: OuterLoop, bucket: Bucket, rank: int, size: int, now: int) -> None:
     """Add what the means of a chunk have left out to what its owner sends next, as others own the chunks from now on.
 
     Args:
-        running: the algorithm.
+        runtime: the algorithm.
         bucket: that is about to be averaged.
         rank: of this worker when it averaged the chunk.
         size: how many workers there were then.
         now: how many there are now, by whose number the sum is divided.
     """
-    mean, entries = running.average, running.state[bucket.parameters[0]]
+    mean, entries = runtime.average, runtime.state[bucket.parameters[0]]
     left, own = entries.pop(ERRORS[1], None), entries.get(ERRORS[0])
     if left is not None and own is not None and isinstance(mean, CompressedMean):
         owners = Members(None, rank, size)

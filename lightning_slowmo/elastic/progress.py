@@ -17,7 +17,7 @@ from torch.utils.data import Sampler
 
 from lightning_slowmo.algorithms.base import Running
 from lightning_slowmo.engine.engine import Engine
-from lightning_slowmo.engine.state import names_of
+from lightning_slowmo.engine.state import parameter_names
 
 if TYPE_CHECKING:
     from lightning_slowmo.elastic.configuration import Elastic
@@ -111,15 +111,15 @@ class Schedules:
     """The learning rate schedules of a worker. Those that move with each step follow the steps of the whole training.
 
     Args:
-        running: counts the steps.
+        runtime: counts the steps.
         workers: has the schedules among what a late worker takes over.
 
     Attributes:
         behind: 1 while they have not yet followed the optimizer's last step.
     """
 
-    def __init__(self, running: Running, workers: Elastic) -> None:
-        self.running, self.workers, self.behind = running, workers, 0
+    def __init__(self, runtime: Running, workers: Elastic) -> None:
+        self.runtime, self.workers, self.behind = runtime, workers, 0
         self.offsets: list[int] = []  # by how much each is to be ahead of the steps
         self.before: list[int] = []  # by how much it was at the last sync
         self.moves: list[bool] = []  # whether each moves with the steps
@@ -132,13 +132,13 @@ class Schedules:
 
     def ahead(self) -> list[int]:
         """By how much each is ahead of the steps."""
-        return [each.last_epoch + self.behind - self.running.steps for each in self.all()]
+        return [each.last_epoch + self.behind - self.runtime.steps for each in self.all()]
 
     def say(self) -> list[int | None]:
         """Return by how much each is to be ahead; None for those that do not move with each step, but with epochs."""
         now = self.ahead()
         self.offsets, self.before = self.offsets or now, self.before or now
-        if self.running.steps != self.synced:  # without a step, nothing tells how they move
+        if self.runtime.steps != self.synced:  # without a step, nothing tells how they move
             self.moves = [then == own for then, own in zip(self.before, now, strict=True)]
         return [offset if moves else None for offset, moves in zip(self.offsets, self.moves, strict=True)]
 
@@ -149,7 +149,7 @@ class Schedules:
             for _ in range(0 if wanted is None else wanted - ahead):
                 schedule.step()
         self.offsets = [ahead if wanted is None else wanted for ahead, wanted in zip(own, offsets, strict=True)]
-        self.before, self.synced = self.ahead(), self.running.steps
+        self.before, self.synced = self.ahead(), self.runtime.steps
 
     def end_now(self) -> bool:
         """Whether one has its last step now: it would refuse the next one."""
@@ -165,21 +165,24 @@ class Layers:
     """
 
     def __init__(self, engine: Engine) -> None:
-        self.module, self.units = engine.module, engine.units
+        self.module, self.runtimes = engine.module, engine.runtimes
 
     def state_dict(self) -> dict[str, Any]:
         """Return the names of frozen parameters, and the optimizer's groups with names."""
-        names, groups = names_of(self.module, [self.units[0].optimizer]), self.units[0].optimizer.param_groups
+        names, groups = (
+            parameter_names(self.module, [self.runtimes[0].optimizer]),
+            self.runtimes[0].optimizer.param_groups,
+        )
         frozen = [name for name, p in self.module.named_parameters() if not p.requires_grad]
         groups = [group | {"params": [names[p] for p in group["params"]]} for group in groups]
         return {"frozen": frozen, "groups": groups}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Train the same layers."""
-        held = names_of(self.module, [self.units[0].optimizer])
+        held = parameter_names(self.module, [self.runtimes[0].optimizer])
         parameters = {name: p for p, name in held.items()} | dict(self.module.named_parameters())
         for name, p in self.module.named_parameters():
             if p.requires_grad == (name in state["frozen"]):
                 p.requires_grad_(not p.requires_grad)
         groups = [group | {"params": [parameters[name] for name in group["params"]]} for group in state["groups"]]
-        self.units[0].optimizer.param_groups[:] = groups
+        self.runtimes[0].optimizer.param_groups[:] = groups

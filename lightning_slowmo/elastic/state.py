@@ -11,10 +11,10 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
-from lightning_slowmo.communication.buckets import values
+from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.workers import SyncError
-from lightning_slowmo.elastic.handover import State
-from lightning_slowmo.engine.state import order_of, shared
+from lightning_slowmo.elastic.state_transfer import State
+from lightning_slowmo.engine.state import parameter_order, shared_tensors
 
 if TYPE_CHECKING:
     from lightning_slowmo.elastic.engine import ElasticEngine
@@ -40,7 +40,7 @@ def from_bytes(message: bytes) -> Any:
 @torch.no_grad()
 def pack(engine: ElasticEngine) -> State:
     """Copy what another worker needs to go on from the last sync."""
-    running, tensors = engine.running, list[Tensor]()
+    runtime, tensors = engine.runtime, list[Tensor]()
     frozen = {id(p) for p in engine.module.parameters() if not p.requires_grad}  # which nobody changes
 
     def put(t: Tensor) -> Tensor:
@@ -57,12 +57,15 @@ def pack(engine: ElasticEngine) -> State:
             carried.append(f"{type(error).__name__}: {error}".encode())
     content = {
         "engine": engine._state(common=True),
-        "module": {name: values(t) if hasattr(t, "_local_tensor") else t for name, t in shared(engine.module).items()},
-        "optimizer": running.optimizer.state_dict(),
+        "module": {
+            name: local_tensor(t) if hasattr(t, "_local_tensor") else t
+            for name, t in shared_tensors(engine.module).items()
+        },
+        "optimizer": runtime.optimizer.state_dict(),
         "order": order(engine),
         "ahead": engine.schedules.say(),
         "parent": engine.parent,
-        "disturbed": running.disturbed,
+        "disturbed": runtime.externally_modified,
     }
     return State(to_bytes([tree_map_only(Tensor, put, content), carried]), tensors)
 
@@ -84,7 +87,7 @@ def take_over(engine: ElasticEngine, content: dict[str, Any]) -> None:
     Raises:
         SyncError: if an object in ``Elastic(state=...)`` has something in it that cannot be sent; names the object.
     """
-    running, tensors = engine.running, shared(engine.module)
+    runtime, tensors = engine.runtime, shared_tensors(engine.module)
     for each, message in zip(engine.workers.state, content["carried"], strict=True):
         try:
             each.load_state_dict(from_bytes(message))
@@ -94,20 +97,20 @@ def take_over(engine: ElasticEngine, content: dict[str, Any]) -> None:
                 "its state_dict() return numbers, strings, tensors, and lists and dictionaries of these; or allow its "
                 f"classes on all workers: torch.serialization.add_safe_globals([...]). ({str(error)[:300]})"
             ) from error
-    running.state.clear()
+    runtime.state.clear()
     engine.load_state(content["engine"])
     for name, value in content["module"].items():
-        values(tensors[name]).copy_(value)
+        local_tensor(tensors[name]).copy_(value)
     optimizer, names = content["optimizer"], order(engine)
     if content["order"] != names:  # the other one has frozen or added layers, which this one may do later
-        own, groups = running.optimizer.state_dict()["param_groups"], optimizer["param_groups"]
+        own, groups = runtime.optimizer.state_dict()["param_groups"], optimizer["param_groups"]
         pairs: Any = zip_longest(own, groups[: len(own)], fillvalue={})
         optimizer["param_groups"] = [group | theirs | {"params": group["params"]} for group, theirs in pairs]
         known = {name: optimizer["state"].get(place) for place, name in enumerate(content["order"])}
         optimizer["state"] = {place: known[name] for place, name in enumerate(names) if known.get(name)}
-    running.optimizer.load_state_dict(optimizer)
+    runtime.optimizer.load_state_dict(optimizer)
 
 
 def order(engine: ElasticEngine) -> list[str]:
     """The names of what the optimizer holds, in the order of its state."""
-    return [name for group in order_of(engine.module, [engine.running.optimizer])[0] for name in group]
+    return [name for group in parameter_order(engine.module, [engine.runtime.optimizer])[0] for name in group]

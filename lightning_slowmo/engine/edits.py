@@ -12,17 +12,17 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves, tree_map
 
-from lightning_slowmo.communication.buckets import sums_of_bits
+from lightning_slowmo.communication.buckets import checksums
 
 
-def marks(state: Any) -> Any:
+def fingerprints(state: Any) -> Any:
     """Return nested state with a short text in the place of each entry, which is another one if the entry changes.
 
     Numbers of double precision count as float32, in which Lightning loads them before it makes a model double.
     """
     tensors = [leaf for leaf in tree_leaves(state) if isinstance(leaf, Tensor)]
     tensors = [leaf.float() if leaf.dtype == torch.float64 else leaf for leaf in tensors]
-    sums = iter(sums_of_bits(tensors).tolist())
+    sums = iter(checksums(tensors).tolist())
     return tree_map(lambda leaf: f"{leaf.dtype} {next(sums)}" if isinstance(leaf, Tensor) else repr(leaf), state)
 
 

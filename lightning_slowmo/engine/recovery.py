@@ -11,16 +11,16 @@ from torch import Tensor
 from lightning_slowmo.algorithms.base import Running
 from lightning_slowmo.communication.buckets import buckets, trainable
 from lightning_slowmo.communication.workers import SyncError, Workers
-from lightning_slowmo.engine.consensus import Consensus
+from lightning_slowmo.engine.averaged_model import AveragedModel
 
 
-def recover(healthy: Tensor, workers: Workers, units: Sequence[Running], agreed: Consensus, skip: bool) -> None:
+def recover(healthy: Tensor, workers: Workers, runtimes: Sequence[Running], agreed: AveragedModel, skip: bool) -> None:
     """Go on from the mean of those whose parameters are finite. All workers must call this.
 
     Args:
         healthy: for each process, whether its parameters are finite.
         workers: who takes part.
-        units: what runs on each optimizer.
+        runtimes: what runs on each optimizer.
         agreed: what the workers agree on.
         skip: whether the others are to go on.
 
@@ -38,16 +38,16 @@ def recover(healthy: Tensor, workers: Workers, units: Sequence[Running], agreed:
         raise SyncError(f"{text} Lower the learning rate, or go on without that worker: on_nonfinite='skip'.")
     warnings.warn(f"{text} All workers go on from the mean of the others.", stacklevel=2)
     own = workers.rank not in ill
-    for running in units:
-        for bucket in buckets(trainable(running.optimizer)):
+    for runtime in runtimes:
+        for bucket in buckets(trainable(runtime.optimizer)):
             x = bucket.read() if own else torch.zeros_like(bucket.read())
             bucket.write(workers.mean(x)() * (workers.size / sum(shares.values())))
         if not own:
-            running.optimizer.state.clear()
-        running.restart()
+            runtime.optimizer.state.clear()
+        runtime.restart()
     # Statistics of batch norm have become NaN, too: those who are ill take all else from the first who is well.
     first = min(shares)
-    others = agreed.alike({p for running in units for group in trainable(running.optimizer) for p in group})
+    others = agreed.alike({p for runtime in runtimes for group in trainable(runtime.optimizer) for p in group})
     for bucket in buckets([[t for t in others if t.is_floating_point()]]):
         x = bucket.read()
         x = workers.mean(x if workers.rank == first else torch.zeros_like(x))()

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from lightning_slowmo.algorithms.base import Running
-from lightning_slowmo.communication.buckets import trainable, values
+from lightning_slowmo.communication.buckets import local_tensor, trainable
 
 
 class Measured:
@@ -73,23 +73,23 @@ def larger(a: float | Tensor, b: float | Tensor) -> float | Tensor:
     return torch.maximum(a, b) if isinstance(b, Tensor) else a.clamp(min=b)
 
 
-def drift_of(own: Tensor, mean: Tensor) -> Any:
+def relative_drift(own: Tensor, mean: Tensor) -> Any:
     """How far a worker is from the mean, relative to its norm."""
     drift = (own - mean).norm() / mean.norm().clamp(min=1e-30)
     return drift if drift.is_cuda else float(drift)
 
 
-def sample(running: Running) -> Tensor:
+def sample(runtime: Running) -> Tensor:
     """Some elements of some parameters, from which the drift is computed."""
-    parameters = [p for group in trainable(running.optimizer) for p in group if p.numel()]
-    chosen = [torch.atleast_1d(values(p)) for p in parameters[:: len(parameters) // 32 + 1]]
+    parameters = [p for group in trainable(runtime.optimizer) for p in group if p.numel()]
+    chosen = [torch.atleast_1d(local_tensor(p)) for p in parameters[:: len(parameters) // 32 + 1]]
     rows = [x[:: len(x) // 8 + 1].flatten() for x in chosen]  # to flatten all of x would copy channels_last tensors
     device = chosen[0].device if chosen else None
     return torch.cat([torch.zeros(1, device=device), *(row[:: row.numel() // 64 + 1].to(device) for row in rows)])
 
 
-def some(running: Running) -> Tensor:
+def some(runtime: Running) -> Tensor:
     """24 numbers of a sample, on the CPU, which workers can tell one another."""
-    own = sample(running).double().cpu()
+    own = sample(runtime).double().cpu()
     own = own[:: len(own) // 24 + 1]
     return torch.nn.functional.pad(own, (0, 24 - len(own)))

@@ -20,15 +20,15 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.utils import get_total_norm
 
 from lightning_slowmo.algorithms.base import Algorithm
-from lightning_slowmo.communication.buckets import values
+from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.communication.workers import TIMEOUT, nccl_settings
 from lightning_slowmo.elastic.configuration import Elastic
 from lightning_slowmo.elastic.engine import ElasticEngine
 from lightning_slowmo.engine.engine import Engine
-from lightning_slowmo.engine.state import shared, start_equal
+from lightning_slowmo.engine.state import broadcast_if_different, shared_tensors
 from lightning_slowmo.presets import PRESETS, configuration, with_settings
-from lightning_slowmo.strategies.hooks import EngineStrategy, as_timeout
+from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
 from lightning_slowmo.strategies.qsdp import QSDP
 
 
@@ -60,7 +60,7 @@ class ShardedEngine(Engine):
         self.noise = torch.Generator()
         if qsdp:  # noise that workers shared would not average out
             own = int(self.name[:6], 16) if isinstance(self, ElasticEngine) else self.workers.rank
-            self.noise = replace(qsdp, seed=qsdp.seed + (own << 32)).apply(self.agreed.module)
+            self.noise = replace(qsdp, seed=qsdp.seed + (own << 32)).apply(self.averaged_model.module)
 
     def shared_state(self) -> dict[str, Any]:
         """Return nothing: no process has all of it."""
@@ -90,7 +90,7 @@ def clip_by_norm(parameters: Iterable[Tensor], max_norm: float) -> None:
     total = get_total_norm([norm.full_tensor() if hasattr(norm, "full_tensor") else norm for norm in norms])
     scale = (max_norm / (total + 1e-6)).clamp(max=1)
     for gradients in meshes.values():
-        torch._foreach_mul_([values(gradient) for gradient in gradients], scale)
+        torch._foreach_mul_([local_tensor(gradient) for gradient in gradients], scale)
 
 
 class ShardedMixin(EngineStrategy):
@@ -194,7 +194,7 @@ class ShardedMixin(EngineStrategy):
         module, plugin = trainer.lightning_module, self.precision_plugin
         shards = next((p.device for p in module.parameters()), self.root_device)  # the CPU's with CPUOffloadPolicy
         self._find_workers(device=shards, per_node=self.device_mesh.size())
-        start_equal(self.workers, list(shared(module).values()))
+        broadcast_if_different(self.workers, list(shared_tensors(module).values()))
         setting = self.algorithm, self.optimizers, self.workers, module
         make = ElasticShardedEngine if self.elastic else ShardedEngine
         self.engines = [make(*setting, late=True, **self.engine_options)]

@@ -18,11 +18,11 @@ from lightning_slowmo.checks import check_integer
 from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.communication.workers import TIMEOUT, nccl_settings
 from lightning_slowmo.elastic.configuration import Elastic
-from lightning_slowmo.engine.consensus import require_equal
+from lightning_slowmo.engine.averaged_model import require_equal
 from lightning_slowmo.engine.engine import SyncReport
-from lightning_slowmo.engine.state import shared, start_equal
+from lightning_slowmo.engine.state import broadcast_if_different, shared_tensors
 from lightning_slowmo.presets import fork_in_notebooks, register, with_settings
-from lightning_slowmo.strategies.hooks import EngineStrategy, as_timeout
+from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
 
 
 class SlowMoMixin(EngineStrategy):
@@ -162,10 +162,10 @@ class SlowMoMixin(EngineStrategy):
 
     def configure_ddp(self) -> None:
         """Start all workers from rank 0's model. DDP wraps it inside nodes alone."""
-        tensors = shared(self.lightning_module)
+        tensors = shared_tensors(self.lightning_module)
         described = {name: f"{list(t.shape)} {t.dtype}" for name, t in tensors.items()}
         require_equal(self.workers, "The model", described, "Build the same model on all ranks.")
-        start_equal(self.workers, list(tensors.values()))
+        broadcast_if_different(self.workers, list(tensors.values()))
         if self.workers.node:
             self._replace(self, "_ddp_kwargs", {**self._ddp_kwargs, "process_group": self.workers.node})
             self.model = self._setup_model(self.model)

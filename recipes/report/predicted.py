@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from lightning_slowmo.communication.links import TRAFFIC, plan
+from lightning_slowmo.communication.cost_model import TRAFFIC, plan
 from recipes.record import Record
 from recipes.report.runs import Group
 

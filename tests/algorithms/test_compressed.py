@@ -88,7 +88,7 @@ def test_slow_momentum_over_compressed_differences_loses_nothing(workers):
     """Lines 6 to 8: common point and momentum follow from the means that were decoded."""
     beta, period = 0.5, 4
     training = Training(workers, SlowMo(sync_every=period, slow_momentum=beta, compressor=TopK(0.2)), CONSTANT)
-    (running,) = training.engine.units
+    (running,) = training.engine.runtimes
     x, v, missing = training.values(), 0, 0
     for _ in range(4):
         running.sync_every = period + 1  # look at the parameters before the mean
@@ -214,7 +214,7 @@ def test_gossip_preserves_the_mean_and_workers_know_what_they_were_told(workers,
     weights = make("ring").on(workers.size).weights()
     for algorithm in (squarm, qprsgd):
         training = Training(workers, algorithm, CONSTANT, PLAIN)
-        (running,) = training.engine.units
+        (running,) = training.engine.runtimes
         for _ in range(8):
             x, t = everyones(workers, training.values()), training.steps
             g = np.stack([gradients(CONSTANT, i, t, x[i]) for i in range(workers.size)])
@@ -404,7 +404,7 @@ def test_numbers_that_are_not_finite_end_training_or_are_left_out_but_never_spre
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         assert np.isfinite(training.trajectory()).all()
-    for entries in training.engine.units[0].state.values():
+    for entries in training.engine.runtimes[0].state.values():
         assert all(t.isfinite().all() for t in entries.values() if isinstance(t, torch.Tensor))
 
 

@@ -63,7 +63,7 @@ def reference(config, workers, problem):
 def watched(workers, algorithm):
     """After each step: this worker's model, the consensus, and all push-sum weights."""
     run = Training(workers, algorithm, SHORT, MOMENTUM)
-    (gossip,) = run.engine.units
+    (gossip,) = run.engine.runtimes
     rows = []
     for _ in SHORT.rates:
         run.step()
@@ -164,7 +164,7 @@ def test_mass_is_kept_in_float32_though_models_are_rounded(workers):
         engine.after_backward()
         optimizer.step()
         engine.after_step()
-    running = engine.units[0]
+    running = engine.runtimes[0]
     z = running.state[half]["z"]
     assert z.dtype == torch.float32
     assert (z.bfloat16() == half).all()

@@ -103,7 +103,7 @@ def test_bmuf_parts_from_slowmo_when_the_rate_changes_by_the_unscaled_momentum_a
 
     rescaled = Training(workers, bmuf, DECAYING)
     for step in range(len(DECAYING.rates)):
-        for group in rescaled.engine.units[0].outer.param_groups:
+        for group in rescaled.engine.runtimes[0].outer.param_groups:
             group["momentum"] = 0.6 * FACTORS[step] / FACTORS[max(0, step - 4)]
         rescaled.step()
         same(rescaled.values(), slowmo[step])
@@ -221,7 +221,7 @@ def test_after_each_slow_step_all_workers_agree_to_the_last_bit(workers):
     ):
         for optimizer in (MOMENTUM, adam) if algorithm != over_des_loc else (adam,):
             training = Training(workers, algorithm, CHANGING, optimizer)
-            running = training.engine.units[0]
+            running = training.engine.runtimes[0]
             for step in range(1, len(CHANGING.rates) + 1):
                 training.step()
                 bits = workers.gather_objects(training.values().tolist())
@@ -240,7 +240,7 @@ def test_the_papers_u_scales_as_the_gradients_do(workers):
     np.testing.assert_array_equal(one.trajectory(), two.trajectory())
 
     def u(training):
-        return [entries["outer"]["momentum"] for entries in training.engine.units[0].state.values()]
+        return [entries["outer"]["momentum"] for entries in training.engine.runtimes[0].state.values()]
 
     for a, b in zip(u(one), u(two), strict=True):
         assert a.any() or not a.numel()

@@ -16,7 +16,7 @@ from lightning_slowmo.algorithms.iso_loco import (
     newton_schulz,
     polar,
 )
-from lightning_slowmo.algorithms.trials import proportional
+from lightning_slowmo.algorithms.optimizer_probes import proportional
 from lightning_slowmo.compression import Identity, Uniform
 from tests.algorithms import optimizers, reference
 from tests.algorithms.training import CHANGING, MOMENTUM, Training, differ, goes_on_bit_exactly, same, train

@@ -183,7 +183,7 @@ def test_gradients_that_are_not_finite_or_not_used_leave_no_trace(workers, case)
         give(training, value if workers.rank else 1.0)
         assert not any(p.grad.isfinite().any() for p in training.parameters if p.numel())
         training.engine.after_step()
-        training.engine.units[0].steps -= 1  # the sketch's hash functions go by steps
+        training.engine.runtimes[0].steps -= 1  # the sketch's hash functions go by steps
     give(training, 3.0)  # by the loss of another optimizer
     assert np.array_equal(training.trajectory(), twin.trajectory())
 

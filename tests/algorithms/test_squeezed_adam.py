@@ -69,7 +69,7 @@ def test_workers_are_equal_and_what_is_left_out_is_sent_later(workers, case):
     """Of tensors with fewer than 7 elements, nothing is left out."""
     for below in (0, 7):
         training = Training(workers, APMSqueeze(6, case, below), CHANGING, OPTIMIZERS["adam"])
-        (running,) = training.engine.units
+        (running,) = training.engine.runtimes
         large = [p for p in training.parameters if p.numel() >= max(below, 1)]
         small = [p for p in training.parameters if 0 < p.numel() < below]
 
@@ -144,7 +144,7 @@ def test_a_resumed_run_is_bit_for_bit_the_same_before_and_after_the_freeze(worke
 def test_the_automatic_warm_up_ends_when_the_second_moment_is_stable(workers):
     problem = replace(CHANGING, rates=((1e-4, 1e-4),) * 200)
     training = Training(workers, APMSqueeze(), problem, partial(torch.optim.Adam, betas=(B1, 0.95)))
-    (running,) = training.engine.units
+    (running,) = training.engine.runtimes
     norms = []
     while "v" not in running.state[training.parameters[0]]:
         training.step()

@@ -120,7 +120,7 @@ def test_half_precision_parameters_follow(workers):
         engine.after_backward()
         optimizer.step()
         engine.after_step()
-    assert engine.units[0].state[parameter]["anchor"].dtype == torch.float32
+    assert engine.runtimes[0].state[parameter]["anchor"].dtype == torch.float32
     mean = 1 - 40 * 2.0**-7 * (1 + (workers.size - 1) / 2)
     torch.testing.assert_close(parameter.detach().float(), torch.full((50,), mean), atol=2.0**-4, rtol=0)
 

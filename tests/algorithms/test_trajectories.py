@@ -96,7 +96,7 @@ def test_bfloat16_parameters_do_not_lose_small_outer_steps(workers):
             engine.after_backward()
             optimizer.step()
             engine.after_step()
-        anchor = engine.units[0].state[parameter]["anchor"]
+        anchor = engine.runtimes[0].state[parameter]["anchor"]
         assert anchor.dtype == torch.float32
         torch.testing.assert_close(parameter.detach().float(), torch.full((5,), 0.95), atol=2.0**-8, rtol=0)
         torch.testing.assert_close(anchor, torch.full((5,), 0.95), atol=1e-5, rtol=0)

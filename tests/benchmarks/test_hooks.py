@@ -48,7 +48,7 @@ def test_workers_train_as_with_the_hook_of_ddp(workers, case):
         if not engines:
             engines.append(Engine(PowerSGD(2) if case == "powersgd" else BFloat16(), [optimizer], workers))
             torch.manual_seed(np.random.RandomState(0).randint(1_000_000_000))
-            engines[0].units[0].state[net.weight]["Q"] = torch.randn(12, 2)  # as the hook draws it
+            engines[0].runtimes[0].state[net.weight]["Q"] = torch.randn(12, 2)  # as the hook draws it
             optimizer.register_step_post_hook(lambda *_: engines[0].after_step())
         engines[0].after_backward()
 

@@ -13,7 +13,7 @@ import torch.distributed as dist
 
 from lightning_slowmo import SlowMoStrategy, SyncError, Workers
 from lightning_slowmo.communication.simulated import SimulatedWorkers, take_turns
-from lightning_slowmo.engine.meetings import Meetings
+from lightning_slowmo.engine.membership import Membership
 from tests.harness import run
 
 
@@ -80,12 +80,12 @@ def test_the_first_group_of_a_trainer_reads_that_no_traces_are_wanted(monkeypatc
 def test_processes_of_a_worker_meet_after_the_same_step_however_slow_the_one_that_calls(monkeypatch):
     """They wait for one another within each step, and look at the clock at different moments."""
     now, store = 0.0, {}
-    monkeypatch.setattr("lightning_slowmo.engine.meetings.time.monotonic", lambda: now)
+    monkeypatch.setattr("lightning_slowmo.engine.membership.time.monotonic", lambda: now)
 
     def process(rank):
         workers = SimulatedWorkers(rank, 2, store)
-        workers.look_seconds, workers.processes = 1.0, 4
-        return Meetings(workers)
+        workers.poll_seconds, workers.processes = 1.0, 4
+        return Membership(workers)
 
     slow, first = process(1), process(0)
     now = 0.5
@@ -93,7 +93,7 @@ def test_processes_of_a_worker_meet_after_the_same_step_however_slow_the_one_tha
     for step in range(1, 2000):
         now += 0.004
         if step % 20 == 0:
-            slow.wishes |= {"stop"} if step == 500 else set()
+            slow.requests |= {"stop"} if step == 500 else set()
             slow.called(step // 20, last=False)
         for place, own in enumerate((first, second)):
             if own.called(step, last=False):

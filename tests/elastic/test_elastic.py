@@ -46,7 +46,7 @@ from lightning_slowmo import (
     SyncError,
     local_steps,
 )
-from lightning_slowmo.elastic.rendezvous import Door
+from lightning_slowmo.elastic.rendezvous import RendezvousClient
 from lightning_slowmo.elastic.rendezvous import main as rendezvous
 from tests.strategies.models import Regression, data, trainer
 
@@ -93,7 +93,9 @@ class Log:
     def sync(self, engine: Any) -> None:
         if engine.point != self.point:
             self.point = engine.point
-            self.write(sync=self.point, name=engine.name, names=engine.names, x=engine.agreed.latest[0][1].tolist())
+            self.write(
+                sync=self.point, name=engine.name, names=engine.names, x=engine.averaged_model.latest[0][1].tolist()
+            )
 
 
 def train_plainly(elastic: Elastic, algorithm: Algorithm, seed: int, log: Log, stop: Path) -> torch.nn.Module:
@@ -606,10 +608,10 @@ def test_examples_are_dealt_exactly_once():
 @pytest.mark.processes
 def test_a_step_is_timed_without_the_sync_before_it(monkeypatch):
     """Who takes it for long comes too early when another worker needs a sync."""
-    port, asked, steps, ask, now = free_port(), [], [], Door.ask, time.monotonic
+    port, asked, steps, ask, now = free_port(), [], [], RendezvousClient.ask, time.monotonic
     server = start(serve, port)
-    monkeypatch.setattr(Door, "called", lambda door, step, left: steps.append(step) or left <= 0)
-    monkeypatch.setattr(Door, "ask", lambda *arguments: asked.append(arguments) or ask(*arguments))
+    monkeypatch.setattr(RendezvousClient, "called", lambda door, step, left: steps.append(step) or left <= 0)
+    monkeypatch.setattr(RendezvousClient, "ask", lambda *arguments: asked.append(arguments) or ask(*arguments))
     monkeypatch.setattr(time, "monotonic", lambda: now() + 1000 * len(asked))  # each answer takes so many seconds
     model = torch.nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

@@ -18,8 +18,8 @@ from unittest.mock import ANY
 import pytest
 
 from benchmarks.processes import free_port
-from lightning_slowmo.elastic.door import OtherVersion
-from lightning_slowmo.elastic.rendezvous import LONGEST, Door, Rendezvous, Training, WrongSecret
+from lightning_slowmo.elastic.client import OtherVersion
+from lightning_slowmo.elastic.rendezvous import LONGEST, Rendezvous, RendezvousClient, RunCoordinator, WrongSecret
 
 WAITS = {"min_workers": 2, "grace": 0.5, "due": True, "last": False, "pending": 9, "size": 9, "seconds": 0, "bytes": 0}
 WAITS |= {"name": "", "address": "", "training": "ours", "point": "start", "age": 0, "syncs": 0, "steps": 0}
@@ -46,7 +46,7 @@ def rendezvous(secret: str = "") -> Iterator[tuple[str, int]]:
     thread.join(10)
 
 
-def meet(door: Door, **more: Any) -> tuple[str, int, bool]:
+def meet(door: RendezvousClient, **more: Any) -> tuple[str, int, bool]:
     """Take part in a sync, or load the state of the last one first; return its name, members, and if it is used."""
     while True:
         answer = door.ask(WAITS | {"name": str(id(door)), "point": getattr(door, "point", "start")} | more)
@@ -58,10 +58,10 @@ def meet(door: Door, **more: Any) -> tuple[str, int, bool]:
             door.point = answer["load"]
 
 
-def sync(*doors: Door, **more: Any) -> list[int]:
+def sync(*doors: RendezvousClient, **more: Any) -> list[int]:
     """Let workers make a sync; return how many members each was told of."""
 
-    def take_part(door: Door) -> int:
+    def take_part(door: RendezvousClient) -> int:
         _, members, ok = meet(door, **more)
         assert ok
         return members
@@ -102,7 +102,7 @@ def test_what_is_no_message_of_a_worker_is_answered_with_nothing(capsys):
     lines += [b'{"status": "ping"}\n', json.dumps(WAITS).encode() + b"\n", b"x" * 3 * LONGEST, b"no end", b""]
     lines += [json.dumps(anything(draw)).encode() + b"\n" for _ in range(990)]
     with rendezvous() as address, ThreadPoolExecutor(1) as pool:
-        first, second = Door(address), Door(address)
+        first, second = RendezvousClient(address), RendezvousClient(address)
         for start in range(0, len(lines), 100):
             strangers = pool.submit(knock, address, *lines[start : start + 100])
             while not strangers.done():
@@ -118,10 +118,10 @@ def test_what_is_no_message_of_a_worker_is_answered_with_nothing(capsys):
 
 def test_whoever_does_not_know_the_secret_takes_no_part(capsys):
     with rendezvous("ours") as address:
-        first, second = Door(address, "ours"), Door(address, "ours")
+        first, second = RendezvousClient(address, "ours"), RendezvousClient(address, "ours")
         for secret in ("", "theirs"):
             with pytest.raises(WrongSecret):
-                Door(address, secret, trained=True)
+                RendezvousClient(address, secret, trained=True)
         told = b"".join(knock(address, HELLO + b'{"proof": "a guess"}\n' + json.dumps(WAITS).encode() + b"\n"))
         answers = {name: value for line in told.splitlines() for name, value in json.loads(line).items()}
         assert answers == {"number": ANY, "version": 2, "proof": ""}
@@ -146,14 +146,14 @@ def test_a_worker_trusts_no_rendezvous_that_does_not_know_the_secret():
 
         answered = pool.submit(echo)
         with pytest.raises(WrongSecret):
-            Door(server.getsockname(), "ours")
+            RendezvousClient(server.getsockname(), "ours")
         answered.result(10)
 
 
 def test_the_process_ends_if_its_loop_does(monkeypatch):
     """Not when all workers have gone, who would wait for it."""
 
-    async def gather(training: Training) -> None:
+    async def gather(training: RunCoordinator) -> None:
         await training.until(lambda: training.waiting)
         raise ZeroDivisionError
 
@@ -161,12 +161,12 @@ def test_the_process_ends_if_its_loop_does(monkeypatch):
         port = free_port()
         leading = asyncio.create_task(Rendezvous().lead(port, "127.0.0.1"))
         await asyncio.sleep(0.1)
-        doors.append(await asyncio.to_thread(Door, ("127.0.0.1", port)))
+        doors.append(await asyncio.to_thread(RendezvousClient, ("127.0.0.1", port)))
         doors[0].send(WAITS)
         await asyncio.wait_for(leading, 10)
 
-    doors: list[Door] = []
-    monkeypatch.setattr(Training, "gather", gather)
+    doors: list[RendezvousClient] = []
+    monkeypatch.setattr(RunCoordinator, "gather", gather)
     with pytest.raises(ZeroDivisionError):
         asyncio.run(lead())
 
@@ -174,7 +174,7 @@ def test_the_process_ends_if_its_loop_does(monkeypatch):
 def test_workers_that_were_called_go_on_without_the_one_that_called_them():
     """It froze before it came itself, so nobody who waits needs a sync yet."""
     with rendezvous() as address:
-        frozen, *others = (Door(address, trained=True) for _ in range(3))
+        frozen, *others = (RendezvousClient(address, trained=True) for _ in range(3))
         frozen.send({"soon": 0.1})
         assert sync(*others, min_workers=1, due=False, grace=1) == [2, 2]
 
@@ -182,8 +182,8 @@ def test_workers_that_were_called_go_on_without_the_one_that_called_them():
 def test_a_sync_without_the_result_of_one_that_froze_is_used_by_nobody():
     """The mean has its steps, which it will bring to the next sync."""
     with rendezvous() as address, ThreadPoolExecutor(2) as pool:
-        doors = [Door(address), Door(address)]
-        name, _ = (answer["sync"] for answer in pool.map(Door.ask, doors, [WAITS, WAITS]))
+        doors = [RendezvousClient(address), RendezvousClient(address)]
+        name, _ = (answer["sync"] for answer in pool.map(RendezvousClient.ask, doors, [WAITS, WAITS]))
         assert [door.ask({"sync": name, "ok": True, "unreached": []})["ok"] for door in doors] == [False, False]
         assert sync(*doors) == [2, 2]
 
@@ -191,7 +191,7 @@ def test_a_sync_without_the_result_of_one_that_froze_is_used_by_nobody():
 def test_workers_are_called_once_for_a_sync():
     """If each of sixty called all others, there would be 3,540 calls."""
     with rendezvous() as address:
-        doors = [Door(address, trained=True) for _ in range(5)]
+        doors = [RendezvousClient(address, trained=True) for _ in range(5)]
         for _ in range(2):
             for door in doors:
                 door.send({"soon": 9})
@@ -208,34 +208,34 @@ def test_workers_are_called_once_for_a_sync():
 def test_members_that_cannot_reach_one_another_are_divided_so_that_most_go_on():
     """The last that came is left out, hears whom it cannot reach, and comes back beside the training."""
     with rendezvous() as address, ThreadPoolExecutor(4) as pool:
-        doors = [Door(address) for _ in range(4)]
+        doors = [RendezvousClient(address) for _ in range(4)]
         told = [WAITS | {"name": str(number), "address": f"10.0.0.{number}"} for number in range(4)]
-        answers = list(pool.map(Door.ask, doors, told))
+        answers = list(pool.map(RendezvousClient.ask, doors, told))
         assert [member["name"] for member in answers[0]["members"]] == ["0", "1", "2", "3"]
         name = answers[0]["sync"]
         lost = {0: [], 1: [], 2: [], 3: ["1", "2"]}
         results = [{"sync": name, "ok": False, "unreached": lost[number]} for number in range(4)]
-        assert not any(answer["ok"] for answer in pool.map(Door.ask, doors, results))
-        answers = list(pool.map(Door.ask, doors, told))
+        assert not any(answer["ok"] for answer in pool.map(RendezvousClient.ask, doors, results))
+        answers = list(pool.map(RendezvousClient.ask, doors, told))
         assert answers[3] == {"apart": ["10.0.0.1", "10.0.0.2"]}
         assert [len(answer["members"]) for answer in answers[:3]] == [3] * 3
         asked = pool.submit(doors[3].ask, told[3])
         results = [{"sync": answers[0]["sync"], "ok": True, "unreached": []}] * 3
-        assert all(answer == {"ok": True, "beside": 1} for answer in pool.map(Door.ask, doors[:3], results))
+        assert all(answer == {"ok": True, "beside": 1} for answer in pool.map(RendezvousClient.ask, doors[:3], results))
         assert asked.result(10)["load"] == answers[0]["sync"]
 
 
 def test_a_worker_of_an_ended_training_is_refused():
     with rendezvous() as address:
-        first, late = Door(address), Door(address)
+        first, late = RendezvousClient(address), RendezvousClient(address)
         assert sync(first, min_workers=1, last=True, training="ours") == [1]
         assert late.ask(WAITS) == {"refused": "ended"}
-        assert sync(Door(address), min_workers=1, training="", point="new") == [1]
+        assert sync(RendezvousClient(address), min_workers=1, training="", point="new") == [1]
 
 
 def test_trainings_of_other_names_do_not_meet():
     with rendezvous() as address:
-        doors = [Door(address, run=run) for run in ("a", "b", "b")]
+        doors = [RendezvousClient(address, run=run) for run in ("a", "b", "b")]
         assert sync(*doors, min_workers=1)[0] == 1
         assert sync(*doors[1:]) == [2, 2]
 
@@ -246,7 +246,7 @@ def test_trainings_of_other_names_do_not_meet():
 )
 def test_a_worker_takes_part_if_it_brings_more_steps_than_its_link_costs(others, megabits, period, worth):
     """For a model of 16 MB, which each worker sends and gets about once."""
-    training = Training(0)
+    training = RunCoordinator(0)
     training.period = period
     seconds = training.costs(megabits * 1e6 / 8, 16 * 10**6, others)
     assert bool(seconds) != worth
@@ -266,7 +266,7 @@ def test_an_earlier_version_is_told_apart(capsys):
 
         answered = pool.submit(answer)
         with pytest.raises(OtherVersion):
-            Door(server.getsockname())
+            RendezvousClient(server.getsockname())
         answered.result(10)
 
 
@@ -274,7 +274,7 @@ def test_sixty_workers_come_and_go():
     """All that are in a sync learn the same of its end, and whoever is left meets all others again."""
     draw, told, sizes = random.Random(0), defaultdict[str, set[bool]](set), [0]
 
-    def live(door: Door) -> None:
+    def live(door: RendezvousClient) -> None:
         with suppress(OSError):
             while True:
                 time.sleep(0.05)  # a period of training
@@ -283,14 +283,14 @@ def test_sixty_workers_come_and_go():
                 sizes.append(members)
 
     def come() -> None:
-        doors.append(Door(address))
+        doors.append(RendezvousClient(address))
         pool.submit(live, doors[-1])
 
-    def go(door: Door) -> None:
+    def go(door: RendezvousClient) -> None:
         doors.remove(door)
         door.socket.shutdown(socket.SHUT_RDWR)
 
-    doors: list[Door] = []
+    doors: list[RendezvousClient] = []
     with rendezvous() as address, ThreadPoolExecutor(200) as pool:
         try:
             for _ in range(60):

@@ -14,7 +14,7 @@ from torch.nn.utils.parametrizations import spectral_norm
 from lightning_slowmo import AllReduce, Engine, LocalSGD, SlowMo, SyncError, Workers, local_steps
 from lightning_slowmo.compression import QSGD
 from lightning_slowmo.engine.checkpoint import KEY, load, save
-from lightning_slowmo.engine.state import Placed, copied, copies
+from lightning_slowmo.engine.state import WeightOverwriteDetector, copies, weight_copies
 from tests.algorithms.optimizers import ScheduleFreeSGD
 from tests.on_workers import simulate, taking_turns
 
@@ -106,8 +106,8 @@ def test_copies_of_the_weights_are_averaged_with_them(workers, case):
     with local_steps(net, optimizer, LocalSGD(sync_every=6), workers) as steps:
         for loss in regression(workers, net):
             step(optimizer, loss)
-            running = steps.engine.units[0]
-            held = [copy.flatten().tolist() for copy, _ in copied(running)]
+            running = steps.engine.runtimes[0]
+            held = [copy.flatten().tolist() for copy, _ in weight_copies(running)]
             rows = workers.gather_objects(held)
             found |= {(running.equal, rows[0] == rows[1])} if held else set()
     assert len(held) == 2
@@ -271,11 +271,11 @@ def test_weights_that_are_changed_a_little_at_every_step_are_part_of_the_trainin
     net = torch.nn.Linear(6, 1)
     optimizer = torch.optim.SGD(net.parameters(), 0.05)
     with local_steps(net, optimizer, SlowMo(sync_every=4), workers) as steps:
-        running = steps.engine.units[0]
+        running = steps.engine.runtimes[0]
         for index, loss in enumerate((*regression(workers, net), *regression(workers, net, 9))):
             step(optimizer, loss)
             case(net)
-            assert not running.disturbed
+            assert not running.externally_modified
             assert index < 4 or momentum_of(running)
 
 
@@ -295,14 +295,14 @@ def test_weights_that_are_set_are_a_new_start(workers, case):
     net = torch.nn.Linear(6, 1)
     optimizer = torch.optim.SGD(net.parameters(), 0.01)
     with local_steps(net, optimizer, SlowMo(sync_every=4), workers) as steps:
-        running = steps.engine.units[0]
+        running = steps.engine.runtimes[0]
         for index, loss in enumerate((*regression(workers, net), *regression(workers, net, 9))):
             step(optimizer, loss)
             if index == at:
                 change(net, {name: value + 5 for name, value in net.state_dict().items()})
                 there = net.weight.detach().clone()
             elif index == at + 1:
-                assert running.disturbed
+                assert running.externally_modified
                 assert (net.weight - there).norm() < 2  # slow momentum would have taken it further
             elif index == (8 if at == 5 else 12):
                 assert not momentum_of(running)
@@ -370,8 +370,8 @@ def test_weights_that_are_loaded_for_a_moment_do_not_disturb_the_training(worker
             own = copy.deepcopy(net).state_dict()
             net.load_state_dict({name: torch.zeros_like(value) for name, value in own.items()})
             net.load_state_dict(own)
-            assert not steps.engine.units[0].disturbed
-        assert momentum_of(steps.engine.units[0])
+            assert not steps.engine.runtimes[0].externally_modified
+        assert momentum_of(steps.engine.runtimes[0])
 
 
 def test_a_layer_without_parameters_is_refused_before_training():
@@ -386,15 +386,15 @@ def test_a_layer_without_parameters_is_refused_before_training():
 def test_weights_that_get_another_layout_in_memory_are_not_taken_for_new_ones():
     """Weights that are drawn anew are taken for new ones."""
     net = torch.nn.Sequential(torch.nn.Conv2d(8, 16, 3), torch.nn.BatchNorm2d(16), torch.nn.Conv2d(16, 8, 3))
-    optimizer, places = torch.optim.SGD(net.parameters(), lr=0.1), Placed(net, lambda: ())
+    optimizer, places = torch.optim.SGD(net.parameters(), lr=0.1), WeightOverwriteDetector(net, lambda: ())
     (running,) = simulate(1, lambda workers: SlowMo().bind(optimizer, workers))
-    assert not places.anew(running)
-    places.look(net.parameters())
+    assert not places.was_overwritten(running)
+    places.snapshot(net.parameters())
     net.to(memory_format=torch.channels_last)
-    assert not places.anew(running)
-    places.look(net.parameters())
+    assert not places.was_overwritten(running)
+    places.snapshot(net.parameters())
     torch.nn.init.normal_(net[2].weight)
-    assert places.anew(running)
+    assert places.was_overwritten(running)
 
 
 def small(workers, algorithm, **options):
@@ -407,7 +407,7 @@ def small(workers, algorithm, **options):
 def trained(workers, net, optimizer, engine, steps):
     """Take some steps, each with a batch of its own."""
     for _ in range(steps):
-        torch.manual_seed(100 * engine.units[0].steps + workers.rank)
+        torch.manual_seed(100 * engine.runtimes[0].steps + workers.rank)
         net(torch.randn(4, 6)).square().mean().backward()
         engine.after_backward()
         optimizer.step()

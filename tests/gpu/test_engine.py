@@ -78,7 +78,7 @@ def lose_a_worker(rank: int, in_the_sum: bool) -> tuple[str, float]:
     engine.after_step()
     if rank == 1:
         if in_the_sum:
-            engine.units[0].sync = lambda: os.kill(os.getpid(), signal.SIGKILL)
+            engine.runtimes[0].sync = lambda: os.kill(os.getpid(), signal.SIGKILL)
             engine.after_step()
         os.kill(os.getpid(), signal.SIGKILL)
     start = time.monotonic()

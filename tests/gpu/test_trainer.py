@@ -71,7 +71,7 @@ class Killed(Model):
         if self.global_rank == 1 and batch_idx == 5:
             if not self.in_the_sum:
                 os.kill(os.getpid(), signal.SIGKILL)
-            for unit in self.trainer.strategy.engine.units:
+            for unit in self.trainer.strategy.engine.runtimes:
                 unit.sync = lambda: os.kill(os.getpid(), signal.SIGKILL)
 
 

@@ -87,7 +87,7 @@ def test_resume_is_bit_exact_in_the_middle_of_a_period_at_epoch_ends_and_inside_
 
 def momenta(fitting):
     """The norm of the slow momentum of each optimizer."""
-    kept = [unit.state.values() for unit in fitting.strategy.engine.units]
+    kept = [unit.state.values() for unit in fitting.strategy.engine.runtimes]
     return [sum(float(own["outer"]["momentum"].norm()) for own in unit if own.get("outer")) for unit in kept]
 
 

@@ -34,7 +34,7 @@ from lightning_slowmo import (
     local_steps,
     pl,
 )
-from lightning_slowmo.earlier.deprecated import _told as told
+from lightning_slowmo.compat.deprecated import _told as told
 from tests.harness import run_trainers
 from tests.strategies.models import Regression, data, trainer
 

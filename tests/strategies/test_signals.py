@@ -30,7 +30,7 @@ class Disturbed(Regression):
     def requeue(self, *_):
         """What Lightning does on SLURM's signal, but without SLURM."""
         self.saves.append(self.trainer.global_step)
-        self.trainer.strategy.each(lambda: self.trainer.strategy.engine.enter())
+        self.trainer.strategy.each(lambda: self.trainer.strategy.engine.enter_consensus())
 
     def training_step(self, batch, index):
         if (index, self.global_rank) == (4, 0):
@@ -144,9 +144,9 @@ def test_slurms_signal_saves_at_once_in_a_validation(tmp_path):
 
 def come(rank):
     workers = Workers.from_world()
-    together = workers.all_come("both are here", 60.0)
+    together = workers.timed_barrier("both are here", 60.0)
     time.sleep(0.5 * rank)
-    return together, workers.all_come("one is late", 0.0 if rank == 0 else 60.0)
+    return together, workers.timed_barrier("one is late", 0.0 if rank == 0 else 60.0)
 
 
 def test_who_waits_for_others_elsewhere_gives_up_together_with_who_comes_late():

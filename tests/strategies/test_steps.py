@@ -217,7 +217,7 @@ def fit(rank, kind, arguments, sync_every=SYNC_EVERY, spoiled=None):
 
 def slow_state(fitting):
     """Anchor and momentum of each parameter."""
-    return [t for t in tree_leaves(dict(fitting.strategy.engine.units[0].state)) if isinstance(t, torch.Tensor)]
+    return [t for t in tree_leaves(dict(fitting.strategy.engine.runtimes[0].state)) if isinstance(t, torch.Tensor)]
 
 
 def fit_all(rank):

@@ -60,7 +60,7 @@ def fit_all(rank):
         fitting = trainer(2, SlowMoStrategy(LocalSGD(5), timeout=60), max_epochs=2)
         fitting.fit(module, DataLoader(Stream(own), batch_size=None), data(9))
         found[name] = fitting.global_step, module.validations, numbers(module)
-    Workers.look_seconds = 0.1
+    Workers.poll_seconds = 0.1
     fitting = trainer(2, SlowMoStrategy(LocalSGD(1000), timeout=60), max_epochs=1)
     with pytest.raises(SIGTERMException):
         fitting.fit(Exchanging(), DataLoader(batches * 20, batch_size=None))

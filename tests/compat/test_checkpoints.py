@@ -9,7 +9,7 @@ import lightning as L
 import pytest
 import torch
 
-from tests.earlier import runs
+from tests.compat import runs
 from tests.harness import run_trainers
 
 HERE = Path(__file__).parent
@@ -83,7 +83,7 @@ class Momentum(L.Callback):
     """The slow momentum with which training goes on."""
 
     def on_train_start(self, trainer, module):
-        state = trainer.strategy.engine.units[0].state
+        state = trainer.strategy.engine.runtimes[0].state
         self.found = [state[p]["outer"]["momentum"].clone() for p in module.parameters()]
 
 

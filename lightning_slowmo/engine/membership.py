@@ -17,18 +17,18 @@ from torch import Tensor
 
 from lightning_slowmo.communication.workers import Workers
 
-WISHES = "stop", "terminate", "save", "validate"
+REQUESTS = "stop", "terminate", "save", "validate"
 """What all workers do as soon as one of them wants it: end training, end because of SIGTERM, save, and validate."""
 
 
-class Meetings:
+class Membership:
     """The meetings of this worker with all others.
 
     Args:
         workers: who takes part.
 
     Attributes:
-        wishes: those of :data:`WISHES` that this worker has.
+        wishes: those of :data:`REQUESTS` that this worker has.
         told: those that all workers know of.
         last: whether a worker has had its last batch of the epoch.
         all_here: whether all workers had come to the same point at the last meeting.
@@ -39,8 +39,8 @@ class Meetings:
 
     def __init__(self, workers: Workers) -> None:
         self.workers = workers
-        self.wishes, self.told = set[str](), set[str]()
-        self.last, self.all_here, self.equal_lengths = False, False, True
+        self.requests, self.agreed_requests = set[str](), set[str]()
+        self.epoch_ended, self.all_here, self.equal_lengths = False, False, True
         self.number, self.step = 0, None  # type: tuple[int, int | None]
         self._looked, self._pace = (time.monotonic(), 0), 0.0  # when and after which step; steps a second before that
         self._unheard: list[Callable[[], dict[str, Tensor]]] = []  # said at meetings for which nobody waited
@@ -54,12 +54,12 @@ class Meetings:
         """
         now, (looked, before) = time.monotonic(), self._looked
         pace = (steps - before) / max(now - looked, 1e-9)
-        second = self.workers.look_seconds * max(pace, self._pace)  # steps until all have looked
+        second = self.workers.poll_seconds * max(pace, self._pace)  # steps until all have looked
         ahead = (1 + int(3 * second)) * (not last and self.workers.processes > 1)
         heard = None
-        if self.step is None and (last or self.wishes != self.told):
+        if self.step is None and (last or self.requests != self.agreed_requests):
             heard = self.workers.call(self.number, steps + ahead)
-        elif now - looked >= self.workers.look_seconds:
+        elif now - looked >= self.workers.poll_seconds:
             self._looked, self._pace = (now, steps), pace
             heard = self.workers.called(self.number) if self.step is None else None
         if heard is not None:  # a faster worker may be past that step: the first of its processes names another one
@@ -78,7 +78,7 @@ class Meetings:
             What was said, one meeting after the other: by the same names, one worker a row.
         """
         self.number, self.step = self.number + 1, None
-        told = {"wishes": [wish in self.wishes for wish in WISHES], **numbers}
+        told = {"wishes": [wish in self.requests for wish in REQUESTS], **numbers}
         rows = self.workers.gather_numbers(torch.tensor([*chain(*told.values())], dtype=torch.float64))
         lengths = [len(own) for own in told.values()]
         hearing = [*self._unheard, lambda: dict(zip(told, rows().split(lengths, dim=1), strict=True))]
@@ -87,16 +87,18 @@ class Meetings:
 
     def _note(self, said: dict[str, Tensor]) -> dict[str, Tensor]:
         """Take over what the others want."""
-        self.told = {wish for wish, wanted in zip(WISHES, said["wishes"].any(0).tolist(), strict=True) if wanted}
-        self.wishes |= self.told
-        self.last |= bool(said["last"].any())
+        self.agreed_requests = {
+            wish for wish, wanted in zip(REQUESTS, said["wishes"].any(0).tolist(), strict=True) if wanted
+        }
+        self.requests |= self.agreed_requests
+        self.epoch_ended |= bool(said["last"].any())
         self.all_here = bool(said["here"].all())
         return said
 
-    def fulfil(self, wish: str) -> None:
+    def clear_request(self, wish: str) -> None:
         """Forget a wish that all workers have fulfilled."""
-        self.wishes.discard(wish)
-        self.told.discard(wish)
+        self.requests.discard(wish)
+        self.agreed_requests.discard(wish)
 
     def end(self) -> None:
         """Hear what is still to be heard."""

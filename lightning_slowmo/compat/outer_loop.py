@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 
 from lightning_slowmo.algorithms.outer_loop import OuterLoop
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.earlier.deprecated import deprecated
+from lightning_slowmo.compat.deprecated import deprecated
 
 
 def add(a: Tensor, b: Tensor, scale: float = 1.0, *, out: Tensor | None = None) -> Tensor:

@@ -5,15 +5,15 @@ import pytest
 import torch
 
 from lightning_slowmo import DiLoCo, Engine, IsoLoCo, LocalSGD, SlowMo, SparseLoCo
-from lightning_slowmo.communication.buckets import sums_of_bits
+from lightning_slowmo.communication.buckets import checksums
 from lightning_slowmo.compression import Uniform
-from lightning_slowmo.engine.state import start_equal
+from lightning_slowmo.engine.state import broadcast_if_different
 from tests.algorithms.training import Problem, Training, same, train
 from tests.on_workers import taking_turns
 
 PROBLEM = Problem((((60, 40), (40,)), ((512,),)), ((0.02, 0.02),) * 14)
 
-BRIEF = [
+EVAL_AVERAGE = [
     IsoLoCo(5, compressor=Uniform(3), overlap=1),
     IsoLoCo(5, compressor=Uniform(3)),
     DiLoCo(4, compressor=Uniform(3), overlap=1, fragments=2),
@@ -22,7 +22,7 @@ BRIEF = [
 ]
 
 
-@taking_turns(3, each=BRIEF)
+@taking_turns(3, each=EVAL_AVERAGE)
 def test_a_look_between_syncs_takes_few_bits_and_training_does_not_notice(workers, case):
     training, rows = Training(workers, case, PROBLEM), []
     common = training.values()
@@ -52,7 +52,7 @@ def test_what_a_sync_has_just_found_is_not_sent_again(workers, case):
 
 @taking_turns(2)
 def test_weights_that_were_set_are_shown_to_the_last_digit(workers):
-    training = Training(workers, BRIEF[0], PROBLEM)
+    training = Training(workers, EVAL_AVERAGE[0], PROBLEM)
     training.engine.late = True  # hooks may change weights between two batches
     for _ in range(10):
         training.engine.begin()
@@ -67,12 +67,12 @@ def test_weights_that_were_set_are_shown_to_the_last_digit(workers):
 @taking_turns(3)
 def test_only_weights_that_differ_are_sent(workers):
     alike, other = torch.arange(1000.0), torch.full((50,), float(workers.rank))
-    start_equal(workers, [alike, other])
+    broadcast_if_different(workers, [alike, other])
     assert other.tolist() == [0.0] * 50
     assert workers.sent <= 50 * 4 + 2 * 2 * 8
     before = workers.sent
     optimizer = torch.optim.SGD([torch.nn.Parameter(alike)], lr=0.1)
-    engine = Engine(BRIEF[0], [optimizer], workers)
+    engine = Engine(EVAL_AVERAGE[0], [optimizer], workers)
     engine.after_backward()  # the first weights
     with engine.consensus():
         pass
@@ -82,14 +82,14 @@ def test_only_weights_that_differ_are_sent(workers):
 def test_a_sum_of_bits_tells_order_and_layout():
     tensors = [torch.randperm(100, generator=torch.Generator().manual_seed(seed)) for seed in range(5)]
     tensors += [tensors[0].view(10, 10), tensors[0].view(10, 10).T, torch.tensor(1.0), torch.tensor(True)]
-    assert len(set(sums_of_bits(tensors).tolist())) == len(tensors)
+    assert len(set(checksums(tensors).tolist())) == len(tensors)
     image = torch.randn(2, 3, 4, 5)
-    assert len(set(sums_of_bits([image, image.contiguous(memory_format=torch.channels_last)]).tolist())) == 1
+    assert len(set(checksums([image, image.contiguous(memory_format=torch.channels_last)]).tolist())) == 1
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.bfloat16, torch.int64, torch.int32])
 def test_round_numbers_are_told_apart(dtype):
     """Their last bits are all 0, as those of a count that a buffer holds."""
     counts = [torch.tensor(float(count)).to(dtype) for count in (0, 1, 2, 3, 4, 8, 16, 64, 100, 128, 160, 200)]
-    assert len(set(sums_of_bits(counts).tolist())) == len(counts)
-    assert len(set(sums_of_bits([count.expand(3, 2).contiguous() for count in counts]).tolist())) == len(counts)
+    assert len(set(checksums(counts).tolist())) == len(counts)
+    assert len(set(checksums([count.expand(3, 2).contiguous() for count in counts]).tolist())) == len(counts)

@@ -36,7 +36,7 @@ class CompressedMean:
         message: what is compressed.
         error_feedback: whether what a message leaves out is added to the next one; for two shots.
         seed: of the compressor's randomness.
-        treat: what the owner of some rows of a matrix makes of all workers' differences, [workers, rows, columns], in
+        reduce_fn: how the owner of some rows of a matrix reduces all workers' differences, [workers, rows, columns], in
             the place of their mean; for two shots. It also gets ``Workers.shares``, by which they are multiplied.
     """
 
@@ -45,32 +45,32 @@ class CompressedMean:
     message: Message = "difference"
     error_feedback: bool = True
     seed: int = 0
-    treat: Callable[..., Tensor] | None = None
+    reduce_fn: Callable[..., Tensor] | None = None
 
-    def __call__(self, running: Running, bucket: Bucket, y: Tensor) -> Callable[[], Tensor]:
+    def __call__(self, runtime: Running, bucket: Bucket, y: Tensor) -> Callable[[], Tensor]:
         """Begin the mean of a bucket, given this worker's values in it, which are overwritten."""
-        x = common_point(running, bucket) if self.message == "difference" else None
-        y = running.workers.weigh(x.add_to(y, -1) if x else y)
-        generator = seeded_generator(self.seed, running.workers.rank, running.syncs)
+        x = global_parameters(runtime, bucket) if self.message == "difference" else None
+        y = runtime.workers.weigh(x.add_to(y, -1) if x else y)
+        generator = seeded_generator(self.seed, runtime.workers.rank, runtime.syncs)
         at_once = isinstance(self.compressor, Uniform) and self.compressor.bucket % 8 == 0
         kind = Tables if at_once and self.transport == "two_shot" else Chunks
-        chunks = kind(running.workers, self.compressor, bucket.sizes, y.dtype, generator, self.rows(bucket))
+        chunks = kind(runtime.workers, self.compressor, bucket.sizes, y.dtype, generator, self.rows(bucket))
         if self.transport == "ring":
             mean = ring(chunks, y)
         else:
-            errors = residuals(running, bucket, y, chunks) if self.error_feedback else None
-            treat = partial(self.treat, shares=running.workers.shares) if self.treat else None
-            mean = two_shots(chunks, y, errors, treat)
+            errors = residuals(runtime, bucket, y, chunks) if self.error_feedback else None
+            reduce_fn = partial(self.reduce_fn, shares=runtime.workers.shares) if self.reduce_fn else None
+            mean = two_shots(chunks, y, errors, reduce_fn)
         return lambda: x.add_to(mean()) if x else mean()
 
     def rows(self, bucket: Bucket) -> list[int]:
         """Return the length of the rows of each tensor that chunks do not cut; 1 where they may cut anywhere."""
-        return [t[0].numel() if t.dim() > 1 and self.treat else 1 for t in bucket.tensors]
+        return [t[0].numel() if t.dim() > 1 and self.reduce_fn else 1 for t in bucket.tensors]
 
 
-def common_point(running: Running, bucket: Bucket) -> Bucket:
+def global_parameters(runtime: Running, bucket: Bucket) -> Bucket:
     """Return the last common point of a bucket, as the parameters could hold it."""
-    x, like = running.slow_bucket(bucket, "anchor"), bucket.tensors[0]
+    x, like = runtime.slow_bucket(bucket, "anchor"), bucket.tensors[0]
     x.tensors = [t.to(like.device, like.dtype) for t in x.tensors]
     return x
 
@@ -183,17 +183,17 @@ class Tables(Chunks):
         return torch.cat(self.all.pieces(self.all.decode(messages, self.dtype).view(-1)))
 
 
-def residuals(running: Running, bucket: Bucket, x: Tensor, chunks: Chunks) -> tuple[Tensor, Tensor]:
+def residuals(runtime: Running, bucket: Bucket, x: Tensor, chunks: Chunks) -> tuple[Tensor, Tensor]:
     """Return what this worker's messages, and the means of the chunk that it owns, have left out so far."""
-    own = chunks.of(x)[running.workers.rank]
-    return running.vector(bucket, ERRORS[0], x), running.vector(bucket, ERRORS[1], own)
+    own = chunks.of(x)[runtime.workers.rank]
+    return runtime.vector(bucket, ERRORS[0], x), runtime.vector(bucket, ERRORS[1], own)
 
 
 def two_shots(
     chunks: Chunks,
     x: Tensor,
     errors: tuple[Tensor, Tensor] | None = None,
-    treat: Callable[[Tensor], Tensor] | None = None,
+    reduce_fn: Callable[[Tensor], Tensor] | None = None,
 ) -> Callable[[], Tensor]:
     """Begin a mean: each worker averages one chunk of all, and sends it to everybody.
 
@@ -201,7 +201,7 @@ def two_shots(
         chunks: those of ``x``.
         x: this worker's values.
         errors: what this worker's messages and its means have left out so far; added to the next ones, and updated.
-        treat: what becomes of the differences of each matrix, or some of its rows, see :class:`CompressedMean`.
+        reduce_fn: what becomes of the differences of each matrix, or some of its rows, see :class:`CompressedMean`.
     """
     workers = chunks.workers
     x = errors[0].add_(x) if errors else x
@@ -213,8 +213,8 @@ def two_shots(
     def send_mean() -> Callable[[], Tensor]:
         each = chunks.each(arriving())
         mean = each.mean(0)
-        for matrix, differences in zip(chunks.matrices(mean), chunks.matrices(each), strict=True) if treat else ():
-            matrix.copy_(treat(differences))  # type: ignore[misc]
+        for matrix, differences in zip(chunks.matrices(mean), chunks.matrices(each), strict=True) if reduce_fn else ():
+            matrix.copy_(reduce_fn(differences))  # type: ignore[misc]
         mean = errors[1].add_(mean) if errors else mean
         message, forget = chunks.encode_own(mean)
         leaving = workers.all_gather(message)
@@ -222,7 +222,7 @@ def two_shots(
             forget()
         return leaving
 
-    means = workers.later(send_mean)
+    means = workers.defer(send_mean)
     return lambda: chunks.decode_all(means()())
 
 

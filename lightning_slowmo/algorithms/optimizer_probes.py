@@ -25,7 +25,7 @@ def fits(buffer: Any, p: Tensor) -> bool:
 _copies: WeakKeyDictionary[Any, tuple[str, ...]] = WeakKeyDictionary()
 
 
-def copies(optimizer: Optimizer) -> tuple[str, ...]:
+def weight_copy_keys(optimizer: Optimizer) -> tuple[str, ...]:
     """The names under which an optimizer keeps copies of its weights: schedule-free's z, slow or master weights.
 
     Without gradients, these stay equal to the weights, and nothing else does: so a new optimizer of the same kind takes

@@ -25,14 +25,14 @@ from lightning_slowmo.algorithms import outer_loop as outer
 from lightning_slowmo.algorithms import schedules
 from lightning_slowmo.communication import buckets, workers
 from lightning_slowmo.communication.buckets import precise, trainable
-from lightning_slowmo.earlier import topologies
-from lightning_slowmo.earlier.callbacks import callbacks
-from lightning_slowmo.earlier.compressors import CountSketch, ErrorFeedback, Recovery, Sensing
-from lightning_slowmo.earlier.deprecated import accept, attribute, deprecated, renamed
-from lightning_slowmo.earlier.outer_loop import RunningOuterLoop, add, multiply, subtract
+from lightning_slowmo.compat import topologies
+from lightning_slowmo.compat.callbacks import callbacks
+from lightning_slowmo.compat.compressors import CountSketch, ErrorFeedback, Recovery, Sensing
+from lightning_slowmo.compat.deprecated import accept, attribute, deprecated, moved, renamed
+from lightning_slowmo.compat.outer_loop import RunningOuterLoop, add, multiply, subtract
 from lightning_slowmo.elastic import rendezvous
-from lightning_slowmo.engine import engine, meetings
-from lightning_slowmo.engine.state import shared, start_equal
+from lightning_slowmo.engine import engine, membership
+from lightning_slowmo.engine.state import broadcast_if_different, shared_tensors
 from lightning_slowmo.strategies import loops, qsdp, sharded
 from lightning_slowmo.strategies import simulated as simulated_strategy
 from lightning_slowmo.strategies import trainer as strategy
@@ -53,18 +53,18 @@ FLAT = {
     "workers": "communication.workers",
     "simulated": "communication.simulated",
     "buckets": "communication.buckets",
-    "means": "communication.means",
+    "means": "communication.compressed_all_reduce",
     "packing": "communication.packing",
-    "links": "communication.links",
+    "links": "communication.cost_model",
     "engine": "engine engine.engine engine.report",
-    "meetings": "engine.meetings",
+    "meetings": "engine.membership",
     "state": "engine.state",
-    "consensus": "engine.consensus communication.buckets",
+    "consensus": "engine.averaged_model communication.buckets",
     "checkpoint": "engine.checkpoint",
     "elastic": "elastic elastic.configuration elastic.engine",
     "progress": "elastic.progress",
     "rendezvous": "elastic.rendezvous",
-    "engine_strategy": "strategies.hooks",
+    "engine_strategy": "strategies.base",
     "strategy": "strategies.trainer",
     "sharded": "strategies.sharded",
     "qsdp": "strategies.qsdp",
@@ -80,6 +80,22 @@ for old, places in FLAT.items():
             vars(first).setdefault(name, content)
     sys.modules[f"lightning_slowmo.{old}"] = first
     setattr(package, old, first)
+
+RENAMED = {
+    "algorithms.trials": "algorithms.optimizer_probes",
+    "communication.links": "communication.cost_model",
+    "communication.means": "communication.compressed_all_reduce",
+    "earlier": "compat",
+    "earlier.compressors": "compat.compressors",
+    "earlier.topologies": "compat.topologies",
+    "strategies.hooks": "strategies.base",
+}
+"""Modules of 0.5 that programs, pickles or deprecation warnings refer to, and their current names."""
+
+for old, new in RENAMED.items():
+    parent, _, last = f"lightning_slowmo.{old}".rpartition(".")
+    sys.modules[f"{parent}.{last}"] = import_module(f"lightning_slowmo.{new}")
+    setattr(sys.modules[parent], last, sys.modules[f"{parent}.{last}"])
 
 MOVED = {
     "algorithms": "all_reduce base block_momentum compressed_gossip consensus_step des_loc diloco gossip local_sgd"
@@ -194,8 +210,8 @@ def training(self: Any) -> Iterator[None]:
 
 def start_epoch(self: Any, epoch: int) -> None:
     """Tell schedules that go by epochs which one begins."""
-    for running in self.engine.units:
-        running.epoch = epoch
+    for runtime in self.engine.runtimes:
+        runtime.epoch = epoch
 
 
 NOT_HERE = (str | None, None, "It has no effect with Fabric.")
@@ -234,20 +250,20 @@ def begin_at_first_step(self: Any, *places: Any, **names: Any) -> None:
     made = ref(self)  # which the optimizer may outlive
 
     def begin(index: int, *_: Any) -> None:
-        if (own := made()) and not own.units[index].started:
+        if (own := made()) and not own.runtimes[index].started:
             own.after_backward()
 
-    for index, running in enumerate([] if self.late else self.units):
-        running.optimizer.register_step_pre_hook(partial(begin, index))
+    for index, runtime in enumerate([] if self.late else self.runtimes):
+        runtime.optimizer.register_step_pre_hook(partial(begin, index))
 
 
 def rebind(self: Any, among: workers.Workers) -> None:
     """Go on from the mean with other workers, with the slow state; those that join have made engines by themselves."""
     deprecated("Engine.rebind", "Save a checkpoint, and go on from it with other workers; or use Elastic.")
     self.finish()
-    state, optimizers = among.gather_objects(self.shared_state())[0], [running.optimizer for running in self.units]
-    start_equal(among, list(shared(self.module).values()) if self.module else [])
-    start_equal(among, [p for optimizer in optimizers for group in trainable(optimizer) for p in group])
+    state, optimizers = among.gather_objects(self.shared_state())[0], [runtime.optimizer for runtime in self.runtimes]
+    broadcast_if_different(among, list(shared_tensors(self.module).values()) if self.module else [])
+    broadcast_if_different(among, [p for optimizer in optimizers for group in trainable(optimizer) for p in group])
     options = self.on_nonfinite, self.offload, self.late
     self.__init__(self.algorithm, optimizers, among, self.module, *options)
     self.load_shared_state(state)
@@ -255,38 +271,45 @@ def rebind(self: Any, among: workers.Workers) -> None:
 
 Engine.__init__ = begin_at_first_step
 accept(Engine, shard_slow_state=NO_SHARDS)
-Engine.rebind, Engine.enter_consensus, Engine.leave_consensus = rebind, Engine.enter, Engine.leave
-attribute(Engine, "in_consensus", lambda each: each.agreed.own is not None, "the context engine.consensus()")
+Engine.rebind = rebind
+renamed(Engine, enter="enter_consensus", leave="leave_consensus", _running="all_runtimes")
+moved(Engine, units="runtimes", meetings="membership", settled="final_checksums")
+attribute(Engine, "running", lambda each: each.runtimes[0], "engine.runtimes[0]")
+moved(membership.Membership, wishes="requests", told="agreed_requests", last="epoch_ended")
+renamed(membership.Membership, fulfil="clear_request")
+attribute(
+    Engine, "in_consensus", lambda each: each.averaged_model.local_values is not None, "the context engine.consensus()"
+)
 
 
-def of_meetings(name: str) -> None:
-    """Let engines have an attribute that their meetings have."""
-    read, new = attrgetter(f"meetings.{name}"), f"engine.meetings.{name}"
-    attribute(Engine, name, read, new, lambda each, value: setattr(each.meetings, name, value))
+def in_membership(old: str, name: str) -> None:
+    """Add a deprecated engine attribute that forwards to the engine's membership."""
+    read, new = attrgetter(f"membership.{name}"), f"engine.membership.{name}"
+    attribute(Engine, old, read, new, lambda each, value: setattr(each.membership, name, value))
 
 
 def wish(name: str) -> None:
     """Let engines have a wish as an attribute."""
 
     def write(each: Any, wanted: bool) -> None:
-        each.meetings.wishes = each.meetings.wishes - {name} | ({name} if wanted else set())
+        each.membership.requests = each.membership.requests - {name} | ({name} if wanted else set())
 
-    new = f"{name!r} in the set engine.meetings.wishes"
-    attribute(Engine, name, lambda each: name in each.meetings.wishes, new, write)
+    new = f"{name!r} in the set engine.membership.requests"
+    attribute(Engine, name, lambda each: name in each.membership.requests, new, write)
 
 
 def agreed(each: Any) -> tuple[bool, ...]:
     """Return which wishes all workers know of."""
-    return tuple(name in each.meetings.told for name in meetings.WISHES[:3])
+    return tuple(name in each.membership.agreed_requests for name in membership.REQUESTS[:3])
 
 
-for name in ("last", "all_here", "equal_lengths"):
-    of_meetings(name)
+for old, name in {"last": "epoch_ended", "all_here": "all_here", "equal_lengths": "equal_lengths"}.items():
+    in_membership(old, name)
 for name in ("terminate", "save"):
     wish(name)
-attribute(Engine, "told", agreed, "the set engine.meetings.told")
+attribute(Engine, "told", agreed, "the set engine.membership.agreed_requests")
 attribute(Engine, "joined", lambda _: False, "nothing instead: workers may meet after any step", lambda *_: None)
-Engine.saved = lambda self: self.meetings.fulfil("save")
+Engine.saved = lambda self: self.membership.clear_request("save")
 
 
 def gather(self: workers.Workers, numbers: Any, purpose: str = "") -> list[list[float]]:
@@ -311,7 +334,8 @@ renamed(Workers, meet="gather_numbers", tell="gather_objects")
 attribute(Workers, "alone", lambda each: each.size == 1, "workers.size == 1")
 
 renamed(algorithm.Running, slow="slow_state", kept="slow_bucket", note="vector", moved="after_lone_step")
-renamed(buckets, trained="trainable")
+moved(algorithm.Running, owed="outer_step_due", disturbed="externally_modified")
+renamed(buckets, trained="trainable", values="local_tensor")
 renamed(topology, Schedule="Rounds")
 
 # Compressors and topologies -------------------------------------------------------------------------------------------

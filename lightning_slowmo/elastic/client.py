@@ -17,7 +17,7 @@ from math import inf
 from secrets import token_hex
 from typing import Any
 
-PATIENCE = 5.0
+HANDSHAKE_TIMEOUT = 5.0
 """Seconds in which either side answers the other's first messages."""
 
 VERSION = 2
@@ -88,7 +88,7 @@ def notice_loss(connection: Any) -> None:
             connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, f"TCP_{option}"), value)
 
 
-class Door:
+class RendezvousClient:
     """A worker's connection to the rendezvous, which sends a line to call it, and one to answer.
 
     Args:
@@ -107,7 +107,7 @@ class Door:
     def __init__(
         self, address: tuple[str, int], secret: str = "", trained: bool = False, waited: float = 0.0, run: str = ""
     ) -> None:
-        self.socket = socket.create_connection(address, timeout=PATIENCE)
+        self.socket = socket.create_connection(address, timeout=HANDSHAKE_TIMEOUT)
         notice_loss(self.socket)
         self.lines, self.sync = b"", inf  # when another worker needs the next sync
         own = token_hex()

@@ -22,8 +22,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_slowmo.communication.buckets import values
-from lightning_slowmo.elastic.door import greet, order
+from lightning_slowmo.communication.buckets import local_tensor
+from lightning_slowmo.elastic.client import greet, order
 
 log = logging.getLogger("lightning.pytorch")
 
@@ -47,7 +47,7 @@ class State:
 
 def raw(tensor: Tensor) -> memoryview:
     """Return the bytes of a tensor, which share its memory if that is on the CPU."""
-    content: Any = values(tensor).cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
+    content: Any = local_tensor(tensor).cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
     return memoryview(content)
 
 
@@ -63,7 +63,7 @@ def say(connection: socket.socket, message: Any) -> None:
     connection.sendall(json.dumps(message).encode() + b"\n")
 
 
-class Host:
+class StateServer:
     """Answers other workers, in a thread of its own.
 
     Args:
@@ -192,7 +192,7 @@ def receive(lines: Any, places: Iterable[memoryview], total: int) -> None:
                 log.info("The state of the training is loaded: %.0f of %.0f MB. Others train.", done / 1e6, total / 1e6)
 
 
-def unreached(host: Host, members: Sequence[dict[str, Any]], back: bool = False) -> list[dict[str, Any]]:
+def unreached(host: StateServer, members: Sequence[dict[str, Any]], back: bool = False) -> list[dict[str, Any]]:
     """Return the members of a sync to which a worker cannot connect; gloo does so from higher addresses to lower ones.
 
     Args:

@@ -12,7 +12,7 @@ from lightning.pytorch.plugins import AsyncCheckpointIO
 from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
 
 import lightning_slowmo
-from lightning_slowmo.strategies.changes import INSIDE, missing
+from lightning_slowmo.strategies.lightning_patches import INSIDE, missing
 from tests.strategies.models import Regression, data, trainer
 
 KINDS = {

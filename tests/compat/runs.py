@@ -2,10 +2,10 @@
 
 This is how version 0.2 has written checkpoints of all cases that it knows, and how its own fits went on from there::
 
-    PYTHONPATH=<0.2> python tests/earlier/runs.py FOLDER
-    PYTHONPATH=<0.2> python tests/earlier/runs.py FOLDER "sharded slow state"
-    PYTHONPATH=<0.2> torchrun --nproc-per-node 4 tests/earlier/runs.py FOLDER slowmo_fsdp
-    tar --sort=name -cJf tests/earlier/saved_by_0.2.tar.xz -C FOLDER .
+    PYTHONPATH=<0.2> python tests/compat/runs.py FOLDER
+    PYTHONPATH=<0.2> python tests/compat/runs.py FOLDER "sharded slow state"
+    PYTHONPATH=<0.2> torchrun --nproc-per-node 4 tests/compat/runs.py FOLDER slowmo_fsdp
+    tar --sort=name -cJf tests/compat/saved_by_0.2.tar.xz -C FOLDER .
 """
 
 import json

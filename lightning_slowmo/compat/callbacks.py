@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import ModuleType
 from typing import Any
 
-from lightning_slowmo.earlier.deprecated import deprecated
+from lightning_slowmo.compat.deprecated import deprecated
 
 
 def callbacks(package: ModuleType) -> dict[str, type]:
@@ -17,7 +17,7 @@ def callbacks(package: ModuleType) -> dict[str, type]:
         def on_train_batch_end(self, trainer: Any, *rest: Any, **named: Any) -> None:
             """Take the weights into the average, unless workers differ."""
             engine = getattr(trainer.strategy, "engine", None)
-            if engine is None or all(running.equal for running in engine.units):
+            if engine is None or all(runtime.equal for runtime in engine.runtimes):
                 super().on_train_batch_end(trainer, *rest, **named)
 
     class PruneConsensus(package.callbacks.ModelPruning):  # type: ignore[name-defined]

@@ -6,7 +6,7 @@ import torch.distributed as dist
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
 from lightning_slowmo import SlowMo, local_steps
-from lightning_slowmo.algorithms.trials import exchanges
+from lightning_slowmo.algorithms.optimizer_probes import exchanges
 
 
 class Averaging(torch.optim.SGD):

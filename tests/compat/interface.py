@@ -1,6 +1,6 @@
 """What a version offers to programs, one line for each name; each version has written its own down::
 
-PYTHONPATH=<that version> python tests/earlier/interface.py > tests/earlier/interface_of_0.3.txt
+PYTHONPATH=<that version> python tests/compat/interface.py > tests/compat/interface_of_0.3.txt
 """
 
 import importlib

@@ -31,9 +31,9 @@ from lightning_slowmo import (
     topology,
 )
 from lightning_slowmo.algorithm import Running
-from lightning_slowmo.earlier.deprecated import _told as told
+from lightning_slowmo.compat.deprecated import _told as told
 from lightning_slowmo.outer import OuterLoop
-from tests.earlier.interface import find, parameters
+from tests.compat.interface import find, parameters
 
 HERE = Path(__file__).parent
 
@@ -337,10 +337,10 @@ def test_attributes_of_the_engine_that_its_meetings_have_now():
 
     assert together(Workers.simulated(2), train) == [(6, (False, False, True), False, False)] * 2
     engine = Engine(SlowMo(), [Line().configure_optimizers()], Workers())
-    assert not warned("engine.meetings.last", lambda: engine.last)
+    assert not warned("engine.membership.epoch_ended", lambda: engine.last)
 
 
-@pytest.mark.parametrize("version", ["0.2", "0.3", "0.4"])
+@pytest.mark.parametrize("version", ["0.2", "0.3", "0.4", "0.5"])
 def test_a_configuration_that_lightning_cli_has_written(version):
     """As ``examples/cli.py --print_config`` did, and ``config.yaml`` in a folder of logs."""
     arguments = ["--config", str(HERE / f"cli_of_{version}.yaml")]

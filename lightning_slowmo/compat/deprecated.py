@@ -7,6 +7,7 @@ import inspect
 import sys
 import warnings
 from collections.abc import Callable
+from operator import attrgetter
 from typing import Any
 
 _told: set[str] = set()
@@ -67,6 +68,12 @@ def renamed(owner: Any, **names: str) -> None:
     """Let a class or module have some of its names under older ones, too."""
     for old, new in names.items():
         setattr(owner, old, getattr(owner, new))
+
+
+def moved(kind: Any, **names: str) -> None:
+    """Add deprecated aliases, given as ``old="new"``, for instance attributes of a class."""
+    for old, new in names.items():
+        attribute(kind, old, attrgetter(new), new, lambda each, value, new=new: setattr(each, new, value))  # type: ignore[misc]
 
 
 def attribute(
