@@ -54,7 +54,7 @@ def test_training_goes_on_as_in_the_version_that_saved_it(folders, version, case
     assert not [str(w.message) for w in caught if "raining goes on" in str(w.message)]
     equal = {name: loss for name, loss in went["losses"].items() if int(name[2:]) >= runs.SAVED_AT}
     assert goes["losses"].keys() == equal.keys()
-    if case in OTHER_LEVELS:
+    if case in OTHER_LEVELS and version < "0.5":
         equal = {name: loss for name, loss in equal.items() if int(name[2:]) < OTHER_LEVELS[case]}
     elif version not in ("0.1", "0.2"):  # before, a fit ended after the outer step
         for name, values in went["end"].items():

@@ -66,7 +66,7 @@ def agrees(value: Any, claim: str) -> bool:
 
 def run_python(block: Block, names: dict[str, Any]) -> None:
     """Run a block, statement by statement, and hold its expressions against the comments beside them."""
-    exec(compile(block.requests.get("before", ""), f"{block} (before)", "exec"), names)
+    exec(compile(block.wishes.get("before", ""), f"{block} (before)", "exec"), names)
     said = claims(block.body)
     for statement in ast.parse(block.body).body:
         last = statement.end_lineno
@@ -82,7 +82,7 @@ def run_python(block: Block, names: dict[str, Any]) -> None:
 def of_one_page(page: Path) -> list[Block]:
     """A page's blocks of Python that run one after the other in one session."""
     python = [block for block in blocks_of(page) if block.language == "python"]
-    return [block for block in python if not {"script", "file", "not run"} & set(block.requests)]
+    return [block for block in python if not {"script", "file", "not run"} & set(block.wishes)]
 
 
 @pytest.mark.parametrize("page", [p for p in PAGES if of_one_page(p)], ids=lambda page: str(page.relative_to(ROOT)))
@@ -93,10 +93,10 @@ def test_python_of_a_page_runs_from_top_to_bottom(page: Path, tmp_path: Path, mo
         run_python(block, names)
 
 
-@pytest.mark.parametrize("block", [b for b in all_blocks("python") if "script" in b.requests], ids=str)
+@pytest.mark.parametrize("block", [b for b in all_blocks("python") if "script" in b.wishes], ids=str)
 def test_scripts_run(block: Block, tmp_path: Path):
     (tmp_path / "script.py").write_text(block.body)
-    shell(block.requests["script"], tmp_path)
+    shell(block.wishes["script"], tmp_path)
 
 
 def test_a_wrong_claim_would_be_seen(tmp_path: Path):
@@ -136,28 +136,28 @@ def session(tmp_path_factory: pytest.TempPathFactory) -> dict[Path, Path]:
         for name in ("CHANGELOG.md", "conf", "docs", "examples", "benchmarks", "recipes"):
             (folder / name).symlink_to(ROOT / name)
         for block in blocks_of(page):
-            if "file" in block.requests:
-                (folder / block.requests["file"]).write_text(block.body)
+            if "file" in block.wishes:
+                (folder / block.wishes["file"]).write_text(block.body)
     return folders
 
 
-@pytest.mark.parametrize("block", [b for b in all_blocks("bash", "console") if "not run" not in b.requests], ids=str)
+@pytest.mark.parametrize("block", [b for b in all_blocks("bash", "console") if "not run" not in b.wishes], ids=str)
 def test_commands_run_and_print_what_is_shown(block: Block, session: dict[Path, Path]):
     commands = block.commands()
-    if "together" in block.requests:
+    if "together" in block.wishes:
         first, last = (command for command, _ in commands)
         commands = [(f"({first}) & {last} && wait $!", "")]
     for command, expected in commands:
-        command = block.requests.get("instead", command)
+        command = block.wishes.get("instead", command)
         if words_of(command) and words_of(command)[0] in ELSEWHERE:
             continue
         more = [
-            value for wish, value in block.requests.items() if wish.startswith("with ") and wish[5:] in command.split()
+            value for wish, value in block.wishes.items() if wish.startswith("with ") and wish[5:] in command.split()
         ]
         printed = shell(" ".join([command, *more]), session[block.page])
         if expected.strip():
-            if "masked" in block.requests:
-                pattern = block.requests["masked"] or NUMBER
+            if "masked" in block.wishes:
+                pattern = block.wishes["masked"] or NUMBER
                 expected, printed = masked(expected, pattern), masked(printed, pattern)
             assert same(expected, printed), f"$ {command}\nprinted\n{printed}\nand not\n{expected}"
 

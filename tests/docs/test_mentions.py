@@ -69,7 +69,7 @@ def test_links_lead_somewhere(page: Path):
 def test_blocks_say_what_they_are_and_why_they_are_not_run(page: Path):
     for block in blocks_of(page):
         assert block.language in LANGUAGES, block
-        assert len(block.requests.get("not run", "a reason").split()) > 1, block
+        assert len(block.wishes.get("not run", "a reason").split()) > 1, block
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
