@@ -13,7 +13,7 @@ from tests.on_workers import taking_turns
 
 PROBLEM = Problem((((60, 40), (40,)), ((512,),)), ((0.02, 0.02),) * 14)
 
-EVAL_AVERAGE = [
+COMPRESSED = [
     IsoLoCo(5, compressor=Uniform(3), overlap=1),
     IsoLoCo(5, compressor=Uniform(3)),
     DiLoCo(4, compressor=Uniform(3), overlap=1, fragments=2),
@@ -22,7 +22,7 @@ EVAL_AVERAGE = [
 ]
 
 
-@taking_turns(3, each=EVAL_AVERAGE)
+@taking_turns(3, each=COMPRESSED)
 def test_a_look_between_syncs_takes_few_bits_and_training_does_not_notice(workers, case):
     training, rows = Training(workers, case, PROBLEM), []
     common = training.values()
@@ -52,7 +52,7 @@ def test_what_a_sync_has_just_found_is_not_sent_again(workers, case):
 
 @taking_turns(2)
 def test_weights_that_were_set_are_shown_to_the_last_digit(workers):
-    training = Training(workers, EVAL_AVERAGE[0], PROBLEM)
+    training = Training(workers, COMPRESSED[0], PROBLEM)
     training.engine.late = True  # hooks may change weights between two batches
     for _ in range(10):
         training.engine.begin()
@@ -72,7 +72,7 @@ def test_only_weights_that_differ_are_sent(workers):
     assert workers.sent <= 50 * 4 + 2 * 2 * 8
     before = workers.sent
     optimizer = torch.optim.SGD([torch.nn.Parameter(alike)], lr=0.1)
-    engine = Engine(EVAL_AVERAGE[0], [optimizer], workers)
+    engine = Engine(COMPRESSED[0], [optimizer], workers)
     engine.after_backward()  # the first weights
     with engine.consensus():
         pass

@@ -12,9 +12,10 @@ from lightning.fabric.plugins import TorchCheckpointIO
 from torch.nn.utils.parametrizations import spectral_norm
 
 from lightning_slowmo import AllReduce, Engine, LocalSGD, SlowMo, SyncError, Workers, local_steps
+from lightning_slowmo.algorithms.optimizer_probes import weight_copy_keys
 from lightning_slowmo.compression import QSGD
 from lightning_slowmo.engine.checkpoint import KEY, load, save
-from lightning_slowmo.engine.state import WeightOverwriteDetector, copies, weight_copies
+from lightning_slowmo.engine.state import WeightOverwriteDetector, weight_copies
 from tests.algorithms.optimizers import ScheduleFreeSGD
 from tests.on_workers import simulate, taking_turns
 
@@ -101,7 +102,7 @@ def test_copies_of_the_weights_are_averaged_with_them(workers, case):
     torch.manual_seed(0)
     net = torch.nn.Linear(6, 1).to(dtype)
     optimizer = make(net.parameters())
-    assert copies(optimizer) == (name,)
+    assert weight_copy_keys(optimizer) == (name,)
     found = set()  # whether weights, and their copies, are equal on all workers
     with local_steps(net, optimizer, LocalSGD(sync_every=6), workers) as steps:
         for loss in regression(workers, net):

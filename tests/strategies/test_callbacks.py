@@ -124,7 +124,7 @@ def save_in_all_modes(rank, folder):
     return results
 
 
-def start_next_period(rank, folder):
+def resume_from(rank, folder):
     """Resume from what is to be resumed from, in each mode that has it."""
     results = {}
     for name in ("last alone", "last as a link"):
@@ -173,7 +173,7 @@ def test_every_mode_of_model_checkpoint_saves_the_mean_of_the_workers_and_leaves
 
 @pytest.mark.processes
 def test_the_last_checkpoint_goes_on_as_if_training_had_never_stopped(saved):
-    results = run_trainers(2, start_next_period, str(saved[0]))
+    results = run_trainers(2, resume_from, str(saved[0]))
     assert results[0] == results[1]
     assert results[0]["last alone"] == results[0]["last as a link"] == results[0]["in one go"]
 
