@@ -36,12 +36,12 @@ def serve(host: str) -> None:
     """Run a rendezvous."""
     import asyncio
 
-    from lightning_slowmo.rendezvous import Rendezvous
+    from lightning_slowmo.elastic.rendezvous import Rendezvous
 
     enter(host)
     with open(os.devnull, "w") as nothing:
         os.dup2(nothing.fileno(), 1)
-    asyncio.run(Rendezvous().lead(PORT))
+    asyncio.run(Rendezvous().listen(PORT))
 
 
 def train(host: str, address: str, file: str, options: dict[str, Any]) -> None:

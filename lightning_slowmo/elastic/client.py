@@ -1,7 +1,7 @@
-"""A worker's connection to the rendezvous, and what either side says first.
+"""The worker's connection to the rendezvous server, and the authentication of all elastic connections.
 
-It needs Python alone, no torch. Every message is a line of JSON. At first, both sides send one another a random number,
-and prove with a hash of both that they know the same secret, which may be empty.
+This module does not import torch. Every message is one line of JSON. A connection starts with a mutual HMAC
+challenge-response: both sides send a nonce and sign the two nonces with the shared secret, which may be empty.
 """
 
 from __future__ import annotations
@@ -18,25 +18,25 @@ from secrets import token_hex
 from typing import Any
 
 HANDSHAKE_TIMEOUT = 5.0
-"""Seconds in which either side answers the other's first messages."""
+"""Timeout of each handshake message, in seconds."""
 
 VERSION = 2
-"""Of what workers and the rendezvous say to one another."""
+"""Version of the protocol between the workers and the rendezvous server."""
 
 
 class WrongSecret(ConnectionError):
-    """The other side of a connection does not know the secret."""
+    """The peer failed authentication."""
 
 
 class OtherVersion(ConnectionError):
-    """The other side of a connection speaks as another version of this package does."""
+    """The peer uses another protocol version."""
 
 
 def check_secret(secret: str | None) -> str:
-    """Return a secret without white space at its ends; for None that of ``SLOWMO_SECRET``, or an empty one.
+    """Return the secret without surrounding whitespace. For None, use ``SLOWMO_SECRET`` if it is set, else "".
 
     Raises:
-        ValueError: if one is given and empty.
+        ValueError: if a secret is given but empty.
     """
     given = os.environ.get("SLOWMO_SECRET") if secret is None else secret
     if given is not None and not given.strip():
@@ -44,44 +44,44 @@ def check_secret(secret: str | None) -> str:
     return (given or "").strip()
 
 
-def prove(secret: str, *said: str) -> str:
-    """Return what only somebody who knows the secret can answer."""
-    return hmac.new(secret.encode(), " ".join(said).encode(), "sha256").hexdigest()
+def sign(secret: str, *parts: str) -> str:
+    """Return the HMAC-SHA256 of ``parts``, with the secret as key."""
+    return hmac.new(secret.encode(), " ".join(parts).encode(), "sha256").hexdigest()
 
 
-def greet(connection: socket.socket, lines: Any, secret: str, side: str) -> None:
-    """Prove to another worker that this one knows the secret, and let it do the same.
+def authenticate(connection: socket.socket, lines: Any, secret: str, side: str) -> None:
+    """Run the mutual HMAC challenge-response between two workers.
 
     Args:
-        connection: to the other one.
-        lines: that come from it.
-        secret: that both know.
-        side: "host" or "guest"; the other one is the other.
+        connection: socket connected to the peer.
+        lines: binary file that reads from the socket.
+        secret: shared secret.
+        side: "host" for the worker that accepted the connection, "guest" for the worker that opened it.
 
     Raises:
-        WrongSecret: if the other one does not know it.
-        ValueError: if it says something else.
+        WrongSecret: if the peer's signature is wrong.
+        ValueError: if the peer sends malformed messages.
     """
-    own, sides = token_hex(), {"host": "guest", "guest": "host"}
-    connection.sendall(json.dumps(own).encode() + b"\n")
-    other = str(json.loads(lines.readline(1000)))
-    connection.sendall(json.dumps(prove(secret, side, own, other)).encode() + b"\n")
-    answer = str(json.loads(lines.readline(1000)))
-    if not hmac.compare_digest(answer.encode(), prove(secret, sides[side], other, own).encode()):
+    nonce, sides = token_hex(), {"host": "guest", "guest": "host"}
+    connection.sendall(json.dumps(nonce).encode() + b"\n")
+    peer_nonce = str(json.loads(lines.readline(1000)))
+    connection.sendall(json.dumps(sign(secret, side, nonce, peer_nonce)).encode() + b"\n")
+    reply = str(json.loads(lines.readline(1000)))
+    if not hmac.compare_digest(reply.encode(), sign(secret, sides[side], peer_nonce, nonce).encode()):
         raise WrongSecret("it has another secret, or none")
 
 
-def order(address: str) -> tuple[int, bytes]:
-    """Return by what gloo sorts addresses: of two workers, the one with the higher address connects to the other."""
+def address_order(address: str) -> tuple[int, bytes]:
+    """Return gloo's sort key for an address: of two workers, the higher address opens the connection."""
     try:
-        found = ip_address(address.partition("%")[0])
+        parsed = ip_address(address.partition("%")[0])
     except ValueError:
         return 0, b""
-    return found.version, found.packed
+    return parsed.version, parsed.packed
 
 
-def notice_loss(connection: Any) -> None:
-    """Let a connection end some seconds after its other machine is lost, in place of hours."""
+def enable_keepalive(connection: Any) -> None:
+    """Configure TCP keepalive, so that a lost peer is detected after about 25 seconds instead of hours."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in {"KEEPIDLE": 10, "KEEPINTVL": 5, "KEEPCNT": 3, "USER_TIMEOUT": 25_000}.items():
         if hasattr(socket, f"TCP_{option}"):
@@ -89,79 +89,82 @@ def notice_loss(connection: Any) -> None:
 
 
 class RendezvousClient:
-    """A worker's connection to the rendezvous, which sends a line to call it, and one to answer.
+    """A worker's connection to the rendezvous server.
+
+    The server sends three kinds of lines: replies (objects), sync announcements (the seconds until the sync) and abort
+    notices (the ID of the sync).
 
     Args:
-        address: host and port.
-        secret: that the rendezvous must know, too.
-        trained: whether the others expect this worker at the next sync.
-        waited: seconds since this worker came. Where nobody has trained, the others begin with the first one's state.
-        run: name of the training.
+        address: host and port of the server.
+        secret: shared secret.
+        expected: whether the next sync should wait for this worker, because it is already a member of the run.
+        waited: seconds since this worker started. A new run starts from the state of the earliest worker.
+        run: name of the training run.
 
     Raises:
-        WrongSecret: if the rendezvous has another secret.
-        OtherVersion: if it has another version of this package.
-        OSError: if there is no rendezvous; all methods raise it if the connection is lost.
+        WrongSecret: if the server has another secret.
+        OtherVersion: if the server uses another protocol version.
+        OSError: if the server is unreachable. All methods raise it when the connection is lost.
     """
 
     def __init__(
-        self, address: tuple[str, int], secret: str = "", trained: bool = False, waited: float = 0.0, run: str = ""
+        self, address: tuple[str, int], secret: str = "", expected: bool = False, waited: float = 0.0, run: str = ""
     ) -> None:
         self.socket = socket.create_connection(address, timeout=HANDSHAKE_TIMEOUT)
-        notice_loss(self.socket)
-        self.lines, self.sync = b"", inf  # when another worker needs the next sync
-        own = token_hex()
-        self.send({"worker": own, "trained": trained, "waited": waited, "run": run, "version": VERSION})
+        enable_keepalive(self.socket)
+        self.buffer, self.next_sync = b"", inf  # the announced time of the next sync
+        nonce = token_hex()
+        self.send({"worker": nonce, "trained": expected, "waited": waited, "run": run, "version": VERSION})
         try:
-            answer = self.receive()
-            other = answer["number"]
-            if answer.get("version") != VERSION:
+            reply = self.receive()
+            peer_nonce = reply["number"]
+            if reply.get("version") != VERSION:
                 raise OtherVersion("it has another version of lightning-slowmo")
-            self.send({"proof": prove(secret, "worker", own, other)})
-            known = hmac.compare_digest(self.receive()["proof"], prove(secret, "rendezvous", own, other))
+            self.send({"proof": sign(secret, "worker", nonce, peer_nonce)})
+            valid = hmac.compare_digest(self.receive()["proof"], sign(secret, "rendezvous", nonce, peer_nonce))
         except (ValueError, KeyError, TypeError) as error:
             raise ConnectionError("another program answers there") from error
-        if not known:
+        if not valid:
             raise WrongSecret("it has another secret, or none")
         self.socket.settimeout(None)
 
     def send(self, message: dict[str, Any]) -> None:
-        """Send a line."""
+        """Send a message."""
         self.socket.sendall(json.dumps(message).encode() + b"\n")
 
     def receive(self) -> Any:
-        """Wait for a line: an answer, or in how many seconds another worker needs a sync."""
-        while b"\n" not in self.lines:
-            if not (arrived := self.socket.recv(2**16)):
+        """Wait for the next line from the server and return it parsed."""
+        while b"\n" not in self.buffer:
+            if not (chunk := self.socket.recv(2**16)):
                 raise ConnectionError("the connection was closed")
-            self.lines += arrived
-        line, _, self.lines = self.lines.partition(b"\n")
+            self.buffer += chunk
+        line, _, self.buffer = self.buffer.partition(b"\n")
         return json.loads(line)
 
-    def called(self, step: float, left: int) -> bool:
-        """Whether a sync is nearer than the end of another step, so that nobody waits for the slowest worker.
+    def sync_due(self, step: float, left: int) -> bool:
+        """Return whether to sync now, because another step would make the other workers wait.
 
         Args:
-            step: seconds that a step takes.
-            left: steps until this worker needs a sync. With three to go, it tells the others when that will be.
+            step: duration of one step, in seconds.
+            left: steps until this worker's period ends. Three steps before, the worker announces the sync.
         """
         if left == 3:
             self.send({"soon": 3 * step})
-        self.hear()
-        return left <= 0 or self.sync - time.monotonic() < 0.8 * step
+        self.poll()
+        return left <= 0 or self.next_sync - time.monotonic() < 0.8 * step
 
-    def hear(self) -> set[str]:
-        """Read what comes without a question: calls, and names of syncs that have failed, which are returned."""
+    def poll(self) -> set[str]:
+        """Process announcements and abort notices without blocking; return the IDs of the aborted syncs."""
         failed = set()
-        while self.lines or select.select([self.socket], [], [], 0)[0]:
+        while self.buffer or select.select([self.socket], [], [], 0)[0]:
             if isinstance(line := self.receive(), str):
                 failed.add(line)
             else:
-                self.sync = time.monotonic() + line
+                self.next_sync = time.monotonic() + line
         return failed
 
-    def ask(self, message: dict[str, Any]) -> dict[str, Any]:
-        """Send a message, and wait for the answer."""
+    def request(self, message: dict[str, Any]) -> dict[str, Any]:
+        """Send a message and wait for the reply."""
         self.send(message)
-        self.sync = inf
-        return next(line for line in iter(self.receive, None) if isinstance(line, dict))  # see `hear`
+        self.next_sync = inf
+        return next(line for line in iter(self.receive, None) if isinstance(line, dict))  # skips announcements

@@ -40,7 +40,7 @@ from lightning_slowmo.communication.compressed_all_reduce import ERRORS, Compres
 from lightning_slowmo.communication.workers import SyncError
 from lightning_slowmo.elastic.client import OtherVersion, RendezvousClient, WrongSecret
 from lightning_slowmo.elastic.exchange import Exchange, Members, keep_errors, own_address
-from lightning_slowmo.elastic.progress import ElasticSampler, Schedules, seed_apart
+from lightning_slowmo.elastic.progress import ElasticSampler, Schedules, decorrelate_seeds
 from lightning_slowmo.elastic.rendezvous import main  # noqa: F401  (programs find it here)
 from lightning_slowmo.elastic.state import pack, take_over, unpack
 from lightning_slowmo.elastic.state_transfer import StateServer, load, unreached
@@ -100,7 +100,7 @@ class ElasticEngine(Engine):
         self.averaged_model = LatestMean(module, workers, self.runtimes)
         self.part = dist.get_rank() if workers.node else 0  # this process in its worker, for which the first speaks
         self.name = workers.gather_objects(token_hex())[0]  # of this worker
-        seed_apart(self.name)
+        decorrelate_seeds(self.name)
         self.gradient, self.compared = 0.0, False  # norm of the first one since the last sync; whether others' is alike
         self.training = ""  # its identity, drawn at its first sync
         self.point = self.parent = ""  # the last sync of which this worker has the state, and the one before
@@ -140,7 +140,7 @@ class ElasticEngine(Engine):
             self.gradient = float(norms(p.grad for p in self._parameters() if p.grad is not None).sum())
         self.schedules.behind = 1
         left, step = self.runtime.period - self.runtime.pending, time.monotonic() - self.stepped
-        report = self._sync_with_others() if self._use(lambda door: door.called(step, left)) else None
+        report = self._sync_with_others() if self._use(lambda door: door.sync_due(step, left)) else None
         self.stop |= self.schedules.end_now()
         self.schedules.behind = 0
         self.membership.agreed_requests = set(self.membership.requests)  # others need not know
@@ -182,7 +182,7 @@ class ElasticEngine(Engine):
         own = sample(self.runtime)
         while True:
             found = self._be_found()
-            answer = self._use(lambda door: door.ask(self._description(last))) if found else None
+            answer = self._use(lambda door: door.request(self._description(last))) if found else None
             if answer is None:
                 if self.point and not last:
                     return None  # train on alone until it is back
@@ -271,7 +271,7 @@ class ElasticEngine(Engine):
         trains = set(self._parameters())
         before = set(runtime.synced) if self.point else trains
         own["trains"] = "".join(str((p in trains) + (p in before)) for p in tensors)
-        own["ahead"] = self.schedules.say()
+        own["ahead"] = self.schedules.target_offsets()
         own["handed"] = [getattr(each, "handed", 0) for each in workers.state]
         own |= {"address": self.host.address, "ports": self.ports, "store": self.store_port}
         return own
@@ -324,7 +324,7 @@ class ElasticEngine(Engine):
             """Whether others have given up, or this worker cannot reach them, which it tries after half a second."""
             nonlocal start
             with suppress(OSError):  # the rendezvous may be lost, and the means come all the same
-                if self.door and sync in self.door.hear():
+                if self.door and sync in self.door.poll():
                     return True
             if not self.part and time.monotonic() > start + 0.5:
                 start = inf
@@ -343,7 +343,7 @@ class ElasticEngine(Engine):
         complete = all(self.workers.gather_objects(means is not None))
         # If the rendezvous is lost, the others find out at the next sync if one of them has not got everything.
         said = {"sync": sync, "ok": complete, "unreached": lost}
-        answer = self._use(lambda door: door.ask(said)) or {"ok": complete, "beside": 0}
+        answer = self._use(lambda door: door.request(said)) or {"ok": complete, "beside": 0}
         if not answer["ok"]:
             self.exchange.members = None
             for p, own in errors.items():  # what was sent has not come
@@ -426,9 +426,9 @@ class ElasticEngine(Engine):
         self.loaded = {"seconds": (time.monotonic() - start) * complete, "bytes": size}
         said = {"loaded": point if complete else "", "unreached": [member["name"] for member in lost], **self.loaded}
         if lost:
-            self._use(lambda door: door.ask(said))
+            self._use(lambda door: door.request(said))
             self._pause({"apart": [member["address"] for member in lost]})
-        elif state and (self._use(lambda door: door.ask(said)) or {"ok": False})["ok"]:
+        elif state and (self._use(lambda door: door.request(said)) or {"ok": False})["ok"]:
             try:
                 self._take_over(answer, unpack(state))
             except BaseException:

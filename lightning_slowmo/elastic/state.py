@@ -63,7 +63,7 @@ def pack(engine: ElasticEngine) -> State:
         },
         "optimizer": runtime.optimizer.state_dict(),
         "order": order(engine),
-        "ahead": engine.schedules.say(),
+        "ahead": engine.schedules.target_offsets(),
         "parent": engine.parent,
         "disturbed": runtime.externally_modified,
     }

@@ -1,8 +1,7 @@
-"""State on its way from one worker to another, in pieces, while both do something else.
+"""Peer-to-peer state transfer to joining workers, in the background of training.
 
-Each worker has a :class:`Host`, a thread that answers others. They learn from it whether it reaches them, and load the
-state of the last sync. Tensors that the receiver has already, such as a frozen base, are known by their checksums and
-not sent.
+Each worker runs a :class:`StateServer`, which answers reachability probes and serves the state of the last committed
+sync. Tensors that the receiver already has, such as a frozen base model, are recognized by checksum and not sent.
 """
 
 from __future__ import annotations
@@ -23,192 +22,192 @@ import torch
 from torch import Tensor
 
 from lightning_slowmo.communication.buckets import local_tensor
-from lightning_slowmo.elastic.client import greet, order
+from lightning_slowmo.elastic.client import address_order, authenticate
 
 log = logging.getLogger("lightning.pytorch")
 
-PIECE = 2**16
-"""Bytes of a piece."""
+CHUNK_BYTES = 2**16
+"""Size of the chunks in which tensors are sent."""
 
-REACH = 1.0
-"""Seconds in which a connection to another worker must come about."""
+CONNECT_TIMEOUT = 1.0
+"""Timeout of a reachability probe, in seconds."""
 
-SAY_EVERY = 5.0
-"""Seconds between two lines on how much has been loaded."""
+LOG_INTERVAL = 5.0
+"""Seconds between two progress messages."""
 
 
 @dataclass
 class State:
-    """What a worker needs to take part: tensors, and a message that says where they belong."""
+    """The training state in transferable form: tensors, and a serialized message that refers to them by index."""
 
     message: bytes
     tensors: Sequence[Tensor]
 
 
-def raw(tensor: Tensor) -> memoryview:
-    """Return the bytes of a tensor, which share its memory if that is on the CPU."""
+def as_bytes(tensor: Tensor) -> memoryview:
+    """Return a tensor's bytes, without a copy if it is contiguous and on the CPU."""
     content: Any = local_tensor(tensor).cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
     return memoryview(content)
 
 
 def checksum(tensor: Tensor) -> str:
-    """Return what differs between two tensors of other bytes, dtypes or shapes."""
-    found = blake2b(f"{tensor.dtype} {list(tensor.shape)} ".encode(), digest_size=20)
-    found.update(raw(tensor))
-    return found.hexdigest()
+    """Return a hash of a tensor's dtype, shape and content."""
+    digest = blake2b(f"{tensor.dtype} {list(tensor.shape)} ".encode(), digest_size=20)
+    digest.update(as_bytes(tensor))
+    return digest.hexdigest()
 
 
-def say(connection: socket.socket, message: Any) -> None:
-    """Send a line."""
+def send_json(connection: socket.socket, message: Any) -> None:
+    """Send a message as one line of JSON."""
     connection.sendall(json.dumps(message).encode() + b"\n")
 
 
 class StateServer:
-    """Answers other workers, in a thread of its own.
+    """Serve state and reachability probes to other workers from background threads.
 
     Args:
-        address: of this worker, for the others.
-        secret: that they must know.
-        patience: seconds that either side waits for each piece.
+        address: address at which the other workers reach this worker.
+        secret: shared secret that peers must know.
+        timeout: timeout of each socket operation, in seconds.
     """
 
-    def __init__(self, address: str, secret: str, patience: float) -> None:
-        self.address, self.secret, self.patience = address, secret, patience
+    def __init__(self, address: str, secret: str, timeout: float) -> None:
+        self.address, self.secret, self.timeout = address, secret, timeout
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
-        self.listening = socket.create_server((address, 0), family=family, backlog=128)
-        self.port = self.listening.getsockname()[1]
+        self.listener = socket.create_server((address, 0), family=family, backlog=128)
+        self.port = self.listener.getsockname()[1]
         self.point, self.state = "", State(b"", [])
-        self.news = Condition()
+        self.changed = Condition()
         Thread(target=self._listen, daemon=True).start()
 
     def close(self) -> None:
-        """Answer nobody any more."""
+        """Stop accepting connections."""
         with suppress(OSError):
-            self.listening.shutdown(socket.SHUT_RDWR)
-        self.listening.close()
+            self.listener.shutdown(socket.SHUT_RDWR)
+        self.listener.close()
 
     def offer(self, point: str, state: State) -> None:
-        """Let others load the state of a sync, in place of an earlier one."""
-        with self.news:
+        """Serve the state of the sync ``point``, replacing the previous state."""
+        with self.changed:
             self.point, self.state = point, state
-            self.news.notify_all()
+            self.changed.notify_all()
 
     def _listen(self) -> None:
-        with suppress(OSError):  # when it is closed
+        with suppress(OSError):  # raised by close()
             while True:
-                Thread(target=self._answer, args=self.listening.accept()[:1], daemon=True).start()
+                Thread(target=self._serve, args=self.listener.accept()[:1], daemon=True).start()
 
-    def _answer(self, connection: socket.socket) -> None:
-        connection.settimeout(self.patience)
+    def _serve(self, connection: socket.socket) -> None:
+        connection.settimeout(self.timeout)
         with suppress(OSError, ValueError, KeyError, TypeError), connection, connection.makefile("rb") as lines:
-            greet(connection, lines, self.secret, "host")
-            question = json.loads(lines.readline())
-            if "reach" in question:
-                say(connection, reaches((connection.getpeername()[0], question["reach"])))
+            authenticate(connection, lines, self.secret, "host")
+            request = json.loads(lines.readline())
+            if "reach" in request:
+                send_json(connection, can_connect((connection.getpeername()[0], request["reach"])))
                 return
-            with self.news:
-                self.news.wait_for(lambda: self.point == question["load"], self.patience)
-                state = self.state if self.point == question["load"] else None
+            with self.changed:
+                self.changed.wait_for(lambda: self.point == request["load"], self.timeout)
+                state = self.state if self.point == request["load"] else None
             if state is not None:
                 self._send(connection, lines, state)
 
     def _send(self, connection: socket.socket, lines: Any, state: State) -> None:
-        pieces = [[checksum(t), str(t.dtype).removeprefix("torch."), list(t.shape)] for t in state.tensors]
-        say(connection, {"length": len(state.message), "tensors": pieces})
+        entries = [[checksum(t), str(t.dtype).removeprefix("torch."), list(t.shape)] for t in state.tensors]
+        send_json(connection, {"length": len(state.message), "tensors": entries})
         wanted = json.loads(lines.readline())
-        for x in (memoryview(state.message), *(raw(state.tensors[index]) for index in wanted)):
-            for start in range(0, len(x), PIECE):
-                connection.sendall(x[start : start + PIECE])
+        for x in (memoryview(state.message), *(as_bytes(state.tensors[index]) for index in wanted)):
+            for start in range(0, len(x), CHUNK_BYTES):
+                connection.sendall(x[start : start + CHUNK_BYTES])
 
 
-def reaches(place: tuple[str, int]) -> bool:
-    """Whether a connection to a place comes about."""
-    with suppress(OSError), socket.create_connection(place, timeout=REACH):
+def can_connect(peer: tuple[str, int]) -> bool:
+    """Return whether a TCP connection to the peer succeeds."""
+    with suppress(OSError), socket.create_connection(peer, timeout=CONNECT_TIMEOUT):
         return True
     return False
 
 
-def ask(place: tuple[str, int], secret: str, patience: float, question: Any) -> tuple[socket.socket, Any]:
-    """Ask another worker's host something; return the connection, and its lines."""
-    connection = socket.create_connection(place, timeout=patience)
+def open_request(peer: tuple[str, int], secret: str, timeout: float, request: Any) -> tuple[socket.socket, Any]:
+    """Authenticate to a peer's state server and send a request; return the socket and a file that reads from it."""
+    connection = socket.create_connection(peer, timeout=timeout)
     try:
         lines = connection.makefile("rb")
-        greet(connection, lines, secret, "guest")
-        say(connection, question)
+        authenticate(connection, lines, secret, "guest")
+        send_json(connection, request)
     except BaseException:
         connection.close()
         raise
     return connection, lines
 
 
-def load(place: tuple[str, int], secret: str, patience: float, point: str, own: Iterable[Tensor]) -> tuple[State, int]:
-    """Load the state of a sync from another worker; return it, and how many bytes were sent.
+def load(peer: tuple[str, int], secret: str, timeout: float, point: str, own: Iterable[Tensor]) -> tuple[State, int]:
+    """Load the state of a sync from a peer; return the state and the number of bytes received.
 
     Args:
-        place: address and port of its host.
-        secret: that both know.
-        patience: seconds to wait for each piece.
-        point: name of the sync.
-        own: tensors that this worker has already, and the other one may have, too.
+        peer: address and port of the peer's state server.
+        secret: shared secret.
+        timeout: timeout of each chunk, in seconds.
+        point: ID of the sync.
+        own: this worker's tensors. Those that equal a tensor of the state are not transferred.
 
     Raises:
-        OSError: if no piece comes in time, or the connection is lost.
-        ValueError: if something else comes.
+        OSError: if a chunk times out or the connection is lost.
+        ValueError: if the peer sends malformed messages.
     """
-    connection, lines = ask(place, secret, patience, {"load": point})
+    connection, lines = open_request(peer, secret, timeout, {"load": point})
     with connection, lines:
-        connection.settimeout(60 * patience)  # in which the other one computes its checksums
-        told = json.loads(lines.readline() or b"null")
-        if told is None:
-            raise ConnectionError("the other worker has no state of this sync any more")
-        connection.settimeout(patience)
-        wanted = {(dtype, *shape) for _, dtype, shape in told["tensors"]}
-        alike = [t for t in own if (str(t.dtype).removeprefix("torch."), *t.shape) in wanted]
-        known = {checksum(t): t for t in alike}
-        missing = {told[0]: index for index, told in enumerate(told["tensors"]) if told[0] not in known}
-        say(connection, list(missing.values()))
-        arriving = [torch.empty(told["length"], dtype=torch.uint8)]
+        connection.settimeout(60 * timeout)  # the peer computes its checksums first
+        header = json.loads(lines.readline() or b"null")
+        if header is None:
+            raise ConnectionError("the peer no longer has the state of this sync")
+        connection.settimeout(timeout)
+        wanted = {(dtype, *shape) for _, dtype, shape in header["tensors"]}
+        candidates = [t for t in own if (str(t.dtype).removeprefix("torch."), *t.shape) in wanted]
+        known = {checksum(t): t for t in candidates}
+        missing = {entry[0]: index for index, entry in enumerate(header["tensors"]) if entry[0] not in known}
+        send_json(connection, list(missing.values()))
+        arriving = [torch.empty(header["length"], dtype=torch.uint8)]
         for index in missing.values():
-            _, dtype, shape = told["tensors"][index]
+            _, dtype, shape = header["tensors"][index]
             arriving.append(torch.empty(shape, dtype=getattr(torch, dtype)))
         total = sum(t.nbytes for t in arriving)
-        receive(lines, [raw(t) for t in arriving], total)
+        receive(lines, [as_bytes(t) for t in arriving], total)
         known |= zip(missing, arriving[1:], strict=True)
-        return State(arriving[0].numpy().tobytes(), [known[each[0]] for each in told["tensors"]]), total
+        return State(arriving[0].numpy().tobytes(), [known[each[0]] for each in header["tensors"]]), total
 
 
-def receive(lines: Any, places: Iterable[memoryview], total: int) -> None:
-    """Fill some memory with what comes, and say now and then how much has."""
-    done, said = 0, time.monotonic()
-    for place in places:
-        for start in range(0, len(place), PIECE):
-            piece = place[start : start + PIECE]
-            while piece:
-                if not (count := lines.readinto1(piece)):
-                    raise ConnectionError("the other worker has gone")
-                piece, done = piece[count:], done + count
-            if time.monotonic() - said > SAY_EVERY:
-                said = time.monotonic()
-                log.info("The state of the training is loaded: %.0f of %.0f MB. Others train.", done / 1e6, total / 1e6)
+def receive(lines: Any, buffers: Iterable[memoryview], total: int) -> None:
+    """Fill the buffers from the connection, and log the progress periodically."""
+    done, logged = 0, time.monotonic()
+    for buffer in buffers:
+        for start in range(0, len(buffer), CHUNK_BYTES):
+            chunk = buffer[start : start + CHUNK_BYTES]
+            while chunk:
+                if not (count := lines.readinto1(chunk)):
+                    raise ConnectionError("the peer closed the connection")
+                chunk, done = chunk[count:], done + count
+            if time.monotonic() - logged > LOG_INTERVAL:
+                logged = time.monotonic()
+                log.info("Loading the training state from a peer: %.0f of %.0f MB.", done / 1e6, total / 1e6)
 
 
-def unreached(host: StateServer, members: Sequence[dict[str, Any]], back: bool = False) -> list[dict[str, Any]]:
-    """Return the members of a sync to which a worker cannot connect; gloo does so from higher addresses to lower ones.
+def unreached(server: StateServer, members: Sequence[dict[str, Any]], back: bool = False) -> list[dict[str, Any]]:
+    """Return the members that this worker cannot connect to in gloo's direction, from higher to lower addresses.
 
     Args:
-        host: of this worker.
-        members: as the rendezvous describes them.
-        back: whether to ask those with higher addresses to connect to this worker, too.
+        server: this worker's state server.
+        members: the members' status messages, from the rendezvous.
+        back: whether to also ask members with higher addresses to connect to this worker.
     """
 
-    def meets(member: dict[str, Any]) -> bool:
-        place = member["address"], member["ports"][0]
-        if order(host.address) >= order(member["address"]):
-            return reaches(place)
+    def connected(member: dict[str, Any]) -> bool:
+        peer = member["address"], member["ports"][0]
+        if address_order(server.address) >= address_order(member["address"]):
+            return can_connect(peer)
         if not back:
             return True
         with suppress(OSError, ValueError):
-            connection, lines = ask(place, host.secret, 3 * REACH, {"reach": host.port})
+            connection, lines = open_request(peer, server.secret, 3 * CONNECT_TIMEOUT, {"reach": server.port})
             with connection, lines:
                 return bool(json.loads(lines.readline()))
         return False
@@ -216,4 +215,4 @@ def unreached(host: StateServer, members: Sequence[dict[str, Any]], back: bool =
     if not members:
         return []
     with ThreadPoolExecutor(len(members)) as pool:
-        return [member for member, well in zip(members, pool.map(meets, members), strict=True) if not well]
+        return [member for member, ok in zip(members, pool.map(connected, members), strict=True) if not ok]

@@ -1,7 +1,7 @@
-"""What somebody has changed in a checkpoint since it was saved: that counts more than what a worker has of its own.
+"""Detect edits to a checkpoint, which take precedence over the per-worker state.
 
-Every worker finds the common file in its model and optimizers, as hooks left it, or somebody who edited the file.
-Marks that were saved with it tell which entries are still the same; only these are replaced by the worker's own.
+On resume, every worker's model and optimizers hold the main file's content, possibly changed by hooks or by editing the
+file. Fingerprints saved with it show which entries are unchanged; only those are replaced by the per-worker values.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from lightning_slowmo.communication.buckets import checksums
 
 
 def fingerprints(state: Any) -> Any:
-    """Return nested state with a short text in the place of each entry, which is another one if the entry changes.
+    """Return the nested state with each leaf replaced by a short string that changes when the leaf does.
 
-    Numbers of double precision count as float32, in which Lightning loads them before it makes a model double.
+    Float64 tensors are hashed as float32, because Lightning loads weights before it converts the model to double.
     """
     tensors = [leaf for leaf in tree_leaves(state) if isinstance(leaf, Tensor)]
     tensors = [leaf.float() if leaf.dtype == torch.float64 else leaf for leaf in tensors]
@@ -27,32 +27,32 @@ def fingerprints(state: Any) -> Any:
 
 
 def changed(now: Any, saved: Any) -> bool:
-    """Whether two marks differ. Those of tensors tell nothing if one was converted to another type on its way."""
-    kinds = [mark.split()[0] for mark in (now, saved) if isinstance(mark, str) and mark.startswith("torch.")]
-    return now != saved and len(set(kinds)) < 2
+    """Return whether two fingerprints differ. A tensor that was converted to another dtype counts as unchanged."""
+    dtypes = [value.split()[0] for value in (now, saved) if isinstance(value, str) and value.startswith("torch.")]
+    return now != saved and len(set(dtypes)) < 2
 
 
-def with_edits(own: Any, common: Any, now: Any, saved: Any) -> Any:
-    """Return a worker's own state, with the entries of the common one that somebody has changed, added or removed.
+def with_edits(local: Any, shared: Any, now: Any, saved: Any) -> Any:
+    """Return the per-worker state with the edits to the shared state applied: changed, added and removed entries.
 
     Args:
-        own: the worker's own state.
-        common: the common state as it is now.
-        now: its marks.
-        saved: its marks when it was saved.
+        local: the per-worker state.
+        shared: the current shared state.
+        now: fingerprints of the current shared state.
+        saved: fingerprints of the shared state when it was saved.
     """
     if not changed(now, saved):
-        return own
-    if all(isinstance(each, dict) for each in (own, common, saved)):
+        return local
+    if all(isinstance(each, dict) for each in (local, shared, saved)):
         merged = {}
-        for key in {**own, **common}:
-            if key in own and key in common and key in saved:
-                merged[key] = with_edits(own[key], common[key], now[key], saved[key])
-            elif key in common and (key not in saved or changed(now[key], saved[key])):
-                merged[key] = common[key]
-            elif key not in saved:  # of this worker alone
-                merged[key] = own[key]
+        for key in {**local, **shared}:
+            if key in local and key in shared and key in saved:
+                merged[key] = with_edits(local[key], shared[key], now[key], saved[key])
+            elif key in shared and (key not in saved or changed(now[key], saved[key])):
+                merged[key] = shared[key]
+            elif key not in saved:  # exists only on this worker
+                merged[key] = local[key]
         return merged
-    if all(isinstance(each, list) for each in (own, common, saved)) and len(own) == len(common) == len(saved):
-        return [with_edits(*entries) for entries in zip(own, common, now, saved, strict=True)]
-    return common
+    if all(isinstance(each, list) for each in (local, shared, saved)) and len(local) == len(shared) == len(saved):
+        return [with_edits(*entries) for entries in zip(local, shared, now, saved, strict=True)]
+    return shared

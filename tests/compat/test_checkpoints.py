@@ -91,7 +91,7 @@ class Momentum(L.Callback):
 def test_another_number_of_workers_goes_on_with_the_slow_momentum(folders, version):
     momenta = Momentum(), Momentum()
     runs.fit("slowmo", resume=f"{folders[version]}/slowmo.ckpt", callbacks=[momenta[0]])
-    with pytest.warns(UserWarning, match="saved by 2 workers and is continued by 3"):
+    with pytest.warns(UserWarning, match="saved by 2 workers and is resumed by 3"):
         runs.fit("slowmo", resume=f"{folders[version]}/slowmo.ckpt", workers=3, callbacks=[momenta[1]])
     torch.testing.assert_close(momenta[0].found, momenta[1].found)
     assert min(float(u.abs().sum()) for u in momenta[0].found[:1]) > 0

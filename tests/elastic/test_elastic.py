@@ -608,10 +608,10 @@ def test_examples_are_dealt_exactly_once():
 @pytest.mark.processes
 def test_a_step_is_timed_without_the_sync_before_it(monkeypatch):
     """Who takes it for long comes too early when another worker needs a sync."""
-    port, asked, steps, ask, now = free_port(), [], [], RendezvousClient.ask, time.monotonic
+    port, asked, steps, ask, now = free_port(), [], [], RendezvousClient.request, time.monotonic
     server = start(serve, port)
-    monkeypatch.setattr(RendezvousClient, "called", lambda door, step, left: steps.append(step) or left <= 0)
-    monkeypatch.setattr(RendezvousClient, "ask", lambda *arguments: asked.append(arguments) or ask(*arguments))
+    monkeypatch.setattr(RendezvousClient, "sync_due", lambda door, step, left: steps.append(step) or left <= 0)
+    monkeypatch.setattr(RendezvousClient, "request", lambda *arguments: asked.append(arguments) or ask(*arguments))
     monkeypatch.setattr(time, "monotonic", lambda: now() + 1000 * len(asked))  # each answer takes so many seconds
     model = torch.nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

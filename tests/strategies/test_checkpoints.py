@@ -33,7 +33,7 @@ def fit(rank, size, strategy, resume=None, callbacks=None, model=None, **argumen
         warnings.simplefilter("always")
         fitting.fit(module, alike(rank), ckpt_path=resume)
     texts = [str(warning.message) for warning in caught]
-    return numbers(module), [text for text in texts if "workers" in text or "without slow state" in text], fitting
+    return numbers(module), [text for text in texts if "worker" in text or "without slow state" in text], fitting
 
 
 def saving(folder, **arguments):
@@ -143,7 +143,7 @@ def test_another_number_of_workers_goes_on_from_the_consensus_with_the_slow_mome
         assert momentum[0] > 0
         assert steps == 16
         assert end == results[0][2]
-    assert f"was saved by 2 workers and is continued by {size}" in results[0][4]
+    assert f"was saved by 2 workers and is resumed by {size}" in results[0][4]
 
 
 @pytest.mark.processes
@@ -201,7 +201,7 @@ def test_without_the_file_of_a_rank_all_go_on_from_the_mean_and_say_so(saved, tm
         paths.append(str(path))
     first, second = run_trainers(2, go_on_from_each, paths)
     for (damage, rank), path, one, other in zip(DAMAGES.items(), paths, first, second, strict=True):
-        assert f"as of their own states that of rank {rank} " in one[4], damage
+        assert f"per-worker state of rank {rank} " in one[4], damage
         assert one[0] == other[0] == weights(path), damage
         assert one[1] == other[1] == slow, damage
         assert one[2] == other[2], damage

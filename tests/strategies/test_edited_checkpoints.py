@@ -98,7 +98,7 @@ def test_every_worker_goes_on_with_what_the_user_has_changed(saved, tmp_path, ed
     assert lr == lr_of_second == {rate: 1e-4}.get(edit, 0.05)
     assert steps == steps_of_second == (0 if edit in (momentum, drop) else 8)
     if edit is head:
-        assert "go on from them" in told
+        assert "resume from the edited weights" in told
         assert not any(module.seen[rank][2].any() for rank in range(WORKERS))
         assert torch.equal(module.seen[0][3], module.seen[1][3])
     else:

@@ -60,7 +60,7 @@ def train(rank: int, folder: str) -> dict[str, dict[str, Any]]:
         watched, _, validated, *_ = fit(rank, SIZE, algorithm, max_epochs=2, val_check_interval=3, callbacks=callback)
         resumed, _, _, said = fit(rank, SIZE, algorithm, f"{own}/step=8.ckpt", max_epochs=2)
         found[name] = {"plain": plain, "watched": watched, "validated": validated, "resumed": resumed}
-        assert "goes on from" not in said
+        assert "esuming from" not in said
     return found
 
 
@@ -131,4 +131,4 @@ def test_another_number_of_workers_goes_on_from_the_consensus(trained: tuple[Pat
             assert start == consensus
             assert end == results[0][name][0]
             assert end != start
-        assert "was saved by 3 workers and is continued by 2" in results[0][name][3]
+        assert "was saved by 3 workers and is resumed by 2" in results[0][name][3]

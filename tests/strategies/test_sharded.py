@@ -259,7 +259,7 @@ def test_a_resume_in_the_middle_of_a_period_is_bit_exact(trained):
 def test_a_checkpoint_that_is_saved_after_training_has_all_of_it(trained):
     for found in trained[1]:
         assert found["ended resumed"][0] == found["SGD"][0]
-        assert not any("goes on from" in text for text in found["ended resumed"][3])
+        assert not any("esuming from" in text for text in found["ended resumed"][3])
 
 
 @pytest.mark.processes
@@ -270,7 +270,7 @@ def test_other_numbers_of_workers_go_on_from_the_mean(trained):
     mean = [saved[name].double().flatten().tolist() for name in Module().state_dict()]
     for *_, started in (each["other sizes"] for each in found):
         assert started == mean
-    assert any("goes on from the workers' mean" in text for text in found[0]["other sizes"][3])
+    assert any("Resuming from the averaged model" in text for text in found[0]["other sizes"][3])
 
 
 @pytest.mark.processes
