@@ -11,10 +11,11 @@ import unicodedata
 import warnings
 import zlib
 from collections.abc import Iterator
-from io import StringIO
 from itertools import chain
 from pathlib import Path
 from typing import Any
+
+from lightning_slowmo.quantities import parse_number
 
 MARKS = {
     codecs.BOM_UTF8: "utf-8",
@@ -116,32 +117,51 @@ def read_json(path: Path) -> Any:
         raise ValueError(f"{path} is not valid JSON: {error}.") from None
 
 
-def read_numbers(path: Path) -> list[dict[str, float]]:
-    """The rows of a CSV file of numbers by their columns, also after a spreadsheet has saved it.
+def read_numbers(path: Path, key: str | None = None) -> list[dict[str, float]]:
+    """Return the rows of a numeric CSV file, keyed by column name, also after a spreadsheet has saved it.
 
-    That may be with semicolons or tabs, with decimal commas, and with rows of nothing.
+    Semicolons, tabs, decimal commas and thousands separators are understood. Empty rows and cells are skipped, as are
+    columns without any number, such as remarks.
+
+    Args:
+        path: the file.
+        key: the name of a column that identifies the header, so that titles above it are skipped; None if the header
+            is the first line.
 
     Raises:
-        ValueError: names the line that is no such row, or says that commas may mean one thing or another.
+        ValueError: if the header is missing, a cell is not a number, or the decimal separator is ambiguous.
     """
-    text = read_text(path)
-    separator = max(",;\t", key=text.partition("\n")[0].count)
-    cells = csv.reader(StringIO(text), delimiter=separator, skipinitialspace=True)
-    names, *lines = [[cell.strip() for cell in line] for line in cells] or [[]]
-    if {",", "."} <= {sign for line in lines for cell in line for sign in cell}:
-        raise ValueError("it has commas and points in numbers. Save it without separators of thousands")
-    rows = []
-    for number, line in enumerate(lines, 2):
+    lines = read_lines(path)
+    if not any(lines):
+        return []
+    headers = (number for number, line in enumerate(lines) if key is None or key in re.split(r'[,;"\s]+', line))
+    if (start := next(headers, None)) is None:
+        raise ValueError(f"it has no column {key!r}")
+    reader = csv.reader(lines[start:], delimiter=max(",;\t", key=lines[start].count), skipinitialspace=True)
+    names, *table = ([cell.strip() for cell in line] for line in reader)
+    cells: dict[tuple[int, str], str] = {}
+    for number, line in enumerate(table, start + 2):
         if any(line[len(names) :]):
             raise ValueError(f"line {number} has {len(line)} values for {len(names)} columns")
-        row: dict[str, float] = {}
-        for name, cell in zip(names, line, strict=False):
-            try:
-                row |= {name: float(cell.replace(",", "."))} if cell else {}
-            except ValueError:
-                raise ValueError(f"{name} in line {number} is {cell!r}, not a number") from None
-        rows += [row] if row else []
-    return rows
+        cells |= {(number, name): cell for name, cell in zip(names, line, strict=False) if cell}
+    rows: dict[int, dict[str, float]] = {}
+    for (number, name), value in _parse_cells(cells).items():
+        rows.setdefault(number, {})[name] = value
+    return list(rows.values())
+
+
+def _parse_cells(cells: dict[tuple[int, str], str]) -> dict[tuple[int, str], float]:
+    """Parse cells, keyed by line and column, with the decimal separator that fits all numeric columns."""
+    signs = [sign for sign in ".," if any(sign in cell for cell in cells.values())] or ["."]
+    readings = [{place: parse_number(cell, sign) for place, cell in cells.items()} for sign in signs]
+    numeric = {name for reading in readings for (_, name), value in reading.items() if value is not None}
+    failures = [[place for place, value in each.items() if value is None and place[1] in numeric] for each in readings]
+    if all(failures):
+        number, name = min(failures, key=len)[0]
+        raise ValueError(f"{name} in line {number} is {cells[number, name]!r}, not a number")
+    if len(signs) == 2 and not any(failures) and repr(readings[0]) != repr(readings[1]):  # repr, as NaN != NaN
+        raise ValueError("commas or points could be its decimal separator. Save it without thousands separators")
+    return {place: value for place, value in readings[failures.index([])].items() if value is not None}
 
 
 def read_pairs(source: Path, target: Path) -> list[tuple[str, str]]:

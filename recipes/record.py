@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
@@ -26,7 +27,7 @@ GROUPS = ("data", "model", "optimizer", "schedule", "strategy", "trainer", "call
 """Parts of a configuration that decide what a run comes to."""
 
 IRRELEVANT = {
-    *("data.seed", "data.cache", "data.download", "data.num_workers", "strategy.log_syncs"),
+    *("data.seed", "data.cache", "data.text.cache", "data.download", "data.num_workers", "strategy.log_syncs"),
     *("trainer.enable_progress_bar", "trainer.enable_model_summary", "trainer.log_every_n_steps"),
     "trainer.default_root_dir",
 }
@@ -140,13 +141,14 @@ class Record:
     options: list[str] = field(default_factory=list)
     settings: dict[str, Any] | None = None
     command: str | None = None
+    finished: float | None = field(default=None, compare=False)  # Unix time of the first write; survives copying
 
     def write(self, folder: str | Path) -> None:
         """Write the file, whole or not at all."""
         path = Path(folder) / FILE
         path.parent.mkdir(parents=True, exist_ok=True)
         part = path.with_suffix(".part")
-        part.write_text(json.dumps(asdict(self), indent=2) + "\n")
+        part.write_text(json.dumps(asdict(self) | {"finished": self.finished or time.time()}, indent=2) + "\n")
         os.replace(part, path)
 
     @classmethod
@@ -163,6 +165,8 @@ class Record:
         try:
             for name in values.keys() & known:
                 check_value(name, values[name], known[name])
+            if values.get("settings"):  # older versions recorded some of these
+                values["settings"] = {key: value for key, value in values["settings"].items() if key not in IRRELEVANT}
             return cls(**{name: value for name, value in values.items() if name in known})
         except (AttributeError, TypeError, ValueError) as error:
             raise ValueError(f"{path} is not the record of a run: {error}.") from None

@@ -1,1 +1,1 @@
-"""What finished runs came to: ``python -m recipes.report outputs/...`` writes the table, the plots and one page."""
+"""Reports of finished runs: ``python -m recipes.report outputs/...`` writes tables, plots and an HTML page."""

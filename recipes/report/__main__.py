@@ -1,13 +1,12 @@
-"""Tables and plots of finished runs.
+"""Write tables and plots of finished runs.
 
     python -m recipes.report outputs/cifar10_small
     python -m recipes.report outputs/simulated --bandwidth 100mbit --latency 1ms --step-ms 20
     python -m recipes.report multirun outputs/2025-01-31 --out recipes/results/digits --title "Digits" --metric val/loss
 
-Reads every ``result.json`` below the folders, with ``csv/metrics.csv`` beside it, and puts together the runs that
-differ in the seed alone. Writes ``table.md``, ``table.csv``, ``table.tex``, plots as PNG and PDF, and ``index.html``,
-which holds all of it.
-With --bandwidth it says too what steps would take over such links, by the model of ``docs/how-to/compare.md``.
+Reads every ``result.json`` and ``csv/metrics.csv`` below the folders, and groups runs that differ only in their seed.
+Writes ``table.md``, ``table.csv``, ``table.tex``, plots as PNG and PDF, and ``index.html``, which contains everything.
+With --bandwidth it also estimates the step time on such a link, with the cost model of ``slowmo-plan``.
 """
 
 from __future__ import annotations
@@ -26,27 +25,26 @@ from recipes.report.runs import Problem, find, group
 
 
 def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> None:
-    """Read, print and write.
+    """Read the runs, print the tables and write the report.
 
     Args:
-        arguments: of the command line.
-        made_by: the one command that made all the runs, if there was one.
+        arguments: the command-line arguments.
+        made_by: the command that started all the runs, if there was one.
 
     Raises:
-        SystemExit: if there is nothing to report.
+        SystemExit: if there is no finished run, or the report cannot be written.
     """
     parser = argparse.ArgumentParser(
         prog="python -m recipes.report", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("folders", nargs="+", type=Path, help="of runs, or of folders of runs")
-    parser.add_argument("--out", type=Path, help="where to write; FOLDER/report if left out")
-    parser.add_argument("--title", help="the page's heading; the name of what is reported if left out")
-    parser.add_argument("--metric", help="what the curves follow; if left out, val/NAME of a measure test/NAME")
-    parser.add_argument("--bandwidth", type=bandwidth, help="of each worker's link, such as 100mbit")
-    parser.add_argument("--latency", type=latency, default=2e-4, help="of a message; 0.2ms if left out")
-    parser.add_argument(
-        "--step-ms", type=duration, help="of one worker alone; what it took in simulated runs if left out"
-    )
+    add = parser.add_argument
+    add("folders", nargs="+", type=Path, help="folders that are searched recursively for runs")
+    add("--out", type=Path, help="output folder (default: report/ in the first folder)")
+    add("--title", help="heading of the report (default: derived from the output folder)")
+    add("--metric", help="metric of the training curves (default: val/NAME if the runs report test/NAME)")
+    add("--bandwidth", type=bandwidth, help="bandwidth of each worker's link, such as 100mbit")
+    add("--latency", type=latency, default=2e-4, help="latency of a message (default: 0.2ms)")
+    add("--step-ms", type=duration, help="step time of a single worker (default: as measured in simulated runs)")
     a = parser.parse_args(arguments)
     network = None
     if a.bandwidth is not None:
@@ -60,20 +58,24 @@ def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> 
     for line in remarks:
         print(line, file=sys.stderr)
     if not problems:
-        sys.exit(f"No finished run in {', '.join(map(str, a.folders))}: a run that has finished leaves a result.json.")
+        sys.exit(f"No finished run in {', '.join(map(str, a.folders))}: a finished run has a result.json.")
     drawn = [(problem, draw(problem, a.metric or curve_metric(problem), network)) for problem in problems]
     if a.metric and not any(name.name.startswith("over_") for _, pictures in drawn for name in pictures):
         logged = sorted({name for run in runs for row in run.history.values() for name in row})
         sys.exit(f"No run logged {a.metric!r}. They logged: {', '.join(logged) or 'nothing'}.")
     out = a.out or a.folders[0] / "report"
     title = a.title or out.resolve().name.replace("report", out.resolve().parent.name)
-    text = write(out, title, drawn, remarks, network, made_by)
-    print(text)
-    print(f"\nWritten to {out}: table.md, table.csv, table.tex, plots, and all of it in index.html.")
+    try:
+        text = write(out, title, drawn, remarks, network, made_by)
+    except OSError as error:
+        sys.exit(f"The report cannot be written to {out} ({error}). Choose a writable folder with --out.")
+    text += f"\n\nWritten to {out}: table.md, table.csv, table.tex, plots, and index.html with everything."
+    encoding = sys.stdout.encoding or "utf-8"
+    print(text.encode(encoding, "replace").decode(encoding))  # the locale may lack some characters
 
 
 def curve_metric(problem: Problem) -> str:
-    """What is followed through training: the measure as validation logs it."""
+    """Return the default metric of the training curves: the validation counterpart of the final metric."""
     return problem.record.metric.replace("test/", "val/")
 
 
@@ -85,18 +87,18 @@ def write(
     network: Network | None = None,
     made_by: str | None = None,
 ) -> str:
-    """Write all files.
+    """Write all files of the report, in UTF-8.
 
     Args:
-        out: folder.
-        title: heading.
-        drawn: each problem with its pictures.
-        remarks: lines on runs that are not in it.
-        network: over which steps are predicted, if any.
-        made_by: the one command that made all the runs, if there was one.
+        out: the output folder.
+        title: the heading.
+        drawn: each problem with its plots.
+        remarks: notes on runs that were skipped.
+        network: the link for which step times are estimated, if any.
+        made_by: the command that started all the runs, if there was one.
 
     Returns:
-        The tables, and what follows from them, as ``table.md`` has them.
+        The tables and comparisons, as in ``table.md``.
     """
     out.mkdir(parents=True, exist_ok=True)
     sections = []
@@ -114,15 +116,19 @@ def write(
     text = "\n\n".join([f"# {title}", *sections])
     lines = [*([made_by, ""] if made_by else []), *(c for problem, _ in drawn for c in summary.commands(problem))]
     extra = [
-        *_named("What the rows stand for", [line for problem, _ in drawn for line in summary.paper_lines(problem)]),
+        *_named("Rows of the papers", [line for problem, _ in drawn for line in summary.paper_lines(problem)]),
         "## Commands\n\n```bash\n" + "\n".join(lines) + "\n```",
         *_named("Versions", summary.versions([problem for problem, _ in drawn])),
     ]
-    (out / "table.md").write_text("\n\n".join([text, *extra]) + "\n")
-    (out / "table.csv").write_text(summary.as_csv([problem for problem, _ in drawn]))
     tables = [summary.latex(problem, network) for problem, _ in drawn]
-    (out / "table.tex").write_text("\n".join([*(f"% {line}".rstrip() for line in lines), *tables]) + "\n")
-    (out / "index.html").write_text(page(title, drawn, remarks, network, made_by))
+    files = {
+        "table.md": "\n\n".join([text, *extra]) + "\n",
+        "table.csv": summary.as_csv([problem for problem, _ in drawn]),
+        "table.tex": "\n".join([*(f"% {line}".rstrip() for line in lines), *tables]) + "\n",
+        "index.html": page(title, drawn, remarks, network, made_by),
+    }
+    for name, content in files.items():
+        (out / name).write_text(content, encoding="utf-8", errors="surrogateescape")  # for undecodable arguments
     return text
 
 

@@ -1,4 +1,4 @@
-"""Means and differences with their 95 % intervals, by Student's t."""
+"""Means and paired differences with 95 % confidence intervals from Student's t."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from dataclasses import dataclass
 from scipy.stats import t as student
 
 ROUNDING = 1e-6
-"""Share of a measure by which it may be off: runs compute it in single precision."""
+"""Relative rounding error of a metric, which runs compute in single precision."""
 
 
 @dataclass(frozen=True)
 class Difference:
-    """By how much one strategy is above another one, seed by seed.
+    """The difference between two strategies, paired by seed.
 
     Attributes:
-        mean: over the seeds.
-        half: half of its 95 % interval; None if there is none.
-        seeds: how many both have.
+        mean: the mean difference.
+        half: the half-width of its 95 % interval; None if it is undefined.
+        seeds: the number of seeds that both strategies have.
     """
 
     mean: float
@@ -29,19 +29,19 @@ class Difference:
 
     @property
     def is_seen(self) -> bool:
-        """Whether the interval does not contain 0. Of strategies that are equal, one pair in twenty says so."""
+        """Whether the difference is significant: its interval excludes 0. The false-positive rate is 5 %."""
         return self.half is not None and abs(self.mean) > self.half
 
 
 def spread(values: Sequence[float]) -> float | None:
-    """The sample standard deviation; None of a single value, NaN if a value is not finite."""
+    """Return the sample standard deviation; None for a single value, NaN if a value is not finite."""
     if len(values) < 2:
         return None
     return statistics.stdev(values) if all(map(math.isfinite, values)) else math.nan
 
 
 def half_interval(values: Sequence[float]) -> float | None:
-    """Half the 95 % interval of a mean; None if there is none: of a single value, or one that is not finite.
+    """Return the half-width of the mean's 95 % interval; None for a single value, or if a value is not finite.
 
     Example:
         >>> round(half_interval([1.0, 2.0, 3.0]), 3)
@@ -53,19 +53,19 @@ def half_interval(values: Sequence[float]) -> float | None:
 
 
 def difference(values: Mapping[int, float], others: Mapping[int, float]) -> Difference | None:
-    """How far values are above others with the same seed, which share the weights at the start and the order of data.
+    """Return ``values - others``, paired by seed: runs with the same seed share initial weights and data order.
 
     Args:
-        values: by seed.
-        others: by seed.
+        values: one strategy's metric by seed.
+        others: the baseline's metric by seed.
 
     Returns:
-        None if no seed is in both.
+        The difference; None if the strategies have no seed in common.
     """
     pairs = [(value, others[seed]) for seed, value in values.items() if seed in others]
     if not pairs:
         return None
     above = [value - other for value, other in pairs]
-    # A measure has steps, of an image more or less: that few seeds differ by equally many says nothing of the next one.
+    # Accuracy is discrete, so a few seeds can differ by the same amount by chance: a zero-width interval would mislead.
     alike = max(above) - min(above) <= ROUNDING * max(abs(value) for pair in pairs for value in pair)
     return Difference(statistics.fmean(above), None if alike else half_interval(above), len(above))

@@ -1,4 +1,4 @@
-"""One HTML page that needs nothing else: no network, no script, light or dark as the reader's device is."""
+"""The report as one self-contained HTML page, without scripts, in the reader's light or dark colour scheme."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from recipes.report.predicted import Network
 from recipes.report.runs import Problem
 
 MOST_LINES = 6
-"""More lines on SlowMo than that are folded."""
+"""Number of SlowMo comparisons above which the list is collapsed."""
 
 _STYLE = """
 :root { color-scheme: light dark;
@@ -45,17 +45,14 @@ def page(
     network: Network | None = None,
     made_by: str | None = None,
 ) -> str:
-    """The report as a page.
+    """Return the report as HTML.
 
     Args:
-        title: its heading.
-        drawn: each problem with its pictures.
-        remarks: lines on runs that are not in it.
-        network: over which steps are predicted, if any.
-        made_by: the one command that made all the runs, if there was one.
-
-    Returns:
-        HTML.
+        title: the heading.
+        drawn: each problem with its plots.
+        remarks: notes on runs that were skipped.
+        network: the link for which step times are estimated, if any.
+        made_by: the command that started all the runs, if there was one.
     """
     parts = [f"<h1>{escape(title)}</h1>"]
     for problem, pictures in drawn:
@@ -63,20 +60,20 @@ def page(
         parts.append(f"<h2>{escape(record.model)} on {escape(record.data)}</h2>")
         about = [f"{record.parameters:,} parameters"]
         about += [f"all with {', '.join(problem.common)}"] if problem.common else []
-        about += [summary.NOTE, "bands of curves are such intervals, too"]
+        about += [summary.NOTE, "bands around curves are 95 % intervals too"]
         parts.append(f'<p class="soft">{escape("; ".join(about))}.</p>')
         parts.append(_table(problem, network))
         parts.append(_list(summary.order_lines(problem)))
         pairs = summary.slowmo_lines(problem)
-        parts.append(_list(pairs) if len(pairs) <= MOST_LINES else _folded("With SlowMo and without", _list(pairs)))
+        parts.append(_list(pairs) if len(pairs) <= MOST_LINES else _folded("With and without SlowMo", _list(pairs)))
         figures = [f'<figure role="img" aria-label="{escape(p.caption)}">{p.svg}</figure>' for p in pictures]
         parts.append(f'<div class="plots">{"".join(figures)}</div>' if figures else "")
         stands_for = summary.paper_lines(problem)
-        parts.append(_folded("What the rows stand for", _list(stands_for)) if stands_for else "")
+        parts.append(_folded("Rows of the papers", _list(stands_for)) if stands_for else "")
         lines = escape("\n".join([*([made_by, ""] if made_by else []), *summary.commands(problem)]))
-        parts.append(_folded("The commands that made these runs", f"<pre>{lines}</pre>"))
+        parts.append(_folded("Commands", f"<pre>{lines}</pre>"))
     parts.append(_folded("Versions", _list(summary.versions([problem for problem, _ in drawn]))))
-    parts.append(_folded("Left out", _list(remarks)) if remarks else "")
+    parts.append(_folded("Skipped runs and warnings", _list(remarks)) if remarks else "")
     body = "\n".join(filter(None, parts))
     viewport = '<meta name="viewport" content="width=device-width, initial-scale=1">'
     top = (

@@ -1,4 +1,4 @@
-"""Draws a problem: its measure over steps, megabytes and seconds, and over what was swept."""
+"""Plots of a problem's metric against steps, megabytes sent, seconds and swept hyperparameters."""
 
 from __future__ import annotations
 
@@ -22,17 +22,16 @@ from recipes.report.intervals import half_interval
 from recipes.report.predicted import Network, is_simulated
 from recipes.report.runs import EVERY_STEP, Group, Problem, with_unit
 
-logging.getLogger("fontTools").setLevel(logging.WARNING)  # it tells of every table of every font in a PDF file
+logging.getLogger("fontTools").setLevel(logging.WARNING)  # it logs every font table that it embeds in a PDF
 
 PALETTE = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#7A3B00", "#4B0082")
-"""Okabe and Ito's colours, which colour-blind readers can tell apart, without the yellow that white swallows; then a
-brown and an indigo, darker than all of them."""
+"""Okabe and Ito's colour-blind-safe palette without its yellow, which is faint on white, plus brown and indigo."""
 
 MOST_LINES = 8
-"""More curves than that cannot be told apart: then each strategy's best stands for it, and of these the best ones."""
+"""Maximum number of curves in a plot. With more groups, only the best group of each of the best strategies is drawn."""
 
 INK = "#010203"
-"""Stands for the text's colour, which in a page is the reader's."""
+"""Placeholder for the text colour, which SVG output replaces with ``currentColor``."""
 
 AXES = {"steps": "optimizer steps", "mb": "MB sent per worker", "seconds": "seconds of training"}
 _SOURCES = {"mb": "progress/mb_sent", "seconds": "progress/seconds"}
@@ -45,7 +44,7 @@ STYLE: dict[Any, Any] = {
     "axes.grid": True,
     "grid.alpha": 0.25,
 }
-"""What all plots of results look like, as arguments of ``matplotlib.rc_context``."""
+"""The style of all result plots, as arguments of ``matplotlib.rc_context``."""
 
 _INKED: dict[Any, Any] = STYLE | {
     "axes.titlesize": 12,
@@ -55,20 +54,20 @@ _INKED: dict[Any, Any] = STYLE | {
     "xtick.color": INK,
     "ytick.color": INK,
     "svg.fonttype": "path",
-    "pdf.fonttype": 42,  # as text, which publishers ask for
+    "pdf.fonttype": 42,  # TrueType, which publishers require
 }
 
 
 @dataclass(frozen=True)
 class Picture:
-    """A drawn figure.
+    """A rendered figure.
 
     Attributes:
-        name: of its file, without a suffix.
-        caption: what it shows, in a line.
-        png: for files; black on white.
-        pdf: for papers.
-        svg: for pages; on the page's background, with text in the page's colour.
+        name: the file name, without a suffix.
+        caption: a one-line description.
+        png: the figure as PNG, on white.
+        pdf: the figure as PDF.
+        svg: the figure as inline SVG, with the page's background and text colour.
     """
 
     name: str
@@ -80,7 +79,7 @@ class Picture:
 
 @dataclass(frozen=True)
 class Look:
-    """How a group is drawn."""
+    """The line style of a group."""
 
     colour: str
     dashes: str | tuple
@@ -88,19 +87,19 @@ class Look:
 
 
 def draw(problem: Problem, metric: str, network: Network | None = None) -> list[Picture]:
-    """All pictures for which there are data.
+    """Render all plots for which there are data.
 
     Args:
-        problem: the groups.
-        metric: what is followed through training, such as ``val/accuracy``.
-        network: over which to predict seconds, if any.
+        problem: the groups to plot.
+        metric: the metric of the training curves, such as ``val/accuracy``.
+        network: the link for which training time is estimated, if any.
 
     Returns:
-        The pictures: curves first, then sweeps.
+        The training curves, followed by the sweep plots.
     """
     pictures = []
     if not any(run.history for group in problem.groups for run in group.runs):
-        metric = problem.record.metric  # of which only the ends are known
+        metric = problem.record.metric  # only final values are known
     logged = [group for group in problem.groups if curve(group, metric, "mb") or curve(group, metric, "steps")]
     shown = _shown(logged)
     best = "" if len(shown) == len(logged) else f", {_choice(logged)}"
@@ -131,16 +130,16 @@ def draw(problem: Problem, metric: str, network: Network | None = None) -> list[
 
 
 def curve(group: Group, metric: str, axis: str) -> list[tuple[float, float, float]]:
-    """The mean line of a group, with its band.
+    """Return a group's mean curve with its confidence band.
 
     Args:
-        group: its runs.
-        metric: what is on the vertical axis.
-        axis: ``"steps"``, ``"mb"`` or ``"seconds"``.
+        group: the runs to average.
+        metric: the metric on the vertical axis.
+        axis: the horizontal axis: ``"steps"``, ``"mb"`` or ``"seconds"``.
 
     Returns:
-        Points (x, mean, half of its 95 % interval) at the steps that all seeds logged; x is a mean too. Of runs that
-        logged nothing, the end over megabytes.
+        Points (mean x, mean y, half-width of y's 95 % interval) at the steps that all seeds logged. For runs without
+        logs, only the final value against megabytes.
     """
     if metric == group.record.metric and not any(run.history for run in group.runs):
         return [(group.average("mb_sent"), group.mean, group.half or 0.0)] if axis == "mb" else []
@@ -161,14 +160,14 @@ def curve(group: Group, metric: str, axis: str) -> list[tuple[float, float, floa
 
 
 def sweeps(problem: Problem, name: str) -> dict[str, list[Group]]:
-    """The series of groups that differ in one number alone.
+    """Return the series of groups that differ in only one hyperparameter.
 
     Args:
         problem: the groups.
-        name: ``"sync_every"`` or ``"slow_momentum"``.
+        name: the hyperparameter, ``"sync_every"`` or ``"slow_momentum"``.
 
     Returns:
-        By what a series is called, its groups in the order of that number; series of two and more.
+        Each series of two or more groups by its label, sorted by the hyperparameter.
     """
     other = "slow_momentum" if name == "sync_every" else "sync_every"
     series: dict[tuple, list[Group]] = {}
@@ -194,7 +193,7 @@ def sweeps(problem: Problem, name: str) -> dict[str, list[Group]]:
 
 
 def _shown(logged: list[Group]) -> list[Group]:
-    """The groups that get a curve: all of them, or each strategy's best."""
+    """Return the groups to plot: all of them, or the best of each strategy."""
     if len(logged) <= MOST_LINES:
         return logged
     best: dict[str, Group] = {}
@@ -207,7 +206,7 @@ def _shown(logged: list[Group]) -> list[Group]:
 
 
 def _choice(logged: list[Group]) -> str:
-    """In words, which groups :func:`_shown` has chosen."""
+    """Describe the selection that :func:`_shown` makes, for the caption."""
     labels = {group.record.label for group in logged}
     return (
         "each strategy at its best" if len(labels) <= MOST_LINES else f"the best {MOST_LINES} strategies at their best"
@@ -215,7 +214,7 @@ def _choice(logged: list[Group]) -> str:
 
 
 def _merit(group: Group) -> float:
-    """How good a group is: larger is better."""
+    """Return a group's score, where larger is better."""
     return group.mean if group.record.mode == "max" else -group.mean
 
 
@@ -226,7 +225,7 @@ def _curve_plot(
         for group, points in lines.items():
             xs, ys, bands = zip(*points, strict=True)
             look = looks[group]
-            # What others are measured against is broad, so that it is seen below a line that does the same.
+            # The baseline is thicker, so that it stays visible under a line that coincides with it.
             axes.plot(xs, ys, color=look.colour, linestyle=look.dashes, label=problem.name(group),
                       linewidth=3.2 if group.record.label in EVERY_STEP else 1.8,
                       marker=look.marker if len(xs) <= 30 else "", markersize=3.5 if len(xs) > 1 else 7,
@@ -235,7 +234,7 @@ def _curve_plot(
                 axes.errorbar(xs, ys, bands, fmt="none", ecolor=look.colour, alpha=0.5, capsize=4)
             low, high = ([y + sign * band for y, band in zip(ys, bands, strict=True)] for sign in (-1, 1))
             axes.fill_between(xs, low, high, color=look.colour, alpha=0.12, linewidth=0)
-        # Bands of two seeds can be many times as wide as the curves are apart; of a single point all is to be seen.
+        # Fit the axis to the curves, as bands of two seeds can be far wider. Error bars of single points fit in full.
         seen = [y + sign * (band if len(points) == 1 else 0) for points in lines.values() for _, y, band in points
                 for sign in (-1, 1)]  # fmt: skip
         margin = 0.15 * (max(seen) - min(seen)) or abs(max(seen)) * 0.01 or 1.0
@@ -261,7 +260,7 @@ def _sweep_plot(problem: Problem, lines: dict[str, list[Group]], name: str, labe
         log = name == "sync_every" and min(ticks) > 0
         apart = min(b - a for a, b in pairwise(ticks))
         for i, (called, groups) in enumerate(lines.items()):
-            # Beside one another, so that no bar hides another one.
+            # Offset the series horizontally, so that error bars do not overlap.
             shift = 0.06 * (i - (len(lines) - 1) / 2)
             xs = [getattr(group.record, name) for group in groups]
             axes.errorbar(
@@ -289,7 +288,7 @@ def _sweep_plot(problem: Problem, lines: dict[str, list[Group]], name: str, labe
 
 
 def _references(problem: Problem, lines: dict[str, list[Group]]) -> Iterable[Group]:
-    """The groups of strategies that the swept ones are to be seen against."""
+    """Return the baselines that a sweep plot shows as horizontal lines."""
     swept = {group for groups in lines.values() for group in groups}
     below = {*EVERY_STEP, *(group.base for group in swept if group.slow)}
     found = [group for group in problem.groups if group not in swept and group.record.label in below]
@@ -297,7 +296,7 @@ def _references(problem: Problem, lines: dict[str, list[Group]]) -> Iterable[Gro
 
 
 def _looks(groups: Sequence[Group]) -> dict[Group, Look]:
-    """A colour for each base and its SlowMo, the base dashed; where several are of a kind, a colour for each."""
+    """Give a base algorithm (dashed) and its SlowMo variant the same colour; further variants get their own."""
     nth: dict[Group, tuple[str, int]] = {}
     kinds: dict[tuple[str, bool], int] = {}
     for group in groups:

@@ -1,4 +1,4 @@
-"""What steps would take over a given link: for runs on simulated workers, whose seconds say nothing of a network."""
+"""Estimated step times on a given link, for simulated runs, whose measured times include no network."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from recipes.report.runs import Group
 
 @dataclass(frozen=True)
 class Network:
-    """The link that is asked about.
+    """A network link.
 
     Attributes:
-        bandwidth: of each worker's link, in bits a second.
-        latency: seconds of a short message.
-        step: seconds of a step of one worker alone; None: of a simulated run, what a worker's step took there.
+        bandwidth: the bandwidth of each worker's link, in bits per second.
+        latency: the latency of a short message, in seconds.
+        step: the step time of a single worker, in seconds; None uses the time measured in a simulated run.
     """
 
     bandwidth: float
@@ -25,11 +25,11 @@ class Network:
 
     @property
     def name(self) -> str:
-        """The link in words."""
+        """The link's description in tables and plots."""
         return f"{self.bandwidth / 1e6:g} Mbit/s and {1e3 * self.latency:g} ms"
 
     def seconds_per_step(self, group: Group) -> float | None:
-        """What the model of ``docs/how-to/compare.md`` predicts for a step that sends as much; None if it cannot."""
+        """Return the cost model's step time for a group's communication volume, or None if it has no estimate."""
         record, step = group.record, self.step
         if step is None and is_simulated(record):
             step = group.average("ms_per_step") / 1e3 / record.workers
@@ -41,7 +41,7 @@ class Network:
 
 
 def is_simulated(record: Record) -> bool:
-    """Whether all workers were in one process, so that a step took the time of all their steps."""
+    """Return whether all workers ran in one process, so that the step time is the sum over the workers."""
     if record.settings is None:
         return "trainer=simulated" in record.overrides
     return record.settings["strategy._target_"] == "lightning_slowmo.SimulatedStrategy"

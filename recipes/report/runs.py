@@ -1,11 +1,12 @@
-"""Finds finished runs, and groups those that differ in the seed alone."""
+"""Find finished runs, and group runs that differ only in their seed."""
 
 from __future__ import annotations
 
 import json
+import os
 import re
 import statistics
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -18,16 +19,17 @@ from recipes.record import FILE, IRRELEVANT, METRICS, SWEPT, Record
 from recipes.report.intervals import half_interval
 
 NAMED = 3
-"""How many unfinished runs are named; the others are counted."""
+"""Number of unfinished runs that are listed by name."""
 
 NOT_SETTINGS = (
     *("seed", "experiment", "strategy", "data", "model", "metric", "mode", "sweep_name", "ckpt_path"),
-    *("data.root", "data.cache", "data.num_workers", "trainer.enable_progress_bar", "trainer.enable_model_summary"),
+    *("data.root", "data.cache", "data.text.cache", "data.num_workers"),
+    *("trainer.enable_progress_bar", "trainer.enable_model_summary"),
 )
-"""Overrides that need not be shown: the seed, what a record names by itself, and what does not change a result."""
+"""Overrides that are not shown: the seed, fields of the record, and options that do not affect the result."""
 
 EVERY_STEP = ("ddp", "allreduce")
-"""Strategies that do the same, and that others are measured against."""
+"""The baselines: two equivalent strategies that all-reduce gradients at every step."""
 
 _UNCOUNTED_GROUPS = ("logger", "callbacks", "hydra")
 _NUMBERS = {f"strategy.algorithm.{name}" for name in SWEPT}
@@ -39,9 +41,9 @@ class Run:
     """A finished run.
 
     Attributes:
-        folder: where it wrote.
-        record: what it came to.
-        history: what it logged: by step, by name.
+        folder: the run's output folder.
+        record: the run's result.
+        history: the logged metrics, by step and name.
     """
 
     folder: Path
@@ -51,52 +53,52 @@ class Run:
 
 @dataclass(frozen=True, eq=False)
 class Group:
-    """Runs that differ in the seed alone.
+    """Runs that differ only in their seed.
 
     Attributes:
-        runs: one for each seed.
+        runs: one run per seed.
     """
 
     runs: tuple[Run, ...]
 
     @property
     def record(self) -> Record:
-        """The first run's, for what they all share."""
+        """The first run's record, for the fields that all runs share."""
         return self.runs[0].record
 
     @cached_property
     def departures(self) -> list[str]:
-        """In what these runs are others than the row of a paper for which their experiment stands."""
+        """The deviations of these runs from the paper's row that their experiment reproduces."""
         record = self.record
         if not record.paper:
             return []
-        if record.settings is None:  # an older one knows only what it was called with
+        if record.settings is None:  # older records store only the overrides
             return list(self.changed)
         return departures(record.experiment, record.settings, record.workers, record.options)
 
     @property
     def changed(self) -> tuple[str, ...]:
-        """What else the command line changed, as ``name=value``."""
+        """The overrides that are shown, as ``name=value``."""
         return changed(self.record.overrides)
 
     @property
     def settings(self) -> dict[str, Any]:
-        """What all of its runs were trained with, see :func:`settings`."""
+        """The settings that all runs share, see :func:`settings`."""
         return settings(self.record)
 
     @property
     def values(self) -> dict[int, float]:
-        """The measure of each run, by its seed."""
+        """The final metric by seed."""
         return {run.record.seed: run.record.value for run in self.runs}
 
     @property
     def mean(self) -> float:
-        """The mean measure."""
+        """The mean of the final metric."""
         return statistics.fmean(self.values.values())
 
     @property
     def half(self) -> float | None:
-        """Half the 95 % interval of the mean; None if there is none."""
+        """The half-width of the mean's 95 % interval; None if it is undefined."""
         return half_interval(list(self.values.values()))
 
     @property
@@ -113,38 +115,38 @@ class Group:
         return self.base != self.record.label and self.record.slow_momentum != 0
 
     def average(self, name: str) -> float:
-        """The mean over the runs of one of the record's numbers."""
+        """Return the mean of a numeric field of the records."""
         return statistics.fmean(getattr(run.record, name) for run in self.runs)
 
 
 @dataclass(frozen=True)
 class Problem:
-    """The groups that can be compared: the same data, model and measure.
+    """Groups that can be compared, because they have the same data, model and metric.
 
     Attributes:
-        groups: in the order of the table.
+        groups: the groups, in table order.
     """
 
     groups: tuple[Group, ...]
 
     @property
     def record(self) -> Record:
-        """Any record, for what they all share."""
+        """One of the records, for the fields that all groups share."""
         return self.groups[0].record
 
     @property
     def common(self) -> tuple[str, ...]:
-        """What the command line changed for all groups."""
+        """The overrides that all groups share."""
         shared = set(self.groups[0].changed).intersection(*(group.changed for group in self.groups))
         return tuple(sorted(shared))
 
     def name(self, group: Group) -> str:
-        """What a reader calls a group: its experiment or strategy, and what sets it apart from others of that name."""
+        """Return a group's label: its experiment or strategy, and the settings that distinguish it from namesakes."""
         edited = [_short(f"{key}={value}") for key, value in self.edited(group).items()]
         return ", ".join([self._called(group), *edited])
 
     def edited(self, group: Group) -> dict[str, Any]:
-        """Settings in which a group differs from others that were called alike: a file was edited between the runs."""
+        """Return the settings that distinguish a group from others with the same overrides, after a config edit."""
         own, called, older = group.settings, self._called(group), group.record.settings is None
         alike = [other for other in self.groups if self._called(other) == called]
         others = [other.settings for other in alike if (other.record.settings is None) == older]
@@ -161,18 +163,18 @@ class Problem:
 
 
 def with_unit(metric: str) -> str:
-    """A measure as a table's or an axis's heading."""
+    """Return a metric's label for a column or an axis."""
     return f"{metric}, %" if metric.endswith("accuracy") else metric
 
 
 def find(folders: Iterable[Path]) -> tuple[list[Run], list[str]]:
-    """Read all finished runs in some folders and below.
+    """Read all finished runs in and below some folders.
 
     Args:
-        folders: of single runs, or of many.
+        folders: run folders, or folders that contain them.
 
     Returns:
-        The runs; one line that counts those that have not finished, and one on each that cannot be read.
+        The runs, and remarks: one that counts the unfinished runs, and one for each unreadable run.
     """
     runs: list[Run] = []
     remarks: list[str] = []
@@ -182,7 +184,7 @@ def find(folders: Iterable[Path]) -> tuple[list[Run], list[str]]:
             runs.append(Run(folder, Record.read(folder), read_history(folder)))
         except FileNotFoundError:
             unfinished.append(_tail(folder))
-        except ValueError as error:
+        except (OSError, ValueError) as error:
             remarks.append(f"{_tail(folder)} cannot be read: {' '.join(str(error).split())}")
     if unfinished:
         named = ", ".join(unfinished[:NAMED]) + (", ..." if len(unfinished) > NAMED else "")
@@ -191,15 +193,17 @@ def find(folders: Iterable[Path]) -> tuple[list[Run], list[str]]:
 
 
 def read_history(folder: Path) -> dict[int, dict[str, float]]:
-    """What the CSV loggers of a run wrote, also before it was resumed, by step; empty if they wrote nothing.
+    """Return a run's logged metrics by step, including those from before it was resumed; empty if it has no CSV log.
 
     Raises:
-        ValueError: if a file is not such a table.
+        ValueError: if a log cannot be parsed.
     """
     history: dict[int, dict[str, float]] = {}
-    for path in sorted((folder / METRICS).parent.glob("*.csv"), key=lambda path: path.stat().st_mtime_ns):
+    logs = (folder / METRICS).parent
+    # Earlier parts have their time in their names. Modification times do not survive copying.
+    for path in [*sorted(logs.glob("before_*.csv")), *logs.glob(METRICS.name)]:
         try:
-            for row in read_numbers(path):
+            for row in read_numbers(path, key="step"):
                 step = row.pop("step", None)
                 if step is None or not step.is_integer():
                     raise ValueError(f"a row's step is {step}")
@@ -210,24 +214,26 @@ def read_history(folder: Path) -> dict[int, dict[str, float]]:
 
 
 def group(runs: Iterable[Run]) -> tuple[list[Problem], list[str]]:
-    """Put together what belongs together.
+    """Group runs by their settings, and the groups by data, model and metric.
 
     Args:
-        runs: any.
+        runs: the runs, in any order.
 
     Returns:
-        The problems, and a line on each run that a later one with the same seed replaces, and on rows whose runs are of
-        different code.
+        The problems, and remarks on runs that a later run with the same seed replaces, and on groups whose runs used
+        different versions.
     """
     seeds: dict[tuple, dict[int, Run]] = {}
     remarks = []
-    for run in sorted(runs, key=lambda run: ((run.folder / FILE).stat().st_mtime, run.folder)):
+    for run in sorted(
+        runs, key=lambda run: (run.record.finished or 0, (run.folder / FILE).stat().st_mtime, run.folder)
+    ):
         record = run.record
         alike = json.dumps([settings(record), record.paper], sort_keys=True)
         key = (record.data, record.model, record.metric, record.label, alike)
         replaced = seeds.setdefault(key, {}).get(record.seed)
         if replaced is not None:
-            remarks.append(f"{_tail(replaced.folder)} is left out: {_tail(run.folder)} ran the same later.")
+            remarks.append(f"{_tail(replaced.folder)} is skipped: {_tail(run.folder)} is a later run of the same seed.")
         seeds[key][record.seed] = run
     problems: dict[tuple, list[Group]] = {}
     for key, by_seed in seeds.items():
@@ -236,12 +242,12 @@ def group(runs: Iterable[Run]) -> tuple[list[Problem], list[str]]:
     for problem in found:
         for each in problem.groups:
             if len({json.dumps(run.record.versions) for run in each.runs}) > 1:
-                remarks.append(f"{problem.name(each)}: its seeds ran with different versions, see there.")
+                remarks.append(f"{problem.name(each)}: its seeds ran with different versions (see Versions).")
     return found, remarks
 
 
 def settings(record: Record) -> dict[str, Any]:
-    """What makes a run another one than others; of an older record, what it tells of that."""
+    """Return the settings that identify a run. For older records they are reconstructed from the overrides."""
     if record.settings is not None:
         return record.settings
     numbers = {f"strategy.algorithm.{name}": getattr(record, name) for name in SWEPT}
@@ -251,9 +257,9 @@ def settings(record: Record) -> dict[str, Any]:
 
 
 def changed(overrides: Iterable[str]) -> tuple[str, ...]:
-    """The overrides that are worth showing, sorted; of paths, the last part alone.
+    """Return the sorted overrides that a table shows, with absolute paths shortened.
 
-    Without the seed, and without those numbers that the record has by themselves.
+    The seed and the hyperparameters that are fields of the record are omitted.
     """
     kept = set()
     for override in overrides:
@@ -269,24 +275,35 @@ def changed(overrides: Iterable[str]) -> tuple[str, ...]:
 
 
 def repeatable(overrides: Iterable[str]) -> list[str]:
-    """Overrides for somebody else's command line: of paths, the last part; without those that change no result."""
+    """Return overrides for another machine: paths are shortened, and options without effect on the result dropped."""
     parts = (override.rpartition("=") for override in overrides)
     return [f"{name}{sign}{shorten_path(value)}" for name, sign, value in parts if name.lstrip("+") not in IRRELEVANT]
 
 
 def shorten_path(value: str) -> str:
-    """The last part of an absolute path, which differs by machine; anything else as it is."""
+    """Shorten an absolute path, which is machine-specific, to its last component; return other values unchanged."""
     return f".../{Path(value).name}" if value.startswith(("/", "~")) else value
 
 
 def _candidates(top: Path) -> Iterable[Path]:
     if not top.is_dir():
         raise FileNotFoundError(f"There is no folder {top}.")
-    for path in [top, *sorted(top.rglob("*"))]:
+    for path in _walk(top):
         if path.name in (FILE, ".hydra"):
             yield path.parent
         elif path.parts[-2:] == METRICS.parts:
             yield path.parents[1]
+
+
+def _walk(top: Path) -> Iterator[Path]:
+    """Yield everything below a folder, following symbolic links, such as to a cluster's scratch space, once each."""
+    visited = set()
+    for folder, subfolders, files in os.walk(top, followlinks=True):
+        visited.add(os.path.realpath(folder))
+        yield from (Path(folder, name) for name in (*subfolders, *files))
+        subfolders[:] = [
+            name for name in subfolders if name != "__MACOSX" and os.path.realpath(Path(folder, name)) not in visited
+        ]
 
 
 def _stem(group: Group) -> str:
@@ -303,7 +320,7 @@ def _short(setting: str) -> str:
 
 
 def _rank(group: Group) -> tuple:
-    """By what is under SlowMo, then without it before with it, then by numbers."""
+    """Return the sort key: the base algorithm, then without SlowMo before with it, then the hyperparameters."""
     record = group.record
     place = _ORDER.index(group.base) if group.base in _ORDER else len(_ORDER)
     numbers = (record.sync_every or 0, record.slow_momentum or 0.0)
@@ -311,5 +328,5 @@ def _rank(group: Group) -> tuple:
 
 
 def _tail(folder: Path) -> str:
-    """Enough of a path to find it again, and no more of the machine than that."""
+    """Return the last components of a path, which identify a run without exposing the machine's layout."""
     return "/".join(folder.parts[-3:])

@@ -1,4 +1,4 @@
-"""The table of a problem's groups, and what it says about SlowMo and the paper's order."""
+"""Tables of a problem's groups, and comparisons with the base algorithms and with the papers."""
 
 from __future__ import annotations
 
@@ -17,42 +17,42 @@ from recipes.report.runs import EVERY_STEP, Group, Problem, repeatable, with_uni
 MISSING = "–"
 
 COMPARED = ("data.", "model.", "schedule.", "trainer.", "callbacks.")
-"""What two strategies must share to be compared; each may have an optimizer that suits it."""
+"""Prefixes of the settings that two strategies must share to be compared. Their optimizers may differ."""
 
 PLACES = {"strategy.workers": "trainer.workers"}
-"""Where a setting of simulated runs is set."""
+"""The config keys through which settings of simulated runs are overridden."""
 
 LATEX = str.maketrans(
     {sign: f"\\{sign}" for sign in "&%$#_{}"}
     | {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}"}
     | {"±": r"$\pm$", "β": r"$\beta$", "τ": r"$\tau$", "–": "--"}
 )
-"""How LaTeX wants signs that it reads otherwise."""
+"""Escapes for LaTeX."""
 
-NOTE = "± is a 95 % interval over the seeds, by Student's t; of a difference, seed by seed"
-"""What the tables' numbers are."""
+NOTE = "± is a 95 % confidence interval over seeds (Student's t); differences are paired by seed"
+"""The note below each table."""
 
 
 def head(problem: Problem, network: Network | None = None) -> list[str]:
-    """The table's first line."""
+    """Return the table's header."""
     first, *others = problem.groups
     paper = ["paper"] if any(paper_value(group) is not None for group in problem.groups) else []
-    beside = [f"beside {problem.name(first)}"] if others else []
+    versus = [f"vs. {problem.name(first)}"] if others else []
     predicted = [] if network is None else [f"predicted ms per step, {network.name}"]
     took = ["MB sent per worker", "ms per step", *predicted]
-    return ["run", with_unit(problem.record.metric), *beside, *paper, *took, "steps", "workers", "seeds"]
+    return ["run", with_unit(problem.record.metric), *versus, *paper, *took, "steps", "workers", "seeds"]
 
 
 def rows(problem: Problem, network: Network | None = None) -> list[list[str]]:
-    """The table's other lines, one for each group."""
+    """Return the table's rows, one per group."""
     first, *others = problem.groups
     with_paper = "paper" in head(problem)
     lines = []
     for group in problem.groups:
         line = [problem.name(group), with_interval(group.mean, group.half)]
         if others:
-            beside = None if group is first else difference(group.values, first.values)
-            line.append(MISSING if beside is None else _signed(beside, group.mean))
+            versus = None if group is first else difference(group.values, first.values)
+            line.append(MISSING if versus is None else _signed(versus, group.mean))
         if with_paper:
             line.append(_in_the_paper(group))
         line += [number(group.average("mb_sent")), number(group.average("ms_per_step"))]
@@ -65,14 +65,14 @@ def rows(problem: Problem, network: Network | None = None) -> list[list[str]]:
 
 
 def markdown(problem: Problem, network: Network | None = None) -> str:
-    """The table as Markdown."""
+    """Return the table as Markdown."""
     first, *rest = [head(problem, network), *rows(problem, network)]
     marks = ["---", *["---:"] * (len(first) - 1)]
     return "\n".join(f"| {' | '.join(line)} |" for line in [first, marks, *rest])
 
 
 def latex(problem: Problem, network: Network | None = None) -> str:
-    """The table for a paper, with the package booktabs; what all rows share is in the caption."""
+    """Return the table as LaTeX for the package booktabs. Columns that are constant move to the caption."""
     names, lines = head(problem, network), rows(problem, network)
     alike = [place for place in range(2, len(names)) if len({line[place] for line in lines}) == 1 and len(lines) > 1]
     kept = [place for place in range(len(names)) if place not in alike]
@@ -95,7 +95,7 @@ def latex(problem: Problem, network: Network | None = None) -> str:
 
 
 def as_csv(problems: Sequence[Problem]) -> str:
-    """All problems' tables with their numbers unrounded, for other programs."""
+    """Return the tables of all problems as CSV, with unrounded numbers."""
     names = [
         *("data", "model", "run", "experiment", "strategy", "sync_every", "slow_momentum", "settings", "metric"),
         *("mode", "mean", "spread", "half_interval", "difference", "difference_half_interval", "paper", "paper_spread"),
@@ -112,8 +112,8 @@ def as_csv(problems: Sequence[Problem]) -> str:
             row |= {name: group.average(name) for name in ("mb_sent", "ms_per_step", "steps")}
             row |= {"run": problem.name(group), "strategy": r.label, "settings": " ".join(group.changed)}
             row |= {"mean": group.mean, "spread": spread(list(group.values.values())), "half_interval": group.half}
-            if group is not problem.groups[0] and (beside := difference(group.values, problem.groups[0].values)):
-                row |= {"difference": beside.mean, "difference_half_interval": beside.half}
+            if group is not problem.groups[0] and (versus := difference(group.values, problem.groups[0].values)):
+                row |= {"difference": versus.mean, "difference_half_interval": versus.half}
             if paper_value(group) is not None:
                 row |= {"paper": paper_value(group), "paper_spread": (r.paper or {}).get("spread")}
             row |= {"seeds": " ".join(map(str, group.values)), "values": " ".join(map(repr, group.values.values()))}
@@ -122,7 +122,7 @@ def as_csv(problems: Sequence[Problem]) -> str:
 
 
 def slowmo_lines(problem: Problem) -> list[str]:
-    """For each strategy that ran without and with SlowMo: by how much they differ, and whether that is seen."""
+    """Compare each strategy with SlowMo to its base: the difference, and whether it is significant."""
     lines = []
     for slow in problem.groups:
         if not slow.slow:
@@ -130,12 +130,12 @@ def slowmo_lines(problem: Problem) -> list[str]:
         names = EVERY_STEP if slow.base in EVERY_STEP else (slow.base,)
         bases = [group for group in problem.groups if group.record.label in names and _comparable(group, slow)]
         bases = [base for base in bases if _of(base, "optimizer.") == _of(slow, "optimizer.")] or bases
-        lines += [f"{problem.name(slow)} against {problem.name(base)}: {_verdict(base, slow)}" for base in bases]
+        lines += [f"{problem.name(slow)} vs. {problem.name(base)}: {_verdict(base, slow)}" for base in bases]
     return lines
 
 
 def order_lines(problem: Problem) -> list[str]:
-    """For each of the paper's tables: how many of its orderings between two rows are seen here."""
+    """Count, for each table of a paper, the pairwise orderings of its rows that these runs confirm."""
     tables: dict[tuple, list[Group]] = {}
     for group in problem.groups:
         if paper_value(group) is not None:
@@ -154,14 +154,14 @@ def order_lines(problem: Problem) -> list[str]:
                 seen += ours.mean * theirs > 0
                 reversed_ += ours.mean * theirs < 0
         lines.append(
-            f"{title}, {table}: of its {len(pairs)} orderings of two of these rows, {seen} are seen here, {reversed_} "
-            f"are the other way round, and {len(pairs) - seen - reversed_} cannot be told: their intervals contain 0."
+            f"{title}, {table}: of {len(pairs)} pairwise orderings of these rows, {seen} are confirmed, {reversed_} "
+            f"are reversed, and {len(pairs) - seen - reversed_} are not significant."
         )
     return lines
 
 
 def paper_lines(problem: Problem) -> list[str]:
-    """For each paper what it leaves unstated, then which of its rows each group stands for."""
+    """Describe, for each paper, the settings that it does not state and the row that each group reproduces."""
     papers: dict[str, list[str]] = {}
     for group in problem.groups:
         paper = group.record.paper
@@ -169,20 +169,20 @@ def paper_lines(problem: Problem) -> list[str]:
             continue
         about = f"{paper.get('title')} (arXiv:{paper.get('arxiv')})."
         if paper.get("unstated"):
-            about += f" Not stated there: {'; '.join(paper['unstated'])}."
+            about += f" Not stated in the paper: {'; '.join(paper['unstated'])}."
         place = ", ".join(filter(None, [paper.get("table"), paper.get("row")]))
         if group.departures:
-            line = f"{problem.name(group)} does not stand for {place}: {', '.join(group.departures)}."
+            line = f"{problem.name(group)} deviates from {place}: {', '.join(group.departures)}."
             papers.setdefault(about, []).append(line)
             continue
         known = f"{_in_the_paper(group)} {paper.get('unit') or ''}".strip()
         figure = "its figure is unknown" if paper_value(group) is None else known
-        papers.setdefault(about, []).append(f"{problem.name(group)} stands for {place}: {figure}.")
+        papers.setdefault(about, []).append(f"{problem.name(group)} corresponds to {place}: {figure}.")
     return [line for about, rows in papers.items() for line in (about, *rows)]
 
 
 def commands(problem: Problem) -> list[str]:
-    """What to type to make these runs again."""
+    """Return the commands that reproduce these runs."""
     lines = []
     for group in problem.groups:
         record = group.record
@@ -197,7 +197,7 @@ def commands(problem: Problem) -> list[str]:
 
 
 def versions(problems: Sequence[Problem]) -> list[str]:
-    """Each set of versions that made some of the runs."""
+    """Return the distinct sets of package versions among the runs."""
     found = {
         ", ".join(f"{name} {version or 'unknown'}" for name, version in run.record.versions.items())
         for problem in problems
@@ -208,35 +208,35 @@ def versions(problems: Sequence[Problem]) -> list[str]:
 
 
 def paper_value(group: Group) -> float | None:
-    """The paper's figure; None if there is none, or the runs are others than the paper's."""
+    """Return the paper's figure; None if there is none, or the runs deviate from the paper's settings."""
     return None if group.departures else (group.record.paper or {}).get("value")
 
 
 def with_interval(mean: float, half: float | None) -> str:
-    """``mean ± half``, or the mean alone."""
+    """Format ``mean ± half``, or only the mean."""
     return number(mean) + ("" if half is None else f" ± {number(half, like=mean)}")
 
 
 def number(value: float, like: float | None = None) -> str:
-    """A number with as many digits as its size, or another's, deserves."""
+    """Format a number with a precision that depends on its magnitude, or on the magnitude of ``like``."""
     size = abs(value if like is None else like)
     return f"{value:.0f}" if size >= 1000 else f"{value:.2f}" if size >= 1 else f"{value:.4f}"
 
 
 def _extent(group: Group, name: str) -> str:
-    """The one value of all runs, or the smallest and largest."""
+    """Format the value that all runs share, or the range of their values."""
     low, *between = sorted({getattr(run.record, name) for run in group.runs})
     return f"{low} to {between[-1]}" if between else str(low)
 
 
 def _signed(difference: Difference, like: float) -> str:
-    """A difference with its sign, and as many digits as what differs."""
+    """Format a difference with its sign, at the precision of ``like``."""
     half = "" if difference.half is None else f" ± {number(difference.half, like)}"
     return f"{'-' if difference.mean < 0 else '+'}{number(abs(difference.mean), like)}{half}"
 
 
 def _in_the_paper(group: Group) -> str:
-    """The paper's figure, with its own ± if it has one."""
+    """Format the paper's figure, with the paper's ± if it has one."""
     value, theirs = paper_value(group), (group.record.paper or {}).get("spread")
     if value is None:
         return MISSING
@@ -258,17 +258,17 @@ def _verdict(base: Group, slow: Group) -> str:
     paper = f" The paper has {theirs[1] - theirs[0]:+.2f}." if None not in theirs else ""  # type: ignore[operator]
     found = difference(slow.values, base.values)
     if found is None:
-        return f"no seed is in both, so nothing can be said.{paper}"
-    steps = "" if base.record.steps == slow.record.steps else " (with other numbers of steps)"
+        return f"no seed in common.{paper}"
+    steps = "" if base.record.steps == slow.record.steps else " (with different numbers of steps)"
     if found.half is None:
-        verdict = "too few seeds for an interval, or all differ alike"
+        verdict = "no interval (too few seeds, or identical differences)"
     elif not found.is_seen:
-        verdict = "no difference to be seen"
+        verdict = "no significant difference"
     else:
         verdict = ("better" if (found.mean > 0) == (base.record.mode == "max") else "worse") + " with SlowMo"
     return f"{_signed(found, base.mean)}{steps}: {verdict}.{paper}"
 
 
 def _for_hydra(value: Any) -> str:
-    """A value as the command line takes it."""
+    """Format a value for Hydra's command line."""
     return json.dumps(value, separators=(",", ":")) if not isinstance(value, str) else value

@@ -2,10 +2,13 @@
 
 import csv
 import json
+import os
 import re
 import shutil
 import statistics
 import struct
+import subprocess
+import sys
 from dataclasses import replace
 from html.parser import HTMLParser
 
@@ -170,6 +173,8 @@ def test_the_page_needs_nothing_but_itself(outputs, tmp_path):
         "\ufeffepoch;step;val/loss\r\n0;9;0,5\r\n1;19;2,5E-01\r\n",
         "epoch\tstep\tval/loss\n0\t9\t0.5\n \n1\t19\t0.25\n",
         'epoch, step, val/loss\n0, 9, "0,5"\n1, 19, "0,25"\n',
+        "sep=;\nMy runs;;\n\nepoch;step;val/loss\n0;9;0,5\n1;19;0,25\n",
+        'epoch,step,val/loss,remark\n0,9,0.5,"fine, so far"\n1,19,0.25,\n',
     ],
 )
 def test_metrics_that_a_spreadsheet_has_saved_are_the_same(saved, tmp_path):
@@ -178,13 +183,21 @@ def test_metrics_that_a_spreadsheet_has_saved_are_the_same(saved, tmp_path):
     assert read_history(tmp_path) == {9: {"epoch": 0, "val/loss": 0.5}, 19: {"epoch": 1, "val/loss": 0.25}}
 
 
+@pytest.mark.parametrize("row", ["12,019;-1,234.5", "12.019;-1.234,5", "12\u202f019;\u22121 234,5", "12'019;-1'234.5"])
+def test_metrics_with_thousands_separators(row, tmp_path):
+    (tmp_path / "csv").mkdir()
+    (tmp_path / "csv/metrics.csv").write_text(f"step;reward\n{row}\n", encoding="utf-8")
+    assert read_history(tmp_path) == {12019: {"reward": -1234.5}}
+
+
 @pytest.mark.parametrize(
     ("saved", "message"),
     [
-        ("step;val/loss\n9;0,5\n1.019;0,25\n", "commas and points in numbers. Save it without separators of thousands"),
+        ("step;val/loss\n1.019;1,250\n", "could be its decimal separator. Save it without thousands separators"),
         ("step,val/loss\n9,0,5\n", "line 2 has 3 values for 2 columns"),
-        ("step,val/loss\n9,n/a\n", "val/loss in line 2 is 'n/a', not a number"),
-        ("My runs\n9\n", "a row's step is None"),
+        ("step,val/loss\n9,n/a\n19,0.5\n", "val/loss in line 2 is 'n/a', not a number"),
+        ("step;val/loss\n9;0,5\n19;0.25\n", "val/loss in line 2 is '0,5', not a number"),
+        ("My runs\n9\n", "no column 'step'"),
     ],
 )
 def test_what_may_mean_another_number_is_refused(saved, message, tmp_path):
@@ -227,7 +240,7 @@ def test_of_two_runs_with_the_same_seed_the_later_counts(outputs, tmp_path):
     problems, remarks = group(find([tmp_path])[0])
     assert [each.values for each in problems[0].groups] == [{1: 12.5}]
     assert len(remarks) == 1
-    assert "first is left out" in remarks[0]
+    assert "first is skipped" in remarks[0]
 
 
 def verdicts(outputs, tmp_path, values, paper=None, mode="max"):
@@ -255,15 +268,15 @@ def verdicts(outputs, tmp_path, values, paper=None, mode="max"):
         ((93.0, 93.5), "max", "+1.05 ± 0.64: better with SlowMo."),
         ((93.0, 93.5), "min", "+1.05 ± 0.64: worse with SlowMo."),
         ((91.0, 91.5), "max", "-0.95 ± 0.64: worse with SlowMo."),
-        ((93.0, 93.0), "max", "+0.80 ± 2.54: no difference to be seen."),
-        ((93.0, 93.4), "max", "+1.00: too few seeds for an interval, or all differ alike."),
-        ((92.0, 92.4), "max", "+0.00: too few seeds for an interval, or all differ alike."),
-        ((float("nan"), 92.8), "max", "too few seeds for an interval, or all differ alike."),
+        ((93.0, 93.0), "max", "+0.80 ± 2.54: no significant difference."),
+        ((93.0, 93.4), "max", "+1.00: no interval (too few seeds, or identical differences)."),
+        ((92.0, 92.4), "max", "+0.00: no interval (too few seeds, or identical differences)."),
+        ((float("nan"), 92.8), "max", "no interval (too few seeds, or identical differences)."),
     ],
 )
 def test_a_difference_counts_if_its_interval_does_not_contain_0(outputs, tmp_path, slow, mode, expected):
     (line,) = verdicts(outputs, tmp_path, {"sgp": (92.0, 92.4), "slowmo_sgp": slow}, mode=mode)
-    assert line.startswith("slowmo_sgp against sgp: ")
+    assert line.startswith("slowmo_sgp vs. sgp: ")
     assert line.endswith(expected)
 
 
@@ -309,10 +322,63 @@ def test_older_records_are_told_apart_by_what_they_have(tmp_path):
     assert any("outer_lr=0.05" in problem.name(each) for each in problem.groups)
 
 
+def test_the_order_of_runs_and_of_logs_survives_a_copy_that_loses_modification_times(tmp_path):
+    runs(tmp_path, z_first=record(value=1.0), a_second=record(value=2.0))
+    logs = tmp_path / "a_second" / "csv"
+    logs.mkdir()
+    for loss, name in enumerate(["before_1700000000000000000.csv", "before_1700000009000000000.csv", "metrics.csv"]):
+        (logs / name).write_text("step,val/loss\n" + "".join(f"{step},{loss}\n" for step in range(loss, 3)))
+        os.utime(logs / name, (100 - loss, 100 - loss))
+    os.utime(tmp_path / "a_second" / "result.json", (0, 0))
+    (problem,), _ = group(find([tmp_path])[0])
+    (run,) = problem.groups[0].runs
+    assert run.record.value == 2.0
+    assert run.history == {step: {"val/loss": step} for step in range(3)}
+
+
+def test_linked_folders_are_searched_and_macos_metadata_is_skipped(tmp_path):
+    runs(tmp_path / "scratch", one=record(seed=1))
+    runs(tmp_path / "outputs", two=record(seed=2))
+    (tmp_path / "outputs/cluster").symlink_to(tmp_path / "scratch")
+    (tmp_path / "scratch/back").symlink_to(tmp_path / "outputs")
+    (tmp_path / "outputs/__MACOSX/two/.hydra").mkdir(parents=True)
+    (tmp_path / "outputs/two/csv").mkdir()
+    (tmp_path / "outputs/two/csv/._metrics.csv").write_bytes(b"\0\5\26\7")
+    found, remarks = find([tmp_path / "outputs"])
+    assert (sorted(run.record.seed for run in found), remarks) == ([1, 2], [])
+
+
+def test_seeds_from_machines_with_different_caches_are_one_row(tmp_path):
+    made = {home: record(seed=i, settings={"data.text.cache": f"/{home}/.cache"}) for i, home in enumerate("ab")}
+    runs(tmp_path, **made)
+    (problem,), _ = group(find([tmp_path])[0])
+    assert [list(each.values) for each in problem.groups] == [[0, 1]]
+
+
+@pytest.mark.processes
+def test_the_report_is_utf8_in_any_locale(tmp_path):
+    runs(tmp_path, **{f"run_{seed}": record(seed=seed, value=seed) for seed in (1, 2)})
+    ascii_locale = os.environ | {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0", "PYTHONIOENCODING": ""}
+    command = [sys.executable, "-m", "recipes.report", str(tmp_path)]
+    assert (
+        b"| slowmo | 1.50 ? 6.35 |"
+        in subprocess.run(command, env=ascii_locale, stdout=subprocess.PIPE, check=True).stdout
+    )
+    for name in ("table.md", "index.html"):
+        assert "1.50 ± 6.35" in (tmp_path / "report" / name).read_text(encoding="utf-8")
+
+
+def test_an_unwritable_output_folder_names_its_option(tmp_path):
+    runs(tmp_path, one=record())
+    (tmp_path / "report").touch()
+    with pytest.raises(SystemExit, match=r"report cannot be written .* with --out"):
+        main([str(tmp_path)])
+
+
 def test_seeds_of_different_code_are_remarked_upon(tmp_path):
     versions = ({"code": "a"}, {"code": "a with edits"})
     _, remarks = group(runs(tmp_path, **{f"run_{i}": record(seed=i, versions=each) for i, each in enumerate(versions)}))
-    assert remarks == ["slowmo: its seeds ran with different versions, see there."]
+    assert remarks == ["slowmo: its seeds ran with different versions (see Versions)."]
 
 
 @pytest.mark.processes
@@ -321,8 +387,8 @@ def test_the_papers_figures_stand_beside_ours(outputs, tmp_path):
     values = {"ddp": (92.0, 92.4), "sgp": (91.0, 91.41), "slowmo_sgp": (93.0, 93.42)}
     pair, order = verdicts(outputs, tmp_path, values, paper)
     assert pair.endswith("better with SlowMo. The paper has +0.42.")
-    assert "3 orderings of two of these rows, 2 are seen here" in order
-    assert "1 are the other way round" in order
+    assert "3 pairwise orderings of these rows, 2 are confirmed" in order
+    assert "1 are reversed" in order
     (problem,), _ = group(find([tmp_path])[0])
     assert summary.head(problem)[3] == "paper"
     assert [row[3] for row in summary.rows(problem)] == ["92.66 ± 0.2", "93.90 ± 0.2", "94.32 ± 0.2"]
