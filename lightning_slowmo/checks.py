@@ -1,44 +1,60 @@
-"""What arguments must be, and the name that somebody may have meant."""
+"""Argument validation. A failed check raises ``ValueError("<name> must be <requirement>, got <value>.")``."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from difflib import get_close_matches
 from typing import Any
 
 
+def check(name: str, value: Any, valid: bool, requirement: str) -> None:
+    """Raise ValueError unless ``valid``."""
+    if not valid:
+        raise ValueError(f"{name} must be {requirement}, got {value!r}.")
+
+
+def check_choice(name: str, value: Any, choices: Sequence[Any]) -> None:
+    """Raise ValueError unless the value is one of ``choices``."""
+    check(name, value, value in choices, f"one of {', '.join(map(str, choices))}")
+
+
+def check_range(name: str, value: Any, least: int, most: int) -> None:
+    """Raise ValueError unless the value is a whole number from ``least`` to ``most``."""
+    check(name, value, value in range(least, most + 1), f"an integer from {least} to {most}")
+
+
 def check_integer(name: str, value: Any, least: int = 1) -> None:
-    """Raise ValueError unless a value is an integer of at least ``least``."""
-    if isinstance(value, bool) or not isinstance(value, int) or value < least:
-        raise ValueError(f"{name} must be an integer of at least {least}, got {value!r}.")
+    """Raise ValueError unless the value is an integer of at least ``least``."""
+    check(name, value, _is(value, int) and value >= least, f"an integer of at least {least}")
 
 
 def check_number(name: str, value: Any, below: float = math.inf) -> None:
-    """Raise ValueError unless a value is a number of at least 0 and less than ``below``."""
-    if isinstance(value, bool) or not isinstance(value, (int, float)) or not 0 <= value < below:
-        allowed = "a finite number of at least 0" if math.isinf(below) else f"a number in [0, {below})"
-        raise ValueError(f"{name} must be {allowed}, got {value!r}.")
+    """Raise ValueError unless the value is a number in [0, ``below``)."""
+    requirement = "a finite number of at least 0" if math.isinf(below) else f"a number in [0, {below})"
+    check(name, value, _is(value, int, float) and 0 <= value < below, requirement)
 
 
 def check_rate(name: str, value: Any) -> None:
-    """Raise ValueError unless a value is a number above 0: a rate of 0 would throw away what workers have learnt."""
-    if value == 0:
-        raise ValueError(f"{name} must be above 0, got {value!r}: all local steps would be taken back.")
+    """Raise ValueError unless the value is a positive learning rate."""
+    check(name, value, value != 0, "above 0 (a rate of 0 discards all local steps)")
     check_number(name, value)
 
 
+def check_fraction(name: str, value: Any) -> None:
+    """Raise ValueError unless the value is a number in (0, 1]."""
+    check(name, value, _is(value, int, float) and 0 < value <= 1, "a fraction in (0, 1]")
+
+
+def _is(value: Any, *types: type) -> bool:
+    return isinstance(value, types) and not isinstance(value, bool)
+
+
 def nearest(name: Any, names: Iterable[str]) -> str | None:
-    """Return the name that is most like ``name``; None if none is.
+    """Return the closest match for a misspelled name, or None if there is none.
 
     Example:
         >>> nearest("slomo", ["local_sgd", "slowmo"])
         'slowmo'
     """
     return next(iter(get_close_matches(name, list(names), n=1, cutoff=0.75)), None) if isinstance(name, str) else None
-
-
-def check_share(name: str, value: Any) -> None:
-    """Raise ValueError unless a value is in (0, 1]."""
-    if isinstance(value, bool) or not isinstance(value, (int, float)) or not 0 < value <= 1:
-        raise ValueError(f"{name} must be a share in (0, 1], got {value!r}.")

@@ -1,4 +1,4 @@
-"""Names for configurations, and what to write instead of wrong calls."""
+"""Named presets, their registration with Lightning, and error messages for common mistakes in selecting one."""
 
 from __future__ import annotations
 
@@ -71,29 +71,29 @@ PRESETS: dict[str, Algorithm] = {
     "sketched_sgd": SketchedSGD(),
     "sensed_sgd": SensedSGD(),
 }
-"""What ``Trainer(strategy="...")`` understands."""
+"""The algorithm configuration behind each name in ``Trainer(strategy="...")``."""
 
 LAUNCHERS = {"": "popen", "_spawn": "spawn", "_fork": "fork", "_notebook": "fork"}
-"""Suffixes of the registered names, and how each starts the processes, as for ``ddp``."""
+"""Suffixes of the registered names, and the start method of each, as for ``ddp``."""
 
 
 def fork_in_notebooks(strategy: Any) -> None:
-    """Let a strategy fork processes where there is no script that they could run: Python is being typed into."""
+    """Switch a strategy to the fork start method in interactive sessions, which have no script to rerun."""
     if strategy._start_method == "popen" and hasattr(sys, "ps1"):
         strategy._start_method = "fork"
 
 
 def configuration(algorithm: Algorithm | str) -> Algorithm:
-    """Return the configuration of a name, or the configuration itself.
+    """Resolve a preset name to its configuration; a configuration is returned unchanged.
 
     Raises:
-        ValueError: if it is neither.
+        ValueError: if the argument is neither a known name nor a configuration.
     """
     if isinstance(algorithm, Algorithm):
         return algorithm
     if isinstance(algorithm, type) and issubclass(algorithm, Algorithm):
         raise ValueError(f"algorithm must be a configuration, not a class: write {algorithm.__name__}().")
-    name = algorithm.lower() if isinstance(algorithm, str) else algorithm  # as a Trainer reads it
+    name = algorithm.lower() if isinstance(algorithm, str) else algorithm  # Trainer ignores case, too
     if not isinstance(name, str) or name not in PRESETS:
         hint = f" Did you mean {nearest(name, PRESETS)!r}?" if nearest(name, PRESETS) else ""
         raise ValueError(
@@ -103,33 +103,33 @@ def configuration(algorithm: Algorithm | str) -> Algorithm:
     return PRESETS[name]
 
 
-def with_settings(caller: str, algorithm: Algorithm | str, given: dict[str, Any], *takers: Any) -> Algorithm:
-    """Return a configuration with the settings that a call has beside it, or beside its name.
+def with_settings(caller: str, algorithm: Algorithm | str, given: dict[str, Any], *consumers: Any) -> Algorithm:
+    """Return the algorithm's configuration, overridden by the hyperparameters among a call's keyword arguments.
 
     Args:
         caller: name of the function or class that was called.
         algorithm: a configuration, or the name of a preset.
-        given: further arguments by name. Settings of the algorithm are taken out of them.
-        takers: functions and classes that take the others.
+        given: the call's keyword arguments; the algorithm's hyperparameters are removed from it.
+        consumers: the functions and classes that receive the remaining arguments.
 
     Raises:
-        TypeError: if nobody takes an argument; says what was meant.
+        TypeError: if an argument is unknown; the message suggests a fix.
     """
     chosen: Any = configuration(algorithm)
-    own = [field.name for field in fields(chosen) if field.init] if is_dataclass(chosen) else []
-    settings = {name: given.pop(name) for name in own if name in given}
-    parameters = [p for taker in takers for p in inspect.signature(taker).parameters.values()]
-    known = [p.name for p in parameters if p.kind is p.POSITIONAL_OR_KEYWORD]  # others are settings of the algorithm
+    hyperparameters = [field.name for field in fields(chosen) if field.init] if is_dataclass(chosen) else []
+    settings = {name: given.pop(name) for name in hyperparameters if name in given}
+    parameters = [p for consumer in consumers for p in inspect.signature(consumer).parameters.values()]
+    known = [p.name for p in parameters if p.kind is p.POSITIONAL_OR_KEYWORD]  # keyword-only ones are hyperparameters
     for name, value in given.items():
         if name not in known:
-            meant = advice(chosen, own, known, name, value)
-            raise TypeError(f"{caller} got an unexpected argument {name}={value!r}. {meant}")
+            suggestion = advice(chosen, hyperparameters, known, name, value)
+            raise TypeError(f"{caller} got an unexpected argument {name}={value!r}. {suggestion}")
     return replace(chosen, **settings) if settings else chosen
 
 
-def advice(chosen: Algorithm, own: list[str], known: list[str], name: str, value: Any) -> str:
-    """Say what to write instead of an argument that nobody takes, beside ``known`` ones and an algorithm's ``own``."""
-    for part in own:
+def advice(chosen: Algorithm, hyperparameters: list[str], known: list[str], name: str, value: Any) -> str:
+    """Suggest a fix for an argument that is neither ``known`` to the caller nor among the algorithm's fields."""
+    for part in hyperparameters:
         inner: Any = getattr(chosen, part)
         if is_dataclass(type(inner)) and name in {field.name for field in fields(inner)}:
             return f"It belongs to the {part}: {part}={replace(inner, **{name: value})!r}."
@@ -137,17 +137,17 @@ def advice(chosen: Algorithm, own: list[str], known: list[str], name: str, value
         return f"It is an option of DDP inside nodes: workers_per_node='all', ddp_kwargs={{{name!r}: {value!r}}}."
     if name in inspect.signature(Trainer).parameters.keys() - {"strategy"}:
         return f"It belongs beside the strategy: Trainer(strategy=..., {name}={value!r})."
-    if meant := nearest(name, [*known, *own]):
-        return f"Did you mean {meant}?"
-    return f"Allowed are {', '.join(known)}, and settings of {type(chosen).__name__}: {', '.join(own)}."
+    if suggestion := nearest(name, [*known, *hyperparameters]):
+        return f"Did you mean {suggestion}?"
+    return f"Allowed are {', '.join(known)}, and settings of {type(chosen).__name__}: {', '.join(hyperparameters)}."
 
 
 class Names(list[str]):
-    """The names that a Trainer or Fabric accepts; its error says what to write for a configuration or a wrong name.
+    """The strategy names that a Trainer or Fabric accepts; looking up a likely mistake raises a helpful error.
 
     Args:
-        names: what is registered.
-        strategy: the class of this package that goes with them.
+        names: the registered names.
+        strategy: this package's strategy class for that Trainer or Fabric.
     """
 
     def __init__(self, names: Iterable[str], strategy: type) -> None:
@@ -158,27 +158,27 @@ class Names(list[str]):
         """Whether a name is registered.
 
         Raises:
-            ValueError: if it is not, and it is clear what to write instead.
+            ValueError: if it is not registered and a fix can be suggested.
         """
         known = super().__contains__(wanted)
         if known or isinstance(wanted, self.strategy):
             return known
-        kind, meant = wanted if isinstance(wanted, type) else type(wanted), nearest(wanted, self)
-        made = f"{kind.__name__}()" if isinstance(wanted, type) else repr(wanted)
+        kind, suggestion = wanted if isinstance(wanted, type) else type(wanted), nearest(wanted, self)
+        expression = f"{kind.__name__}()" if isinstance(wanted, type) else repr(wanted)
         if issubclass(kind, Algorithm):
-            raise ValueError(f"A configuration goes into a strategy: strategy={self.strategy.__name__}({made}).")
+            raise ValueError(f"A configuration goes into a strategy: strategy={self.strategy.__name__}({expression}).")
         if isinstance(wanted, type):
-            raise ValueError(f"strategy must be an object, not a class: write strategy={made}.")
+            raise ValueError(f"strategy must be an object, not a class: write strategy={expression}.")
         if kind.__name__ in (self.strategy.__name__, "SlowMoStrategy", "SlowMoFabricStrategy"):
             module = "lightning_slowmo.pl" if self.strategy.__module__.endswith(".pl") else "lightning_slowmo"
             raise ValueError(f"{kind.__name__} is for another loop. Here, use {module}.{self.strategy.__name__}.")
-        if meant and meant.startswith(tuple(PRESETS)):
-            raise ValueError(f"Unknown strategy {wanted!r}. Did you mean {meant!r}?")
+        if suggestion and suggestion.startswith(tuple(PRESETS)):
+            raise ValueError(f"Unknown strategy {wanted!r}. Did you mean {suggestion!r}?")
         return False
 
 
 def register(registry: Any, strategy: type) -> None:
-    """Register all presets with a Lightning, also under names with ``ddp`` in them, for which some libraries look."""
+    """Register all presets in a strategy registry, also with the prefix ``ddp_``, which some libraries check for."""
     for name, algorithm in PRESETS.items():
         for prefix in ("", "ddp_"):
             for suffix, start_method in LAUNCHERS.items():
@@ -187,7 +187,7 @@ def register(registry: Any, strategy: type) -> None:
     available = registry.available_strategies
 
     def names() -> list[str]:
-        """Return the names; the Trainer's error is to say what was meant, and everybody else gets a plain list."""
+        """Return the names: as :class:`Names` to Lightning's connector, and as a plain list to other callers."""
         return Names(available(), strategy) if "connector" in sys._getframe(1).f_globals["__name__"] else available()
 
     registry.available_strategies = names

@@ -1,7 +1,7 @@
-"""Topologies of gossip: which worker sends to which, at which step, and with which weight.
+"""Gossip topologies: which worker sends to which, at which step, and with which weight.
 
-One step of gossip is ``x <- W x``, where ``W[i, j]`` is the share of worker j's model in worker i's mix. The columns of
-the mixing matrix W sum to one, so the sum over all workers does not change. If the rows sum to one as well (W is
+One step of gossip is ``x <- W x``, where ``W[i, j]`` is the weight of worker j's model in worker i's mix. The columns
+of the mixing matrix W sum to one, so the sum over all workers does not change. If the rows sum to one as well (W is
 *doubly stochastic*), plain gossip reaches the mean. Otherwise the mean needs push-sum.
 
 =====================  ========================================================  ================================
@@ -15,10 +15,10 @@ star                   worker 0, which sends to all others                      
 exponential            rank + 1, 2, 4, ...                                       any number
 one_peer_exponential   one of these: rank + 2^(step mod ceil(log2 n))            any number
 bipartite_exponential  one partner, odd with even, at hops 1, -1, 3, -3, 5, ...  an even number
-random_matching        one random partner, drawn anew at every step              any number; if odd, one has none
+random_matching        one random partner, redrawn at every step                 any number; if odd, one has none
 =====================  ========================================================  ================================
 
-One worker alone keeps its model, with every topology.
+With a single worker, every topology is the identity.
 
 Example:
     >>> from lightning_slowmo import topology
@@ -42,6 +42,8 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import numpy as np
+
+from lightning_slowmo.checks import check_choice
 
 
 def _powers(n: int) -> list[int]:
@@ -87,26 +89,27 @@ _SIZES: dict[str, tuple[str, Callable[[int], bool]]] = {
 NAMES = (*_GRAPHS, "random_matching")
 
 
-def _mix(links: np.ndarray, mixing: str) -> np.ndarray:
-    """Return the mixing matrix W of a graph in which worker j sends to worker i where ``links[i, j]``."""
-    eye = np.eye(len(links))
-    links = links & (eye == 0)
-    degree = links.sum(axis=0)
+def _mix(edges: np.ndarray, mixing: str) -> np.ndarray:
+    """Return the mixing matrix W of a graph in which worker j sends to worker i where ``edges[i, j]``."""
+    eye = np.eye(len(edges))
+    edges = edges & (eye == 0)
+    degree = edges.sum(axis=0)
     if mixing == "uniform":
-        return (links + eye) / (degree + 1)
-    if (links != links.T).any():
+        return (edges + eye) / (degree + 1)
+    if (edges != edges.T).any():
         raise ValueError("mixing='metropolis' needs an undirected graph: use mixing='uniform' for a directed one")
-    W = links / (np.maximum.outer(degree, degree) + 1)
+    W = edges / (np.maximum.outer(degree, degree) + 1)
     return W + np.diag(1 - W.sum(axis=0))
 
 
 class Exchange(NamedTuple):
-    """The messages of one worker at one step.
+    """The sends and receives of one worker at one step.
 
     Attributes:
-        self_weight: The share of its own model that the worker keeps.
-        sends: ``(peer, weight)`` for every peer that it sends to: the share of this worker's model in the peer's mix.
-        receives: ``(peer, weight)`` for every peer that it receives from: the share of the peer's model in its own mix.
+        self_weight: The weight of its own model that the worker keeps.
+        sends: ``(peer, weight)`` for every peer that it sends to: the weight of this worker's model in the peer's mix.
+        receives: ``(peer, weight)`` for every peer that it receives from: the weight of the peer's model in its own
+            mix.
     """
 
     self_weight: float
@@ -115,7 +118,7 @@ class Exchange(NamedTuple):
 
 
 class Rounds:
-    """The mixing matrices of a fixed number of workers; made by :meth:`Topology.on`.
+    """The mixing matrices of a fixed number of workers; created by :meth:`Topology.on`.
 
     Attributes:
         period: The number of steps after which the weights repeat, or None if they are random.
@@ -131,13 +134,13 @@ class Rounds:
         """Return the mixing matrix W of a step."""
         if self._seed is None:
             return self._matrices[step % len(self._matrices)]
-        # All workers must draw the same pairs: numpy keeps these bits the same in all versions, but not its shuffles.
+        # All workers must draw the same pairs: numpy's raw bit stream is stable across versions; its shuffles are not.
         bits = np.random.PCG64(np.random.SeedSequence(self._seed, spawn_key=(step,))).random_raw(len(self._matrices[0]))
         pair = np.argsort(np.argsort(bits)) // 2
         return _mix(np.equal.outer(pair, pair), "uniform")
 
     def exchange(self, rank: int, step: int = 0) -> Exchange:
-        """Return the messages of a worker at a step, in the order of the peers' ranks."""
+        """Return a worker's sends and receives at a step, ordered by peer rank."""
         W = self.weights(step)
         sends, receives = (
             tuple((peer, weight) for peer, weight in enumerate(weights.tolist()) if weight and peer != rank)
@@ -148,12 +151,12 @@ class Rounds:
 
 @dataclass(frozen=True)
 class Topology:
-    """How workers are connected, before their number is known; made by :func:`make`.
+    """A communication graph for a number of workers that is not yet known; created by :func:`make`.
 
     Attributes:
         graph: One of :data:`NAMES`, or the mixing matrices of a period.
         mixing: How a named graph is weighted.
-        seed: For ``random_matching``.
+        seed: The seed of ``random_matching``.
     """
 
     graph: str | tuple[tuple[tuple[float, ...], ...], ...]
@@ -161,7 +164,7 @@ class Topology:
     seed: int = 0
 
     def on(self, workers: int) -> Rounds:
-        """Return the schedule of that many workers.
+        """Return the mixing matrices for a number of workers.
 
         Raises:
             ValueError: The topology cannot connect that many workers, or ``mixing="metropolis"`` and the graph is
@@ -179,7 +182,7 @@ class Topology:
         if not fits(workers):
             raise ValueError(f"{self.graph} cannot connect {workers} workers: it needs {sizes}")
         graphs = _GRAPHS[self.graph](workers, *np.indices((workers, workers)))
-        return Rounds(np.array([_mix(links, self.mixing) for links in graphs]))
+        return Rounds(np.array([_mix(edges, self.mixing) for edges in graphs]))
 
 
 def make(topology: Any, mixing: str = "uniform", seed: int = 0) -> Topology:
@@ -190,16 +193,16 @@ def make(topology: Any, mixing: str = "uniform", seed: int = 0) -> Topology:
             turn. An edge from j to i means that worker j sends to worker i. Nodes that are whole numbers are ranks in
             their order, also as text; others are numbered in the order of the graph. A :class:`Topology` is returned
             as it is.
-        mixing: How a graph is weighted; a matrix has its own weights. ``"uniform"``: each worker gives equal shares to
+        mixing: How a graph is weighted; a matrix has its own weights. ``"uniform"``: each worker gives equal weights to
             its peers and itself, 1 / (degree + 1). ``"metropolis"``: 1 / (max(degree i, degree j) + 1), which is doubly
             stochastic on every undirected graph.
-        seed: For ``random_matching``, whose pairs follow from the seed and the step alone.
+        seed: The seed of ``random_matching``, whose pairs depend only on the seed and the step.
 
     Raises:
-        ValueError: The name or ``mixing`` is unknown, the weights are no mixing matrix, or the graph is not connected.
+        ValueError: The name or ``mixing`` is unknown, the weights are not a mixing matrix, or the graph is not
+            connected.
     """
-    if mixing not in ("uniform", "metropolis"):
-        raise ValueError(f"mixing must be 'uniform' or 'metropolis', got {mixing!r}")
+    check_choice("mixing", mixing, ("uniform", "metropolis"))
     if isinstance(topology, Topology):
         return topology
     if isinstance(topology, str):
@@ -207,8 +210,8 @@ def make(topology: Any, mixing: str = "uniform", seed: int = 0) -> Topology:
             raise ValueError(f"unknown topology {topology!r}: choose one of {', '.join(NAMES)}")
         return Topology(topology, mixing, seed)
     parts = [topology] if hasattr(topology, "nodes") else topology
-    parts = np.asarray(parts) if hasattr(parts, "__array__") else parts  # a table of pandas yields names of columns
-    parts = [_mix(_links(part), mixing) if hasattr(part, "nodes") else part for part in parts]
+    parts = np.asarray(parts) if hasattr(parts, "__array__") else parts  # a DataFrame iterates over its column names
+    parts = [_mix(_adjacency(part), mixing) if hasattr(part, "nodes") else part for part in parts]
     matrices = np.array(np.stack(parts), dtype=float, ndmin=3)
     n, sums = matrices.shape[-1], matrices.sum(axis=1, keepdims=True)
     if not (
@@ -219,31 +222,38 @@ def make(topology: Any, mixing: str = "uniform", seed: int = 0) -> Topology:
     ):
         raise ValueError(
             "a mixing matrix must be square, with a positive diagonal, no negative numbers, and columns that sum to "
-            f"one (W[i, j] is the share of worker j's model in worker i's mix), got\n{matrices}\n"
+            f"one (W[i, j] is the weight of worker j's model in worker i's mix), got\n{matrices}\n"
             f"whose columns sum to {sums.ravel()}"
         )
-    links = np.asarray(matrices.any(axis=0))
-    for apart, words in (
-        (_apart(links), "worker 0 does not reach worker {}"),
-        (_apart(links.T), "worker {} does not reach worker 0"),
+    edges = np.asarray(matrices.any(axis=0))
+    for unreachable, reason in (
+        (_unreachable(edges), "worker 0 does not reach worker {}"),
+        (_unreachable(edges.T), "worker {} does not reach worker 0"),
     ):
-        if len(apart):
-            raise ValueError(f"the graph must be connected: {words.format(apart[0])}")
-    matrices += np.eye(n) * (1 - sums)  # columns of float32 numbers sum to one only nearly, and the mean would drift
+        if len(unreachable):
+            raise ValueError(f"the graph must be connected: {reason.format(unreachable[0])}")
+    matrices += np.eye(n) * (1 - sums)  # float32 columns do not sum to exactly one, so the mean would drift
     return Topology(tuple(tuple(map(tuple, matrix)) for matrix in matrices.tolist()))
 
 
-def _apart(links: np.ndarray) -> np.ndarray:
-    """Return the workers to which nothing comes from worker 0."""
-    apart, front = np.arange(len(links)) > 0, np.zeros(1, dtype=int)
-    while len(front):
-        front = np.flatnonzero(links[:, front].any(axis=1) & apart)
-        apart[front] = False
-    return np.flatnonzero(apart)
+def freeze(config: Any) -> None:
+    """Validate ``config.topology``, and replace a graph or matrix by a hashable, printable :class:`Topology`."""
+    graph = make(config.topology, config.mixing)
+    if not isinstance(config.topology, str):
+        object.__setattr__(config, "topology", graph)
 
 
-def _links(graph: Any) -> np.ndarray:
-    """Return where worker j sends to worker i in a networkx graph."""
+def _unreachable(edges: np.ndarray) -> np.ndarray:
+    """Return the workers that cannot be reached from worker 0."""
+    unreachable, frontier = np.arange(len(edges)) > 0, np.zeros(1, dtype=int)
+    while len(frontier):
+        frontier = np.flatnonzero(edges[:, frontier].any(axis=1) & unreachable)
+        unreachable[frontier] = False
+    return np.flatnonzero(unreachable)
+
+
+def _adjacency(graph: Any) -> np.ndarray:
+    """Return the boolean matrix whose entry [i, j] says whether worker j sends to worker i in a networkx graph."""
     import networkx as nx
 
     if nx.is_weighted(graph):

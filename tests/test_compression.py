@@ -121,14 +121,14 @@ def test_a_large_vector_and_extreme_magnitudes(compressor):
 @every_compressor
 def test_arguments_that_do_not_fit_are_refused(compressor):
     generator = seeded_generator(0)
-    with pytest.raises(ValueError, match=r"x\.dtype is torch\.int64; allowed: torch\.float32"):
+    with pytest.raises(ValueError, match=r"x\.dtype must be one of torch\.float32"):
         compressor.compress(torch.arange(8), None, generator)
-    with pytest.raises(ValueError, match=r"x\.shape is \(2, 4\)"):
+    with pytest.raises(ValueError, match=r"x\.shape must be .* got \(2, 4\)"):
         compressor.compress(torch.ones(2, 4), None, generator)
     with pytest.raises(ValueError, match="the sum of the segments"):
         compressor.compress(torch.ones(8), (3, 4), generator)
     if compressor.stochastic:
-        with pytest.raises(ValueError, match="generator is None"):
+        with pytest.raises(ValueError, match=r"generator must be a torch\.Generator"):
             compressor.compress(torch.ones(8))
 
 
@@ -188,14 +188,14 @@ def test_configurations_are_values(compressor):
         (lambda: QSGD(bits=17), "2 to 16"),
         (lambda: QSGD(levels=0), "1 to 32767"),
         (lambda: QSGD(bucket=0), "1 to 65536"),
-        (lambda: QSGD(norm="l1"), "'l2' and 'max'"),
-        (lambda: Cast("fp8"), "'bf16', 'fp16' and 'int8'"),
+        (lambda: QSGD(norm="l1"), "one of l2, max"),
+        (lambda: Cast("fp8"), "one of bf16, fp16, int8"),
         (lambda: Cast("int8", bucket=0), "1 to 65536"),
-        (lambda: Sign("l0"), "'l1' and 'l2'"),
+        (lambda: Sign("l0"), "one of l1, l2"),
         (lambda: Bins(bits=9), "1 to 8"),
-        (lambda: TopK(fraction=0), "above 0"),
-        (lambda: TopK(fraction=1.5), "at most 1"),
-        (lambda: RandomK(k=0), "1 and more"),
+        (lambda: TopK(fraction=0), r"fraction in \(0, 1\]"),
+        (lambda: TopK(fraction=1.5), r"fraction in \(0, 1\]"),
+        (lambda: RandomK(k=0), "at least 1"),
         (lambda: ChunkedTopK(chunk=0), "1 to 65536"),
     ],
 )

@@ -111,7 +111,7 @@ def test_columns_of_float32_matrices_are_made_to_sum_to_one():
     ("topology", "mixing", "workers", "message"),
     [
         ("cube", "uniform", 4, "choose one of ring, torus"),
-        ("ring", "equal", 4, "'uniform' or 'metropolis'"),
+        ("ring", "equal", 4, "one of uniform, metropolis"),
         ("torus", "uniform", 7, "cannot connect 7 workers: it needs a number that is not prime"),
         ("hypercube", "uniform", 6, "a power of two"),
         ("bipartite_exponential", "uniform", 5, "an even number"),

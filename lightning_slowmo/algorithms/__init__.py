@@ -1,1 +1,1 @@
-"""One file for each algorithm, named after it, and what they have in common."""
+"""One module per algorithm, and their shared base classes."""

@@ -2,11 +2,11 @@
 
 Tang, Gan, Rajbhandari, Lian, Liu, He, Zhang, "APMSqueeze: A Communication Efficient Adam-Preconditioned Momentum SGD
 Algorithm", 2020, https://arxiv.org/abs/2008.11343; later 1-bit Adam, https://arxiv.org/abs/2102.02888. For T_w steps it
-is Adam on averaged gradients. Then v stays v_Tw, and with the compressor C in both shots of a mean::
+is Adam on averaged gradients. Then v stays v_Tw, and with the compressor C in both phases of the all-reduce::
 
     m_i = beta1 m + (1 - beta1) g_i;    m = C[mean_i C[m_i + e_i] + e'];    x = x - gamma m / (sqrt(v_Tw) + eps)
 
-where e_i and e' are what earlier messages have left out. m_i is made by the user's own Adam: it is ``exp_avg`` after a
+where e_i and e' are the error-feedback residuals. The inner Adam computes m_i: it is ``exp_avg`` after a
 local step. The sync then replaces that step by the one above.
 """
 
@@ -27,7 +27,7 @@ from lightning_slowmo.checks import check_integer, check_number
 from lightning_slowmo.communication.buckets import Bucket, buckets, local_tensor, norms, trainable
 from lightning_slowmo.communication.compressed_all_reduce import CompressedMean
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.compression import Compressor, Sign
+from lightning_slowmo.compression import Compressor, Sign, check_compressor
 
 
 @dataclass(frozen=True)
@@ -37,12 +37,12 @@ class APMSqueeze(Algorithm):
     Args:
         warmup_steps: steps of ordinary Adam, the paper's T_w; 15 to 25 % of all are usual. ``"auto"``: until the second
             moment changes by less than 4 % in 1 / (1 - beta2) steps.
-        compressor: compresses the momenta, with error feedback.
+        compressor: compressor of the momenta, used with error feedback.
         uncompressed_below: the momenta of tensors with fewer elements, such as biases, are averaged exactly.
-        seed: of the compressor's randomness.
-        floor: least sqrt(v_Tw) of an element whose momentum is compressed, relative to the root mean square of its
-            tensor's; 0 is the paper's listing. Compressed momenta have one magnitude. Without a floor, an element that
-            had hardly any gradient in the warm-up moves by thousands of learning rates in a step.
+        seed: seed of the compressor's randomness.
+        floor: lower bound on sqrt(v_Tw) of an element whose momentum is compressed, relative to the root mean square
+            over its tensor; 0 is the paper's listing. Compressed momenta have one magnitude. Without a floor, an
+            element that had hardly any gradient in the warm-up moves by thousands of learning rates in a step.
 
     Raises:
         ValueError: if an argument is out of its range. :meth:`bind` raises it unless the optimizer is Adam or AdamW
@@ -61,31 +61,30 @@ class APMSqueeze(Algorithm):
 
     def __post_init__(self) -> None:
         check_integer("warmup_steps", 1 if self.warmup_steps == "auto" else self.warmup_steps)
-        if not isinstance(self.compressor, Compressor):
-            raise ValueError(f"compressor must be a compressor such as QSGD(bits=4), got {self.compressor!r}.")
+        check_compressor(self.compressor)
         check_integer("uncompressed_below", self.uncompressed_below, least=0)
         check_number("floor", self.floor)
 
     def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
-        """Make what runs on one optimizer."""
+        """Create the runtime for one optimizer."""
         if not isinstance(optimizer, Adam):  # AdamW is one
             raise ValueError(f"APMSqueeze needs torch.optim.Adam or AdamW, got {type(optimizer).__name__}.")
         if any(group["amsgrad"] for group in optimizer.param_groups):
-            raise ValueError("APMSqueeze freezes the second moment, which does not go with amsgrad=True.")
+            raise ValueError("APMSqueeze freezes the second moment, so it does not support amsgrad=True.")
         return SqueezedAdam(self, optimizer, workers)
 
 
 class SqueezedAdam(Running):
-    """APMSqueeze at work; ``state[p]["v"]`` is v_Tw with its bias corrected.
+    """Runtime of APMSqueeze; ``state[p]["v"]`` is the bias-corrected v_Tw.
 
-    Parameters that join later have a warm-up of their own, in which all gradients are averaged again.
+    Parameters that are added later get their own warm-up, during which all gradients are averaged again.
 
     Attributes:
-        pending: steps of the present warm-up.
-        norm: of the second moment when ``"auto"`` looked at it last.
-        late: parameters whose second moment is not frozen yet.
-        compressed: the others in buckets, and x, which the local step changes.
-        exact: those whose momenta are too small for a compressor.
+        pending: steps of the current warm-up.
+        norm: L1 norm of the second moment at the last check of ``warmup_steps="auto"``.
+        warming_up: parameters whose second moment is not frozen yet.
+        compressed: buckets of frozen parameters with compressed momenta, each with its values x before the local step.
+        exact: the same for parameters that are too small to compress.
     """
 
     common = ("v",)
@@ -98,32 +97,32 @@ class SqueezedAdam(Running):
         self.average = CompressedMean(config.compressor, message="model", seed=config.seed)
 
     def after_backward(self) -> None:
-        """Average the gradients in the warm-up. Afterwards remember x."""
+        """Average the gradients during the warm-up; afterwards, save x."""
         groups, below = trainable(self.optimizer), self.config.uncompressed_below
         norm = norms(p.grad for group in groups for p in group if p.grad is not None).sum()
         finite = self.workers.gather_numbers(norm[None])().isfinite().all()
-        self.late = [p for group in groups for p in group if "v" not in self.state[p]]
-        if self.late or not finite:  # the mean is not finite on any worker, so all gradient scalers skip the step
+        self.warming_up = [p for group in groups for p in group if "v" not in self.state[p]]
+        if self.warming_up or not finite:  # the mean is not finite on any worker, so all gradient scalers skip the step
             average_gradients(self.workers, self.optimizer)
-        known = [[p for p in group if finite and "v" in self.state[p]] for group in groups]
-        for p in (p for group in known for p in group if p.grad is None):
-            p.grad = torch.zeros_like(p)  # so that Adam shrinks the momentum
-        few = [[p for p in group if p.numel() < below] for group in known]
-        many = [[p for p in group if p.numel() >= below] for group in known]
-        self.exact, self.compressed = ([(bucket, bucket.read()) for bucket in buckets(own)] for own in (few, many))
+        frozen = [[p for p in group if finite and "v" in self.state[p]] for group in groups]
+        for p in (p for group in frozen for p in group if p.grad is None):
+            p.grad = torch.zeros_like(p)  # so that Adam decays the momentum
+        small = [[p for p in group if p.numel() < below] for group in frozen]
+        large = [[p for p in group if p.numel() >= below] for group in frozen]
+        self.exact, self.compressed = ([(bucket, bucket.read()) for bucket in buckets(own)] for own in (small, large))
 
     def sync(self) -> None:
-        """Make the step of the listing in place of the local one."""
+        """Replace the local step by the paper's step."""
         for bucket, x in self.exact:
             self._step(bucket, x, lambda _, m_i: self.workers.mean(m_i))
         for bucket, x in self.compressed:
             self._step(bucket, x, partial(self.average, self))
         self.syncs += 1
-        if not self.late or self._freeze():
+        if not self.warming_up or self._freeze():
             self.pending, self.norm = 0, 0.0
 
     def _step(self, bucket: Bucket, x: Tensor, average: Callable[[Bucket, Tensor], Callable[[], Tensor]]) -> None:
-        """Step from x along the mean of the momenta."""
+        """Step from x along the averaged momentum."""
         states = [self.optimizer.state[p] for p in bucket.parameters]
         group, v = self.optimizer.param_groups[bucket.group], self.slow_bucket(bucket, "v").read()
         momentum = Bucket(bucket.parameters, tensors=[state["exp_avg"] for state in states])
@@ -132,22 +131,22 @@ class SqueezedAdam(Running):
         t = float(torch.stack([state["step"] for state in states]).max())
         step = m.div_(v.sqrt().add_(group["eps"])).div_(1 - group["betas"][0] ** t)
         step.add_(x, alpha=group["weight_decay"] * group["decoupled_weight_decay"])
-        # One bit cannot say 0: elements without a second moment would move by noise that is divided by nothing.
+        # One bit cannot encode 0: elements with v = 0 would move by quantization noise divided by eps.
         bucket.write(x.sub_(step.masked_fill_(v == 0, 0), alpha=float(group["lr"])))
 
     def _freeze(self) -> bool:
-        """Keep the second moments if the warm-up is over; return whether it is."""
+        """Freeze the second moments if the warm-up is over, and return whether it is."""
         beta = {p: group["betas"][1] for group in self.optimizer.param_groups for p in group["params"]}
         adam, steps = self.optimizer.state, self.config.warmup_steps
-        if self.pending % (round(1 / (1 - beta[self.late[0]])) if steps == "auto" else steps):
+        if self.pending % (round(1 / (1 - beta[self.warming_up[0]])) if steps == "auto" else steps):
             return False
-        known = [p for p in self.late if adam.get(p)]
-        v = {p: local_tensor(adam[p]["exp_avg_sq"]) / (1 - beta[p] ** float(adam[p]["step"])) for p in known}
+        stepped = [p for p in self.warming_up if adam.get(p)]
+        v = {p: local_tensor(adam[p]["exp_avg_sq"]) / (1 - beta[p] ** float(adam[p]["step"])) for p in stepped}
         norm = torch.tensor([sum(float(v_p.sum()) for v_p in v.values())])
         before, self.norm = self.norm, float(self.workers.gather_numbers(norm)()[0])
         if not self.norm or (steps == "auto" and 0.96 * max(before, self.norm) >= min(before, self.norm)):
             return False
-        for p in self.late:
+        for p in self.warming_up:
             v_p = v.get(p, torch.zeros_like(local_tensor(p)))
             floor = self.config.floor if p.numel() >= self.config.uncompressed_below else 0
             self.state[p]["v"] = torch.where(v_p > 0, v_p.clamp(min=v_p.mean() * floor**2), 0)

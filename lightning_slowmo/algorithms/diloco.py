@@ -13,12 +13,12 @@ from lightning_slowmo.algorithms.schedules import Ramp, Schedule, check_momentum
 from lightning_slowmo.checks import check_rate
 from lightning_slowmo.communication.compressed_all_reduce import CompressedMean
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.compression import Compressor
+from lightning_slowmo.compression import Compressor, check_compressor
 
 
 @dataclass(frozen=True)
 class DiLoCo(Algorithm):
-    """Local steps with an outer optimizer; the inner optimizer's buffers stay each worker's own.
+    """Local steps with an outer optimizer; the inner optimizer's state stays local.
 
     Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language Models", 2023,
     https://arxiv.org/abs/2311.08105. Unlike SlowMo's, the outer momentum is not rescaled when the inner learning rate
@@ -27,14 +27,15 @@ class DiLoCo(Algorithm):
     Args:
         sync_every: optimizer steps between outer steps, the paper's H; or a schedule.
         outer_lr: learning rate of the outer SGD with Nesterov momentum.
-        outer_momentum: its momentum, in [0, 1), or a :class:`~lightning_slowmo.Ramp`, as in Pier. None is the paper's
-            0.9, which is reached after 100 syncs.
+        outer_momentum: momentum of that SGD, in [0, 1), or a :class:`~lightning_slowmo.Ramp`, as in Pier. None is the
+            paper's 0.9, which is reached after 100 syncs.
         outer_optimizer: another outer optimizer: a callable that takes parameters, for example
             ``functools.partial(torch.optim.Adam, lr=1e-3)``. ``outer_lr`` and ``outer_momentum`` then do not apply.
-        compressor: compresses the outer gradients, with error feedback; None sends them in full.
-        overlap: for how many of the next steps an outer gradient is on its way, as for :class:`LocalSGD`.
-        fragments: parts of the parameters that make outer steps in turn, as in Streaming DiLoCo. None with stages of 6
-            and 24 steps sends something every 6 steps: the whole model at first, then a quarter.
+        compressor: compressor of the pseudo-gradients, used with error feedback; None sends them uncompressed.
+        overlap: number of steps that overlap with the all-reduce, as for :class:`LocalSGD`.
+        fragments: number of parameter fragments that sync in turn, as in Streaming DiLoCo. None derives it from the
+            schedule: with stages of 6 and 24 steps, one fragment syncs every 6 steps, first the whole model and later a
+            quarter.
 
     Raises:
         ValueError: if an argument is out of its range.
@@ -56,14 +57,14 @@ class DiLoCo(Algorithm):
         check_momentum("outer_momentum", 0 if self.outer_momentum is None else self.outer_momentum)
         if self.outer_optimizer is not None and not callable(self.outer_optimizer):
             raise ValueError(
-                "outer_optimizer must be a callable that makes an optimizer of parameters, such as "
+                "outer_optimizer must be a callable that creates an optimizer from parameters, such as "
                 f"functools.partial(torch.optim.Adam, lr=1e-3), got {self.outer_optimizer!r}."
             )
-        if self.compressor is not None and not isinstance(self.compressor, Compressor):
-            raise ValueError(f"compressor must be a compressor such as QSGD(bits=4), got {self.compressor!r}.")
+        if self.compressor is not None:
+            check_compressor(self.compressor)
 
     def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
-        """Make what runs on one optimizer."""
+        """Create the runtime for one optimizer."""
         mu, ramp = split_ramp(growing(0.9, self.sync_every) if self.outer_momentum is None else self.outer_momentum)
         return OuterLoop(
             optimizer,

@@ -14,16 +14,16 @@ from lightning_slowmo.communication.workers import Workers
 
 @dataclass(frozen=True)
 class LocalSGD(Algorithm):
-    """Average the parameters every ``sync_every`` steps; the optimizers' own buffers stay as they are.
+    """Average the parameters every ``sync_every`` steps; the inner optimizer's state stays local.
 
     Stich, "Local SGD Converges Fast and Communicates Little", ICLR 2019, https://arxiv.org/abs/1805.09767.
 
     Args:
         sync_every: optimizer steps between averages, or a schedule: :class:`~lightning_slowmo.PostLocal`,
             :class:`~lightning_slowmo.QSR` or :class:`~lightning_slowmo.Stages`.
-        overlap: for how many of the next steps an average is on its way, at most until the next one is sent; 0 waits
-            for it. It costs the memory of two copies of the averaged parameters.
-        fragments: parts of the parameters, of which one at a time is averaged every ``sync_every / fragments`` steps.
+        overlap: number of steps that overlap with the all-reduce, at most until the next one starts; 0 waits for it. It
+            costs the memory of two copies of the averaged parameters.
+        fragments: number of parameter fragments; one of them is averaged every ``sync_every / fragments`` steps.
 
     Raises:
         ValueError: if an argument is out of its range.
@@ -43,5 +43,5 @@ class LocalSGD(Algorithm):
         check_sync_every(self.sync_every, self.overlap, self.fragments)
 
     def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
-        """Make what runs on one optimizer."""
+        """Create the runtime for one optimizer."""
         return OuterLoop(optimizer, workers, self.sync_every, overlap=self.overlap, fragments=self.fragments)

@@ -19,17 +19,17 @@ from lightning_slowmo.topology import make
 
 @dataclass(frozen=True)
 class NoLoCo(Algorithm):
-    """Local steps, then an outer step towards the mean of a random pair; optimizers' buffers stay each worker's own.
+    """Local steps, then an outer step towards the mean of a random pair; the optimizer's state stays local.
 
     Kolehmainen et al., "NoLoCo: No-all-reduce Low Communication Training Method for Large Models", 2025,
-    https://arxiv.org/abs/2506.10911. Workers come near one another and never agree: what is evaluated and saved is
-    their exact mean, as for gossip.
+    https://arxiv.org/abs/2506.10911. The workers' models stay close but never become equal; as with gossip, their exact
+    average is evaluated and saved.
 
     Args:
         sync_every: optimizer steps between outer steps, or a schedule, see :class:`~lightning_slowmo.LocalSGD`.
-        outer_lr: eta.
-        outer_momentum: mu, in [0, 1).
-        seed: of the pairs, afresh at each sync; of an odd number of workers, one makes its step alone.
+        outer_lr: outer learning rate eta.
+        outer_momentum: outer momentum mu, in [0, 1).
+        seed: seed of the pairs, which are redrawn at each sync. With an odd number of workers, one has no partner.
 
     Raises:
         ValueError: if an argument is out of its range.
@@ -53,16 +53,16 @@ class NoLoCo(Algorithm):
         check_integer("seed", self.seed, least=0)
 
     def messages(self, workers: int) -> tuple[float, float]:
-        """One, to the other worker of the pair."""
+        """Return the message counts: one message to the partner."""
         return EXCHANGES["one peer"](workers)
 
     def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
-        """Make what runs on one optimizer."""
+        """Create the runtime for one optimizer."""
         return Pairs(self, optimizer, workers)
 
 
 class Pairs(PushSum):
-    """NoLoCo on one optimizer: a round of gossip in pairs, then an outer step towards its result.
+    """Runtime of NoLoCo: a round of gossip in pairs, then an outer step towards its result.
 
     For a pair G, the authors' code has m_i = mu m_i + eta mean_G(x_j - phi_j) + eta (mean_G phi_j - phi_i), where the
     phi_j cancel out: only x_j is sent. Here ``z`` in :attr:`state` is phi_i.
@@ -77,7 +77,7 @@ class Pairs(PushSum):
 
     def _adopt(self, bucket: Bucket, mean: Tensor) -> None:
         phi, m = self.slow_bucket(bucket, "z").read().to(mean.device), self.vector(bucket, "m", mean)
-        if self.externally_modified:  # phi may be far from weights that were set by hand
+        if self.externally_modified:  # phi may be far from weights that the user has overwritten
             phi, m = mean.clone(), m.zero_()
         m.mul_(self.mu).add_(mean.sub_(phi), alpha=self.eta)  # m_i = mu m_i + eta (mean_G x_j - phi_i)
         super()._adopt(bucket, phi.add_(m))  # phi_i = phi_i + m_i and x_i = phi_i

@@ -1,4 +1,4 @@
-"""What an optimizer does, found by steps on tiny parameters: so it holds for those that nobody here has heard of."""
+"""Detects optimizer behaviour by running steps on tiny parameters, so that third-party optimizers work, too."""
 
 from __future__ import annotations
 
@@ -17,51 +17,50 @@ from torch.utils._pytree import tree_leaves
 
 
 def fits(buffer: Any, p: Tensor) -> bool:
-    """Whether an entry of an optimizer's state has the form of its parameter."""
-    alike = isinstance(buffer, Tensor) and buffer.shape == p.shape and buffer.device == p.device
-    return alike and (buffer.is_floating_point() or buffer.is_complex())
+    """Return whether an optimizer state entry is a float tensor with its parameter's shape and device."""
+    matches = isinstance(buffer, Tensor) and buffer.shape == p.shape and buffer.device == p.device
+    return matches and (buffer.is_floating_point() or buffer.is_complex())
 
 
 _copies: WeakKeyDictionary[Any, tuple[str, ...]] = WeakKeyDictionary()
 
 
 def weight_copy_keys(optimizer: Optimizer) -> tuple[str, ...]:
-    """The names under which an optimizer keeps copies of its weights: schedule-free's z, slow or master weights.
+    """Return the state keys under which an optimizer keeps weight copies: schedule-free's z, master weights.
 
-    Without gradients, these stay equal to the weights, and nothing else does: so a new optimizer of the same kind takes
-    some steps on tiny parameters.
+    The probe steps a fresh optimizer of the same class with zero gradients; only weight copies then equal the weights.
     """
     if optimizer not in _copies:
         try:
             with torch.random.fork_rng(devices=[]), torch.enable_grad():
-                _copies[optimizer] = _find_copies(*_small(optimizer))
-        except Exception:  # one that cannot be made of parameters alone, such as SAM, or steps in another way
+                _copies[optimizer] = _find_copies(*_fresh_probe(optimizer))
+        except Exception:  # it needs other constructor arguments, as SAM does, or has another step signature
             _copies[optimizer] = ()
     return _copies[optimizer]
 
 
-def _small(optimizer: Any, **others: Any) -> tuple[Any, list[Parameter]]:
-    """Make an optimizer like another one, on a tiny parameter of each dtype and device; with other options, if any."""
-    inside = _inside(optimizer)
+def _fresh_probe(optimizer: Any, **overrides: Any) -> tuple[Any, list[Parameter]]:
+    """Create an optimizer of the same class on one tiny parameter per dtype and device, overriding some options."""
+    wrapped = _wrapped(optimizer)
     known, given = signature(type(optimizer)).parameters, getattr(optimizer, "defaults", {})
-    options = {name: value for name, value in (given | others).items() if name in known}
-    if inside:
-        other, parameters = _small(inside, **others)
+    options = {name: value for name, value in (given | overrides).items() if name in known}
+    if wrapped:
+        other, parameters = _fresh_probe(wrapped, **overrides)
         return type(optimizer)(other, **options), parameters
     kinds = dict.fromkeys((p.dtype, p.device) for group in optimizer.param_groups for p in group["params"])
     parameters = [Parameter(torch.full((2, 2), 3.0, dtype=dtype, device=device)) for dtype, device in kinds]
     return type(optimizer)(parameters, **options), parameters
 
 
-def _inside(optimizer: Any) -> Optimizer | None:
-    """The optimizer that another one is around, as SAM and Lookahead are."""
+def _wrapped(optimizer: Any) -> Optimizer | None:
+    """Return the optimizer that a wrapper such as SAM or Lookahead holds, or None."""
     return next((each for each in vars(optimizer).values() if isinstance(each, Optimizer)), None)
 
 
 def _find_copies(optimizer: Any, parameters: list[Parameter]) -> tuple[str, ...]:
     if hasattr(optimizer, "train"):
         optimizer.train()
-    for _ in range(12):  # slow weights are there after 5 or 6
+    for _ in range(12):  # Lookahead creates its slow weights after 5 or 6 steps
         for p in parameters:
             p.grad = torch.zeros_like(p)
         optimizer.step(lambda: torch.zeros(()))
@@ -78,20 +77,20 @@ _proportional: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
 
 
 def proportional(optimizer: Any) -> bool:
-    """Whether twice the gradient makes twice the step, as with SGD. A step of Adam has about the same length."""
+    """Return whether the step is proportional to the gradient, as for SGD but not for Adam."""
     if optimizer not in _proportional:
         try:
             with torch.random.fork_rng(devices=[]), torch.enable_grad():
-                once, twice = (_last_step(*_small(optimizer, lr=1.0, weight_decay=0.0), g) for g in (1.0, 2.0))
+                once, twice = (_last_step(*_fresh_probe(optimizer, lr=1.0, weight_decay=0.0), g) for g in (1.0, 2.0))
             _proportional[optimizer] = bool(once) and abs(twice / once - 2) < 0.1
-        except Exception:  # as above; what counts then is the optimizer inside
-            inside = _inside(optimizer)
-            _proportional[optimizer] = inside is not None and proportional(inside)
+        except Exception:  # it cannot be probed: use the wrapped optimizer, if any
+            wrapped = _wrapped(optimizer)
+            _proportional[optimizer] = wrapped is not None and proportional(wrapped)
     return _proportional[optimizer]
 
 
 def _last_step(optimizer: Any, parameters: list[Parameter], gradient: float) -> float:
-    """How far the last of ten steps goes; RAdam's first ones are those of SGD."""
+    """Return the L1 length of the tenth step; RAdam's first steps are SGD steps."""
     for _ in range(10):
         before = [p.detach().clone() for p in parameters]
         for p in parameters:
@@ -101,48 +100,60 @@ def _last_step(optimizer: Any, parameters: list[Parameter], gradient: float) -> 
 
 
 def exchanges(optimizer: Optimizer) -> bool:
-    """Whether an optimizer exchanges something with other processes by itself, as some do that share their work."""
+    """Return whether an optimizer's step runs collectives of its own, as sharded optimizers do."""
     try:
-        with torch.random.fork_rng(devices=[]), _Watched(optimizer):
-            type(optimizer).step(_tiny(optimizer))  # a scheduler has put the real one's step into the instance
-    except _ExchangeError:
+        with torch.random.fork_rng(devices=[]), _SideEffectGuard(optimizer):
+            type(optimizer).step(_copied_probe(optimizer))  # LR schedulers patch the instance with the original's step
+    except _CollectiveError:
         return True
-    except Exception:  # one that steps in another way
+    except Exception:  # it has another step signature
         return False
     return False
 
 
-class _ExchangeError(Exception):
+class _CollectiveError(Exception):
     pass
 
 
-class _Watched(TorchDispatchMode):
-    """Ends a step before it exchanges anything, or changes the parameters and the state of the real optimizer."""
+class _SideEffectGuard(TorchDispatchMode):
+    """Aborts a step before it runs a collective or modifies the real optimizer's parameters or state."""
 
     def __init__(self, optimizer: Optimizer) -> None:
         super().__init__()
         held = [p for group in optimizer.param_groups for p in group["params"]]
         kept = [list(entries.values()) for entries in optimizer.state.values()]
-        self.real = {_memory(t) for t in tree_leaves([held, kept, list(vars(optimizer).values())]) if _memory(t)}
+        self.real = {
+            _storage_address(t)
+            for t in tree_leaves([held, kept, list(vars(optimizer).values())])
+            if _storage_address(t)
+        }
 
     def __torch_dispatch__(self, function: Any, _: Any, arguments: Any = (), options: Any = None) -> Any:
         if function.namespace in ("c10d", "_c10d_functional"):
-            raise _ExchangeError
-        if function._schema.is_mutable and any(_memory(t) in self.real for t in tree_leaves([arguments, options])):
-            raise RuntimeError("The optimizer has other places for its parameters.")
+            raise _CollectiveError
+        if function._schema.is_mutable and any(
+            _storage_address(t) in self.real for t in tree_leaves([arguments, options])
+        ):
+            raise RuntimeError("The optimizer keeps other references to its parameters.")
         return function(*arguments, **(options or {}))
 
 
-def _memory(t: Any) -> int:
-    """Where the values of a tensor lie; 0 for everything else."""
+def _storage_address(t: Any) -> int:
+    """Return the storage address of a tensor, or 0 for any other object."""
     return getattr(t, "_local_tensor", t).untyped_storage().data_ptr() if isinstance(t, Tensor) else 0
 
 
-def _tiny(optimizer: Any) -> Any:
-    """Copy an optimizer, and one inside it, without its hooks and its state, on tiny parameters with gradients."""
+def _copied_probe(optimizer: Any) -> Any:
+    """Copy an optimizer and any wrapped optimizer, without hooks and state, onto tiny parameters with gradients."""
     other = object.__new__(type(optimizer))
     for name, value in vars(optimizer).items():
-        value = _tiny(value) if isinstance(value, Optimizer) else copy(value) if type(value) in (dict, list) else value
+        value = (
+            _copied_probe(value)
+            if isinstance(value, Optimizer)
+            else copy(value)
+            if type(value) in (dict, list)
+            else value
+        )
         vars(other)[name] = OrderedDict() if name.endswith("_hooks") else value
     other.state = defaultdict(dict)
     other.param_groups = [

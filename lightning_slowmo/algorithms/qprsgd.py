@@ -1,33 +1,35 @@
-"""QPRSGD: the mean of compressed differences, along a ring, in two shots or by gossip."""
+"""QPRSGD: local steps with a quantized average, by ring all-reduce, two-shot all-reduce or gossip."""
 
 from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any, Literal, get_args
 
 from torch.optim import Optimizer
 
 from lightning_slowmo.algorithms.base import Algorithm, Running
 from lightning_slowmo.algorithms.gossip import to_peers
 from lightning_slowmo.algorithms.outer_loop import OuterLoop
-from lightning_slowmo.algorithms.schedules import Schedule
-from lightning_slowmo.algorithms.squarm import CompressedGossip, _check
+from lightning_slowmo.algorithms.schedules import Schedule, check_sync_every
+from lightning_slowmo.algorithms.squarm import CompressedGossip
+from lightning_slowmo.checks import check_choice
 from lightning_slowmo.communication.compressed_all_reduce import CompressedMean, Message
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.compression import QSGD, Compressor
+from lightning_slowmo.compression import QSGD, Compressor, check_compressor
+from lightning_slowmo.topology import freeze
 
 Transport = Literal["ring", "two_shot", "gossip"]
-"""How messages travel: along a ring, to the owner of each chunk and back, or to neighbours."""
+"""The communication pattern: ring all-reduce, reduce-scatter and all-gather, or gossip with neighbours."""
 
 
 @dataclass(frozen=True)
 class QPRSGD(Algorithm):
-    """Average compressed messages every ``sync_every`` steps; optimizers' own buffers stay as they are.
+    """Average compressed messages every ``sync_every`` steps; the inner optimizer's state stays local.
 
     Wu, He, Yang, Wang, Qu, Guo, Zhuang, "On the Convergence of Quantized Parallel Restarted SGD for Central Server Free
     Distributed Training", 2020, https://arxiv.org/abs/2004.09125. With y_i the parameters of worker i after local steps
-    from the common point x, Q an unbiased quantizer, and h_j what everybody knows of worker j::
+    from the global parameters x, Q an unbiased quantizer, and h_j the neighbours' estimate of worker j's model::
 
         ring, two-shot    x = x + mean_i Q(y_i - x)
         gossip            x_i = sum_j w_ij h_j,    h_j = h_j + Q(y_j - h_j)
@@ -35,19 +37,19 @@ class QPRSGD(Algorithm):
     Args:
         sync_every: optimizer steps between averages, the paper's K; or a schedule, see
             :class:`~lightning_slowmo.LocalSGD`.
-        compressor: how messages are compressed; unbiased, unless ``error_feedback``. By default 4 bits relative to the
-            largest magnitude of 512: 87 % less than float32, at an error of 4 % of the square.
+        compressor: compressor of the messages; must be unbiased without ``error_feedback``. By default 4 bits relative
+            to the largest magnitude of 512: 87 % less than float32, at a relative squared error of 4 %.
         transport: ``"ring"``, ``"two_shot"`` or ``"gossip"``.
-        topology: who sends to whom with gossip, see :func:`lightning_slowmo.topology.make`; doubly stochastic, and the
-            same at every step unless ``message="model"``.
+        topology: the communication graph for gossip, see :func:`lightning_slowmo.topology.make`; doubly stochastic, and
+            the same at every step unless ``message="model"``.
         mixing: how its graph is weighted.
-        message: ``"difference"`` to what receivers know already (which vanishes as training converges), or ``"model"``.
-        error_feedback: whether what a message leaves out is added to the next one, on workers and on owners of chunks;
-            for two-shot differences.
-        seed: of the compressors' randomness.
+        message: ``"difference"`` from the receivers' estimate (which vanishes as training converges), or ``"model"``.
+        error_feedback: whether the compression error of both all-reduce phases is added to the next message; needs
+            ``transport="two_shot"`` and ``message="difference"``.
+        seed: seed of the compressor's randomness.
 
     Raises:
-        ValueError: if an argument is out of its range, or they are at odds with one another.
+        ValueError: if an argument is out of its range, or the arguments are incompatible.
 
     Example::
 
@@ -64,26 +66,31 @@ class QPRSGD(Algorithm):
     seed: int = 0
 
     def __post_init__(self) -> None:
-        _check(self, transport=Transport, message=Message)
+        check_sync_every(self.sync_every)
+        check_compressor(self.compressor)
+        check_choice("transport", self.transport, get_args(Transport))
+        check_choice("message", self.message, get_args(Message))
+        freeze(self)
         if self.error_feedback and (self.transport, self.message) != ("two_shot", "difference"):
             raise ValueError("error_feedback needs transport='two_shot' and message='difference'.")
         if not (self.error_feedback or self.compressor.unbiased):
             raise ValueError(
-                f"{self.compressor} is biased, and what it loses would be lost for good. Use an unbiased one such as "
+                f"{self.compressor} is biased, so its errors would accumulate. Use an unbiased compressor such as "
                 "QSGD(bits=4, norm='max', bucket=512), or error_feedback=True with transport='two_shot'."
             )
 
     def messages(self, workers: int) -> tuple[float, float]:
-        """Those of a mean, or one for each neighbour."""
+        """Return the message counts of the all-reduce, or one message per neighbour for gossip."""
         gossips = self.transport == "gossip"
         return to_peers(self.topology, self.mixing, workers) if gossips else super().messages(workers)
 
     def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
-        """Make what runs on one optimizer."""
+        """Create the runtime for one optimizer."""
         if self.transport != "gossip":
             average = CompressedMean(self.compressor, self.transport, self.message, self.error_feedback, self.seed)
             return OuterLoop(optimizer, workers, self.sync_every, average=average)
-        runtime = CompressedGossip(optimizer, workers, self, None, blank=math.inf if self.message == "model" else 0)
+        cold_syncs = math.inf if self.message == "model" else 0
+        runtime = CompressedGossip(optimizer, workers, self, None, cold_syncs)
         if not runtime.W.doubly_stochastic:
             raise ValueError(f"The mixing weights of {self.topology!r} are not doubly stochastic.")
         if self.message == "difference" and runtime.W.period != 1:

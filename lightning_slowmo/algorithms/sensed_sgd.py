@@ -1,15 +1,15 @@
-"""SensedSGD: random measurements of the gradients add up, and a sparse gradient is recovered from their mean.
+"""SensedSGD: workers average random linear measurements of their gradients, and recover a sparse gradient.
 
 Tang, Ramanathan, Zhang, Li, "Communication-Efficient Distributed SGD with Compressed Sensing", 2021,
 https://arxiv.org/abs/2112.07836. With g_i the gradient of worker i, Phi a sensing matrix, and u and v the momentum and
-the error, of measurements, at the server::
+the error-feedback residual, which the server keeps in measurement space::
 
     (1)  y = mean_i Phi g_i                 measurements, which are linear: this is Phi mean_i g_i
     (2)  u = momentum u + y                 momentum
     (3)  v = v + u                          error accumulation
     (4)  g~ = the sparse vector whose measurements are nearest to v, by iterative hard thresholding
     (5)  v = v - Phi g~                     error feedback: what g~ does not explain
-    (6)  w = w - lr g~                      the step of the user's SGD
+    (6)  w = w - lr g~                      the inner SGD's step
 """
 
 from __future__ import annotations
@@ -24,31 +24,32 @@ from torch.optim import Optimizer
 
 from lightning_slowmo.algorithms.base import Algorithm, Running
 from lightning_slowmo.algorithms.sketched_sgd import SparseSGD
-from lightning_slowmo.checks import check_integer, check_number, check_share
+from lightning_slowmo.checks import check, check_fraction, check_integer, check_number
 from lightning_slowmo.communication.buckets import Bucket
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import TopK, seeded_generator
 
 CORRECTIONS = 2
-"""Steps in which the values of an estimate are corrected, at their places. With one only, some blocks never settle."""
+"""Gradient steps on the support of an estimate. With only one, some blocks do not converge."""
 
 
 @dataclass(frozen=True)
 class SensedSGD(Algorithm):
     """Exchange random measurements of the gradients at every step, and recover a sparse one from their mean.
 
-    The paper's server is divided among the workers: gradients are cut into blocks, and each worker is the server of
-    some blocks. It keeps their momentum and error, recovers them, and sends the result to all. Both are kept as
+    The paper's server is sharded across the workers: gradients are split into blocks, and each worker is the server of
+    some blocks. It keeps their momentum and error, recovers them, and all-gathers the result. Both are kept as
     measurements, so no worker holds a buffer as large as the model.
 
     Args:
-        measurements: share of the model's size that is measured, in (0, 1].
-        sparsity: share of the elements that move in a step, in (0, 1]; a fifth of ``measurements`` is a good choice.
-        iterations: improvements of the recovered vector, each of which costs seven transforms.
-        momentum: of the algorithm, in place of the optimizer's own.
+        measurements: number of measurements as a fraction of the model size, in (0, 1].
+        sparsity: fraction of the elements that are updated per step, in (0, 1]; a fifth of ``measurements`` is a good
+            choice.
+        iterations: iterations of the recovery, each of which costs seven transforms.
+        momentum: momentum factor; the inner optimizer must have none.
         block: length of the blocks that are measured, a power of two.
         uncompressed_below: gradients of tensors with fewer elements are averaged exactly, with momentum.
-        seed: of the sensing matrix, which is the same at all steps.
+        seed: seed of the sensing matrix, which is the same at all steps.
 
     Raises:
         ValueError: if an argument is out of its range. :meth:`bind` raises it unless the optimizer is SGD without
@@ -68,24 +69,23 @@ class SensedSGD(Algorithm):
     seed: int = 0
 
     def __post_init__(self) -> None:
-        check_share("measurements", self.measurements)
-        check_share("sparsity", self.sparsity)
+        check_fraction("measurements", self.measurements)
+        check_fraction("sparsity", self.sparsity)
         check_integer("iterations", self.iterations, least=0)
         check_number("momentum", self.momentum, below=1)
         check_integer("block", self.block)
-        if self.block & (self.block - 1):
-            raise ValueError(f"block must be a power of two, got {self.block}.")
+        check("block", self.block, not self.block & (self.block - 1), "a power of two")
         check_integer("uncompressed_below", self.uncompressed_below, least=0)
 
     def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
-        """Make what runs on one optimizer."""
+        """Create the runtime for one optimizer."""
         return RunningSensedSGD(self, optimizer, workers)
 
 
 class RunningSensedSGD(SparseSGD):
-    """SensedSGD at work; the state of the first large parameter has u and v, one column for each block of this worker.
+    """Runtime of SensedSGD; the first large parameter's state holds u and v, one column per block of this worker.
 
-    The vector is dealt out to blocks as cards are: of b blocks, block j has the elements j, j + b, j + 2b, ... So each
+    Elements are assigned to blocks round-robin: of b blocks, block j has the elements j, j + b, j + 2b, ... So each
     has its share of every tensor, and about as many large elements as the others.
     """
 
@@ -96,33 +96,33 @@ class RunningSensedSGD(SparseSGD):
         blocks = n * ceil(length / height / n)  # as many for each worker
         phi = Sensing(height, ceil(config.measurements * height), seeded_generator(config.seed), g)
 
-        def dealt(x: Tensor) -> Tensor:
+        def to_blocks(x: Tensor) -> Tensor:
             return torch.nn.functional.pad(x, (0, height * blocks - length)).view(height, blocks)
 
-        y = self.workers.all_to_all(torch.stack(phi.measure(dealt(g)).chunk(n, dim=1)))().mean(0)  # (1)
+        y = self.workers.all_to_all(torch.stack(phi.measure(to_blocks(g)).chunk(n, dim=1)))().mean(0)  # (1)
         old_u, old_v = self.vector(large, "momentum", y), self.vector(large, "error", y)
         u = config.momentum * old_u + y  # (2)
         v = old_v + u  # (3)
-        k, inside = ceil(config.sparsity * height), dealt(torch.ones_like(g)).chunk(n, dim=1)[self.workers.rank]
-        found = phi.recover(v, k, config.iterations, inside)  # (4)
-        v = v - phi.measure(found)  # (5)
-        self.after += [(Bucket([], tensors=[old]), new.view(-1)) for old, new in ((old_u, u), (old_v, v))]
+        k, valid = ceil(config.sparsity * height), to_blocks(torch.ones_like(g)).chunk(n, dim=1)[self.workers.rank]
+        recovered = phi.recover(v, k, config.iterations, valid)  # (4)
+        v = v - phi.measure(recovered)  # (5)
+        self.staged += [(Bucket([], tensors=[old]), new.view(-1)) for old, new in ((old_u, u), (old_v, v))]
         code = TopK(k=k * blocks // n)
-        messages = self.workers.all_gather(code.compress(found.view(-1)))()
-        everyones = [code.decompress(message, [found.numel()], g.dtype).view_as(found) for message in messages]
-        return torch.cat(everyones, dim=1).view(-1)[:length]
+        messages = self.workers.all_gather(code.compress(recovered.view(-1)))()
+        gathered = [code.decompress(message, [recovered.numel()], g.dtype).view_as(recovered) for message in messages]
+        return torch.cat(gathered, dim=1).view(-1)[:length]
 
 
 class Sensing:
     """The sensing matrix Phi = R H D of a block, applied to the columns of a tensor, one for each block.
 
-    D are random signs, H is the orthonormal Hadamard matrix, and R a random choice of rows; so those of Phi are
+    D are random signs, H is the orthonormal Hadamard matrix, and R a random choice of rows; so the rows of Phi are
     orthonormal. See https://arxiv.org/abs/1106.5037.
 
     Args:
         height: length of a block, a power of two.
-        rows: measurements of a block.
-        generator: of signs and rows; the same on all workers.
+        rows: number of measurements per block.
+        generator: source of the signs and rows; the same on all workers.
         like: a tensor of the type and on the device of the blocks.
     """
 
@@ -146,27 +146,26 @@ class Sensing:
         with torch.autocast(x.device.type, enabled=False):
             return (b @ (a @ x.reshape(len(a), -1)).view(len(a), len(b), -1)).view(self.height, -1)
 
-    def recover(self, y: Tensor, k: int, iterations: int, inside: Tensor) -> Tensor:
+    def recover(self, y: Tensor, k: int, iterations: int, valid: Tensor) -> Tensor:
         """Return blocks of k elements whose measurements are near y, by fast iterative hard thresholding.
 
-        Elements for which ``inside`` is 0 are beyond the end of the vector, and stay 0.
+        Elements for which ``valid`` is 0 are beyond the end of the vector, and stay 0.
 
         Each iteration extrapolates from the last two estimates, takes a gradient step, keeps the k largest elements and
-        corrects their values. Of all estimates the one is returned whose measurements are nearest; the first is nearer
-        than 0, so what is left is never larger than ``y``. See Wei, "Fast iterative hard thresholding algorithm for
-        compressed sensing", 2015, and for the lengths of steps Blumensath and Davies, "Normalized iterative hard
-        thresholding", 2010.
+        corrects their values. The estimate with the smallest residual is returned; the first already improves on 0, so
+        the residual never exceeds ``y``. See Wei, "Fast iterative hard thresholding algorithm for compressed sensing",
+        2015, and for the step sizes Blumensath and Davies, "Normalized iterative hard thresholding", 2010.
         """
-        before = x = best = torch.zeros_like(inside)
+        before = x = best = torch.zeros_like(valid)
         phi_before = phi_x = torch.zeros_like(y)
         nearest = squares(y)
-        tie = 1 + 16 * torch.finfo(y.dtype).eps  # of equally good estimates the last one, whatever rounding says
+        tie = 1 + 16 * torch.finfo(y.dtype).eps  # prefer the later of equally good estimates, despite rounding
         for iteration in range(iterations + 1):
             change = phi_x - phi_before
             momentum = ratio(((y - phi_x) * change).sum(0), squares(change)).clamp(0, 1)
             ahead, phi_ahead = x + momentum * (x - before), phi_x + momentum * change
             before, phi_before = x, phi_x
-            direction = self.adjoint(y - phi_ahead) * inside
+            direction = self.adjoint(y - phi_ahead) * valid
             step = largest(direction, k)
             x = largest(ahead + ratio(squares(step), squares(self.measure(step))) * direction, k)
             phi_x = self.measure(x)
@@ -189,8 +188,8 @@ def hadamard(bits: int) -> Tensor:
 
 def largest(x: Tensor, k: int) -> Tensor:
     """Return the k largest elements of each column, and 0 for the others."""
-    places = x.abs().topk(k, dim=0, sorted=False).indices
-    return torch.zeros_like(x).scatter_(0, places, x.gather(0, places))
+    indices = x.abs().topk(k, dim=0, sorted=False).indices
+    return torch.zeros_like(x).scatter_(0, indices, x.gather(0, indices))
 
 
 def squares(x: Tensor) -> Tensor:

@@ -1,15 +1,15 @@
-"""SketchedSGD: a count-sketch of the gradients shows where the largest elements are, and these alone are exchanged.
+"""SketchedSGD: a count sketch locates the largest gradient elements, and only these are all-reduced.
 
 Ivkin, Rothchild, Ullah, Braverman, Stoica, Arora, "Communication-efficient Distributed SGD with Sketching", 2019,
 https://arxiv.org/abs/1903.04488, the listing of its experiments. With g_i the gradient of worker i, u_i its momentum,
-v_i what it has not applied yet (the error), S a count-sketch, and P k candidates for the k elements that move::
+v_i its error-feedback residual, S a count-sketch, and P k candidates for the k elements that move::
 
     (1)  u_i = momentum u_i + g_i                                   momentum
     (2)  v_i = v_i + u_i                                            error accumulation
     (3)  candidates = the P k largest elements of mean_i S(v_i)     S is linear: this is S(mean_i v_i)
     (4)  g~ = the k largest elements of mean_i v_i[candidates]      exact values, a second exchange
     (5)  u_i = v_i = 0 where g~ is not 0                            momentum factor masking, and error feedback
-    (6)  w = w - lr g~                                              the step of the user's SGD
+    (6)  w = w - lr g~                                              the inner SGD's step
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from torch.optim import SGD, Optimizer
 
 from lightning_slowmo.algorithms.all_reduce import average_gradients
 from lightning_slowmo.algorithms.base import Algorithm, Running, average
-from lightning_slowmo.checks import check_integer, check_number, check_share
+from lightning_slowmo.checks import check, check_fraction, check_integer, check_number
 from lightning_slowmo.communication.buckets import Bucket, norms, trainable
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import seeded_generator, top_indices
@@ -34,19 +34,19 @@ from lightning_slowmo.compression import seeded_generator, top_indices
 
 @dataclass(frozen=True)
 class SketchedSGD(Algorithm):
-    """Exchange the largest elements of the accumulated gradients at every step; a count-sketch says where they are.
+    """All-reduce the largest elements of the accumulated gradients at every step, located by a count sketch.
 
     Args:
-        k: elements of the model that move in a step: a number, or a share of the model as a float in (0, 1].
+        k: elements updated per step: a count, or a fraction of the model as a float in (0, 1].
         rows: rows of the sketch, odd.
-        columns: cells in a row: a number, or a share of the model as a float in (0, 1].
+        columns: cells per row: a count, or a fraction of the model as a float in (0, 1].
         candidates: the paper's P: exact values of P times ``k`` elements are exchanged, and the ``k`` largest move.
             With 1, the sketch alone decides which ones move.
-        momentum: of the algorithm, in place of the optimizer's own.
+        momentum: momentum factor; the inner optimizer must have none.
         momentum_masking: whether momentum is set to zero where an element has moved (momentum factor masking), so that
-            a gradient that has been applied does not go on acting through it.
+            stale momentum is not applied again.
         uncompressed_below: gradients of tensors with fewer elements are averaged exactly, with momentum.
-        seed: of the sketch's hash functions, of which there are new ones at every step.
+        seed: seed of the sketch's hash functions, which are redrawn at every step.
 
     Raises:
         ValueError: if an argument is out of its range. :meth:`bind` raises it unless the optimizer is SGD without
@@ -69,30 +69,29 @@ class SketchedSGD(Algorithm):
     def __post_init__(self) -> None:
         for name in ("k", "columns"):
             value = getattr(self, name)
-            check_share(name, value) if isinstance(value, float) else check_integer(name, value)
+            check_fraction(name, value) if isinstance(value, float) else check_integer(name, value)
         check_integer("rows", self.rows)
-        if self.rows % 2 == 0:
-            raise ValueError(f"rows must be odd, for the estimate is a median; got {self.rows}.")
+        check("rows", self.rows, self.rows % 2 == 1, "odd (the estimate is a median)")
         check_integer("candidates", self.candidates)
         check_number("momentum", self.momentum, below=1)
         check_integer("uncompressed_below", self.uncompressed_below, least=0)
 
     def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
-        """Make what runs on one optimizer."""
+        """Create the runtime for one optimizer."""
         return RunningSketchedSGD(self, optimizer, workers)
 
 
 class SparseSGD(Running):
-    """Replaces the gradients of all workers by one sparse gradient, along which the user's plain SGD steps.
+    """Replaces the gradients of all workers by one sparse gradient, which the inner plain SGD then applies.
 
     Args:
         config: the configuration, which has ``momentum`` and ``uncompressed_below``.
-        optimizer: the user's own: SGD without momentum.
-        workers: who takes part.
+        optimizer: the inner optimizer, SGD without momentum.
+        workers: the process group.
 
     Attributes:
-        after: what momentum and error are once the optimizer has stepped. With several optimizers, gradients may be
-            there only because of another one's loss, and are then not used.
+        staged: new values of momentum and residual, committed once the optimizer has stepped. With several optimizers,
+            gradients may stem from another optimizer's loss and are then never applied.
     """
 
     coupled = equal = True
@@ -108,29 +107,29 @@ class SparseSGD(Running):
             )
         super().__init__(optimizer, workers)
         self.config = config
-        self.after: list[tuple[Bucket, Tensor]] = []
+        self.staged: list[tuple[Bucket, Tensor]] = []
 
     @abstractmethod
     def exchange(self, large: Bucket, g: Tensor) -> Tensor:
-        """Return the common sparse gradient, given this worker's, and note momentum and error in :attr:`after`."""
+        """Return the shared sparse gradient for this worker's ``g``, and stage momentum and residual."""
 
     def after_backward(self) -> None:
-        """Replace the gradients, unless no worker has any. Where only some workers have one, the others count as 0."""
-        self.after = []
+        """Replace the gradients, unless no worker has any. Missing gradients count as zero."""
+        self.staged = []
         parameters = [p for group in trainable(self.optimizer) for p in group if p.numel()]
         gradients = [p.grad.to_dense() for p in parameters if p.grad is not None]
-        own = torch.stack([torch.tensor(len(gradients)).double(), norms(gradients).sum()])
-        told = self.workers.gather_numbers(own)()
-        if not told.isfinite().all():  # the mean is not finite on any worker, so all gradient scalers skip the step
+        local = torch.stack([torch.tensor(len(gradients)).double(), norms(gradients).sum()])
+        gathered = self.workers.gather_numbers(local)()
+        if not gathered.isfinite().all():  # the mean is not finite on any worker, so all gradient scalers skip the step
             average_gradients(self.workers, self.optimizer)
-        elif told[:, 0].any():
+        elif gathered[:, 0].any():
             for p in parameters:
                 p.grad = torch.zeros_like(p) if p.grad is None else p.grad.to_dense()
-            few = [p for p in parameters if p.numel() < self.config.uncompressed_below]
-            many = [p for p in parameters if p.numel() >= self.config.uncompressed_below]
-            average(self.workers, [[p.grad for p in few if p.grad is not None]])
-            self._replace(few, self.momentum)
-            self._replace(many, self.exchange)
+            small = [p for p in parameters if p.numel() < self.config.uncompressed_below]
+            large = [p for p in parameters if p.numel() >= self.config.uncompressed_below]
+            average(self.workers, [[p.grad for p in small if p.grad is not None]])
+            self._replace(small, self.momentum)
+            self._replace(large, self.exchange)
 
     def _replace(self, parameters: Sequence[Tensor], by: Callable[[Bucket, Tensor], Tensor]) -> None:
         if parameters:
@@ -140,19 +139,19 @@ class SparseSGD(Running):
     def momentum(self, bucket: Bucket, g: Tensor) -> Tensor:
         """Return u = momentum u + g."""
         u = self.slow_bucket(bucket, "momentum", torch.zeros_like)
-        self.after.append((u, u.read().mul_(self.config.momentum).add_(g)))
-        return self.after[-1][1]
+        self.staged.append((u, u.read().mul_(self.config.momentum).add_(g)))
+        return self.staged[-1][1]
 
     def sync(self) -> None:
-        """Keep momentum and error: the optimizer has stepped."""
-        for buffer, x in self.after:
+        """Commit the staged momentum and residual."""
+        for buffer, x in self.staged:
             buffer.write(x)
-        self.after, self.pending = [], 0
+        self.staged, self.pending = [], 0
         self.syncs += 1
 
 
 class RunningSketchedSGD(SparseSGD):
-    """SketchedSGD at work; ``state[p]`` has u_i and v_i as ``momentum`` and ``error``."""
+    """Runtime of SketchedSGD; ``state[p]`` has u_i and v_i as ``momentum`` and ``error``."""
 
     def exchange(self, large: Bucket, g: Tensor) -> Tensor:
         """Return g~."""
@@ -160,53 +159,53 @@ class RunningSketchedSGD(SparseSGD):
         k, columns = (ceil(n * length) if isinstance(n, float) else min(n, length) for n in (config.k, config.columns))
         u = self.momentum(large, g)  # (1)
         v = error.read().add_(u)  # (2)
-        self.after.append((error, v))
+        self.staged.append((error, v))
         sketch = CountSketch(config.rows, columns, length, seeded_generator(config.seed, round=self.steps))
         table = self.workers.mean(sketch.of(v))()  # (3)
         candidates = top_indices(sketch.estimate(table), min(config.candidates * k, length)).sort().values
         means = self.workers.mean(v[candidates])()  # (4)
         largest = top_indices(means, k)
-        places = candidates[largest]
-        v[places] = 0  # (5)
+        indices = candidates[largest]
+        v[indices] = 0  # (5)
         if config.momentum_masking:
-            u[places] = 0
-        return torch.zeros_like(g).index_copy_(0, places, means[largest])
+            u[indices] = 0
+        return torch.zeros_like(g).index_copy_(0, indices, means[largest])
 
 
 class CountSketch:
-    """Small tables that add up as vectors do, and from which large elements can be read.
+    """A linear sketch from which the large elements of a vector can be estimated.
 
     A vector is cut into blocks as long as the table is wide. Each row of the table is the sum of all blocks, each
     rotated by a random offset and multiplied by a random sign. So two elements share a cell with probability at most
     1 / columns, and their signs are independent: all that the analysis of Charikar, Chen and Farach-Colton asks for.
 
     Args:
-        rows: of the table.
-        columns: of the table.
-        length: of the vectors.
-        generator: of offsets and signs; the same on all workers.
+        rows: number of rows of the table.
+        columns: number of columns of the table.
+        length: length of the vectors.
+        generator: source of the offsets and signs; the same on all workers.
     """
 
     def __init__(self, rows: int, columns: int, length: int, generator: torch.Generator) -> None:
         self.columns, self.length, shape = columns, length, (rows, -(-length // columns))
         offsets = torch.randint(columns, shape, generator=generator).tolist()
         signs = torch.randint(2, shape, generator=generator).mul(2).sub(1).tolist()
-        self.moves = [list(zip(*row, strict=True)) for row in zip(offsets, signs, strict=True)]
+        self.hashes = [list(zip(*row, strict=True)) for row in zip(offsets, signs, strict=True)]
 
     def of(self, x: Tensor) -> Tensor:
-        """Make the table of a vector."""
+        """Return the sketch of a vector."""
         blocks = torch.nn.functional.pad(x, (0, -self.length % self.columns)).split(self.columns)
-        table = x.new_zeros(len(self.moves), self.columns)
-        for row, moves in zip(table, self.moves, strict=True):
-            for block, (offset, sign) in zip(blocks, moves, strict=True):
+        table = x.new_zeros(len(self.hashes), self.columns)
+        for row, hashes in zip(table, self.hashes, strict=True):
+            for block, (offset, sign) in zip(blocks, hashes, strict=True):
                 row.add_(block.roll(offset), alpha=sign)
         return table
 
     def estimate(self, table: Tensor) -> Tensor:
         """Estimate the elements of a vector: each by the median of the cells that it lies in."""
         cells = [
-            torch.cat([row.roll(-offset).mul_(sign) for offset, sign in moves])[: self.length]
-            for row, moves in zip(table, self.moves, strict=True)
+            torch.cat([row.roll(-offset).mul_(sign) for offset, sign in hashes])[: self.length]
+            for row, hashes in zip(table, self.hashes, strict=True)
         ]
         for turn in range(len(cells)):  # sort the rows: many times faster than torch.median
             for i in range(turn % 2, len(cells) - 1, 2):

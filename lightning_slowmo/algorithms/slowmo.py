@@ -29,9 +29,9 @@ class SlowMomentum(Optimizer):
     https://arxiv.org/abs/1910.00643.
 
     Args:
-        params: the common point x[t,0].
-        lr: alpha.
-        momentum: beta.
+        params: the global parameters x[t,0].
+        lr: slow learning rate alpha.
+        momentum: slow momentum factor beta.
     """
 
     def __init__(self, params: Iterable[Any], lr: float = 1.0, momentum: float = 0.5) -> None:
@@ -69,21 +69,21 @@ class SlowMo(Algorithm):
     https://arxiv.org/abs/1910.00643.
 
     Args:
-        base: what workers do between two slow updates; by default ``LocalSGD(sync_every)``, local steps alone.
+        base: the algorithm that runs between slow updates; by default ``LocalSGD(sync_every)``, local steps alone.
         sync_every: optimizer steps between slow updates, the paper's tau; or a schedule.
         slow_momentum: the paper's beta, in [0, 1), or a :class:`~lightning_slowmo.Ramp`. The paper tuned 0.4 to 0.8.
             None is 0.5, which over other optimizers than SGD is reached after 100 syncs.
         slow_lr: the paper's alpha. The paper always found 1 best.
-        inner_buffers: the optimizer's own buffers at a slow update: ``"reset"`` to zero, ``"maintain"``, ``"average"``,
-            or ``"auto"``: reset the momentum of SGD, and keep everything else.
-        average: False is the paper's variant without line 6, which relies on the base to bring workers together.
-        compressor: compresses the differences to the last common point in line 6, with error feedback; for ``LocalSGD``
-            as base. None sends them in full.
-        overlap: for how many of the next steps the average is on its way, as for :class:`LocalSGD`.
-        fragments: parts of the parameters that are averaged and updated in turn, as for :class:`LocalSGD`.
+        inner_buffers: treatment of the inner optimizer's state at a slow update: ``"reset"`` to zero, ``"maintain"``,
+            ``"average"``, or ``"auto"``: reset the momentum of SGD, and keep everything else.
+        average: whether to run the exact average of line 6; without it, only the base algorithm mixes the workers.
+        compressor: compressor of the pseudo-gradients in line 6, used with error feedback; needs ``LocalSGD`` as base.
+            None sends them uncompressed.
+        overlap: number of steps that overlap with the all-reduce, as for :class:`LocalSGD`.
+        fragments: number of parameter fragments that are averaged and updated in turn, as for :class:`LocalSGD`.
 
     Raises:
-        ValueError: if an argument is out of its range, or they do not go together.
+        ValueError: if an argument is out of its range, or the arguments are incompatible.
 
     Example::
 
@@ -107,7 +107,7 @@ class SlowMo(Algorithm):
         check_momentum("slow_momentum", 0 if self.slow_momentum is None else self.slow_momentum)
         check_rate("slow_lr", self.slow_lr)
         check_buffers(self.inner_buffers)
-        if self.base is None or hasattr(self.base, "made"):  # made by a configuration of which this is a copy
+        if self.base is None or hasattr(self.base, "made"):  # a default base, copied by dataclasses.replace
             object.__setattr__(self, "base", LocalSGD(self.sync_every))
             object.__setattr__(self.base, "made", True)
         if isinstance(self.base, int):
@@ -122,32 +122,32 @@ class SlowMo(Algorithm):
         local = isinstance(self.base, LocalSGD)
         if self.compressor is not None and not (local and self.average and isinstance(self.compressor, Compressor)):
             raise ValueError(
-                "compressor must be a compressor such as QSGD(bits=4), and goes with LocalSGD as base and "
+                "compressor must be a compressor such as QSGD(bits=4), and needs LocalSGD as base and "
                 f"average=True, got {self.compressor!r}."
             )
         plain = self.base == LocalSGD(self.sync_every) and self.average and self.compressor is None
-        own = isinstance(self.base, LocalSGD) and self.base != LocalSGD(self.base.sync_every)
-        if own or ((self.overlap or self.fragments > 1) and not plain):
+        base_overlaps = isinstance(self.base, LocalSGD) and self.base != LocalSGD(self.base.sync_every)
+        if base_overlaps or ((self.overlap or self.fragments > 1) and not plain):
             raise ValueError(
                 "overlap and fragments are arguments of SlowMo, not of its base, and "
-                "go with plain local steps and an exact average only."
+                "need plain local steps and an exact average."
             )
         if isinstance(getattr(self.base, "sync_every", None), Schedule) and self.base != LocalSGD(self.sync_every):
             raise ValueError(f"base must have a number of steps as sync_every, got {self.base!r}.")
 
     def messages(self, workers: int) -> tuple[float, float]:
-        """Those of the base, which exchanges most."""
+        """Return the message counts of the base algorithm, which dominates the traffic."""
         return self.base.messages(workers) if self.base else super().messages(workers)
 
     @property
     def overlap_steps(self) -> float:
-        """``overlap``, here or in the base."""
+        """The overlap of this configuration or of its base."""
         return self.overlap or (self.base.overlap_steps if self.base else 0)
 
     def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
-        """Make what runs on one optimizer."""
-        usual = 0.5 if isinstance(optimizer, SGD) else growing(0.5, self.sync_every)
-        beta, ramp = split_ramp(usual if self.slow_momentum is None else self.slow_momentum)
+        """Create the runtime for one optimizer."""
+        default = 0.5 if isinstance(optimizer, SGD) else growing(0.5, self.sync_every)
+        beta, ramp = split_ramp(default if self.slow_momentum is None else self.slow_momentum)
         average = CompressedMean(self.compressor) if self.compressor else None
         if not isinstance(self.base, LocalSGD):
             base = self.base.bind(optimizer, workers) if self.base else None

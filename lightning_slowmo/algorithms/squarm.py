@@ -1,7 +1,6 @@
-"""Algorithms that send compressed messages: QPRSGD, SQuARM-SGD with SPARQ-SGD and CHOCO-SGD, and SparseLoCo.
+"""SQuARM-SGD, with its special cases SPARQ-SGD and CHOCO-SGD: gossip with compressed messages.
 
-QPRSGD and SparseLoCo are outer loops with a mean of their own. Gossip works on *estimates*: h_i is what the neighbours
-know of worker i, and a message tells them how x_i differs from it.
+The neighbours of worker i keep an *estimate* h_i of its model x_i, and each message is the compressed x_i - h_i.
 """
 
 from __future__ import annotations
@@ -20,42 +19,25 @@ from torch.optim import Optimizer
 from lightning_slowmo.algorithms.base import Algorithm, Running
 from lightning_slowmo.algorithms.gossip import to_peers
 from lightning_slowmo.algorithms.schedules import Schedule, check_sync_every
-from lightning_slowmo.checks import check_integer, check_number
+from lightning_slowmo.checks import check, check_choice, check_integer, check_number
 from lightning_slowmo.communication.buckets import buckets, local_tensor, precise, trainable
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.compression import Compressor, SignTopK, TopK, seeded_generator
-from lightning_slowmo.topology import make
+from lightning_slowmo.compression import Compressor, SignTopK, TopK, check_compressor, seeded_generator
+from lightning_slowmo.topology import freeze, make
 
 InitialEstimate = Literal["model", "zero"]
-"""What is known of every worker before the first message: the common start, or nothing."""
-
-
-def _check(config: Any, **choices: Any) -> None:
-    """Check what the configurations have in common, and fields that have a few choices."""
-    check_sync_every(config.sync_every)
-    if not isinstance(config.compressor, Compressor):
-        raise ValueError(f"compressor must be a compressor such as QSGD(bits=4), got {config.compressor!r}.")
-    for name, allowed in choices.items():
-        if getattr(config, name) not in get_args(allowed):
-            raise ValueError(f"{name} must be one of {', '.join(get_args(allowed))}, got {getattr(config, name)!r}.")
-    if hasattr(config, "topology"):
-        graph = make(config.topology, config.mixing)
-        if not isinstance(config.topology, str):  # a Topology has a hash, and says which graph it is
-            object.__setattr__(config, "topology", graph)
-
-
-# Gossip ---------------------------------------------------------------------------------------------------------------
+"""The estimate of every worker's model before the first message: the initial model, or zero."""
 
 
 @dataclass(frozen=True)
 class Threshold:
-    """When a difference is worth a message: its square exceeds c eta², where c grows.
+    """Event trigger: a message is sent if the squared norm of x_i - h_i exceeds c eta², for a growing c.
 
     Args:
-        initial: c at first. 0 sends always, infinity never.
-        growth: by how much c grows ...
-        every: ... after so many syncs.
-        until: syncs after which it grows no more; None: for ever.
+        initial: initial value of c. 0 always sends, infinity never.
+        growth: increment of c.
+        every: number of syncs between increments.
+        until: number of syncs after which c stays constant; None lets it grow forever.
 
     Raises:
         ValueError: if an argument is out of its range.
@@ -79,91 +61,93 @@ class Threshold:
 
 
 class CompressedGossip(Running):
-    """Gossip on estimates, with weights W that stay the same.
+    """Runtime of compressed gossip with a fixed mixing matrix W.
 
-    In :attr:`state`, ``h`` is h_i. Of its neighbours' estimates a worker keeps the mix alone, ``Wh``: sum_j w_ij h_j.
+    In :attr:`state`, ``h`` is h_i and ``Wh`` is sum_j w_ij h_j; the neighbours' estimates are not stored separately.
 
     Args:
-        optimizer: the user's own.
-        workers: who takes part.
-        config: the configuration.
-        gamma: the consensus step; None takes the mix itself for the new parameters.
-        blank: at how many syncs nothing is known of any worker, so that messages carry the model. W may change if it
-            is infinite.
+        optimizer: the inner optimizer.
+        workers: the process group.
+        config: the algorithm's configuration.
+        gamma: consensus step size; None sets the parameters to ``Wh``.
+        cold_syncs: number of initial syncs at which the estimates are zero, so that messages carry the whole model. W
+            may vary over time if this is infinite.
     """
 
     anywhere = ("h", "Wh")
 
-    def __init__(self, optimizer: Optimizer, workers: Workers, config: Any, gamma: float | None, blank: float) -> None:
+    def __init__(
+        self, optimizer: Optimizer, workers: Workers, config: Any, gamma: float | None, cold_syncs: float
+    ) -> None:
         super().__init__(optimizer, workers, config.sync_every)
-        self.config, self.gamma, self.blank = config, gamma, blank
+        self.config, self.gamma, self.cold_syncs = config, gamma, cold_syncs
         self.trigger = getattr(config, "trigger", Threshold())
         self.W = make(config.topology, config.mixing).on(workers.size)
 
     def start(self) -> None:
-        """Let everybody know the parameters, which are equal on all workers."""
+        """Initialize the estimates; the parameters are equal on all workers."""
         for p in (p for group in trainable(self.optimizer) for p in group if "h" not in self.state[p]):
-            h = local_tensor(p).to(precise(local_tensor(p).dtype), copy=True).mul_(self.syncs >= self.blank)
+            h = local_tensor(p).to(precise(local_tensor(p).dtype), copy=True).mul_(self.syncs >= self.cold_syncs)
             self.state[p] |= {"h": h, "Wh": h.clone()}
 
     finish = Running.restart
 
     def sync(self) -> None:
-        """Tell the neighbours what has changed, if it is worth it, and move towards what is known of them."""
+        """Send the compressed change if the trigger fires, and move towards the neighbours' estimates."""
         groups, i, C = trainable(self.optimizer), self.workers.rank, self.config.compressor
         self.pending = 0
         if self.externally_modified or any("h" not in self.state[p] for group in groups for p in group):
-            self.mean()  # compressed messages would take long to tell so much
+            self.mean()  # compressed messages would need many rounds for so large a change
             self.restart()
             return
-        speaks = self._who_speaks(groups)
+        triggered = self._triggered(groups)
         w_ii, sends, receives = self.W.exchange(i, self.syncs)
-        to, heard = [j for j, _ in sends if speaks[i]], {j: w_ij for j, w_ij in receives if speaks[j]}
+        to, sources = [j for j, _ in sends if triggered[i]], {j: w_ij for j, w_ij in receives if triggered[j]}
         generator = seeded_generator(self.config.seed, i, self.syncs)
         for bucket in buckets(groups):
             x, estimate, mix = bucket.read(), self.slow_bucket(bucket, "h"), self.slow_bucket(bucket, "Wh")
             h, Wh = estimate.read().to(x.device), mix.read().to(x.device)
             message = C.compress(x - h, bucket.sizes, generator)
-            arriving = self.workers.send(message, to, list(heard))
-            if speaks[i]:
+            incoming = self.workers.send(message, to, list(sources))
+            if triggered[i]:
                 q_i = C.decompress(message, bucket.sizes, x.dtype)
                 h += q_i
                 Wh.add_(q_i, alpha=w_ii)
-            for w_ij, q_j in zip(heard.values(), arriving(), strict=True):
+            for w_ij, q_j in zip(sources.values(), incoming(), strict=True):
                 Wh.add_(C.decompress(q_j, bucket.sizes, x.dtype), alpha=w_ij)
             estimate.write(h)
             mix.write(Wh)
             bucket.write(Wh if self.gamma is None else x.add_(Wh - h, alpha=self.gamma))
-        self.skipped = int(not speaks[i])
+        self.skipped = int(not triggered[i])
         self.syncs += 1
-        if self.syncs < self.blank:
+        if self.syncs < self.cold_syncs:
             self.restart()
 
-    def _who_speaks(self, groups: Sequence[Sequence[Tensor]]) -> list[bool]:
-        """Tell one another whether |x - h|² > c eta², for the whole model."""
+    def _triggered(self, groups: Sequence[Sequence[Tensor]]) -> list[bool]:
+        """Collective: return for each worker whether |x - h|² > c eta² over the whole model."""
         c, moved = self.trigger.at(self.syncs), 0.0
         if not c:
             return [True] * self.workers.size
         for bucket in buckets(groups):
             x, eta = bucket.read(), max(self.rates[bucket.group], 1e-30)
             moved += float(x.sub_(self.slow_bucket(bucket, "h").read().to(x.device)).norm() / eta) ** 2
-        speaks = torch.tensor([moved > c], device=self.optimizer.param_groups[0]["params"][0].device)
-        return self.workers.all_gather(speaks)()[:, 0].tolist()
+        triggered = torch.tensor([moved > c], device=self.optimizer.param_groups[0]["params"][0].device)
+        return self.workers.all_gather(triggered)()[:, 0].tolist()
 
 
 def largest_consensus_step(
     topology: Any, compressor: Compressor, workers: int, mixing: str = "uniform", segments: Sequence[int] = (10_000,)
 ) -> float:
-    """Return the consensus step from which on compressed gossip does not bring workers together; 0 if none does.
+    """Return the consensus step size at which compressed gossip starts to diverge; 0 if it always does.
 
-    The arguments are those of :func:`suggest_consensus_step`. Along an eigenvector of W with eigenvalue 1 - mu, and
+    See :func:`suggest_consensus_step` for the arguments. Along an eigenvector of W with eigenvalue 1 - mu, and
     with a = gamma mu, a sync is::
 
         h = h + C(x - h);    x = x - a h
 
     On random d = x - h, a compressor has a gain c = <C(d), d> / |d|² and a loss q = |d - C(d)|² / |d|². The second
     moments of x and d then follow a linear recursion, which grows unless a < 2 c (1 - q) / (c (3 + q) - 2 (1 - q)).
-    Where the largest elements are told, each waits for 1 / share syncs, and x moves by - a h in all of them.
+    With top-k sparsification, each element waits for 1 / share syncs, and x moves by - a h in all of them.
     """
     W = make(topology, mixing).on(workers)
     if W.period != 1 or not np.allclose(W.weights(), W.weights().T):
@@ -175,12 +159,12 @@ def largest_consensus_step(
     lengths = [min(longest, 10_000)] * min(max(10_000 // longest, 1), 100)
     generator = torch.Generator().manual_seed(0)
     d = torch.randn(sum(lengths), generator=generator, dtype=torch.float64)
-    told = compressor.decompress(compressor.compress(d, lengths, generator), lengths, d.dtype)
+    decoded = compressor.decompress(compressor.compress(d, lengths, generator), lengths, d.dtype)
     share = compressor.share(longest)
     if share < 1:
-        d, told = d[told != 0], told[told != 0]
-    c, q = float(told @ d / (d @ d)), float((d - told).square().sum() / (d @ d))
-    if not isinstance(compressor, TopK):  # each element is told with probability share
+        d, decoded = d[decoded != 0], decoded[decoded != 0]
+    c, q = float(decoded @ d / (d @ d)), float((d - decoded).square().sum() / (d @ d))
+    if not isinstance(compressor, TopK):  # each element is sent with probability share
         c, q, share = share * c, 1 - share * (1 - q), 1
     mu = max(1 - float(np.linalg.eigvalsh(W.weights())[0]), 1e-9)
     return max(0.0, 2 * c * (1 - q) / (c * (3 + q) - 2 * (1 - q)) * share / mu)
@@ -189,16 +173,16 @@ def largest_consensus_step(
 def suggest_consensus_step(
     topology: Any, compressor: Compressor, workers: int, mixing: str = "uniform", segments: Sequence[int] = (10_000,)
 ) -> float:
-    """Return two thirds of the consensus step from which on compressed gossip diverges, at most 1.
+    """Return two thirds of the consensus step size at which compressed gossip diverges, at most 1.
 
-    It has three digits: eigenvalues differ in the last bits from machine to machine, and workers must not.
+    The result is rounded to three digits, because eigenvalues differ in their last bits between machines.
 
     Args:
-        topology: who sends to whom, see :func:`lightning_slowmo.topology.make`; undirected.
-        compressor: how differences are compressed.
-        workers: how many.
+        topology: the communication graph, see :func:`lightning_slowmo.topology.make`; undirected.
+        compressor: compressor of the messages.
+        workers: number of workers.
         mixing: how the topology's graph is weighted.
-        segments: lengths of the model's tensors, of which compressors keep shares.
+        segments: lengths of the model's tensors, which compressors sparsify separately.
 
     Raises:
         ValueError: if the topology cannot connect so many workers by one symmetric matrix.
@@ -219,7 +203,7 @@ class SQuARM(Algorithm):
 
     Singh, Data, George, Diggavi, "SQuARM-SGD: Communication-Efficient Momentum SGD for Decentralized Optimization",
     2020, https://arxiv.org/abs/2005.07041. Every ``sync_every`` steps, with x_i the parameters of worker i after local
-    steps of any optimizer, h_j what is known of worker j, and eta the learning rate::
+    steps of any optimizer, h_j the estimate of worker j's model, and eta the learning rate::
 
         q_i = C(x_i - h_i) if |x_i - h_i|² > c_t eta² else 0, and nothing is sent
         h_j = h_j + q_j                                          for the neighbours j and i itself
@@ -229,21 +213,22 @@ class SQuARM(Algorithm):
     well it is CHOCO-SGD (https://arxiv.org/abs/1902.00340), up to the order of gossip and gradient.
 
     Args:
-        topology: who sends to whom, see :func:`lightning_slowmo.topology.make`: symmetric, and the same at every step.
+        topology: the communication graph, see :func:`lightning_slowmo.topology.make`: symmetric, and the same at every
+            step.
         sync_every: optimizer steps between syncs, the paper's H; or a schedule, as for
             :class:`~lightning_slowmo.LocalSGD`.
-        compressor: how differences are compressed; it must contract. Shares are of each tensor.
-        consensus_step: gamma; None takes :func:`suggest_consensus_step`. One that lets the workers drift apart gives a
-            warning before training.
-        trigger: when a message is sent.
-        initial_estimate: ``"model"``: all know the common start. ``"zero"``: nothing is known, as in the paper's
-            listing; the first messages then carry the model itself.
+        compressor: compressor of the messages; it must be contractive. Fractions apply per tensor.
+        consensus_step: consensus step size gamma; None takes :func:`suggest_consensus_step`. A value that diverges
+            causes a warning before training.
+        trigger: the condition under which a message is sent.
+        initial_estimate: ``"model"``: estimates start at the initial model. ``"zero"``: they start at zero, as in the
+            paper's listing; the first messages then carry the model itself.
         mixing: how the topology's graph is weighted.
-        seed: of the compressor's randomness.
+        seed: seed of the compressor's randomness.
 
     Raises:
         ValueError: if an argument is out of its range. :meth:`bind` raises it if the topology does not fit, or if the
-            compressor loses more than it tells.
+            compressor is not contractive.
 
     Example::
 
@@ -260,31 +245,33 @@ class SQuARM(Algorithm):
     seed: int = 0
 
     def __post_init__(self) -> None:
-        _check(self, initial_estimate=InitialEstimate)
+        check_sync_every(self.sync_every)
+        check_compressor(self.compressor)
+        check_choice("initial_estimate", self.initial_estimate, get_args(InitialEstimate))
+        freeze(self)
         check_number("consensus_step", self.consensus_step or 0)
-        if not isinstance(self.trigger, Threshold):
-            raise ValueError(f"trigger must be a Threshold, got {self.trigger!r}.")
+        check("trigger", self.trigger, isinstance(self.trigger, Threshold), "a Threshold")
 
     def messages(self, workers: int) -> tuple[float, float]:
-        """One for each neighbour, all at once."""
+        """Return the message counts: one concurrent message per neighbour."""
         return to_peers(self.topology, self.mixing, workers)
 
     def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
-        """Make what runs on one optimizer."""
+        """Create the runtime for one optimizer."""
         lengths = [local_tensor(p).numel() for group in trainable(optimizer) for p in group]
         setting = (self.topology, self.compressor, workers.size, self.mixing, lengths)
         largest, gamma = largest_consensus_step(*setting), suggest_consensus_step(*setting)
         if not largest:
             raise ValueError(
-                f"{self.compressor} loses more than it tells, so what is known of a worker never comes near it. Use a "
-                "compressor that contracts, such as SignTopK(0.01) or QSGD(bits=4, norm='max', bucket=512)."
+                f"{self.compressor} is not contractive, so the estimates of a worker's model do not converge. Use a "
+                "contractive compressor, such as SignTopK(0.01) or QSGD(bits=4, norm='max', bucket=512)."
             )
         if self.consensus_step is not None and self.consensus_step >= largest and workers.rank == 0:
             warnings.warn(
                 f"consensus_step={self.consensus_step:.3g} is in the region that diverges: with {self.compressor}, "
                 f"gossip on {self.topology!r} between {workers.size} workers drives them apart, or keeps them apart, "
-                f"from about {largest:.3g} on. Use consensus_step={gamma:.3g}, or None for just that.",
+                f"from about {largest:.3g} on. Use consensus_step={gamma:.3g}, or None to select it.",
                 stacklevel=2,
             )
         gamma = gamma if self.consensus_step is None else self.consensus_step
-        return CompressedGossip(optimizer, workers, self, gamma, blank=self.initial_estimate == "zero")
+        return CompressedGossip(optimizer, workers, self, gamma, cold_syncs=self.initial_estimate == "zero")

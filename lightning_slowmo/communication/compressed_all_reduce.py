@@ -1,4 +1,4 @@
-"""Means over the workers of which compressed messages are sent. All workers get the same bits."""
+"""Compressed all-reduce, as a reduce-scatter and an all-gather or along a ring. All workers get identical results."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ if TYPE_CHECKING:
     from lightning_slowmo.algorithms.base import Running
 
 Message = Literal["difference", "model"]
-"""What is compressed: the difference to what the receivers know already, or the model itself."""
+"""What is compressed: the difference from the global parameters, or the parameters themselves."""
 
 ERRORS = "error", "error of means"
-"""Names of the slow state that has what messages have left out so far."""
+"""State keys of the error-feedback residuals of the reduce-scatter and the all-gather phase."""
 
 
 @dataclass(frozen=True)
 class CompressedMean:
-    """Take the mean of compressed messages: x + mean_i C(y_i - x) for the last common point x.
+    """Compressed all-reduce of the workers' parameters y_i: x + mean_i C(y_i - x) for global parameters x.
 
     Args:
-        compressor: C.
-        transport: how messages travel: to the owner of each chunk and back, or along a ring.
-        message: what is compressed.
-        error_feedback: whether what a message leaves out is added to the next one; for two shots.
-        seed: of the compressor's randomness.
-        reduce_fn: how the owner of some rows of a matrix reduces all workers' differences, [workers, rows, columns], in
-            the place of their mean; for two shots. It also gets ``Workers.shares``, by which they are multiplied.
+        compressor: the compressor C.
+        transport: ``"two_shot"`` (reduce-scatter to each chunk's owner, then all-gather) or ``"ring"``.
+        message: whether the difference from x or the parameters themselves are compressed.
+        error_feedback: whether the compression error is added to the next message; ``"two_shot"`` only.
+        seed: seed of the compressor's randomness.
+        reduce_fn: replaces the mean for matrices; ``"two_shot"`` only. It receives all workers' weighted differences
+            for the rows in a chunk, as [workers, rows, columns], and the weights ``Workers.shares``.
     """
 
     compressor: Compressor
@@ -48,12 +48,12 @@ class CompressedMean:
     reduce_fn: Callable[..., Tensor] | None = None
 
     def __call__(self, runtime: Running, bucket: Bucket, y: Tensor) -> Callable[[], Tensor]:
-        """Begin the mean of a bucket, given this worker's values in it, which are overwritten."""
+        """Launch the all-reduce of ``y``, this worker's values of a bucket, which are overwritten."""
         x = global_parameters(runtime, bucket) if self.message == "difference" else None
         y = runtime.workers.weigh(x.add_to(y, -1) if x else y)
         generator = seeded_generator(self.seed, runtime.workers.rank, runtime.syncs)
-        at_once = isinstance(self.compressor, Uniform) and self.compressor.bucket % 8 == 0
-        kind = Tables if at_once and self.transport == "two_shot" else Chunks
+        batched = isinstance(self.compressor, Uniform) and self.compressor.bucket % 8 == 0
+        kind = Tables if batched and self.transport == "two_shot" else Chunks
         chunks = kind(runtime.workers, self.compressor, bucket.sizes, y.dtype, generator, self.rows(bucket))
         if self.transport == "ring":
             mean = ring(chunks, y)
@@ -64,27 +64,27 @@ class CompressedMean:
         return lambda: x.add_to(mean()) if x else mean()
 
     def rows(self, bucket: Bucket) -> list[int]:
-        """Return the length of the rows of each tensor that chunks do not cut; 1 where they may cut anywhere."""
+        """Return each tensor's row length, at whose multiples chunks may end; 1 if they may end anywhere."""
         return [t[0].numel() if t.dim() > 1 and self.reduce_fn else 1 for t in bucket.tensors]
 
 
 def global_parameters(runtime: Running, bucket: Bucket) -> Bucket:
-    """Return the last common point of a bucket, as the parameters could hold it."""
+    """Return the global parameters of a bucket, in the dtype and on the device of the model."""
     x, like = runtime.slow_bucket(bucket, "anchor"), bucket.tensors[0]
     x.tensors = [t.to(like.device, like.dtype) for t in x.tensors]
     return x
 
 
 class Chunks:
-    """A vector in one chunk per worker, its owner, and the messages about them, which are equally long.
+    """Splits a vector into one chunk per worker, its owner, and encodes the chunks as messages of equal size.
 
     Args:
-        workers: who takes part.
-        compressor: of all messages.
+        workers: the process group.
+        compressor: compressor of all messages.
         segments: lengths of the tensors in the vector.
-        dtype: of the vector.
-        generator: of the compressor's randomness.
-        rows: length of the rows of each tensor, which chunks do not cut; 1 for all if left out.
+        dtype: dtype of the vector.
+        generator: source of the compressor's randomness.
+        rows: row length of each tensor; a chunk never ends inside a row. Default: 1.
     """
 
     def __init__(
@@ -111,50 +111,50 @@ class Chunks:
         ]
 
     def of(self, x: Tensor) -> tuple[Tensor, ...]:
-        """Cut a vector."""
+        """Split a vector into its chunks."""
         return x.split([sum(own) for own in self.segments])
 
     def matrices(self, own: Tensor) -> Iterator[Tensor]:
-        """The matrices, or rows of matrices, in the chunk that this worker owns, or in what each worker says of it."""
+        """Yield views of the matrix rows in this worker's chunk, which is the last dimension of ``own``."""
         for piece, row in zip(own.split(self.segments[self.workers.rank], dim=-1), self.rows, strict=True):
             if row > 1:
                 yield piece.unflatten(-1, (-1, row))
 
     def encode_all(self, x: Tensor) -> tuple[Tensor, Callable[[], Any]]:
-        """Make the messages about all chunks, one a row, and what takes away from ``x`` what they tell."""
+        """Return one message per chunk, and a function that subtracts their decoded values from ``x``."""
         messages = torch.stack([self.encode(chunk, owner) for owner, chunk in enumerate(self.of(x))])
 
-        def forget() -> None:
+        def keep_residual() -> None:
             for owner, chunk in enumerate(self.of(x)):
                 chunk -= self.decode(messages[owner], owner)
 
-        return messages, forget
+        return messages, keep_residual
 
     def encode_own(self, x: Tensor) -> tuple[Tensor, Callable[[], Any]]:
-        """Make the message about the chunk that this worker owns, and what takes away from ``x`` what it tells."""
+        """Return the message for this worker's chunk, and a function that subtracts its decoded values."""
         message = self.encode(x, self.workers.rank)
         return message, lambda: x.sub_(self.decode(message, self.workers.rank))
 
     def each(self, messages: Tensor) -> Tensor:
-        """Read what each worker says about the chunk that this one owns, one a row."""
+        """Decode every worker's message for this worker's chunk, as [workers, elements]."""
         return torch.stack([self.decode(message, self.workers.rank) for message in messages])
 
     def decode_all(self, messages: Tensor) -> Tensor:
-        """Read the messages about all chunks."""
+        """Decode one message per chunk into the whole vector."""
         return torch.cat([self.decode(message, owner) for owner, message in enumerate(messages)])
 
     def encode(self, chunk: Tensor, owner: int) -> Tensor:
-        """Make the message about a chunk."""
+        """Compress a chunk, and pad the payload to the common message size."""
         payload = self.compressor.compress(chunk, self.segments[owner], self.generator)
         return torch.nn.functional.pad(payload, (0, max(self.bytes) - self.bytes[owner]))
 
     def decode(self, message: Tensor, owner: int) -> Tensor:
-        """Read a message."""
+        """Decompress the message for a chunk."""
         return self.compressor.decompress(message[: self.bytes[owner]], self.segments[owner], self.dtype)
 
 
 class Tables(Chunks):
-    """Chunks that are encoded and decoded all at once: a GPU gets as much to do for 32 workers as for two."""
+    """Encodes and decodes all chunks in one batch, so that the kernel count is independent of the worker count."""
 
     compressor: Uniform
 
@@ -166,13 +166,13 @@ class Tables(Chunks):
 
     def encode_all(self, x: Tensor) -> tuple[Tensor, Callable[[], Any]]:
         """See :class:`Chunks`."""
-        messages, told = self.all.encode(x)
-        return messages, lambda: torch._foreach_sub_(self.all.cut(x), told())
+        messages, decoded = self.all.encode(x)
+        return messages, lambda: torch._foreach_sub_(self.all.cut(x), decoded())
 
     def encode_own(self, x: Tensor) -> tuple[Tensor, Callable[[], Any]]:
         """See :class:`Chunks`."""
-        messages, told = self.own.encode(x)
-        return messages[0], lambda: torch._foreach_sub_(self.own.cut(x), told())
+        messages, decoded = self.own.encode(x)
+        return messages[0], lambda: torch._foreach_sub_(self.own.cut(x), decoded())
 
     def each(self, messages: Tensor) -> Tensor:
         """See :class:`Chunks`."""
@@ -184,7 +184,7 @@ class Tables(Chunks):
 
 
 def residuals(runtime: Running, bucket: Bucket, x: Tensor, chunks: Chunks) -> tuple[Tensor, Tensor]:
-    """Return what this worker's messages, and the means of the chunk that it owns, have left out so far."""
+    """Return the error-feedback residuals of the whole vector and of this worker's reduced chunk."""
     own = chunks.of(x)[runtime.workers.rank]
     return runtime.vector(bucket, ERRORS[0], x), runtime.vector(bucket, ERRORS[1], own)
 
@@ -195,45 +195,45 @@ def two_shots(
     errors: tuple[Tensor, Tensor] | None = None,
     reduce_fn: Callable[[Tensor], Tensor] | None = None,
 ) -> Callable[[], Tensor]:
-    """Begin a mean: each worker averages one chunk of all, and sends it to everybody.
+    """Launch a reduce-scatter and defer the all-gather; return a function that waits for the average.
 
     Args:
-        chunks: those of ``x``.
+        chunks: chunk layout of ``x``.
         x: this worker's values.
-        errors: what this worker's messages and its means have left out so far; added to the next ones, and updated.
-        reduce_fn: what becomes of the differences of each matrix, or some of its rows, see :class:`CompressedMean`.
+        errors: error-feedback residuals of the two phases, updated in place.
+        reduce_fn: reduction of matrix rows, see :class:`CompressedMean`.
     """
     workers = chunks.workers
     x = errors[0].add_(x) if errors else x
-    leaving, forget = chunks.encode_all(x)
-    arriving = workers.all_to_all(leaving)
+    outgoing, keep_residual = chunks.encode_all(x)
+    incoming = workers.all_to_all(outgoing)
     if errors:
-        forget()
+        keep_residual()
 
-    def send_mean() -> Callable[[], Tensor]:
-        each = chunks.each(arriving())
+    def reduce_and_gather() -> Callable[[], Tensor]:
+        each = chunks.each(incoming())
         mean = each.mean(0)
         for matrix, differences in zip(chunks.matrices(mean), chunks.matrices(each), strict=True) if reduce_fn else ():
             matrix.copy_(reduce_fn(differences))  # type: ignore[misc]
         mean = errors[1].add_(mean) if errors else mean
-        message, forget = chunks.encode_own(mean)
-        leaving = workers.all_gather(message)
+        message, keep_residual = chunks.encode_own(mean)
+        outgoing = workers.all_gather(message)
         if errors:
-            forget()
-        return leaving
+            keep_residual()
+        return outgoing
 
-    means = workers.defer(send_mean)
-    return lambda: chunks.decode_all(means()())
+    gathered = workers.defer(reduce_and_gather)
+    return lambda: chunks.decode_all(gathered()())
 
 
 def ring(chunks: Chunks, x: Tensor) -> Callable[[], Tensor]:
-    """Begin a mean along a ring: the partial sum of each chunk is compressed anew at every hop, and travels on whole.
+    """Return a function that runs a ring all-reduce, recompressing each chunk's partial sum at every hop.
 
     The arguments are those of :func:`two_shots`; ``x`` is overwritten. The error grows with the number of workers.
     """
     workers, n, rank = chunks.workers, chunks.workers.size, chunks.workers.rank
 
-    def pass_on(message: Tensor) -> Tensor:
+    def hop(message: Tensor) -> Tensor:
         return workers.send(message, [(rank + 1) % n], [(rank - 1) % n])()[0]
 
     def result() -> Tensor:
@@ -242,11 +242,11 @@ def ring(chunks: Chunks, x: Tensor) -> Callable[[], Tensor]:
         message = chunks.encode(mine[owner], owner)
         for _ in range(n - 1):
             owner = (owner - 1) % n
-            message = chunks.encode(chunks.decode(pass_on(message), owner).add_(mine[owner]), owner)
+            message = chunks.encode(chunks.decode(hop(message), owner).add_(mine[owner]), owner)
         mine[owner].copy_(chunks.decode(message, owner))
         for _ in range(n - 1):
             owner = (owner - 1) % n
-            message = pass_on(message)
+            message = hop(message)
             mine[owner].copy_(chunks.decode(message, owner))
         return x
 

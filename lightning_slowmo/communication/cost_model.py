@@ -1,4 +1,4 @@
-"""What each preset sends, and what a training step then takes over a link. It needs Python alone, no torch."""
+"""Cost model: the communication volume of each preset, and the resulting step time. Does not import torch."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ EXCHANGES: dict[str, Callable[[int], tuple[float, float]]] = {
     "one peer": lambda n: (min(1, n - 1), min(1, n - 1)),
     "two peers": lambda n: (min(1, n - 1), min(2, n - 1)),
 }
-"""For n workers: how many messages wait for one another, and how many payloads a worker sends."""
+"""For n workers: the number of sequential messages, and the number of payloads that a worker sends."""
 
 ROWS = {
     "ddp": (1, "all-reduce", 4.0, 0.0),
@@ -40,23 +40,23 @@ ROWS = {
     "sketched_sgd": (1, "all-reduce", 0.56, 2.0),
     "sensed_sgd": (1, "all-reduce", 0.252, 0.0),
 }
-"""Of each preset: steps between two exchanges, their kind, bytes of a payload for each parameter, and how many copies
-of the parameters in float32 a worker keeps beside weights, gradients and its optimizer's state."""
+"""Per preset: steps between exchanges, kind of exchange, payload bytes per parameter, and extra memory in float32
+copies of the parameters (beyond weights, gradients and the inner optimizer's state)."""
 
 TRAFFIC = {name: row[:3] for name, row in ROWS.items()}
 KEPT = {name: row[3] for name, row in ROWS.items()}
 
 HIDDEN = {"ddp": 0.6, "lean": 2.0, "osgp": 1.0, "slowmo_osgp": 1.0}
-"""Steps of computation during which messages travel: for DDP the share of the backward pass."""
+"""Steps of computation that overlap with communication; for DDP, the backward pass's fraction of a step."""
 
 PARTS = {"lean": 4}
-"""Parts of the parameters that are exchanged in turn, for presets that do not exchange all at once."""
+"""Number of fragments, for presets that sync one fragment at a time."""
 
 AT_FIRST = {"lean": (6, 1200)}
-"""Steps between two exchanges when training begins, and how many steps it takes until they are those of the table."""
+"""Initial period, and the step at which the period of the table is reached."""
 
 RECOMMENDED = "lean"
-"""What to begin with; :doc:`choosing` says why."""
+"""The preset to try first; :doc:`choosing` says why."""
 
 
 def seconds(
@@ -70,21 +70,21 @@ def seconds(
     bandwidth: float,
     latency: float,
 ) -> float:
-    """Estimate the seconds of a step.
+    """Estimate the step time in seconds.
 
     Args:
-        step: seconds of a step of one worker alone.
-        sent: bytes that a worker sends in a step.
-        messages: that wait for one another in an exchange.
-        every: steps between two exchanges.
-        hidden: steps of computation during which an exchange travels.
+        step: compute time of a step, in seconds.
+        sent: bytes that a worker sends per step.
+        messages: number of sequential messages in an exchange.
+        every: steps between exchanges.
+        hidden: steps of computation that overlap with an exchange.
         params: number of parameters.
-        workers: how many.
-        bandwidth: of each worker's link, in bits a second.
-        latency: seconds of a short message.
+        workers: number of workers.
+        bandwidth: bandwidth of each worker's link, in bits per second.
+        latency: latency of a short message, in seconds.
     """
-    waves = -(-params // 2**23)  # two buckets of 2**22 elements travel at a time
-    messages = waves * messages + (workers - 1) * (every > 1)  # workers that do not meet at every step wait to meet
+    waves = -(-params // 2**23)  # two buckets of 2**22 elements are in flight at a time
+    messages = waves * messages + (workers - 1) * (every > 1)  # a periodic sync adds a control all-gather
     return step + max(0.0, 8 * sent / bandwidth + (messages * latency - hidden * step) / every)
 
 
@@ -98,23 +98,22 @@ def plan(
     counted: Mapping[str, float] | None = None,
     at_first: bool = False,
 ) -> dict[str, dict[str, float]]:
-    """Estimate the seconds of a step, and the bytes that a worker sends in it, for each preset, the fastest first.
+    """Estimate each preset's step time and bytes sent per worker and step, fastest first.
 
-    The arguments are those of :func:`seconds`. Besides, ``sync_every`` is for presets that by default wait 12 steps or
-    more, ``counted`` has the bytes that a worker sends in a step, for presets of which they are known, and ``at_first``
-    asks for the steps with which training begins.
+    ``sync_every`` overrides default periods of 12 steps or more, ``counted`` overrides the bytes per step with measured
+    ones, and ``at_first`` uses the initial periods. See :func:`seconds` for the other arguments.
 
     Example:
         >>> plan(1e6, step=0.1, workers=2, bandwidth=32e6, latency=0)["slowmo"]
         {'step': 0.183..., 'sent': 333333.3...}
     """
     rows, link = {}, (params, workers, bandwidth, latency)
-    for name, (usual, exchange, payload) in TRAFFIC.items():
-        every = sync_every if sync_every and usual >= 12 else usual
+    for name, (default, exchange, payload) in TRAFFIC.items():
+        every = sync_every if sync_every and default >= 12 else default
         if at_first and name in AT_FIRST:
             every = min(every, AT_FIRST[name][0])
         messages, payloads = EXCHANGES[exchange](workers)
-        between = max(1, usual // PARTS[name]) if name in PARTS else every  # a part is sent as often in all phases
+        between = max(1, default // PARTS[name]) if name in PARTS else every  # the same in all stages
         sent = (counted or {}).get(name, payloads * payload * params / every)
         rows[name] = {"step": seconds(step, sent, messages, between, HIDDEN.get(name, 0), *link), "sent": sent}
     return dict(sorted(rows.items(), key=lambda row: row[1]["step"]))

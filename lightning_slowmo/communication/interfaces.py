@@ -1,4 +1,4 @@
-"""Which network interface gloo uses. By default it is that of the machine's own name."""
+"""Selects gloo's network interface. By default gloo uses the one that the hostname resolves to."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import struct
 from contextlib import suppress
 
 INTERFACE = "GLOO_SOCKET_IFNAME"
-"""Environment variable that gloo reads whenever a group is made."""
+"""Environment variable that gloo reads whenever a process group is created."""
 
 
 def address_of(interface: str) -> str | None:
@@ -22,12 +22,12 @@ def address_of(interface: str) -> str | None:
 
 
 def name_interface(main_address: str | None = None) -> None:
-    """Let gloo use the interface that leads to the first machine, where the machine's name would give the loopback.
+    """Point gloo at the interface that routes to the main node, if the hostname resolves to loopback.
 
-    Debian and Ubuntu write ``127.0.1.1`` beside a machine's name, and other machines cannot connect to that.
+    Debian and Ubuntu map the hostname to ``127.0.1.1``, which other nodes cannot connect to.
 
     Args:
-        main_address: of the first machine; None for the environment variable ``MASTER_ADDR``.
+        main_address: address of the main node. Default: the environment variable ``MASTER_ADDR``.
     """
     main_address = main_address or os.environ.get("MASTER_ADDR")
     if INTERFACE in os.environ or not main_address:
@@ -37,7 +37,7 @@ def name_interface(main_address: str | None = None) -> None:
             return
     with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as route:
         route.connect((main_address, 9))  # sends nothing
-        own = route.getsockname()[0]
+        local_address = route.getsockname()[0]
         for _, name in socket.if_nameindex():
-            if not own.startswith("127.") and address_of(name) == own:
+            if not local_address.startswith("127.") and address_of(name) == local_address:
                 os.environ[INTERFACE] = name

@@ -1,4 +1,4 @@
-"""Many workers in one process, which take turns: to compare algorithms without a cluster, and for tests."""
+"""Simulated workers: coroutines in one process, for comparing algorithms without a cluster and for tests."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 class SimulatedWorkers(Workers):
-    """One of several workers of this process; see :class:`Workers` for the methods."""
+    """A worker that runs as a coroutine in this process; see :class:`Workers` for the methods."""
 
     poll_seconds = 0.0
 
@@ -26,8 +26,8 @@ class SimulatedWorkers(Workers):
         self.rank, self.size, self.processes = rank, size, size
         self._called = called
 
-    def _everyones(self, message: Any, sent: int = 0, received: int = 0) -> list[Any]:
-        """Hand over a message and collect those of all workers, which have their turns before this returns."""
+    def _exchange(self, message: Any, sent: int = 0, received: int = 0) -> list[Any]:
+        """Yield to the other workers, and return the messages of all workers by rank."""
         self.sent += sent
         self.received += received
         if self.size == 1:  # also outside of together()
@@ -39,11 +39,11 @@ class SimulatedWorkers(Workers):
 
     def mean(self, x: Tensor) -> Callable[[], Tensor]:
         each = 2 * x.nbytes * (self.size - 1) // self.size
-        # In a list it is not copied, as x waits for the mean; detached, it stays this worker's while others have turns.
-        messages = self._everyones([self.weigh(x).detach()], each, each)
+        # The list avoids a copy, as x is unchanged until the result; detach() keeps the storage while replicas swap.
+        messages = self._exchange([self.weigh(x).detach()], each, each)
 
         def result() -> Tensor:
-            if len(messages) == self.size:  # the first to ask computes it for all
+            if len(messages) == self.size:  # the first worker to wait computes the shared result
                 total = messages[0][0].clone()
                 for (other,) in messages[1:]:
                     total += other
@@ -54,32 +54,32 @@ class SimulatedWorkers(Workers):
 
     def broadcast(self, x: Tensor) -> Callable[[], Tensor]:
         each = x.nbytes * (self.size - 1) // self.size
-        messages = self._everyones(x, each, each)
+        messages = self._exchange(x, each, each)
         return lambda: x.copy_(messages[0])
 
     def send(self, message: Tensor, to: Sequence[int], sources: Sequence[int]) -> Callable[[], list[Tensor]]:
-        messages = self._everyones(message, message.nbytes * len(to), message.nbytes * len(sources))
+        messages = self._exchange(message, message.nbytes * len(to), message.nbytes * len(sources))
         return lambda: [messages[peer].clone() for peer in sources]
 
     def all_to_all(self, messages: Tensor) -> Callable[[], Tensor]:
         each = messages[0].nbytes * (self.size - 1)
-        rows = self._everyones(messages, each, each)
+        rows = self._exchange(messages, each, each)
         return lambda: torch.stack([row[self.rank] for row in rows])
 
     def all_gather(self, message: Tensor) -> Callable[[], Tensor]:
         each = message.nbytes * (self.size - 1)
-        rows = self._everyones(message, each, each)
+        rows = self._exchange(message, each, each)
         return lambda: torch.stack(rows)
 
     gather_numbers = all_gather  # type: ignore[assignment]
 
     def gather_objects(self, value: Any) -> list[Any]:
-        return self._everyones(value)
+        return self._exchange(value)
 
     def defer(self, second_half: Callable[[], T]) -> Callable[[], T]:
-        """Begin it now: messages arrive at once, and no worker may take its turn in the middle of another's step."""
-        begun = second_half()
-        return lambda: begun
+        """Run the phase now: messages arrive instantly, and workers must not switch within a step."""
+        result = second_half()
+        return lambda: result
 
     def call(self, meeting: int | str, step: int) -> int:
         return self._called.setdefault(meeting, step)
@@ -89,29 +89,29 @@ class SimulatedWorkers(Workers):
 
 
 def simulated(size: int, timeout: timedelta = TIMEOUT) -> list[Workers]:
-    """Make workers of this process, by rank."""
+    """Create ``size`` simulated workers, ordered by rank."""
     called: dict[int | str, int] = {}
     return [SimulatedWorkers(rank, size, called, timeout) for rank in range(size)]
 
 
 def together(workers: Sequence[Workers], function: Callable[[Workers], T]) -> list[T]:
-    """Run a function for each worker, as processes would: ``together(Workers.simulated(32), train)``.
+    """Run a function on every simulated worker: ``together(Workers.simulated(32), train)``.
 
     Args:
-        workers: from :meth:`Workers.simulated`.
-        function: what each worker does, given its :class:`Workers`.
+        workers: the result of :meth:`Workers.simulated`.
+        function: the code of a worker, called with its :class:`Workers`.
 
     Returns:
-        What the function returned, by rank.
+        The return values, by rank.
 
     Raises:
-        SyncError: if a worker waits for one that has ended.
+        SyncError: if a worker waits for a worker that has already returned.
     """
     return take_turns([lambda each=each: function(each) for each in workers])  # type: ignore[misc]
 
 
 def modes() -> Callable[[], None]:
-    """Return a function that restores the present modes of torch, which contexts of each worker may change."""
+    """Return a function that restores torch's current grad mode and default dtype, which workers may change."""
     grad, dtype = torch.is_grad_enabled(), torch.get_default_dtype()
 
     def restore() -> None:
@@ -124,26 +124,26 @@ def modes() -> Callable[[], None]:
 def take_turns(
     functions: Sequence[Callable[[], T]], replicas: Sequence[AbstractContextManager[Any]] | None = None
 ) -> list[T]:
-    """Run a function for each worker: until it needs messages of the others, then that of the next one.
+    """Run one function per worker round-robin, switching workers at each collective.
 
     Args:
-        functions: by rank.
-        replicas: contexts in which each worker has its turns.
+        functions: the code of each worker, by rank.
+        replicas: per-worker contexts, entered whenever that worker runs.
     """
-    turns = [greenlet(lambda _, function=function: function()) for function in functions]
-    contexts: Sequence[AbstractContextManager[Any]] = replicas or [nullcontext()] * len(turns)
+    coroutines = [greenlet(lambda _, function=function: function()) for function in functions]
+    contexts: Sequence[AbstractContextManager[Any]] = replicas or [nullcontext()] * len(coroutines)
     restore = modes()
-    answers: list[Any] = []
+    messages: list[Any] = []
     while True:
-        given = []
-        for turn, context in zip(turns, contexts, strict=True):
+        yielded = []
+        for coroutine, context in zip(coroutines, contexts, strict=True):
             with context:
                 restore()
-                given.append(turn.switch(answers))
+                yielded.append(coroutine.switch(messages))
         restore()
-        ended = [turn.dead for turn in turns]
+        ended = [coroutine.dead for coroutine in coroutines]
         if all(ended):
-            return given
+            return yielded
         if any(ended):
             raise SyncError(f"Worker {ended.index(False)} waits for worker {ended.index(True)}, which has ended.")
-        answers = given
+        messages = yielded

@@ -15,7 +15,7 @@ from lightning_slowmo.quantities import address as host_and_port
 
 
 class Elastic(Workers):
-    """Workers that come and go, for local steps with exact means: LocalSGD, SlowMo, BMUF and DiLoCo.
+    """Fault-tolerant elastic workers, for algorithms that average after local steps, with or without compression.
 
     Every worker is started by itself, at any time, as if it were alone. One that comes late waits for the next sync,
     and gets weights, slow state and the optimizer's state from a worker that has trained longest. Processes that

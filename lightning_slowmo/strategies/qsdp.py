@@ -24,7 +24,9 @@ from lightning_slowmo.checks import check_integer
 from lightning_slowmo.communication.buckets import precise
 from lightning_slowmo.communication.packing import pack, packed_bytes, unpack
 from lightning_slowmo.communication.workers import all_gather
-from lightning_slowmo.compression import QSGD, Compressor, Layout, _exact, _flat, _row_counts, _rows, seeded_generator
+from lightning_slowmo.compression import QSGD, Compressor, Layout, seeded_generator
+from lightning_slowmo.compression.base import compute_dtype
+from lightning_slowmo.compression.segments import from_rows, row_counts, to_rows
 
 
 @dataclass(frozen=True)
@@ -44,22 +46,22 @@ class ShiftedGrid(Compressor):
     bucket: int = 1024
 
     def _layout(self, segments: Sequence[int], dtype: torch.dtype) -> Layout:
-        scales = (_exact(dtype), sum(_row_counts(segments, self.bucket)))
+        scales = (compute_dtype(dtype), sum(row_counts(segments, self.bucket)))
         return [scales, scales, (torch.uint8, packed_bytes(sum(segments), self.bits))]
 
     def _encode(self, x: Tensor, segments: Sequence[int], seed: int | None) -> Sequence[Tensor]:
-        w, last = _rows(x, segments, self.bucket), 2**self.bits - 1
-        low = _rows(x, segments, self.bucket, fill=torch.inf).amin(1, keepdim=True)
-        high = _rows(x, segments, self.bucket, fill=-torch.inf).amax(1, keepdim=True)
+        w, last = to_rows(x, segments, self.bucket), 2**self.bits - 1
+        low = to_rows(x, segments, self.bucket, fill=torch.inf).amin(1, keepdim=True)
+        high = to_rows(x, segments, self.bucket, fill=-torch.inf).amax(1, keepdim=True)
         d = (high - low) / last
         r = (w.view(torch.int32).sum(1, keepdim=True) * 2654435761 % 2**24) / 2**24 - 0.5
         codes = ((w - low) / d.clamp(min=torch.finfo(x.dtype).tiny) - r).round().clamp(0, last)
-        return (low + d * r)[:, 0], d[:, 0], pack(_flat(codes, segments).int(), self.bits)
+        return (low + d * r)[:, 0], d[:, 0], pack(from_rows(codes, segments).int(), self.bits)
 
     def _decode(self, parts: Sequence[Tensor], segments: Sequence[int]) -> Tensor:
         first, d, packed = parts
-        codes = _rows(unpack(packed, sum(segments), self.bits), segments, self.bucket)
-        return _flat(codes * d[:, None] + first[:, None], segments)
+        codes = to_rows(unpack(packed, sum(segments), self.bits), segments, self.bucket)
+        return from_rows(codes * d[:, None] + first[:, None], segments)
 
 
 @dataclass(frozen=True)

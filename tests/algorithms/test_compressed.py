@@ -429,7 +429,7 @@ def test_numbers_that_are_not_finite_end_training_or_are_left_out_but_never_spre
         (lambda: Threshold(-1.0), "initial must be"),
         (
             lambda: SQuARM(compressor=QSGD(2)).bind(PLAIN([torch.nn.Parameter(torch.ones(300))]), Workers()),
-            "loses more than it tells",
+            "is not contractive",
         ),
     ],
 )

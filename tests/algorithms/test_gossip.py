@@ -192,7 +192,7 @@ def test_a_configuration_is_a_value():
     [
         ({"topology": "circle"}, "unknown topology 'circle'"),
         ({"topology": [[0.5, 0.5], [0.1, 0.5]]}, "columns that sum to one"),
-        ({"mixing": "equal"}, "mixing must be 'uniform' or 'metropolis'"),
+        ({"mixing": "equal"}, "mixing must be one of uniform, metropolis"),
         ({"overlap": -1}, "overlap must be an integer of at least 0, got -1"),
         ({"overlap": 0.5}, "overlap must be an integer"),
         ({"order": "combine"}, "order must be one of adapt_then_combine, combine_while_adapt, got 'combine'"),

@@ -9,11 +9,11 @@ import torch
 
 from lightning_slowmo import PRESETS, DiLoCo, IsoLoCo, local_steps
 from lightning_slowmo.algorithms.iso_loco import (
-    equalize,
-    equalized,
-    equalized_in_parts,
     moved_as_far,
     newton_schulz,
+    orthogonalize_gradients,
+    orthogonalized,
+    orthogonalized_blocks,
     polar,
 )
 from lightning_slowmo.algorithms.optimizer_probes import proportional
@@ -117,17 +117,17 @@ def test_what_makes_twice_the_step_of_twice_the_gradient():
 def test_directions_in_which_nothing_moved_stay_small(shape):
     generator = torch.Generator().manual_seed(0)
     left, right = torch.randn(shape[0], 3, generator=generator), torch.randn(3, 40 if shape[0] == 8 else 8)
-    found = equalized((left @ right).view(shape)).flatten(1)
+    found = orthogonalized((left @ right).view(shape)).flatten(1)
     s = torch.linalg.svdvals(found)
     torch.testing.assert_close(s[:3], s[:1].expand(3), rtol=1e-3, atol=0)
     assert s[3] < 1e-3 * s[0]
-    assert not equalized(torch.zeros(shape)).any()
+    assert not orthogonalized(torch.zeros(shape)).any()
 
 
 def test_many_rows_are_equalized_in_parts_of_about_equal_length():
     rows = torch.randn(300, 150, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     expected = np.concatenate([svd(part) for part in np.split(rows.numpy(), 3)])
-    torch.testing.assert_close(equalized_in_parts(rows), torch.tensor(expected))
+    torch.testing.assert_close(orthogonalized_blocks(rows), torch.tensor(expected))
 
 
 def test_rows_move_as_far_as_the_workers_that_moved_them():
@@ -190,7 +190,7 @@ def test_a_loop_under_autocast_computes_the_outer_step_in_full_precision():
     for enabled in (False, True):
         parameters[0].grad, parameters[1].grad = gradient.clone(), torch.zeros(3, 0)
         with torch.autocast("cpu", torch.bfloat16, enabled=enabled):
-            equalize(torch.optim.SGD(parameters))
+            orthogonalize_gradients(torch.optim.SGD(parameters))
         found.append(parameters[0].grad)
     assert torch.equal(*found)
     assert not torch.equal(found[0], gradient)

@@ -106,10 +106,10 @@ def test_the_quantizer_is_that_of_the_listing_and_takes_few_bytes():
         (lambda: SparseLoCo(error_decay=1.1), r"error_decay must be a number in \[0, 1\], got 1.1"),
         (lambda: SparseLoCo(outer_lr=-1.0), "outer_lr must be a finite number"),
         (lambda: SparseLoCo(compressor=0.1), "compressor must be a compressor"),
-        (lambda: Bins(0), "bits is 0; allowed: 1 to 8"),
-        (lambda: Bins(reach=0.0), "reach is 0.0; allowed: numbers above 0"),
-        (lambda: ChunkedTopK(k=0), "k is 0"),
-        (lambda: ChunkedTopK(chunk=0), "chunk is 0"),
+        (lambda: Bins(0), "bits must be an integer from 1 to 8, got 0"),
+        (lambda: Bins(reach=0.0), "reach must be a number above 0, got 0.0"),
+        (lambda: ChunkedTopK(k=0), "k must be at least 1"),
+        (lambda: ChunkedTopK(chunk=0), "chunk must be an integer from 1"),
     ],
 )
 def test_bad_settings_are_refused(make, message):

@@ -231,7 +231,7 @@ BAD = [
     *[(kind, {"sync_every": 6, "fragments": 4}, "fragments must divide sync_every, which is 6") for kind in FAMILIES],
     (DiLoCo, {"sync_every": Stages({0: 6, 9: 8}), "fragments": 2}, r"which is 8, and .* as \[4, 8\] do, got 2"),
     *[
-        (SlowMo, arguments, "go with plain local steps and an exact average only")
+        (SlowMo, arguments, "need plain local steps and an exact average")
         for arguments in (
             {"base": Gossip(), "overlap": 1},
             {"base": AllReduce(), "fragments": 2},

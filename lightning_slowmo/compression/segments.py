@@ -1,0 +1,46 @@
+"""Helpers for a flat vector that consists of segments, one per tensor."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import lru_cache
+from itertools import accumulate
+
+import torch
+from torch import Tensor
+
+
+def slice_segments(segments: Sequence[int], start: int, stop: int) -> tuple[int, ...]:
+    """Return the non-empty segment lengths of ``vector[start:stop]``.
+
+    Example:
+        >>> slice_segments((3, 0, 5), 2, 6)
+        (1, 3)
+    """
+    ends = accumulate(segments)
+    cut = (min(end, stop) - max(end - length, start) for length, end in zip(segments, ends, strict=True))
+    return tuple(length for length in cut if length > 0)
+
+
+def row_counts(segments: Sequence[int], width: int) -> list[int]:
+    """Return the number of rows that :func:`to_rows` makes of each segment."""
+    return [-(-length // width) for length in segments]
+
+
+@lru_cache
+def row_lengths(segments: tuple[int, ...], width: int) -> Tensor:
+    """Return the number of elements in each row of :func:`to_rows`, without padding."""
+    return torch.tensor([min(width, length - start) for length in segments for start in range(0, length, width)])
+
+
+def to_rows(x: Tensor, segments: Sequence[int], width: int, fill: float = 0) -> Tensor:
+    """Split every segment into rows of ``width`` elements, padding its last row with ``fill``."""
+    pad_lengths = [-length % width for length in segments]
+    padding = x.new_full((sum(pad_lengths),), fill).split(pad_lengths)
+    pairs = zip(x.split(list(segments)), padding, strict=True)
+    return torch.cat([part for pair in pairs for part in pair]).view(-1, width)
+
+
+def from_rows(rows: Tensor, segments: Sequence[int]) -> Tensor:
+    """Invert :func:`to_rows`."""
+    return torch.cat(rows.view(-1).split([part for d in segments for part in (d, -d % rows.shape[1])])[::2])
