@@ -144,7 +144,7 @@ class Watch(L.Callback):
 
     def on_train_batch_end(self, trainer: L.Trainer, *_: Any) -> None:
         """Stop the clock."""
-        self.seconds[trainer.strategy._met].append(time.perf_counter() - self.began)  # type: ignore[attr-defined]
+        self.seconds[trainer.strategy._synced].append(time.perf_counter() - self.began)  # type: ignore[attr-defined]
 
     @property
     def step(self) -> float:

@@ -134,7 +134,7 @@ def advice(chosen: Algorithm, hyperparameters: list[str], known: list[str], name
         if is_dataclass(type(inner)) and name in {field.name for field in fields(inner)}:
             return f"It belongs to the {part}: {part}={replace(inner, **{name: value})!r}."
     if "ddp_kwargs" in known and name in inspect.signature(DistributedDataParallel).parameters:
-        return f"It is an option of DDP inside nodes: workers_per_node='all', ddp_kwargs={{{name!r}: {value!r}}}."
+        return f"It is an option of DDP inside nodes: processes_per_worker='all', ddp_kwargs={{{name!r}: {value!r}}}."
     if name in inspect.signature(Trainer).parameters.keys() - {"strategy"}:
         return f"It belongs beside the strategy: Trainer(strategy=..., {name}={value!r})."
     if suggestion := nearest(name, [*known, *hyperparameters]):

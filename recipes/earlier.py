@@ -27,3 +27,16 @@ def without_gone(command: Callable[[], Any]) -> Callable[[], Any]:
         return command()
 
     return run
+
+
+def rename_deprecated(strategy: dict[str, Any]) -> None:
+    """Move ``workers_per_node`` to ``processes_per_worker`` in a resolved strategy configuration."""
+    current = strategy.get("processes_per_worker")
+    if (value := strategy.pop("workers_per_node", current)) != current:
+        print("strategy.workers_per_node is deprecated. Use strategy.processes_per_worker.", file=sys.stderr)
+        strategy["processes_per_worker"] = value
+
+
+def with_current_names(settings: dict[str, Any]) -> dict[str, Any]:
+    """Return the flat settings of a saved run with deprecated keys renamed."""
+    return {key.replace(".workers_per_node", ".processes_per_worker"): value for key, value in settings.items()}

@@ -31,8 +31,8 @@ def share_out(config: dict[str, Any]) -> None:
         shares = trainer["num_nodes"] * number_of(trainer["devices"]) * parts
     else:  # machines of one's own: each process does what one of the paper's does
         shares = machines.get("num_nodes", 1) * machines.get("devices", 1)
-        if trainer["num_nodes"] == 1 and strategy.get("workers_per_node") == "all":
-            strategy["workers_per_node"] = None  # each process is a worker: else one would be all of them
+        if trainer["num_nodes"] == 1 and strategy.get("processes_per_worker") == "all":
+            strategy["processes_per_worker"] = None  # each process is a worker: else one would be all of them
     for name in SHARED:
         if "batch" in machines and config["data"].get(name) == "auto":
             config["data"][name], rest = divmod(machines["batch"], shares)
@@ -68,5 +68,5 @@ def _make_workers(machines: dict[str, Any], trainer: dict[str, Any], strategy: d
             "each process is a worker, and needs a learning rate that fits."
         )
     papers_own = (nodes, devices) == (machines.get("num_nodes"), machines.get("devices"))
-    if "workers_per_node" in strategy and not papers_own:
-        strategy["workers_per_node"] = None if each == 1 else "all" if each == devices else each
+    if "processes_per_worker" in strategy and not papers_own:
+        strategy["processes_per_worker"] = None if each == 1 else "all" if each == devices else each

@@ -71,5 +71,5 @@ def together(settings: Mapping[str, Any], workers: int) -> int:
 
 def _processes_of_one(settings: Mapping[str, Any]) -> int:
     """How many processes make up a worker."""
-    number = settings.get("strategy.workers_per_node", 1)
+    number = settings.get("strategy.processes_per_worker", 1)
     return settings["trainer.devices"] if number == "all" else number

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Literal, get_type_hints
 
 from recipes.config import check_value
+from recipes.earlier import with_current_names
 from recipes.lines import read_json
 
 FILE = "result.json"
@@ -50,7 +51,7 @@ def settings(config: Mapping[str, Any]) -> dict[str, Any]:
         Values by their place, such as ``optimizer.lr``; without null, as options that come later are null at first.
     """
     folder = config["run"]["folder"]
-    found = {key: value for group in GROUPS for key, value in _settings(group, config[group])}
+    found = with_current_names(dict(entry for group in GROUPS for entry in _settings(group, config[group])))
     return {key: value.replace(folder, ".") if isinstance(value, str) else value for key, value in found.items()}
 
 
@@ -167,6 +168,7 @@ class Record:
                 check_value(name, values[name], known[name])
             if values.get("settings"):  # older versions recorded some of these
                 values["settings"] = {key: value for key, value in values["settings"].items() if key not in IRRELEVANT}
+                values["settings"] = with_current_names(values["settings"])
             return cls(**{name: value for name, value in values.items() if name in known})
         except (AttributeError, TypeError, ValueError) as error:
             raise ValueError(f"{path} is not the record of a run: {error}.") from None

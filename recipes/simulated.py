@@ -6,6 +6,7 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
+from recipes.earlier import rename_deprecated
 from recipes.machines import number_of, share_out
 
 TAKEN = ("algorithm", "on_nonfinite", "offload_slow_state", "log_syncs")
@@ -34,8 +35,8 @@ def simulated(config: DictConfig) -> DictConfig:
     workers = trainer.pop("workers")
     if workers == "auto":
         workers = machines.get("workers") or machines["num_nodes"] * number_of(machines["devices"])
-    if strategy.get("workers_per_node") and "workers" not in machines:  # else one takes what its processes would
-        raise ValueError("strategy.workers_per_node needs processes, and trainer=simulated has one. Leave it out.")
+    if strategy.get("processes_per_worker") and "workers" not in machines:  # else one takes what its processes would
+        raise ValueError("strategy.processes_per_worker needs processes, and trainer=simulated has one. Leave it out.")
     if "tensor_parallel_size" in strategy:
         raise ValueError("Workers of several processes cannot be simulated in one: take strategy=slowmo.")
     taken = {name: strategy[name] for name in TAKEN if name in strategy}
@@ -55,5 +56,6 @@ def resolved(config: DictConfig) -> DictConfig:
         ValueError: as :func:`simulated` and :func:`recipes.machines.share_out`.
     """
     plain: Any = OmegaConf.to_container(config, resolve=True)
+    rename_deprecated(plain["strategy"])
     share_out(plain)
     return simulated(DictConfig(plain))

@@ -59,17 +59,17 @@ def main(config: DictConfig) -> float | None:
     with without_a_trace():
         check_choice(config, HydraConfig.get())
         configuration.check_names(config)
-        asked, config = config.strategy.get("workers_per_node"), resolved(config)
+        asked, config = config.strategy.get("workers_per_node"), resolved(config)  # is set under either name
         config.run.options = options(HydraConfig.get())
         configuration.check(config)
-    if asked and not config.paper and not config.strategy.workers_per_node:
-        print("On one machine each process is a worker: strategy.workers_per_node=all would make one of them all.")
+    if asked and not config.paper and not config.strategy.processes_per_worker:
+        print("On one machine each process is a worker: strategy.processes_per_worker=all would make one of them all.")
     if started_outside():
         record = job.run(config)
         return record.value if record is not None else None
     with without_a_trace():
         processes = processes_of(config.trainer)
-        workers = config.strategy.get("workers") or processes // (config.strategy.get("workers_per_node") or 1)
+        workers = config.strategy.get("workers") or processes // (config.strategy.get("processes_per_worker") or 1)
         plain: Any = OmegaConf.to_container(config)
         if config.paper and (other := departures(config.run.experiment, settings(plain), workers, config.run.options)):
             print(f"This run is not the paper's: {', '.join(other)}. It may need another learning rate.")

@@ -1,1 +1,1 @@
-"""What earlier versions offered and saved, where today's code does not know it any more."""
+"""Backward compatibility: deprecated names and arguments, and the migration of older checkpoints."""

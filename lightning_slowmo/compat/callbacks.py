@@ -1,4 +1,4 @@
-"""The callbacks of 0.2, for either Lightning."""
+"""The deprecated callbacks of 0.2, for ``lightning`` and ``pytorch_lightning``."""
 
 from __future__ import annotations
 
@@ -9,26 +9,26 @@ from lightning_slowmo.compat.deprecated import deprecated
 
 
 def callbacks(package: ModuleType) -> dict[str, type]:
-    """Make the callbacks for ``lightning.pytorch`` or ``pytorch_lightning``."""
+    """Return the callback classes for ``lightning.pytorch`` or ``pytorch_lightning``, by name."""
 
     class EMAAtSync(package.callbacks.EMAWeightAveraging):  # type: ignore[name-defined]
-        """A moving average of the weights that is taken at syncs, when all workers hold the same."""
+        """An exponential moving average of the weights that is updated only when the workers are in sync."""
 
-        def on_train_batch_end(self, trainer: Any, *rest: Any, **named: Any) -> None:
-            """Take the weights into the average, unless workers differ."""
+        def on_train_batch_end(self, trainer: Any, *args: Any, **kwargs: Any) -> None:
+            """Update the moving average if all workers have the same weights."""
             engine = getattr(trainer.strategy, "engine", None)
             if engine is None or all(runtime.equal for runtime in engine.runtimes):
-                super().on_train_batch_end(trainer, *rest, **named)
+                super().on_train_batch_end(trainer, *args, **kwargs)
 
     class PruneConsensus(package.callbacks.ModelPruning):  # type: ignore[name-defined]
-        """Pruning of the workers' mean, so that masks are equal on all workers."""
+        """Prunes the averaged model, so that all workers get the same masks."""
 
-        def __init__(self, *arguments: Any, **named: Any) -> None:
+        def __init__(self, *args: Any, **kwargs: Any) -> None:
             deprecated("PruneConsensus", "Prune on all workers inside `with trainer.strategy.consensus():`.")
-            super().__init__(*arguments, **named)
+            super().__init__(*args, **kwargs)
 
         def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
-            """Prune the mean."""
+            """Prune the averaged model."""
             with trainer.strategy.consensus():
                 super().on_train_epoch_end(trainer, pl_module)
 

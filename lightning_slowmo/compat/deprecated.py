@@ -1,4 +1,4 @@
-"""Tools for names, arguments and attributes of earlier versions: each says once what to write instead."""
+"""Helpers that define deprecated names, arguments and attributes. Each warns once and names its replacement."""
 
 from __future__ import annotations
 
@@ -10,90 +10,91 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import Any
 
-_told: set[str] = set()
+_warned: set[str] = set()
 
 
 def deprecated(old: str, new: str) -> None:
-    """Warn that a program uses something old.
+    """Emit a DeprecationWarning, once per process, at the user's line.
 
     Args:
-        old: what it has written.
-        new: a sentence that says what to write instead.
+        old: the deprecated name or call.
+        new: a sentence that names the replacement.
     """
-    if old in _told:
+    if old in _warned:
         return
-    _told.add(old)
+    _warned.add(old)
     level, frame = 1, sys._getframe()
     while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in ("lightning_slowmo", "importlib"):
         level, frame = level + 1, frame.f_back
-    warnings.warn(f"{old} is of an earlier version of lightning-slowmo. {new}", DeprecationWarning, stacklevel=level)
+    warnings.warn(f"{old} is deprecated. {new}", DeprecationWarning, stacklevel=level)
 
 
 def accept(
-    kind: Any, change: Callable[[list[Any], dict[str, Any]], None] | None = None, **gone: tuple[Any, Any, str]
+    cls: Any, upgrade: Callable[[list[Any], dict[str, Any]], None] | None = None, **removed: tuple[Any, Any, str | None]
 ) -> None:
-    """Let a class take arguments that it no longer has.
+    """Add deprecated keyword arguments to the constructor of a class and to its signature, which LightningCLI reads.
 
     Args:
-        kind: the class.
-        change: gets the arguments as they were given, by place and by name, and may change them.
-        gone: for each argument that has no effect any more its type, its default, and what to write instead.
+        cls: the class to patch.
+        upgrade: a function that edits the positional and keyword arguments in place before the constructor runs.
+        removed: the type, default and advice of each argument. The argument is dropped with that advice as a warning;
+            if the advice is None, it is left for ``upgrade`` to handle.
     """
-    make = kind.__init__
-    usual = inspect.signature(make)
+    original = cls.__init__
+    signature = inspect.signature(original)
 
-    @functools.wraps(make)
-    def __init__(self: Any, *places: Any, **names: Any) -> None:
-        for name, (_, default, advice) in gone.items():
-            if names.pop(name, default) not in (default, None):
-                deprecated(f"{kind.__name__}({name}=...)", advice)
-        arguments = list(places)
-        if change:
-            change(arguments, names)
-        make(self, *arguments, **names)
+    @functools.wraps(original)
+    def __init__(self: Any, *args: Any, **kwargs: Any) -> None:
+        for name, (_, default, advice) in removed.items():
+            if advice and kwargs.pop(name, default) not in (default, None):
+                deprecated(f"{cls.__name__}({name}=...)", advice)
+        arguments = list(args)
+        if upgrade:
+            upgrade(arguments, kwargs)
+        original(self, *arguments, **kwargs)
 
-    own = list(usual.parameters.values())
-    last = [own.pop()] if own[-1].kind is inspect.Parameter.VAR_KEYWORD else []
-    more = [
+    current = list(signature.parameters.values())
+    variadic = [current.pop()] if current[-1].kind is inspect.Parameter.VAR_KEYWORD else []
+    added = [
         inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=annotation)
-        for name, (annotation, default, _) in gone.items()
+        for name, (annotation, default, _) in removed.items()
     ]
-    by_kind = sorted([*more, *own], key=lambda parameter: parameter.kind)
-    __init__.__signature__ = usual.replace(parameters=[*by_kind, *last])  # type: ignore[attr-defined]
-    __init__.__annotations__ = {**make.__annotations__, **{name: kind for name, (kind, *_) in gone.items()}}
-    kind.__init__ = __init__
+    by_kind = sorted([*added, *current], key=lambda parameter: parameter.kind)
+    __init__.__signature__ = signature.replace(parameters=[*by_kind, *variadic])  # type: ignore[attr-defined]
+    __init__.__annotations__ = {**original.__annotations__, **{name: hint for name, (hint, *_) in removed.items()}}
+    cls.__init__ = __init__
 
 
 def renamed(owner: Any, **names: str) -> None:
-    """Let a class or module have some of its names under older ones, too."""
+    """Add silent aliases, given as ``old="new"``, for members of a class or module."""
     for old, new in names.items():
         setattr(owner, old, getattr(owner, new))
 
 
-def moved(kind: Any, **names: str) -> None:
+def moved(cls: Any, **names: str) -> None:
     """Add deprecated aliases, given as ``old="new"``, for instance attributes of a class."""
     for old, new in names.items():
-        attribute(kind, old, attrgetter(new), new, lambda each, value, new=new: setattr(each, new, value))  # type: ignore[misc]
+        attribute(cls, old, attrgetter(new), new, lambda self, value, new=new: setattr(self, new, value))  # type: ignore[misc]
 
 
 def attribute(
-    kind: Any, name: str, read: Callable[[Any], Any], new: str, write: Callable[[Any, Any], None] | None = None
+    cls: Any, name: str, read: Callable[[Any], Any], new: str, write: Callable[[Any, Any], None] | None = None
 ) -> None:
-    """Let objects of a class have an attribute that they no longer have.
+    """Add a deprecated property to a class.
 
     Args:
-        kind: the class.
-        name: of the attribute.
-        read: returns its value for an object.
-        new: what to use instead.
-        write: sets it, if programs may.
+        cls: the class to patch.
+        name: the name of the property.
+        read: the getter.
+        new: the replacement that the warning names.
+        write: the setter, or None for a read-only property.
     """
 
-    def told(function: Callable[..., Any]) -> Callable[..., Any]:
+    def warning(function: Callable[..., Any]) -> Callable[..., Any]:
         def use(*arguments: Any) -> Any:
-            deprecated(f"{kind.__name__}.{name}", f"Use {new}.")
+            deprecated(f"{cls.__name__}.{name}", f"Use {new}.")
             return function(*arguments)
 
         return use
 
-    setattr(kind, name, property(told(read), write and told(write)))
+    setattr(cls, name, property(warning(read), write and warning(write)))

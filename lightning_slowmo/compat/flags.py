@@ -1,26 +1,26 @@
-"""Flags of ``slowmo-plan`` that earlier versions had."""
+"""Deprecated flags of ``slowmo-plan``."""
 
 import argparse
 import sys
 from typing import Any
 
-GONE = {
+DEPRECATED = {
     "--bucket-cap-mb": "messages have one size",
     "--shards": "the plan is for whole models",
     "--qsdp": "the plan is for whole models",
 }
-"""Flags that have no effect any more, and why."""
+"""Flags that no longer have an effect, with the reason."""
 
 
-class Gone(argparse.Action):
-    """Takes a flag, and says that it has no effect."""
+class IgnoredFlag(argparse.Action):
+    """An argparse action that ignores its flag and prints a notice."""
 
     def __call__(self, parser: Any, namespace: Any, values: Any, flag: str | None = None) -> None:
-        """Say so."""
-        print(f"{flag} has no effect: {GONE[str(flag)]}.", file=sys.stderr)
+        """Print why the flag has no effect."""
+        print(f"{flag} has no effect: {DEPRECATED[str(flag)]}.", file=sys.stderr)
 
 
 def accept(parser: argparse.ArgumentParser) -> None:
-    """Let a command take these flags."""
-    for flag in GONE:
-        parser.add_argument(flag, action=Gone, help=argparse.SUPPRESS)
+    """Add the deprecated flags to a parser, hidden from its help."""
+    for flag in DEPRECATED:
+        parser.add_argument(flag, action=IgnoredFlag, help=argparse.SUPPRESS)

@@ -1,4 +1,4 @@
-"""Outer loops of one's own, as 0.2 had them: a subclass with a rule for tensors."""
+"""The deprecated interface of 0.2 for custom outer loops: a subclass with an update rule on tensors."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def multiply(a: Tensor, scale: float, *, out: Tensor | None = None) -> Tensor:
 
 
 class Rule(Optimizer):
-    """An outer optimizer that steps by the rule of an outer loop."""
+    """An outer optimizer that applies the ``rule`` of a :class:`RunningOuterLoop`."""
 
     def __init__(self, params: Iterable[Any], loop: Any) -> None:
         super().__init__(params, {})
@@ -39,7 +39,7 @@ class Rule(Optimizer):
 
     @torch.no_grad()
     def step(self, closure: None = None) -> None:  # type: ignore[override]
-        """Give the rule the last common point, the mean and the momentum of each parameter."""
+        """Call the rule with the global parameters, the workers' average and the momentum of each parameter."""
         for group, numbers in zip(self.param_groups, self.loop.scalars(None), strict=False):
             for x in group["params"]:
                 momentum = self.state[x].setdefault("momentum", torch.zeros_like(x))
@@ -49,16 +49,16 @@ class Rule(Optimizer):
 
 
 class RunningOuterLoop(OuterLoop):
-    """Local steps with an outer rule; subclasses have ``rule`` and ``scalars``.
+    """Local steps with a custom outer update; subclasses define ``rule`` and ``scalars``.
 
     Args:
-        base: local steps; others have no effect.
+        base: the result of ``local_steps(...)``; no other base is supported.
         sync_every: optimizer steps between outer steps, or a schedule.
-        buffers: what becomes of the optimizer's own buffers at an outer step.
-        optimizer: the user's own.
-        workers: who takes part.
+        buffers: what happens to the inner optimizer's state at an outer step.
+        optimizer: the inner optimizer.
+        workers: the workers that train together.
         average: whether parameters are averaged before the outer step.
-        counted: has no effect.
+        counted: ignored.
     """
 
     def __init__(

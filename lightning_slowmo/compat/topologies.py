@@ -1,4 +1,4 @@
-"""What topologies could do in 0.2 beyond today's."""
+"""Functions and properties of topologies that were removed after 0.2."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from lightning_slowmo.topology import Exchange, Rounds
 
 
 class Traffic(NamedTuple):
-    """How many messages a worker sends in a step: the busiest in its busiest one, and on average."""
+    """Messages that a worker sends per step: the maximum over workers and steps, and the mean."""
 
     max: int
     mean: float
 
 
 def matrices(schedule: Rounds) -> list[np.ndarray]:
-    """Return the mixing matrices of a period; one where they are random."""
+    """Return the mixing matrices of one period, or a single one for a random topology."""
     return [schedule.weights(step) for step in range(schedule.period or 1)]
 
 
 def traffic(schedule: Rounds) -> Traffic:
-    """Count the messages of a step."""
+    """Count the messages per worker and step."""
     sent = np.array([np.count_nonzero(matrix, axis=0) - 1 for matrix in matrices(schedule)])
     return Traffic(int(sent.max()), float(sent.mean()))
 
@@ -37,17 +37,17 @@ def consensus_rate(schedule: Rounds) -> float:
     n = len(parts[0])
     if n == 1:
         return 0.0
-    if schedule.period is None:  # of the root of the expected squared distance
+    if schedule.period is None:  # the rate of the root-mean-square distance
         return math.sqrt(1 - (n // 2) / (n - 1))
     second = np.sort(np.abs(np.linalg.eigvals(reduce(lambda done, matrix: matrix @ done, parts))))[-2]
     return float(second ** (1 / len(parts))) if second > 1e-7 else 0.0
 
 
 def validate(exchanges: Sequence[Exchange]) -> None:
-    """Check a step from both ends.
+    """Check that the senders and receivers of one gossip step agree.
 
     Raises:
-        ValueError: if a worker awaits another share than is sent, or its shares do not sum to one.
+        ValueError: if a worker expects a different weight than is sent, or its weights do not sum to one.
     """
     sent = {(rank, peer): weight for rank, exchange in enumerate(exchanges) for peer, weight in exchange.sends}
     awaited = {(peer, rank): weight for rank, exchange in enumerate(exchanges) for peer, weight in exchange.receives}
@@ -86,7 +86,7 @@ def draw(graph: Any, workers: int, *, steps: int | None = None, figure: Any = No
 
 
 def add() -> None:
-    """Add all this to today's module."""
+    """Add these functions and properties to :mod:`lightning_slowmo.topology`."""
     kinds = {
         "Named": lambda name, mixing="uniform": topology.make(name, mixing),
         "RandomMatching": lambda seed=0: topology.make("random_matching", seed=seed),

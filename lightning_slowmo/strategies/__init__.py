@@ -1,1 +1,1 @@
-"""Where the engine runs: in the Trainer, over shards, simulated, and in other loops."""
+"""Integrations of the engine: Lightning's Trainer, sharded models, simulated workers, and other training loops."""

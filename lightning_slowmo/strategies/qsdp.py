@@ -1,4 +1,4 @@
-"""QSDP: rounded weights and gradients in the messages of FSDP2.
+"""QSDP: quantized weights and gradients in the collectives of FSDP2.
 
 Markov, Vladu, Guo, Alistarh, "Quantized Distributed Training of Large Models with Convergence Guarantees", ICML 2023,
 https://arxiv.org/abs/2302.02390.
@@ -66,14 +66,14 @@ class ShiftedGrid(Compressor):
 
 @dataclass(frozen=True)
 class QSDP:
-    """Rounds what modules send that ``torch.distributed.fsdp.fully_shard`` has sharded.
+    """Quantizes the all-gathers and reduce-scatters of modules sharded by ``torch.distributed.fsdp.fully_shard``.
 
     Args:
         weight_bits: bits for a weight, 1 to 16, see :class:`ShiftedGrid`; None sends weights as they are.
         gradient_bits: bits for an element of a gradient, 2 to 16, rounded at random without bias, see
             :class:`~lightning_slowmo.compression.QSGD`; None sends gradients as they are.
         bucket: elements of a parameter that share a scale.
-        seed: of the random rounding of gradients.
+        seed: seed of the stochastic rounding of gradients.
 
     Raises:
         ValueError: if an argument is out of its range.
@@ -99,10 +99,10 @@ class QSDP:
         check_integer("bucket", self.bucket)
 
     def apply(self, model: Module) -> torch.Generator:
-        """Round the messages of all ``fully_shard`` modules in a model. All ranks must call this.
+        """Collective: quantize the communication of all ``fully_shard`` modules in a model.
 
         Returns:
-            The source of the random rounding. Save its state for an exact resume.
+            The generator of the stochastic rounding. Save its state for an exact resume.
 
         Raises:
             ValueError: if there is no such module.
@@ -111,7 +111,7 @@ class QSDP:
         groups = {module: module._get_fsdp_state()._fsdp_param_group for module in modules}
         groups = {module: group for module, group in groups.items() if group}  # others have no parameters of their own
         if not groups:
-            raise ValueError(f"{type(model).__name__} has no fully_shard module, whose messages QSDP could round.")
+            raise ValueError(f"{type(model).__name__} has no fully_shard module, so QSDP has nothing to quantize.")
         generator = seeded_generator(self.seed, next(iter(groups.values())).mesh_info.shard_mesh_rank)
         for module, group in groups.items():
             shards = [(p.padded_sharded_param_size.numel(), p.sharded_param.dim() > 1) for p in group.fsdp_params]
@@ -124,12 +124,12 @@ class QSDP:
 
 
 class Message:
-    """What a ``fully_shard`` module sends about the shards of its parameters.
+    """Encodes and decodes the parameter shards that a ``fully_shard`` module sends.
 
     Args:
-        compressor: rounds them.
-        shards: length of each, and whether it is rounded. As in the paper, norms and biases are not.
-        generator: of the compressor's randomness.
+        compressor: the quantizer.
+        shards: length of each shard, and whether it is quantized. As in the paper, norms and biases are not.
+        generator: source of the compressor's randomness.
     """
 
     def __init__(
@@ -138,60 +138,60 @@ class Message:
         self.compressor, self.shards, self.generator = compressor, shards, generator
 
     def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
-        """Return memory for FSDP2, which asks for it here."""
+        """Allocate a communication buffer; FSDP2 requires this method."""
         return torch.empty(*size, dtype=dtype, device=device)
 
     def encode(self, x: Tensor) -> Tensor:
-        """Return the message about one rank's shards."""
-        rounded, exact = self._parts(x)
-        payload = self.compressor.compress(torch.cat(rounded), [len(part) for part in rounded], self.generator)
+        """Return the message for one rank's shards."""
+        quantized, exact = self._parts(x)
+        payload = self.compressor.compress(torch.cat(quantized), [len(part) for part in quantized], self.generator)
         return torch.cat([payload, torch.cat(exact).view(torch.uint8)])
 
     def decode(self, message: Tensor, out: Tensor) -> Tensor:
-        """Write what a message says to ``out``, and return it."""
-        rounded, exact = self._parts(out)
-        lengths = [len(part) for part in rounded]
+        """Decode a message into ``out``, and return ``out``."""
+        quantized, exact = self._parts(out)
+        lengths = [len(part) for part in quantized]
         size = self.compressor.payload_bytes(lengths, out.dtype)
         values = self.compressor.decompress(message[:size], lengths, out.dtype)
-        torch._foreach_copy_(rounded, values.split(lengths))
+        torch._foreach_copy_(quantized, values.split(lengths))
         torch._foreach_copy_(exact, message[size:].clone().view(out.dtype).split([len(part) for part in exact]))
         return out
 
     def _parts(self, x: Tensor) -> tuple[list[Tensor], list[Tensor]]:
-        """Return the shards that are rounded, and the others."""
-        lengths, rounded = zip(*self.shards, strict=True)
+        """Split a flat vector into the shards that are quantized and the shards that are sent exactly."""
+        lengths, quantized = zip(*self.shards, strict=True)
         if sum(lengths) != len(x):  # some parameters have no gradient, and FSDP2 does not say which
             return [x], [x[:0]]
         parts = x.split(lengths)
-        return [x[:0], *compress(parts, rounded)], [x[:0], *compress(parts, map(not_, rounded))]
+        return [x[:0], *compress(parts, quantized)], [x[:0], *compress(parts, map(not_, quantized))]
 
 
 class AllGather(Message):
-    """Collects weights."""
+    """A quantized all-gather of weights."""
 
     def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, async_op: bool = False) -> None:
-        """Fill the output with the rounded shards of all ranks; that of a single rank is there already."""
+        """Fill the output with the quantized shards of all ranks. With one rank, it is already filled."""
         if group.size() == 1:
             return
-        own = self.encode(input_tensor)
-        arrived = own.new_empty(group.size() * len(own))
-        all_gather(arrived, own, group=group)
-        for message, shard in zip(arrived.split(len(own)), output_tensor.chunk(group.size()), strict=True):
+        sent = self.encode(input_tensor)
+        received = sent.new_empty(group.size() * len(sent))
+        all_gather(received, sent, group=group)
+        for message, shard in zip(received.split(len(sent)), output_tensor.chunk(group.size()), strict=True):
             self.decode(message, shard)
 
 
 class ReduceScatter(Message):
-    """Adds up gradients."""
+    """A quantized reduce-scatter of gradients."""
 
     def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, op: Any, **_: Any) -> None:
-        """Fill the output with the sum or mean of all ranks' gradients of this rank's shards; its own are exact."""
+        """Fill the output with the sum or mean of all ranks' gradients for this rank's shards; its own is exact."""
         if op not in (dist.ReduceOp.SUM, dist.ReduceOp.AVG):
-            raise ValueError(f"QSDP takes sums and means of gradients, not {op}: leave set_gradient_divide_factor out.")
+            raise ValueError(f"QSDP supports only SUM and AVG, not {op}: remove set_gradient_divide_factor.")
         shards, rank = input_tensor.chunk(group.size()), group.rank()
-        leaving = torch.stack([self.encode(shard) for shard in shards])
-        arriving = torch.empty_like(leaving)
-        dist.all_to_all_single(arriving, leaving, group=group)
+        sent = torch.stack([self.encode(shard) for shard in shards])
+        received = torch.empty_like(sent)
+        dist.all_to_all_single(received, sent, group=group)
         total = shards[rank].to(precise(input_tensor.dtype), copy=True)
-        for message in (*arriving[:rank], *arriving[rank + 1 :]):
+        for message in (*received[:rank], *received[rank + 1 :]):
             total += self.decode(message, torch.empty_like(output_tensor))
         output_tensor.copy_(total / group.size() if op == dist.ReduceOp.AVG else total)

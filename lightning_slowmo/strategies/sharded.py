@@ -1,7 +1,7 @@
 """``Trainer(strategy="slowmo_fsdp")``: FSDP2 and tensor parallelism inside a worker, an algorithm between workers.
 
-Process k of a worker has the same shards as process k of the others, and meets these alone. So slow state is sharded as
-the parameters are.
+Process k of each worker holds the same shards, and syncs only with process k of the other workers. Slow state is
+therefore sharded like the parameters.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ from lightning_slowmo.strategies.qsdp import QSDP
 
 
 def for_shards(algorithm: Algorithm | str) -> Algorithm:
-    """Return the configuration of an algorithm that goes with shards.
+    """Return the configuration of an algorithm, after checking that it supports sharded parameters.
 
     Raises:
-        ValueError: if it does not.
+        ValueError: if it needs whole tensors.
     """
     chosen = configuration(algorithm)
     for part in (chosen, *(getattr(chosen, name, None) for name in ("base", "compressor"))):
@@ -47,11 +47,11 @@ def for_shards(algorithm: Algorithm | str) -> Algorithm:
 
 
 class ShardedEngine(Engine):
-    """Keeps all slow state with the shards that it belongs to.
+    """An engine whose slow state is sharded like the parameters, and so saved per process.
 
     Args:
         setting: as for :class:`Engine`.
-        qsdp: how messages inside a worker are rounded.
+        qsdp: the quantization of FSDP2's collectives inside a worker.
         options: as for :class:`Engine`.
     """
 
@@ -63,7 +63,7 @@ class ShardedEngine(Engine):
             self.noise = replace(qsdp, seed=qsdp.seed + (own << 32)).apply(self.averaged_model.module)
 
     def shared_state(self) -> dict[str, Any]:
-        """Return nothing: no process has all of it."""
+        """Return an empty state: no process holds all of it."""
         return {"units": []}
 
     def local_state(self) -> dict[str, Any]:
@@ -71,18 +71,18 @@ class ShardedEngine(Engine):
         return {"common": super().shared_state(), "own": super().local_state(), "noise": self.noise.get_state()}
 
     def load_local_state(self, state: Mapping[str, Any]) -> None:
-        """Take over what :meth:`local_state` returned."""
+        """Restore the state that :meth:`local_state` returned."""
         self.load_state(state["common"])
         self.load_state(state["own"])
         self.noise.set_state(state["noise"])
 
 
 class ElasticShardedEngine(ShardedEngine, ElasticEngine):
-    """Keeps the shards of a worker that comes and goes."""
+    """A sharded engine for an elastic worker."""
 
 
 def clip_by_norm(parameters: Iterable[Tensor], max_norm: float) -> None:
-    """Scale gradients to a common norm of at most ``max_norm``; torch does so only if all are on one mesh."""
+    """Clip the total gradient norm to ``max_norm``. Unlike torch's, this supports several device meshes."""
     meshes: dict[Any, list[Tensor]] = defaultdict(list)
     for gradient in (p.grad for p in parameters if p.grad is not None):
         meshes[getattr(gradient, "device_mesh", None)].append(gradient)
@@ -96,13 +96,13 @@ def clip_by_norm(parameters: Iterable[Tensor], max_norm: float) -> None:
 class ShardedMixin(EngineStrategy):
     """Train workers of several processes, with FSDP2 and tensor parallelism inside, and an algorithm between them.
 
-    The LightningModule is that of Lightning's ``ModelParallelStrategy``: its ``configure_model`` shards it over
+    Write the LightningModule as for Lightning's ``ModelParallelStrategy``: its ``configure_model`` shards it over
     ``self.device_mesh``, which has the processes of this worker alone.
 
     Args:
         algorithm: a configuration such as ``SlowMo(sync_every=24)``, or the name of a preset; without compression.
         workers: number of workers; None for one on each machine. Each has consecutive ranks.
-        data_parallel_size: shards of a worker's FSDP modules; ``"auto"`` for what the other sizes leave.
+        data_parallel_size: shards of a worker's FSDP modules; ``"auto"`` for all remaining processes.
         tensor_parallel_size: processes that share each tensor-parallel layer.
         save_distributed_checkpoint: whether a checkpoint is a folder to which each process writes its shards, or one
             file with whole tensors.
@@ -110,14 +110,14 @@ class ShardedMixin(EngineStrategy):
         on_nonfinite: as for :class:`~lightning_slowmo.SlowMoStrategy`.
         offload_slow_state: as for :class:`~lightning_slowmo.SlowMoStrategy`.
         log_syncs: as for :class:`~lightning_slowmo.SlowMoStrategy`.
-        qsdp: rounds what FSDP2 sends inside a worker, such as ``QSDP(weight_bits=8, gradient_bits=8)``.
-        elastic: for workers that come and go, as for :class:`~lightning_slowmo.SlowMoStrategy`.
+        qsdp: quantizes FSDP2's collectives, such as ``QSDP(weight_bits=8, gradient_bits=8)``.
+        elastic: configuration of elastic training, as for :class:`~lightning_slowmo.SlowMoStrategy`.
         process_group_backend: as for ModelParallelStrategy.
-        timeout: of Lightning's own process group, in seconds or as a timedelta.
-        settings: of the algorithm, such as ``sync_every=24`` beside its name.
+        timeout: timeout of Lightning's own process group, in seconds or as a timedelta.
+        settings: settings of the algorithm, such as ``sync_every=24`` beside its name.
 
     Raises:
-        ValueError: if an option is invalid, or the algorithm does not go with shards.
+        ValueError: if an option is invalid, or the algorithm does not support shards.
 
     Example::
 
@@ -152,12 +152,14 @@ class ShardedMixin(EngineStrategy):
     ) -> None:
         algorithm = for_shards(with_settings(type(self).__name__, algorithm, settings, ShardedMixin))
         if not isinstance(qsdp, QSDP | None):
-            raise ValueError(f"qsdp must be QSDP(weight_bits=8, gradient_bits=8) or the like, or None, got {qsdp!r}.")
+            raise ValueError(
+                f"qsdp must be a QSDP, such as QSDP(weight_bits=8, gradient_bits=8), or None, got {qsdp!r}."
+            )
         limit = as_timeout("timeout", timeout)
         self.sizes = workers, data_parallel_size, tensor_parallel_size
         options: Any = (*self.sizes[1:], save_distributed_checkpoint, process_group_backend, limit)
         super().__init__(*options)
-        self.whole = not save_distributed_checkpoint
+        self._single_file = not save_distributed_checkpoint
         self.sync_timeout = limit if sync_timeout is None else as_timeout("sync_timeout", sync_timeout)
         engine: dict[str, Any] = {"on_nonfinite": on_nonfinite, "offload_slow_state": offload_slow_state, "qsdp": qsdp}
         self._configure(algorithm, log_syncs, elastic=elastic, **engine)
@@ -166,7 +168,7 @@ class ShardedMixin(EngineStrategy):
 
     @nccl_settings("TORCH_NCCL_DUMP_ON_TIMEOUT")
     def setup_environment(self) -> None:
-        """Join the process group, and arrange the processes."""
+        """Join the process group, and build the device mesh."""
         name_interface(getattr(self.cluster_environment, "main_address", None))
         self._setup_distributed()  # type: ignore[attr-defined]
         workers, data, tensor = self.sizes
@@ -182,7 +184,7 @@ class ShardedMixin(EngineStrategy):
 
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
-        """Give each process data of its own, but for those that share tensor-parallel layers."""
+        """Give each process different data, except within a tensor-parallel group."""
         tensor = self.device_mesh["tensor_parallel"].size()
         return {"num_replicas": self.world_size // tensor, "rank": self.global_rank // tensor}
 
@@ -192,25 +194,25 @@ class ShardedMixin(EngineStrategy):
         if trainer.state.fn != "fit":
             return
         module, plugin = trainer.lightning_module, self.precision_plugin
-        shards = next((p.device for p in module.parameters()), self.root_device)  # the CPU's with CPUOffloadPolicy
+        shards = next((p.device for p in module.parameters()), self.root_device)  # the CPU with CPUOffloadPolicy
         self._find_workers(device=shards, per_node=self.device_mesh.size())
         broadcast_if_different(self.workers, list(shared_tensors(module).values()))
         setting = self.algorithm, self.optimizers, self.workers, module
         make = ElasticShardedEngine if self.elastic else ShardedEngine
         self.engines = [make(*setting, late=True, **self.engine_options)]
-        self._change_lightning(trainer)
-        self._replace(plugin, "clip_grad_by_norm", lambda o, norm: clip_by_norm(plugin.main_params(o), norm))
+        self._patch_lightning(trainer)
+        self._patch(plugin, "clip_grad_by_norm", lambda o, norm: clip_by_norm(plugin.main_params(o), norm))
 
     # Checkpoints ------------------------------------------------------------------------------------------------------
 
     @property
     def own_rank(self) -> str:  # type: ignore[override]
-        """The rank, and the sizes for which its shards are."""
+        """The rank followed by the sizes of the device mesh, which determine its shards."""
         return "-".join(map(str, (self.global_rank, *self.device_mesh.shape)))
 
     def optimizer_state(self, optimizer: Any) -> dict[str, Any]:
-        """Return whole state for a checkpoint of one file. Each process also keeps its own, beside the checkpoint."""
-        return super().optimizer_state(optimizer) if self.whole else {}
+        """Return the full state for a single-file checkpoint. The per-worker files always hold the shards."""
+        return super().optimizer_state(optimizer) if self._single_file else {}
 
     def load_checkpoint(self, checkpoint_path: Any, *args: Any, **kwargs: Any) -> dict[str, Any]:
         """Read the weights; :meth:`load_optimizer_state_dict` follows."""

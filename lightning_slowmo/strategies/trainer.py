@@ -1,4 +1,4 @@
-"""``Trainer(strategy="slowmo")``: every process steps alone, and an algorithm brings the workers together."""
+"""``Trainer(strategy="slowmo")``: each process takes local steps, and an algorithm syncs the workers."""
 
 from __future__ import annotations
 
@@ -26,40 +26,40 @@ from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
 
 
 class SlowMoMixin(EngineStrategy):
-    """Train with local steps, gossip or compressed messages in place of DDP's all-reduce of gradients.
+    """Train with local steps, gossip or compressed messages instead of DDP's per-step gradient all-reduce.
 
-    Validation, checkpoints and the model after ``fit`` are the mean of the workers.
+    Validation, checkpoints and the model after ``fit`` use the average of the workers' models.
 
     Args:
         algorithm: a configuration such as ``SlowMo(sync_every=24)``, or the name of a preset.
         sync_timeout: how long a worker waits for the others, in seconds or as a timedelta; None for ``timeout``.
         on_nonfinite: what to do when a worker's parameters are NaN or infinite at a sync: ``"raise"``, or ``"skip"``
-            that worker and give it the mean of the others.
-        workers_per_node: processes of a machine that make up one worker, with DDP between them: a number, or ``"all"``.
-            None makes every process a worker.
+            that worker and reset it to the average of the others.
+        processes_per_worker: how many processes of a machine form one worker, with DDP between them: a number, or
+            ``"all"``. None makes every process a worker. ``workers_per_node`` is its deprecated name.
         ddp_kwargs: options of that DistributedDataParallel.
-        offload_slow_state: ``"cpu"`` to keep anchor and slow momentum in the CPU's memory.
+        offload_slow_state: ``"cpu"`` to keep the global parameters and the slow momentum in CPU memory.
         log_syncs: whether to log metrics of each sync, and a line after the fit.
-        local_metrics: whether metrics that are logged in training steps with ``sync_dist=True`` stay each worker's own,
-            so that workers do not wait for one another at every step. If they may have different numbers of batches,
-            these metrics always do.
-        elastic: for workers that come and go, see :class:`~lightning_slowmo.Elastic`. All processes of
-            this Trainer make up one of them.
+        local_metrics: whether metrics that are logged in training steps with ``sync_dist=True`` stay local,
+            which avoids a blocking all-reduce per step. They always do if workers may have different numbers of
+            batches.
+        elastic: configuration of fault-tolerant elastic training, see :class:`~lightning_slowmo.Elastic`. All processes
+            of this Trainer form one elastic worker.
         accelerator: as for DDPStrategy.
         parallel_devices: as for DDPStrategy.
         cluster_environment: as for DDPStrategy.
         checkpoint_io: as for DDPStrategy.
         precision_plugin: as for DDPStrategy.
         process_group_backend: as for DDPStrategy.
-        timeout: of Lightning's own process group, in seconds or as a timedelta.
+        timeout: timeout of Lightning's own process group, in seconds or as a timedelta.
         start_method: how processes are started, as for DDPStrategy; in a notebook they are forked.
-        weight: how much this worker counts when models are averaged, such as its number of examples.
-        sync_every: steps between two syncs, or a schedule, in place of the algorithm's own.
+        weight: this worker's weight in the average, such as its number of samples.
+        sync_every: steps between two syncs, or a schedule, overriding the algorithm's setting.
         settings: other settings of the algorithm, such as ``outer_lr=1.0`` beside ``"lean"``.
 
     Raises:
         ValueError: if an option is invalid.
-        TypeError: if an option is unknown; says what was meant.
+        TypeError: if an option is unknown; the message suggests the closest one.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class SlowMoMixin(EngineStrategy):
         algorithm: Algorithm | str = "slowmo",
         sync_timeout: timedelta | float | None = None,
         on_nonfinite: Literal["raise", "skip"] = "raise",
-        workers_per_node: int | Literal["all"] | None = None,
+        processes_per_worker: int | Literal["all"] | None = None,
         ddp_kwargs: dict[str, Any] | None = None,
         offload_slow_state: Literal["cpu"] | None = None,
         log_syncs: bool = True,
@@ -88,10 +88,10 @@ class SlowMoMixin(EngineStrategy):
     ) -> None:
         settings |= {} if sync_every is None else {"sync_every": sync_every}
         algorithm = with_settings(type(self).__name__, algorithm, settings, SlowMoMixin)
-        if workers_per_node not in (None, "all"):
-            check_integer("workers_per_node, if not 'all',", workers_per_node)
-        if ddp_kwargs and not workers_per_node:
-            raise ValueError("ddp_kwargs are options of DDP inside nodes, and need workers_per_node.")
+        if processes_per_worker not in (None, "all"):
+            check_integer("processes_per_worker, if not 'all',", processes_per_worker)
+        if ddp_kwargs and not processes_per_worker:
+            raise ValueError("ddp_kwargs configure DDP within a worker, so they need processes_per_worker.")
         limit = as_timeout("timeout", timeout)
         super().__init__(
             accelerator=accelerator,
@@ -105,13 +105,13 @@ class SlowMoMixin(EngineStrategy):
             **(ddp_kwargs or {}),
         )
         self.sync_timeout = limit if sync_timeout is None else as_timeout("sync_timeout", sync_timeout)
-        self.per_node = workers_per_node or 1
+        self.processes_per_worker = processes_per_worker or 1
         options: dict[str, Any] = {"on_nonfinite": on_nonfinite, "offload_slow_state": offload_slow_state}
         options |= {"weight": weight} if weight != 1 else {}
         self._configure(algorithm, log_syncs, local_metrics, elastic, **options)
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave out what belongs to a fit: process groups cannot be pickled."""
+        """Omit the state of a fit: process groups cannot be pickled."""
         return {k: v for k, v in super().__getstate__().items() if k not in ("workers", "engines", "_undo")}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -120,15 +120,15 @@ class SlowMoMixin(EngineStrategy):
         self._reset()
 
     def _configure_launcher(self) -> None:
-        """Fork in a notebook, and let spawned and forked processes send the report of their syncs back."""
+        """Fork in a notebook, and return the sync report from spawned and forked processes."""
         fork_in_notebooks(self)
         super()._configure_launcher()
         launcher: Any = self.launcher
         if hasattr(launcher, "get_extra_results"):
             launcher.get_extra_results = partial(_send_report, launcher.get_extra_results)
-            launcher.update_main_process_results = partial(_take_report, launcher.update_main_process_results)
+            launcher.update_main_process_results = partial(_receive_report, launcher.update_main_process_results)
 
-    @nccl_settings("TORCH_NCCL_DUMP_ON_TIMEOUT")  # which the first group of a process reads
+    @nccl_settings("TORCH_NCCL_DUMP_ON_TIMEOUT")  # read when the first process group is created
     def setup_environment(self) -> None:
         """Join the process group."""
         name_interface(getattr(self.cluster_environment, "main_address", None))
@@ -148,31 +148,29 @@ class SlowMoMixin(EngineStrategy):
                 f"{self.world_size}. Call torch.distributed.destroy_process_group() before it."
             )
         backend = self.process_group_backend
-        self._find_workers(backend=backend, per_node=self.per_node, machine=self.node_rank)
+        self._find_workers(backend=backend, per_node=self.processes_per_worker, machine=self.node_rank)
         layers, self._layer_sync = self._layer_sync, None
         if layers and self.workers.node:
             self.model = torch.nn.SyncBatchNorm.convert_sync_batchnorm(self.model, process_group=self.workers.node)
         elif layers:
-            rank_zero_warn(
-                "sync_batchnorm=True is left out: each worker has statistics of its own, averaged at the end."
-            )
+            rank_zero_warn("sync_batchnorm=True is ignored: workers keep local statistics, which are averaged.")
         super().setup(trainer)
-        self._layer_sync = layers if self.workers.node else None  # which reverts the layers at the end
+        self._layer_sync = layers if self.workers.node else None  # Lightning reverts the layers at teardown
         self.make_engine(trainer, self.workers)
 
     def configure_ddp(self) -> None:
-        """Start all workers from rank 0's model. DDP wraps it inside nodes alone."""
+        """Broadcast rank 0's model. Wrap it in DDP only within a worker of several processes."""
         tensors = shared_tensors(self.lightning_module)
         described = {name: f"{list(t.shape)} {t.dtype}" for name, t in tensors.items()}
         require_equal(self.workers, "The model", described, "Build the same model on all ranks.")
         broadcast_if_different(self.workers, list(tensors.values()))
         if self.workers.node:
-            self._replace(self, "_ddp_kwargs", {**self._ddp_kwargs, "process_group": self.workers.node})
+            self._patch(self, "_ddp_kwargs", {**self._ddp_kwargs, "process_group": self.workers.node})
             self.model = self._setup_model(self.model)
             self._register_hook(self._ddp_comm_state, self._ddp_comm_hook, self._ddp_comm_wrapper)
 
     def _register_hook(self, state: Any, hook: Any, wrapper: Any) -> None:
-        """Let a communication hook of DDP exchange gradients inside nodes: torch's find their group in the state."""
+        """Register a DDP communication hook within the worker; torch's hooks read their process group from state."""
         node = self.workers.node
         if getattr(state, "process_group", node) is None:
             state.process_group = node
@@ -181,11 +179,11 @@ class SlowMoMixin(EngineStrategy):
 
 
 def _send_report(results: Callable[[Any], dict[str, Any]], trainer: Any) -> dict[str, Any]:
-    report = trainer.strategy.report  # as a dictionary, as Lightning walks through what it sends
+    report = trainer.strategy.report  # sent as a dictionary, because Lightning traverses the results
     return results(trainer) | {"report": vars(report) if report else None}
 
 
-def _take_report(update: Callable[[Any, dict[str, Any]], None], trainer: Any, extra: dict[str, Any]) -> None:
+def _receive_report(update: Callable[[Any, dict[str, Any]], None], trainer: Any, extra: dict[str, Any]) -> None:
     report = extra.pop("report")
     trainer.strategy._report = SyncReport(**report) if report else None
     update(trainer, extra)

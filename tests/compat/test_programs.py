@@ -31,7 +31,7 @@ from lightning_slowmo import (
     topology,
 )
 from lightning_slowmo.algorithm import Running
-from lightning_slowmo.compat.deprecated import _told as told
+from lightning_slowmo.compat.deprecated import _warned as already_warned
 from lightning_slowmo.outer import OuterLoop
 from tests.compat.interface import find, parameters
 
@@ -71,7 +71,7 @@ QUIET = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", 
 
 def warned(words, function, *arguments, **named):
     """What a function returns that says once what to write instead."""
-    told.clear()
+    already_warned.clear()
     with pytest.warns(DeprecationWarning, match=words) as caught:
         found = function(*arguments, **named)
     assert caught[0].filename == __file__
@@ -233,8 +233,10 @@ def test_names_have_the_arguments_and_defaults_that_they_had(interface):
     changed = {}
     for line in interface.read_text().splitlines():
         name, bracket, arguments = line.partition("(")
+        arguments = arguments.replace("workers_per_node=", "processes_per_worker=")  # same position, same default
         before = [argument for argument in (bracket + arguments)[1:-1].split("; ") if argument[:1] != "*"]
-        now = parameters(find(name))[1:-1].split("; ")[: len(before)]
+        now = parameters(find(name)).replace("; workers_per_node=None", "")  # the alias is keyword-only
+        now = now[1:-1].split("; ")[: len(before)]
         pairs = zip_longest(before, now)
         changed |= {f"{name}({old})": new for old, new in pairs if old != new and not old.startswith(RECOMMENDED)}
     assert not changed
@@ -360,3 +362,23 @@ def test_a_configuration_that_lightning_cli_has_written(version):
 def test_the_plan_takes_its_flags(capsys, flags):
     plan.main(flags.split())
     assert "slowmo" in capsys.readouterr().out
+
+
+# 0.5 ------------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("kind", "before"), [(SlowMoStrategy, (None, "raise")), (ls.SlowMoFabricStrategy, ())])
+def test_workers_per_node_is_a_deprecated_name_of_processes_per_worker(kind, before):
+    assert warned("deprecated. Use processes_per_worker=4", kind, workers_per_node=4).processes_per_worker == 4
+    assert kind("slowmo", *before, "all").processes_per_worker == "all"
+    assert kind(workers_per_node=None).processes_per_worker == 1
+    with pytest.raises(TypeError, match="keep one"):
+        kind(workers_per_node=4, processes_per_worker=2)
+
+
+@pytest.mark.parametrize("version", ["0.2", "0.3", "0.4", "0.5"])
+def test_workers_per_node_in_a_lightning_cli_file(version, tmp_path):
+    text = (HERE / f"cli_of_{version}.yaml").read_text().replace("workers_per_node: null", "workers_per_node: all")
+    (tmp_path / "config.yaml").write_text(text)
+    cli = LightningCLI(Line, run=False, save_config_callback=None, args=["--config", str(tmp_path / "config.yaml")])
+    assert cli.trainer.strategy.processes_per_worker == "all"

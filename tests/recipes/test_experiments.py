@@ -95,7 +95,7 @@ def test_a_papers_table_has_its_workers_and_its_batch_on_any_machines(table, tmp
                 continue
             found = resolved(config)
             of_one = {None: 1, "all": trainer.devices}
-            each = found.strategy.workers_per_node
+            each = found.strategy.processes_per_worker
             if row.name != "wmt16_ar_adam":  # at the paper's own 64 GPUs, each is a worker
                 assert processes // of_one.get(each, each) == workers
             assert processes * (found.data.get("batch_size") or found.data.max_tokens) == batch
@@ -105,11 +105,20 @@ def test_a_papers_table_has_its_workers_and_its_batch_on_any_machines(table, tmp
         assert workers * (played.data.get("batch_size") or played.data.max_tokens) == batch
 
 
+@pytest.mark.parametrize(("value", "expected"), [("null", None), ("2", 2)])
+def test_workers_per_node_overrides_processes_per_worker(tmp_path, capsys, value, expected):
+    overrides = ["experiment=imagenet/sgp", "trainer.as_in_paper=false", f"strategy.workers_per_node={value}"]
+    strategy = configuration(tmp_path, overrides).strategy
+    assert strategy.processes_per_worker == expected
+    assert "workers_per_node" not in strategy
+    assert "strategy.workers_per_node is deprecated" in capsys.readouterr().err
+
+
 def test_machines_of_ones_own_are_workers_as_they_are(tmp_path):
     own = configuration(tmp_path, ["experiment=imagenet/sgp", "trainer=cpu"])
-    assert (own.trainer.devices, own.strategy.workers_per_node, own.data.batch_size) == (2, None, 32)
+    assert (own.trainer.devices, own.strategy.processes_per_worker, own.data.batch_size) == (2, None, 32)
     own = configuration(tmp_path, ["experiment=cifar10/sgp", "trainer.num_nodes=2", "trainer.as_in_paper=false"])
-    assert (own.strategy.workers_per_node, own.data.batch_size) == (None, 128)
+    assert (own.strategy.processes_per_worker, own.data.batch_size) == (None, 128)
     own = configuration(tmp_path, ["experiment=cifar10/sgp", "data.batch_size=7"])
     assert own.data.batch_size == 7
     with pytest.raises(ValueError, match=r"take 4,096 examples .* 96 equal batches do not make"):
@@ -156,8 +165,8 @@ def test_image_experiments_train(tmp_path, every):
             overrides += [f"data.root={tmp_path}/large" if large else f"data.root={tmp_path}/small.tar.xz"]
             overrides += ["data.size=32", "data.resize=36", "data.num_workers=0"] if large else []
             overrides += [] if large else [f"data.cache={tmp_path}/cache"]
-        if "workers_per_node" in config.strategy:
-            overrides += ["strategy.workers_per_node=null"]
+        if "processes_per_worker" in config.strategy:
+            overrides += ["strategy.processes_per_worker=null"]
         if OmegaConf.select(config, "strategy.algorithm.sync_every"):
             overrides += ["strategy.algorithm.sync_every=2"]
         if OmegaConf.select(config, "strategy.algorithm.warmup_steps"):

@@ -48,8 +48,8 @@ def test_other_trainers_are_left_alone():
 
 
 def test_options_that_need_processes_are_refused():
-    with pytest.raises(ValueError, match=r"strategy.workers_per_node needs processes"):
-        configured("experiment=digits/slowmo", "trainer=simulated", "strategy.workers_per_node=all")
+    with pytest.raises(ValueError, match=r"strategy.processes_per_worker needs processes"):
+        configured("experiment=digits/slowmo", "trainer=simulated", "strategy.processes_per_worker=all")
     with pytest.raises(ValueError, match="take strategy=slowmo"):
         configured("experiment=text/slowmo_fsdp", "trainer=simulated")
     with pytest.raises(ValueError, match="does not say how many workers"):

@@ -260,7 +260,7 @@ def test_workers_start_from_the_same_weights_and_agree_on_those_that_are_frozen(
 
 def test_what_costs_accuracy_gives_a_warning(others):
     for told in others[:1]:
-        assert "sync_batchnorm=True is left out" in told["sync_batchnorm"]
+        assert "sync_batchnorm=True is ignored" in told["sync_batchnorm"]
         assert "they train on the same batches" in told["equal batches"]
         assert "they train on the same batches" not in told["other batches"]
 

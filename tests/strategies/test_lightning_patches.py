@@ -12,7 +12,7 @@ from lightning.pytorch.plugins import AsyncCheckpointIO
 from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
 
 import lightning_slowmo
-from lightning_slowmo.strategies.lightning_patches import INSIDE, missing
+from lightning_slowmo.strategies.lightning_patches import LIGHTNING_INTERNALS, missing
 from tests.strategies.models import Regression, data, trainer
 
 KINDS = {
@@ -32,7 +32,7 @@ def ready():
 
 
 def test_this_version_of_lightning_has_everything_in_the_table():
-    assert INSIDE.keys() == {"Trainer", *KINDS}
+    assert LIGHTNING_INTERNALS.keys() == {"Trainer", *KINDS}
     assert missing("Trainer", ready()) == []
     for kind, each in KINDS.items():
         assert missing(kind, each()) == [], kind
@@ -53,9 +53,9 @@ def test_nothing_else_inside_of_lightning_is_used():
         for file in Path(lightning.__file__).with_name(part).rglob("*.py")
     )
     theirs = set(re.findall(r"(?:def |self\.)(_[a-z]\w*)\b(?= *[(:=])", source))
-    inherited = {file: {*dir(DDPStrategy()), *dir(ModelParallelStrategy())} for file in ("trainer", "hooks", "sharded")}
+    inherited = {file: {*dir(DDPStrategy()), *dir(ModelParallelStrategy())} for file in ("trainer", "base", "sharded")}
     inherited["loops"] = {*dir(FabricDDPStrategy())}
-    listed = {name for rows in INSIDE.values() for where, *_ in rows for name in where.split(".")}
+    listed = {name for rows in LIGHTNING_INTERNALS.values() for where, *_ in rows for name in where.split(".")}
     used = set()
     for file in Path(lightning_slowmo.__file__).with_name("strategies").glob("*.py"):
         for node in ast.walk(ast.parse(file.read_text())):

@@ -356,14 +356,14 @@ def test_models_that_are_set_up_apart_train_as_together(with_fabric):
 
 def train_on_two_levels(rank):
     algorithm = SlowMo(sync_every=SYNC_EVERY)
-    fabric = launched(SlowMoFabricStrategy(algorithm, workers_per_node=2), size=4)
+    fabric = launched(SlowMoFabricStrategy(algorithm, processes_per_worker=2), size=4)
     model, optimizer, _ = setup(fabric, batch_norm=True)
     loop(fabric, batches(rank, 1), model, optimizer, accumulate=2)
     own = [p.tolist() for p in model.parameters()]
     loop(fabric, batches(rank, 1), model, optimizer, accumulate=2)
     fabric.strategy.finish()
     module = Regression(batch_norm=True)
-    strategy = SlowMoStrategy(algorithm, workers_per_node=2)
+    strategy = SlowMoStrategy(algorithm, processes_per_worker=2)
     trainer(4, strategy, accumulate_grad_batches=2).fit(module, data(rank))
     return numbers(model), numbers(module.net), own
 

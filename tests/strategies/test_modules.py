@@ -219,7 +219,7 @@ class Looking(SlowMoStrategy):
 
 def convert_batch_norm(rank):
     module = Regression(batch_norm=True)
-    strategy = Looking(LocalSGD(), workers_per_node=2)
+    strategy = Looking(LocalSGD(), processes_per_worker=2)
     trainer(4, strategy, sync_batchnorm=True, max_steps=0).fit(module, data(rank))
     return *strategy.found, isinstance(module.net[1], torch.nn.SyncBatchNorm)
 

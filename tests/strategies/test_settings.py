@@ -34,7 +34,7 @@ from lightning_slowmo import (
     local_steps,
     pl,
 )
-from lightning_slowmo.compat.deprecated import _told as told
+from lightning_slowmo.compat.deprecated import _warned as already_warned
 from tests.harness import run_trainers
 from tests.strategies.models import Regression, data, trainer
 
@@ -234,7 +234,7 @@ def test_settings_beside_the_name_of_a_sharded_preset():
 
 
 def test_a_number_by_place_that_may_be_a_timeout_is_one():
-    told.clear()
+    already_warned.clear()
     with pytest.warns(DeprecationWarning, match="sync_every=600 for steps"):
         assert SlowMoStrategy("lean", 600).sync_timeout == timedelta(minutes=10)
     assert SlowMoStrategy("lean", timedelta(seconds=6)).sync_timeout == timedelta(seconds=6)
@@ -247,8 +247,8 @@ def test_a_number_by_place_that_may_be_a_timeout_is_one():
         ({"algorithm": DiLoCo}, r"not a class: write DiLoCo\(\)"),
         ({"algorithm": 3}, "Unknown algorithm 3"),
         ({"offload_slow_state": True}, "offload_slow_state must be 'cpu' or None"),
-        ({"elastic": "host:29400"}, r"elastic must be Elastic\('host:29400'\)"),
-        ({"ddp_kwargs": {"bucket_cap_mb": 25}}, "need workers_per_node"),
+        ({"elastic": "host:29400"}, r"elastic must be .*Elastic\('host:29400'\)"),
+        ({"ddp_kwargs": {"bucket_cap_mb": 25}}, "need processes_per_worker"),
         *(({"timeout": value}, "timeout must be") for value in (0, True, float("nan"), "1 min", timedelta(0))),
     ],
 )
@@ -309,7 +309,7 @@ def test_a_notebook_takes_the_name_of_a_preset(monkeypatch):
     ("workers", "options", "warning"),
     [
         (2, {"max_steps": 5}, "5 steps and sync_every is 6"),
-        (1, {"max_steps": 7}, "one worker, with nobody to average with"),
+        (1, {"max_steps": 7}, "one worker, so nothing is averaged"),
         (2, {"fast_dev_run": True}, ""),
         (1, {"fast_dev_run": True}, ""),
     ],

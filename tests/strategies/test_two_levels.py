@@ -51,7 +51,7 @@ def train(rank, folder):
     results = {}
 
     def strategy(per_node=2, algorithm=None, **options):
-        return SlowMoStrategy(algorithm or SlowMo(sync_every=SYNC_EVERY), workers_per_node=per_node, **options)
+        return SlowMoStrategy(algorithm or SlowMo(sync_every=SYNC_EVERY), processes_per_worker=per_node, **options)
 
     saving = ModelCheckpoint(folder, "{step}", save_top_k=-1, every_n_train_steps=8)
     module, fitting = fit(rank, strategy(), True, callbacks=[saving])
@@ -144,16 +144,16 @@ def test_nodes_follow_the_machines_and_not_the_ranks(machines, per_node, nodes):
 
 
 def test_machines_that_cannot_be_cut_into_equal_nodes_are_refused():
-    with pytest.raises(ValueError, match="workers_per_node=3 does not divide the 2 processes of a machine"):
+    with pytest.raises(ValueError, match="processes_per_worker=3 does not divide a machine's 2 processes"):
         make_nodes([0, 0, 1, 1], 3)
     with pytest.raises(ValueError, match=r"as many processes, got \[3, 1\]"):
         make_nodes([0, 0, 0, 1], "all")
 
 
 @pytest.mark.parametrize("value", [0, -1, 1.5, True, "node", [2]])
-def test_other_values_for_workers_per_node_are_refused(value):
-    with pytest.raises(ValueError, match="workers_per_node, if not 'all', must be an integer of at least 1"):
-        SlowMoStrategy(workers_per_node=value)
+def test_other_values_for_processes_per_worker_are_refused(value):
+    with pytest.raises(ValueError, match="processes_per_worker, if not 'all', must be an integer of at least 1"):
+        SlowMoStrategy(processes_per_worker=value)
 
 
 # Launchers of several machines ----------------------------------------------------------------------------------------
@@ -166,7 +166,7 @@ def train_under_slurm(rank):
     variables = {"NTASKS": 4, "NNODES": 2, "NTASKS_PER_NODE": 2, "JOB_ID": 1, "JOB_NAME": "train"}
     variables |= {"PROCID": rank, "NODEID": rank % 2, "LOCALID": rank // 2, "STEP_NODELIST": "127.0.0.1"}
     os.environ |= {f"SLURM_{name}": str(value) for name, value in variables.items()}
-    strategy = SlowMoStrategy(SlowMo(sync_every=SYNC_EVERY), workers_per_node="all")
+    strategy = SlowMoStrategy(SlowMo(sync_every=SYNC_EVERY), processes_per_worker="all")
     module = Watched()
     fitting = trainer(2, strategy, num_nodes=2, max_epochs=1)
     fitting.fit(module, data(rank))

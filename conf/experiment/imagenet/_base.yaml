@@ -20,7 +20,7 @@ schedule:
   warmup_from: 0.03125  # the rate for 256 images
   drops: [0.333334, 0.666667, 0.888889]  # epochs 30, 60 and 80 of 90
 strategy:
-  workers_per_node: all
+  processes_per_worker: all
 machines:  # the paper's; others share the same workers and steps, see recipes/README.md
   workers: 32
   batch: 8192  # images in a step

@@ -5,7 +5,7 @@ defaults:
   - override /strategy: apmsqueeze
 
 strategy:
-  workers_per_node: all
+  processes_per_worker: all
 paper:
   title: "APMSqueeze: A Communication Efficient Adam-Preconditioned Momentum SGD Algorithm"
   arxiv: "2008.11343"

@@ -5,7 +5,7 @@ defaults:
   - override /strategy: local_sgd
 
 strategy:
-  workers_per_node: all
+  processes_per_worker: all
   algorithm:
     sync_every: 12
 paper:

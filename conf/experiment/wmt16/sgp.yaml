@@ -5,7 +5,7 @@ defaults:
   - override /strategy: sgp
 
 strategy:
-  workers_per_node: all
+  processes_per_worker: all
 paper:
   row: WMT'16 En-De, SGP
   value: 26.92

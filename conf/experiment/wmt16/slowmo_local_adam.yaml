@@ -5,7 +5,7 @@ defaults:
   - override /strategy: slowmo
 
 strategy:
-  workers_per_node: all
+  processes_per_worker: all
   algorithm:
     sync_every: 12
     slow_momentum: 0.5  # the paper tuned 0.4 to 0.8 and does not say which; 0.5 is its implementers' for 8 nodes

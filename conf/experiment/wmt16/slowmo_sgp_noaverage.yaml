@@ -5,7 +5,7 @@ defaults:
   - override /strategy: slowmo_sgp
 
 strategy:
-  workers_per_node: all
+  processes_per_worker: all
   algorithm:
     sync_every: 48
     slow_momentum: 0.6

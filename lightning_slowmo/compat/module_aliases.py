@@ -1,0 +1,166 @@
+"""Keeps the module paths of earlier versions importable, for programs and pickles. Importing it registers them."""
+
+from __future__ import annotations
+
+import sys
+from functools import partial
+from importlib import import_module
+from importlib.util import find_spec
+from types import ModuleType
+from typing import Any
+
+import lightning.pytorch
+
+import lightning_slowmo as package
+from lightning_slowmo import compression, presets, topology
+from lightning_slowmo.algorithms import outer_loop as outer
+from lightning_slowmo.algorithms import schedules
+from lightning_slowmo.communication import workers
+from lightning_slowmo.communication.buckets import precise
+from lightning_slowmo.compat import topologies
+from lightning_slowmo.compat.callbacks import callbacks
+from lightning_slowmo.compat.compressors import CountSketch, ErrorFeedback, Recovery, Sensing
+from lightning_slowmo.compat.deprecated import deprecated
+from lightning_slowmo.compat.outer_loop import RunningOuterLoop, add, multiply, subtract
+from lightning_slowmo.elastic import rendezvous
+from lightning_slowmo.engine import engine
+from lightning_slowmo.strategies import loops, qsdp, sharded
+from lightning_slowmo.strategies import simulated as simulated_strategy
+from lightning_slowmo.strategies import trainer as strategy
+
+FLAT = {
+    "algorithm": "algorithms.base algorithms.all_reduce",
+    "outer": "algorithms.outer_loop algorithms.local_sgd algorithms.slowmo algorithms.bmuf algorithms.diloco",
+    "gossip": "algorithms.gossip algorithms.noloco",
+    "compressed": "algorithms.squarm algorithms.qprsgd algorithms.sparse_loco",
+    "des_loc": "algorithms.des_loc",
+    "iso_loco": "algorithms.iso_loco",
+    "squeezed_adam": "algorithms.apmsqueeze",
+    "sketched": "algorithms.sketched_sgd checks",
+    "sensed": "algorithms.sensed_sgd",
+    "schedules": "algorithms.schedules checks",
+    "workers": "communication.workers",
+    "simulated": "communication.simulated",
+    "buckets": "communication.buckets",
+    "means": "communication.compressed_all_reduce",
+    "packing": "communication.packing",
+    "links": "communication.cost_model",
+    "engine": "engine engine.engine engine.report",
+    "meetings": "engine.membership",
+    "state": "engine.state",
+    "consensus": "engine.averaged_model communication.buckets",
+    "checkpoint": "engine.checkpoint",
+    "elastic": "elastic elastic.configuration elastic.engine",
+    "progress": "elastic.progress",
+    "rendezvous": "elastic.rendezvous",
+    "engine_strategy": "strategies.base",
+    "strategy": "strategies.trainer",
+    "sharded": "strategies.sharded",
+    "qsdp": "strategies.qsdp",
+    "simulated_strategy": "strategies.simulated",
+    "loops": "strategies.loops",
+}
+"""The top-level modules of 0.3 and 0.4, and the modules that now define their names."""
+
+for old, places in FLAT.items():
+    first, *others = [import_module(f"lightning_slowmo.{place}") for place in places.split()]
+    for other in others:
+        for name, content in vars(other).items():
+            vars(first).setdefault(name, content)
+    sys.modules[f"lightning_slowmo.{old}"] = first
+    setattr(package, old, first)
+
+RENAMED = {
+    "algorithms.trials": "algorithms.optimizer_probes",
+    "communication.links": "communication.cost_model",
+    "communication.means": "communication.compressed_all_reduce",
+    "earlier": "compat",
+    "earlier.compressors": "compat.compressors",
+    "earlier.topologies": "compat.topologies",
+    "strategies.hooks": "strategies.base",
+}
+"""Modules of 0.5 that programs, pickles or deprecation warnings refer to, and their current names."""
+
+for old, new in RENAMED.items():
+    parent, _, last = f"lightning_slowmo.{old}".rpartition(".")
+    sys.modules[f"{parent}.{last}"] = import_module(f"lightning_slowmo.{new}")
+    setattr(sys.modules[parent], last, sys.modules[f"{parent}.{last}"])
+
+MOVED = {
+    "algorithms": "all_reduce base block_momentum compressed_gossip consensus_step des_loc diloco gossip local_sgd"
+    " noloco outer_loop quantized_averaging ramp schedules sensed_sgd sketched_sgd slow_momentum sparse_loco "
+    "squeezed_adam",
+    "communication": "in_process workers",
+    "fabric": "mixin standalone strategy",
+    "traffic": "",
+    "trainer": "mixin sharded simulated",
+}
+"""Packages and modules of 0.2 whose contents have moved. Pickled configurations also refer to them."""
+
+SEARCHED = (package, presets, engine, workers, schedules, topology, compression, outer, strategy, sharded, loops)
+
+
+class MovedModule(ModuleType):
+    """A removed module, whose attributes are looked up in the current modules."""
+
+    def __getattr__(self, name: str) -> Any:
+        """Return the attribute from the module that now defines it, with a deprecation warning."""
+        for module in (*SEARCHED, simulated_strategy):
+            if not name.startswith("__") and name in vars(module):
+                deprecated(f"{self.__name__}.{name}", f"Import it from {module.__name__}.")
+                return getattr(module, name)
+        raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
+
+
+def register_module(name: str, **contents: Any) -> None:
+    """Make a module of 0.2 importable. If a module of that name exists, add the moved names to it."""
+    path, (parent, _, last) = f"lightning_slowmo.{name}", f"lightning_slowmo.{name}".rpartition(".")
+    if find_spec(path):
+        module: Any = import_module(path)
+        vars(module).setdefault("__getattr__", partial(MovedModule.__getattr__, module))
+    else:
+        module = sys.modules[path] = MovedModule(path)
+        vars(module)["__path__"] = []
+        setattr(sys.modules[parent], last, module)
+    vars(module).update(contents)
+
+
+for parent, modules in MOVED.items():
+    for name in (parent, *(f"{parent}.{each}" for each in modules.split())):
+        register_module(name)
+register_module("arithmetic", add=add, multiply=multiply, subtract=subtract)
+register_module("algorithms.local_sgd", local_steps=lambda *_, **__: None)  # the base of an outer loop
+register_module("algorithms.outer_loop", RunningOuterLoop=RunningOuterLoop)
+register_module("callbacks", **callbacks(lightning.pytorch))
+
+
+def listen_at(*_: Any, **__: Any) -> None:
+    """Do nothing: torch chooses the interfaces on which the rendezvous listens."""
+    deprecated("rendezvous.listen_at", "The rendezvous listens on all interfaces: close its port to other networks.")
+
+
+vars(rendezvous)["listen_at"] = listen_at
+vars(presets)["preset"] = presets.configuration
+
+
+MOVED_COMPRESSORS: dict[str, Any] = {
+    "compute_dtype": precise,
+    "CountSketch": CountSketch,
+    "ErrorFeedback": ErrorFeedback,
+    "Recovery": Recovery,
+    "Sensing": Sensing,
+    "ShiftedGrid": qsdp.ShiftedGrid,
+}
+
+
+def moved_compressor(name: str) -> Any:
+    """Return a name that was removed from the compression module, with a deprecation warning."""
+    if name not in MOVED_COMPRESSORS:
+        raise AttributeError(f"module {compression.__name__!r} has no attribute {name!r}")
+    found = MOVED_COMPRESSORS[name]
+    deprecated(f"{compression.__name__}.{name}", f"Use {found.__module__}.{found.__name__}.")
+    return found
+
+
+vars(compression)["__getattr__"] = moved_compressor
+topologies.add()
