@@ -1,13 +1,12 @@
-"""Train your own model with several algorithms on this machine, and say which one to use.
+"""Train a model with several algorithms on simulated workers, and recommend one.
 
-``slowmo-compare my_project.train:make --monitor val_loss --bandwidth 100mbit`` calls your function ``make``, which
+``slowmo-compare my_project.train:make --monitor val_loss --bandwidth 100mbit`` calls the function ``make``, which
 returns a LightningModule and its data. :func:`compare` does the same from Python.
 """
 
 from __future__ import annotations
 
 import argparse
-import sys
 import time
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
@@ -25,24 +24,25 @@ from lightning_slowmo.checks import check_integer
 from lightning_slowmo.communication.cost_model import HIDDEN, RECOMMENDED, seconds
 from lightning_slowmo.communication.workers import SyncError
 from lightning_slowmo.presets import configuration
+from lightning_slowmo.progress import RunsProgress, quiet_lightning
 from lightning_slowmo.strategies.simulated import SimulatedStrategy
 
 AS_GOOD = 0.01
-"""The largest loss that counts as none, as a share of ``ddp``'s value."""
+"""The largest degradation that counts as none, as a fraction of ``ddp``'s value."""
 
 T95 = (12.71, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262)
-"""Student's t for intervals of 95 %, from two seeds on; for more than ten the last one, which is a little too wide."""
+"""Student's t for 95 % intervals with 2 to 10 seeds. More seeds use the last value, which is slightly conservative."""
 
 
 @dataclass(frozen=True)
 class Result:
-    """What the trainings with an algorithm came to.
+    """The result of one algorithm.
 
     Attributes:
-        curve: the monitored value by optimizer step; the mean of all seeds.
-        megabytes: that a worker sent.
-        minutes: that a training takes on the link.
-        values: the monitored value at the end, by seed.
+        curve: the monitored value by optimizer step, averaged over seeds.
+        megabytes: the communication volume per worker.
+        minutes: the estimated duration of a run on the link.
+        values: the final monitored value of each seed.
     """
 
     curve: Mapping[int, float]
@@ -52,18 +52,18 @@ class Result:
 
     @property
     def value(self) -> float:
-        """The monitored value at the end."""
+        """The final monitored value, averaged over seeds."""
         return self.curve[max(self.curve)]
 
 
 @dataclass(frozen=True)
 class Comparison:
-    """What :func:`compare` returns; as text, a table and a line that says what to use.
+    """The result of :func:`compare`. ``str()`` gives a table and a recommendation.
 
     Attributes:
-        monitor: name of the value that was compared.
-        mode: whether less of it is better, or more.
-        results: by name, ``ddp`` first.
+        monitor: the name of the compared metric.
+        mode: ``"min"`` if lower values are better, ``"max"`` if higher ones are.
+        results: the result of each algorithm by name, ``ddp`` first.
     """
 
     monitor: str
@@ -71,7 +71,7 @@ class Comparison:
     results: Mapping[str, Result]
 
     def loss(self, name: str) -> tuple[float, float]:
-        """By which share of its value an algorithm ends worse than ``ddp``, seed by seed: the mean, ± 95 %."""
+        """Return the relative degradation vs. ``ddp``, paired by seed: its mean and 95 % interval half-width."""
         sign, pairs = 1 if self.mode == "min" else -1, (self.results[name], self.results["ddp"])
         ends = [result.values or [result.value] for result in pairs]
         losses = [sign * (own - ddp) / (abs(ddp) or 1) for own, ddp in zip(*ends, strict=True)]
@@ -80,14 +80,14 @@ class Comparison:
 
     @property
     def best(self) -> str:
-        """The fastest that is as good as ``ddp``; if none has shown to be, the fastest that may be; else ``ddp``."""
+        """The fastest algorithm that is as good as ``ddp``, else the fastest that may be, else ``ddp``."""
         as_good, may_be = self._faster
         return [*as_good, *may_be, "ddp"][0]
 
     @property
     def _faster(self) -> tuple[list[str], list[str]]:
-        """Those that save a tenth of the time or more, the fastest first: as good as ``ddp``, and perhaps as good."""
-        # The recommended one counts as a tenth faster, so that times which differ by less do not decide.
+        """The algorithms that save at least a tenth of the time, fastest first: as good as ``ddp``, and undecided."""
+        # The default recommendation counts as a tenth faster, so that smaller differences in time do not decide.
         order = {name: each.minutes * (0.9 if name == RECOMMENDED else 1) for name, each in self.results.items()}
         faster = [n for n in order if 1.1 * self.results[n].minutes < self.results["ddp"].minutes]
         losses = {name: self.loss(name) for name in sorted(faster, key=lambda name: order[name])}
@@ -108,17 +108,17 @@ class Comparison:
         elif may_be:
             advice = (
                 f"Begin with {self.best}: {faster:.1f} times as fast as ddp on this link. Whether it is as good is "
+                f"undecided after {max(ddp.curve)} steps and {len(ddp.values)} seeds: {more}."
             )
-            advice += f"open after {max(ddp.curve)} steps and {len(ddp.values)} seeds: {more}."
         else:
-            advice = "Stay with ddp: no other was as good and saved a tenth of the time."
+            advice = "Stay with ddp: no other algorithm was as good and saved a tenth of the time."
         if as_good and may_be and self.results[may_be[0]].minutes < self.results[self.best].minutes:
             advice += f" {may_be[0]} is faster, and may be as good: {more}."
-        chance = " One seed was trained, so this may be chance." if len(ddp.values) == 1 else ""
+        chance = " Only one seed was trained, so this may be chance." if len(ddp.values) == 1 else ""
         return "\n".join([*lines, "", advice + chance])
 
     def plot(self, path: str) -> None:
-        """Draw the monitored value over the time on the link; needs matplotlib."""
+        """Plot the monitored value against the estimated time on the link; needs matplotlib."""
         from matplotlib.figure import Figure
 
         figure = Figure(figsize=(7, 4), layout="constrained")
@@ -132,11 +132,11 @@ class Comparison:
 
 
 class Watch(L.Callback):
-    """Keeps the monitored value of each validation, and the seconds of training batches after the first validation."""
+    """Records the monitored value at each validation, and the step times after the first validation."""
 
     def __init__(self, monitor: str) -> None:
         self.monitor, self.curve = monitor, dict[int, float]()
-        self.seconds: dict[bool, list[float]] = {False: [], True: []}  # of batches without a sync, and with one
+        self.seconds: dict[bool, list[float]] = {False: [], True: []}  # by whether the step had a sync
 
     def on_train_batch_start(self, *_: Any) -> None:
         """Start the clock."""
@@ -148,15 +148,15 @@ class Watch(L.Callback):
 
     @property
     def step(self) -> float:
-        """Seconds of a step of all workers, as on a quiet machine: of each kind of step the fastest quarter counts."""
+        """Seconds per step of all workers. Uses the lower quartile of each kind of step, to discount other load."""
         kinds = [sorted(times) for times in self.seconds.values() if times]
         return sum(len(times) * times[len(times) // 4] for times in kinds) / sum(map(len, kinds))
 
     def on_validation_end(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:
-        """Keep the value.
+        """Record the monitored value.
 
         Raises:
-            ValueError: if it was not logged; lists what was.
+            ValueError: if it was not logged; the message lists the logged metrics.
         """
         logged = trainer.callback_metrics
         if self.monitor not in logged:
@@ -182,22 +182,24 @@ def compare(
     seed: int = 0,
     **trainer: Any,
 ) -> Comparison:
-    """Train copies of a model with ``ddp`` and other algorithms. All workers take turns on this machine.
+    """Train copies of a model with ``ddp`` and other algorithms, on workers that are simulated in this process.
 
     Args:
-        module: your model; it stays as it is.
-        data: a LightningDataModule, or a training and a validation loader. Each worker gets whole batches of it.
-        algorithms: names of presets, or configurations by names of your choice.
-        monitor: a value that the module logs in validation.
-        mode: whether less of it is better, or more.
-        steps: optimizer steps of each training, rounded up to tens; it is validated ten times.
-        workers: how many.
-        bandwidth: of each worker's link, in bits a second, or as text such as ``"100mbit"``.
-        latency: of a short message, in seconds or as ``"0.2ms"``.
-        step_seconds: of one worker alone on your hardware, or as ``"170ms"``; None for what a step takes here.
-        seeds: how often each algorithm is trained, with other batches each time.
+        module: the model, which is not modified.
+        data: a LightningDataModule, or a training and a validation loader. Each worker gets whole batches.
+        algorithms: names of presets, or a mapping from names of your choice to configurations.
+        monitor: a metric that the module logs in validation.
+        mode: ``"min"`` if lower values are better, ``"max"`` if higher ones are.
+        steps: the optimizer steps per run, rounded up to a multiple of ten; each run is validated ten times.
+        workers: the number of simulated workers.
+        bandwidth: the bandwidth of each worker's link, in bits per second or as text such as ``"100mbit"``.
+        latency: the latency of a short message, in seconds or as text such as ``"0.2ms"``.
+        step_seconds: the step time of a single worker on the target hardware, in seconds or as text such as
+            ``"170ms"``; None uses the time measured here.
+        seeds: the number of runs per algorithm, each with a different data order.
         seed: the first seed.
-        **trainer: further arguments of the Trainer, such as ``gradient_clip_val=1.0``.
+        **trainer: further arguments of the Trainer, such as ``gradient_clip_val=1.0``. ``enable_progress_bar=False``
+            hides the progress display, which shows the current run and the time left for all runs.
 
     Raises:
         ValueError: if an algorithm is unknown, ``monitor`` is not logged, or a worker has no batch.
@@ -221,59 +223,68 @@ def compare(
     delay = quantities.latency(latency) if isinstance(latency, str) else latency
     alone = quantities.duration(step_seconds) if isinstance(step_seconds, str) else step_seconds
     every, results, ddp_seconds = -(-steps // 10), dict[str, Result](), 0.0
+    candidates, shown = {"ddp": AllReduce(), **algorithms}, trainer.pop("enable_progress_bar", True)
     options = {"max_steps": 10 * every, "val_check_interval": every, "check_val_every_n_epoch": None}
-    quiet = ("logger", "enable_checkpointing", "enable_model_summary")
+    quiet = ("logger", "enable_checkpointing", "enable_model_summary", "enable_progress_bar")
     options |= {"num_sanity_val_steps": 0, **dict.fromkeys(quiet, False)}
-    for name, algorithm in {"ddp": AllReduce(), **algorithms}.items():
-        curves = []
-        try:
-            for number in range(seed, seed + seeds):
-                L.seed_everything(number, workers=True, verbose=False)
-                watch, strategy, copy = Watch(monitor), SimulatedStrategy(algorithm, workers), deepcopy(module)
-                fit = L.Trainer(strategy=strategy, devices=1, callbacks=[watch], **{**options, **trainer})
-                fit.fit(copy, *(data if isinstance(data, Sequence) else [data]))
-                if not watch.curve:
-                    wanted = "a validation loader" if fit.global_step else f"a batch for each of the {workers} workers"
-                    raise ValueError(f"The data must have {wanted}: give a training and a validation loader.")
-                curves.append(watch.curve)
-        except SyncError as error:
-            if name == "ddp":
-                raise
-            warnings.warn(f"{name} is left out. {error}", stacklevel=2)
-            continue
-        total, made = strategy.engine.total, fit.global_step
-        ddp_seconds = ddp_seconds or watch.step
-        slower = max(1, watch.step / ddp_seconds)  # by compression and outer steps
-        computing = slower * (alone or ddp_seconds / workers)
-        hidden = HIDDEN["ddp"] if name == "ddp" else algorithm.overlap_steps
-        how = algorithm.messages(workers)[0], made / max(total.count, 1), hidden
-        link = sum(p.numel() for p in copy.parameters()), workers, rate, delay
-        minutes = made * seconds(computing, total.bytes_sent / made, *how, *link) / 60
-        curve = {step: fmean(each[step] for each in curves) for step in watch.curve}
-        results[name] = Result(curve, total.bytes_sent / 1e6, minutes, [each[max(each)] for each in curves])
+    with quiet_lightning(), RunsProgress(len(candidates) * seeds, 10 * every, disable=not shown) as progress:
+        for index, (name, algorithm) in enumerate(candidates.items()):
+            curves = []
+            try:
+                for run, number in enumerate(range(seed, seed + seeds), index * seeds):
+                    progress.start_run(run, f"{name}, seed {number}")
+                    L.seed_everything(number, workers=True, verbose=False)
+                    watch, strategy, copy = Watch(monitor), SimulatedStrategy(algorithm, workers), deepcopy(module)
+                    fit = L.Trainer(strategy=strategy, devices=1, callbacks=[watch, progress], **{**options, **trainer})
+                    fit.fit(copy, *(data if isinstance(data, Sequence) else [data]))
+                    _check_validated(watch, fit.global_step, workers)
+                    curves.append(watch.curve)
+            except SyncError as error:
+                if name == "ddp":
+                    raise
+                warnings.warn(f"{name} failed and is skipped. {error}", stacklevel=2)
+                continue
+            total, made = strategy.engine.total, fit.global_step
+            ddp_seconds = ddp_seconds or watch.step
+            slower = max(1, watch.step / ddp_seconds)  # due to compression and outer steps
+            computing = slower * (alone or ddp_seconds / workers)
+            hidden = HIDDEN["ddp"] if name == "ddp" else algorithm.overlap_steps
+            how = algorithm.messages(workers)[0], made / max(total.count, 1), hidden
+            link = sum(p.numel() for p in copy.parameters()), workers, rate, delay
+            minutes = made * seconds(computing, total.bytes_sent / made, *how, *link) / 60
+            curve = {step: fmean(each[step] for each in curves) for step in watch.curve}
+            results[name] = Result(curve, total.bytes_sent / 1e6, minutes, [each[max(each)] for each in curves])
     return Comparison(monitor, mode, results)
 
 
+def _check_validated(watch: Watch, steps: int, workers: int) -> None:
+    """Raise a ValueError that names the cause if a run has ended without a validation."""
+    if not watch.curve:
+        wanted = "a validation loader" if steps else f"a batch for each of the {workers} workers"
+        raise ValueError(f"The data must have {wanted}: pass a training and a validation loader.")
+
+
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run the command, with the arguments of the process by default."""
+    """Run the command; ``arguments`` default to ``sys.argv``."""
     parser = argparse.ArgumentParser("slowmo-compare", description="Compare algorithms on your own model and data.")
     add = parser.add_argument
-    add("function", metavar="MODULE:FUNCTION", help="returns your LightningModule and its data")
-    add("--algorithms", type=lambda text: text.split(","), help="presets beside ddp, such as lean,slowmo")
-    add("--monitor", help="a value that the module logs in validation; val_loss by default")
-    add("--mode", choices=("min", "max"), help="whether less of it is better, or more; min by default")
-    add("--steps", type=int, help="optimizer steps of each training; 500 by default")
-    add("--workers", type=int, help="how many; 8 by default")
-    add("--bandwidth", type=quantities.bandwidth, help="of each worker's link; 100mbit by default")
-    add("--latency", type=quantities.latency, help="the round trip that ping shows; 0.2ms by default")
-    add("--step-ms", dest="step_seconds", type=quantities.duration, help="of one worker alone on your hardware")
-    add("--seeds", type=int, help="how often each algorithm is trained; 3 by default")
-    add("--seed", type=int, help="the first seed; 0 by default")
-    add("--plot", help="a file for a plot, such as compare.png")
+    add("function", metavar="MODULE:FUNCTION", help="a function that returns your LightningModule and its data")
+    add("--algorithms", type=lambda text: text.split(","), help="presets besides ddp (default: lean,slowmo,qprsgd)")
+    add("--monitor", help="a metric that the module logs in validation (default: val_loss)")
+    add("--mode", choices=("min", "max"), help="whether lower or higher values are better (default: min)")
+    add("--steps", type=quantities.count, help="optimizer steps per run (default: 500)")
+    add("--workers", type=quantities.count, help="number of simulated workers (default: 8)")
+    add("--bandwidth", type=quantities.bandwidth, help="bandwidth of each worker's link (default: 100mbit)")
+    add("--latency", type=quantities.latency, help="round-trip time as ping shows it (default: 0.2ms)")
+    add("--step-ms", dest="step_seconds", type=quantities.duration,
+        help="step time of a single worker on your hardware (default: as measured here)")  # fmt: skip
+    add("--seeds", type=int, help="number of runs per algorithm (default: 3)")
+    add("--seed", type=int, help="the first seed (default: 0)")
+    add("--plot", help="file for a plot of the metric against time, such as compare.png; needs matplotlib")
     given = {name: value for name, value in vars(parser.parse_args(arguments)).items() if value is not None}
     plot = given.pop("plot", None)
     if plot:
-        import matplotlib  # noqa: F401  (if it is missing, say so before the trainings)
+        import matplotlib  # noqa: F401  (fail before training if it is missing)
     name = given.pop("function")
     try:
         made = quantities.function(name)()
@@ -281,7 +292,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         parser.error(str(error))
     if not isinstance(made, Sequence) or len(made) != 2:
         parser.error(f"{name} must return your LightningModule and its data, got {type(made).__name__}")
-    comparison = compare(*made, **given, enable_progress_bar=sys.stdout.isatty())
+    comparison = compare(*made, **given)
     print(comparison)
     if plot:
         comparison.plot(plot)

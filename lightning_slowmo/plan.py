@@ -1,8 +1,8 @@
-"""Estimate what a training step takes over your links with each preset, and say what to write.
+"""Estimate each preset's step time on a given network, and recommend a strategy.
 
-``slowmo-plan --params 25.6e6 --step-ms 170 --workers 32 --bandwidth 1gbit`` takes the numbers from you, and
-``torchrun --nproc-per-node 4 -m lightning_slowmo.plan --measure`` measures those that are missing. Only the standard
-library is imported at the top, so that the command starts at once.
+``slowmo-plan --params 25.6e6 --step-ms 170 --workers 32 --bandwidth 1gbit`` takes all inputs from the command line;
+``torchrun --nproc-per-node 4 -m lightning_slowmo.plan --measure`` measures the missing ones. torch is imported lazily,
+so that the command starts quickly.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ from collections.abc import Callable, Sequence
 from statistics import fmean
 from typing import Any
 
-from lightning_slowmo.communication.cost_model import EXCHANGES, HIDDEN, KEPT, RECOMMENDED, TRAFFIC, plan, seconds  # noqa: F401  (programs find all of them here)
+from lightning_slowmo.communication.cost_model import EXCHANGES, HIDDEN, KEPT, RECOMMENDED, TRAFFIC, plan, seconds  # noqa: F401  (re-exported for backward compatibility)
 from lightning_slowmo.compat import flags
 from lightning_slowmo.quantities import bandwidth, count, duration, latency
 
 PRESETS = TRAFFIC
-"""The name of 0.3."""
+"""The name that ``TRAFFIC`` had in 0.3."""
 
 LARGE = 1e10
-"""Bytes of memory of which the command says how to have them elsewhere."""
+"""Bytes of algorithm state above which the command suggests offloading."""
 
 
 def advise(rows: dict[str, dict[str, float]]) -> tuple[str, str]:
-    """Return the preset to begin with, and why."""
+    """Return the recommended preset and the reason."""
     best = rows[RECOMMENDED]["step"]
     if rows["ddp"]["step"] < 1.1 * best:
         return "ddp", f"Stay with DDP: {RECOMMENDED} would save less than a tenth of the time."
@@ -38,10 +38,10 @@ def advise(rows: dict[str, dict[str, float]]) -> tuple[str, str]:
 
 
 def written(text: str) -> Any:
-    """Return the configuration that a text describes: ``lean``, or ``DiLoCo(24, compressor=Uniform(3), overlap=1)``.
+    """Parse an algorithm configuration: ``lean``, or ``DiLoCo(24, compressor=Uniform(3), overlap=1)``.
 
     Raises:
-        ValueError: if it is neither a preset's name nor a call of this package's classes with plain values.
+        ValueError: if the text is neither a preset's name nor a call of this package's classes with literal arguments.
     """
     from lightning_slowmo import compression, presets
     from lightning_slowmo.algorithms import schedules
@@ -59,7 +59,7 @@ def written(text: str) -> Any:
 
 
 def described(text: str) -> str:
-    """Return a text that :func:`written` can read, as the ``type`` of an argument."""
+    """Check that :func:`written` can parse a text, and return the text; for use as an argument's ``type``."""
     try:
         written(text)
     except (SyntaxError, TypeError, ValueError) as error:
@@ -68,10 +68,10 @@ def described(text: str) -> str:
 
 
 def try_out(algorithm: Any) -> tuple[float, float]:
-    """Let four simulated workers train a small model.
+    """Measure an algorithm's communication volume and state by training a small model on four simulated workers.
 
     Returns:
-        The bytes that a worker sends in a step, and the copies in float32 that it keeps, both for each parameter.
+        The bytes that a worker sends per step and parameter, and its state in float32 copies of the model.
     """
     import torch
     from torch.utils._pytree import tree_leaves
@@ -88,7 +88,7 @@ def try_out(algorithm: Any) -> tuple[float, float]:
         try:
             optimizer: Any = torch.optim.SGD(parameters, lr=1e-3)
             engine = Engine(algorithm, [optimizer], workers)
-        except ValueError:  # some are made for Adam
+        except ValueError:  # some algorithms require Adam
             optimizer = torch.optim.Adam(parameters, lr=1e-3)
             engine = Engine(algorithm, [optimizer], workers)
         before = most = 0
@@ -99,7 +99,7 @@ def try_out(algorithm: Any) -> tuple[float, float]:
             engine.after_backward()
             optimizer.step()
             engine.after_step()
-            kept = [(runtime.state, getattr(runtime, "on_their_way", ())) for runtime in engine.all_runtimes()]
+            kept = [(runtime.state, getattr(runtime, "in_flight", ())) for runtime in engine.all_runtimes()]
             most = max(most, sum(t.nbytes for t in tree_leaves(kept) if isinstance(t, torch.Tensor)))
         count = sum(p.numel() for p in parameters)
         return (workers.sent - before) / steps / count, most / 4 / count
@@ -111,7 +111,7 @@ def try_out(algorithm: Any) -> tuple[float, float]:
 def plan_of(
     algorithm: Any, params: float, step: float, workers: int, bandwidth: float, latency: float, at_first: bool = False
 ) -> dict[str, float]:
-    """Estimate what :func:`plan` does for a preset, and the copies that are kept, for any configuration."""
+    """Return the estimate of :func:`plan` for any configuration, with its state in float32 copies of the model."""
     from lightning_slowmo.algorithms.schedules import in_phase, parts
 
     algorithm = in_phase(algorithm, at_first)
@@ -124,7 +124,7 @@ def plan_of(
 
 
 def measure(given: argparse.Namespace) -> int:
-    """Time a step and the all-reduce of a bucket for what is not given. Return the rank of this process."""
+    """Collective: fill in missing arguments by timing a step and an all-reduce. Return the rank of this process."""
     import torch
     from torch.distributed import destroy_process_group, init_process_group
 
@@ -135,7 +135,7 @@ def measure(given: argparse.Namespace) -> int:
     workers = Workers.from_world(device=device)
 
     def time_of(function: Callable[[], Any]) -> float:
-        """Return the median time of some calls, which all workers begin together and the slowest one ends."""
+        """Return the median over five calls of the slowest rank's time."""
         times = []
         for _ in range(5):
             start = time.perf_counter()
@@ -159,20 +159,22 @@ def measure(given: argparse.Namespace) -> int:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run the command, with the arguments of the process by default."""
-    parser = argparse.ArgumentParser("slowmo-plan", description="Estimate what a training step takes over your links.")
+    """Run the command; ``arguments`` default to ``sys.argv``."""
+    parser = argparse.ArgumentParser("slowmo-plan", description="Estimate each strategy's step time on your network.")
     add = parser.add_argument
-    add("--params", type=count, help="how many, such as 25.6e6 or 25.6M")
-    add("--step-ms", dest="step", type=duration, help="milliseconds of a training step of one worker alone")
-    add("--workers", type=count, help="how many")
-    add("--bandwidth", type=bandwidth, help="of each worker's link, such as 1gbit or 12.5MB/s")
-    add("--latency", type=latency, help="the round trip that ping shows; 0.2ms by default")
-    add("--sync-every", type=count, help="steps between syncs, for presets that by default wait 12 or more")
-    add("--algorithm", action="append", default=[], type=described, metavar="TEXT", help="a configuration to add")
+    add("--params", type=count, help="number of trainable parameters, such as 25.6e6 or 25.6M")
+    add("--step-ms", dest="step", type=duration, help="step time of a single worker, such as 170 or 0.17s")
+    add("--workers", type=count, help="number of workers; in hierarchical training, the number of nodes")
+    add("--bandwidth", type=bandwidth, help="bandwidth per worker, such as 1gbit, 10GbE or 12.5MB/s (B is a byte)")
+    add("--latency", type=latency, help="round-trip time as ping shows it, such as 50us or 0 (default: 0.2ms)")
+    add("--sync-every", type=count, help="sync interval in steps, for presets whose default is 12 or more")
+    add("--algorithm", action="append", default=[], type=described, metavar="TEXT",
+        help="a configuration to add, such as 'DiLoCo(24, overlap=1)'; repeatable")  # fmt: skip
     add("--all", action="store_true", help="print all presets")
     add("--json", action="store_true", help="print all presets as JSON")
-    add("--measure", action="store_true", help="measure what is not given; needs torchrun")
-    add("--step", dest="function", metavar="MODULE:FUNCTION", help="returns a model and a training step, to --measure")
+    add("--measure", action="store_true", help="measure the missing inputs; needs torchrun")
+    add("--step", dest="function", metavar="MODULE:FUNCTION",
+        help="with --measure: a function that returns a model and a training step to time")  # fmt: skip
     flags.accept(parser)
     given = parser.parse_args(arguments)
     if given.measure and int(os.environ.get("WORLD_SIZE", 1)) < 2:
@@ -193,11 +195,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     for row, found in rows.items():
         found |= {"first": first[row]["step"], "kept": 4 * kept[row] * given.params}
     if given.json:
-        told = {"recommended": name, "strategy": f'"{name}"', "recommendation": text}
-        print(json.dumps({"inputs": inputs, "predicted": rows, **told}, indent=2))
+        advice = {"recommended": name, "strategy": f'"{name}"', "recommendation": text}
+        print(json.dumps({"inputs": inputs, "predicted": rows, **advice}, indent=2))
         return
     shown = list(rows) if given.all else ["ddp", "slowmo", RECOMMENDED, *given.algorithm]
-    print(f"{'':14}{'ms a step':>10}{'at first':>10}{'speed-up':>10}{'MB sent a step':>16}{'GB kept':>10}")
+    print(f"{'':14}{'ms/step':>10}{'at start':>10}{'speed-up':>10}{'MB sent/step':>16}{'state, GB':>10}")
     for row in shown:
         step, sent, begins, more = (rows[row][column] for column in ("step", "sent", "first", "kept"))
         numbers = f"{1e3 * step:10.0f}{1e3 * begins:10.0f}{rows['ddp']['step'] / step:10.1f}{sent / 1e6:16.2f}"
@@ -206,10 +208,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
         print(f"{row if len(row) < 14 else '':14}{numbers}{more / 1e9:10.3g}")
     print(f'\n{text}\n\n    Trainer(strategy="{name}")')
     if rows[name]["kept"] > LARGE:
-        needs, elsewhere = rows[name]["kept"] / 1e9, 4 * given.params / 1e9  # the last common point
+        needs, elsewhere = rows[name]["kept"] / 1e9, 4 * given.params / 1e9  # the global parameters
         print(
-            f"\n{name} keeps {needs:.0f} GB beside weights, gradients and the optimizer's state. With\n"
-            f'SlowMoStrategy("{name}", offload_slow_state="cpu") {elsewhere:.0f} GB of it are in the memory of the CPU.'
+            f"\n{name} keeps {needs:.0f} GB in addition to weights, gradients and optimizer state. With\n"
+            f'SlowMoStrategy("{name}", offload_slow_state="cpu") {elsewhere:.0f} GB of it move to CPU memory.'
         )
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 import re
+import sys
 import time
 from statistics import fmean
 
@@ -79,7 +81,13 @@ def test_counts_the_time_that_an_algorithm_computes_at_its_syncs(monkeypatch):
             "near",
             "fast is faster, and may be as good: compare with more",
         ),
-        ("min", [1.0, 1.02, 0.97], [1.0, 1.03, 0.98], "fast", "Begin with fast: 10.0 times .* open after 10 steps"),
+        (
+            "min",
+            [1.0, 1.02, 0.97],
+            [1.0, 1.03, 0.98],
+            "fast",
+            "Begin with fast: 10.0 times .* undecided after 10 steps",
+        ),
         ("min", [1.0, 1.001, 0.999], [1.03, 1.04, 1.05], "near", "Use near"),
         ("min", [1.03, 1.04, 1.05], [1.03, 1.04, 1.05], "ddp", "Stay with ddp"),
     ],
@@ -116,6 +124,23 @@ def test_the_command_prints_a_table_and_draws(tmp_path, capsys):
     lines = capsys.readouterr().out.splitlines()
     assert [line.split()[0] for line in lines if line.startswith(("ddp", "slowmo"))] == ["ddp", "slowmo"]
     assert (tmp_path / "a.png").stat().st_size > 1000
+
+
+@pytest.mark.parametrize("terminal", [False, True])
+def test_progress_names_the_run_and_the_time_left_without_lightnings_banners(terminal, capsys, monkeypatch, recwarn):
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: terminal)
+    logged = []
+    monkeypatch.setattr(logging.Logger, "handle", lambda _, record: logged.append(record.getMessage()))
+    main([f"{__name__}:make", "--steps", "10", "--workers", "2", "--seeds", "2", "--seed", "7", "--algorithms", "lean"])
+    printed = capsys.readouterr()
+    runs = dict.fromkeys(re.findall(r"run (\d)/4: (\w+), seed (\d)", printed.err))
+    assert list(runs) == [("1", "ddp", "7"), ("2", "ddp", "8"), ("3", "lean", "7"), ("4", "lean", "8")]
+    assert re.search(r"run 4/4.*\d\d:\d\d left", printed.err)
+    assert ("\r" in printed.err) == terminal
+    assert printed.out.split()[0] == "val_loss"
+    assert (logged, [str(warning.message) for warning in recwarn]) == ([], [])
+    L.Trainer(accelerator="cpu", logger=False)
+    assert any("GPU available" in message for message in logged), "Lightning's logging is restored"
 
 
 def test_the_best_one_is_a_strategy_for_a_trainer_however_short_the_comparison():
@@ -170,7 +195,7 @@ def test_an_algorithm_that_diverges_is_left_out():
     """A slow momentum of nearly one throws the weights ever farther."""
     module, data = make()
     algorithms = {"wild": SlowMo(sync_every=1, slow_lr=1e9), "local": LocalSGD(5)}
-    with pytest.warns(UserWarning, match="wild is left out. The parameters of rank 0"):
+    with pytest.warns(UserWarning, match="wild failed and is skipped. The parameters of rank 0"):
         found = compare(module, data, algorithms, steps=40, workers=2, seeds=1, enable_progress_bar=False)
     assert list(found.results) == ["ddp", "local"]
     with pytest.raises(ValueError, match="a batch for each of the 64 workers"):

@@ -134,6 +134,14 @@ def test_what_is_advised_goes_with_the_link_and_can_be_pasted(bandwidth, name, c
     assert printed["inputs"]["params"] == 25.6e6
 
 
+def test_numbers_may_have_decimal_commas_and_thousands_separators(capsys):
+    main(["--params", "350.000", "--step-ms", "17,5", "--workers", "4", "--bandwidth", "2,5 Gbit/s", "--json"])
+    inputs = json.loads(capsys.readouterr().out)["inputs"]
+    assert inputs == pytest.approx(
+        {"params": 350_000, "step": 0.0175, "workers": 4, "bandwidth": 2.5e9, "latency": 2e-4}
+    )
+
+
 def test_a_link_may_have_no_latency(capsys):
     main([*COMMAND, "--latency", "0", "--json"])
     assert json.loads(capsys.readouterr().out)["inputs"]["latency"] == 0
