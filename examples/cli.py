@@ -1,4 +1,4 @@
-"""LightningCLI: strategy and algorithm in YAML, or on the command line.
+"""Configure the strategy and the algorithm with LightningCLI, in YAML or on the command line.
 
 python examples/cli.py fit --config examples/cli.yaml
 python examples/cli.py fit --config examples/cli.yaml --trainer.strategy.algorithm.init_args.sync_every=6
@@ -20,10 +20,10 @@ import lightning_slowmo  # noqa: F401  registers the presets' names
 
 
 class Digits(L.LightningModule):
-    """A network of two layers.
+    """A two-layer MLP.
 
     Args:
-        width: of the hidden layer.
+        width: width of the hidden layer.
         lr: learning rate of AdamW.
     """
 
@@ -48,7 +48,7 @@ class Data(L.LightningDataModule):
     """Handwritten digits.
 
     Args:
-        batch: images for each worker and step.
+        batch: batch size per worker.
     """
 
     def __init__(self, batch: int = 16):

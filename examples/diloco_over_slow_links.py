@@ -1,10 +1,10 @@
-"""DiLoCo beside DDP between two hosts that a slow link connects. Linux and root.
+"""Compare DiLoCo with DDP on two hosts with a slow link. Needs Linux and root.
 
     sudo python examples/diloco_over_slow_links.py
 
-The hosts are network namespaces on this machine, with 20 Mbit/s each (benchmarks/network.py). Both train the same
-steps; what differs is how often they talk. On hosts of your own, leave out ``Network`` and start this file's ``host``
-on each with the same variables.
+The hosts are network namespaces on this machine, limited to 20 Mbit/s each (benchmarks/network.py). Both strategies
+train the same steps and differ in how often they all-reduce. On real hosts, omit ``Network`` and run this file's
+``host`` on each, with the same environment variables.
 """
 
 import logging
@@ -21,7 +21,7 @@ HOSTS, RATE, STEPS = 2, 20e6, 40
 
 
 def host(name):
-    """What runs on each host: MASTER_ADDR, MASTER_PORT and NODE_RANK say who is who."""
+    """Train on one host. MASTER_ADDR, MASTER_PORT and NODE_RANK configure the process group."""
     import lightning as L
     import torch
     from sklearn.datasets import load_digits
@@ -62,11 +62,11 @@ def host(name):
     trainer.fit(module, DataLoader(TensorDataset(images, labels), 16, shuffle=True))
     if trainer.is_global_zero:
         right = (module.eval().net(images).argmax(1) == labels).float().mean()
-        print(f"{name:8}{module.seconds:8.1f} s{right:12.1%} of the training images right", flush=True)
+        print(f"{name:8}{module.seconds:8.1f} s{right:12.1%} training accuracy", flush=True)
 
 
 def main():
-    """Make the network, and start both hosts for each strategy."""
+    """Create the network, and start both hosts for each strategy."""
     sys.path.insert(0, str(ROOT))
     from benchmarks.network import Network
 

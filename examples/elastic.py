@@ -1,6 +1,6 @@
-"""Workers that come and go: a minute of training on this machine, in which one is killed, and others come.
+"""Fault-tolerant elastic training: during a minute on this machine, workers are killed, suspended and added.
 
-Draws the loss of every worker over time, with what happened, to elastic.png.
+Plots every worker's loss over time, with these events, to elastic.png.
 """
 
 import os
@@ -25,7 +25,7 @@ PORT = "29471"
 
 
 class Digits(L.LightningModule):
-    """An ordinary LightningModule, that writes down its loss."""
+    """An ordinary LightningModule that logs its loss to a file."""
 
     def __init__(self, file):
         super().__init__()
@@ -59,15 +59,15 @@ def train(name):
 
 
 def wait_for(name):
-    """Wait until a worker trains."""
+    """Wait until a worker has logged its first step."""
     limit = time.time() + 300
     while not (Path(f"{name}.txt").exists() and Path(f"{name}.txt").stat().st_size):
-        assert time.time() < limit, f"{name} does not train."
+        assert time.time() < limit, f"{name} has not started training."
         time.sleep(0.1)
 
 
 def main():
-    """Play the minute, and draw it."""
+    """Run the scenario and plot it."""
     processes, events = {}, []
 
     def start(name):
@@ -99,13 +99,13 @@ def main():
         start("D")
         wait_for("D")
         after(0, "D joins")
-        after(10, "B stands still")
+        after(10, "B is suspended")
         processes["B"].send_signal(signal.SIGSTOP)
-        after(6, "B goes on")
+        after(6, "B resumes")
         processes["B"].send_signal(signal.SIGCONT)
         after(10, "the rendezvous is killed")
         rendezvous.kill()
-        after(5, "it is started again")
+        after(5, "the rendezvous restarts")
         rendezvous = subprocess.Popen(command, stdout=subprocess.DEVNULL)
         time.sleep(10)
     finally:
@@ -115,7 +115,7 @@ def main():
 
 
 def draw(names, events):
-    """Draw the mean loss of each half second."""
+    """Plot each worker's loss, averaged over half seconds."""
     figure = Figure(figsize=(10, 4.5), layout="constrained")
     axes = figure.subplots()
     rows = {
@@ -127,7 +127,7 @@ def draw(names, events):
         bins = {}
         for now, loss in row:
             bins.setdefault(int(2 * (now - start)), []).append(loss)
-        times = range(min(bins), max(bins) + 1)  # where there is nothing, the line is broken
+        times = range(min(bins), max(bins) + 1)  # empty bins become gaps in the line
         losses = [sum(bins[t]) / len(bins[t]) if t in bins else float("nan") for t in times]
         axes.plot([t / 2 + 0.25 for t in times], losses, label=f"worker {name}", linewidth=1.5, zorder=-ord(name))
     axes.set(xlabel="seconds", ylabel="training loss", xlim=(0, None), ylim=(0, 3.3))

@@ -1,8 +1,8 @@
-"""A training loop of one's own: SlowMo under Fabric, on two workers, with a validation, a checkpoint and a resume.
+"""A custom training loop: SlowMo with Fabric on two workers, with validation, a checkpoint and a resume.
 
     python examples/fabric.py
 
-Real handwritten digits (8 x 8 pixels, they come with scikit-learn), two processes on this machine's CPU.
+Trains on scikit-learn's handwritten digits (8 x 8 pixels), with two processes on this machine's CPU.
 """
 
 import os
@@ -22,23 +22,23 @@ EPOCHS, BATCH = 8, 16
 
 
 def load():
-    """Training and test images."""
+    """Return the training and test sets."""
     images, labels = load_digits(return_X_y=True)
     images, labels = torch.tensor(images, dtype=torch.float32) / 16, torch.tensor(labels)
     return TensorDataset(images[:1437], labels[:1437]), TensorDataset(images[1437:], labels[1437:])
 
 
 def make(fabric):
-    """Everything that a checkpoint holds."""
+    """Return the state that a checkpoint holds."""
     net = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10))
     optimizer = torch.optim.Adam(net.parameters(), 3e-3)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, EPOCHS)
-    model, optimizer = fabric.setup(net, optimizer)  # all workers get rank 0's model, and training begins
+    model, optimizer = fabric.setup(net, optimizer)  # broadcasts rank 0's model and starts the algorithm
     return {"model": model, "optimizer": optimizer, "scheduler": scheduler, "epoch": 0}
 
 
 def train_epoch(fabric, state, loader):
-    """Local steps; every twelfth ends with a sync."""
+    """Run an epoch of local steps; every twelfth step ends with a sync."""
     for images, digits in loader:
         state["optimizer"].zero_grad()
         fabric.backward(nn.functional.cross_entropy(state["model"](images), digits))
@@ -50,14 +50,14 @@ def train_epoch(fabric, state, loader):
 
 @torch.no_grad()
 def accuracy(fabric, model, loader):
-    """Of the workers' mean, in percent: each worker looks at its share of the test images."""
-    with fabric.strategy.consensus():  # on all ranks
+    """Return the averaged model's accuracy in percent. Each worker evaluates its shard of the test set."""
+    with fabric.strategy.consensus():  # collective: all ranks must enter
         right = sum((model(images).argmax(1) == digits).sum() for images, digits in loader)
     return 100 * fabric.all_reduce(right, reduce_op="sum").item() / len(loader.dataset)
 
 
 def main():
-    """Train half of the epochs, save, and go on with new objects, as another process would."""
+    """Train half of the epochs, save a checkpoint, and resume with new objects, as a restarted job would."""
     fabric = Fabric(accelerator="cpu", devices=2, strategy=SlowMoFabricStrategy(SlowMo(sync_every=12)))
     fabric.launch()
     fabric.seed_everything(0, verbose=False)
@@ -70,14 +70,14 @@ def main():
     while state["epoch"] < EPOCHS // 2:
         train_epoch(fabric, state, loader)
     fabric.print(f"epoch {state['epoch']}: {accuracy(fabric, state['model'], test_loader):.1f} % correct")
-    fabric.save(path, state)  # the mean, and beside it what is each worker's own
+    fabric.save(path, state)  # the averaged model, and per-worker state next to it
 
     state = make(fabric)
     fabric.load(path, state)
     while state["epoch"] < EPOCHS:
         train_epoch(fabric, state, loader)
         fabric.print(f"epoch {state['epoch']}: {accuracy(fabric, state['model'], test_loader):.1f} % correct")
-    fabric.strategy.finish()  # all workers hold the mean from now on
+    fabric.strategy.finish()  # all workers now hold the averaged model
     fabric.print(fabric.strategy.report)
 
 

@@ -1,9 +1,9 @@
-"""Pretrained networks learn something new on several workers: as with DDP, with `slowmo` and with `lean`.
+"""Fine-tune pretrained networks on several workers, with per-step all-reduce, `slowmo` and `lean`.
 
-    python examples/fine_tuning.py --seeds 1 2 3                  # ResNet-18 learns to read digits
-    python examples/fine_tuning.py --task text --seeds 1 2 3      # DistilGPT2 learns to write help texts
+    python examples/fine_tuning.py --seeds 1 2 3                  # ResNet-18 on handwritten digits
+    python examples/fine_tuning.py --task text --seeds 1 2 3      # DistilGPT2 on Python's help texts
 
-It downloads 47 MB from Hugging Face, or 353 for text. Digits come with scikit-learn, help texts with Python.
+Downloads 47 MB of weights from Hugging Face, or 353 MB for text. The data ship with scikit-learn and Python.
 """
 
 import argparse
@@ -28,20 +28,20 @@ from torchvision.models import resnet18
 from tqdm import tqdm
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-import lightning_slowmo  # noqa: F401  (it gives Lightning the names of its strategies)
+import lightning_slowmo  # noqa: F401  (registers the strategy names with Lightning)
 
-STRATEGIES = ("allreduce", "slowmo", "lean")  # "allreduce" is "ddp" that counts what it sends
+STRATEGIES = ("allreduce", "slowmo", "lean")  # "allreduce" is equivalent to "ddp", and counts its bytes
 
 
 class Task(L.LightningModule):
-    """What both tasks have in common."""
+    """The base class of both tasks."""
 
     def configure_optimizers(self):
         return torch.optim.AdamW([p for p in self.parameters() if p.requires_grad], lr=self.rate)
 
 
 class Digits(Task):
-    """ResNet-18 sees handwritten digits as photos of 64 x 64."""
+    """ResNet-18 on handwritten digits, upscaled to 64 x 64 RGB."""
 
     score, workers, steps, batch, rate = "accuracy, %", 4, 120, 8, 1e-3
 
@@ -67,7 +67,7 @@ class Digits(Task):
 
 
 class Text(Task):
-    """DistilGPT2 keeps its embeddings of words, and trains everything between them, without dropout."""
+    """DistilGPT2 with frozen token embeddings, trained without dropout."""
 
     score, workers, steps, batch, rate = "loss", 2, 60, 2, 5e-5
 
@@ -97,7 +97,7 @@ def main():
     task = {"digits": Digits, "text": Text}[given.task]
     logging.disable(logging.INFO)
     warnings.filterwarnings("ignore", module=r"lightning\.|torch\.")
-    # Lightning starts this script once more for each further worker, so all of this runs in each of them.
+    # Lightning relaunches this script for each additional worker, so this code runs on every rank.
     runs = [(strategy, seed) for seed in given.seeds for strategy in STRATEGIES]
     found = {strategy: [] for strategy in STRATEGIES}
     for strategy, seed in tqdm(runs, unit="run", disable=os.environ.get("LOCAL_RANK", "0") != "0"):

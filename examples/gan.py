@@ -1,10 +1,10 @@
-"""A GAN, two workers: two optimizers and manual optimization.
+"""Train a GAN on two workers, with two optimizers and manual optimization.
 
     python examples/gan.py
 
-A generator of handwritten digits (8 x 8 pixels) against a discriminator. Each optimizer has an algorithm of its own at
-work: its own count of steps, anchor and momentum. Nothing in the module knows of it; optimizers come from
-``self.optimizers()``, as Lightning asks.
+The generator produces handwritten digits (8 x 8 pixels). Each optimizer gets its own instance of the algorithm, with
+its own step count, global parameters and slow momentum. The module needs no change, as long as it gets its optimizers
+from ``self.optimizers()``, as Lightning requires.
 """
 
 import logging
@@ -39,7 +39,7 @@ class GAN(L.LightningModule):
         fake = self.generator(torch.randn(len(real), NOISE, device=self.device))
 
         self.toggle_optimizer(for_discriminator)
-        # softplus(-x) is the loss of calling x real, softplus(x) that of calling it a fake
+        # For a logit x, softplus(-x) is the cross-entropy with the label "real", and softplus(x) with the label "fake".
         loss = (
             nn.functional.softplus(-self.discriminator(real))
             + nn.functional.softplus(self.discriminator(fake.detach()))
@@ -65,15 +65,15 @@ class GAN(L.LightningModule):
 
 @torch.no_grad()
 def distance(module, images):
-    """How far the mean of generated images is from the mean image, per pixel, in units of a pixel's range."""
-    module.eval()  # BatchNorm's own statistics
+    """Return the mean absolute difference between the mean generated image and the mean real image."""
+    module.eval()  # use BatchNorm's running statistics
     generated = module.generator(torch.randn(1000, NOISE))
-    module.train()  # Lightning trains a module in the mode in which it finds it
+    module.train()  # Lightning does not reset the mode when fit starts
     return (generated.mean(0) - images.mean(0)).abs().mean().item()
 
 
 def main():
-    """Train, and say how far generated images are from real ones."""
+    """Train, and print the distance between generated and real images."""
     logging.disable(logging.INFO)
     warnings.filterwarnings("ignore", module=r"lightning\.|torch\.")
     L.seed_everything(1, workers=True, verbose=False)

@@ -1,14 +1,14 @@
-"""An algorithm of one's own, and a main program that tries it with two workers.
+"""Define a custom algorithm, and train with it on two workers.
 
     python examples/own_algorithm.py
 
-Every ``sync_every`` local steps the workers average their parameters, and an optimizer steps along the difference delta
-between the last common point x and that mean. Here it is quasi-hyperbolic momentum (Ma and Yarats, 2019,
+Every ``sync_every`` local steps, the workers all-reduce the pseudo-gradient delta, the global parameters x minus
+the local ones, and an outer optimizer applies it. Here that is quasi-hyperbolic momentum (Ma and Yarats, 2019,
 https://arxiv.org/abs/1810.06801)::
 
     g = beta g + (1 - beta) delta;    x = x - lr ((1 - nu) delta + nu g)
 
-At nu = 0 and lr = 1 it is Local SGD: the main program tries it.
+With nu = 0 and lr = 1 it reduces to Local SGD, which the main program checks.
 """
 
 import logging
@@ -25,7 +25,7 @@ from lightning_slowmo.algorithms.outer_loop import OuterLoop
 
 
 class QHM(torch.optim.Optimizer):
-    """An ordinary optimizer; the gradient of x is delta."""
+    """The outer optimizer: an ordinary torch optimizer, whose gradient is the pseudo-gradient."""
 
     def __init__(self, params, lr, beta, nu):
         super().__init__(params, {"lr": lr, "beta": beta, "nu": nu})
@@ -41,7 +41,7 @@ class QHM(torch.optim.Optimizer):
 
 @dataclass(frozen=True)
 class QuasiHyperbolic(Algorithm):
-    """Its settings."""
+    """The algorithm's hyperparameters; ``bind`` attaches it to an inner optimizer."""
 
     sync_every: int = 12
     lr: float = 1.0

@@ -1,7 +1,7 @@
-"""One model, four ways to train it on four workers, and what each of them sends.
+"""Train one model with four strategies on four workers, and compare accuracy and communication volume.
 
-Real handwritten digits (8 x 8 pixels, they come with scikit-learn), a small convolutional network, four processes on
-this machine's CPU. The LightningModule knows nothing of how it is trained: the strategy alone decides.
+A small convolutional network learns scikit-learn's handwritten digits (8 x 8 pixels), with four processes on this
+machine's CPU. The LightningModule is the same in all runs; only the strategy changes.
 """
 
 import logging
@@ -22,9 +22,9 @@ from tqdm import tqdm
 
 from lightning_slowmo import LocalSGD, SlowMo, SlowMoStrategy
 
-WORKERS, EPOCHS, BATCH = 4, 12, 15  # 15 images for each worker at each step: 24 steps in an epoch
+WORKERS, EPOCHS, BATCH = 4, 12, 15  # 15 images per worker and step: 24 steps per epoch
 
-STRATEGIES = {  # the same steps, with the same optimizer; the workers meet at all of them, or at every 12th or 6th
+STRATEGIES = {  # same steps and optimizer; the workers sync at every step, every 12th or every 6th
     "ddp": "ddp",
     "local_sgd": SlowMoStrategy(LocalSGD(sync_every=12)),
     "slowmo": SlowMoStrategy(SlowMo(sync_every=12)),  # these are the defaults: strategy="slowmo" is the same
@@ -56,7 +56,7 @@ class Digits(L.LightningModule):
 
 
 class Record(L.Callback):
-    """Writes down, after every epoch, how much was sent and how good the model is."""
+    """Records the accuracy and the bytes sent after every epoch."""
 
     def __init__(self, name, bar):
         self.name, self.bar, self.megabytes, self.accuracies = name, bar, [], []
@@ -68,8 +68,8 @@ class Record(L.Callback):
         self.steps, self.seconds = trainer.global_step, time.perf_counter() - self.start
         self.accuracies.append(trainer.callback_metrics["accuracy"].item())
         if self.name == "ddp":
-            # DDP does not count. It sums each step's gradients over the workers, and a ring sends 2 (n - 1) / n of
-            # what it sums. Of strategy="allreduce", which does the same, the report says the same and some headers.
+            # DDP does not count its bytes. A ring all-reduce sends 2 (n - 1) / n times the gradients at each step.
+            # The equivalent strategy="allreduce" reports the same volume, plus a few headers.
             gradients = sum(p.numel() * p.element_size() for p in module.parameters())
             self.megabytes.append(self.steps * gradients * 2 * (WORKERS - 1) / WORKERS / 1e6)
         else:
@@ -79,7 +79,7 @@ class Record(L.Callback):
 
 
 def load():
-    """Training and test images."""
+    """Return the training and test sets."""
     images, labels = load_digits(return_X_y=True)
     images = torch.tensor(images, dtype=torch.float32).view(-1, 1, 8, 8) / 16
     parts = train_test_split(images, torch.tensor(labels), test_size=360, stratify=labels, random_state=0)
@@ -87,7 +87,7 @@ def load():
 
 
 def draw(records):
-    """Accuracy against MB sent, one line for each strategy with its name at the end."""
+    """Plot accuracy against MB sent, with one labelled line per strategy."""
     colours = {"ddp": "#555555", "local_sgd": "#0072B2", "slowmo": "#D55E00", "lean": "#009E73"}
     figure = Figure(figsize=(7, 4), layout="constrained")
     axes, taken = figure.subplots(), {}
@@ -101,16 +101,16 @@ def draw(records):
     axes.minorticks_off()
     axes.grid(alpha=0.25)
     axes.spines[["top", "right"]].set_visible(False)
-    axes.set_title(f"{WORKERS} workers, the same {records[0].steps} steps: what was sent for what accuracy", loc="left")
+    axes.set_title(f"{WORKERS} workers, the same {records[0].steps} steps: accuracy vs. communication", loc="left")
     figure.savefig("quickstart.png", dpi=150)
 
 
 def main():
-    """Train with each strategy, print the table, draw the picture."""
+    """Train with each strategy, print a table and save the plot."""
     logging.disable(logging.INFO)  # the terminal is for the progress bar and the table
     warnings.filterwarnings("ignore", module=r"lightning\.|torch\.")
     train, test = load()
-    # Lightning starts this script once more for each further worker, so all of this runs in each of them.
+    # Lightning relaunches this script for each additional worker, so this code runs on every rank.
     bar = tqdm(total=len(STRATEGIES) * EPOCHS, unit="epoch", disable=os.environ.get("LOCAL_RANK", "0") != "0")
     records = [Record(name, bar) for name in STRATEGIES]
     quiet = dict.fromkeys(["logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"], False)

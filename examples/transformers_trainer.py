@@ -1,10 +1,9 @@
-"""Hugging Face's Trainer with local steps: one callback, beside the same training with DDP.
+"""Add Local SGD to Hugging Face's Trainer with one callback, and compare it with DDP.
 
     torchrun --nproc-per-node 2 examples/transformers_trainer.py
     torchrun --nproc-per-node 2 examples/transformers_trainer.py --lora
 
-A small GPT-2 with random weights reads the help texts that come with Python, byte by byte, so that nothing is
-downloaded.
+A small byte-level GPT-2 is trained from scratch on Python's help texts, so nothing is downloaded.
 """
 
 import logging
@@ -24,7 +23,7 @@ STEPS, LENGTH = 200, 64
 
 
 def make_data():
-    """Cut the texts into rows; the last ones are for the evaluation."""
+    """Cut the texts into sequences; the last 256 are the evaluation set."""
     text = "".join(topics[name] for name in sorted(topics)).encode("ascii", "ignore")
     rows = torch.frombuffer(bytearray(text), dtype=torch.uint8).long().split(LENGTH)[:-1]
     data = [{"input_ids": row, "labels": row} for row in rows]
@@ -32,7 +31,7 @@ def make_data():
 
 
 def make_model(lora):
-    """A GPT-2 of two layers; with LoRA, only small matrices beside its weights are trained."""
+    """Build a two-layer GPT-2, optionally with LoRA adapters."""
     set_seed(0)
     model = GPT2LMHeadModel(GPT2Config(vocab_size=128, n_positions=LENGTH, n_embd=96, n_layer=2, n_head=4))
     if lora:

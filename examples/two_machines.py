@@ -1,9 +1,9 @@
-"""Two machines train together. Start this on both, with the address of the first in place of 127.0.0.1.
+"""Multi-node training on two machines. Run this on both, replacing 127.0.0.1 with the address of the first.
 
 MASTER_ADDR=127.0.0.1 MASTER_PORT=29500 NODE_RANK=0 python examples/two_machines.py    # on the first machine
 MASTER_ADDR=127.0.0.1 MASTER_PORT=29500 NODE_RANK=1 python examples/two_machines.py    # on the second
 
-As they stand, both commands run on one machine, in two terminals.
+Unchanged, the commands run on one machine, in two terminals.
 """
 
 import lightning as L
@@ -32,7 +32,7 @@ class Classifier(L.LightningModule):
 
 
 def make():
-    """A model and its data, also for slowmo-compare: points, and which of four directions each is nearest to."""
+    """Return a model and its data, also for slowmo-compare: points, labelled by the nearest of four directions."""
     random = torch.Generator().manual_seed(0)
     points, directions = torch.randn(12_000, 32, generator=random), torch.randn(32, 4, generator=random)
     data = TensorDataset(points, (points @ directions).argmax(1))

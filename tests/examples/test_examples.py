@@ -49,12 +49,12 @@ def test_the_quickstart_sends_a_twelfth_and_draws(tmp_path: Path):
     assert (tmp_path / "quickstart.png").exists()
 
 
-def test_workers_come_and_go_and_a_picture_shows_it(tmp_path: Path):
+def test_elastic_training_survives_failures_and_plots_them(tmp_path: Path):
     printed = run(tmp_path, "elastic.py")
-    assert re.findall(r"^\w+ (?:joins|is killed|goes on)$", printed, re.MULTILINE) == [
+    assert re.findall(r"^\w+ (?:joins|is killed|resumes)$", printed, re.MULTILINE) == [
         "A is killed",
         "D joins",
-        "B goes on",
+        "B resumes",
     ]
     losses = [float(line.split()[1]) for line in (tmp_path / "D.txt").read_text().splitlines()[:-1]]
     assert losses[-1] < 1  # 2.3 by guessing
@@ -89,7 +89,7 @@ def test_two_machines_train_together(tmp_path: Path):
     assert "accuracy" not in second
 
 
-def test_fabric_goes_on_from_its_checkpoint_and_learns(tmp_path: Path):
+def test_fabric_resumes_from_its_checkpoint_and_learns(tmp_path: Path):
     *epochs, report = run(tmp_path, "fabric.py").splitlines()
     assert [numbers(line)[0] for line in epochs] == [4, 5, 6, 7, 8]
     assert numbers(epochs[-1])[1] > 80  # 10 by guessing
