@@ -1,4 +1,4 @@
-# One run: a choice from each group, and a few values of its own.
+# One run: one option from each config group, and a few top-level values.
 defaults:
   - data: digits
   - model: mlp
@@ -9,20 +9,26 @@ defaults:
   - logger: csv
   - callbacks: default
   - _self_
-  - experiment: null  # the last, so that it changes what it wants
+  - experiment: null  # last, so that it can override everything
 
 seed: 1
-metric: test/accuracy  # what is recorded, and returned to sweepers
-mode: max  # min if less is better
-ckpt_path: null  # a checkpoint to resume from
-sweep_name: null  # a name that the runs of a sweep share, for loggers and reports
-machines: null  # a paper's workers, batch of all of them, num_nodes, devices and precision
-paper: null  # which row of which paper an experiment stands for
+metric: test/accuracy  # recorded in result.json and returned to sweepers
+mode: max  # min if lower is better; also the direction of an Optuna search
+ckpt_path: null  # checkpoint to resume from; an interrupted run in the same folder resumes without it
+sweep_name: null  # W&B group of a sweep's runs; null: named after the sweep's folder
+machines: null  # a paper's setup: workers, global batch, num_nodes, devices and precision
+paper: null  # the paper and table row that an experiment reproduces
 
-run:  # what Hydra knows of the run; not to be set
+run:  # filled in from Hydra; do not override
   folder: ${hydra:runtime.output_dir}
   experiment: ${hydra:runtime.choices.experiment}
   strategy: ${hydra:runtime.choices.strategy}
   data: ${hydra:runtime.choices.data}
   model: ${hydra:runtime.choices.model}
   overrides: ${hydra:overrides.task}
+
+hydra:
+  callbacks:
+    sweep:  # sets a search's direction, groups a sweep's W&B runs, and lists failed jobs
+      _target_: recipes.sweeps.Sweep
+      swept: []

@@ -1,4 +1,4 @@
-"""The commands that run the recipes: ``slowmo-train``, ``slowmo-report`` and ``slowmo-reproduce``."""
+"""Entry points of the recipes: ``slowmo-train``, ``slowmo-evaluate``, ``slowmo-report`` and ``slowmo-reproduce``."""
 
 from __future__ import annotations
 
@@ -14,6 +14,11 @@ def train() -> None:
     _run("recipes.train", "hydra", "torchvision", "sklearn")
 
 
+def evaluate() -> None:
+    """Run ``recipes/evaluate.py``."""
+    _run("recipes.evaluate", "hydra", "torchvision", "sklearn")
+
+
 def report() -> None:
     """Run ``recipes/report``."""
     _run("recipes.report", "hydra", "matplotlib")
@@ -25,11 +30,13 @@ def reproduce() -> None:
 
 
 def _run(module: str, *needs: str) -> None:
-    """Run a module as ``python -m`` does, if the packages that it needs are installed."""
+    """Run a module as ``python -m`` does, or exit if a package that it needs is missing."""
     missing = [name for name in needs if find_spec(name) is None]
     if missing:
         command = Path(sys.argv[0]).name
-        sys.exit(f"{command} needs {', '.join(missing)}, of the recipes: pip install 'lightning-slowmo[recipes]'")
+        sys.exit(
+            f"{command} needs {', '.join(missing)} from the recipes extra: pip install 'lightning-slowmo[recipes]'"
+        )
     here = Path(__file__).parent
     folder = str(here / "bundled" if (here / "bundled").is_dir() else here.parent)  # in a wheel, or in a checkout
     sys.path.insert(0, folder)

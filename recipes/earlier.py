@@ -1,4 +1,4 @@
-"""Settings that earlier versions had. Nothing of the package is imported here, as it would bring torch."""
+"""Backward compatibility with removed config keys. It imports nothing from the package, which would import torch."""
 
 from __future__ import annotations
 
@@ -7,22 +7,22 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any
 
-GONE = {
-    "strategy.bucket_cap_mb": "messages have one size",
-    "strategy.shard_slow_state": "strategy.offload_slow_state=cpu saves the GPU's memory",
+REMOVED = {
+    "strategy.bucket_cap_mb": "the bucket size is fixed",
+    "strategy.shard_slow_state": "use strategy.offload_slow_state=cpu to save GPU memory",
 }
-"""Settings that have no effect any more, and why."""
+"""Config keys that no longer have an effect, with the reason or the replacement."""
 
 
-def without_gone(command: Callable[[], Any]) -> Callable[[], Any]:
-    """Let a command of Hydra take these settings."""
+def ignoring_removed_options(command: Callable[[], Any]) -> Callable[[], Any]:
+    """Make a Hydra command accept overrides of removed keys, with a warning."""
 
     @wraps(command)
     def run() -> Any:
         for argument in sys.argv[1:]:
             name = argument.lstrip("+").partition("=")[0]
-            if name in GONE:
-                print(f"{name} has no effect: {GONE[name]}.", file=sys.stderr)
+            if name in REMOVED:
+                print(f"{name} has no effect: {REMOVED[name]}.", file=sys.stderr)
                 sys.argv.remove(argument)
         return command()
 

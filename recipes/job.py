@@ -1,4 +1,4 @@
-"""One run of a composed configuration: what each of its workers executes."""
+"""The part of a run that every worker executes: training, testing and writing the result."""
 
 from __future__ import annotations
 
@@ -17,34 +17,57 @@ import lightning as L
 import torch
 from hydra.utils import instantiate
 from lightning.pytorch.callbacks import Checkpoint
-from lightning.pytorch.loggers import WandbLogger
 from omegaconf import DictConfig, OmegaConf
 
 import lightning_slowmo
-from recipes.callbacks import Progress
+from recipes import run_folder, slurm, wandb_runs
+from recipes.callbacks import CheckResume, Progress
+from recipes.logs import logged
 from recipes.record import Record, settings
 
 
 def run(config: DictConfig) -> Record | None:
-    """Train, test, and write the record. Called on all workers together.
+    """Train or resume, test, and write ``result.json``. Collective: all ranks must call this.
 
     Args:
-        config: all groups of ``conf/``, see ``conf/train.yaml``.
+        config: the resolved configuration, see ``conf/train.yaml``.
 
     Returns:
-        The record; None on other workers than the first.
+        The record on rank 0; None on the other ranks.
 
     Raises:
-        ValueError: if the metric was not logged; lists those that were.
+        ValueError: if the metric was not logged, or the checkpoint to resume from is unusable.
     """
+    silence_libraries()
+    with logged(config.run.folder):
+        plain: Any = OmegaConf.to_container(config, resolve=True)
+        start = run_folder.plan(plain)
+        plain["versions"] = versions()  # now, as the code may be edited while this run trains
+        L.seed_everything(config.seed, workers=True, verbose=False)
+        model, data = build(config)
+        trainer = make_trainer(config, start)
+        if trainer.is_global_zero:
+            run_folder.prepare(plain, start)
+        with wandb_runs.closing(trainer.loggers):
+            for logger in trainer.loggers:
+                logger.log_hyperparams(plain)
+            trainer.fit(model, datamodule=data, ckpt_path=start.ckpt_path)
+            slurm.hide_requeue_checkpoints(config)
+            return _conclude(config, plain, trainer, model, data)
+
+
+def silence_libraries() -> None:
+    """Hide Lightning's banners, and warnings that only library authors can act on; ``python -W default`` shows them."""
     for package in ("lightning.pytorch", "lightning.fabric", "pytorch_lightning", "lightning_fabric"):
-        logging.getLogger(package).setLevel(logging.WARNING)  # the last import of them logs for both
-    if not sys.warnoptions:  # `python -W default` shows all
+        logging.getLogger(package).setLevel(logging.WARNING)  # whichever package is imported last logs for both
+    if not sys.warnoptions:
         warnings.filterwarnings("ignore", ".*does not have many workers.*|.*LeafSpec.*is deprecated.*")
-        for category in (DeprecationWarning, FutureWarning):  # news for the libraries' authors
+        for category in (DeprecationWarning, FutureWarning):
             warnings.filterwarnings("ignore", category=category)
-    of_now = versions()  # before the code is edited for the next run
-    L.seed_everything(config.seed, workers=True, verbose=False)
+
+
+def build(config: DictConfig) -> tuple[L.LightningModule, L.LightningDataModule]:
+    """Return the model and the data module of a configuration."""
     data = instantiate(config.data, _convert_="all")
     model = instantiate(
         config.model,
@@ -52,30 +75,26 @@ def run(config: DictConfig) -> Record | None:
         schedule=instantiate(config.schedule, _convert_="all"),
         _convert_="all",
     )
-    trainer = make_trainer(config)
-    logged = Path(config.run.folder, "csv", "metrics.csv")
-    if config.ckpt_path and trainer.is_global_zero and logged.is_file():  # which the CSV logger would delete
-        logged.rename(logged.with_name(f"before_{logged.stat().st_mtime_ns}.csv"))
-    plain: Any = OmegaConf.to_container(config, resolve=True)
-    for logger in trainer.loggers:
-        logger.log_hyperparams({**plain, "versions": of_now})
-    trainer.fit(model, datamodule=data, ckpt_path=config.ckpt_path)
+    return model, data
+
+
+def _conclude(
+    config: DictConfig, plain: dict[str, Any], trainer: L.Trainer, model: L.LightningModule, data: L.LightningDataModule
+) -> Record | None:
+    """Evaluate the trained model, and write the record on rank 0."""
     measured = measure(trainer)
     metrics = dict(trainer.callback_metrics)
-    if config.metric.startswith("val/"):  # something is being chosen, which the test data must not be asked
-        if config.metric not in metrics:  # it was broken off after its last step
+    if config.metric.startswith("val/"):  # hyperparameter selection must not see the test data
+        if config.metric not in metrics:  # resumed after the last step
             trainer.validate(model, datamodule=data, verbose=False)
             metrics |= trainer.callback_metrics
     else:
         trainer.test(model, datamodule=data, verbose=False)
         metrics |= trainer.callback_metrics
-    for logger in trainer.loggers:
-        if isinstance(logger, WandbLogger):
-            logger.experiment.finish()  # or the next run of this process would be logged as more of this one
     if not trainer.is_global_zero:
         return None
     if config.metric not in metrics:
-        raise ValueError(f"metric={config.metric} was not logged. There are: {', '.join(sorted(metrics))}.")
+        raise ValueError(f"metric={config.metric} was not logged. Logged metrics: {', '.join(sorted(metrics))}.")
     algorithm = getattr(trainer.strategy, "algorithm", None)
     about = config.run
     record = Record(
@@ -92,24 +111,24 @@ def run(config: DictConfig) -> Record | None:
         parameters=sum(parameter.numel() for parameter in model.parameters()),
         sync_every=every if isinstance(every := getattr(algorithm, "sync_every", None), int) else None,
         slow_momentum=beta if isinstance(beta := getattr(algorithm, "slow_momentum", None), (int, float)) else None,
-        versions=of_now,
+        versions=plain["versions"],
         paper=plain["paper"],
         options=plain["run"].get("options", []),
         settings=settings(plain),
         **measured,
     )
     record.write(about.folder)
-    print(farewell(record, {name: float(value) for name, value in metrics.items()}, about.folder), flush=True)
+    print(summary(record, {name: float(value) for name, value in metrics.items()}, about.folder), flush=True)
     return record
 
 
-def farewell(record: Record, metrics: Mapping[str, float], folder: str) -> str:
-    """What a run ends with: its metrics, what they took, its folder, and the next command.
+def summary(record: Record, metrics: Mapping[str, float], folder: str) -> str:
+    """Return the lines printed after a run: its metrics, its cost, its folder, and the command for a report.
 
     Args:
-        record: of the run.
-        metrics: all that were logged last.
-        folder: of the run.
+        record: the run's record.
+        metrics: the last logged value of each metric.
+        folder: the run's folder.
     """
     tested = [f"{name} {value:.4g}" for name, value in sorted(metrics.items()) if name.startswith("test/")]
     took = f"{record.steps} steps on {record.workers} worker{'s' if record.workers > 1 else ''}"
@@ -117,45 +136,39 @@ def farewell(record: Record, metrics: Mapping[str, float], folder: str) -> str:
     return "\n".join(
         [
             ", ".join(tested or [f"{record.metric} {record.value:.4g}"]),
-            f"{took}, {record.ms_per_step:.1f} ms a step, {record.mb_sent:.4g} MB sent per worker",
-            f"In {where}: result.json, csv/metrics.csv, .hydra. A table and plots: slowmo-report {shlex.quote(where)}",
+            f"{took}, {record.ms_per_step:.1f} ms per step, {record.mb_sent:.4g} MB sent per worker",
+            f"Results are in {where}. For a table and plots: slowmo-report {shlex.quote(where)}",
         ]
     )
 
 
-def make_trainer(config: DictConfig) -> L.Trainer:
-    """The Trainer with its strategy, callbacks and loggers; it makes checkpoints if a callback does."""
+def make_trainer(config: DictConfig, start: run_folder.Plan | None = None) -> L.Trainer:
+    """Return the Trainer with its strategy, callbacks and loggers. It saves checkpoints only if a callback does.
+
+    Args:
+        config: the resolved configuration.
+        start: how the run starts in its folder; None for a new run.
+    """
+    start = start or run_folder.Plan(config.ckpt_path)
     callbacks = [instantiate(each, _convert_="all") for each in (config.callbacks or {}).values()]
-    of_wandb = as_wandb_run(config)
+    for_wandb = wandb_runs.logger_arguments(config, start.continues)
     loggers = [
-        instantiate(each, **(of_wandb if each._target_.endswith(".WandbLogger") else {}), _convert_="all")
+        instantiate(each, **(for_wandb if each._target_.endswith(".WandbLogger") else {}), _convert_="all")
         for each in (config.logger or {}).values()
     ]
     return instantiate(
         config.trainer,
         strategy=instantiate(config.strategy, _convert_="all"),
-        callbacks=callbacks,
+        callbacks=[CheckResume(config.run.folder, resumes=bool(start.ckpt_path)), *callbacks],
         logger=loggers or False,
         enable_checkpointing=any(isinstance(callback, Checkpoint) for callback in callbacks),
+        **slurm.trainer_arguments(config),
         _convert_="all",
     )
 
 
-def as_wandb_run(config: DictConfig) -> dict[str, str]:
-    """How W&B shows a run, unless the configuration says it: by its row and seed, and as one run if it is resumed."""
-    run, given = config.run, (config.logger or {}).get("wandb") or {}
-    row = run.experiment.rpartition("/")[2] if run.experiment else run.strategy
-    own = [word.rpartition(".")[2] for word in run.overrides if word.startswith("strategy.algorithm.")]
-    found = {"name": "_".join([row, *(word.replace("=", "_") for word in own), f"seed_{config.seed}"])}
-    logged = Path(run.folder, "wandb").glob("*run-*-*")  # such as offline-run-20250131_120000-1a2b3c4d
-    parts = sorted(path.name.split("-")[-2:] for path in logged)
-    if config.ckpt_path and parts:
-        found["id"] = parts[-1][1]
-    return {key: value for key, value in found.items() if given.get(key) is None}
-
-
 def measure(trainer: L.Trainer) -> dict[str, Any]:
-    """What a fit took, under the names of the record. Called on all workers together: bytes are a mean over them."""
+    """Return the cost of a fit as fields of the record. Collective: the bytes sent are averaged over the ranks."""
     strategy: Any = trainer.strategy
     callbacks: list[Any] = trainer.callbacks  # type: ignore[attr-defined]
     progress = next((each for each in callbacks if isinstance(each, Progress)), Progress())
@@ -171,21 +184,24 @@ def measure(trainer: L.Trainer) -> dict[str, Any]:
 
 
 def versions() -> dict[str, str | None]:
-    """Versions of what a result depends on, and the commit of this code if it is in a git repository."""
+    """Return the versions of the main packages, and the commit of this code if it is in a git repository."""
     packages = {"lightning_slowmo": lightning_slowmo, "torch": torch, "lightning": L}
     code = commit(Path(__file__).parents[1])
-    return {**{name: str(package.__version__) for name, package in packages.items()}, "code": code}  # torch's is no str
+    return {
+        **{name: str(package.__version__) for name, package in packages.items()},
+        "code": code,
+    }  # torch's: a subclass
 
 
 def commit(top: Path) -> str | None:
-    """The commit of a folder's files, with a digest of what has been edited since; None if git does not keep them."""
+    """Return a checkout's commit, with a digest of any uncommitted changes; None if git does not track the code."""
 
     def git(*arguments: str) -> bytes:
         return subprocess.run(["git", *arguments], cwd=top, capture_output=True, check=True, timeout=10).stdout
 
     code = ["lightning_slowmo", "recipes", "conf", ":!recipes/results", ":!*.md"]
     try:
-        git("ls-files", "--error-unmatch", "recipes/job.py")  # else it is installed inside of another repository
+        git("ls-files", "--error-unmatch", "recipes/job.py")  # fails if it is installed inside another repository
         head = git("rev-parse", "HEAD").decode().strip()
         edited = git("diff", "HEAD", "--binary", "--", *code)
         added = git("ls-files", "--others", "--exclude-standard", "-z", "--", *code).split(b"\0")[:-1]

@@ -8,6 +8,7 @@ from typing import Any
 
 from hydra.errors import MissingConfigException
 
+from recipes.overrides import quoted
 from recipes.record import default_of
 from recipes.reproduce.jobs import settings_of
 
@@ -41,8 +42,9 @@ def departures(
     if experiment is None:
         return []
     own = [f"file://{Path(word.partition('=')[2]).absolute()}" for word in options if word.startswith("--config-dir=")]
+    search_path = f"hydra.searchpath=[{','.join(map(quoted, own))}]"
     try:
-        theirs = settings_of([f"experiment={experiment}", *(f"hydra.searchpath=[{folder}]" for folder in own)])
+        theirs = settings_of([f"experiment={experiment}", *([search_path] if own else [])])
     except MissingConfigException:  # somebody's own, whose file is not here
         return []
     found = []

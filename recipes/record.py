@@ -1,4 +1,4 @@
-"""What is left of a finished run: ``result.json`` in its folder."""
+"""The record of a finished run: ``result.json`` in its folder."""
 
 from __future__ import annotations
 
@@ -19,36 +19,39 @@ from recipes.lines import read_json
 FILE = "result.json"
 
 METRICS = Path("csv", "metrics.csv")
-"""What the CSV logger writes, in a run's folder."""
+"""The CSV logger's file, relative to a run's folder."""
+
+SUPERSEDED = "superseded"
+"""Subfolder of a run's folder that keeps the files of previous runs there. Reports skip it."""
 
 SWEPT = ("sync_every", "slow_momentum")
-"""Numbers of a record that sweeps are over."""
+"""Numeric fields of a record that reports can plot a sweep over."""
 
 GROUPS = ("data", "model", "optimizer", "schedule", "strategy", "trainer", "callbacks")
-"""Parts of a configuration that decide what a run comes to."""
+"""Config groups that affect a run's result."""
 
 IRRELEVANT = {
     *("data.seed", "data.cache", "data.text.cache", "data.download", "data.num_workers", "strategy.log_syncs"),
     *("trainer.enable_progress_bar", "trainer.enable_model_summary", "trainer.log_every_n_steps"),
     "trainer.default_root_dir",
 }
-"""What does not, in these parts."""
+"""Keys in these groups that do not affect the result."""
 
-WATCHERS = {"Progress", "ModelCheckpoint", "LearningRateMonitor", "DeviceStatsMonitor", "TQDMProgressBar"}
-"""Callbacks that change nothing."""
+PASSIVE_CALLBACKS = {"Progress", "ModelCheckpoint", "LearningRateMonitor", "DeviceStatsMonitor", "TQDMProgressBar"}
+"""Callbacks that do not affect the result."""
 
 PLACES = ("data.root", "data.path")
-"""Files and folders, which machines have in different places: the name counts."""
+"""Keys of paths, which differ between machines: only the last component is compared."""
 
 
 def settings(config: Mapping[str, Any]) -> dict[str, Any]:
-    """What makes a run another one than others: all that has been configured, but for the seed and what only looks on.
+    """Return the config values that affect a run's result, except the seed.
 
     Args:
         config: a resolved configuration.
 
     Returns:
-        Values by their place, such as ``optimizer.lr``; without null, as options that come later are null at first.
+        Values by dotted key, such as ``optimizer.lr``. Nulls are omitted, because new options default to null.
     """
     folder = config["run"]["folder"]
     found = with_current_names(dict(entry for group in GROUPS for entry in _settings(group, config[group])))
@@ -57,7 +60,7 @@ def settings(config: Mapping[str, Any]) -> dict[str, Any]:
 
 def _settings(place: str, value: Any) -> Iterator[tuple[str, Any]]:
     if isinstance(value, Mapping):
-        if str(value.get("_target_")).rpartition(".")[2] not in WATCHERS:
+        if str(value.get("_target_")).rpartition(".")[2] not in PASSIVE_CALLBACKS:
             for name, inner in value.items():
                 yield from _settings(f"{place}.{name}", inner)
     elif place not in IRRELEVANT and value is not None:
@@ -65,23 +68,23 @@ def _settings(place: str, value: Any) -> Iterator[tuple[str, Any]]:
 
 
 def differing(had: Mapping[str, Any], wanted: Mapping[str, Any]) -> list[str]:
-    """The settings in which a run, perhaps of an older version, is another one than is wanted.
+    """Return the keys in which an existing run's settings differ from the wanted ones.
 
-    An option that the older version did not know had the value that it has by default.
+    An option that did not exist in the version that made the run counts as having had its default value.
     """
     had = {key: default_of(wanted, key) for key in wanted if key not in had} | {**had}
     return [key for key in {**wanted, **had} if had.get(key, ...) != wanted.get(key, ...)]
 
 
 def default_of(config: Mapping[str, Any], key: str) -> Any:
-    """What a setting is where nobody names it; None if nothing says so."""
+    """Return a setting's default in the signature of its ``_target_``; None if there is none."""
     place, _, name = key.rpartition(".")
     target = config.get(f"{place}._target_")
     if target is None:
         return None
-    from hydra.utils import get_object  # here, as what it gets brings torch
+    from hydra.utils import get_object  # importing a target imports torch
 
-    with suppress(ValueError):  # written in C
+    with suppress(ValueError):  # a C function without a signature
         if name in (parameters := signature(get_object(target)).parameters):
             return parameters[name].default
     return None
@@ -94,28 +97,28 @@ class Record:
     Attributes:
         experiment: file of ``conf/experiment``; None if there was none.
         label: file of ``conf/strategy``.
-        algorithm: the configuration as Python prints it.
+        algorithm: ``repr`` of the algorithm.
         data: file of ``conf/data``.
         model: file of ``conf/model``.
-        overrides: what the command line changed.
-        options: what it gave Hydra itself, such as ``--config-dir=mine``.
+        overrides: config overrides of the command line.
+        options: Hydra's own command-line options, such as ``--config-dir=mine``.
         settings: see :func:`settings`; None in older records.
-        command: that made the run, if it was not ``recipes.train``.
-        seed: of everything random.
-        metric: name of the measure.
-        mode: ``"max"`` if more is better, ``"min"`` if less is.
-        value: the measure at the end; accuracies are in percent.
+        command: the command that made the run, if it was not ``recipes.train``.
+        seed: random seed.
+        metric: name of the metric.
+        mode: ``"max"`` if higher is better, ``"min"`` if lower is.
+        value: final value of the metric; accuracies are in percent.
         steps: optimizer steps of each worker.
         epochs: passes over the data.
         workers: number of workers.
-        seconds: of training, without validation.
+        seconds: training time, without validation.
         ms_per_step: milliseconds of training per step.
         mb_sent: megabytes (10^6 bytes) that one worker sent.
         parameters: number of the model's parameters.
-        sync_every: optimizer steps between meetings; None if there is no such number.
+        sync_every: optimizer steps between syncs; None if the interval is not a constant.
         slow_momentum: SlowMo's beta; None if there is none.
-        versions: of packages, and the code's commit.
-        paper: which row of which paper this stands for, as the experiment's file says it.
+        versions: package versions, and the code's commit.
+        paper: the paper and table row that the experiment reproduces, from its config file.
     """
 
     experiment: str | None
@@ -145,7 +148,7 @@ class Record:
     finished: float | None = field(default=None, compare=False)  # Unix time of the first write; survives copying
 
     def write(self, folder: str | Path) -> None:
-        """Write the file, whole or not at all."""
+        """Write ``result.json`` atomically."""
         path = Path(folder) / FILE
         path.parent.mkdir(parents=True, exist_ok=True)
         part = path.with_suffix(".part")
@@ -154,11 +157,11 @@ class Record:
 
     @classmethod
     def read(cls, folder: str | Path) -> Record:
-        """Read the file of a run's folder.
+        """Read ``result.json`` in a run's folder.
 
         Raises:
             FileNotFoundError: if the run has not finished.
-            ValueError: if the file is not such a record.
+            ValueError: if the file is not a valid record.
         """
         path = Path(folder) / FILE
         values = read_json(path)

@@ -27,6 +27,7 @@ from typing import Any
 
 from omegaconf import OmegaConf
 
+from recipes.overrides import quote_paths
 from recipes.record import Record
 from recipes.report.runs import repeatable
 from recipes.reproduce.jobs import Job, composed, settings_of
@@ -187,7 +188,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     seeds = [int(seed) for seed in a.seeds.split(",")]
 
     def tried(row: Row, grid: Sequence[str]) -> list[Trial]:
-        return trials(row, grid, seeds, folder, (*common, *rating(row), *a.overrides))
+        return trials(row, grid, seeds, folder, (*common, *rating(row), *quote_paths(a.overrides)))
 
     choices = {row.name: tried(row, a.grid or GRID) for row in wanted}
     for name, (first, *_) in choices.items():

@@ -93,7 +93,7 @@ def test_a_new_user_trains_in_an_empty_folder_and_reads_what_was_saved(installed
 def test_the_recipes_and_their_configuration_are_in_the_wheel(installed: Path, tmp_path: Path) -> None:
     shown = run(installed / "slowmo-train", "--cfg", "job", "experiment=digits/slowmo", folder=tmp_path).stdout
     assert "_target_: lightning_slowmo.SlowMo\n" in shown
-    commands = {f"slowmo-{name}" for name in ("train", "report", "plan", "reproduce")}
+    commands = {f"slowmo-{name}" for name in ("train", "evaluate", "report", "plan", "reproduce")}
     assert commands <= {path.name for path in installed.iterdir()}
     [packages] = installed.parent.glob("lib/python*/site-packages")
     assert not {"recipes", "conf", "tests", "benchmarks"} & {path.name for path in packages.iterdir()}
@@ -110,5 +110,7 @@ def test_a_missing_extra_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(commands, "find_spec", lambda name: None)
     monkeypatch.setattr(sys, "argv", ["/somewhere/slowmo-train"])
-    with pytest.raises(SystemExit, match=r"slowmo-train needs hydra, .*: pip install 'lightning-slowmo\[recipes\]'"):
+    with pytest.raises(
+        SystemExit, match=r"slowmo-train needs hydra, .* extra: pip install 'lightning-slowmo\[recipes\]'"
+    ):
         commands.train()

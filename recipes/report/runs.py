@@ -15,7 +15,7 @@ from typing import Any
 from lightning_slowmo import PRESETS
 from recipes.lines import read_numbers
 from recipes.paper import departures
-from recipes.record import FILE, IRRELEVANT, METRICS, SWEPT, Record
+from recipes.record import FILE, IRRELEVANT, METRICS, SUPERSEDED, SWEPT, Record
 from recipes.report.intervals import half_interval
 
 NAMED = 3
@@ -289,6 +289,8 @@ def _candidates(top: Path) -> Iterable[Path]:
     if not top.is_dir():
         raise FileNotFoundError(f"There is no folder {top}.")
     for path in _walk(top):
+        if SUPERSEDED in path.relative_to(top).parts:
+            continue
         if path.name in (FILE, ".hydra"):
             yield path.parent
         elif path.parts[-2:] == METRICS.parts:

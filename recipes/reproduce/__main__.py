@@ -23,10 +23,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from recipes.lines import read_json
+from recipes.overrides import quote_paths
 from recipes.record import FILE
 from recipes.report.__main__ import main as report
 from recipes.report.runs import repeatable
-from recipes.reproduce.jobs import Job, as_begun, settings_of
+from recipes.reproduce.jobs import Job, legacy_overrides, settings_of
 from recipes.reproduce.launchers import Launcher, Local, Simulated, Slurm, Torchrun, launch
 from recipes.reproduce.pool import train_all
 from recipes.reproduce.tables import TABLES, Row, chosen, rows
@@ -84,19 +85,19 @@ def main(arguments: Sequence[str] | None = None) -> None:
     launchers = {row.name: launcher(a, row) for row in wanted}
     jobs = []
     for row in wanted:
-        also = (*tuned.get(row.name, ()), *a.overrides, *launchers[row.name].overrides)
+        also = (*tuned.get(row.name, ()), *quote_paths(a.overrides), *launchers[row.name].overrides)
         if row.workers is not None:
             try:
                 settings_of((*row.overrides, *also))
             except ValueError as error:
                 sys.exit(f"{row.name}: {error}")
-        kept = as_begun(folder / row.name, (*row.overrides, *also))
+        kept = legacy_overrides(folder / row.name, (*row.overrides, *also))
         if kept:
             print(f"# {row.name} goes on as an older version began it: {' '.join(kept)}")
         for seed in seeds:
             overrides = (*row.overrides, f"seed={seed}", *also, *kept)
             job = Job(f"{row.name}_seed_{seed}", folder / row.name / f"seed_{seed}", overrides)
-            jobs.append((row, job.going_on()))
+            jobs.append((row, job.resuming()))
     os.environ.setdefault("WANDB_RUN_GROUP", a.table)  # W&B's own variable: with logger=wandb, a table is a group
     failed = []
     if a.launch == "simulated" and a.parallel > 1 and not a.dry_run:
@@ -108,7 +109,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if not launch(each, launchers[row.name], a.dry_run):
             failed.append(each.name)
     if failed:
-        sys.exit(f"Failed: {', '.join(failed)}. The same call again runs what has not finished.")
+        sys.exit(f"Failed: {', '.join(failed)}. See train.log in their folders; the same command retries them.")
     if all(each.done for _, each in jobs) and not a.dry_run:
         if a.launch == "torchrun":  # all machines come here, and one report is enough
             print(f"All have finished: python -m recipes.report {folder} --title {shlex.quote(table.title)}")

@@ -93,8 +93,10 @@ class Slurm:
     def command(self, job: Job) -> list[str]:
         """What to execute; sbatch hands the rest to srun, which starts every worker."""
         size = [f"--nodes={self.nodes}", f"--ntasks-per-node={self.processes}"]
-        log = ["--output", str(job.folder / "slurm-%j.log"), "--job-name", job.name]
-        workers = shlex.join(["srun", sys.executable, *job.train()])
+        log = ["--output", str(job.folder).replace("%", "%%") + "/slurm-%j.log", "--job-name", job.name]
+        # In some SLURM versions from 22.05 on, srun does not inherit --cpus-per-task from sbatch.
+        cpus = "${SLURM_CPUS_PER_TASK:+--cpus-per-task=$SLURM_CPUS_PER_TASK}"
+        workers = f"srun {cpus} {shlex.join([sys.executable, *job.train()])}"
         return ["sbatch", "--parsable", *size, *log, *self.options, "--wrap", workers]
 
 

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from hydra import compose, initialize_config_dir
 from hydra.core.hydra_config import HydraConfig
 from omegaconf import DictConfig, OmegaConf
 
+from recipes.overrides import override
+from recipes.record import Record
 from recipes.simulated import resolved
-from tests.harness import run_trainers
+from tests.harness import busy, run_trainers
 
 CONF = Path(__file__).parents[2] / "conf"
 
@@ -24,7 +30,7 @@ def configuration(folder: Path, overrides: Sequence[str]) -> DictConfig:
 def configured(folder: Path, overrides: Sequence[str]) -> DictConfig:
     """What Hydra composes for a run in a folder."""
     with initialize_config_dir(str(CONF), version_base="1.3"):
-        config = compose("train", [*overrides, f"hydra.run.dir={folder}"], return_hydra_config=True)
+        config = compose("train", [*overrides, override("hydra.run.dir", folder)], return_hydra_config=True)
     config.hydra.runtime.output_dir = str(folder)
     HydraConfig.instance().set_config(config)
     plain = {name: config[name] for name in config if name != "hydra"}
@@ -54,3 +60,42 @@ def train(rank: int, runs: dict[str, dict]) -> None:
     for folder, config in runs.items():
         Path(folder).mkdir(parents=True, exist_ok=True)
         job.run(OmegaConf.create(config))
+
+
+TINY = ("trainer=simulated", "trainer.workers=2", "trainer.limit_train_batches=4", "trainer.enable_progress_bar=false")
+"""Overrides for a run of a fraction of a second that needs no other process."""
+
+
+def train_here(folder: Path, *overrides: str) -> Record:
+    """Train a tiny run on digits in this process."""
+    from recipes import job
+
+    record = job.run(configuration(folder, [*TINY, *overrides]))
+    assert record is not None
+    return record
+
+
+def command(module: str, folder: Path, *arguments: str, **variables: str) -> subprocess.Popen[str]:
+    """Start ``python -m recipes.MODULE`` in a folder, with stderr joined to stdout."""
+    environment = os.environ | {"PYTHONPATH": str(CONF.parent), **variables}
+    words = [sys.executable, "-m", f"recipes.{module}", *arguments]
+    return subprocess.Popen(
+        words, cwd=folder, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    )
+
+
+def finish(process: subprocess.Popen[str]) -> tuple[int, str]:
+    """Wait for a command, and return its exit code and its output."""
+    try:
+        output, _ = process.communicate(timeout=400 * busy())
+    finally:
+        process.kill()
+    return process.returncode, output
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    """Poll until a condition holds, or fail."""
+    deadline = time.monotonic() + 300 * busy()
+    while not condition():
+        assert time.monotonic() < deadline, "timed out"
+        time.sleep(0.05)

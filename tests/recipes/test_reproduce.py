@@ -114,7 +114,7 @@ def test_a_table_that_is_broken_off_goes_on_and_takes_more_seeds(tmp_path, monke
     with monkeypatch.context() as while_broken:
         while_broken.setattr(Progress, "on_validation_start", broken_off)
         for _ in range(2):
-            with pytest.raises(SystemExit, match=r"Failed: digits_local_sgd_seed_1\. The same call again"):
+            with pytest.raises(SystemExit, match=r"Failed: digits_local_sgd_seed_1\. See train\.log"):
                 main([*table, "--seeds", "1", "--folder", str(tmp_path / "pieces")])
     assert reached == [0, 1, 1, 2]
     main([*table, "--seeds", "1", "--folder", str(tmp_path / "pieces")])
@@ -129,7 +129,7 @@ def test_a_table_that_is_broken_off_goes_on_and_takes_more_seeds(tmp_path, monke
     assert row["seeds"] == "1 4"
     assert "--rows '^digits_local_sgd$' --seeds 1,4" in command
     with pytest.raises(
-        SystemExit, match=r"seed_1 has a run with trainer\.max_epochs=3; wanted is trainer\.max_epochs=4"
+        SystemExit, match=r"seed_1 has a run with trainer\.max_epochs=3; this command has trainer\.max_epochs=4"
     ):
         main([*table[:-1], "trainer.max_epochs=4", "--seeds", "1", "--folder", str(tmp_path / "pieces")])
 
@@ -142,12 +142,14 @@ def test_tables_of_earlier_versions_go_on(version, tmp_path, here, capsys):
     before = (tmp_path / "digits/digits_slowmo/seed_1/result.json").read_text()
     table = ("digits", "--rows", "slowmo$", "--seeds", "1,2", "--folder", str(tmp_path), *SMALL)
     table += ("trainer.log_every_n_steps=40",)
-    with pytest.raises(SystemExit, match=r"has a run with trainer\.max_epochs=2; wanted is trainer\.max_epochs=3"):
+    with pytest.raises(
+        SystemExit, match=r"has a run with trainer\.max_epochs=2; this command has trainer\.max_epochs=3"
+    ):
         main([*table, "trainer.max_epochs=3"])
     main([*table, "trainer.max_epochs=2"])
     assert (tmp_path / "digits/digits_slowmo/seed_1/result.json").read_text() == before
     second = Record.read(tmp_path / "digits/digits_slowmo/seed_2")
-    assert second.overrides[-1].startswith("ckpt_path=")
+    assert "Resuming from" in (tmp_path / "digits/digits_slowmo/seed_2/train.log").read_text()
     assert (second.steps, second.epochs) == (88, 2)
 
 
@@ -227,14 +229,12 @@ def test_a_damaged_record_is_named(tmp_path, capsys):
     done = tmp_path / "digits/digits_ddp/seed_1/result.json"
     done.parent.mkdir(parents=True)
     done.write_text("")
-    with pytest.raises(
-        SystemExit, match=r"seed_1/result\.json is not valid JSON: .* Remove it, and the run is made again"
-    ):
+    with pytest.raises(SystemExit, match=r"seed_1/result\.json is not valid JSON: .* Remove it to repeat the run"):
         commands(capsys, "digits", "--rows", "ddp", "--folder", str(tmp_path))
 
 
 def test_a_run_that_fails_is_named(tmp_path, capfd):
-    with pytest.raises(SystemExit, match=r"Failed: digits_ddp_seed_1\. The same call again"):
+    with pytest.raises(SystemExit, match=r"Failed: digits_ddp_seed_1\. See train\.log"):
         main(["digits", "--rows", "dp", "--seeds", "1", "--folder", str(tmp_path), "trainer.max_epoch=1"])
     assert capfd.readouterr().err.count("Could not override 'trainer.max_epoch'") == 1
 

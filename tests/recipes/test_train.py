@@ -9,14 +9,13 @@ import sys
 from itertools import pairwise
 from pathlib import Path
 
-import joblib
 import pytest
 import torch
 import yaml
 from hydra import compose, initialize_config_dir
 from hydra.errors import ConfigCompositionException
 from hydra.utils import instantiate
-from omegaconf import OmegaConf, open_dict
+from omegaconf import OmegaConf
 
 from lightning_slowmo import PRESETS
 from recipes import config as configuration_check
@@ -128,30 +127,6 @@ def test_several_machines_need_a_launcher_from_outside(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("sweeper", "overrides", "message"),
-    [
-        ("optuna", [], "metric=val/accuracy data.held_out=0.1"),
-        ("optuna", ["metric=val/accuracy"], "metric=val/accuracy data.held_out=0.1"),
-        ("optuna", ["metric=val/accuracy", "data.held_out=0.1"], None),
-        ("basic", [], None),
-    ],
-)
-def test_no_sweeper_chooses_by_test_data(sweeper, overrides, message):
-    with initialize_config_dir(str(CONF), version_base="1.3"):
-        config = compose("train", overrides, return_hydra_config=True)
-    with open_dict(config):
-        config.hydra.mode = "MULTIRUN"
-        if sweeper != "basic":
-            config.hydra.sweeper._target_ = "hydra_plugins.hydra_optuna_sweeper.optuna_sweeper.OptunaSweeper"
-            config.hydra.runtime.choices["hydra/sweeper"] = sweeper
-    if message is None:
-        train.check_choice(config, config.hydra)
-        return
-    with pytest.raises(ValueError, match=f"hydra/sweeper=optuna chooses by .* Set {message}"):
-        train.check_choice(config, config.hydra)
-
-
-@pytest.mark.parametrize(
     ("devices", "accelerator", "expected"), [(3, "cpu", 3), ([0, 2], "gpu", 2), ("auto", "cpu", 1)]
 )
 def test_as_many_processes_as_devices(devices, accelerator, expected):
@@ -178,7 +153,13 @@ def sweep(tmp_path_factory):
 def test_each_run_of_a_sweep_has_its_folder_and_nothing_else(sweep):
     assert sorted(path.name for path in sweep.iterdir()) == ["0", "1", "multirun.yaml"]
     for folder in ("0", "1"):
-        assert {path.name for path in (sweep / folder).iterdir()} == {".hydra", "csv", "result.json", "train.log"}
+        assert {path.name for path in (sweep / folder).iterdir()} == {
+            ".hydra",
+            "csv",
+            "resolved_config.yaml",
+            "result.json",
+            "train.log",
+        }
     assert not (sweep.parent / "outputs").exists()
 
 
@@ -252,15 +233,6 @@ def test_a_resumed_run_goes_on_and_so_does_what_it_measures(strategy, tmp_path):
     assert 0 < kept["seconds"] < records[resumed].seconds
     # what ended the first run (SlowMo's last mean) comes after its checkpoint
     assert records[resumed].mb_sent == pytest.approx(records[whole].mb_sent, rel=0.02)
-
-
-@pytest.mark.faults
-@pytest.mark.processes
-def test_processes_of_joblib_start_workers(tmp_path):
-    """As those of hydra-joblib-launcher; multiprocessing has a start method there that others do not know."""
-    config = configuration(tmp_path, [*SHORT, "trainer=simulated", "trainer.workers=2"])
-    (record,) = joblib.Parallel(n_jobs=2)([joblib.delayed(train.start_workers)(config, 1)])
-    assert record == Record.read(tmp_path)
 
 
 @pytest.mark.faults

@@ -1,14 +1,15 @@
-# Each run of a --multirun becomes a SLURM job. Needs `pip install hydra-submitit-launcher`; choose it with
-# `hydra/launcher=slurm trainer=multi_node`. Without it, Hydra's basic launcher runs one after another.
-# The numbers of machines and processes are the trainer's; partition, account and the like are the cluster's.
+# Each run of a --multirun becomes a SLURM job. Needs the `sweeps` extra; select it with
+# `hydra/launcher=slurm trainer=multi_node`. The numbers of nodes and tasks follow the trainer's.
 defaults:
   - submitit_slurm
 
 nodes: ${trainer.num_nodes}
-tasks_per_node: ${trainer.devices}  # srun starts all workers, and Lightning finds its ranks from SLURM
+tasks_per_node: ${trainer.devices}  # srun starts all workers, and Lightning reads their ranks from SLURM
 gpus_per_node: ${trainer.devices}  # null on CPUs
 cpus_per_task: 4
 timeout_min: 1440
 partition: null
 account: null
-signal_delay_s: 120
+signal_delay_s: 120  # this long before the time limit, the workers save a checkpoint and requeue the job
+setup:  # in some SLURM versions from 22.05 on, srun does not inherit --cpus-per-task from sbatch
+  - '[ -z "$SLURM_CPUS_PER_TASK" ] || export SRUN_CPUS_PER_TASK="$SLURM_CPUS_PER_TASK"'

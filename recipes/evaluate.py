@@ -1,0 +1,188 @@
+"""Evaluates the saved weights of a run, or the average of its last checkpoints, on one device.
+
+    python -m recipes.evaluate outputs/wmt16
+    python -m recipes.evaluate outputs/wmt16 --average 5 model.generation.beam=4 model.generation.lenpen=0.6
+    python -m recipes.evaluate outputs/multi30k/checkpoints/last.ckpt data.text.test=test2017
+    python -m recipes.evaluate weights.ckpt experiment=cifar10/sgp data.root=data/cifar10
+
+The model and the data are built from the configuration in the run's folder. Overrides change it as in recipes.train;
+data=NAME replaces the whole data set. A checkpoint outside its run's folder needs experiment=NAME, or model=NAME and
+data=NAME. callbacks=average makes a training run keep the checkpoints for --average.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import lightning as L
+import torch
+from hydra import compose, initialize
+from hydra.core.config_store import ConfigStore
+from hydra.errors import HydraException
+from lightning.fabric.plugins.environments import LightningEnvironment
+from omegaconf import DictConfig, OmegaConf
+
+from recipes import checkpoints, job
+from recipes.config import check
+from recipes.overrides import quote_paths
+from recipes.reproduce.jobs import Job, composed
+from recipes.run_folder import CHECKPOINTS, saved_config
+from recipes.simulated import resolved
+
+GROUPS = ("data", "model", "optimizer", "schedule")
+"""Config groups that an evaluation builds. The modules take an optimizer and a schedule, but do not use them here."""
+
+
+def select_checkpoints(path: Path, last: int) -> list[Path]:
+    """Return the checkpoints to evaluate, oldest first.
+
+    Args:
+        path: a run's folder, its ``checkpoints`` folder, or one checkpoint.
+        last: number of checkpoints, counted back from the newest one or from the one that ``path`` names. Files of
+            the same step count once, and saved averages do not count.
+
+    Raises:
+        FileNotFoundError: if the path does not exist.
+        ValueError: if there are too few checkpoints, or one is damaged.
+    """
+    if not path.exists():
+        raise FileNotFoundError(f"{path} does not exist.")
+    named = path.is_file() or path.suffix == ".ckpt"  # a sharded checkpoint is a directory
+    if named and last == 1:
+        return [path]
+    folder = path.parent if named else path / CHECKPOINTS if (path / CHECKPOINTS).is_dir() else path
+    by_step = {}
+    for file in [*sorted(folder.glob("*.ckpt")), *([path] if named else [])]:
+        checkpoint = checkpoints.load(file, tensors=False)
+        if "global_step" in checkpoint and checkpoints.AVERAGED not in checkpoint:
+            by_step[checkpoint["global_step"]] = file
+    found = [by_step[step] for step in sorted(by_step)]
+    if named and path in found:
+        found = found[: found.index(path) + 1]
+    if not found:
+        raise ValueError(f"{folder} has no checkpoints. Train with callbacks=weights, checkpoint or average.")
+    if len(found) < last:
+        raise ValueError(
+            f"--average {last} needs {last} checkpoints of different steps, but {folder} has {len(found)}. Train with "
+            f"callbacks=average callbacks.epochs.save_top_k={last}, or average fewer."
+        )
+    return found[-last:]
+
+
+def configuration(checkpoint: Path, overrides: Sequence[str]) -> DictConfig:
+    """Return the configuration of a checkpoint's run, reduced to what evaluation uses and with overrides applied.
+
+    Raises:
+        ValueError: if no configuration is found and the overrides name none, or an override has the wrong type.
+        hydra.errors.HydraException: if an override names an unknown key.
+    """
+    choices = [each for each in overrides if each.partition("=")[0] in ("experiment", *GROUPS)]
+    chosen = {each.partition("=")[0] for each in choices}
+    config: Any = _run_config(checkpoint)
+    if "experiment" in chosen or (config is None and "model" in chosen):
+        config = _composed(choices)
+    elif config is None:
+        raise ValueError(
+            f"{checkpoint} is not inside a run's folder, so its model is unknown. Add the experiment=NAME (or "
+            "model=NAME data=NAME) and the overrides that it was trained with."
+        )
+    elif choices:
+        replacement = _composed([*choices, f"seed={config['seed']}"])
+        config |= {group: replacement[group] for group in chosen}
+    trainer = {"accelerator": "auto", "precision": config["trainer"].get("precision"), "enable_progress_bar": True}
+    trainer |= {"limit_val_batches": None, "limit_test_batches": None}
+    node = {group: config[group] for group in GROUPS} | {"seed": config["seed"], "trainer": trainer}
+    ConfigStore.instance().store("evaluated_run", node)
+    with initialize(config_path=None, version_base="1.3"):
+        result = compose("evaluated_run", [each for each in overrides if each not in choices])
+    check(result, GROUPS)
+    return result
+
+
+def _run_config(checkpoint: Path) -> dict[str, Any] | None:
+    """Return the configuration in the nearest run folder above a checkpoint."""
+    for folder in list(checkpoint.resolve().parents)[:3]:
+        if config := saved_config(folder):
+            return config
+        if (path := folder / ".hydra" / "config.yaml").is_file():  # a run before 0.6 with logger=none
+            unresolved: Any = OmegaConf.load(path)
+            unresolved.run = {"folder": str(folder)}
+            return OmegaConf.to_container(resolved(unresolved))  # type: ignore[return-value]
+    return None
+
+
+def _composed(overrides: Sequence[str]) -> Any:
+    return OmegaConf.to_container(resolved(composed(Job("", Path(), tuple(overrides)))))
+
+
+def evaluate(config: DictConfig, weights: Path, split: str) -> dict[str, float]:
+    """Return the metrics of a weights-only checkpoint on the ``"test"`` or ``"val"`` data."""
+    job.silence_libraries()
+    L.seed_everything(config.seed, workers=True, verbose=False)
+    model, data = job.build(config)
+    trainer = L.Trainer(
+        **config.trainer,
+        devices=1,
+        logger=False,
+        enable_checkpointing=False,
+        use_distributed_sampler=False,
+        plugins=[LightningEnvironment()],  # one process, even inside a SLURM allocation for several
+    )
+    run = trainer.test if split == "test" else trainer.validate
+    run(model, datamodule=data, ckpt_path=weights, verbose=False)
+    return {name: float(value) for name, value in sorted(trainer.callback_metrics.items())}
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Evaluate, and print one line per metric.
+
+    Args:
+        arguments: command-line arguments.
+
+    Raises:
+        SystemExit: if the checkpoints, the configuration or the data cannot be used.
+    """
+    parser = argparse.ArgumentParser(
+        prog="python -m recipes.evaluate", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("path", type=Path, help="a run's folder (its newest checkpoint is used), or a checkpoint")
+    parser.add_argument("overrides", nargs="*", help="config overrides, such as model.generation.beam=4")
+    parser.add_argument("--average", type=int, default=1, metavar="N", help="average the last N checkpoints")
+    parser.add_argument("--split", choices=("test", "val"), default="test", help="data to evaluate on (default: test)")
+    parser.add_argument("--save", type=Path, metavar="FILE", help="keep the evaluated weights in this new checkpoint")
+    parser.add_argument("--out", type=Path, metavar="FILE", help="write the metrics and their inputs to this JSON file")
+    args = parser.parse_intermixed_args(arguments)
+    if args.average < 1:
+        parser.error(f"--average must be at least 1, got {args.average}.")
+    if args.save and args.save.exists():
+        parser.error(f"--save {args.save} exists already. Remove it, or choose another name.")
+    try:
+        paths = select_checkpoints(args.path, args.average)
+        config = configuration(paths[-1], quote_paths(args.overrides))
+        checkpoint = checkpoints.average(paths)
+        steps = checkpoint.get(checkpoints.AVERAGED, [checkpoint.get("global_step")])
+        sources = f"average of steps {', '.join(map(str, steps))}" if len(steps) > 1 else f"step {steps[0]}"
+        print(f"Evaluating {paths[-1] if len(paths) == 1 else paths[-1].parent} ({sources}).", flush=True)
+        for file in filter(None, (args.save, args.out)):
+            file.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory() as scratch:
+            weights = args.save or Path(scratch, "weights.ckpt")
+            torch.save(checkpoint, weights)
+            metrics = evaluate(config, weights, args.split)
+        for name, value in metrics.items():
+            print(f"{name} {value:.4g}")
+        if args.out:
+            inputs = {"checkpoints": list(map(str, paths)), "steps": steps, "overrides": args.overrides}
+            args.out.write_text(json.dumps({"metrics": metrics, **inputs}, indent=2) + "\n", encoding="utf-8")
+    except (HydraException, ValueError, ImportError, OSError, RuntimeError) as error:
+        sys.exit(str(error))
+
+
+if __name__ == "__main__":
+    main()

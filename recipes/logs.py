@@ -1,0 +1,81 @@
+"""Copies a process's console output to the run's ``train.log``. Hydra only writes its own process's logging there."""
+
+from __future__ import annotations
+
+import logging
+import re
+import sys
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from pathlib import Path
+from typing import Any, TextIO
+
+LOG = "train.log"
+
+_REDRAW = re.compile(r"\x1b\[\d*[AK]")
+"""ANSI codes for cursor up and erase line, with which progress bars redraw themselves."""
+
+_ANSI = re.compile(r"\x1b\[[\d;?]*[A-Za-z]")
+
+
+class Tee:
+    """A stream that also appends complete lines to a file, without colours and without redrawn progress bars.
+
+    Args:
+        stream: the console stream.
+        path: the log file.
+    """
+
+    def __init__(self, stream: TextIO, path: Path) -> None:
+        self.stream, self.path = stream, path
+        self._line = ""
+
+    def write(self, text: str) -> int:
+        """Write to the stream, and to the file once a line is complete."""
+        if _REDRAW.search(text):
+            self._line = ""
+        else:
+            *lines, self._line = (line.rpartition("\r")[2] for line in (self._line + text).split("\n"))
+            if kept := [plain for line in lines if (plain := _ANSI.sub("", line)).strip()]:
+                append(self.path, "\n".join(kept))
+        return self.stream.write(text)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.stream, name)
+
+
+def append(path: Path, text: str) -> None:
+    """Append lines to a log that several processes share. A full disk must not end training, so errors are ignored."""
+    try:
+        with path.open("a", encoding="utf-8", errors="backslashreplace") as file:
+            file.write(text.rstrip("\n") + "\n")
+    except OSError:
+        pass
+
+
+@contextmanager
+def logged(folder: str | Path) -> Iterator[None]:
+    """Copy stdout, stderr and the traceback of an uncaught exception to the log in a run's folder."""
+    path = Path(folder, LOG)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    tees: dict[Any, Any] = {stream: Tee(stream, path) for stream in (sys.stdout, sys.stderr)}
+    # Libraries bind their handlers to the streams at import. Hydra's root handlers write to the same file already.
+    loggers = [logger for logger in logging.root.manager.loggerDict.values() if isinstance(logger, logging.Logger)]
+    handlers = {
+        handler: handler.stream
+        for logger in loggers
+        for handler in logger.handlers
+        if type(handler) is logging.StreamHandler and handler.stream in tees
+    }
+    for handler, stream in handlers.items():
+        handler.setStream(tees[stream])
+    try:
+        with redirect_stdout(tees[sys.stdout]), redirect_stderr(tees[sys.stderr]):
+            yield
+    except Exception:
+        append(path, traceback.format_exc())
+        raise
+    finally:
+        for handler, stream in handlers.items():
+            handler.setStream(stream)

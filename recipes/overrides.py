@@ -1,0 +1,49 @@
+"""Helpers for Hydra's override grammar, which accepts few characters in an unquoted value."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable
+
+from hydra.core.override_parser.overrides_parser import OverridesParser
+from hydra.core.override_parser.types import Quote, QuotedString
+from hydra.errors import HydraException
+
+PATH_KEYS = ("ckpt_path", "data.root", "data.path", "data.cache", "data.text.cache", "hydra.run.dir", "hydra.sweep.dir")
+"""Config keys whose values are paths."""
+
+
+def override(key: str, value: object) -> str:
+    """Return ``key=value``, with a string or path quoted if Hydra would otherwise misread it.
+
+    Example:
+        >>> print(override("data.root", "data/cifar10"), override("data.root", "runs (copy)"), override("seed", 1))
+        data.root=data/cifar10 data.root='runs (copy)' seed=1
+    """
+    if not isinstance(value, (str, os.PathLike)) or re.fullmatch(r"[A-Za-z_/][\w/.-]*", str(value), re.ASCII):
+        return f"{key}={value}"
+    return f"{key}={quoted(str(value))}"
+
+
+def quoted(text: str) -> str:
+    """Return a string in Hydra's quotes, with quotes inside it escaped."""
+    return QuotedString(text, Quote.single).with_quotes()
+
+
+def quote_paths(arguments: Iterable[str]) -> list[str]:
+    """Return command-line arguments in which paths that Hydra cannot parse, such as ``data.root=Läufe``, are quoted."""
+    result = []
+    for argument in arguments:
+        key, equals, value = argument.partition("=")
+        is_path = equals and key.lstrip("+") in PATH_KEYS
+        result.append(override(key, value) if is_path and not _parses(argument) else argument)
+    return result
+
+
+def _parses(argument: str) -> bool:
+    try:
+        OverridesParser.create().parse_overrides([argument])
+    except HydraException:
+        return False
+    return True

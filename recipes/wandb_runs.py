@@ -1,0 +1,66 @@
+"""Names a W&B run, keeps its id when training resumes, and closes it with the right status."""
+
+from __future__ import annotations
+
+import re
+import signal
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from lightning.pytorch.loggers import WandbLogger
+from omegaconf import DictConfig
+
+
+def logger_arguments(config: DictConfig, continues: bool) -> dict[str, str]:
+    """Return the ``name`` and ``id`` for a ``WandbLogger``, except those that the configuration sets.
+
+    Args:
+        config: the resolved configuration.
+        continues: whether the run continues the one in its folder, and therefore reuses its W&B id.
+    """
+    arguments = {"name": run_name(config)}
+    parts = Path(config.run.folder, "wandb").glob("*run-*-*")  # such as offline-run-20250131_120000-1a2b3c4d
+    if continues and (started := sorted(path.name.partition("run-")[2] for path in parts)):
+        arguments["id"] = started[-1].partition("-")[2]
+    given = (config.logger or {}).get("wandb") or {}
+    return {key: value for key, value in arguments.items() if given.get(key) is None}
+
+
+def run_name(config: DictConfig) -> str:
+    """Return a name such as ``slowmo_lr_0.05_seed_1``: the row, swept keys, overrides of the algorithm, the seed."""
+    run = config.run
+    swept = set(run.get("swept", ()))
+    row = run.experiment or run.strategy
+    parts = [row.replace("/", "_") if "experiment" in swept else row.rpartition("/")[2]]
+    for override in run.overrides:
+        key, _, value = override.lstrip("+~").partition("=")
+        if key == "strategy":
+            parts += [value] if run.experiment else []
+        elif key not in ("experiment", "seed") and (key in swept or key.startswith("strategy.algorithm.")):
+            sampled = re.fullmatch(r"-?\d+\.\d{9,}(e-?\d+)?", value)  # a sweeper's float, with all 17 digits
+            parts += [key.rpartition(".")[2], f"{float(value):.4g}" if sampled else value.strip("'\"")]
+    return "_".join([*parts, f"seed_{config.seed}"])
+
+
+@contextmanager
+def closing(loggers: Sequence[Any]) -> Iterator[None]:
+    """Finish the W&B runs among a Trainer's loggers on exit, as failed if there is an exception.
+
+    Lightning leaves them open, and worker processes exit without running W&B's ``atexit`` hook.
+    """
+    exit_code = 1
+    runs = [logger.experiment for logger in loggers if isinstance(logger, WandbLogger)]
+    try:
+        yield
+        exit_code = 0
+    finally:
+        for run in runs:
+            handler = signal.signal(
+                signal.SIGTERM, signal.SIG_IGN
+            )  # the launcher sends it once another rank has failed
+            try:
+                run.finish(exit_code=exit_code)
+            finally:
+                signal.signal(signal.SIGTERM, handler)

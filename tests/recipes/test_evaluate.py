@@ -1,0 +1,134 @@
+"""Evaluating saved weights: run folders, single checkpoints, overrides and checkpoint averaging."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import tarfile
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+from recipes import checkpoints
+from recipes.evaluate import main
+from recipes.record import Record
+from recipes.report.runs import read_history
+from tests.recipes.small_runs import command, finish, train_here
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory):
+    """A run of four epochs of four steps that keeps the last three epochs' weights."""
+    folder = tmp_path_factory.mktemp("run")
+    keep = ("callbacks=average", "callbacks.epochs.save_top_k=3")
+    train_here(folder, *keep, "trainer.max_epochs=4", "strategy.algorithm.sync_every=2", "model.network.hidden=16")
+    return folder
+
+
+@pytest.fixture
+def evaluated(tmp_path):
+    """Return a function that runs the command and returns what it wrote to ``--out``."""
+
+    def evaluate(*arguments):
+        main([*map(str, arguments), "--out", str(tmp_path / "scores.json")])
+        return json.loads((tmp_path / "scores.json").read_text())
+
+    return evaluate
+
+
+def test_a_run_folder_scores_what_the_run_recorded(run, evaluated, capsys):
+    result = evaluated(run)
+    assert result["steps"] == [16]
+    assert result["metrics"]["test/accuracy"] == pytest.approx(Record.read(run).value)
+    assert f"test/accuracy {Record.read(run).value:.4g}\n" in capsys.readouterr().out
+
+
+def test_a_checkpoint_scores_what_was_validated_at_its_step(run, evaluated):
+    result = evaluated(run / "checkpoints/epoch_001.ckpt", "--split", "val")
+    assert result["metrics"]["val/loss"] == pytest.approx(read_history(run)[7]["val/loss"])
+
+
+def test_the_average_is_the_mean_of_the_last_epochs_weights(run, evaluated, tmp_path):
+    folder = shutil.copytree(run, tmp_path / "copy")
+    saved = folder / "checkpoints/average.ckpt"
+    result = evaluated(folder, "--average", 3, "--save", saved)
+    assert result["steps"] == [8, 12, 16]  # last.ckpt repeats step 16
+    epochs = [torch.load(folder / f"checkpoints/epoch_00{epoch}.ckpt")["state_dict"] for epoch in (1, 2, 3)]
+    for name, value in torch.load(saved)["state_dict"].items():
+        np.testing.assert_allclose(value, np.mean([each[name].numpy() for each in epochs], axis=0), atol=1e-6)
+    assert evaluated(saved)["metrics"] == result["metrics"] != evaluated(folder)["metrics"]
+    assert evaluated(folder, "--average", 3)["metrics"] == result["metrics"]  # the saved average is not averaged again
+    assert evaluated(folder / "checkpoints/epoch_002.ckpt", "--average", 2)["steps"] == [8, 12]
+
+
+def test_averaging_keeps_dtypes_and_the_last_integer_buffers(tmp_path):
+    paths = [tmp_path / f"{step}.ckpt" for step in (1, 2)]
+    for step, path in enumerate(paths, 1):
+        weights = {"half": torch.tensor([30000.0 * step], dtype=torch.float16), "count": torch.tensor(step)}
+        torch.save({"state_dict": weights, "global_step": step}, path)
+    mean = checkpoints.average(paths)["state_dict"]
+    torch.testing.assert_close(mean, {"half": torch.tensor([45000.0], dtype=torch.float16), "count": torch.tensor(2)})
+    torch.save({"state_dict": {"half": torch.zeros(2)}, "global_step": 1}, paths[0])
+    with pytest.raises(ValueError, match="different names or shapes"):
+        checkpoints.average(paths)
+
+
+def test_overrides_change_the_evaluation(run, evaluated):
+    assert evaluated(run, "data.std=[0.1]")["metrics"]["test/loss"] != evaluated(run)["metrics"]["test/loss"]
+    assert evaluated(run, "data=digits")["metrics"] == evaluated(run)["metrics"]
+
+
+def test_a_checkpoint_outside_its_run_needs_its_experiment(run, evaluated, tmp_path):
+    alone = shutil.copy(run / "checkpoints/epoch_003.ckpt", tmp_path)
+    with pytest.raises(SystemExit, match="Add the experiment=NAME"):
+        evaluated(alone)
+    result = evaluated(alone, "experiment=digits/slowmo", "model.network.hidden=16")
+    assert result["metrics"] == evaluated(run)["metrics"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["--average", "4"], "needs 4 checkpoints of different steps, but .* has 3. Train with callbacks=average"),
+        (["model.netwrk.hidden=3"], "Could not override 'model.netwrk.hidden'"),
+        (["trainer.devices=4"], "Could not override 'trainer.devices'"),
+        (["data.test_batch_size=many"], "data.test_batch_size must be int"),
+        (["model.network.hidden=3"], "size mismatch"),
+    ],
+)
+def test_a_mistake_is_one_message(arguments, message, run):
+    with pytest.raises(SystemExit, match=message):
+        main([str(run), *arguments])
+
+
+def test_a_run_without_checkpoints_names_the_callbacks(tmp_path):
+    with pytest.raises(SystemExit, match=r"has no checkpoints\. Train with callbacks=weights"):
+        main([str(tmp_path)])
+
+
+@pytest.mark.parametrize("version", ["0.3", "0.4"])
+def test_runs_of_older_versions_are_evaluated(version, evaluated, tmp_path):
+    with tarfile.open(Path(__file__).with_name(f"table_of_{version}.tar.xz")) as archive:
+        archive.extractall(tmp_path, filter="data")
+    folder = tmp_path / "digits/digits_slowmo/seed_2"
+    result = evaluated(folder, "--split", "val")
+    assert result["metrics"]["val/loss"] == pytest.approx(read_history(folder)[result["steps"][0] - 1]["val/loss"])
+
+
+@pytest.mark.faults
+@pytest.mark.processes
+def test_sharded_checkpoints_are_evaluated_averaged_and_resumed(evaluated, tmp_path):
+    words = ["experiment=text/slowmo_fsdp", f"data.path={__file__}", "data.length=8", "data.batch_size=2"]
+    words += ["trainer.max_epochs=2", "trainer.limit_train_batches=12", "callbacks=average", "hydra.run.dir=run"]
+    code, output = finish(command("train", tmp_path, *words))
+    assert code == 0, output
+    value = Record.read(tmp_path / "run").value
+    assert evaluated(tmp_path / "run")["metrics"]["test/loss"] == pytest.approx(value, rel=0.01)
+    assert evaluated(tmp_path / "run", "--average", 2)["steps"] == [12, 24]
+    (tmp_path / "run/result.json").unlink()  # as if preempted during the test
+    code, output = finish(command("train", tmp_path, *words))
+    assert code == 0, output
+    assert "Resuming from" in output
+    assert Record.read(tmp_path / "run").value == pytest.approx(value)
