@@ -1,4 +1,4 @@
-"""Checks a configuration against the signatures of what it configures, before anything is built or started."""
+"""Validates a configuration against the signatures of its ``_target_``s, before anything is built or started."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SPECIAL = {"_target_", "_partial_", "_args_", "_convert_", "_recursive_"}
 
 
 OWN = {"seed": int, "metric": str, "mode": typing.Literal["max", "min"], "ckpt_path": str | None}
-"""Types of the values of ``conf/train.yaml`` that belong to no group."""
+"""Types of the top-level values of ``conf/train.yaml``."""
 
 GROUPS = ("data", "model", "strategy", "optimizer", "schedule", "trainer", "logger", "callbacks")
 
@@ -32,7 +32,7 @@ NAMES = {
     "machines": ("workers", "batch", "num_nodes", "devices", "precision"),
     "paper": ("title", "arxiv", "table", "row", "value", "unit", "unstated"),
 }
-"""What the sections of ``conf/train.yaml`` that build nothing may hold."""
+"""Allowed keys of the sections of ``conf/train.yaml`` that have no ``_target_``."""
 
 
 HEADER = re.compile(r"\s*#\s*@package\s+_global_\s*$", re.M)
@@ -44,13 +44,13 @@ WITHOUT_HEADER = (
 
 
 def check_files(arguments: Sequence[str]) -> None:
-    """Look whether configurations of one's own can be read: Hydra would not say which one cannot.
+    """Check that the custom config files on a command line are readable; Hydra's error would not name the file.
 
     Args:
-        arguments: of the command line, such as ``--config-dir my_conf experiment=digits/mine``.
+        arguments: command-line arguments, such as ``--config-dir my_conf experiment=digits/mine``.
 
     Raises:
-        SystemExit: names the file, and what is wrong with it.
+        SystemExit: with the file's name and the problem.
     """
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--config-dir", "-cd")
@@ -67,14 +67,14 @@ def check_files(arguments: Sequence[str]) -> None:
 
 
 def check_names(config: DictConfig) -> None:
-    """Look for settings that nothing would read, such as those of a misspelt group.
+    """Reject config keys that nothing reads, such as those of a misspelt group.
 
     Args:
-        config: a composed configuration. Names of your own are welcome where ``${name}`` refers to them, so these must
-            not have been resolved yet.
+        config: a composed configuration. Custom keys are allowed if an interpolation ``${name}`` refers to them, so
+            it must not be resolved yet.
 
     Raises:
-        ValueError: names the first setting that nothing reads, and what there is.
+        ValueError: with the first unused key and the valid keys.
     """
     own = set(re.findall(r"\$\{\.*(\w+)", OmegaConf.to_yaml(config)))
     known = [*GROUPS, *OWN, "sweep_name", *NAMES, "run"]
@@ -82,28 +82,28 @@ def check_names(config: DictConfig) -> None:
         if name == "experiment":
             raise ValueError(WITHOUT_HEADER.format(f"experiment={config.run.experiment}"))
         if name not in known and name not in own:
-            raise ValueError(f"{name} is not known: there are {', '.join(known)}.{_meant(name, known)}")
+            raise ValueError(f"{name} is not known: there are {', '.join(known)}.{_suggestion(name, known)}")
         section = config[name] if name in NAMES else None
         for key in section or ():
             if key not in NAMES[name]:
                 raise ValueError(f"{name}.{key} is not known: there are {', '.join(NAMES[name])}.")
 
 
-def _meant(name: str, known: Sequence[str]) -> str:
-    """A sentence with the known name that a misspelt one is like, if there is one."""
+def _suggestion(name: str, known: Sequence[str]) -> str:
+    """Return a sentence that suggests the closest known name, or an empty string."""
     like = difflib.get_close_matches(name, known, 1)
     return f" Did you mean {like[0]}?" if like else ""
 
 
 def check(config: DictConfig, groups: Sequence[str] | None = None) -> None:
-    """Look at every ``_target_`` of a configuration: does it take these arguments, and of these types?
+    """Check that every ``_target_`` of a configuration accepts its arguments' names and types.
 
     Args:
         config: a composed configuration.
-        groups: look at these alone; None: at all of it.
+        groups: config groups to check; None checks the whole configuration.
 
     Raises:
-        ValueError: names the first key that is unknown or has a value of the wrong type, and what is allowed.
+        ValueError: with the first unknown or wrongly typed key, and the allowed names or types.
     """
     values: Any
     if groups is None:
@@ -121,32 +121,32 @@ def _check(node: Any, path: str) -> None:
             _check(value, f"{path}[{index}]")
     if not isinstance(node, dict):
         return
-    hints, anything = _parameters(node["_target_"]) if "_target_" in node else ({}, True)
+    hints, open_ended = _parameters(node["_target_"]) if "_target_" in node else ({}, True)
     for name, value in node.items():
         key = f"{path}.{name}".removeprefix(".")
         if name not in SPECIAL:
             if name in hints:
                 check_value(key, value, hints[name])
-            elif not anything:
+            elif not open_ended:
                 raise ValueError(
-                    f"{key} is not known: {node['_target_']} takes {', '.join(hints)}.{_meant(name, list(hints))}"
+                    f"{key} is not known: {node['_target_']} takes {', '.join(hints)}.{_suggestion(name, list(hints))}"
                 )
         _check(value, key)
 
 
 def _parameters(target: str) -> tuple[dict[str, Any], bool]:
-    """Types of the arguments that a target takes by name, and whether it takes others besides."""
-    with suppress(ModuleNotFoundError):  # a class's name, or a package that is missing: Hydra finds it, or says so
-        import_module(target.rpartition(".")[0])  # whose own error says what to do
+    """Return the types of a target's named parameters, and whether it also takes ``**kwargs``."""
+    with suppress(ModuleNotFoundError):  # a nested name or a missing package: get_object() handles both
+        import_module(target.rpartition(".")[0])  # lets the module raise its own, more helpful ImportError
     called = get_object(target)
     function = called.__init__ if inspect.isclass(called) else called
     try:
         signature = inspect.signature(called)
-    except ValueError:  # written in C
+    except ValueError:  # a C function without a signature
         return {}, True
     try:
         known = typing.get_type_hints(function)
-    except (NameError, TypeError):  # names that exist for type checkers alone
+    except (NameError, TypeError):  # names imported only under TYPE_CHECKING
         known = {}
     named = {n: p for n, p in signature.parameters.items() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)}
     open_ended = any(p.kind == p.VAR_KEYWORD for p in signature.parameters.values())
@@ -154,17 +154,17 @@ def _parameters(target: str) -> tuple[dict[str, Any], bool]:
 
 
 def check_value(key: str, value: Any, hint: Any) -> None:
-    """Look whether a plain value is of a type.
+    """Check a plain value against a type hint.
 
     Raises:
-        ValueError: says which types are allowed.
+        ValueError: with the allowed types.
     """
     if not _fits(value, hint):
         raise ValueError(f"{key} must be {_name(hint)}, got {value!r}.")
 
 
 def _fits(value: Any, hint: Any) -> bool:
-    """Whether a plain value may stand for a type. What is built from a ``_target_`` is left to its taker."""
+    """Return whether a plain value matches a type hint. Objects built from a ``_target_`` are not checked."""
     if hint is Any:
         return True
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)

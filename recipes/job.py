@@ -62,6 +62,8 @@ def silence_libraries() -> None:
         logging.getLogger(package).setLevel(logging.WARNING)  # whichever package is imported last logs for both
     if not sys.warnoptions:
         warnings.filterwarnings("ignore", ".*does not have many workers.*|.*LeafSpec.*is deprecated.*")
+        warnings.filterwarnings("ignore", "Experiment logs directory .* exists")  # the old metrics have been renamed
+        warnings.filterwarnings("ignore", "Detected an existing checkpoint")  # last.ckpt is meant to be replaced
         for category in (DeprecationWarning, FutureWarning):
             warnings.filterwarnings("ignore", category=category)
 

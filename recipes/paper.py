@@ -1,4 +1,4 @@
-"""Whether a run is what its experiment's file says: a paper's figure stands only beside such a run."""
+"""Lists how a run deviates from its experiment's config. Reports show a paper's figure only if it does not."""
 
 from __future__ import annotations
 
@@ -12,32 +12,32 @@ from recipes.overrides import quoted
 from recipes.record import default_of
 from recipes.reproduce.jobs import settings_of
 
-HOW = {
+EXECUTION_KEYS = {
     *("trainer.accelerator", "trainer.num_nodes", "trainer.devices", "trainer.precision", "trainer.benchmark"),
     *("trainer.accumulate_grad_batches", "trainer.deterministic", "trainer.num_sanity_val_steps"),
     *("trainer.check_val_every_n_epoch", "trainer.val_check_interval"),
     *("data.root", "data.batch_size", "data.max_tokens", "data.test_batch_size", "data.test_max_tokens"),
     *("model.channels_last", "model.compile", "model.capture", "optimizer.fused", "optimizer.foreach"),
 }
-"""Settings that say how and where a run is computed. What workers take together for a step is compared by itself."""
+"""Settings that only affect how and where a run is computed. The global batch size is compared separately."""
 
 EVERY_STEP = "lightning_slowmo.AllReduce"
-"""Averages gradients at every step, so that it does not matter how many workers these are of."""
+"""The algorithm whose result does not depend on the number of workers, given the global batch size."""
 
-NAMED = 4
-"""How many departures are named; the others are counted."""
+MAX_LISTED = 4
+"""Maximum number of deviations that are listed; the others are counted."""
 
 
 def departures(
     experiment: str | None, settings: Mapping[str, Any], workers: int, options: Sequence[str] = ()
 ) -> list[str]:
-    """In what a run is another one than its experiment, in words; nothing if it is the same.
+    """Return a phrase for each way in which a run deviates from its experiment; an empty list if it does not.
 
     Args:
         experiment: file of ``conf/experiment``.
-        settings: of the run, see :func:`recipes.record.settings`.
-        workers: how many it has, or had.
-        options: what the command line gave Hydra itself, such as ``--config-dir=mine``.
+        settings: the run's settings, see :func:`recipes.record.settings`.
+        workers: the run's number of workers.
+        options: Hydra's own command-line options, such as ``--config-dir=mine``.
     """
     if experiment is None:
         return []
@@ -45,33 +45,35 @@ def departures(
     search_path = f"hydra.searchpath=[{','.join(map(quoted, own))}]"
     try:
         theirs = settings_of([f"experiment={experiment}", *([search_path] if own else [])])
-    except MissingConfigException:  # somebody's own, whose file is not here
+    except MissingConfigException:  # a custom experiment whose file is not on this machine
         return []
     found = []
     if workers != (number := workers_of(theirs)) and theirs.get("strategy.algorithm._target_") != EVERY_STEP:
-        found.append(f"{workers:,} workers for {number:,}")
-    if (own_batch := together(settings, workers)) != (batch := together(theirs, number)):
-        found.append(f"{own_batch:,} examples in a step for {batch:,}")
+        found.append(f"{workers:,} workers instead of {number:,}")
+    if (own_batch := global_batch_size(settings, workers)) != (batch := global_batch_size(theirs, number)):
+        found.append(f"global batch size {own_batch:,} instead of {batch:,}")
     for key in {**settings, **theirs}:
         ours, paper = (of.get(key, "null") for of in (settings, theirs))
-        matters = key not in HOW and (not key.startswith("strategy.") or key.startswith("strategy.algorithm."))
-        if ours != paper and matters and (key in settings or default_of(theirs, key) is None):  # else it came later
-            found.append(f"{key}={ours} for {paper}")
-    return found[:NAMED] + ([f"{len(found) - NAMED} more"] if len(found) > NAMED else [])
+        matters = key not in EXECUTION_KEYS and (
+            not key.startswith("strategy.") or key.startswith("strategy.algorithm.")
+        )
+        if ours != paper and matters and (key in settings or default_of(theirs, key) is None):  # else a newer option
+            found.append(f"{key}={ours} instead of {paper}")
+    return found[:MAX_LISTED] + ([f"{len(found) - MAX_LISTED} more"] if len(found) > MAX_LISTED else [])
 
 
 def workers_of(settings: Mapping[str, Any]) -> int:
-    """How many workers an experiment has on its own machines."""
-    return settings["trainer.num_nodes"] * settings["trainer.devices"] // _processes_of_one(settings)
+    """Return an experiment's number of workers on the paper's cluster."""
+    return settings["trainer.num_nodes"] * settings["trainer.devices"] // _processes_per_worker(settings)
 
 
-def together(settings: Mapping[str, Any], workers: int) -> int:
-    """How many examples (of translations: tokens) all workers take for a step."""
+def global_batch_size(settings: Mapping[str, Any], workers: int) -> int:
+    """Return the samples (for translation, tokens) per optimizer step, summed over all workers."""
     each = settings.get("data.batch_size") or settings.get("data.max_tokens") or 0
-    return workers * _processes_of_one(settings) * each * settings.get("trainer.accumulate_grad_batches", 1)
+    return workers * _processes_per_worker(settings) * each * settings.get("trainer.accumulate_grad_batches", 1)
 
 
-def _processes_of_one(settings: Mapping[str, Any]) -> int:
-    """How many processes make up a worker."""
+def _processes_per_worker(settings: Mapping[str, Any]) -> int:
+    """Return the number of processes per worker."""
     number = settings.get("strategy.processes_per_worker", 1)
     return settings["trainer.devices"] if number == "all" else number

@@ -1,7 +1,7 @@
 """Learning-rate schedules, stepped after every optimizer step.
 
-Each takes the optimizer, whose groups hold the peak rates, and how long training will be. What happens at a share of
-training moves along when a run is shortened; warm-ups are in epochs, or in steps where the paper has it so.
+Each takes the optimizer, whose parameter groups hold the peak learning rates, and the length of training. Milestones
+are fractions of training, so they scale with a shortened run. Warm-ups are in epochs, or in steps as in the paper.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from torch.optim.lr_scheduler import LambdaLR
 
 
 def scheduled(trainer: Any, optimizer: Optimizer, make: Callable[..., LambdaLR]) -> dict[str, Any]:
-    """What ``configure_optimizers`` returns: an optimizer, and its schedule over all steps of the training.
+    """Return the result of ``configure_optimizers``: an optimizer with a schedule over all training steps.
 
     Args:
-        trainer: Lightning's.
-        optimizer: of the rates.
+        trainer: the Lightning Trainer.
+        optimizer: the optimizer whose learning rates are scheduled.
         make: one of the functions below.
 
     Raises:
-        ValueError: if the training has no end.
+        ValueError: if the number of training steps is unbounded.
     """
     total = trainer.estimated_stepping_batches
     if not math.isfinite(total):
@@ -34,12 +34,12 @@ def scheduled(trainer: Any, optimizer: Optimizer, make: Callable[..., LambdaLR])
 
 
 def constant(optimizer: Optimizer, *, total_steps: int, steps_per_epoch: float) -> LambdaLR:
-    """The same rate throughout.
+    """Return a constant schedule.
 
     Args:
-        optimizer: of the rates.
-        total_steps: optimizer steps of the whole training.
-        steps_per_epoch: optimizer steps of an epoch.
+        optimizer: the optimizer whose learning rates are scheduled.
+        total_steps: total number of optimizer steps.
+        steps_per_epoch: optimizer steps per epoch.
     """
     return LambdaLR(optimizer, lambda step: 1.0)
 
@@ -54,22 +54,22 @@ def milestones(
     drops: Sequence[float] = (0.5, 0.75),
     factor: float = 0.1,
 ) -> LambdaLR:
-    """Linear warm-up, then steps down: Goyal et al., "Accurate, Large Minibatch SGD", https://arxiv.org/abs/1706.02677.
+    """Linear warm-up, then step decay: Goyal et al., "Accurate, Large Minibatch SGD", https://arxiv.org/abs/1706.02677.
 
     Args:
-        optimizer: of the rates.
-        total_steps: optimizer steps of the whole training.
-        steps_per_epoch: optimizer steps of an epoch.
+        optimizer: the optimizer whose learning rates are scheduled.
+        total_steps: total number of optimizer steps.
+        steps_per_epoch: optimizer steps per epoch.
         warmup_epochs: length of the warm-up.
-        warmup_from: where it starts, as a share of the peak rate.
-        drops: when the rate falls, as shares of the training, in ascending order.
-        factor: what the rate is multiplied by at each of them.
+        warmup_from: initial learning rate, as a fraction of the peak.
+        drops: milestones of the decay, as ascending fractions of training.
+        factor: multiplier of the learning rate at each milestone.
 
     Raises:
         ValueError: if ``drops`` is not ascending within 0 and 1.
     """
     if list(drops) != sorted(drops) or not all(0 <= drop <= 1 for drop in drops):
-        raise ValueError(f"drops must be ascending shares of the training, from 0 to 1, got {list(drops)}.")
+        raise ValueError(f"drops must be ascending fractions of training, from 0 to 1, got {list(drops)}.")
     warmup = warmup_epochs * steps_per_epoch
 
     def scale(step: int) -> float:
@@ -88,15 +88,15 @@ def cosine(
     warmup_from: float = 0.0,
     final: float = 0.0,
 ) -> LambdaLR:
-    """Linear warm-up, then half a cosine down: Loshchilov, Hutter, "SGDR", https://arxiv.org/abs/1608.03983.
+    """Linear warm-up, then cosine decay: Loshchilov, Hutter, "SGDR", https://arxiv.org/abs/1608.03983.
 
     Args:
-        optimizer: of the rates.
-        total_steps: optimizer steps of the whole training.
-        steps_per_epoch: optimizer steps of an epoch.
+        optimizer: the optimizer whose learning rates are scheduled.
+        total_steps: total number of optimizer steps.
+        steps_per_epoch: optimizer steps per epoch.
         warmup_epochs: length of the warm-up.
-        warmup_from: where it starts, as a share of the peak rate.
-        final: where the cosine ends, as a share of the peak rate.
+        warmup_from: initial learning rate, as a fraction of the peak.
+        final: final learning rate, as a fraction of the peak.
     """
     warmup = warmup_epochs * steps_per_epoch
 
@@ -120,11 +120,11 @@ def inverse_sqrt(
     """Linear warm-up, then the inverse square root of the step: Vaswani et al., https://arxiv.org/abs/1706.03762.
 
     Args:
-        optimizer: of the rates.
-        total_steps: optimizer steps of the whole training.
-        steps_per_epoch: optimizer steps of an epoch.
+        optimizer: the optimizer whose learning rates are scheduled.
+        total_steps: total number of optimizer steps.
+        steps_per_epoch: optimizer steps per epoch.
         warmup_steps: optimizer steps until the peak rate.
-        warmup_init_lr: the rate at the start.
+        warmup_init_lr: initial learning rate.
 
     Raises:
         ValueError: if ``warmup_steps`` is not positive.
@@ -141,5 +141,5 @@ def inverse_sqrt(
 
 
 def _rise(step: int, warmup: float, start: float) -> float:
-    """The share of the peak rate at a step: a straight line from ``start`` that reaches 1 after the warm-up."""
+    """Return the warm-up factor at a step: linear from ``start`` to 1."""
     return 1.0 if step >= warmup else start + (1 - start) * (step + 1) / (warmup + 1)

@@ -9,20 +9,20 @@ from omegaconf import DictConfig, OmegaConf
 from recipes.earlier import rename_deprecated
 from recipes.machines import number_of, share_out
 
-TAKEN = ("algorithm", "on_nonfinite", "offload_slow_state", "log_syncs")
-"""What a simulated strategy takes of the configuration of one with processes."""
+SUPPORTED = ("algorithm", "on_nonfinite", "offload_slow_state", "log_syncs")
+"""Strategy options that carry over to ``SimulatedStrategy``."""
 
 
 def is_simulated(config: DictConfig) -> bool:
-    """Whether a configuration asks for workers without processes."""
+    """Return whether a configuration asks for simulated workers."""
     return config.trainer.get("workers") is not None
 
 
 def simulated(config: DictConfig) -> DictConfig:
-    """A configuration in which one process plays all workers, if it asks for that.
+    """Return the configuration with ``SimulatedStrategy`` if it asks for simulated workers, and unchanged otherwise.
 
     Args:
-        config: with ``trainer.workers``, a number or ``auto`` for as many as the experiment has.
+        config: a configuration whose ``trainer.workers`` is a number, or ``auto`` for the experiment's number.
 
     Raises:
         ValueError: if the number is not known, or the strategy has options that need processes.
@@ -35,22 +35,22 @@ def simulated(config: DictConfig) -> DictConfig:
     workers = trainer.pop("workers")
     if workers == "auto":
         workers = machines.get("workers") or machines["num_nodes"] * number_of(machines["devices"])
-    if strategy.get("processes_per_worker") and "workers" not in machines:  # else one takes what its processes would
-        raise ValueError("strategy.processes_per_worker needs processes, and trainer=simulated has one. Leave it out.")
+    if strategy.get("processes_per_worker") and "workers" not in machines:  # else it gets its processes' total batch
+        raise ValueError("strategy.processes_per_worker needs processes, and trainer=simulated has one. Remove it.")
     if "tensor_parallel_size" in strategy:
-        raise ValueError("Workers of several processes cannot be simulated in one: take strategy=slowmo.")
-    taken = {name: strategy[name] for name in TAKEN if name in strategy}
-    taken.setdefault("algorithm", {"_target_": "lightning_slowmo.AllReduce"})  # what DDP does
+        raise ValueError("Workers of several processes cannot be simulated in one: use strategy=slowmo.")
+    taken = {name: strategy[name] for name in SUPPORTED if name in strategy}
+    taken.setdefault("algorithm", {"_target_": "lightning_slowmo.AllReduce"})  # equivalent to DDP
     plain["strategy"] = {"_target_": "lightning_slowmo.SimulatedStrategy", "workers": workers, **taken}
     plain["trainer"] = trainer | {"num_nodes": 1, "devices": 1}
     return DictConfig(plain)
 
 
 def resolved(config: DictConfig) -> DictConfig:
-    """What a run is made of: a configuration without references, and what each of its processes does.
+    """Return the configuration that a run trains with: interpolations, per-process batch size and simulation resolved.
 
     Args:
-        config: as Hydra composes it.
+        config: the configuration as Hydra composes it.
 
     Raises:
         ValueError: as :func:`simulated` and :func:`recipes.machines.share_out`.

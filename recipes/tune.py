@@ -1,14 +1,14 @@
-r"""Chooses learning rates, slow momentum and the treatment of inner buffers for each row of a table.
+r"""Tunes the learning rate, slow momentum and treatment of inner buffers for each row of a table by grid search.
 
     python -m recipes.tune cifar10_small --workers 16 --processes 2 data.root=data/cifar10 trainer.max_epochs=3
     python -m recipes.reproduce cifar10_small --launch simulated --workers 16 \
         --tuned outputs/tune/cifar10_small/tuned.json data.root=data/cifar10
 
-Every row is trained with every choice of the grid that applies to it, on a part of the training data, and rated by the
-rest; translations are rated by their validation sentences. The test data are not looked at. Where the best learning
-rate is the first or the last that was tried, the search goes on with half or twice of it. ``tuned.json`` has each row's
-choice, its score, the scores of all others, what the search has cost, and its command; ``recipes.reproduce --tuned``
-trains the rows with it. A call that was stopped goes on where it was. Further arguments go to every run.
+Each row is trained with every applicable combination of the grid and scored on held-out training data, or for
+translation on the validation set. Test data are not used. If the best learning rate is at the edge of the grid, the
+search continues with half or twice that rate. tuned.json lists each row's best overrides, all scores, the cost and the
+command; `recipes.reproduce --tuned` trains the rows with it. An interrupted search skips its finished runs. Further
+arguments are config overrides for every run.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ GRID = (
     "strategy.algorithm.slow_momentum=0.3,0.5,0.7",
     "strategy.algorithm.inner_buffers=reset,maintain",
 )
-"""What is tried unless ``--grid`` says otherwise; ``x2`` is twice what the experiment has."""
+"""The default of ``--grid``; ``x2`` means twice the experiment's value."""
 
 RATE = "optimizer.lr="
 
 
 def beyond(scores: Mapping[float, float]) -> float | None:
-    """The learning rate to try next, if the best is the last on its side; None if others lie on both sides of it.
+    """Return the next learning rate to try if the best one is the lowest or highest so far, and None otherwise.
 
     Example:
         >>> beyond({0.1: 70.0, 0.2: 74.0, 0.4: 75.0}), beyond({0.1: 70.0, 0.2: 74.0, 0.4: 73.0})
@@ -57,7 +57,7 @@ def beyond(scores: Mapping[float, float]) -> float | None:
 
 @dataclass(frozen=True)
 class Trial:
-    """A row with one choice of the grid, and the runs that rate it."""
+    """A row with one combination of the grid, and its runs, one per seed."""
 
     row: Row
     choice: tuple[str, ...]
@@ -65,7 +65,7 @@ class Trial:
 
     @property
     def score(self) -> float:
-        """Mean over the seeds; minus infinity if a run failed or its value is not a number."""
+        """Mean over the seeds; minus infinity if a run failed or its value is NaN."""
         if not all(job.done for job in self.jobs):
             return float("-inf")
         records = [Record.read(job.folder) for job in self.jobs]
@@ -74,16 +74,16 @@ class Trial:
 
 
 def trials(row: Row, grid: Sequence[str], seeds: Sequence[int], folder: Path, overrides: Sequence[str]) -> list[Trial]:
-    """Every choice of the grid for a row; what its configuration does not have is left out.
+    """Return a row's trials: every combination of the grid's keys that exist in its configuration.
 
     Args:
-        row: of a table.
-        grid: ``key=value,value,...``, each; ``x2`` is twice what the row has.
-        seeds: with which every choice is trained.
-        folder: for the runs.
-        overrides: of all runs.
+        row: a row of a table.
+        grid: axes as ``key=value,value,...``; ``x2`` means twice the row's value.
+        seeds: seeds of each trial.
+        folder: parent folder of the runs.
+        overrides: config overrides for every run.
     """
-    if "held_out" not in composed(Job("", folder, row.overrides)).data:  # translations come with sentences for this
+    if "held_out" not in composed(Job("", folder, row.overrides)).data:  # translation data have a validation set
         overrides = [each for each in overrides if not each.startswith("data.held_out=")]
     config = composed(Job("", folder, (*row.overrides, *overrides)))
     axes = []
@@ -109,12 +109,12 @@ def trials(row: Row, grid: Sequence[str], seeds: Sequence[int], folder: Path, ov
 
 
 def _times(own: Any, value: str) -> str:
-    """A value of the grid; ``x2`` is twice the row's own."""
+    """Return a grid value, with a multiplier such as ``x2`` applied to the row's value."""
     return f"{float(value[1:]) * own:g}" if re.fullmatch(r"x[\d.]+", value) and isinstance(own, float) else value
 
 
 def rating(row: Row) -> tuple[str, ...]:
-    """What tells a good choice: the row's measure, of data that are validated and not tested."""
+    """Return the overrides that score a row by the validation counterpart of its metric."""
     config = composed(Job("", Path(), row.overrides))
     measure = config.metric.replace("test/", "val/")
     if measure == "val/bleu" and config.model.val_beam is None:
@@ -123,7 +123,7 @@ def rating(row: Row) -> tuple[str, ...]:
 
 
 def onward(own: Sequence[Trial]) -> list[str] | None:
-    """The choice to try next for a row, as a grid: the best one, with a learning rate beyond those that were tried."""
+    """Return a row's next trial as a grid: the best combination with a learning rate beyond the edge; None if done."""
     best = max(own, key=lambda trial: trial.score)
     rest = [each for each in best.choice if not each.startswith(RATE)]
     scores = {
@@ -137,7 +137,7 @@ def onward(own: Sequence[Trial]) -> list[str] | None:
 
 
 def summary(found: Sequence[Trial]) -> dict[str, Any]:
-    """The best choice of each row, with all scores and the cost of the search."""
+    """Return each row's best combination, with all scores and the cost of the search."""
     best_of: dict[str, Any] = {}
     for name in dict.fromkeys(trial.row.name for trial in found):
         own = sorted((trial for trial in found if trial.row.name == name), key=lambda trial: -trial.score)
@@ -156,7 +156,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Search, and write ``tuned.json``.
 
     Args:
-        arguments: of the command line.
+        arguments: command-line arguments.
 
     Raises:
         SystemExit: if every choice of a row failed.
@@ -165,15 +165,15 @@ def main(arguments: Sequence[str] | None = None) -> None:
         prog="python -m recipes.tune", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("table", choices=TABLES, metavar="table", help="see python -m recipes.reproduce --list")
-    parser.add_argument("overrides", nargs="*", help="of the configuration of every run")
-    parser.add_argument("--rows", help="only those that match one of these regular expressions, with commas between")
-    parser.add_argument("--grid", action="append", metavar="KEY=VALUES", help=f"repeatable; else {' '.join(GRID)}")
-    parser.add_argument("--workers", default="auto", help="simulated ones; as many as the experiment says if left out")
-    parser.add_argument("--seeds", default="101", help="that the final runs should not have")
-    parser.add_argument("--held-out", type=float, default=0.1, help="training data that rate a choice, or a share")
-    parser.add_argument("--processes", type=int, default=1, help="runs at a time")
-    parser.add_argument("--beyond", type=int, default=4, help="learning rates to try outside of the grid at most")
-    parser.add_argument("--folder", type=Path, default=Path("outputs/tune"))
+    parser.add_argument("overrides", nargs="*", help="config overrides for every run")
+    parser.add_argument("--rows", help="only rows that match one of these comma-separated regular expressions")
+    parser.add_argument("--grid", action="append", metavar="KEY=VALUES", help=f"repeatable; default: {' '.join(GRID)}")
+    parser.add_argument("--workers", default="auto", help="number of simulated workers (default: the experiment's)")
+    parser.add_argument("--seeds", default="101", help="comma-separated seeds, other than those of the final runs")
+    parser.add_argument("--held-out", type=float, default=0.1, help="number or fraction of held-out training samples")
+    parser.add_argument("--processes", type=int, default=1, help="number of runs in parallel")
+    parser.add_argument("--beyond", type=int, default=4, help="maximum number of learning rates beyond the grid")
+    parser.add_argument("--folder", type=Path, default=Path("outputs/tune"), help="parent folder of the runs")
     a = parser.parse_intermixed_args(arguments)
     folder = a.folder / a.table
     common = (
@@ -184,7 +184,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     )
     wanted = chosen(TABLES[a.table], a.rows)
     if not wanted:
-        parser.error(f"--rows {a.rows}: no name matches that.")
+        parser.error(f"--rows {a.rows}: no row matches.")
     seeds = [int(seed) for seed in a.seeds.split(",")]
 
     def tried(row: Row, grid: Sequence[str]) -> list[Trial]:
@@ -195,12 +195,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
         try:
             settings_of(first.jobs[0].overrides)
         except ValueError as error:
-            parser.error(f"{name} cannot be tuned: {error} Or leave it out with --rows.")
+            parser.error(f"{name} cannot be tuned: {error} Or exclude it with --rows.")
     if len({len(of_row) for of_row in choices.values()}) > 1:
         numbers = ", ".join(f"{name} {len(of_row)}" for name, of_row in choices.items())
-        print(
-            f"Rows with more choices have more chances: {numbers}. With --grid optimizer.lr=... alone all have as many."
-        )
+        print(f"The rows get unequal numbers of trials: {numbers}. With only --grid optimizer.lr=... they are equal.")
     found = [trial for of_row in choices.values() for trial in of_row]
     try:
         new = found
@@ -211,7 +209,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             if not new:
                 break
             found += new
-    finally:  # also of a search that is stopped there is something to see
+    finally:  # an interrupted search also writes its results so far
         words = sys.argv[1:] if arguments is None else arguments
         command = shlex.join(["python", "-m", "recipes.tune", *repeatable(words)])
         best_of = {name: {**best, "command": command} for name, best in summary(found).items()}
@@ -220,7 +218,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         for name, best in best_of.items():
             print(f"{name:32} {best['score']:7.2f}  {' '.join(best['overrides'])}  ({best['runs']} runs)")
     if any(best["score"] == float("-inf") for best in best_of.values()):
-        raise SystemExit("No choice of some row could be trained to its end.")
+        raise SystemExit("All trials of at least one row failed; see train.log in their folders.")
 
 
 if __name__ == "__main__":

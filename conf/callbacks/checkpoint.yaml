@@ -1,4 +1,4 @@
-# As the default, and a checkpoint of the consensus after every epoch, from which ckpt_path= resumes.
+# As `default`, plus a resumable checkpoint after every epoch: checkpoints/last.ckpt, with the averaged model.
 defaults:
   - default
 

@@ -1,4 +1,5 @@
-# As the default, and the mean weights after each epoch: checkpoints/weights.ckpt. To resume, take callbacks=checkpoint.
+# As `default`, plus the averaged model's weights after every epoch: checkpoints/weights.ckpt. They can be evaluated but
+# not resumed from; callbacks=checkpoint allows both.
 defaults:
   - default
 

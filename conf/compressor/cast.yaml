@@ -1,4 +1,4 @@
-# A smaller floating-point type.
+# Casts to a lower-precision type.
 _target_: lightning_slowmo.compression.Cast
 to: bf16
 bucket: 512  # for int8

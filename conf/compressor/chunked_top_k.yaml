@@ -1,4 +1,4 @@
-# The k largest elements of each chunk of a tensor, as the means of 4 bins.
+# Top-k sparsification per chunk of a tensor, with the values quantized to the means of 4 bins.
 _target_: lightning_slowmo.compression.ChunkedTopK
 k: 64
 chunk: 4096

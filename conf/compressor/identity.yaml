@@ -1,2 +1,2 @@
-# Everything as it is.
+# No compression.
 _target_: lightning_slowmo.compression.Identity

@@ -1,4 +1,4 @@
-# Random elements of each tensor.
+# Random-k sparsification per tensor.
 _target_: lightning_slowmo.compression.RandomK
 fraction: 0.01
 k: null

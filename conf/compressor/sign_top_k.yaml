@@ -1,4 +1,4 @@
-# The signs of the elements of largest magnitude of each tensor, times their mean magnitude.
+# The signs of each tensor's top-k elements, scaled by their mean magnitude.
 _target_: lightning_slowmo.compression.SignTopK
 fraction: 0.01
 k: null

@@ -1,4 +1,4 @@
-# The elements of largest magnitude of each tensor.
+# Top-k sparsification per tensor, by magnitude.
 _target_: lightning_slowmo.compression.TopK
 fraction: 0.01
 k: null

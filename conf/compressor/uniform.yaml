@@ -1,4 +1,4 @@
-# Levels at equal distances, without randomness: for error feedback.
+# Deterministic uniform quantization, for use with error feedback.
 _target_: lightning_slowmo.compression.Uniform
 bits: 3
 bucket: 512

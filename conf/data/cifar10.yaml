@@ -3,12 +3,12 @@ _target_: recipes.images.Cifar10
 root: data/cifar10
 download: false  # whether torchvision may fetch its files into root
 cache: ${oc.env:XDG_CACHE_HOME,${oc.env:HOME,.}/.cache}/lightning-slowmo
-batch_size: 128  # of one worker
+batch_size: 128  # per worker
 test_batch_size: 500
 crop: 4
 flip: true
 mean: [0.4914, 0.4822, 0.4465]
 std: [0.2470, 0.2435, 0.2616]
 seed: ${seed}
-held_out: 0  # training images to validate instead of the test images, for choosing by
-dirichlet: null  # 0.1, say: each worker keeps images of few classes; 100: of all, in nearly equal shares
+held_out: 0  # number or fraction of training images held out for validation; 0: validate on the test set
+dirichlet: null  # concentration of a fixed non-IID split: 0.1 gives each worker few classes, 100 is nearly IID

@@ -1,11 +1,11 @@
 # ImageNet: train/<class>/*.JPEG and val/<class>/*.JPEG.
 _target_: recipes.images.ImageNet
 root: data/imagenet
-batch_size: 32  # of one process
+batch_size: 32  # per process
 test_batch_size: 64
 size: 224
 resize: 256
-num_workers: 8  # of one process
+num_workers: 8  # per process
 seed: ${seed}
-held_out: 0  # training images to validate instead of those in val/, for choosing by
-dirichlet: null  # 0.1, say: each worker keeps images of few classes; 100: of all, in nearly equal shares
+held_out: 0  # number or fraction of training images held out for validation; 0: validate on val/
+dirichlet: null  # concentration of a fixed non-IID split: 0.1 gives each worker few classes, 100 is nearly IID

@@ -10,9 +10,9 @@ text:
   test: test2016
   merges: 3000
   cache: ${oc.env:XDG_CACHE_HOME,${oc.env:HOME,.}/.cache}/lightning-slowmo
-max_tokens: 512  # of one worker's batch
+max_tokens: 512  # per batch of one worker
 test_max_tokens: 2048
-max_length: null  # leave longer sentences out; null: those that no batch or model takes
+max_length: null  # skip longer sentences; null: skip only those too long for a batch or the model
 batch_multiple: 8
 num_workers: 0
 seed: ${seed}

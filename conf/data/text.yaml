@@ -5,8 +5,8 @@ cache: ${oc.env:XDG_CACHE_HOME,${oc.env:HOME,.}/.cache}/lightning-slowmo  # for 
 tokens: character  # or byte_pair
 vocabulary: 256
 length: 64
-batch_size: 16  # of one process
+batch_size: 16  # per process
 test_batch_size: 64
 test_share: 0.1
 seed: ${seed}
-held_out: 0  # share of the training text to validate instead of the last tenth, for choosing by
+held_out: 0  # fraction of the training text held out for validation; 0: validate on the last tenth

@@ -1,4 +1,4 @@
-# csv/metrics.csv in the run's folder: what the report's curves are drawn from. The other loggers come with it.
+# Writes csv/metrics.csv in the run's folder, the source of the report's curves. The other loggers include this one.
 csv:
   _target_: lightning.pytorch.loggers.CSVLogger
   save_dir: ${run.folder}

@@ -1,2 +1,2 @@
-# Nothing but result.json: the report has the run in its table, and no curve of it.
+# No logger: the report lists the run's result.json in its table, without a curve.
 {}

@@ -8,6 +8,6 @@ wandb:
   project: lightning-slowmo
   save_dir: ${run.folder}
   offline: true
-  name: null  # the row's and its seed
-  group: ${sweep_name}  # null: of recipes.reproduce, the table
+  name: null  # null: the row, the swept values and the seed
+  group: ${sweep_name}  # null: the sweep's folder, or the table of recipes.reproduce
   tags: ["${run.strategy}", "${run.data}", "${run.model}"]

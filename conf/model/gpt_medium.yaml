@@ -1,4 +1,4 @@
-# Six layers, 384 wide: 11 million parameters with 2,048 tokens. A CPU core computes 1,000 tokens a second.
+# Six layers, 384 wide: 11 million parameters with 2,048 tokens. A CPU core computes 1,000 tokens per second.
 defaults:
   - gpt_small
 

@@ -1,4 +1,4 @@
-# A GPT of 0.1 M parameters. Where the strategy shards, every block is sharded by itself.
+# A GPT of 0.1 M parameters. With an FSDP2 strategy, each block is sharded separately.
 _target_: recipes.text.LanguageModel
 vocabulary: ${data.vocabulary}
 length: ${data.length}

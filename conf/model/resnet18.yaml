@@ -2,9 +2,9 @@ _target_: recipes.images.ImageClassifier
 network:
   _target_: recipes.images.networks.cifar_resnet18
   classes: 10
-  zero_init_residual: true  # the last norm of each residual block begins at 0
+  zero_init_residual: true  # initialize the last norm's scale in each residual block to 0
 label_smoothing: 0.0
 decay_norms: true
 channels_last: false
 compile: null  # a mode of torch.compile, such as default or reduce-overhead
-capture: false  # true: one CUDA graph of each training step's loss and gradients
+capture: false  # true: capture the forward and backward pass as one CUDA graph

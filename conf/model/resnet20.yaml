@@ -8,4 +8,4 @@ label_smoothing: 0.0
 decay_norms: true
 channels_last: false
 compile: null  # a mode of torch.compile, such as default or reduce-overhead
-capture: false  # true: one CUDA graph of each training step's loss and gradients
+capture: false  # true: capture the forward and backward pass as one CUDA graph

@@ -8,7 +8,7 @@ network:
   scale: 1.0
 label_smoothing: 0.0
 decay_norms: true
-average_views: false  # true: test images are classified by the mean over six views, mirrored and moved by a pixel
+average_views: false  # true: test-time augmentation, averaging six mirrored and shifted views
 channels_last: false
 compile: null  # a mode of torch.compile, such as default or reduce-overhead
-capture: false  # true: one CUDA graph of each training step's loss and gradients
+capture: false  # true: capture the forward and backward pass as one CUDA graph

@@ -1,4 +1,4 @@
-# A transformer for a few ten thousand sentences. More settings of fairseq's: +model.settings.NAME=VALUE
+# A transformer for some tens of thousands of sentences. More fairseq settings: +model.settings.NAME=VALUE
 _target_: recipes.translation.Translation
 architecture: transformer
 settings:

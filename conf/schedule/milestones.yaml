@@ -1,4 +1,4 @@
-# Linear warm-up, then steps down at shares of the training.
+# Linear warm-up, then step decay at fixed fractions of training.
 _target_: recipes.schedules.milestones
 _partial_: true
 warmup_epochs: 5

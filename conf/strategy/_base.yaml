@@ -1,7 +1,7 @@
-# What the strategies of this package share; `algorithm` is each file's own.
+# Options common to this package's strategies; each strategy's file adds `algorithm`.
 _target_: lightning_slowmo.SlowMoStrategy
-on_nonfinite: raise  # or skip: leave out a worker whose parameters are not finite
-processes_per_worker: null  # or "all", or a number: the processes of a machine that make up one worker
+on_nonfinite: raise  # or skip: exclude a worker whose parameters are not finite
+processes_per_worker: null  # or "all", or a number: processes per worker, which use DDP among themselves
 workers_per_node: ${.processes_per_worker}  # its deprecated name, which takes precedence if it is set
 offload_slow_state: null  # or cpu
 log_syncs: true

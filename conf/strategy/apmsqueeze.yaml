@@ -7,6 +7,6 @@ defaults:
 algorithm:
   _target_: lightning_slowmo.APMSqueeze
   warmup_steps: auto
-  uncompressed_below: 0  # elements of tensors that are averaged exactly
+  uncompressed_below: 0  # tensors with fewer elements are all-reduced uncompressed
   seed: 0
-  floor: 0.1  # least square root of a frozen second moment, relative to its tensor's root mean square
+  floor: 0.1  # lower bound on the square root of a frozen second moment, relative to its tensor's RMS

@@ -10,5 +10,5 @@ algorithm:
   nesterov: false
   warmup_steps: 0
   inner_buffers: auto
-  overlap: 0  # steps for which an average is on its way
+  overlap: 0  # steps during which an all-reduce is in flight
   fragments: 1

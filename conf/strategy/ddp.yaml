@@ -1,4 +1,4 @@
-# Lightning's own DistributedDataParallel: gradients are averaged at every step.
+# Lightning's own DistributedDataParallel: gradients are all-reduced at every step.
 _target_: lightning.pytorch.strategies.DDPStrategy
 timeout:
   _target_: datetime.timedelta

@@ -1,4 +1,4 @@
-# DES-LOC: Adam's parameters and moments averaged at periods of their own.
+# DES-LOC: Adam's parameters and moments are averaged at separate intervals.
 defaults:
   - _base
   - _self_

@@ -1,4 +1,4 @@
-# IsoLoCo: local steps, then an outer step that moves a matrix by as much in all of its directions.
+# IsoLoCo: local steps, then an outer step along the orthogonalized pseudo-gradient.
 defaults:
   - _base
   - /compressor@algorithm.compressor: qsgd
@@ -10,8 +10,8 @@ algorithm:
   outer_lr: 1.0
   outer_momentum: 0.0
   outer_optimizer: null
-  overlap: 0  # steps for which an average is on its way
+  overlap: 0  # steps during which an all-reduce is in flight
   fragments: 1
-  divided: true  # each worker decomposes only what it averages
-  as_far: true  # each row moves as far as the workers moved it
-  sgd_share: auto  # local steps over SGD take half of the learning rate, and more with few workers
+  divided: true  # shard the outer step: each worker orthogonalizes only the matrices that it reduces
+  as_far: true  # rescale each row to the norm of the workers' updates of that row
+  sgd_share: auto  # learning-rate multiplier for inner SGD: a half, and more with few workers

@@ -1,4 +1,4 @@
-# IsoLoCo in 3 bits. Messages travel during the next two steps; decompositions are divided among the workers.
+# IsoLoCo with 3-bit quantization. The all-reduce overlaps with the next two steps; the outer step is sharded.
 defaults:
   - _base
   - /compressor@algorithm.compressor: uniform
@@ -12,8 +12,8 @@ algorithm:
   outer_lr: 1.0
   outer_momentum: 0.0
   outer_optimizer: null
-  overlap: 2  # steps for which an average is on its way
-  fragments: null  # something every 6 steps: the whole model at first, later a half, then a quarter
-  divided: false  # as always with overlap and a compressor
-  as_far: true  # each row moves as far as the workers moved it
-  sgd_share: auto  # local steps over SGD take half of the learning rate, and more with few workers
+  overlap: 2  # steps during which an all-reduce is in flight
+  fragments: null  # one fragment every 6 steps: the whole model at first, later a half, then a quarter
+  divided: false  # overlap with a compressor always shards the outer step
+  as_far: true  # rescale each row to the norm of the workers' updates of that row
+  sgd_share: auto  # learning-rate multiplier for inner SGD: a half, and more with few workers

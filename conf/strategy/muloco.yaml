@@ -11,5 +11,5 @@ algorithm:
   outer_momentum: 0.6
   outer_optimizer: null
   compressor: null
-  overlap: 0  # steps for which an average is on its way
+  overlap: 0  # steps during which an all-reduce is in flight
   fragments: 1

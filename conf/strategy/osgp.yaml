@@ -1,4 +1,4 @@
-# OSGP: SGP whose messages travel during the next step.
+# OSGP: SGP whose communication overlaps with the next step.
 defaults:
   - _base
 

@@ -1,4 +1,4 @@
-# QPRSGD: local steps, and averages of quantized differences along a ring.
+# QPRSGD: local steps, then a ring all-reduce of quantized pseudo-gradients.
 defaults:
   - _base
   - /compressor@algorithm.compressor: qsgd

@@ -1,4 +1,4 @@
-# QPRSGD to neighbours: local steps, and gossip of quantized differences.
+# QPRSGD to neighbours: local steps, then gossip of quantized pseudo-gradients.
 defaults:
   - _base
   - /compressor@algorithm.compressor: qsgd

@@ -1,4 +1,4 @@
-# SensedSGD: random measurements of the gradients, and what is recovered from them, every step. Needs SGD without momentum.
+# SensedSGD: compressed sensing of the gradients at every step. Needs SGD without momentum.
 defaults:
   - _base
   - _self_

@@ -1,4 +1,4 @@
-# SketchedSGD: count-sketches of the gradients, and the largest elements, every step. Needs SGD without momentum.
+# SketchedSGD: count sketches of the gradients and top-k recovery at every step. Needs SGD without momentum.
 defaults:
   - _base
   - _self_

@@ -14,10 +14,10 @@ algorithm:
     mixing: uniform
     order: combine_while_adapt
   sync_every: 48
-  slow_momentum: null  # 0.5, at once over SGD, else after 100 syncs
+  slow_momentum: null  # 0.5: from the start over SGD, otherwise after 100 syncs
   slow_lr: 1.0
   inner_buffers: auto
   average: true
   compressor: null
-  overlap: 0  # steps for which an average is on its way
+  overlap: 0  # steps during which an all-reduce is in flight
   fragments: 1

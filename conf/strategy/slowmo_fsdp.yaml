@@ -1,13 +1,13 @@
 # SlowMo between workers that are several processes each, with FSDP2 and tensor parallelism inside.
 _target_: lightning_slowmo.SlowMoModelParallelStrategy
-workers: null  # null: one for each machine
-data_parallel_size: auto  # what workers and tensor_parallel_size leave
+workers: null  # null: one per node
+data_parallel_size: auto  # processes / (workers * tensor_parallel_size)
 tensor_parallel_size: 1
 save_distributed_checkpoint: true  # false: one file with whole tensors
 on_nonfinite: raise
 offload_slow_state: null
 log_syncs: true
-qsdp: null  # {_target_: lightning_slowmo.QSDP, weight_bits: 8, gradient_bits: 8} rounds what FSDP2 sends
+qsdp: null  # {_target_: lightning_slowmo.QSDP, weight_bits: 8, gradient_bits: 8} quantizes FSDP2's collectives
 timeout:
   _target_: datetime.timedelta
   minutes: 10
@@ -15,10 +15,10 @@ algorithm:
   _target_: lightning_slowmo.SlowMo
   base: null
   sync_every: 12
-  slow_momentum: null  # 0.5, at once over SGD, else after 100 syncs
+  slow_momentum: null  # 0.5: from the start over SGD, otherwise after 100 syncs
   slow_lr: 1.0
   inner_buffers: auto
   average: true
-  compressor: null  # none goes with shards
+  compressor: null  # not supported with shards
   overlap: 0
   fragments: 1

@@ -1,4 +1,4 @@
-# SparseLoCo: local steps, then an outer step along the mean of sparse differences of 2 bits.
+# SparseLoCo: local steps, then an outer step along the mean of sparse 2-bit pseudo-gradients.
 defaults:
   - _base
   - /compressor@algorithm.compressor: chunked_top_k

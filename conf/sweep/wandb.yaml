@@ -1,13 +1,13 @@
-# Not a group of Hydra's, but a sweep for W&B's agents, over how often the workers meet and how much momentum they keep.
+# A W&B sweep (not a Hydra config group) over the sync interval and the slow momentum.
 #
 #   wandb sweep --project lightning-slowmo conf/sweep/wandb.yaml      # prints the sweep's id
-#   wandb agent ENTITY/lightning-slowmo/ID                            # on as many machines as there are
+#   wandb agent ENTITY/lightning-slowmo/ID                            # on any number of machines
 #
-# What the runs share goes into `command`; an agent appends one choice of each parameter.
+# Overrides common to all runs go into `command`; an agent appends one value of each parameter.
 name: tau-beta
 program: recipes/train.py
 method: grid
-metric:  # of training images that are held out: the test images choose nothing
+metric:  # on held-out training images, so that the test set does not influence the selection
   name: val/accuracy
   goal: maximize
 parameters:

@@ -14,7 +14,7 @@ limit_train_batches: null
 limit_val_batches: null
 limit_test_batches: null
 num_sanity_val_steps: 0
-use_distributed_sampler: false  # the data modules here know their worker
+use_distributed_sampler: false  # the recipes' data modules shard the data themselves
 enable_progress_bar: true
 enable_model_summary: false
 benchmark: null

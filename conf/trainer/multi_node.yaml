@@ -1,7 +1,7 @@
-# Several machines with several GPUs; torchrun or srun starts the processes, see recipes/README.md.
+# Multi-node training; torchrun or srun starts the processes, see recipes/README.md.
 defaults:
   - gpu
 
 num_nodes: 2
-devices: 8  # of each machine
-as_in_paper: true  # a paper's experiment keeps its workers and its batch; false: each process is a worker
+devices: 8  # per node
+as_in_paper: true  # a paper's experiment keeps its workers and its global batch; false: each process is a worker

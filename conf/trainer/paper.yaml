@@ -1,4 +1,4 @@
-# The machines of the paper whose experiment it is; torchrun or srun starts the processes, see recipes/README.md.
+# The cluster that the experiment's paper used; torchrun or srun starts the processes, see recipes/README.md.
 defaults:
   - multi_node
 

@@ -1,6 +1,6 @@
-# All workers in one process on one device, which take turns: experiments of any size without a cluster.
+# Simulates all workers in one process on one device: experiments of any size without a cluster.
 defaults:
   - cpu
 
 accelerator: auto
-workers: auto  # as many as the experiment has processes, or a number
+workers: auto  # the experiment's number of workers, or a number

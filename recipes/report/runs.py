@@ -289,8 +289,6 @@ def _candidates(top: Path) -> Iterable[Path]:
     if not top.is_dir():
         raise FileNotFoundError(f"There is no folder {top}.")
     for path in _walk(top):
-        if SUPERSEDED in path.relative_to(top).parts:
-            continue
         if path.name in (FILE, ".hydra"):
             yield path.parent
         elif path.parts[-2:] == METRICS.parts:
@@ -304,7 +302,9 @@ def _walk(top: Path) -> Iterator[Path]:
         visited.add(os.path.realpath(folder))
         yield from (Path(folder, name) for name in (*subfolders, *files))
         subfolders[:] = [
-            name for name in subfolders if name != "__MACOSX" and os.path.realpath(Path(folder, name)) not in visited
+            name
+            for name in subfolders
+            if name not in ("__MACOSX", SUPERSEDED) and os.path.realpath(Path(folder, name)) not in visited
         ]
 
 

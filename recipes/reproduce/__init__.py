@@ -1,1 +1,1 @@
-"""All runs of a table, one after another or as jobs of a cluster: ``python -m recipes.reproduce --help``."""
+"""Trains all runs of a table, one after another or as cluster jobs: ``python -m recipes.reproduce --help``."""

@@ -1,4 +1,4 @@
-"""Runs all rows of a table with all seeds, and leaves out what has finished already.
+"""Trains every row of a table with every seed, skipping the runs that have finished.
 
     python -m recipes.reproduce --list
     python -m recipes.reproduce cifar10_small data.root=data/cifar10
@@ -6,11 +6,11 @@
     python -m recipes.reproduce cifar10 --dry-run --launch torchrun --rendezvous node0:29500 data.root=/data/cifar10
     python -m recipes.reproduce imagenet --launch slurm --sbatch=--partition=long --sbatch=--gpus-per-node=8
 
-``local`` runs on this machine with the processes that the experiment says, one run after another, and reports at the
-end. ``simulated`` plays all workers of a run in one process on one device. ``torchrun`` is to be called on every
-machine at about the same time, in a folder that all of them see. ``slurm`` queues a job for each run; called once more
-when they have ended, it queues what failed, or reports. Where the machines are not the paper's, give --nodes and
---processes. Further arguments go to ``recipes.train``.
+--launch local trains the runs one after another on this machine and reports at the end. --launch simulated runs all
+workers of a run in one process on one device. With --launch torchrun, start the same command on every node at about the
+same time, in a shared folder. --launch slurm queues one job per run; repeat the command after they have ended to queue
+the failed ones again, or to get the report. On a cluster other than the paper's, give --nodes and --processes. Further
+arguments are config overrides for recipes.train.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ from recipes.reproduce.tables import TABLES, Row, chosen, rows
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Start what is missing.
+    """Start the unfinished runs, and write the report once all have finished.
 
     Args:
-        arguments: of the command line.
+        arguments: command-line arguments.
 
     Raises:
         SystemExit: with 1 if a run failed.
@@ -45,23 +45,23 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(
         prog="python -m recipes.reproduce", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("table", nargs="?", choices=TABLES, metavar="table", help="its name, see --list")
-    parser.add_argument("overrides", nargs="*", help="of the configuration of every run, such as data.root=...")
-    parser.add_argument("--list", action="store_true", help="say which tables there are")
+    parser.add_argument("table", nargs="?", choices=TABLES, metavar="table", help="name of the table, see --list")
+    parser.add_argument("overrides", nargs="*", help="config overrides for every run, such as data.root=...")
+    parser.add_argument("--list", action="store_true", help="list the tables")
     parser.add_argument("--launch", choices=("local", "simulated", "torchrun", "slurm"), default="local")
-    parser.add_argument("--nodes", type=int, help="machines of each run; the experiment's if left out")
-    parser.add_argument("--processes", type=int, help="on each machine; the experiment's if left out")
-    parser.add_argument("--workers", default="auto", help="simulated ones of each run; the experiment's if left out")
-    parser.add_argument("--parallel", type=int, default=1, metavar="RUNS", help="simulated runs at a time")
-    parser.add_argument("--tuned", type=Path, help="tuned.json of recipes.tune: what each row is trained with")
-    parser.add_argument("--rendezvous", default="", help="HOST:PORT of one of the machines, for torchrun")
+    parser.add_argument("--nodes", type=int, help="nodes per run (default: the experiment's)")
+    parser.add_argument("--processes", type=int, help="processes per node (default: the experiment's)")
+    parser.add_argument("--workers", default="auto", help="simulated workers per run (default: the experiment's)")
+    parser.add_argument("--parallel", type=int, default=1, metavar="RUNS", help="number of simulated runs in parallel")
+    parser.add_argument("--tuned", type=Path, help="tuned.json from recipes.tune, with each row's hyperparameters")
+    parser.add_argument("--rendezvous", default="", help="HOST:PORT of one node, for torchrun")
     parser.add_argument(
         "--sbatch", action="append", default=[], metavar="OPTION", help="an option for sbatch, repeatable"
     )
-    parser.add_argument("--rows", help="only those that match one of these regular expressions, with commas between")
-    parser.add_argument("--seeds", help="such as 1,2; the table's if left out")
-    parser.add_argument("--folder", type=Path, default=Path("outputs/reproduce"), help="for all runs")
-    parser.add_argument("--dry-run", action="store_true", help="print the commands that are missing")
+    parser.add_argument("--rows", help="only rows that match one of these comma-separated regular expressions")
+    parser.add_argument("--seeds", help="comma-separated seeds (default: the table's)")
+    parser.add_argument("--folder", type=Path, default=Path("outputs/reproduce"), help="parent folder of the runs")
+    parser.add_argument("--dry-run", action="store_true", help="only print the commands of unfinished runs")
     a = parser.parse_intermixed_args(arguments)
     if a.list or a.table is None:
         width = max(map(len, TABLES))
@@ -69,19 +69,19 @@ def main(arguments: Sequence[str] | None = None) -> None:
             print(f"{name:{width}}  {table.title}; seeds {', '.join(map(str, table.seeds))}")
         return
     if a.launch == "torchrun" and not a.rendezvous:
-        parser.error("--launch torchrun needs --rendezvous HOST:PORT, the same on every machine.")
+        parser.error("--launch torchrun needs --rendezvous HOST:PORT, the same on every node.")
     table, folder = TABLES[a.table], a.folder / a.table
     seeds = [int(seed) for seed in a.seeds.split(",")] if a.seeds else table.seeds
     wanted = chosen(table, a.rows)
     if not wanted:
-        parser.error(f"--rows {a.rows}: no name matches that; they are {', '.join(row.name for row in rows(table))}.")
+        parser.error(f"--rows {a.rows}: no row matches; the rows are {', '.join(row.name for row in rows(table))}.")
     try:
         tuned = read_tuned(a.tuned) if a.tuned else {}
     except (OSError, ValueError) as error:
         parser.error(str(error))
     missing = [row.name for row in wanted if a.tuned and row.name not in tuned]
     if missing:
-        parser.error(f"{a.tuned} has no choice for {', '.join(missing)}. Tune them too, or leave them out with --rows.")
+        parser.error(f"{a.tuned} has no choice for {', '.join(missing)}. Tune them too, or exclude them with --rows.")
     launchers = {row.name: launcher(a, row) for row in wanted}
     jobs = []
     for row in wanted:
@@ -93,7 +93,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 sys.exit(f"{row.name}: {error}")
         kept = legacy_overrides(folder / row.name, (*row.overrides, *also))
         if kept:
-            print(f"# {row.name} goes on as an older version began it: {' '.join(kept)}")
+            print(f"# {row.name} keeps the settings of the older version that started it: {' '.join(kept)}")
         for seed in seeds:
             overrides = (*row.overrides, f"seed={seed}", *also, *kept)
             job = Job(f"{row.name}_seed_{seed}", folder / row.name / f"seed_{seed}", overrides)
@@ -111,7 +111,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if failed:
         sys.exit(f"Failed: {', '.join(failed)}. See train.log in their folders; the same command retries them.")
     if all(each.done for _, each in jobs) and not a.dry_run:
-        if a.launch == "torchrun":  # all machines come here, and one report is enough
+        if a.launch == "torchrun":  # every node reaches this point, and one report is enough
             print(f"All have finished: python -m recipes.report {folder} --title {shlex.quote(table.title)}")
         else:
             finished = [run.parent for row in rows(table) for run in (folder / row.name).glob(f"seed_*/{FILE}")]
@@ -120,22 +120,22 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def made_by(name: str, finished: Sequence[Path], words: Sequence[str]) -> str | None:
-    """The one command that would make all finished runs of a table, whatever calls have made them.
+    """Return a single command that would reproduce all finished runs of a table.
 
     Args:
-        name: of the table.
+        name: name of the table.
         finished: the runs' folders.
-        words: of the last call.
+        words: arguments of the last call.
 
     Returns:
-        None if no one command would: some rows have seeds that others lack.
+        The command, or None if the rows have different seeds.
     """
     every = [row.name for row in rows(TABLES[name])]
     made = [row for row in every if row in {run.parent.name for run in finished}]
     seeds = sorted({int(run.name.removeprefix("seed_")) for run in finished})
     if len(finished) != len(made) * len(seeds):
         return None
-    kept, left_out = [], ("--folder", "--rows", "--seeds")  # where the runs lie is nothing to repeat
+    kept, left_out = [], ("--folder", "--rows", "--seeds")  # rebuilt below, or specific to this machine
     for before, word in zip(["", *words], words, strict=False):
         if before not in left_out and word.partition("=")[0] not in left_out:
             kept.append(word)
@@ -145,11 +145,11 @@ def made_by(name: str, finished: Sequence[Path], words: Sequence[str]) -> str | 
 
 
 def read_tuned(path: Path) -> dict[str, list[str]]:
-    """The overrides that ``recipes.tune`` has chosen, by the name of the row.
+    """Return the overrides that ``recipes.tune`` selected, by row name.
 
     Raises:
         OSError: if the file cannot be read.
-        ValueError: if it is no such file.
+        ValueError: if its contents have another format.
     """
     try:
         return {name: [str(each) for each in choice["overrides"]] for name, choice in read_json(path).items()}
@@ -158,10 +158,10 @@ def read_tuned(path: Path) -> dict[str, list[str]]:
 
 
 def launcher(options: argparse.Namespace, row: Row) -> Launcher:
-    """How a row's runs are started, on as many machines as the options or the experiment say.
+    """Return the launcher of a row's runs, sized by the options or else by the experiment.
 
     Raises:
-        SystemExit: if neither says how many processes.
+        SystemExit: if neither gives the number of processes.
     """
     if options.launch == "simulated":
         return Simulated(options.workers)
@@ -170,7 +170,7 @@ def launcher(options: argparse.Namespace, row: Row) -> Launcher:
         return Local(tuple(f"{name}={size}" for name, size in sizes.items() if size is not None))
     nodes, processes = options.nodes or row.nodes, options.processes or row.processes
     if processes is None:
-        sys.exit(f"{row.name} takes all GPUs of a machine: say with --processes how many those are.")
+        sys.exit(f"{row.name} uses all GPUs of a node: give their number with --processes.")
     if options.launch == "torchrun":
         return Torchrun(nodes, processes, options.rendezvous)
     return Slurm(nodes, processes, tuple(options.sbatch))

@@ -1,4 +1,4 @@
-"""How a run is started: on this machine, on several with torchrun, or by SLURM."""
+"""Launchers of a run: on this machine, on several nodes with torchrun, or through SLURM."""
 
 from __future__ import annotations
 
@@ -12,47 +12,47 @@ from recipes.reproduce.jobs import Job
 
 @dataclass(frozen=True)
 class Local:
-    """On this machine, with the processes that the experiment's trainer names.
+    """Trains on this machine, with the processes that the experiment's trainer configures.
 
     Attributes:
-        overrides: of the configuration, if it shall be others.
+        overrides: config overrides that change the number of processes.
     """
 
     overrides: tuple[str, ...] = ()
 
     def command(self, job: Job) -> list[str]:
-        """What to execute for a job that has the launcher's overrides."""
+        """Return the command for a job that already has the launcher's overrides."""
         return [sys.executable, *job.train()]
 
 
 @dataclass(frozen=True)
 class Simulated:
-    """In one process that plays all workers, on one device.
+    """Simulates all workers in one process on one device.
 
     Attributes:
-        workers: how many; ``auto`` for as many as the experiment has processes.
+        workers: number of workers; ``auto`` for the experiment's number.
     """
 
     workers: str
 
     @property
     def overrides(self) -> tuple[str, ...]:
-        """What makes a run simulated."""
+        """Config overrides that make a run simulated."""
         return ("trainer=simulated", f"trainer.workers={self.workers}")
 
     def command(self, job: Job) -> list[str]:
-        """What to execute."""
+        """Return the command for a job."""
         return [sys.executable, *job.train()]
 
 
 @dataclass(frozen=True)
 class Torchrun:
-    """On several machines: the same call on each of them, in folders that they share.
+    """Trains on several nodes, which run the same command and share the output folder.
 
     Attributes:
-        nodes: number of machines.
-        processes: on each of them.
-        rendezvous: host and port of one of them.
+        nodes: number of nodes.
+        processes: processes per node.
+        rendezvous: host and port of one node.
     """
 
     nodes: int
@@ -61,24 +61,24 @@ class Torchrun:
 
     @property
     def overrides(self) -> tuple[str, ...]:
-        """The size, as the Trainer has to know it."""
+        """Config overrides with the numbers of nodes and processes."""
         return (f"trainer.num_nodes={self.nodes}", f"trainer.devices={self.processes}")
 
     def command(self, job: Job) -> list[str]:
-        """What to execute, on each machine."""
-        meeting = ["--rdzv-backend", "c10d", "--rdzv-endpoint", self.rendezvous, "--rdzv-id", job.name]
+        """Return the command that each node runs."""
+        rendezvous = ["--rdzv-backend", "c10d", "--rdzv-endpoint", self.rendezvous, "--rdzv-id", job.name]
         size = ["--nnodes", str(self.nodes), "--nproc-per-node", str(self.processes)]
-        return [sys.executable, "-m", "torch.distributed.run", *size, *meeting, *job.train()]
+        return [sys.executable, "-m", "torch.distributed.run", *size, *rendezvous, *job.train()]
 
 
 @dataclass(frozen=True)
 class Slurm:
-    """As jobs of a cluster; returns when they are queued.
+    """Queues each run as a SLURM job, without waiting for it.
 
     Attributes:
-        nodes: number of machines for each job.
-        processes: on each of them.
-        options: for sbatch, such as ``--partition=long``.
+        nodes: number of nodes per job.
+        processes: processes per node.
+        options: options for sbatch, such as ``--partition=long``.
     """
 
     nodes: int
@@ -87,11 +87,11 @@ class Slurm:
 
     @property
     def overrides(self) -> tuple[str, ...]:
-        """The size, as the Trainer has to know it."""
+        """Config overrides with the numbers of nodes and processes."""
         return (f"trainer.num_nodes={self.nodes}", f"trainer.devices={self.processes}")
 
     def command(self, job: Job) -> list[str]:
-        """What to execute; sbatch hands the rest to srun, which starts every worker."""
+        """Return the sbatch command, whose script starts every worker with srun."""
         size = [f"--nodes={self.nodes}", f"--ntasks-per-node={self.processes}"]
         log = ["--output", str(job.folder).replace("%", "%%") + "/slurm-%j.log", "--job-name", job.name]
         # In some SLURM versions from 22.05 on, srun does not inherit --cpus-per-task from sbatch.
@@ -108,18 +108,18 @@ def launch(job: Job, launcher: Launcher, dry_run: bool = False) -> bool:
 
     Args:
         job: the run, with the launcher's overrides.
-        launcher: how.
+        launcher: the launcher that starts it.
         dry_run: print the command and start nothing.
 
     Returns:
         False if it failed, or could not be queued.
     """
     if job.done:
-        print("# has finished already", flush=True)
+        print("# already finished", flush=True)
         return True
     command = launcher.command(job)
     print(shlex.join(command), flush=True)
     if dry_run:
         return True
-    job.folder.mkdir(parents=True, exist_ok=True)  # SLURM writes no log into a folder that is not there
+    job.folder.mkdir(parents=True, exist_ok=True)  # SLURM does not create its log's folder
     return subprocess.run(command, check=False).returncode == 0

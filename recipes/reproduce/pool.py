@@ -1,4 +1,4 @@
-"""Runs that need one process each, several at a time, without starting Python for every one."""
+"""A process pool for simulated runs, which avoids starting Python for each run."""
 
 from __future__ import annotations
 
@@ -16,33 +16,35 @@ from recipes.reproduce.jobs import Job, composed
 
 
 def train_all(jobs: Sequence[Job], processes: int) -> list[str]:
-    """Train what has not finished, with simulated workers.
+    """Train the unfinished jobs with simulated workers.
 
     Args:
         jobs: the runs; each must have ``trainer=simulated`` among its overrides.
-        processes: at a time.
+        processes: number of runs in parallel.
 
     Returns:
-        Names of those that failed; what they said has been printed.
+        Names of the failed jobs, whose tracebacks have been printed.
     """
     wanted = [job for job in jobs if not job.done]
     failed = []
-    with ProcessPoolExecutor(processes, multiprocessing.get_context("spawn"), _end_with, (os.getpid(),)) as pool:
+    with ProcessPoolExecutor(
+        processes, multiprocessing.get_context("spawn"), _exit_with_parent, (os.getpid(),)
+    ) as pool:
         futures = {pool.submit(_train, job): job for job in wanted}
         try:
             for future in tqdm(as_completed(futures), total=len(futures), desc="runs", smoothing=0):
-                said = future.result()
-                if said:
+                error = future.result()
+                if error:
                     failed.append(futures[future].name)
-                    tqdm.write(f"{futures[future].name} failed:\n{said}")
-        except BaseException:  # Ctrl-C: those under way end by themselves, and no more are begun
+                    tqdm.write(f"{futures[future].name} failed:\n{error}")
+        except BaseException:  # Ctrl-C: running jobs get the signal too, and no new ones start
             pool.shutdown(wait=False, cancel_futures=True)
             raise
     return failed
 
 
-def _end_with(parent: int) -> None:
-    """End this process if the one that started it is killed, as it would wait for work for ever."""
+def _exit_with_parent(parent: int) -> None:
+    """Exit when the parent process is killed; this process would otherwise wait for work forever."""
 
     def watch() -> None:
         while os.getppid() == parent:
@@ -53,11 +55,11 @@ def _end_with(parent: int) -> None:
 
 
 def _train(job: Job) -> str:
-    """Train in this process. Returns what went wrong, or an empty text."""
+    """Train in this process, and return the traceback of a failure or an empty string."""
     import torch
 
     from recipes import config as configuration
-    from recipes import job as one
+    from recipes.job import run
     from recipes.simulated import resolved
 
     torch.set_num_threads(1)
@@ -67,7 +69,7 @@ def _train(job: Job) -> str:
         config.trainer.enable_progress_bar = False
         config = resolved(config)
         configuration.check(config)
-        one.run(config)
-    except Exception:  # a run that fails leaves the others alone
+        run(config)
+    except Exception:  # a failed run must not stop the others
         return traceback.format_exc()
     return ""

@@ -1,4 +1,4 @@
-"""Which experiments make up which table, and with which seeds."""
+"""The tables: their experiments and seeds."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ CONF = Path(__file__).parents[2] / "conf"
 
 @dataclass(frozen=True)
 class Table:
-    """A table.
+    """A table of results.
 
     Attributes:
-        title: what it shows.
+        title: heading of the report.
         experiments: files of ``conf/experiment``, each a row, or a sweep of several.
-        seeds: of each row.
+        seeds: default seeds of each row.
     """
 
     title: str
@@ -43,19 +43,19 @@ _COMPRESSORS = ("qsgd_16bit", "qsgd_8bit", "qsgd_4bit", "qsgd_2bit", "random_50"
 
 TABLES = {
     "digits": Table("Handwritten digits", _in("digits", *_SMALL), (1, 2, 3)),
-    "digits_tau_sweep": Table("Handwritten digits, steps between meetings", _in("digits", "tau_sweep"), (1, 2, 3)),
+    "digits_tau_sweep": Table("Handwritten digits, sync interval", _in("digits", "tau_sweep"), (1, 2, 3)),
     "cifar10_small": Table(
         "CIFAR-10, a small network", _in("cifar10_small", *_SMALL, "iso_loco", "lean", "qprsgd"), (1, 2, 3)
     ),
     "cifar10_small_tau_sweep": Table(
-        "CIFAR-10, a small network, steps between meetings", _in("cifar10_small", "tau_sweep"), (1, 2, 3)
+        "CIFAR-10, a small network, sync interval", _in("cifar10_small", "tau_sweep"), (1, 2, 3)
     ),
     "multi30k": Table(
         "Multi30k, a small transformer", _in("multi30k", "allreduce", "local_adam", "slowmo", "lean"), (1, 2, 3)
     ),
     "text": Table("A small GPT, whole and sharded", _in("text", "ddp", "lean", "slowmo", "slowmo_fsdp"), (1, 2, 3)),
     "cifar10": Table("SlowMo, Table 1: CIFAR-10", _in("cifar10", *_SLOWMO), (1, 2, 3, 4, 5)),
-    "cifar10_tau_sweep": Table("CIFAR-10, steps between meetings", _in("cifar10", "tau_sweep"), (1, 2, 3, 4, 5)),
+    "cifar10_tau_sweep": Table("CIFAR-10, sync interval", _in("cifar10", "tau_sweep"), (1, 2, 3, 4, 5)),
     "imagenet": Table("SlowMo, Table 1: ImageNet", _in("imagenet", *_SLOWMO, *_VARIANTS), (1,)),
     "wmt16": Table(
         "SlowMo, Table 1: WMT'16 En-De",
@@ -68,7 +68,7 @@ TABLES = {
     "apmsqueeze": Table("APMSqueeze: ResNet-18", _in("apmsqueeze", "resnet18_adam", "resnet18"), (1, 2, 3)),
     "apmsqueeze_wmt16": Table("APMSqueeze: transformer", _in("wmt16", "ar_adam", "apmsqueeze"), (1,)),
 }
-"""Every table, by the name that the command line takes."""
+"""All tables, by their command-line name."""
 
 
 @dataclass(frozen=True)
@@ -76,11 +76,11 @@ class Row:
     """One row of a table.
 
     Attributes:
-        name: for folders and jobs.
-        overrides: what the command line of ``recipes.train`` gets.
-        nodes: machines that the experiment is meant for.
-        processes: on each of them; None if that is the number of its GPUs.
-        workers: that it has on any machines; None if each process is one.
+        name: name used for folders and jobs.
+        overrides: config overrides for ``recipes.train``.
+        nodes: number of nodes that the experiment is meant for.
+        processes: processes per node; None for one per GPU.
+        workers: number of workers on any cluster; None if each process is a worker.
     """
 
     name: str
@@ -92,7 +92,7 @@ class Row:
 
 @cache
 def rows(table: Table) -> list[Row]:
-    """The rows of a table; a sweep has one for each of its choices.
+    """Return the rows of a table; a sweep contributes one row per combination.
 
     Raises:
         hydra.errors.HydraException: if there is no such experiment.
@@ -105,7 +105,7 @@ def rows(table: Table) -> list[Row]:
         choices = [[f"{name}={value}" for value in str(values).split(",")] for name, values in params.items()]
         for chosen in product(*choices):
             parts = [experiment.replace("/", "_"), *(choice.rpartition("=")[2] for choice in chosen)]
-            # What sweeps by itself is run here one by one, so that it can go on where it was stopped.
+            # Each combination of a sweep is a run of its own, so that finished ones can be skipped.
             alone = ("hydra.mode=RUN",) if params else ()
             overrides = (f"experiment={experiment}", *chosen, *alone)
             workers = (config.machines or {}).get("workers")
@@ -114,7 +114,7 @@ def rows(table: Table) -> list[Row]:
 
 
 def chosen(table: Table, patterns: str | None) -> list[Row]:
-    """The rows whose names match one of some regular expressions, with commas between them; None: all."""
+    """Return the rows whose names match one of the comma-separated regular expressions; None selects all."""
     every = rows(table)
     if patterns is None:
         return every
@@ -122,12 +122,12 @@ def chosen(table: Table, patterns: str | None) -> list[Row]:
 
 
 def composed(experiment: str) -> DictConfig:
-    """An experiment's configuration, with Hydra's own part."""
+    """Return an experiment's configuration, including the ``hydra`` section."""
     return compose_train([f"experiment={experiment}"])
 
 
 def compose_train(overrides: Sequence[str]) -> DictConfig:
-    """What the command line of ``recipes.train`` would compose, with Hydra's own part; also while that command runs."""
+    """Compose as ``recipes.train`` would, including the ``hydra`` section. Safe to call while that command runs."""
     running = GlobalHydra.instance().hydra
     GlobalHydra.instance().clear()
     try:

@@ -121,7 +121,7 @@ def test_machines_of_ones_own_are_workers_as_they_are(tmp_path):
     assert (own.strategy.processes_per_worker, own.data.batch_size) == (None, 128)
     own = configuration(tmp_path, ["experiment=cifar10/sgp", "data.batch_size=7"])
     assert own.data.batch_size == 7
-    with pytest.raises(ValueError, match=r"take 4,096 examples .* 96 equal batches do not make"):
+    with pytest.raises(ValueError, match=r"batch size of 4,096 .* not divisible into 96 equal batches"):
         configuration(tmp_path, ["experiment=cifar10/sgp", "trainer.accumulate_grad_batches=3"])
     with pytest.raises(ValueError, match=r"trainer\.devices=auto does not say"):
         configuration(tmp_path, ["experiment=cifar10/sgp", "trainer.devices=auto"])
@@ -184,4 +184,4 @@ def test_image_experiments_train(tmp_path, every):
         assert (folder / "csv" / "metrics.csv").is_file()
     for problem in group(find([tmp_path / "runs"])[0])[0]:
         assert "paper" not in summary.head(problem)  # no paper trained these
-        assert problem.record.paper is None or "2 workers for " in " ".join(summary.paper_lines(problem))
+        assert problem.record.paper is None or "2 workers instead of " in " ".join(summary.paper_lines(problem))

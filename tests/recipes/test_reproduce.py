@@ -177,11 +177,11 @@ def test_a_row_goes_on_as_an_older_version_began_it(tmp_path, capsys, monkeypatc
     [
         (["trainer=simulated", "trainer.precision=bf16-mixed", "data.root=elsewhere"], 32, []),
         (["trainer.num_nodes=8", "trainer.devices=8"], 32, []),
-        (["trainer.max_epochs=1"], 32, ["trainer.max_epochs=1 for 200"]),
+        (["trainer.max_epochs=1"], 32, ["trainer.max_epochs=1 instead of 200"]),
         (
             ["optimizer.lr=0.1", "trainer=cpu"],
             2,
-            ["2 workers for 32", "256 examples in a step for 4,096", "optimizer.lr="],
+            ["2 workers instead of 32", "global batch size 256 instead of 4,096", "optimizer.lr="],
         ),
     ],
 )
@@ -242,4 +242,4 @@ def test_a_run_that_fails_is_named(tmp_path, capfd):
 def test_a_row_that_is_not_there(capsys):
     with pytest.raises(SystemExit):
         main(["digits", "--rows", "adam"])
-    assert "they are digits_ddp, digits_local_sgd, digits_slowmo" in capsys.readouterr().err
+    assert "the rows are digits_ddp, digits_local_sgd, digits_slowmo" in capsys.readouterr().err

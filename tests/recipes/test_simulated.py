@@ -50,9 +50,9 @@ def test_other_trainers_are_left_alone():
 def test_options_that_need_processes_are_refused():
     with pytest.raises(ValueError, match=r"strategy.processes_per_worker needs processes"):
         configured("experiment=digits/slowmo", "trainer=simulated", "strategy.processes_per_worker=all")
-    with pytest.raises(ValueError, match="take strategy=slowmo"):
+    with pytest.raises(ValueError, match="use strategy=slowmo"):
         configured("experiment=text/slowmo_fsdp", "trainer=simulated")
-    with pytest.raises(ValueError, match="does not say how many workers"):
+    with pytest.raises(ValueError, match="does not determine the number of workers"):
         configured("experiment=digits/slowmo", "trainer=simulated", "trainer.devices=auto")
 
 
@@ -200,7 +200,7 @@ def test_tuned_rows_are_trained_and_reported(tmp_path, capsys, monkeypatch):
     assert made.workers == made.settings["strategy.workers"] == 4
     assert made.settings["optimizer.lr"] == 0.3
     reproduce([*arguments, "--folder", "final", "--tuned", "tune/digits/tuned.json", *few])
-    assert "has finished already" in capsys.readouterr().out
+    assert "already finished" in capsys.readouterr().out
     with pytest.raises(SystemExit, match=r"seed_1 has a run with optimizer\.lr=0\.3; wanted is optimizer\.lr=0\."):
         reproduce([*arguments, "--folder", "final", *few])
     report(["final", "--bandwidth", "10mbit"])

@@ -224,7 +224,8 @@ def test_a_slurm_job_saves_on_submitits_signal_and_resumes_after_the_requeue(tmp
     record, history = Record.read(run), read_history(run)
     assert (record.workers, record.steps) == (2, 20 * 44)
     # Digits validates on its test set: the test used the final weights, not the checkpoint saved on the signal.
-    assert history[20 * 44]["test/loss"] == pytest.approx(history[20 * 44 - 1]["val/loss"], rel=0.02)
+    last = {name: value for _, row in sorted(history.items()) for name, value in row.items()}
+    assert last["test/loss"] == pytest.approx(last["val/loss"], rel=0.02)
     assert (state / "cpus_per_task").read_text() == "3"
 
 

@@ -241,7 +241,7 @@ def test_a_worker_that_fails_ends_the_run_with_its_message(tmp_path):
     done = command_line(tmp_path, *SHORT, "schedule=milestones", "schedule.drops=[0.9,0.1]", "hydra.run.dir=run")
     assert done.returncode == 1
     last = done.stderr[done.stderr.index("Error executing job") :]
-    assert "of 2 failed with exit code 1. ValueError: drops must be ascending shares" in last
+    assert "of 2 failed with exit code 1. ValueError: drops must be ascending fractions" in last
     assert not (tmp_path / "run" / "result.json").exists()
 
 

@@ -1,24 +1,23 @@
 # @package _global_
-# APMSqueeze on CIFAR-10 with ResNet-18. The paper's settings and tables could not be read: all settings are chosen
-# here.
+# APMSqueeze on CIFAR-10 with ResNet-18. The settings are this project's choice, not checked against the paper.
 defaults:
   - override /data: cifar10
   - override /model: resnet18
   - override /optimizer: adam
   - override /schedule: milestones
   - override /trainer: paper
-  - override /callbacks: weights  # or checkpoint, from which a run that is broken off goes on
+  - override /callbacks: weights  # or checkpoint, so that an interrupted run can resume
 
 data:
-  batch_size: auto  # of machines.batch
+  batch_size: auto  # this process's share of machines.batch
 optimizer:
   lr: 1.0e-3
 schedule:
   warmup_epochs: 0
   drops: [0.5]
-machines:  # the paper's; others share the same workers and steps, see recipes/README.md
+machines:  # the paper's setup; other clusters keep its workers and global batch, see recipes/README.md
   workers: 8
-  batch: 1024  # images in a step
+  batch: 1024  # global batch size, in images
   num_nodes: 1
   devices: 8
   precision: 32-true

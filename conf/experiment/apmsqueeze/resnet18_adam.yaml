@@ -1,5 +1,5 @@
 # @package _global_
-# What it is to be compared with: Adam on averaged gradients.
+# Baseline: Adam with all-reduced gradients.
 defaults:
   - apmsqueeze/_base
   - override /strategy: allreduce

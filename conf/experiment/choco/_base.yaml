@@ -1,15 +1,15 @@
 # @package _global_
-# CHOCO-SGD, Table 1: CIFAR-10, ResNet-20 on 8 workers in a ring, 128 images each in a step, 300 epochs, warm-up over 5,
-# a tenth of the rate from epochs 150 and 225 on. The paper tests each worker's model; here it is the mean model.
+# CHOCO-SGD, Table 1: CIFAR-10, ResNet-20 on 8 workers in a ring, batch size 128 per worker, 300 epochs, 5 warm-up
+# epochs, learning rate x0.1 at epochs 150 and 225. The paper tests each worker's model; this tests the averaged model.
 defaults:
   - override /data: cifar10
   - override /model: resnet20
   - override /schedule: milestones
   - override /trainer: paper
-  - override /callbacks: weights  # or checkpoint, from which a run that is broken off goes on
+  - override /callbacks: weights  # or checkpoint, so that an interrupted run can resume
 
 data:
-  batch_size: auto  # of machines.batch
+  batch_size: auto  # this process's share of machines.batch
 model:
   decay_norms: false
 optimizer:
@@ -21,9 +21,9 @@ schedule:
   warmup_epochs: 5
   warmup_from: 0.125
   drops: [0.5, 0.75]  # epochs 150 and 225 of 300
-machines:  # the paper's; others share the same workers and steps, see recipes/README.md
+machines:  # the paper's setup; other clusters keep its workers and global batch, see recipes/README.md
   workers: 8
-  batch: 1024  # images in a step
+  batch: 1024  # global batch size, in images
   num_nodes: 1
   devices: 8
   precision: 32-true

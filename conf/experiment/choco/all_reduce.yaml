@@ -1,5 +1,5 @@
 # @package _global_
-# What it is compared with: gradients averaged at every step.
+# Baseline: gradients are all-reduced at every step.
 defaults:
   - choco/_base
   - override /strategy: allreduce

@@ -1,5 +1,5 @@
 # @package _global_
-# QSGD with 2 bits, scaled down so that it contracts; one norm for each tensor.
+# QSGD with 2 bits, rescaled to be contractive; one norm for each tensor.
 defaults:
   - choco/_base
   - override /strategy: choco_sgd

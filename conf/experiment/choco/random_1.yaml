@@ -1,5 +1,5 @@
 # @package _global_
-# Random elements: 1 % of each tensor.
+# Random-k sparsification: 1 % of each tensor.
 defaults:
   - choco/_base
   - override /strategy: choco_sgd

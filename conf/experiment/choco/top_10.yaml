@@ -1,5 +1,5 @@
 # @package _global_
-# The largest elements: 10 % of each tensor.
+# Top-k sparsification: 10 % of each tensor.
 defaults:
   - choco/_base
   - override /strategy: choco_sgd

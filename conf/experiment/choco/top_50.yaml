@@ -1,5 +1,5 @@
 # @package _global_
-# The largest elements: 50 % of each tensor.
+# Top-k sparsification: 50 % of each tensor.
 defaults:
   - choco/_base
   - override /strategy: choco_sgd

@@ -1,15 +1,15 @@
 # @package _global_
-# SlowMo, Table 1, CIFAR-10: ResNet-18 on 32 workers, one GPU each, 4,096 images in a step, 200 epochs, warm-up over 5,
-# a tenth of the rate from epochs 100, 150 and 175 on. SGD with Nesterov momentum; at a slow update it is reset to 0.
+# SlowMo, Table 1, CIFAR-10: ResNet-18 on 32 workers, one GPU each, global batch size 4,096, 200 epochs, 5 warm-up
+# epochs, learning rate x0.1 at epochs 100, 150 and 175. SGD with Nesterov momentum, which each slow update resets to 0.
 defaults:
   - override /data: cifar10
   - override /model: resnet18
   - override /schedule: milestones
   - override /trainer: paper
-  - override /callbacks: weights  # or checkpoint, from which a run that is broken off goes on
+  - override /callbacks: weights  # or checkpoint, so that an interrupted run can resume
 
 data:
-  batch_size: auto  # of machines.batch
+  batch_size: auto  # this process's share of machines.batch
 optimizer:
   lr: 1.6  # 0.1 for 256 images, as in Goyal et al.
   momentum: 0.9
@@ -19,9 +19,9 @@ schedule:
   warmup_epochs: 5
   warmup_from: 0.0625  # the rate for 256 images
   drops: [0.5, 0.75, 0.875]  # epochs 100, 150 and 175 of 200
-machines:  # the paper's; others share the same workers and steps, see recipes/README.md
+machines:  # the paper's setup; other clusters keep its workers and global batch, see recipes/README.md
   workers: 32
-  batch: 4096  # images in a step
+  batch: 4096  # global batch size, in images
   num_nodes: 32
   devices: 1
   precision: 32-true

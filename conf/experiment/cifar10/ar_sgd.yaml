@@ -1,5 +1,5 @@
 # @package _global_
-# AR-SGD: gradients are averaged at every step.
+# AR-SGD: gradients are all-reduced at every step.
 defaults:
   - cifar10/_base
   - override /strategy: allreduce

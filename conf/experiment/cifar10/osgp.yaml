@@ -1,5 +1,5 @@
 # @package _global_
-# OSGP: SGP whose messages travel during the next step.
+# OSGP: SGP whose communication overlaps with the next step.
 defaults:
   - cifar10/_base
   - override /strategy: osgp

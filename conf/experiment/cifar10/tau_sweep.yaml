@@ -1,6 +1,6 @@
 # @package _global_
-# What more steps between meetings cost Local SGD with and without SlowMo, on the task of SlowMo's Table 1. Not a row of
-# any paper. A sweep of its own: it runs what hydra.sweeper.params says.
+# Effect of the sync interval on Local SGD with and without SlowMo, on the task of SlowMo's Table 1. Not a row of any
+# paper. This experiment is a sweep over hydra.sweeper.params.
 defaults:
   - cifar10/_base
   - override /strategy: slowmo

@@ -7,7 +7,7 @@ defaults:
   - override /trainer: cpu
 
 data:
-  batch_size: 32  # 256 images in a step
+  batch_size: 32  # global batch size 256
   crop: 2
 model:
   label_smoothing: 0.1

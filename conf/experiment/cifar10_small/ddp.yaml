@@ -1,8 +1,8 @@
 # @package _global_
-# Gradients are averaged at every step, by torch's DistributedDataParallel.
+# DistributedDataParallel: gradients are all-reduced at every step.
 defaults:
   - cifar10_small/_base
   - override /strategy: ddp
 
 optimizer:
-  lr: 0.2  # for the batch of all workers
+  lr: 0.2  # for the global batch size

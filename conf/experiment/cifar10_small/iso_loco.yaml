@@ -1,5 +1,5 @@
 # @package _global_
-# IsoLoCo, every 4 steps in 4 bits: more syncs than the others, and fewer bytes.
+# IsoLoCo with a sync every 4 steps and 4-bit quantization: more syncs than the other rows, but fewer bytes.
 defaults:
   - cifar10_small/_base
   - override /strategy: iso_loco

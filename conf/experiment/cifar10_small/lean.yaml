@@ -1,5 +1,5 @@
 # @package _global_
-# IsoLoCo in 3 bits, whose messages travel during the next step.
+# The lean preset: IsoLoCo with 3-bit quantization and overlapped communication.
 defaults:
   - cifar10_small/_base
   - override /strategy: lean

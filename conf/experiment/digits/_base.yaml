@@ -7,7 +7,7 @@ defaults:
   - override /trainer: cpu
 
 data:
-  batch_size: 16  # 64 images in a step
+  batch_size: 16  # global batch size 64
 optimizer:
   lr: 0.1
 trainer:

@@ -1,5 +1,5 @@
 # @package _global_
-# Gradients are averaged at every step, by torch's DistributedDataParallel.
+# DistributedDataParallel: gradients are all-reduced at every step.
 defaults:
   - digits/_base
   - override /strategy: ddp

@@ -1,6 +1,5 @@
 # @package _global_
-# What more steps between meetings cost, with and without SlowMo. A sweep
-# of its own: it runs what hydra.sweeper.params says.
+# Effect of the sync interval, with and without SlowMo. This experiment is a sweep over hydra.sweeper.params.
 defaults:
   - digits/_base
   - override /strategy: slowmo

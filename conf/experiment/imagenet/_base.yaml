@@ -1,15 +1,15 @@
 # @package _global_
-# SlowMo, Table 1, ImageNet: ResNet-50 on 32 nodes of 8 GPUs, 8,192 images in a step, 90 epochs, warm-up over 5, a tenth
-# of the rate from epochs 30, 60 and 80 on. A node is one worker: its GPUs average their gradients.
+# SlowMo, Table 1, ImageNet: ResNet-50 on 32 nodes of 8 GPUs, global batch size 8,192, 90 epochs, 5 warm-up epochs,
+# learning rate x0.1 at epochs 30, 60 and 80. A node is one worker: its GPUs all-reduce their gradients.
 defaults:
   - override /data: imagenet
   - override /model: resnet50
   - override /schedule: milestones
   - override /trainer: paper
-  - override /callbacks: weights  # or checkpoint, from which a run that is broken off goes on
+  - override /callbacks: weights  # or checkpoint, so that an interrupted run can resume
 
 data:
-  batch_size: auto  # of machines.batch
+  batch_size: auto  # this process's share of machines.batch
 optimizer:
   lr: 3.2  # 0.1 for 256 images, as in Goyal et al.
   momentum: 0.9
@@ -21,9 +21,9 @@ schedule:
   drops: [0.333334, 0.666667, 0.888889]  # epochs 30, 60 and 80 of 90
 strategy:
   processes_per_worker: all
-machines:  # the paper's; others share the same workers and steps, see recipes/README.md
+machines:  # the paper's setup; other clusters keep its workers and global batch, see recipes/README.md
   workers: 32
-  batch: 8192  # images in a step
+  batch: 8192  # global batch size, in images
   num_nodes: 32
   devices: 8
   precision: 32-true

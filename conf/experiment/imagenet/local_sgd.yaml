@@ -1,5 +1,5 @@
 # @package _global_
-# Local SGD: the average every 12 steps.
+# Local SGD: the parameters are averaged every 12 steps.
 defaults:
   - imagenet/_base
   - override /strategy: local_sgd

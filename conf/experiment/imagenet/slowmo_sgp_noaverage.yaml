@@ -1,5 +1,5 @@
 # @package _global_
-# SGP with SlowMo whose workers make their slow updates alone: no average, only gossip.
+# SGP with SlowMo, without the exact average before the slow update: the workers only gossip.
 defaults:
   - imagenet/_base
   - override /strategy: slowmo_sgp

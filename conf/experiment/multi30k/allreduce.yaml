@@ -1,5 +1,5 @@
 # @package _global_
-# Adam with gradients averaged at every step: what local steps are compared with.
+# Baseline: Adam with gradients all-reduced at every step.
 defaults:
   - multi30k/_base
   - override /strategy: allreduce

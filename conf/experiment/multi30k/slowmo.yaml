@@ -7,4 +7,4 @@ defaults:
 strategy:
   algorithm:
     sync_every: 12
-    slow_momentum: 0.2  # few workers want little
+    slow_momentum: 0.2  # a low value suits few workers

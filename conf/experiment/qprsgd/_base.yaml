@@ -1,18 +1,18 @@
 # @package _global_
-# QPRSGD on CIFAR-10. The paper's data, models, workers, bits and bandwidths could not be read: all settings are chosen
-# here. Its abstract says 90 % less communication, which is 3 bits instead of 32 at equal steps.
+# QPRSGD on CIFAR-10. The settings are this project's choice, not checked against the paper. Its abstract reports 90 %
+# less communication, which corresponds to 3 bits instead of 32 at the same number of steps.
 defaults:
   - override /data: cifar10
   - override /model: resnet20
   - override /schedule: milestones
   - override /trainer: paper
-  - override /callbacks: weights  # or checkpoint, from which a run that is broken off goes on
+  - override /callbacks: weights  # or checkpoint, so that an interrupted run can resume
 
 data:
-  batch_size: auto  # of machines.batch
+  batch_size: auto  # this process's share of machines.batch
 optimizer:
   lr: 0.1
-  momentum: 0.0  # the paper speaks of plain SGD
+  momentum: 0.0  # the paper uses plain SGD
   nesterov: false
   weight_decay: 1.0e-4
 schedule:
@@ -20,9 +20,9 @@ schedule:
 strategy:
   algorithm:
     sync_every: 12
-machines:  # the paper's; others share the same workers and steps, see recipes/README.md
+machines:  # the paper's setup; other clusters keep its workers and global batch, see recipes/README.md
   workers: 8
-  batch: 256  # images in a step
+  batch: 256  # global batch size, in images
   num_nodes: 1
   devices: 8
   precision: 32-true

@@ -1,5 +1,5 @@
 # @package _global_
-# Quantized differences to both neighbours on a ring.
+# Quantized pseudo-gradients are sent to both neighbours on a ring.
 defaults:
   - qprsgd/_base
   - override /strategy: qprsgd_gossip

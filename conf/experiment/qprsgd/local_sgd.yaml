@@ -1,5 +1,5 @@
 # @package _global_
-# What it is to be compared with: parallel restarted SGD, whose averages are of full precision.
+# Baseline: parallel restarted SGD with full-precision averaging.
 defaults:
   - qprsgd/_base
   - override /strategy: local_sgd

@@ -1,5 +1,5 @@
 # @package _global_
-# Averages of quantized differences along a ring.
+# Ring all-reduce of quantized pseudo-gradients.
 defaults:
   - qprsgd/_base
   - override /strategy: qprsgd

@@ -1,15 +1,15 @@
 # @package _global_
-# SQuARM-SGD on CIFAR-10: ResNet-20 on 8 workers in a ring, 5 steps between syncs, the signs of the largest percent of
-# each tensor. The paper's tables could not be read, and none of these settings is verified.
+# SQuARM-SGD on CIFAR-10: ResNet-20 on 8 workers in a ring, 5 steps between syncs, the signs of the top 1 % of each
+# tensor. These settings have not been checked against the paper.
 defaults:
   - override /data: cifar10
   - override /model: resnet20
   - override /schedule: milestones
   - override /trainer: paper
-  - override /callbacks: weights  # or checkpoint, from which a run that is broken off goes on
+  - override /callbacks: weights  # or checkpoint, so that an interrupted run can resume
 
 data:
-  batch_size: auto  # of machines.batch
+  batch_size: auto  # this process's share of machines.batch
 optimizer:
   lr: 0.1
   momentum: 0.9
@@ -19,9 +19,9 @@ schedule:
   warmup_epochs: 5
   drops: [0.5, 0.75]
   factor: 0.2
-machines:  # the paper's; others share the same workers and steps, see recipes/README.md
+machines:  # the paper's setup; other clusters keep its workers and global batch, see recipes/README.md
   workers: 8
-  batch: 256  # images in a step
+  batch: 256  # global batch size, in images
   num_nodes: 1
   devices: 8
   precision: 32-true

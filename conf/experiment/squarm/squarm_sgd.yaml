@@ -1,5 +1,5 @@
 # @package _global_
-# SQuARM-SGD: Nesterov momentum, and messages only where they are worth it.
+# SQuARM-SGD: Nesterov momentum, with event-triggered communication.
 defaults:
   - squarm/_base
   - override /strategy: squarm_sgd

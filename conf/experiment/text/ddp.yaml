@@ -1,5 +1,5 @@
 # @package _global_
-# A whole model on each process, gradients averaged at every step.
+# DistributedDataParallel: an unsharded model on each process, gradients all-reduced at every step.
 defaults:
   - text/_base
   - override /strategy: ddp

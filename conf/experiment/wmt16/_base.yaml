@@ -1,24 +1,24 @@
 # @package _global_
-# SlowMo, Table 1, WMT'16 English-German: big transformer, 8 nodes of 8 GPUs, about 200,000 tokens in the batches of a
-# step, 25 epochs, otherwise the settings of Ott et al. 2018. A node is one worker: its GPUs average their gradients.
+# SlowMo, Table 1, WMT'16 English-German: big transformer, 8 nodes of 8 GPUs, a global batch of about 200,000 tokens,
+# 25 epochs, otherwise the settings of Ott et al. 2018. A node is one worker: its GPUs all-reduce their gradients.
 defaults:
   - override /data: wmt16_en_de
   - override /model: transformer_big
   - override /optimizer: adam
   - override /schedule: inverse_sqrt
   - override /trainer: paper
-  - override /callbacks: weights  # or checkpoint, from which a run that is broken off goes on
+  - override /callbacks: weights  # or checkpoint, so that an interrupted run can resume
 
 data:
-  max_tokens: auto  # of machines.batch
+  max_tokens: auto  # this process's share of machines.batch
 optimizer:
   lr: 5.0e-4
   betas: [0.9, 0.98]
 schedule:
   warmup_steps: 4000
-machines:  # the paper's; others share the same workers and steps, see recipes/README.md
+machines:  # the paper's setup; other clusters keep its workers and global batch, see recipes/README.md
   workers: 8
-  batch: 200000  # tokens in a step
+  batch: 200000  # global batch size, in tokens
   num_nodes: 8
   devices: 8
   precision: 16-mixed

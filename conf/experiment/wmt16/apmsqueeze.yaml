@@ -1,5 +1,5 @@
 # @package _global_
-# APMSqueeze: Adam while its preconditioner warms up, then momentum of one bit a value.
+# APMSqueeze: Adam while its preconditioner warms up, then 1-bit compressed momentum.
 defaults:
   - wmt16/_base
   - override /strategy: apmsqueeze
@@ -10,6 +10,6 @@ paper:
   title: "APMSqueeze: A Communication Efficient Adam-Preconditioned Momentum SGD Algorithm"
   arxiv: "2008.11343"
   table: null
-  unstated: [all settings and figures of its experiments]  # they could not be read; those of SlowMo's are used
+  unstated: [all settings and figures of its experiments]  # not checked against the paper; SlowMo's are used
   row: transformer
   value: null

@@ -1,5 +1,5 @@
 # @package _global_
-# Adam with gradients averaged over all GPUs at every step.
+# Adam with gradients all-reduced over all GPUs at every step.
 defaults:
   - wmt16/_base
   - override /strategy: allreduce

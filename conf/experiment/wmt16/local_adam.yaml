@@ -1,5 +1,5 @@
 # @package _global_
-# Local Adam: the average of all nodes every 12 steps.
+# Local Adam: the nodes' parameters are averaged every 12 steps.
 defaults:
   - wmt16/_base
   - override /strategy: local_sgd

@@ -1,5 +1,5 @@
 # @package _global_
-# SlowMo over SGP without the average before the slow update: each node has a slow momentum of its own.
+# SlowMo over SGP without the average before the slow update: each node keeps its own slow momentum.
 defaults:
   - wmt16/_base
   - override /strategy: slowmo_sgp
