@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 
 from recipes.images.batches import Batch
 from recipes.images.captured import CapturedObjective, Objective
+from recipes.metrics import batch_weight
 from recipes.schedules import scheduled
 
 GRAPHS = ("reduce-overhead", "max-autotune")
@@ -125,7 +126,7 @@ class ImageClassifier(L.LightningModule):
             f"{split}/loss": nn.functional.cross_entropy(logits, labels),
             f"{split}/accuracy": 100 * (logits.argmax(1) == labels).float().mean(),
         }
-        self.log_dict(values, on_epoch=True, sync_dist=True, batch_size=len(labels), prog_bar=True)
+        self.log_dict(values, on_epoch=True, sync_dist=True, batch_size=batch_weight(self, len(labels)), prog_bar=True)
 
     def configure_optimizers(self) -> Any:
         """Return the optimizer and a schedule that spans the whole run."""

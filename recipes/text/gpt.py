@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import fully_shard
 from torch.optim import Optimizer
 
+from recipes.metrics import batch_weight
 from recipes.schedules import scheduled
 
 
@@ -117,11 +118,13 @@ class LanguageModel(L.LightningModule):
 
     def validation_step(self, tokens: Tensor, batch_idx: int) -> None:
         """Log the loss of a batch."""
-        self.log("val/loss", self.loss(tokens), sync_dist=True, batch_size=len(tokens), prog_bar=True)
+        self.log(
+            "val/loss", self.loss(tokens), sync_dist=True, batch_size=batch_weight(self, len(tokens)), prog_bar=True
+        )
 
     def test_step(self, tokens: Tensor, batch_idx: int) -> None:
         """Log the loss of a batch."""
-        self.log("test/loss", self.loss(tokens), sync_dist=True, batch_size=len(tokens))
+        self.log("test/loss", self.loss(tokens), sync_dist=True, batch_size=batch_weight(self, len(tokens)))
 
     def loss(self, tokens: Tensor) -> Tensor:
         """Return the next-token cross-entropy."""

@@ -15,7 +15,7 @@ from recipes import checkpoints
 from recipes.evaluate import main
 from recipes.record import Record
 from recipes.report.runs import read_history
-from tests.recipes.small_runs import command, finish, train_here
+from tests.recipes.small_runs import command, finish, run_all, train_here
 
 
 @pytest.fixture(scope="module")
@@ -43,6 +43,13 @@ def test_a_run_folder_scores_what_the_run_recorded(run, evaluated, capsys):
     assert result["steps"] == [16]
     assert result["metrics"]["test/accuracy"] == pytest.approx(Record.read(run).value)
     assert f"test/accuracy {Record.read(run).value:.4g}\n" in capsys.readouterr().out
+
+
+@pytest.mark.processes
+def test_ranks_with_unequal_shares_of_the_test_set_record_the_exact_mean(evaluated, tmp_path):
+    """Two ranks share 359 images."""
+    run_all({tmp_path: ["strategy=ddp", "callbacks=weights", "trainer.max_epochs=1", "trainer.limit_train_batches=8"]})
+    assert evaluated(tmp_path)["metrics"]["test/accuracy"] == pytest.approx(Record.read(tmp_path).value)
 
 
 def test_a_checkpoint_scores_what_was_validated_at_its_step(run, evaluated):
@@ -108,7 +115,7 @@ def test_a_run_without_checkpoints_names_the_callbacks(tmp_path):
         main([str(tmp_path)])
 
 
-@pytest.mark.parametrize("version", ["0.3", "0.4"])
+@pytest.mark.parametrize("version", ["0.3", pytest.param("0.4", marks=pytest.mark.faults)])
 def test_runs_of_older_versions_are_evaluated(version, evaluated, tmp_path):
     with tarfile.open(Path(__file__).with_name(f"table_of_{version}.tar.xz")) as archive:
         archive.extractall(tmp_path, filter="data")
@@ -125,7 +132,7 @@ def test_sharded_checkpoints_are_evaluated_averaged_and_resumed(evaluated, tmp_p
     code, output = finish(command("train", tmp_path, *words))
     assert code == 0, output
     value = Record.read(tmp_path / "run").value
-    assert evaluated(tmp_path / "run")["metrics"]["test/loss"] == pytest.approx(value, rel=0.01)
+    assert evaluated(tmp_path / "run")["metrics"]["test/loss"] == pytest.approx(value, rel=1e-4)
     assert evaluated(tmp_path / "run", "--average", 2)["steps"] == [12, 24]
     (tmp_path / "run/result.json").unlink()  # as if preempted during the test
     code, output = finish(command("train", tmp_path, *words))

@@ -64,7 +64,8 @@ def values(folder: Path) -> list[float]:
 
 
 @pytest.mark.parametrize(
-    ("objective", "best"), [(["metric=val/accuracy"], max), (["metric=val/loss", "mode=min"], min)]
+    ("objective", "best"),
+    [(["metric=val/accuracy"], max), pytest.param(["metric=val/loss", "mode=min"], min, marks=pytest.mark.faults)],
 )
 def test_optuna_reports_the_best_trial_in_the_direction_of_mode(objective, best, sweep_here, tmp_path):
     code, output = sweep_here(*OPTUNA, *objective, "optimizer.lr=tag(log,interval(0.001,0.5))")
@@ -75,7 +76,10 @@ def test_optuna_reports_the_best_trial_in_the_direction_of_mode(objective, best,
     assert yaml.safe_load((tmp_path / "runs/a/optimization_results.yaml").read_text())["best_value"] == best(found)
 
 
-@pytest.mark.parametrize(("steps_between_syncs", "error"), [(2, "NaN or infinite"), (None, "The trial diverged")])
+@pytest.mark.parametrize(
+    ("steps_between_syncs", "error"),
+    [(2, "NaN or infinite"), pytest.param(None, "The trial diverged", marks=pytest.mark.faults)],
+)
 def test_a_diverging_trial_fails_and_the_study_continues(steps_between_syncs, error, sweep_here, tmp_path):
     # With a single step the weights stay finite and no error is raised, but the loss is NaN.
     length = f"strategy.algorithm.sync_every={steps_between_syncs}" if steps_between_syncs else "trainer.max_steps=1"
@@ -125,6 +129,7 @@ def test_the_direction_of_nevergrad_and_ax_is_checked(sweeper, fix):
 # Failed jobs and W&B --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.faults
 def test_a_restarted_sweep_skips_finished_jobs_and_lists_only_its_own_failures(sweep_here, tmp_path):
     code, output = sweep_here("optimizer.lr=0.1,1e30", "strategy.algorithm.sync_every=2")
     assert code == 1
@@ -169,7 +174,7 @@ def test_each_job_has_its_log_and_its_wandb_run_and_failures_are_listed(tmp_path
 @pytest.mark.faults
 @pytest.mark.processes
 def test_sigterm_stops_the_whole_sweep_and_the_same_command_resumes_it(tmp_path):
-    words = ["--multirun", *TWO_PROCESSES, "callbacks=checkpoint", "hydra.sweep.dir=runs", "trainer.max_epochs=20,1"]
+    words = ["--multirun", *TWO_PROCESSES, "callbacks=checkpoint", "hydra.sweep.dir=runs", "trainer.max_epochs=10,1"]
     first, last = command("train", tmp_path, *words), tmp_path / "runs/0/checkpoints/last.ckpt"
     try:
         wait_until(lambda: last.exists() or first.poll() is not None)
@@ -179,10 +184,10 @@ def test_sigterm_stops_the_whole_sweep_and_the_same_command_resumes_it(tmp_path)
     assert code == 128 + signal.SIGTERM, output
     assert not (tmp_path / "runs/1").exists()
     saved = torch.load(last)["global_step"]
-    assert 0 < saved < 20 * 44
+    assert 0 < saved < 10 * 44
     code, output = finish(command("train", tmp_path, *words))
     assert code == 0, output
-    assert [Record.read(tmp_path / "runs" / job).steps for job in "01"] == [20 * 44, 44]
+    assert [Record.read(tmp_path / "runs" / job).steps for job in "01"] == [10 * 44, 44]
     assert min(row["step"] for row in read_numbers(tmp_path / "runs/0/csv/metrics.csv")) >= saved - 1
 
 
