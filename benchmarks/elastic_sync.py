@@ -68,16 +68,17 @@ def train(rank: int, port: int, server: int, workers: int, syncs: int) -> Any:
     elastic = Elastic(f"127.0.0.1:{port}", min_workers=workers, grace=600)
     with local_steps(model, optimizer, SlowMo(sync_every=10), elastic) as steps:
         model(torch.randn(4, 64))  # waits for the others
-        traffic = steps.engine.door.socket = Counted(steps.engine.door.socket)
-        point, seconds = steps.engine.point, 0.0
+        client = steps.engine.membership.connection.client
+        traffic = client.socket = Counted(client.socket)
+        point, seconds = steps.engine.membership.sync_id, 0.0
         costs: list[tuple[float, ...]] = []
         while len(costs) < WARMUP + syncs:
             model(torch.randn(4, 64)).square().mean().backward()
             start = time.process_time()
             optimizer.step()
             optimizer.zero_grad()
-            if steps.engine.point != point:
-                point = steps.engine.point
+            if steps.engine.membership.sync_id != point:
+                point = steps.engine.membership.sync_id
                 seconds += time.process_time() - start
                 costs.append((seconds, worked(server), traffic.lines, traffic.bytes))
         return np.subtract(costs[-1], costs[WARMUP - 1])

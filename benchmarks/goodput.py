@@ -71,9 +71,9 @@ def train(host: str, address: str, file: str, options: dict[str, Any]) -> None:
             since += 1
             optimizer.step()
             optimizer.zero_grad()
-            if steps.engine.point != point:
-                there = steps.engine.name in steps.engine.names  # else it has loaded the state
-                point = steps.engine.point
+            if steps.engine.membership.sync_id != point:
+                there = steps.engine.membership.name in steps.engine.membership.names  # else it has just joined
+                point = steps.engine.membership.sync_id
                 print(
                     json.dumps([time.monotonic(), since if there else 0, time.monotonic() - began]),
                     file=log,

@@ -82,7 +82,7 @@ def main():
     command = [
         sys.executable,
         "-c",
-        "from lightning_slowmo.elastic.engine import main; main()",
+        "from lightning_slowmo.elastic.rendezvous import main; main()",
         PORT,
         "--bind",
         "127.0.0.1",

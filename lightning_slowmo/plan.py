@@ -99,7 +99,7 @@ def try_out(algorithm: Any) -> tuple[float, float]:
             engine.after_backward()
             optimizer.step()
             engine.after_step()
-            kept = [(runtime.state, getattr(runtime, "in_flight", ())) for runtime in engine.all_runtimes()]
+            kept = [(runtime.state, getattr(runtime, "in_flight", ())) for runtime in engine.replica.all_runtimes()]
             most = max(most, sum(t.nbytes for t in tree_leaves(kept) if isinstance(t, torch.Tensor)))
         count = sum(p.numel() for p in parameters)
         return (workers.sent - before) / steps / count, most / 4 / count

@@ -118,8 +118,11 @@ def with_settings(caller: str, algorithm: Algorithm | str, given: dict[str, Any]
     chosen: Any = configuration(algorithm)
     hyperparameters = [field.name for field in fields(chosen) if field.init] if is_dataclass(chosen) else []
     settings = {name: given.pop(name) for name in hyperparameters if name in given}
-    parameters = [p for consumer in consumers for p in inspect.signature(consumer).parameters.values()]
-    known = [p.name for p in parameters if p.kind is p.POSITIONAL_OR_KEYWORD]  # keyword-only ones are hyperparameters
+    signatures = (
+        inspect.signature(inspect.unwrap(consumer.__init__)) for consumer in consumers
+    )  # without deprecated arguments
+    parameters = [p for signature in signatures for p in [*signature.parameters.values()][1:]]
+    known = [p.name for p in parameters if p.kind not in (p.VAR_KEYWORD, p.VAR_POSITIONAL) and p.name != "sync_every"]
     for name, value in given.items():
         if name not in known:
             suggestion = advice(chosen, hyperparameters, known, name, value)

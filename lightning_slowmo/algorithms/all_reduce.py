@@ -1,23 +1,49 @@
-"""Averaged gradients, as with DDP: an algorithm of its own, and the first phase of others."""
+"""Gradient all-reduce, as in DDP: an algorithm of its own, and the first phase of post-local SGD."""
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 
 import torch
+from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_slowmo.algorithms.base import Algorithm, Running
 from lightning_slowmo.algorithms.schedules import PostLocal
 from lightning_slowmo.communication.buckets import Bucket, buckets, trainable
-from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.communication.workers import SyncError, Workers
+
+NO_STEP = -1
+"""The gradient count that a worker sends from a barrier."""
+
+
+def gather_gradient_summary(workers: Workers, count: int, norm: float = 0.0) -> Tensor:
+    """Collective: return the number of gradients and their norm on every process, one row per process.
+
+    Every gradient exchange starts with this all-gather, and so does a barrier, with ``count=NO_STEP``. A worker that
+    runs out of batches early is thereby detected before the workers launch mismatched collectives.
+
+    Raises:
+        SyncError: on all workers, if some take a step while others wait at a barrier.
+    """
+    rows = workers.gather_numbers(torch.tensor([count, norm], dtype=torch.float64))()
+    waiting = [str(rank) for rank, (gradients, _) in enumerate(rows.tolist()) if gradients == NO_STEP]
+    if 0 < len(waiting) < len(rows):
+        raise SyncError(
+            f"Rank {', '.join(waiting)} has taken fewer steps than the others, but this algorithm exchanges gradients "
+            "at every step. Give all workers the same number of batches, or use local steps, such as 'slowmo'."
+        )
+    return rows
 
 
 def average_gradients(workers: Workers, optimizer: Optimizer) -> None:
-    """Average the gradients. Where only some workers have one, the others count with zeros."""
-    groups = trainable(optimizer, shared=True)
-    has = torch.tensor([float(p.grad is not None) for group in groups for p in group], dtype=torch.float64)
-    anywhere = iter(workers.gather_numbers(has)().any(0).tolist())
+    """Collective: all-reduce the gradients. A gradient that is missing on some workers counts as zero there."""
+    groups = trainable(optimizer)
+    has = [p.grad is not None for group in groups for p in group]
+    if gather_gradient_summary(workers, sum(has))[:, 0].min() < len(has):
+        has = workers.gather_numbers(torch.tensor(has, dtype=torch.float64))().any(0).tolist()
+    anywhere = iter(has)
     for bucket in buckets([[p for p in group if next(anywhere)] for group in groups]):
         for p in bucket.parameters:
             if p.grad is None or p.grad.layout is not torch.strided:
@@ -28,51 +54,67 @@ def average_gradients(workers: Workers, optimizer: Optimizer) -> None:
 
 @dataclass(frozen=True)
 class AllReduce(Algorithm):
-    """Average the gradients after every backward pass, as DDP does, but without hiding the transfer behind it."""
+    """All-reduce the gradients after every backward pass, as DDP does, but without overlapping the two."""
 
     elementwise = True
 
     def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
-        """Make what runs on one optimizer."""
+        """Create the runtime for one optimizer."""
         return AveragedGradients(optimizer, workers)
 
 
-class AveragedGradients(Running):
-    """Equal gradients keep the workers' parameters equal.
-
-    Args:
-        optimizer: the user's own.
-        workers: who takes part.
-        later: what takes over after ``until`` steps, if anything does.
-        until: how many steps.
-    """
+class GradientExchange(Running):
+    """Base class of the runtimes whose :meth:`after_backward` starts with :func:`gather_gradient_summary`."""
 
     coupled = equal = True
 
-    def __init__(self, optimizer: Optimizer, workers: Workers, later: Running | None = None, until: int = 0) -> None:
+
+class AveragedGradients(GradientExchange):
+    """Keeps the parameters identical on all workers by averaging the gradients.
+
+    Args:
+        optimizer: the inner optimizer.
+        workers: the workers that train together.
+        next_phase: the runtime that takes over after ``until`` steps, if any.
+        until: the number of steps before ``next_phase`` takes over.
+    """
+
+    def __init__(
+        self, optimizer: Optimizer, workers: Workers, next_phase: Running | None = None, until: int = 0
+    ) -> None:
         super().__init__(optimizer, workers)
-        self.later, self.until = later, until
+        self.next_phase, self.until = next_phase, until
 
     def active_phase(self) -> Running:
-        """This, and after ``until`` steps what takes over."""
-        if self.later is None or self.steps < self.until:
+        """Return this runtime, or the next phase after ``until`` steps."""
+        if self.next_phase is None or self.steps < self.until:
             return self
-        self.later.steps, self.later.earlier = self.steps, self
-        self.later.optimizer, self.later.synced = self.optimizer, self.synced
-        return self.later
+        self.next_phase.steps, self.next_phase.previous_phase = self.steps, self
+        self.next_phase.optimizer, self.next_phase.synced = self.optimizer, self.synced
+        return self.next_phase
 
     def after_backward(self) -> None:
-        """Average the gradients."""
+        """All-reduce the gradients."""
         average_gradients(self.workers, self.optimizer)
 
     def sync(self) -> None:
-        """Do nothing: the parameters are equal."""
+        """Start the next period; the parameters are already identical."""
         self.pending = 0
 
 
-def bind(algorithm: Algorithm, optimizer: Optimizer, workers: Workers) -> Running:
-    """Make what runs on one optimizer; with :class:`~lightning_slowmo.PostLocal`, gradients are averaged at first."""
+def bind(algorithm: Algorithm, optimizer: Optimizer, workers: Workers, excluded: Collection[int] = ()) -> Running:
+    """Create the runtime for one optimizer, preceded by gradient averaging if the schedule is ``PostLocal``.
+
+    Args:
+        algorithm: the configuration.
+        optimizer: the inner optimizer.
+        workers: the workers that train together.
+        excluded: ``id()`` of the parameters that the runtime must not sync.
+    """
     runtime, schedule = algorithm.bind(optimizer, workers), getattr(algorithm, "sync_every", None)
-    if not isinstance(schedule, PostLocal):
-        return runtime
-    return AveragedGradients(optimizer, workers, runtime, schedule.start).active_phase()
+    phases = [runtime]
+    if isinstance(schedule, PostLocal):
+        phases.insert(0, AveragedGradients(optimizer, workers, runtime, schedule.start))
+    for part in (part for phase in phases for part in phase.with_bases()):
+        part.excluded = excluded
+    return phases[0].active_phase()

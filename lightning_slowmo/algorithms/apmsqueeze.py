@@ -21,10 +21,10 @@ import torch
 from torch import Tensor
 from torch.optim import Adam, Optimizer
 
-from lightning_slowmo.algorithms.all_reduce import average_gradients
+from lightning_slowmo.algorithms.all_reduce import GradientExchange, average_gradients, gather_gradient_summary
 from lightning_slowmo.algorithms.base import Algorithm, Running
 from lightning_slowmo.checks import check_integer, check_number
-from lightning_slowmo.communication.buckets import Bucket, buckets, local_tensor, norms, trainable
+from lightning_slowmo.communication.buckets import Bucket, buckets, local_tensor, norms
 from lightning_slowmo.communication.compressed_all_reduce import CompressedMean
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, Sign, check_compressor
@@ -74,7 +74,7 @@ class APMSqueeze(Algorithm):
         return SqueezedAdam(self, optimizer, workers)
 
 
-class SqueezedAdam(Running):
+class SqueezedAdam(GradientExchange):
     """Runtime of APMSqueeze; ``state[p]["v"]`` is the bias-corrected v_Tw.
 
     Parameters that are added later get their own warm-up, during which all gradients are averaged again.
@@ -89,7 +89,6 @@ class SqueezedAdam(Running):
 
     common = ("v",)
     counters = (*Running.counters, "norm")
-    coupled = equal = True
 
     def __init__(self, config: APMSqueeze, optimizer: Optimizer, workers: Workers) -> None:
         super().__init__(optimizer, workers)
@@ -98,9 +97,9 @@ class SqueezedAdam(Running):
 
     def after_backward(self) -> None:
         """Average the gradients during the warm-up; afterwards, save x."""
-        groups, below = trainable(self.optimizer), self.config.uncompressed_below
+        groups, below = self.trained_groups(), self.config.uncompressed_below
         norm = norms(p.grad for group in groups for p in group if p.grad is not None).sum()
-        finite = self.workers.gather_numbers(norm[None])().isfinite().all()
+        finite = gather_gradient_summary(self.workers, 0, float(norm)).isfinite().all()
         self.warming_up = [p for group in groups for p in group if "v" not in self.state[p]]
         if self.warming_up or not finite:  # the mean is not finite on any worker, so all gradient scalers skip the step
             average_gradients(self.workers, self.optimizer)

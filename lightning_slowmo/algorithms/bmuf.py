@@ -16,11 +16,11 @@ from lightning_slowmo.communication.workers import Workers
 
 @dataclass(frozen=True)
 class BMUF(Algorithm):
-    """Block momentum over local steps. At a constant learning rate the classical form is SlowMo's.
+    """Block momentum over local steps. At a constant learning rate the classical form equals SlowMo.
 
     Chen, Huo, "Scalable Training of Deep Learning Machines by Incremental Block Training with Intra-Block Parallel
-    Optimization and Blockwise Model-Update Filtering", ICASSP 2016. With G the mean of the workers less the last common
-    point W, D = eta D + zeta G and W = W + D: the outer optimizer is SGD with momentum eta and learning rate zeta.
+    Optimization and Blockwise Model-Update Filtering", ICASSP 2016. With G the workers' average minus the global
+    parameters W, D = eta D + zeta G and W = W + D: the outer optimizer is SGD with momentum eta and learning rate zeta.
 
     Args:
         sync_every: optimizer steps in a block, or a schedule.
@@ -28,8 +28,8 @@ class BMUF(Algorithm):
         block_lr: zeta.
         nesterov: Nesterov block momentum instead of the classical one.
         warmup_steps: optimizer steps at the start during which blocks are averaged without momentum.
-        inner_buffers: the optimizer's own buffers at the end of a block, as for :class:`SlowMo`.
-        overlap: for how many steps of the next block an average is on its way, as for :class:`LocalSGD`.
+        inner_buffers: what happens to the inner optimizer's state after a block, as for :class:`SlowMo`.
+        overlap: steps of the next block during which the all-reduce is in flight, as for :class:`LocalSGD`.
         fragments: parts of the parameters that end their blocks in turn, as for :class:`LocalSGD`.
 
     Raises:
@@ -56,15 +56,32 @@ class BMUF(Algorithm):
         check_buffers(self.inner_buffers)
 
     def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
-        """Make what runs on one optimizer."""
-        eta = 1 - 1 / workers.size if self.block_momentum is None else self.block_momentum
-        return OuterLoop(
+        """Create the runtime for one optimizer."""
+        return BlockMomentum(self, optimizer, workers)
+
+
+class BlockMomentum(OuterLoop):
+    """The runtime of BMUF. Its default eta follows the number of workers, which changes in elastic training."""
+
+    counters = (*OuterLoop.counters, "n")
+
+    def __init__(self, config: BMUF, optimizer: Optimizer, workers: Workers) -> None:
+        outer = partial(SGD, lr=config.block_lr, momentum=0.5, nesterov=config.nesterov, foreach=True)
+        super().__init__(
             optimizer,
             workers,
-            self.sync_every,
-            partial(SGD, lr=self.block_lr, momentum=eta, nesterov=self.nesterov and eta > 0, foreach=True),
-            inner_buffers=self.inner_buffers,
-            overlap=self.overlap,
-            fragments=self.fragments,
-            warmup_steps=self.warmup_steps,
+            config.sync_every,
+            outer,
+            inner_buffers=config.inner_buffers,
+            overlap=config.overlap,
+            fragments=config.fragments,
+            warmup_steps=config.warmup_steps,
         )
+        self.eta, self.n = config.block_momentum, workers.size
+
+    def _start_next_period(self) -> None:
+        self.n = self.workers.size
+        super()._start_next_period()
+
+    def _outer_momentum(self) -> float:
+        return 1 - 1 / self.n if self.eta is None else self.eta

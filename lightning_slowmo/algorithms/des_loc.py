@@ -1,4 +1,4 @@
-"""DES-LOC: local Adam whose parameters and moments are averaged at periods of their own."""
+"""DES-LOC: local Adam whose parameters and moments are averaged at different periods."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from torch.optim import Adam, Optimizer
 from lightning_slowmo.algorithms.base import Algorithm, Running, average_state
 from lightning_slowmo.algorithms.outer_loop import OuterLoop
 from lightning_slowmo.checks import check_integer
-from lightning_slowmo.communication.buckets import trainable
 from lightning_slowmo.communication.workers import Workers
 
 
@@ -48,16 +47,16 @@ class DESLOC(Algorithm):
         check_integer("second_every", 1 if self.second_every is None else self.second_every)
 
     def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
-        """Make what runs on one optimizer."""
+        """Create the runtime for one optimizer."""
         if not isinstance(optimizer, Adam):  # AdamW is one
             raise ValueError(f"DESLOC needs torch.optim.Adam or AdamW, got {type(optimizer).__name__}.")
         if any(group["amsgrad"] for group in optimizer.param_groups):
-            raise ValueError("DESLOC averages Adam's two moments, which does not go with amsgrad=True.")
+            raise ValueError("DESLOC averages Adam's two moments, and does not support amsgrad=True.")
         return Desynced(self, optimizer, workers)
 
 
 class Desynced(OuterLoop):
-    """DES-LOC on one optimizer.
+    """The runtime of DES-LOC.
 
     Attributes:
         periods: K_u and K_v, by the names of the moments in the optimizer's state.
@@ -75,19 +74,19 @@ class Desynced(OuterLoop):
         self.averaged = dict.fromkeys(self.periods, 0)
 
     def _moments(self) -> list[str]:
-        """The moments that are due."""
+        """Return the names of the moments that are due."""
         return [name for name, last in self.averaged.items() if self.steps - last >= self.periods[name]]
 
     def due(self) -> bool:
-        """Whether anything is to be averaged."""
+        """Return whether the parameters or a moment are due."""
         return super().due() or bool(self._moments())
 
-    agree = Running.agree  # as a sync may average the moments alone
+    average_as_base = Running.average_as_base  # a sync may average only the moments
 
     def sync(self) -> None:
-        """Average what is due."""
+        """Collective: average the moments and parameters that are due."""
         for name in self._moments():
-            average_state(self.workers, self.optimizer, trainable(self.optimizer), name)
+            average_state(self.workers, self.optimizer, self.trained_groups(), name)
             self.averaged[name] = self.steps
         if super().due():
             super().sync()

@@ -24,7 +24,7 @@ from torch.optim import Optimizer
 from lightning_slowmo.algorithms.base import Algorithm, Running
 from lightning_slowmo.algorithms.schedules import Schedule
 from lightning_slowmo.checks import check, check_choice, check_integer
-from lightning_slowmo.communication.buckets import Bucket, buckets, local_tensor, pipeline, trainable
+from lightning_slowmo.communication.buckets import Bucket, buckets, local_tensor, pipeline
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.topology import freeze, make
 
@@ -105,7 +105,7 @@ class PushSum(Running):
         in_flight: for each pending round, oldest first, its increment of w and its messages.
     """
 
-    coupled = True
+    coupled = needs_fixed_workers = True
     anywhere = ("z",)
 
     def __init__(self, config: Gossip, optimizer: Optimizer, workers: Workers, sync_every: int | Schedule = 1) -> None:
@@ -125,7 +125,7 @@ class PushSum(Running):
 
     def start(self) -> None:
         """Initialize z from the parameters."""
-        for bucket in buckets(trainable(self.optimizer)):
+        for bucket in buckets(self.trained_groups()):
             self._split(bucket)
 
     def sync(self) -> None:
@@ -151,7 +151,7 @@ class PushSum(Running):
 
             return end
 
-        pipeline(mix(bucket) for bucket in buckets(trainable(self.optimizer)))
+        pipeline(mix(bucket) for bucket in buckets(self.trained_groups()))
         for total in incoming.values():  # of parameters that are no longer trained
             total()
         self.w, self.syncs, self.pending = w, self.syncs + 1, 0
@@ -176,14 +176,14 @@ class PushSum(Running):
 
     def mean(self) -> None:
         """Set the parameters to the exact average of x, including the messages in flight."""
-        for bucket in buckets(trainable(self.optimizer)):
+        for bucket in buckets(self.trained_groups()):
             x, d = self._split(bucket)
             bucket.write(sum((self._received(*delayed, bucket) for delayed in self.in_flight), x.add_(d)))
         super().mean()
 
     def after_lone_step(self) -> None:
         """Shift z and the incoming messages by the worker-local outer step."""
-        for bucket in buckets(trainable(self.optimizer)) if self.keeps_z else ():
+        for bucket in buckets(self.trained_groups()) if self.keeps_z else ():
             _, move = self._split(bucket)
             for w_increment, messages in self.in_flight:
                 if tuple(bucket.parameters) in messages:

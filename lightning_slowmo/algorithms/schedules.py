@@ -1,10 +1,10 @@
-"""When workers sync: what ``sync_every`` may be beside a number of steps; and momenta that change during training."""
+"""Schedules for the sync interval ``sync_every``, and for the outer momentum."""
 
 from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
@@ -13,7 +13,7 @@ import numpy as np
 from lightning_slowmo.checks import check_integer, check_number
 
 NEVER = 2**53
-"""Steps of a period that lasts until the end of training."""
+"""The length of a period that lasts until the end of training."""
 
 
 def steps_to_values(name: str, given: Any, example: str) -> dict[int, Any]:
@@ -31,29 +31,39 @@ def steps_to_values(name: str, given: Any, example: str) -> dict[int, Any]:
 
 
 class Points(dict[int, Any]):
-    """A mapping with a hash, as a field of a frozen dataclass needs one. Do not change it."""
+    """A hashable mapping, for a field of a frozen dataclass. It must not be mutated."""
 
     def __hash__(self) -> int:  # type: ignore[override]
         return hash(tuple(self.items()))
 
 
 class Schedule(ABC):
-    """How many optimizer steps lie between two syncs, as training goes on."""
+    """The number of optimizer steps between two syncs, as a function of training progress."""
 
     @abstractmethod
     def period(self, step: int, rate: float, epoch: int = 0) -> int:
-        """Return the length of a period that begins now.
+        """Return the length of a period that starts now.
 
         Args:
             step: optimizer steps so far.
             rate: learning rate of the period's first step, the largest of all parameter groups.
-            epoch: number of the present epoch, from 0.
+            epoch: index of the current epoch, from 0.
         """
 
     @property
     @abstractmethod
     def shortest(self) -> int:
-        """Length of the shortest period."""
+        """The length of the shortest period."""
+
+    @property
+    def lengths(self) -> Collection[int]:
+        """The lengths of all periods, if they are known in advance; otherwise the shortest."""
+        return (self.shortest,)
+
+    @property
+    def longest(self) -> int:
+        """The largest of :attr:`lengths`."""
+        return max(self.lengths)
 
     def periods(self, rates: Sequence[float], steps_per_epoch: int | None = None) -> list[int]:
         """Return the lengths of all periods of a run; the last one ends with the run.
@@ -74,11 +84,27 @@ class Schedule(ABC):
 
 
 @dataclass(frozen=True)
+class Constant(Schedule):
+    """The schedule of an integer ``sync_every``."""
+
+    steps: int
+
+    def period(self, step: int, rate: float, epoch: int = 0) -> int:
+        """Return ``steps``."""
+        return self.steps
+
+    @property
+    def shortest(self) -> int:
+        """``steps``."""
+        return self.steps
+
+
+@dataclass(frozen=True)
 class PostLocal(Schedule):
     """Post-local SGD: average the gradients at every step at first, then take local steps.
 
     Lin et al., "Don't Use Large Mini-Batches, Use Local SGD", ICLR 2020, https://arxiv.org/abs/1808.07217. After
-    ``start`` steps the algorithm begins with the parameters of that moment.
+    ``start`` steps the algorithm starts from the current parameters.
 
     Args:
         start: optimizer steps with averaged gradients.
@@ -117,7 +143,7 @@ class QSR(Schedule):
     https://arxiv.org/abs/2310.14423. At a learning rate of 0 the period lasts until training ends.
 
     Args:
-        base: the least H, in optimizer steps.
+        base: the smallest H, in optimizer steps.
         coefficient: the paper's alpha, in units of the learning rate. H exceeds ``base`` once the rate is below
             ``coefficient / sqrt(base + 1)``; 0 gives a constant H.
         warmup_steps: optimizer steps at the start in which periods have ``warmup_every`` steps.
@@ -158,7 +184,7 @@ class QSR(Schedule):
 
 @dataclass(frozen=True)
 class Stages(Schedule):
-    """One period after the other, by optimizer step or by epoch.
+    """A piecewise constant period, by optimizer step or by epoch.
 
     Args:
         stages: the step or epoch with which each stage begins, one of them 0, and the optimizer steps between syncs in
@@ -187,24 +213,29 @@ class Stages(Schedule):
         object.__setattr__(self, "stages", stages)
 
     def period(self, step: int, rate: float, epoch: int = 0) -> int:
-        """Return the period of the present stage."""
+        """Return the period of the current stage."""
         now = epoch if self.by == "epoch" else step
         return [every for start, every in self.stages.items() if start <= now][-1]
 
     @property
     def shortest(self) -> int:
-        """The shortest of all stages."""
-        return min(self.stages.values())
+        """The period of the shortest stage."""
+        return min(self.lengths)
+
+    @property
+    def lengths(self) -> Collection[int]:
+        """The period of each stage."""
+        return self.stages.values()
 
 
 @dataclass(frozen=True)
 class Ramp:
-    """A momentum on straight lines between points, constant before the first and after the last.
+    """A momentum that is interpolated linearly between points, and constant before the first and after the last.
 
-    Pier (Fan, Zhang, 2025, https://arxiv.org/abs/2511.17849) lets DiLoCo's outer momentum warm up and decay so.
+    Pier (Fan, Zhang, 2025, https://arxiv.org/abs/2511.17849) warms up and decays DiLoCo's outer momentum in this way.
 
     Args:
-        points: optimizer steps from the beginning of training, and the momentum then, in [0, 1).
+        points: a mapping from optimizer steps to the momentum at that step, in [0, 1).
 
     Raises:
         ValueError: if there is no point, or one is out of its range.
@@ -233,42 +264,36 @@ def check_momentum(name: str, value: Any) -> None:
         check_number(name, value, below=1)
 
 
+def as_schedule(sync_every: int | Schedule) -> Schedule:
+    """Return ``sync_every`` as a schedule."""
+    return sync_every if isinstance(sync_every, Schedule) else Constant(sync_every)
+
+
 def shortest(sync_every: int | Schedule) -> int:
-    """Return the least number of steps between two syncs."""
-    return sync_every.shortest if isinstance(sync_every, Schedule) else sync_every
-
-
-def longest(sync_every: int | Schedule) -> int:
-    """Return the largest number of steps between two syncs, of a schedule that has one."""
-    return max(sync_every.stages.values()) if isinstance(sync_every, Stages) else shortest(sync_every)
-
-
-def period(sync_every: int | Schedule, *now: Any) -> int:
-    """Return the length of a period that begins now, given the arguments of :meth:`Schedule.period`."""
-    return sync_every.period(*now) if isinstance(sync_every, Schedule) else sync_every
+    """Return the smallest number of steps between two syncs."""
+    return as_schedule(sync_every).shortest
 
 
 def parts(sync_every: int | Schedule, fragments: int | None) -> int:
-    """Return ``fragments``; for None as many as let one travel in each of the shortest stages."""
-    if fragments is None:
-        lengths = sync_every.stages.values() if isinstance(sync_every, Stages) else [1]
-        return max(lengths) // math.gcd(*lengths)
-    return fragments
+    """Return ``fragments``; for None, the number at which one fragment is sent as often as in the shortest stage."""
+    if fragments is None and isinstance(sync_every, Stages):
+        return sync_every.longest // math.gcd(*sync_every.lengths)
+    return 1 if fragments is None else fragments
 
 
 def in_phase(algorithm: Any, first: bool = False) -> Any:
-    """Return a configuration whose periods change as it is in the last phase, or in the first."""
+    """Return a configuration with its schedule replaced by the longest period, or by the shortest if ``first``."""
     periods = getattr(algorithm, "sync_every", None)
     if not isinstance(periods, Schedule):
         return algorithm
-    every, changes = shortest(periods) if first else longest(periods), {}
+    every, changes = periods.shortest if first else periods.longest, {}
     if (fragments := parts(periods, getattr(algorithm, "fragments", 1))) > 1:
-        changes["fragments"] = every * fragments // longest(periods)  # something is sent as often
+        changes["fragments"] = every * fragments // periods.longest  # keeps the interval between two all-reduces
     return replace(algorithm, sync_every=every, **changes)
 
 
 def check_sync_every(value: Any, overlap: int = 0, fragments: int = 1) -> None:
-    """Raise ValueError unless ``sync_every`` is a period or a schedule that goes with ``overlap`` and ``fragments``."""
+    """Raise ValueError unless ``sync_every`` is a period or a schedule that supports ``overlap`` and ``fragments``."""
     if not isinstance(value, Schedule) and (isinstance(value, bool) or not isinstance(value, int) or value < 1):
         raise ValueError(
             "sync_every must be an integer of at least 1, or a schedule: PostLocal(start=2000, every=12), "
@@ -276,11 +301,14 @@ def check_sync_every(value: Any, overlap: int = 0, fragments: int = 1) -> None:
         )
     check_integer("overlap", overlap, least=0)
     check_integer("fragments", fragments)
-    between = shortest(value)
+    schedule = as_schedule(value)
+    between = schedule.shortest
     if fragments > 1:
         if isinstance(value, QSR):
-            raise ValueError(f"fragments must be 1 with sync_every={value!r}: their turns need periods that are known.")
-        most, lengths = longest(value), value.stages.values() if isinstance(value, Stages) else [between]
+            raise ValueError(
+                f"fragments must be 1 with sync_every={value!r}: fragments need periods that are known in advance."
+            )
+        most, lengths = schedule.longest, schedule.lengths
         between = most // fragments
         if most % fragments or any(length % between for length in lengths):
             shared = math.gcd(*lengths)

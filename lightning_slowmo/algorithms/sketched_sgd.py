@@ -24,10 +24,10 @@ import torch
 from torch import Tensor
 from torch.optim import SGD, Optimizer
 
-from lightning_slowmo.algorithms.all_reduce import average_gradients
+from lightning_slowmo.algorithms.all_reduce import GradientExchange, average_gradients, gather_gradient_summary
 from lightning_slowmo.algorithms.base import Algorithm, Running, average
 from lightning_slowmo.checks import check, check_fraction, check_integer, check_number
-from lightning_slowmo.communication.buckets import Bucket, norms, trainable
+from lightning_slowmo.communication.buckets import Bucket, norms
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import seeded_generator, top_indices
 
@@ -81,7 +81,7 @@ class SketchedSGD(Algorithm):
         return RunningSketchedSGD(self, optimizer, workers)
 
 
-class SparseSGD(Running):
+class SparseSGD(GradientExchange):
     """Replaces the gradients of all workers by one sparse gradient, which the inner plain SGD then applies.
 
     Args:
@@ -93,8 +93,6 @@ class SparseSGD(Running):
         staged: new values of momentum and residual, committed once the optimizer has stepped. With several optimizers,
             gradients may stem from another optimizer's loss and are then never applied.
     """
-
-    coupled = equal = True
 
     def __init__(self, config: Any, optimizer: Optimizer, workers: Workers) -> None:
         momentum = max(group.get("momentum", 0) for group in optimizer.param_groups)
@@ -116,10 +114,9 @@ class SparseSGD(Running):
     def after_backward(self) -> None:
         """Replace the gradients, unless no worker has any. Missing gradients count as zero."""
         self.staged = []
-        parameters = [p for group in trainable(self.optimizer) for p in group if p.numel()]
+        parameters = [p for p in self.trained_parameters() if p.numel()]
         gradients = [p.grad.to_dense() for p in parameters if p.grad is not None]
-        local = torch.stack([torch.tensor(len(gradients)).double(), norms(gradients).sum()])
-        gathered = self.workers.gather_numbers(local)()
+        gathered = gather_gradient_summary(self.workers, len(gradients), float(norms(gradients).sum()))
         if not gathered.isfinite().all():  # the mean is not finite on any worker, so all gradient scalers skip the step
             average_gradients(self.workers, self.optimizer)
         elif gathered[:, 0].any():

@@ -30,6 +30,8 @@ class DecayedMean:
         seed: seed of the compressor's randomness.
     """
 
+    weighted = True  # by Workers.shares
+
     compressor: Compressor
     beta: float
     seed: int = 0
@@ -38,6 +40,7 @@ class DecayedMean:
         """Launch the all-gather for a bucket; return a function that waits for x - mean_i q_i."""
         x, e, workers = global_parameters(runtime, bucket).read(), runtime.vector(bucket, "error", x_i), runtime.workers
         generator = seeded_generator(self.seed, workers.rank, runtime.syncs)
+        x_i = x_i if workers.share == 1 else x.lerp(x_i, workers.share)  # scales D_i by this worker's weight
         e.mul_(self.beta).add_(x).sub_(x_i)  # e_i = beta e_i + D_i
         message = self.compressor.compress(e, bucket.sizes, generator)
         incoming = workers.all_gather(message)

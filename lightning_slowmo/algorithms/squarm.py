@@ -76,6 +76,8 @@ class CompressedGossip(Running):
 
     anywhere = ("h", "Wh")
 
+    needs_fixed_workers = True
+
     def __init__(
         self, optimizer: Optimizer, workers: Workers, config: Any, gamma: float | None, cold_syncs: float
     ) -> None:
@@ -86,7 +88,7 @@ class CompressedGossip(Running):
 
     def start(self) -> None:
         """Initialize the estimates; the parameters are equal on all workers."""
-        for p in (p for group in trainable(self.optimizer) for p in group if "h" not in self.state[p]):
+        for p in (p for p in self.trained_parameters() if "h" not in self.state[p]):
             h = local_tensor(p).to(precise(local_tensor(p).dtype), copy=True).mul_(self.syncs >= self.cold_syncs)
             self.state[p] |= {"h": h, "Wh": h.clone()}
 
@@ -94,7 +96,7 @@ class CompressedGossip(Running):
 
     def sync(self) -> None:
         """Send the compressed change if the trigger fires, and move towards the neighbours' estimates."""
-        groups, i, C = trainable(self.optimizer), self.workers.rank, self.config.compressor
+        groups, i, C = self.trained_groups(), self.workers.rank, self.config.compressor
         self.pending = 0
         if self.externally_modified or any("h" not in self.state[p] for group in groups for p in group):
             self.mean()  # compressed messages would need many rounds for so large a change

@@ -1,36 +1,29 @@
-"""Parameters as a few long vectors, so that a message is one tensor and a formula one line."""
+"""Buckets: parameters flattened into a few long vectors, so that a message is one tensor and a formula one line."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
-from weakref import WeakKeyDictionary
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 LARGEST = 2**22
-"""Elements of a bucket on a CPU, unless a parameter has more. Larger ones cost time: their memory is mapped anew."""
+"""The size of a bucket on a CPU, in elements, unless one parameter is larger. Larger allocations cost page faults."""
 
 ON_GPU = 8
-"""How many times as large buckets are on a GPU, where each operation takes some time, however few its elements."""
-
-
-owned: WeakKeyDictionary[Any, set[int]] = WeakKeyDictionary()
-"""For an optimizer, parameters that an earlier one has, too. That one looks after them: with two common points and two
-slow momenta, one parameter would be thrown back and forth."""
+"""The factor by which buckets are larger on a GPU, where each kernel launch has a fixed cost."""
 
 
 def local_tensor(tensor: Tensor) -> Tensor:
-    """The memory of a tensor in this process, as real numbers: of a ``DTensor``, the local shard."""
+    """Return a detached, real view of a tensor's memory in this process; for a ``DTensor``, of the local shard."""
     tensor = getattr(tensor, "_local_tensor", tensor).detach()
     return torch.view_as_real(tensor) if tensor.is_complex() else tensor
 
 
 def fetched(x: Tensor) -> Callable[[], Tensor]:
-    """Begin to copy a tensor to the CPU; the result waits for it, but not for what a GPU is given in the meantime."""
+    """Launch a copy to the CPU. The returned function waits for it, but not for later work on the GPU."""
     if x.device.type != "cuda":
         return x.cpu
     copy, arrived = x.to("cpu", non_blocking=True), torch.cuda.Event()
@@ -44,31 +37,30 @@ def fetched(x: Tensor) -> Callable[[], Tensor]:
 
 
 def precise(dtype: torch.dtype) -> torch.dtype:
-    """The dtype of means and slow state: at least float32, as 1 - 0.001 is 1 in half precision."""
+    """Return the dtype of averages and slow state: at least float32, because 1 - 0.001 rounds to 1 in bfloat16."""
     return torch.promote_types(dtype.to_real(), torch.float32)
 
 
-def trainable(optimizer: Optimizer, shared: bool = False) -> list[list[Tensor]]:
-    """The parameters that an optimizer trains now, by parameter group, without those that DDP is told to ignore.
+def trainable(optimizer: Optimizer, excluded: Collection[int] = ()) -> list[list[Tensor]]:
+    """Return the parameters that an optimizer currently trains, by group, except those that DDP is set to ignore.
 
     Args:
-        optimizer: the user's own.
-        shared: whether to take those, too, that an earlier optimizer looks after, see :data:`owned`.
+        optimizer: the inner optimizer.
+        excluded: ``id()`` of further parameters to leave out.
     """
-    seen = set[int]() if shared else {*owned.get(optimizer, ())}  # a tensor's own hash takes several times as long
-    groups = []
+    seen, groups = set(excluded), []  # hashing a tensor takes several times as long as hashing its id
     for group in optimizer.param_groups:
-        own = [p for p in group["params"] if p.requires_grad and id(p) not in seen and not hasattr(p, "_ddp_ignored")]
-        seen.update(map(id, own))
-        groups.append(own)
+        new = [p for p in group["params"] if p.requires_grad and id(p) not in seen and not hasattr(p, "_ddp_ignored")]
+        seen.update(map(id, new))
+        groups.append(new)
     return groups
 
 
 class Bucket:
-    """Some parameters of one parameter group, dtype and device, or other tensors that belong to them.
+    """Parameters of one group, dtype and device, or a state tensor of each, read and written as one vector.
 
     Args:
-        parameters: whose values are read and written.
+        parameters: the parameters in the bucket.
         group: index of their parameter group.
         tensors: the tensors to read and write, if not the parameters themselves.
     """
@@ -79,13 +71,13 @@ class Bucket:
         self.sizes = [t.numel() for t in self.tensors]
 
     def read(self) -> Tensor:
-        """Copy the values to one vector, of at least float32."""
-        device = self.tensors[0].device  # slow state that was made later may be on another one
+        """Return a copy of the values as one vector, in at least float32."""
+        device = self.tensors[0].device  # slow state that was created later may be on another device
         x = torch.cat([t.reshape(-1).to(device) for t in self.tensors])
         return x.to(precise(x.dtype))
 
     def write(self, x: Tensor) -> None:
-        """Overwrite the values with those of a vector."""
+        """Overwrite the values from a vector."""
         torch._foreach_copy_(self.tensors, self._pieces(x))
 
     def add(self, x: Tensor, alpha: float = 1) -> None:
@@ -93,7 +85,7 @@ class Bucket:
         torch._foreach_add_(self.tensors, self._pieces(x), alpha=alpha)
 
     def add_to(self, x: Tensor, alpha: float = 1) -> Tensor:
-        """Add the values to a vector, in place: new memory takes longer than arithmetic."""
+        """Add the values to a vector, in place: allocating takes longer than the arithmetic."""
         torch._foreach_add_(self._pieces(x), self.tensors, alpha=alpha)
         return x
 
@@ -102,12 +94,12 @@ class Bucket:
 
 
 def bucket_numel(groups: Iterable[Sequence[Tensor]]) -> int:
-    """Elements of a bucket that suit the device of some parameters."""
+    """Return the bucket size, in elements, for the device of these parameters."""
     return LARGEST * (ON_GPU if any(p.is_cuda for group in groups for p in group) else 1)
 
 
 def buckets(groups: Iterable[Sequence[Tensor]], most: int | None = None) -> Iterator[Bucket]:
-    """Put the parameters of each group into buckets of ``most`` elements; :data:`LARGEST` if left out."""
+    """Split each parameter group into buckets of at most ``most`` elements, by default :data:`LARGEST`."""
     for index, group in enumerate(groups):
         kinds: dict[tuple[torch.dtype, torch.device], list[Tensor]] = {}
         for p in group:
@@ -126,42 +118,42 @@ def buckets(groups: Iterable[Sequence[Tensor]], most: int | None = None) -> Iter
 
 
 def pipeline(transfers: Iterable[Callable[[], None]], depth: int = 2) -> None:
-    """Let a few transfers be on their way at once: taking one from the iterable begins it, calling it ends it."""
+    """Keep up to ``depth`` transfers in flight. Iterating launches a transfer, and calling it waits for it."""
     in_flight: deque[Callable[[], None]] = deque()
-    for end in transfers:
-        in_flight.append(end)
+    for wait in transfers:
+        in_flight.append(wait)
         if len(in_flight) == depth:
             in_flight.popleft()()
-    for end in in_flight:
-        end()
+    for wait in in_flight:
+        wait()
 
 
 WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
-"""Whole numbers by size in bytes."""
+"""Integer dtypes by size in bytes."""
 
 
 def checksums(tensors: Iterable[Tensor]) -> Tensor:
-    """A number for each tensor, another one if any of its bits changes, or some of its elements change places."""
+    """Return a checksum of each tensor, which changes if a bit flips or elements are swapped."""
     sums = torch.stack([torch.zeros((), dtype=torch.int64), *(_checksum(local_tensor(t)).cpu() for t in tensors)])[1:]
-    return (sums ^ sums >> 32) % 2**52  # float64 holds that exactly; round numbers differ in their first bits alone
+    return (sums ^ sums >> 32) % 2**52  # exact in float64; the fold keeps the high bits
 
 
 def _checksum(x: Tensor) -> Tensor:
-    """Sum up the bits of all elements, read as whole numbers, with a factor that depends on where they are."""
+    """Return the sum of all elements, reinterpreted as integers and weighted by their position."""
     words = x.view(WORDS[x.itemsize])
     words = words.view(1, -1) if words.dim() < 2 else words
     lines = words.sum(0, dtype=torch.int64).flatten(), words.sum([*range(1, words.dim())], dtype=torch.int64)
     columns, rows = ((torch.arange(len(line), device=x.device) * 2 + 1).mul_(line).sum() for line in lines)
-    return 8190 * columns + rows  # an odd number of times what a single element has, so that no bit is lost
+    return 8190 * columns + rows  # each element's weight is odd, so no bit is lost
 
 
 def norms(tensors: Iterable[Tensor]) -> Tensor:
-    """The 1-norm of each tensor: tells whether tensors are finite, and whether they differ."""
+    """Return the 1-norm of each tensor, a cheap test for non-finite values and for differences between workers."""
     return launch_norms(tensors)()
 
 
 def launch_norms(tensors: Iterable[Tensor]) -> Callable[[], Tensor]:
-    """Begin to compute :func:`norms`; the result waits for them."""
+    """Launch the computation of :func:`norms`, and return a function that waits for them."""
     found = [local_tensor(t) for t in tensors]
     found = [t if t.is_floating_point() else t.double() for t in found]
     parts = []

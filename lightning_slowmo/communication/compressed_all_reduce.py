@@ -40,6 +40,8 @@ class CompressedMean:
             for the rows in a chunk, as [workers, rows, columns], and the weights ``Workers.shares``.
     """
 
+    weighted = True  # by Workers.shares
+
     compressor: Compressor
     transport: Literal["two_shot", "ring"] = "two_shot"
     message: Message = "difference"
@@ -185,8 +187,16 @@ class Tables(Chunks):
 
 def residuals(runtime: Running, bucket: Bucket, x: Tensor, chunks: Chunks) -> tuple[Tensor, Tensor]:
     """Return the error-feedback residuals of the whole vector and of this worker's reduced chunk."""
-    own = chunks.of(x)[runtime.workers.rank]
-    return runtime.vector(bucket, ERRORS[0], x), runtime.vector(bucket, ERRORS[1], own)
+    workers, entries = runtime.workers, runtime.state[bucket.parameters[0]]
+    whole, start = runtime.vector(bucket, ERRORS[0], x), sum(map(sum, chunks.segments[: workers.rank]))
+    old_start, old_size = entries.get("chunk", (start, workers.size))
+    entries["chunk"] = start, workers.size
+    if (old_start, old_size) != entries["chunk"] and ERRORS[1] in entries:
+        # Elastic workers own other chunks now: this worker sends the old chunk's residual with its next message.
+        residual = entries.pop(ERRORS[1])
+        if len(part := whole[old_start : old_start + len(residual)]) == len(residual):
+            part.add_(residual, alpha=workers.size)
+    return whole, runtime.vector(bucket, ERRORS[1], chunks.of(x)[workers.rank])
 
 
 def two_shots(

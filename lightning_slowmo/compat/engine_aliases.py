@@ -47,7 +47,7 @@ def rebind(self: Any, among: workers.Workers) -> None:
     state, optimizers = among.gather_objects(self.shared_state())[0], [runtime.optimizer for runtime in self.runtimes]
     broadcast_if_different(among, list(shared_tensors(self.module).values()) if self.module else [])
     broadcast_if_different(among, [p for optimizer in optimizers for group in trainable(optimizer) for p in group])
-    options = self.on_nonfinite, self.offload, self.late
+    options = self.membership.on_nonfinite, "cpu" if self.replica.offload else None, self.late
     self.__init__(self.algorithm, optimizers, among, self.module, *options)
     self.load_shared_state(state)
 
@@ -55,7 +55,9 @@ def rebind(self: Any, among: workers.Workers) -> None:
 Engine.__init__ = init_with_start_hook
 accept(Engine, shard_slow_state=NO_SHARDS)
 Engine.rebind = rebind
-renamed(Engine, enter="enter_consensus", leave="leave_consensus", _running="all_runtimes")
+renamed(Engine, begin="before_batch", enter="enter_consensus", leave="leave_consensus")
+Engine._running = lambda self: self.replica.all_runtimes()
+attribute(Engine, "optimizers", lambda each: each.replica.optimizers, "engine.replica.optimizers")
 moved(Engine, units="runtimes", meetings="membership", settled="final_checksums")
 attribute(Engine, "running", lambda each: each.runtimes[0], "engine.runtimes[0]")
 moved(membership.Membership, wishes="requests", told="agreed_requests", last="epoch_ended")
@@ -75,7 +77,7 @@ def request_attribute(name: str) -> None:
     """Add a deprecated boolean engine attribute for one of the membership's requests."""
 
     def write(each: Any, requested: bool) -> None:
-        each.membership.requests = each.membership.requests - {name} | ({name} if requested else set())
+        (each.membership.requests.add if requested else each.membership.requests.discard)(name)
 
     new = f"{name!r} in the set engine.membership.requests"
     attribute(Engine, name, lambda each: name in each.membership.requests, new, write)
@@ -86,8 +88,9 @@ def agreed_flags(each: Any) -> tuple[bool, ...]:
     return tuple(name in each.membership.agreed_requests for name in membership.REQUESTS[:3])
 
 
-for old, name in {"last": "epoch_ended", "all_here": "all_here", "equal_lengths": "equal_lengths"}.items():
+for old, name in {"last": "epoch_ended", "all_here": "all_at_barrier", "equal_lengths": "equal_lengths"}.items():
     in_membership(old, name)
+in_membership("on_nonfinite", "on_nonfinite")
 for name in ("terminate", "save"):
     request_attribute(name)
 attribute(Engine, "told", agreed_flags, "the set engine.membership.agreed_requests")

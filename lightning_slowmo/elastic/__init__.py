@@ -1,1 +1,1 @@
-"""Workers that come and go: their engine, and the rendezvous that knows who is here."""
+"""Fault-tolerant elastic training: the membership of workers that join and leave, and the rendezvous server."""

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence, Sized
 from functools import lru_cache
 from math import inf
 from secrets import randbelow
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
@@ -16,11 +16,9 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils.data import Sampler
 
 from lightning_slowmo.algorithms.base import Running
-from lightning_slowmo.engine.engine import Engine
+from lightning_slowmo.elastic.configuration import Elastic
+from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.state import parameter_names
-
-if TYPE_CHECKING:
-    from lightning_slowmo.elastic.configuration import Elastic
 
 
 def decorrelate_seeds(name: str) -> None:
@@ -111,15 +109,16 @@ class Schedules:
     """Keep a worker's per-step learning rate schedulers at the step count of the whole run.
 
     Args:
-        runtime: the algorithm's runtime, which counts the steps.
-        workers: the elastic configuration, whose ``state`` holds the schedulers.
+        runtimes: the algorithm's runtimes, which count the steps of each optimizer.
+        config: the elastic configuration, whose ``state`` holds the schedulers.
 
     Attributes:
-        behind: 1 between an optimizer step and the schedulers' step, else 0.
+        stepping: the runtime whose optimizer has just stepped, but whose schedulers have not yet.
     """
 
-    def __init__(self, runtime: Running, workers: Elastic) -> None:
-        self.runtime, self.workers, self.behind = runtime, workers, 0
+    def __init__(self, runtimes: Sequence[Running], config: Elastic) -> None:
+        self.runtimes, self.config = runtimes, config
+        self.stepping: Running | None = None
         self.offsets: list[int] = []  # target offset of each scheduler from the step count
         self.before: list[int] = []  # actual offsets at the last sync
         self.moves: list[bool] = []  # whether each scheduler steps with the optimizer
@@ -127,18 +126,22 @@ class Schedules:
 
     def all(self) -> list[Any]:
         """Return the schedulers, except those driven by a metric."""
-        found = [each for each in self.workers.state if isinstance(each, LRScheduler) and hasattr(each, "last_epoch")]
+        found = [each for each in self.config.state if isinstance(each, LRScheduler) and hasattr(each, "last_epoch")]
         return [each for each in found if not isinstance(each, ReduceLROnPlateau)]
 
     def ahead(self) -> list[int]:
         """Return each scheduler's offset from the step count."""
-        return [each.last_epoch + self.behind - self.runtime.steps for each in self.all()]
+        runtimes = {id(runtime.optimizer): runtime for runtime in self.runtimes}
+        pairs = ((each, runtimes.get(id(each.optimizer), self.runtimes[0])) for each in self.all())
+        return [each.last_epoch + (runtime is self.stepping) - runtime.steps for each, runtime in pairs]
 
     def target_offsets(self) -> list[int | None]:
         """Return the offset that each scheduler should keep; None for schedulers that step once per epoch."""
         now = self.ahead()
         self.offsets, self.before = self.offsets or now, self.before or now
-        if self.runtime.steps != self.synced:  # without a step, their interval cannot be inferred
+        if (
+            sum(runtime.steps for runtime in self.runtimes) != self.synced
+        ):  # without a step, their interval cannot be inferred
             self.moves = [then == own for then, own in zip(self.before, now, strict=True)]
         return [offset if moves else None for offset, moves in zip(self.offsets, self.moves, strict=True)]
 
@@ -149,7 +152,7 @@ class Schedules:
             for _ in range(0 if wanted is None else wanted - ahead):
                 schedule.step()
         self.offsets = [ahead if wanted is None else wanted for ahead, wanted in zip(own, offsets, strict=True)]
-        self.before, self.synced = self.ahead(), self.runtime.steps
+        self.before, self.synced = self.ahead(), sum(runtime.steps for runtime in self.runtimes)
 
     def end_now(self) -> bool:
         """Return whether a scheduler has reached its ``total_steps`` and would raise at the next step."""
@@ -161,28 +164,28 @@ class Layers:
     """Transfer frozen layers and parameter groups, which callbacks may have changed before a worker joined.
 
     Args:
-        engine: the engine that holds the model and its optimizer.
+        replica: the model and its optimizers.
     """
 
-    def __init__(self, engine: Engine) -> None:
-        self.module, self.runtimes = engine.module, engine.runtimes
+    def __init__(self, replica: Replica) -> None:
+        self.replica = replica
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the names of the frozen parameters, and the optimizer's groups with parameters by name."""
-        names, groups = (
-            parameter_names(self.module, [self.runtimes[0].optimizer]),
-            self.runtimes[0].optimizer.param_groups,
+        """Return the names of the frozen parameters, and each optimizer's groups with parameters by name."""
+        module, optimizers = self.replica.module, self.replica.optimizers
+        names, frozen = (
+            parameter_names(module, optimizers),
+            [n for n, p in module.named_parameters() if not p.requires_grad],
         )
-        frozen = [name for name, p in self.module.named_parameters() if not p.requires_grad]
-        groups = [group | {"params": [names[p] for p in group["params"]]} for group in groups]
+        groups = [[g | {"params": [names[p] for p in g["params"]]} for g in each.param_groups] for each in optimizers]
         return {"frozen": frozen, "groups": groups}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Freeze and group the parameters as the peer does."""
-        held = parameter_names(self.module, [self.runtimes[0].optimizer])
-        parameters = {name: p for p, name in held.items()} | dict(self.module.named_parameters())
-        for name, p in self.module.named_parameters():
+        module, optimizers = self.replica.module, self.replica.optimizers
+        named = {name: p for p, name in parameter_names(module, optimizers).items()} | dict(module.named_parameters())
+        for name, p in module.named_parameters():
             if p.requires_grad == (name in state["frozen"]):
                 p.requires_grad_(not p.requires_grad)
-        groups = [group | {"params": [parameters[name] for name in group["params"]]} for group in state["groups"]]
-        self.runtimes[0].optimizer.param_groups[:] = groups
+        for optimizer, groups in zip(optimizers, state["groups"], strict=True):
+            optimizer.param_groups[:] = [g | {"params": [named[name] for name in g["params"]]} for g in groups]

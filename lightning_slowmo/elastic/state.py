@@ -1,116 +1,174 @@
-"""What a worker takes over from another one: the training's common state, and what belongs to it."""
+"""The state that a joining worker loads from a peer: model, optimizers, slow state, and the user's objects."""
 
 from __future__ import annotations
 
 import io
+from collections.abc import Mapping, Sequence
 from itertools import zip_longest
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
+from torch.nn import Parameter
 from torch.utils._pytree import tree_map_only
 
+from lightning_slowmo.algorithms.outer_loop import OuterLoop
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.workers import SyncError
 from lightning_slowmo.elastic.state_transfer import State
-from lightning_slowmo.engine.state import parameter_order, shared_tensors
-
-if TYPE_CHECKING:
-    from lightning_slowmo.elastic.engine import ElasticEngine
+from lightning_slowmo.engine.averaged_model import AveragedModel
+from lightning_slowmo.engine.replica import Replica
+from lightning_slowmo.engine.state import parameter_names, parameter_order, shared_tensors
 
 NUMPY: list[Any] = [np.ndarray, np.dtype, np.float64(0).__reduce__()[0], np.zeros(1).__reduce__()[0]]
 NUMPY += {type(np.dtype(code)) for code in "?bBhHiIlLqQefd"}
-"""What state may have in it beside tensors and plain numbers."""
+"""The types that transferred state may contain besides tensors and built-in types."""
 
 
 def to_bytes(content: Any) -> bytes:
-    """Put plain objects and tensors into a message."""
+    """Serialize plain objects and tensors."""
     file = io.BytesIO()
     torch.save(content, file)
     return file.getvalue()
 
 
 def from_bytes(message: bytes) -> Any:
-    """Read such a message; nothing in it can run code."""
+    """Deserialize the result of :func:`to_bytes` without executing code."""
     with torch.serialization.safe_globals(NUMPY):
         return torch.load(io.BytesIO(message), "cpu", weights_only=True)
 
 
+def named_tensors(replica: Replica) -> dict[str, Tensor]:
+    """Return the module's shared tensors and the parameters that only an optimizer holds, in a canonical order."""
+    optimized = parameter_names(replica.module, replica.optimizers).items()
+    others = {name: p for p, name in optimized if p.numel() and not hasattr(p, "_ddp_ignored")}
+    return shared_tensors(replica.module) | others
+
+
+def named_parameters(replica: Replica) -> dict[str, Tensor]:
+    """Return the tensors among :func:`named_tensors` that are or may become trained."""
+    optimized = parameter_names(replica.module, replica.optimizers)
+    return {name: t for name, t in named_tensors(replica).items() if isinstance(t, Parameter) or t in optimized}
+
+
+class LastAverage(AveragedModel):
+    """The averaged model of elastic workers: each tensor as its last sync left it. Loading it needs no peer.
+
+    Attributes:
+        latest: a CPU copy of each tensor's last average.
+    """
+
+    def __init__(self, replica: Replica) -> None:
+        super().__init__(replica)
+        self.latest: dict[Tensor, Tensor] = {}
+
+    def record(self, tensors: Sequence[Tensor]) -> None:
+        """Copy tensors that a sync has just averaged."""
+        self.latest |= {t: local_tensor(t).to("cpu", copy=True) for t in tensors}
+
+    def _load_average(self, exact: Sequence[bool]) -> None:
+        self._save_local_values(self.latest)
+        for t, average in self.latest.items():
+            local_tensor(t).copy_(average)
+
+    def local_updates(self) -> dict[Tensor, Tensor]:
+        """Return each parameter's change since its period started; nothing if the algorithm does not define that."""
+        if not all(isinstance(runtime, OuterLoop) and not runtime.base for runtime in self.replica.runtimes):
+            return {}
+        return {p: local_tensor(p) - start for p in self.replica.parameters() if (start := self._start(p)) is not None}
+
+    def reapply(self, updates: Mapping[Tensor, Tensor]) -> None:
+        """Add the result of :meth:`local_updates` to the values from which the current period starts."""
+        for p, update in updates.items():
+            if (start := self._start(p)) is not None:
+                torch.add(start, update, out=local_tensor(p))
+
+    def _start(self, p: Tensor) -> Tensor | None:
+        """Return a parameter's global value, or its last average if there is no outer optimizer."""
+        anchors = (
+            runtime.state[p]["anchor"] for runtime in self.replica.runtimes if "anchor" in runtime.state.get(p, ())
+        )
+        start = next(anchors, self.latest.get(p))
+        return None if start is None else start.to(local_tensor(p))
+
+
 @torch.no_grad()
-def pack(engine: ElasticEngine) -> State:
-    """Copy what another worker needs to go on from the last sync."""
-    runtime, tensors = engine.runtime, list[Tensor]()
-    frozen = {id(p) for p in engine.module.parameters() if not p.requires_grad}  # which nobody changes
+def pack(model: LastAverage, objects: Sequence[Any], extra: Mapping[str, Any]) -> State:
+    """Copy what a joining worker needs to continue from the last sync.
+
+    Args:
+        model: this worker's averaged model, and through it the replica.
+        objects: the objects in ``Elastic(state=...)``.
+        extra: further plain data to transfer.
+    """
+    replica, tensors = model.replica, list[Tensor]()
+    constant = {*(id(p) for p in replica.module.parameters() if not p.requires_grad), *map(id, model.latest.values())}
 
     def put(t: Tensor) -> Tensor:
-        if hasattr(t, "_local_tensor"):  # a shard stays what it is
+        if hasattr(t, "_local_tensor"):  # a DTensor is serialized with its placement
             return t
-        tensors.append(t.detach() if id(t) in frozen else t.detach().to("cpu", copy=True))
+        tensors.append(t.detach() if id(t) in constant else t.detach().to("cpu", copy=True))
         return torch.tensor(len(tensors) - 1)
 
-    carried = []
-    for each in engine.workers.state:
+    serialized = []
+    for each in objects:
         try:
-            carried.append(to_bytes(each.state_dict()))
-        except Exception as error:  # which says more to the worker that needs it
-            carried.append(f"{type(error).__name__}: {error}".encode())
+            serialized.append(to_bytes(each.state_dict()))
+        except Exception as error:  # reported by the joining worker, so that this one keeps training
+            serialized.append(f"{type(error).__name__}: {error}".encode())
+    named = named_tensors(replica)
     content = {
-        "engine": engine._state(common=True),
-        "module": {
-            name: local_tensor(t) if hasattr(t, "_local_tensor") else t
-            for name, t in shared_tensors(engine.module).items()
-        },
-        "optimizer": runtime.optimizer.state_dict(),
-        "order": order(engine),
-        "ahead": engine.schedules.target_offsets(),
-        "parent": engine.parent,
-        "disturbed": runtime.externally_modified,
+        "runtimes": replica.state_dict(common=True),
+        "modified": [runtime.externally_modified for runtime in replica.runtimes],
+        "tensors": {name: getattr(t, "_local_tensor", t) for name, t in named.items()},
+        "latest": {name: model.latest[t] for name, t in named.items() if t in model.latest},  # mostly deduplicated
+        "optimizers": [optimizer.state_dict() for optimizer in replica.optimizers],
+        "order": parameter_order(replica.module, replica.optimizers),
+        **extra,
     }
-    return State(to_bytes([tree_map_only(Tensor, put, content), carried]), tensors)
-
-
-def unpack(state: State) -> dict[str, Any]:
-    """Return what another worker has packed."""
-
-    def take(t: Tensor) -> Tensor:
-        return t if hasattr(t, "_local_tensor") else state.tensors[int(t)]
-
-    content, carried = from_bytes(state.message)
-    return tree_map_only(Tensor, take, content) | {"carried": carried}
+    return State(to_bytes([tree_map_only(Tensor, put, content), serialized]), tensors)
 
 
 @torch.no_grad()
-def take_over(engine: ElasticEngine, content: dict[str, Any]) -> None:
-    """Take over the state of another worker.
+def restore(model: LastAverage, objects: Sequence[Any], state: State) -> dict[str, Any]:
+    """Load the result of a peer's :func:`pack`, and return its content.
 
     Raises:
-        SyncError: if an object in ``Elastic(state=...)`` has something in it that cannot be sent; names the object.
+        SyncError: if the state of an object in ``Elastic(state=...)`` could not be transferred; names the object.
     """
-    runtime, tensors = engine.runtime, shared_tensors(engine.module)
-    for each, message in zip(engine.workers.state, content["carried"], strict=True):
+    replica, (content, serialized) = model.replica, from_bytes(state.message)
+    for each, message in zip(objects, serialized, strict=True):
         try:
             each.load_state_dict(from_bytes(message))
         except Exception as error:
             raise SyncError(
-                f"This worker cannot take over the state of {type(each).__name__}, which Elastic(state=...) names. Let "
-                "its state_dict() return numbers, strings, tensors, and lists and dictionaries of these; or allow its "
+                f"This worker cannot load the state of {type(each).__name__}, which Elastic(state=...) names. Let its "
+                "state_dict() return numbers, strings, tensors, and lists and dictionaries of these; or allow its "
                 f"classes on all workers: torch.serialization.add_safe_globals([...]). ({str(error)[:300]})"
             ) from error
-    runtime.state.clear()
-    engine.load_state(content["engine"])
-    for name, value in content["module"].items():
-        local_tensor(tensors[name]).copy_(value)
-    optimizer, names = content["optimizer"], order(engine)
-    if content["order"] != names:  # the other one has frozen or added layers, which this one may do later
-        own, groups = runtime.optimizer.state_dict()["param_groups"], optimizer["param_groups"]
-        pairs: Any = zip_longest(own, groups[: len(own)], fillvalue={})
-        optimizer["param_groups"] = [group | theirs | {"params": group["params"]} for group, theirs in pairs]
-        known = {name: optimizer["state"].get(place) for place, name in enumerate(content["order"])}
-        optimizer["state"] = {place: known[name] for place, name in enumerate(names) if known.get(name)}
-    runtime.optimizer.load_state_dict(optimizer)
-
-
-def order(engine: ElasticEngine) -> list[str]:
-    """The names of what the optimizer holds, in the order of its state."""
-    return [name for group in parameter_order(engine.module, [engine.runtime.optimizer])[0] for name in group]
+    named = named_tensors(replica)
+    # Tensors that this worker already had were not transferred, and are its live ones: copy those that may change.
+    live = {id(t) for t in named.values() if t.requires_grad or not isinstance(t, Parameter)}
+    received = [t.detach().clone() if id(t) in live else t for t in state.tensors]
+    content = tree_map_only(Tensor, lambda t: t if hasattr(t, "_local_tensor") else received[int(t)], content)
+    for runtime in replica.all_runtimes():
+        runtime.state.clear()
+    replica.load_state_dict(content["runtimes"])
+    for name, value in content["tensors"].items():
+        local_tensor(named[name]).copy_(local_tensor(value))
+    model.latest = {named[name]: value.clone() for name, value in content["latest"].items()}
+    orders = parameter_order(replica.module, replica.optimizers)
+    for index, runtime in enumerate(replica.runtimes):
+        saved = tree_map_only(Tensor, Tensor.clone, content["optimizers"][index])  # equal tensors arrive as one
+        if content["order"][index] != orders[index]:  # the peer has added parameter groups, or this worker has
+            local, groups = runtime.optimizer.state_dict()["param_groups"], saved["param_groups"]
+            pairs: Any = zip_longest(local, groups[: len(local)], fillvalue={})
+            saved["param_groups"] = [group | theirs | {"params": group["params"]} for group, theirs in pairs]
+            peer_names, names = (sum(order, []) for order in (content["order"][index], orders[index]))  # noqa: RUF017
+            by_name = {name: saved["state"].get(position) for position, name in enumerate(peer_names)}
+            saved["state"] = {position: by_name[name] for position, name in enumerate(names) if by_name.get(name)}
+        runtime.optimizer.load_state_dict(saved)
+        runtime.externally_modified, runtime.synced = content["modified"][index], runtime.trained_parameters()
+        del runtime.rates[len(runtime.optimizer.param_groups) :]
+    return content

@@ -1,1 +1,1 @@
-"""What drives the algorithms, whatever the loop: steps, meetings, the mean, checkpoints."""
+"""The engine that drives an algorithm in any training loop: syncs, membership, the averaged model, checkpoints."""

@@ -1,106 +1,134 @@
-"""When workers meet, and what they agree on there.
+"""The interface between the engine and the set of workers: who takes part in a sync, and what happens if it fails.
 
-All workers meet when a sync is due for one of them. In between, a worker may *call* a meeting, because it is to stop or
-to save, or has no more batches. It names the step after which all meet, so far ahead that the others hear of it before:
-so nobody is in a forward pass that waits for others, whatever a model exchanges there.
+:class:`~lightning_slowmo.engine.fixed_membership.FixedMembership` implements it for one process group that lasts the
+whole run, :class:`~lightning_slowmo.elastic.membership.ElasticMembership` for workers that join and leave.
 """
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Sequence
-from itertools import chain
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
-import torch
-from torch import Tensor
-
+from lightning_slowmo.algorithms.base import Algorithm
 from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.engine.averaged_model import AveragedModel
+from lightning_slowmo.engine.replica import Replica
+from lightning_slowmo.engine.report import SyncReport
 
 REQUESTS = "stop", "terminate", "save", "validate"
-"""What all workers do as soon as one of them wants it: end training, end because of SIGTERM, save, and validate."""
+"""Actions that all workers take once one of them requests it: end training, exit after SIGTERM, save, validate."""
+
+EQUAL_BATCHES = (
+    "All workers have taken the same steps: they train on the same batches, and do the work of one. Give each rank its "
+    "own data, or seed its random numbers by rank."
+)
 
 
-class Membership:
-    """The meetings of this worker with all others.
-
-    Args:
-        workers: who takes part.
+@dataclass(frozen=True)
+class Trigger:
+    """The reason for which this worker enters a sync.
 
     Attributes:
-        wishes: those of :data:`REQUESTS` that this worker has.
-        told: those that all workers know of.
-        last: whether a worker has had its last batch of the epoch.
-        all_here: whether all workers had come to the same point at the last meeting.
-        equal_lengths: whether all workers are known to take as many steps in an epoch.
-        number: of the next meeting.
-        step: after which the next one was called; None if it was not.
+        stepped: index of the optimizer that has just stepped; None outside a training step.
+        due: whether that optimizer's period is complete.
+        last_batch: whether this worker has run out of batches in this epoch.
+        non_blocking: whether to use the control messages of the previous step, so that no rank waits for a straggler.
+        barrier: whether this worker waits for all others to reach the same point.
+        finished: whether this worker has ended training.
     """
 
+    stepped: int | None = None
+    due: bool = False
+    last_batch: bool = False
+    non_blocking: bool = False
+    barrier: bool = False
+    finished: bool = False
+
+
+@dataclass(frozen=True)
+class Agreement:
+    """What a sync averages. It is the same on all workers that take part.
+
+    Attributes:
+        due: indices of the optimizers whose parameters are averaged.
+        sync_all: whether all their parameters are averaged without compression, whatever the algorithm has scheduled.
+        drifts: this worker's drift, for the optimizers whose drift the control messages have already revealed.
+        provisional: whether too few workers are present to train, so that another sync follows at once.
+    """
+
+    due: Sequence[int]
+    sync_all: bool = False
+    drifts: Mapping[int, Any] = field(default_factory=dict)
+    provisional: bool = False
+
+
+class Membership(ABC):
+    """Decides when this worker syncs and with whom, and runs the agree and commit phases of a sync.
+
+    Args:
+        workers: the collectives that are available between syncs.
+
+    Attributes:
+        requests: the :data:`REQUESTS` that this worker has made or received.
+        agreed_requests: the requests that every rank has received, and on which it can therefore act.
+        equal_lengths: whether all workers are known to take the same number of steps per epoch.
+        epoch_ended: whether some worker has run out of batches in this epoch.
+        all_at_barrier: whether all workers were waiting at a barrier in the last agreement.
+        round: the number of agreements so far.
+        worker_id: a number that differs between workers and is the same on all processes of one worker.
+        joined: whether this worker has the state of the run and may train.
+        active: whether other workers need this one in further syncs although it has ended training.
+        on_nonfinite: ``"raise"`` or ``"skip"``, as for the engine.
+    """
+
+    joined, active, on_nonfinite = True, False, "raise"
+
     def __init__(self, workers: Workers) -> None:
-        self.workers = workers
+        self.workers, self.worker_id = workers, workers.rank
         self.requests, self.agreed_requests = set[str](), set[str]()
-        self.epoch_ended, self.all_here, self.equal_lengths = False, False, True
-        self.number, self.step = 0, None  # type: tuple[int, int | None]
-        self._looked, self._pace = (time.monotonic(), 0), 0.0  # when and after which step; steps a second before that
-        self._unheard: list[Callable[[], dict[str, Tensor]]] = []  # said at meetings for which nobody waited
+        self.equal_lengths, self.epoch_ended, self.all_at_barrier, self.round = True, False, False, 0
 
-    def called(self, steps: int, last: bool) -> bool:
-        """Whether all workers meet now although no sync is due.
+    def adapt(self, algorithm: Algorithm) -> Algorithm:
+        """Return the algorithm with the settings that this kind of membership requires."""
+        return algorithm
 
-        Args:
-            steps: that this worker has made.
-            last: whether it cannot go on before it has met the others.
-        """
-        now, (looked, before) = time.monotonic(), self._looked
-        pace = (steps - before) / max(now - looked, 1e-9)
-        second = self.workers.poll_seconds * max(pace, self._pace)  # steps until all have looked
-        ahead = (1 + int(3 * second)) * (not last and self.workers.processes > 1)
-        heard = None
-        if self.step is None and (last or self.requests != self.agreed_requests):
-            heard = self.workers.call(self.number, steps + ahead)
-        elif now - looked >= self.workers.poll_seconds:
-            self._looked, self._pace = (now, steps), pace
-            heard = self.workers.called(self.number) if self.step is None else None
-        if heard is not None:  # a faster worker may be past that step: the first of its processes names another one
-            soon = heard if heard > steps + second else steps + ahead
-            self.step = self.workers.call(f"{self.number}/{self.workers.rank}", soon)
-        return last or (self.step is not None and steps >= self.step)
-
-    def hold(self, patient: bool = False, **numbers: Sequence[Any]) -> list[dict[str, Tensor]]:
-        """Tell all workers some numbers, and hear theirs.
+    @abstractmethod
+    def attach(self, replica: Replica, weight: float) -> AveragedModel:
+        """Collective: take charge of a replica, and return the model that validation and checkpoints are to see.
 
         Args:
-            patient: whether to hear at the next meeting what is said at this one, so that nobody waits for the slowest.
-            numbers: what to tell; among them ``last`` and ``here``, whether this worker waits for all to do the same.
+            replica: this worker's state.
+            weight: this worker's weight in averages.
 
-        Returns:
-            What was said, one meeting after the other: by the same names, one worker a row.
+        Raises:
+            ValueError: if the replica's algorithm is not supported.
         """
-        self.number, self.step = self.number + 1, None
-        told = {"wishes": [wish in self.requests for wish in REQUESTS], **numbers}
-        rows = self.workers.gather_numbers(torch.tensor([*chain(*told.values())], dtype=torch.float64))
-        lengths = [len(own) for own in told.values()]
-        hearing = [*self._unheard, lambda: dict(zip(told, rows().split(lengths, dim=1), strict=True))]
-        self._unheard = [hearing.pop()] if patient else []
-        return [self._note(hear()) for hear in hearing]
 
-    def _note(self, said: dict[str, Tensor]) -> dict[str, Tensor]:
-        """Take over what the others want."""
-        self.agreed_requests = {
-            wish for wish, wanted in zip(REQUESTS, said["wishes"].any(0).tolist(), strict=True) if wanted
-        }
-        self.requests |= self.agreed_requests
-        self.epoch_ended |= bool(said["last"].any())
-        self.all_here = bool(said["here"].all())
-        return said
+    @abstractmethod
+    def after_step(self, index: int, last_batch: bool) -> Trigger | None:
+        """Return the reason to sync after this step of optimizer ``index``, or None to continue training."""
 
-    def clear_request(self, wish: str) -> None:
-        """Forget a wish that all workers have fulfilled."""
-        self.requests.discard(wish)
-        self.agreed_requests.discard(wish)
+    @abstractmethod
+    def agree(self, trigger: Trigger) -> Agreement | None:
+        """Collective: exchange control messages and return what is averaged; None if no sync takes place."""
 
-    def end(self) -> None:
-        """Hear what is still to be heard."""
-        while self._unheard:
-            self._unheard.pop()()
+    @abstractmethod
+    def exchange(self, agreement: Agreement, average_one: Callable[[int], SyncReport]) -> SyncReport:
+        """Collective: call ``average_one`` with the index of each optimizer that is due, and add up the reports."""
+
+    def commit(self, agreement: Agreement) -> bool:
+        """Collective: return whether the exchange has succeeded on all workers; if not, roll it back."""
+        return True
+
+    def clear_request(self, request: str) -> None:
+        """Forget a request on which all workers have acted."""
+        self.requests.discard(request)
+        self.agreed_requests.discard(request)
+
+    def drain(self) -> None:
+        """Wait for control messages that are in flight, and discard them."""
+
+    def close(self) -> None:
+        """Leave the run."""

@@ -22,9 +22,8 @@ from torch.nn.utils import get_total_norm
 from lightning_slowmo.algorithms.base import Algorithm
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.interfaces import name_interface
-from lightning_slowmo.communication.workers import TIMEOUT, nccl_settings
+from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings
 from lightning_slowmo.elastic.configuration import Elastic
-from lightning_slowmo.elastic.engine import ElasticEngine
 from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.engine.state import broadcast_if_different, shared_tensors
 from lightning_slowmo.presets import PRESETS, configuration, with_settings
@@ -59,8 +58,7 @@ class ShardedEngine(Engine):
         super().__init__(*setting, **options)
         self.noise = torch.Generator()
         if qsdp:  # noise that workers shared would not average out
-            own = int(self.name[:6], 16) if isinstance(self, ElasticEngine) else self.workers.rank
-            self.noise = replace(qsdp, seed=qsdp.seed + (own << 32)).apply(self.averaged_model.module)
+            self.noise = replace(qsdp, seed=qsdp.seed + (self.membership.worker_id << 32)).apply(self.module)
 
     def shared_state(self) -> dict[str, Any]:
         """Return an empty state: no process holds all of it."""
@@ -75,10 +73,6 @@ class ShardedEngine(Engine):
         self.load_state(state["common"])
         self.load_state(state["own"])
         self.noise.set_state(state["noise"])
-
-
-class ElasticShardedEngine(ShardedEngine, ElasticEngine):
-    """A sharded engine for an elastic worker."""
 
 
 def clip_by_norm(parameters: Iterable[Tensor], max_norm: float) -> None:
@@ -197,10 +191,7 @@ class ShardedMixin(EngineStrategy):
         shards = next((p.device for p in module.parameters()), self.root_device)  # the CPU with CPUOffloadPolicy
         self._find_workers(device=shards, per_node=self.device_mesh.size())
         broadcast_if_different(self.workers, list(shared_tensors(module).values()))
-        setting = self.algorithm, self.optimizers, self.workers, module
-        make = ElasticShardedEngine if self.elastic else ShardedEngine
-        self.engines = [make(*setting, late=True, **self.engine_options)]
-        self._patch_lightning(trainer)
+        self.make_engine(trainer, self.workers, kind=ShardedEngine)
         self._patch(plugin, "clip_grad_by_norm", lambda o, norm: clip_by_norm(plugin.main_params(o), norm))
 
     # Checkpoints ------------------------------------------------------------------------------------------------------

@@ -16,7 +16,7 @@ from lightning_slowmo.algorithms.base import Algorithm
 from lightning_slowmo.algorithms.schedules import Schedule
 from lightning_slowmo.checks import check_integer
 from lightning_slowmo.communication.interfaces import name_interface
-from lightning_slowmo.communication.workers import TIMEOUT, nccl_settings
+from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings
 from lightning_slowmo.elastic.configuration import Elastic
 from lightning_slowmo.engine.averaged_model import require_equal
 from lightning_slowmo.engine.engine import SyncReport

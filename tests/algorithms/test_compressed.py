@@ -24,6 +24,7 @@ from lightning_slowmo import (
 )
 from lightning_slowmo.algorithms.squarm import largest_consensus_step
 from lightning_slowmo.compression import QSGD, Cast, Identity, RandomK, Sign, SignTopK, TopK, seeded_generator
+from lightning_slowmo.engine.membership import Trigger
 from lightning_slowmo.topology import make
 from tests.algorithms.reference import gradients, rates
 from tests.algorithms.training import CHANGING, CONSTANT, MOMENTUM, PLAIN, Problem, Training, same, train
@@ -95,7 +96,7 @@ def test_slow_momentum_over_compressed_differences_loses_nothing(workers):
         for _ in range(period):
             training.step()
         wanted = (everyones(workers, training.values()) - x).mean(0)
-        training.engine.meet(0)
+        training.engine.sync(Trigger(stepped=0, due=True))
         total = left_out(workers, running)
         decoded, missing = wanted + missing - total, total
         v = beta * v - decoded
@@ -400,7 +401,7 @@ def test_numbers_that_are_not_finite_end_training_or_are_left_out_but_never_spre
     with pytest.raises(SyncError, match="parameters of rank 1 have become NaN or infinite"):
         train(workers, case, problem, MOMENTUM, torch.float32)
     training = Training(workers, case, problem, MOMENTUM, torch.float32)
-    training.engine.on_nonfinite = "skip"
+    training.engine.membership.on_nonfinite = "skip"
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         assert np.isfinite(training.trajectory()).all()

@@ -12,10 +12,10 @@ from lightning_slowmo import (
     Gossip,
     IsoLoCo,
     LocalSGD,
+    NoLoCo,
     PostLocal,
     SlowMo,
     SlowMoStrategy,
-    SparseLoCo,
     SQuARM,
     SyncError,
 )
@@ -82,11 +82,11 @@ def test_gradients_and_compressed_differences_are_weighted_too(workers):
 @taking_turns(3)
 def test_equal_weights_change_nothing_and_impossible_ones_are_refused(workers):
     assert np.array_equal(train(workers, SlowMo(), 7), train(workers, SlowMo(), 1))
-    with pytest.raises(ValueError, match="SparseLoCo takes no mean in which workers count differently"):
-        train(workers, SparseLoCo(), WEIGHTS[workers.rank])
-    with pytest.raises(ValueError, match="SQuARM takes no mean"):  # after a first phase that does
+    with pytest.raises(ValueError, match="NoLoCo does not support weighted averaging"):
+        train(workers, NoLoCo(), WEIGHTS[workers.rank])
+    with pytest.raises(ValueError, match="SQuARM does not support weighted"):  # after a first phase that does
         train(workers, SQuARM(sync_every=PostLocal(4, 4)), WEIGHTS[workers.rank])
-    with pytest.raises(ValueError, match="SlowMo takes no mean"):
+    with pytest.raises(ValueError, match="SlowMo does not support weighted"):
         train(workers, SlowMo(Gossip(), sync_every=PostLocal(4, 4)), WEIGHTS[workers.rank])
     with pytest.raises(ValueError, match="weight must be a finite number of at least 0, got -1"):
         SlowMoStrategy(weight=-1)

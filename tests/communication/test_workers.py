@@ -12,8 +12,9 @@ import torch
 import torch.distributed as dist
 
 from lightning_slowmo import SlowMoStrategy, SyncError, Workers
-from lightning_slowmo.communication.simulated import SimulatedWorkers, take_turns
-from lightning_slowmo.engine.membership import Membership
+from lightning_slowmo.communication.simulated import take_turns
+from lightning_slowmo.communication.workers import SimulatedWorkers
+from lightning_slowmo.engine.fixed_membership import FixedMembership
 from tests.harness import run
 
 
@@ -80,12 +81,12 @@ def test_the_first_group_of_a_trainer_reads_that_no_traces_are_wanted(monkeypatc
 def test_processes_of_a_worker_meet_after_the_same_step_however_slow_the_one_that_calls(monkeypatch):
     """They wait for one another within each step, and look at the clock at different moments."""
     now, store = 0.0, {}
-    monkeypatch.setattr("lightning_slowmo.engine.membership.time.monotonic", lambda: now)
+    monkeypatch.setattr("lightning_slowmo.engine.fixed_membership.time.monotonic", lambda: now)
 
     def process(rank):
         workers = SimulatedWorkers(rank, 2, store)
         workers.poll_seconds, workers.processes = 1.0, 4
-        return Membership(workers)
+        return FixedMembership(workers)
 
     slow, first = process(1), process(0)
     now = 0.5

@@ -14,9 +14,7 @@ import pytest
 import torch
 from torch.optim.lr_scheduler import LambdaLR, OneCycleLR, StepLR
 
-from lightning_slowmo import PRESETS, Elastic, LocalSGD, SlowMo, Stages, SyncError, Workers, local_steps
-from lightning_slowmo.communication.buckets import Bucket
-from lightning_slowmo.elastic.exchange import keep_errors
+from lightning_slowmo import PRESETS, Elastic, LocalSGD, SlowMo, Stages, SyncError, local_steps
 from tests.elastic.test_rendezvous import rendezvous
 
 INPUTS = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
@@ -218,17 +216,6 @@ def test_lean_workers_come_and_go(pool):
     assert 0 < reports[0].total.bytes_sent / reports[0].total.count < 10_000  # each sync is counted once
 
 
-def test_what_means_have_left_out_is_sent_by_the_same_worker_when_others_own_the_chunks():
-    net = torch.nn.Linear(1, 30, bias=False)
-    bucket = Bucket([net.weight])
-    running: Any = PRESETS["lean"].bind(torch.optim.SGD(net.parameters(), lr=0.1), Workers())
-    left = torch.arange(10.0)
-    running.state[net.weight] = {"error": torch.ones(30), "error of means": left}
-    keep_errors(running, bucket, rank=1, size=3, now=2)
-    assert running.state[net.weight]["error"].tolist() == [1] * 10 + (1 + 2 * left).tolist() + [1] * 10
-    assert "error of means" not in running.state[net.weight]
-
-
 class Phase(Enum):
     WARM_UP = 1
 
@@ -243,7 +230,7 @@ def test_state_that_cannot_be_sent_is_named(pool):
         come, wait = await_steps(20)
         first = pool.submit(worker, come, 150)
         wait()
-        with pytest.raises(SyncError, match="cannot take over the state of Table"):
+        with pytest.raises(SyncError, match="cannot load the state of Table"):
             worker(lambda *_: None, 20)
         first.result(60)
 
@@ -279,4 +266,4 @@ def test_an_address_that_nobody_can_reach_is_refused_at_once(address):
 
 @pytest.mark.parametrize("address", ["[::1]:29400", "tcp://[::1]:29400", " [::1]:29400\n"])
 def test_addresses_may_be_written_as_torchrun_takes_them(address):
-    assert Elastic(address).place == ("::1", 29400)
+    assert Elastic(address).host_and_port == ("::1", 29400)

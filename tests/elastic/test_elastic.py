@@ -37,12 +37,10 @@ from lightning_slowmo import (
     DiLoCo,
     Elastic,
     ElasticSampler,
-    Gossip,
     LocalSGD,
     SlowMo,
     SlowMoModelParallelStrategy,
     SlowMoStrategy,
-    SparseLoCo,
     SyncError,
     local_steps,
 )
@@ -91,11 +89,10 @@ class Log:
         self.steps += 1
 
     def sync(self, engine: Any) -> None:
-        if engine.point != self.point:
-            self.point = engine.point
-            self.write(
-                sync=self.point, name=engine.name, names=engine.names, x=engine.averaged_model.latest[0][1].tolist()
-            )
+        membership = engine.membership
+        if membership.sync_id != self.point:
+            self.point, (x,) = membership.sync_id, engine.averaged_model.latest.values()
+            self.write(sync=self.point, name=membership.name, names=membership.names, x=x.flatten().tolist())
 
 
 def train_plainly(elastic: Elastic, algorithm: Algorithm, seed: int, log: Log, stop: Path) -> torch.nn.Module:
@@ -368,8 +365,8 @@ class Pair:
         self.folder, self.name, self.members = folder, f"{seed}.{part}", 0
 
     def ends(self, engine: Any, index: int) -> bool:
-        if self.members != len(engine.names):
-            self.members = len(engine.names)
+        if self.members != len(engine.membership.names):
+            self.members = len(engine.membership.names)
             Path(self.folder, f"{self.name}.{self.members}").touch()
         return bool(engine.workers.gather_objects(index > 200 and Path(self.folder, "stop").exists())[0])
 
@@ -711,18 +708,6 @@ def test_a_restored_trainer_gives_its_state_to_one_that_has_begun_anew(tmp_path)
     state = torch.load(tmp_path / "1.ckpt", weights_only=True)
     assert state["state_dict"]["number"] == 7
     assert 300 < state["global_step"] < 400
-
-
-@pytest.mark.parametrize(
-    "algorithm", [Gossip(), SlowMo(Gossip()), SparseLoCo(), LocalSGD(fragments=2), BMUF()], ids=repr
-)
-def test_other_algorithms_need_fixed_workers(algorithm):
-    model = torch.nn.Linear(2, 1)
-    with (
-        pytest.raises(ValueError, match="Workers that come and go need"),
-        local_steps(model, torch.optim.SGD(model.parameters(), lr=0.1), algorithm, Elastic("localhost:1")),
-    ):
-        pass
 
 
 def main() -> int:

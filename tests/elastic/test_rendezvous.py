@@ -29,7 +29,7 @@ from lightning_slowmo.elastic.rendezvous import (
 
 STATUS = {"min_workers": 2, "grace": 0.5, "due": True, "last": False, "pending": 9, "size": 9, "seconds": 0, "bytes": 0}
 STATUS |= {"name": "", "address": "", "training": "ours", "point": "start", "age": 0, "syncs": 0, "steps": 0}
-HELLO = b'{"worker": "me", "trained": true, "waited": 1, "version": 2}\n'
+HELLO = b'{"worker": "me", "trained": true, "waited": 1, "version": 3}\n'
 
 
 @contextmanager
@@ -151,7 +151,7 @@ def test_the_worker_authenticates_the_server():
             connection, _ = server.accept()
             with connection, connection.makefile("rwb") as lines:
                 lines.write(
-                    json.dumps({"number": json.loads(lines.readline())["worker"], "version": 2}).encode() + b"\n"
+                    json.dumps({"number": json.loads(lines.readline())["worker"], "version": 3}).encode() + b"\n"
                 )
                 lines.flush()
                 lines.write(lines.readline())

@@ -15,7 +15,8 @@ from lightning_slowmo import AllReduce, Engine, LocalSGD, SlowMo, SyncError, Wor
 from lightning_slowmo.algorithms.optimizer_probes import weight_copy_keys
 from lightning_slowmo.compression import QSGD
 from lightning_slowmo.engine.checkpoint import KEY, load, save
-from lightning_slowmo.engine.state import WeightOverwriteDetector, weight_copies
+from lightning_slowmo.engine.overwrites import WeightOverwriteDetector
+from lightning_slowmo.engine.state import weight_copies
 from tests.algorithms.optimizers import ScheduleFreeSGD
 from tests.on_workers import simulate, taking_turns
 
@@ -387,7 +388,7 @@ def test_a_layer_without_parameters_is_refused_before_training():
 def test_weights_that_get_another_layout_in_memory_are_not_taken_for_new_ones():
     """Weights that are drawn anew are taken for new ones."""
     net = torch.nn.Sequential(torch.nn.Conv2d(8, 16, 3), torch.nn.BatchNorm2d(16), torch.nn.Conv2d(16, 8, 3))
-    optimizer, places = torch.optim.SGD(net.parameters(), lr=0.1), WeightOverwriteDetector(net, lambda: ())
+    optimizer, places = torch.optim.SGD(net.parameters(), lr=0.1), WeightOverwriteDetector(net)
     (running,) = simulate(1, lambda workers: SlowMo().bind(optimizer, workers))
     assert not places.was_overwritten(running)
     places.snapshot(net.parameters())

@@ -11,7 +11,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 
 from lightning_slowmo import LocalSGD, SlowMo, SlowMoStrategy
-from lightning_slowmo.communication.workers import _nodes as make_nodes
+from lightning_slowmo.communication.process_groups import ranks_by_worker as make_nodes
 from tests.harness import free_port, run_trainers
 from tests.strategies.models import Regression, data, distance, numbers, trainer
 

@@ -1,0 +1,359 @@
+"""Membership of elastic workers, which may join, leave or fail at any time.
+
+A worker whose period is complete sends its status to the rendezvous server (``slowmo-rendezvous``), which calls the
+others; each arrives after its current step. The server replies with the *quorum*: the statuses of all workers that take
+part. The quorum averages, and each member reports whether it has received everything. The server commits the sync only
+if all have; otherwise the members roll back and retry with the remaining workers. A worker therefore always has the
+state of one committed sync, plus its local steps.
+
+A worker without the state of the last committed sync is *joining*: it loads that state from a peer.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+import warnings
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from dataclasses import is_dataclass, replace
+from datetime import timedelta
+from math import inf
+from secrets import token_hex
+from typing import Any
+
+import torch.distributed as dist
+from torch import Tensor
+
+from lightning_slowmo.algorithms.base import Algorithm, Running
+from lightning_slowmo.algorithms.outer_loop import OuterLoop
+from lightning_slowmo.communication.buckets import local_tensor, norms
+from lightning_slowmo.communication.workers import SyncError, Workers
+from lightning_slowmo.elastic import status
+from lightning_slowmo.elastic.configuration import Elastic
+from lightning_slowmo.elastic.connection import Connection
+from lightning_slowmo.elastic.joining import Joiner
+from lightning_slowmo.elastic.progress import ElasticSampler, Schedules, decorrelate_seeds
+from lightning_slowmo.elastic.quorum import Quorum, backup, overridden
+from lightning_slowmo.elastic.state import LastAverage, named_parameters, pack, restore
+from lightning_slowmo.elastic.state_transfer import State, unreached
+from lightning_slowmo.engine.membership import EQUAL_BATCHES, Agreement, Membership, Trigger
+from lightning_slowmo.engine.replica import Replica
+from lightning_slowmo.engine.report import SyncReport
+from lightning_slowmo.engine.state import outer_step
+
+log = logging.getLogger("lightning.pytorch")
+
+REFUSALS = {
+    "ended": "The run has ended, or did so before this worker could join. Restart the worker to begin a new run.",
+    "other": "Another run with the same name has started at this rendezvous. Restart this worker to join it.",
+}
+"""Error messages for the reasons for which the server turns a worker away."""
+
+
+def processes_as_one_worker() -> Workers:
+    """Collective: return the single worker that consists of all processes of ``torch.distributed``."""
+    workers = Workers()
+    if dist.is_initialized() and dist.get_world_size() > 1:
+        workers.node, workers.processes = dist.new_group(), dist.get_world_size()
+        workers.control = dist.new_group(backend="gloo", timeout=timedelta(days=7))  # rank 0 may wait for a quorum
+    return workers
+
+
+class ElasticMembership(Membership):
+    """The workers that are connected to a rendezvous server at each sync.
+
+    Args:
+        config: the user's configuration.
+        workers: the processes of this worker, from :func:`processes_as_one_worker`.
+
+    Attributes:
+        name: the random ID of this worker.
+        run_id: the ID of the run, which is drawn at its first sync.
+        sync_id: the ID of the last committed sync whose state this worker has; empty before it has joined.
+        names: the IDs of that sync's members.
+    """
+
+    def __init__(self, config: Elastic, workers: Workers) -> None:
+        super().__init__(workers)
+        self.config, self.connection = config, Connection(config, workers)
+        self.agreed_requests = self.requests  # a worker may act alone; "stop" reaches the others with its status
+        self.name = workers.gather_objects(token_hex())[0]
+        self.worker_id, self.joined, self.active = int(self.name[:6], 16), False, True
+        self.run_id, self.sync_id, self._previous_sync_id, self.names = "", "", "", list[str]()
+        self._reply: dict[str, Any] = {}  # the server's description of the current sync
+        self._quorum: Quorum | None = None
+        self._step_order: dict[int, None] = {}  # the optimizers in the order of their first steps
+        self._step_started = time.monotonic()
+        self._gradient_norm: float | None = 0.0  # of the period's first step; None once it has been compared
+
+    def adapt(self, algorithm: Algorithm) -> Algorithm:
+        """Turn overlap off, as a sync commits only complete averages, and fix what depends on the worker count."""
+        settings: Any = algorithm
+        if is_dataclass(algorithm) and getattr(algorithm, "overlap", 0) and hasattr(algorithm, "fragments"):
+            settings = replace(settings, overlap=0, fragments=settings.fragments or 1)
+        return replace(settings, sgd_share=0.5) if getattr(settings, "sgd_share", 1.0) == "auto" else settings
+
+    def attach(self, replica: Replica, weight: float) -> LastAverage:
+        """Take charge of a replica. A diverged worker always leaves the run with an error, and the others continue."""
+        if any(runtime.coupled or runtime.needs_fixed_workers for runtime in replica.all_runtimes()):
+            raise ValueError(
+                f"{replica.algorithm!r} needs a fixed set of workers, because it gossips or communicates at every "
+                "step: with Elastic, use an algorithm that averages at its syncs, such as 'slowmo' or 'lean', and "
+                "Stages({0: 1, ...}) instead of PostLocal."
+            )
+        order = {id(p): position for position, p in enumerate(named_parameters(replica).values())}
+        for runtime in replica.all_runtimes():
+            runtime.blocking_sync, runtime.order, runtime.steps = True, order, self.config.steps
+        self.replica, self.weight, self.model = replica, weight, LastAverage(replica)
+        self.joiner, self.schedules = Joiner(self.connection, replica), Schedules(replica.runtimes, self.config)
+        self._adopt_step_counts()
+        decorrelate_seeds(self.name)
+        log.info("Waiting for the next sync. A new run needs min_workers=%d.", self.config.min_workers)
+        return self.model
+
+    def after_step(self, index: int, last_batch: bool) -> Trigger | None:
+        """Sync when this worker's period is complete, or when the server announces that another worker's is."""
+        runtimes, now = self.replica.runtimes, time.monotonic()
+        self._steps[index] += 1
+        if runtimes[index].pending == 1 and self._gradient_norm is not None:
+            self._gradient_norm = float(norms(p.grad for p in self.replica.parameters() if p.grad is not None).sum())
+        self.schedules.stepping = runtimes[index]
+        self.requests |= {"stop"} if self.schedules.end_now() else set()
+        # A sync changes the parameters of all optimizers, so it waits for the end of their round: before it, a pending
+        # backward pass may still need them.
+        self._step_order.setdefault(index)
+        end_of_round = index == [*self._step_order][-1] and sum(r.pending for r in runtimes) >= len(runtimes)
+        if not end_of_round and runtimes[index].pending < 2 * runtimes[index].period:
+            return None
+        left = min(0 if runtime.due() else runtime.period - runtime.pending for runtime in self.replica.all_runtimes())
+        seconds, self._step_started = now - self._step_started, now
+        return Trigger(index) if self.connection.call(lambda client: client.sync_due(seconds, left)) else None
+
+    def close(self) -> None:
+        """Leave the run, so that the other workers stop waiting for this one."""
+        self._quorum = None
+        self.connection.close()
+
+    # 1. Agree ---------------------------------------------------------------------------------------------------------
+
+    def agree(self, trigger: Trigger) -> Agreement | None:
+        """Send this worker's status, and wait for a quorum; load the run's state first if this worker lacks it.
+
+        Raises:
+            SyncError: if this worker's parameters are not finite, or it does not belong to the run.
+        """
+        self.all_at_barrier = True
+        if trigger.barrier:  # validation and checkpoints use the last average, and need no other worker
+            return None
+        self.schedules.stepping = None if trigger.stepped is None else self.replica.runtimes[trigger.stepped]
+        try:
+            self.model.leave()
+            if not all(self.workers.gather_objects(bool(norms(self.replica.parameters()).isfinite().all()))):
+                raise SyncError("The parameters of this worker have become NaN or infinite. Lower the learning rate.")
+            return self._agreement() if self._wait_for_quorum(trigger.finished) else None
+        except BaseException:
+            self.close()
+            raise
+        finally:
+            self._step_started = time.monotonic()
+
+    def _wait_for_quorum(self, finished: bool) -> bool:
+        """Return True once this worker is in a quorum, or False if it should continue training without a sync."""
+        while True:
+            reply = self.connection.request(self._status(finished)) if self.connection.listen() else None
+            if reply is None:
+                if self.joined and not finished:
+                    return False  # train alone until the server is back
+                time.sleep(0.1)
+            elif "sync" in reply:
+                self._reply = reply
+                return True
+            elif "load" in reply:
+                if state := self.joiner.download(reply):
+                    self._join(reply, state)
+                    if not finished and len(self.names) >= self.config.min_workers:
+                        return False
+            elif "refused" in reply:
+                raise SyncError(REFUSALS[reply["refused"]])
+            else:
+                self.joiner.back_off(reply)
+
+    def _status(self, finished: bool) -> dict[str, Any]:
+        """Return what the server and the quorum need to know about this worker."""
+        replica, runtimes = self.replica, self.replica.runtimes
+        if not self.joined:
+            self._adopt_step_counts()  # which a checkpoint may have set
+        counts = zip(runtimes, self._steps, strict=True)
+        described = [status.describe_runtime(r) | {"steps": n, "progress": self._progress(r, n)} for r, n in counts]
+        pending = sum(runtime.pending for runtime in runtimes)
+        return {
+            "name": self.name,
+            "training": self.run_id,
+            "point": self.sync_id or self.name,
+            "age": self._steps_at_sync,
+            "steps": sum(self._steps),
+            "syncs": sum(r.syncs for r in runtimes),
+            "pending": pending,
+            "due": not pending or any(runtime.due() for runtime in runtimes),
+            "min_workers": self.config.min_workers,
+            "grace": self.config.grace,
+            "weight": self.weight,
+            "last": finished,
+            "stop": "stop" in self.requests,
+            "gradient_norm": self._gradient_norm,
+            **self.connection.endpoints,
+            **self.joiner.transfer,
+            "size": sum(local_tensor(p).nbytes for p in replica.parameters()),
+            "signature": status.signature(replica),
+            "runtimes": described,
+            "layout": status.layout(replica),
+            "buffers": status.describe_buffers(replica),
+            "scheduler_offsets": self.schedules.target_offsets(),
+            "samples": [getattr(each, "handed", 0) for each in self.config.state],
+        }
+
+    def _progress(self, runtime: Running, steps: int) -> int:
+        """Return the local steps since the fragment that has waited longest was averaged."""
+        return steps - min((self._averaged_at[p] for p in runtime.synced if p in self._averaged_at), default=steps)
+
+    def _agreement(self) -> Agreement:
+        """Conclude from the quorum's statuses what is averaged: every optimizer that has stepped on any member."""
+        members, runtimes = self._reply["members"], self.replica.runtimes
+        self._irregular = status.irregular_parameters(self.replica, members)
+        statuses = [[member["runtimes"][index] for member in members] for index in range(len(runtimes))]
+        finished = any(member["last"] for member in members)
+        modified = any(s["modified"] for column in statuses for s in column)
+        sync_all = finished or modified or bool(self._irregular) or not any(member["pending"] for member in members)
+        due = [i for i, column in enumerate(statuses) if any(status.is_due(s, sync_all) for s in column)]
+        for index in due:  # an outer step may still be due; it belongs to the previous sync, and is not rolled back
+            self.replica.apply_outer_step(runtimes[index])
+        provisional = len(members) < self.config.min_workers and not finished  # it only lets joining workers load
+        return Agreement(due, sync_all, provisional=provisional)
+
+    # 2. Average -------------------------------------------------------------------------------------------------------
+
+    def exchange(self, agreement: Agreement, average_one: Callable[[int], SyncReport]) -> SyncReport:
+        """Collective: connect the quorum and average over it. A failure is left to :meth:`commit`."""
+        members, replica, report = self._reply["members"], self.replica, SyncReport(count=0)
+        names = [member["name"] for member in members]
+        if self._quorum is None or self._quorum.names != names:
+            self._quorum = Quorum(members, names.index(self.name), timedelta(seconds=self.config.grace))
+        quorum, self._roll_back, self._complete = self._quorum, backup(replica), False
+        self._unreached: list[str] = []
+        self._probe_at, quorum.aborted = time.monotonic() + 0.5, self._aborted
+        try:
+            quorum.connect(f"{self._reply['sync']}/{self.connection.local_rank}")
+            self._averaged = [*status.sync_buffers(quorum, replica, members), *self._irregular]
+            status.average_irregular(quorum, replica, members, self._irregular)
+            for index in agreement.due:
+                runtime, statuses = replica.runtimes[index], [member["runtimes"][index] for member in members]
+                status.merge_runtime(runtime, statuses, steps=max(s["steps"] for s in statuses))
+                quorum.shares = status.shares(members, (s["progress"] for s in statuses))
+                with ExitStack() as stack:
+                    for part in runtime.with_bases():
+                        excluded = {*part.excluded, *map(id, self._irregular)}
+                        stack.enter_context(overridden(part, workers=quorum, excluded=excluded))
+                        if quorum.size == 1 and isinstance(part, OuterLoop):  # nothing is sent, so do not compress
+                            stack.enter_context(overridden(part, average=None))
+                    report += average_one(index)
+            self._complete = True
+        except SyncError as error:
+            log.info("Retrying the sync with the remaining workers. (%s)", str(error).partition("\n")[0][:200])
+        sent, received = quorum.traffic()
+        self.workers.sent, self.workers.received = self.workers.sent + sent, self.workers.received + received
+        return report
+
+    def _aborted(self) -> bool:
+        """Return whether the server has aborted this sync, or a probe after half a second finds members unreachable."""
+        with suppress(OSError):  # the sync can complete without the server
+            if self.connection.client and self._reply["sync"] in self.connection.client.poll():
+                return True
+        if not self.connection.local_rank and time.monotonic() > self._probe_at:
+            self._probe_at = inf
+            self._unreached = [member["name"] for member in unreached(self.connection.server, self._reply["members"])]
+        return bool(self._unreached)
+
+    # 3. Commit --------------------------------------------------------------------------------------------------------
+
+    def commit(self, agreement: Agreement) -> bool:
+        """Report this worker's result to the server, and adopt the sync if all members have succeeded."""
+        complete = all(self.workers.gather_objects(self._complete))
+        # Without the server, a member that has failed is found out at the next sync, and reloads the state.
+        result = self.connection.request({"sync": self._reply["sync"], "ok": complete, "unreached": self._unreached})
+        if not (result["ok"] if result else complete):
+            self._quorum = None
+            self._roll_back()
+        else:
+            self._adopt(agreement)
+            if result and result["beside"] and self.names[0] == self.name:  # workers are waiting to join
+                extra = {"previous": self._previous_sync_id, "scheduler_offsets": self.schedules.target_offsets()}
+                self.connection.server.offer(self.sync_id, pack(self.model, self.config.state, extra))
+        del self._roll_back  # frees the backup
+        self._step_started = time.monotonic()
+        return self.sync_id == self._reply["sync"]
+
+    def _adopt(self, agreement: Agreement) -> None:
+        """Record a committed sync, and align schedulers, samplers and stop requests with the quorum."""
+        members = self._reply["members"]
+        self.model.record(self._averaged)
+        for index, runtime in enumerate(self.replica.runtimes):
+            for p in self._irregular:  # no outer step for these, on any member
+                for part in runtime.with_bases():
+                    part.state.pop(p, None)
+            runtime.synced = runtime.trained_parameters()
+            if index in agreement.due:
+                self.model.record(averaged := runtime.averaged_parameters())
+                self._averaged_at |= dict.fromkeys(averaged, self._steps[index])
+        self._steps_at_sync = sum(runtime.steps for runtime in self.replica.runtimes)
+        self._enter_sync(self._reply["sync"], self._reply, self.sync_id)
+        self._follow_schedules(max(members, key=lambda member: member["steps"])["scheduler_offsets"])
+        self.requests |= {"stop"} if any(member["stop"] or member["last"] for member in members) else set()
+        self.active = not all(member["last"] for member in members)
+        for index, each in enumerate(self.config.state):
+            if isinstance(each, ElasticSampler):
+                each.deal({member["name"]: member["samples"][index] for member in members}, self.names, self.name)
+        if self._gradient_norm is not None and len(members) > 1 and all(member["pending"] for member in members):
+            if self._gradient_norm and all(member["gradient_norm"] == self._gradient_norm for member in members):
+                warnings.warn(EQUAL_BATCHES, stacklevel=2)
+            self._gradient_norm = None
+
+    def _enter_sync(self, sync_id: str, reply: dict[str, Any], previous_sync_id: str) -> None:
+        """Record that this worker has the state of a sync."""
+        names = [member["name"] for member in reply["members"]]
+        if set(names) != set(self.names) and not self.connection.local_rank:
+            log.info("Workers that train together: %d.", len({*names, self.name}))
+        self.sync_id, self._previous_sync_id, self.run_id = sync_id, previous_sync_id, reply["training"]
+        self.names, self.joined, self.connection.member, self.joiner.backoff = names, True, True, 1.0
+
+    def _follow_schedules(self, offsets: list[int | None]) -> None:
+        self.schedules.follow(offsets)
+        self.requests |= {"stop"} if self.schedules.stepping and self.schedules.end_now() else set()
+
+    # Joining ----------------------------------------------------------------------------------------------------------
+
+    def _join(self, reply: dict[str, Any], state: State) -> None:
+        """Load the state of the last sync. A worker that has missed only this sync reapplies its local update."""
+        runtimes, counts = self.replica.runtimes, zip(self.replica.runtimes, self._steps, strict=True)
+        local = [(runtime.pending, self._progress(runtime, steps)) for runtime, steps in counts]
+        updates = self.model.local_updates() if any(pending for pending, _ in local) else {}
+        content = restore(self.model, self.config.state, state)
+        self._adopt_step_counts()
+        if updates and content["previous"] == self.sync_id:
+            for runtime, steps, (pending, progress) in zip(runtimes, self._steps, local, strict=True):
+                outer_step(runtime)
+                runtime.pending = pending
+                self._averaged_at |= dict.fromkeys(runtime.synced, steps - progress)
+            self.model.reapply(updates)
+        self._enter_sync(reply["load"], reply, content["previous"])
+        self._follow_schedules(content["scheduler_offsets"])
+
+    def _adopt_step_counts(self) -> None:
+        """Count this worker's steps from the runtimes' counters. The run's step count is the highest of any member."""
+        runtimes = self.replica.runtimes
+        self._steps = [runtime.steps for runtime in runtimes]
+        self._steps_at_sync = sum(self._steps)
+        self._averaged_at: dict[Tensor, int] = {}  # this worker's step count when each parameter was last averaged
+        for runtime in runtimes:
+            runtime.synced = runtime.trained_parameters()
+            self._averaged_at |= dict.fromkeys(runtime.synced, runtime.steps)

@@ -1,0 +1,137 @@
+"""The parts of an elastic worker's status that describe its model, and what a quorum concludes from them.
+
+Elastic workers take different numbers of steps, and may freeze layers at different times. The statuses of a quorum's
+members determine each one's weight in the average, and which tensors the algorithm can sync as usual.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack
+from itertools import zip_longest
+from statistics import fmean
+from typing import Any
+from zlib import crc32
+
+from torch import Tensor
+
+from lightning_slowmo.algorithms.base import Running, average, learning_rates
+from lightning_slowmo.communication.buckets import checksums
+from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.elastic.state import named_parameters
+from lightning_slowmo.engine.replica import Replica
+from lightning_slowmo.engine.state import averaged_tensors, broadcast, shared_tensors, shift_weight_copies
+
+Status = Mapping[str, Any]
+"""What a worker sends to the rendezvous server before a sync, and what the server forwards to the quorum."""
+
+FROZEN, PARTLY_TRAINED = -1, -2
+"""Layout codes of a parameter that was not trained in this period, and of one that was frozen or unfrozen in it."""
+
+
+def signature(replica: Replica) -> dict[str, Any]:
+    """Return the settings that all workers of a run must share, under the names that error messages use."""
+    optimizers = []
+    for optimizer in replica.optimizers:
+        numbers = (f"{k}={v}" for k, v in optimizer.defaults.items() if isinstance(v, (int, float, tuple)))
+        optimizers += [type(optimizer).__name__, *numbers]
+    return {
+        "model": crc32(repr([list(p.shape) for p in named_parameters(replica).values()]).encode()),
+        "algorithm": re.sub(r" at 0x\w+", "", repr(replica.algorithm)),
+        "number of processes": replica.workers.processes,
+        "number of optimizers": len(replica.runtimes),
+        "optimizer": " | ".join(optimizers),
+    }
+
+
+def describe_runtime(runtime: Running) -> dict[str, Any]:
+    """Return the status of one optimizer's runtime."""
+    counts = [[part.pending, part.period, part.epoch] for part in runtime.with_bases()]
+    flags = {"equal": runtime.equal, "modified": runtime.externally_modified}
+    return {"counts": counts, "rates": learning_rates(runtime.optimizer), **flags}
+
+
+def is_due(runtime: Status, sync_all: bool) -> bool:
+    """Return whether one member's runtime needs a sync. Without local steps, a sync would repeat the outer momentum."""
+    return runtime["modified"] or (not runtime["equal"] and (sync_all or runtime["counts"][-1][0] > 0))
+
+
+def merge_runtime(runtime: Running, statuses: Sequence[Status], steps: int) -> None:
+    """Give a runtime the same counters on all members, such that it is due.
+
+    Args:
+        runtime: the runtime of one optimizer.
+        statuses: that optimizer's status on each member.
+        steps: the step count of the run.
+    """
+    for level, part in enumerate(runtime.with_bases()):
+        part.pending, part.period, part.epoch = map(max, zip(*(s["counts"][level] for s in statuses), strict=True))
+        part.steps = steps
+    if not runtime.due():  # every member has arrived early, or the period of another optimizer has ended
+        runtime.pending = runtime.period
+    rates = zip_longest(*(status["rates"] for status in statuses))  # some members may have added groups
+    runtime.rates = [fmean(rate for rate in group if rate is not None) for group in rates]
+    del runtime.rates[len(runtime.optimizer.param_groups) :]
+    runtime.externally_modified = any(status["modified"] for status in statuses)
+
+
+def shares(members: Sequence[Status], progress: Iterable[int]) -> list[float]:
+    """Return each member's weight in an average, 1 on average: its ``weight`` times its local steps."""
+    weights = [member["weight"] for member in members]
+    products = [weight * steps for weight, steps in zip(weights, progress, strict=True)]
+    chosen = next((values for values in (products, weights) if any(values)), [1.0] * len(members))
+    return [len(members) * value / sum(chosen) for value in chosen]
+
+
+def layout(replica: Replica) -> list[int]:
+    """Return a code for each parameter: its optimizer and group if it was trained throughout this period."""
+    codes: dict[Tensor, int] = {}
+    for number, runtime in enumerate(replica.runtimes):
+        synced = set(runtime.synced)
+        codes |= dict.fromkeys(synced, PARTLY_TRAINED)
+        for index, group in enumerate(runtime.trained_groups()):
+            code = index * len(replica.runtimes) + number
+            codes |= {p: code if p in synced else PARTLY_TRAINED for p in group}
+    return [codes.get(p, FROZEN) for p in named_parameters(replica).values()]
+
+
+def irregular_parameters(replica: Replica, members: Sequence[Status]) -> dict[Tensor, tuple[bool, ...]]:
+    """Return the parameters that not all members have trained alike, each with the members that have trained it."""
+    rows = zip(named_parameters(replica).values(), *(member["layout"] for member in members), strict=True)
+    irregular = ((p, codes) for p, *codes in rows if len(set(codes)) > 1 or codes[0] == PARTLY_TRAINED)
+    return {p: tuple(code != FROZEN for code in codes) for p, codes in irregular}
+
+
+def average_irregular(
+    quorum: Workers, replica: Replica, members: Sequence[Status], irregular: Mapping[Tensor, tuple[bool, ...]]
+) -> None:
+    """Collective: average each irregular parameter exactly, over the members that have trained it."""
+    with ExitStack() as stack:
+        for runtime in replica.runtimes if irregular else ():
+            stack.enter_context(shift_weight_copies(runtime))
+        for trained in dict.fromkeys(irregular.values()):
+            quorum.shares = shares(members, (max(1, m["pending"]) * t for m, t in zip(members, trained, strict=True)))
+            average(quorum, [[p for p in irregular if irregular[p] == trained]])
+
+
+def describe_buffers(replica: Replica) -> dict[str, list[Any]]:
+    """Return the shape and checksum of each buffer by name; batch-norm statistics need no checksum."""
+    parameters, averaged = named_parameters(replica), averaged_tensors(replica.module)
+    buffers = {name: t for name, t in shared_tensors(replica.module).items() if name not in parameters}
+    others = [t for t in buffers.values() if t not in averaged]
+    sums = dict(zip(others, checksums(others).tolist(), strict=True))
+    return {name: [f"{list(t.shape)} {t.dtype}", sums.get(t)] for name, t in buffers.items()}
+
+
+def sync_buffers(quorum: Workers, replica: Replica, members: Sequence[Status]) -> list[Tensor]:
+    """Collective: average batch-norm statistics, and broadcast other buffers that differ; return all of these."""
+    tensors, statistics, differing = shared_tensors(replica.module), list[Tensor](), list[Tensor]()
+    for name, (shape, checksum) in members[0]["buffers"].items():
+        shapes, sums = zip(*(member["buffers"].get(name, ("", None)) for member in members), strict=True)
+        if set(shapes) == {shape} and (checksum is None or len(set(sums)) > 1):
+            (statistics if checksum is None else differing).append(tensors[name])
+    quorum.shares = shares(members, (member["pending"] for member in members))
+    average(quorum, [statistics])
+    broadcast(quorum, differing)
+    return statistics + differing

@@ -1,0 +1,222 @@
+"""Elastic workers run every algorithm that averages, with the same results as fixed workers."""
+
+import os
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from itertools import count
+
+import pytest
+import torch
+
+from benchmarks.processes import busy, free_port
+from lightning_slowmo import (
+    BMUF,
+    DESLOC,
+    PRESETS,
+    DiLoCo,
+    Elastic,
+    LocalSGD,
+    PostLocal,
+    SlowMo,
+    SparseLoCo,
+    Stages,
+    SyncError,
+    TopK,
+    Workers,
+    local_steps,
+    together,
+)
+from lightning_slowmo.algorithms.outer_loop import OuterLoop
+from lightning_slowmo.communication.buckets import Bucket
+from lightning_slowmo.communication.compressed_all_reduce import Chunks, residuals
+from lightning_slowmo.elastic.client import RendezvousClient
+from lightning_slowmo.elastic.quorum import Quorum
+from tests.elastic.test_elastic import serve, start
+from tests.elastic.test_rendezvous import rendezvous
+
+AVERAGING = "local_sgd lean slowmo bmuf diloco muloco iso_loco sparse_loco des_loc qprsgd".split()  # noqa: SIM905
+
+
+class Net(torch.nn.Module):
+    """Two layers with batch norm, and a buffer that differs between workers."""
+
+    def __init__(self):
+        super().__init__()
+        self.body = torch.nn.Sequential(torch.nn.Linear(4, 8, bias=False), torch.nn.BatchNorm1d(8))
+        self.head = torch.nn.Linear(8, 1)
+        self.register_buffer("last_input", torch.zeros(4))
+        self.double()
+        generator = torch.Generator().manual_seed(0)
+        for p in self.parameters():
+            p.data = 0.3 * torch.randn(p.shape, generator=generator, dtype=p.dtype)
+
+    def forward(self, x):
+        self.last_input.copy_(x[0])
+        return (self.head(self.body(x)) - x.sum(1, keepdim=True)).square().mean()
+
+
+def batch(worker, step):
+    return torch.randn(16, 4, generator=torch.Generator().manual_seed(1000 * worker + step), dtype=torch.float64)
+
+
+def train(worker, workers, algorithm, two_optimizers=False, weights=(1, 1, 1), steps=23):
+    net = Net()
+    optimizers = [
+        torch.optim.Adam(part.parameters(), lr=0.02) for part in (net.children() if two_optimizers else [net])
+    ]
+    with local_steps(net, optimizers, algorithm, workers, weight=weights[worker]):
+        for step in range(steps):
+            net.zero_grad()
+            net(batch(worker, step)).backward()
+            for optimizer in optimizers:
+                optimizer.step()
+    return net
+
+
+CASES = {
+    "fragments": (DiLoCo(6, outer_momentum=0.5, fragments=3), {}),
+    "fragments on a schedule": (DiLoCo(Stages({0: 2, 8: 4}), outer_momentum=0.5, fragments=None), {}),
+    "a period schedule": (SlowMo(sync_every=Stages({0: 2, 6: 5}), slow_momentum=0.5), {}),
+    "a base algorithm": (SlowMo(LocalSGD(2), sync_every=6, slow_momentum=0.5), {}),
+    "averaged optimizer state": (SlowMo(sync_every=4, slow_momentum=0.5, inner_buffers="average"), {}),
+    "momentum by worker count": (BMUF(4), {}),
+    "moments at their own periods": (DESLOC(4, 6, 10), {}),
+    "sparse messages with weights": (SparseLoCo(4, compressor=TopK(0.5)), {"weights": (1, 3, 2)}),
+    "two optimizers": (SlowMo(sync_every=4, slow_momentum=0.5), {"two_optimizers": True}),
+    "weights": (LocalSGD(4), {"weights": (1, 3, 0)}),
+}
+
+
+@pytest.fixture(scope="module")
+def address():
+    with rendezvous() as (host, port):
+        yield f"{host}:{port}"
+
+
+@pytest.fixture
+def elastic_run(address, request, monkeypatch):
+    """Train three elastic workers in lockstep: none arrives early for another's sync."""
+    monkeypatch.setattr(RendezvousClient, "sync_due", lambda client, seconds, left: left <= 0)
+
+    def run(algorithm, **options):
+        configs = [Elastic(address, min_workers=3, grace=30 * busy(), run=request.node.name) for _ in range(3)]
+        with ThreadPoolExecutor() as pool:
+            results = [pool.submit(train, *worker, algorithm, **options) for worker in enumerate(configs)]
+            return [result.result(100 * busy()) for result in results]
+
+    return run
+
+
+def assert_like_fixed_workers(nets, algorithm, **options):
+    fixed = together(Workers.simulated(3), lambda workers: train(workers.rank, workers, algorithm, **options))[0]
+    for net in nets:
+        torch.testing.assert_close(net.state_dict(), nets[0].state_dict(), rtol=0, atol=0)  # buffers included
+    torch.testing.assert_close([*nets[0].parameters()], [*fixed.parameters()], rtol=1e-9, atol=1e-9)
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_elastic_workers_in_lockstep_equal_fixed_workers(elastic_run, case):
+    algorithm, options = CASES[case]
+    assert_like_fixed_workers(elastic_run(algorithm, **options), algorithm, **options)
+
+
+@pytest.mark.parametrize("case", ["fragments", "sparse messages with weights", "two optimizers"])
+def test_a_sync_that_fails_on_one_worker_is_rolled_back_on_all(elastic_run, monkeypatch, case):
+    """The other workers have already averaged, updated their residuals and started the next period."""
+    algorithm, options = CASES[case]
+    sync, failed = OuterLoop.sync, []
+
+    def sync_and_fail_once(runtime):
+        sync(runtime)
+        if isinstance(runtime.workers, Quorum) and runtime.workers.rank == 1 and runtime.syncs == 4 and not failed:
+            failed.append(runtime)
+            raise SyncError("lost a peer")
+
+    monkeypatch.setattr(OuterLoop, "sync", sync_and_fail_once)
+    assert_like_fixed_workers(elastic_run(algorithm, **options), algorithm, **options)
+    assert failed
+
+
+def train_all_presets(port, worker, folder):
+    """Train one run for each preset, in threads; leave a file for each quorum size, and the result."""
+    torch.set_num_threads(1)
+
+    def run(name):
+        net, algorithm = Net(), replace(PRESETS[name], sync_every=4)
+        optimizer = torch.optim.Adam(net.parameters(), lr=0.02)
+        with local_steps(net, optimizer, algorithm, Elastic(f"127.0.0.1:{port}", grace=20 * busy(), run=name)) as loop:
+            for step in count():
+                net.zero_grad()
+                net(batch(worker, step)).backward()
+                optimizer.step()
+                time.sleep(0.02)
+                (folder / f"{name}.{worker}.size{len(loop.engine.membership.names)}").touch()
+                if loop.engine.stop or (loop.engine.runtimes[0].steps > 40 and (folder / "stop").exists()):
+                    break
+        anchors = [loop.engine.runtimes[0].state[p].get("anchor") for p in net.parameters()]
+        torch.save([net.state_dict(), anchors, float(net(batch(9, 0)).detach())], folder / f"{name}.{worker}.pt")
+
+    with ThreadPoolExecutor(len(AVERAGING)) as pool:
+        for result in [pool.submit(run, name) for name in AVERAGING]:
+            result.result()
+    os._exit(0)
+
+
+@pytest.mark.processes
+def test_every_averaging_preset_survives_a_killed_worker_and_admits_a_late_one(tmp_path):
+    def await_quorum(worker, size):
+        deadline = time.monotonic() + 120 * busy()
+        while missing := [name for name in AVERAGING if not (tmp_path / f"{name}.{worker}.size{size}").exists()]:
+            assert time.monotonic() < deadline, missing
+            time.sleep(0.05)
+
+    port = free_port()
+    processes = [start(serve, port), *(start(train_all_presets, port, worker, tmp_path) for worker in (0, 1))]
+    try:
+        await_quorum(1, size=2)
+        processes.append(start(train_all_presets, port, 2, tmp_path))
+        await_quorum(2, size=3)
+        processes[1].kill()
+        for file in tmp_path.glob("*.size2"):
+            file.unlink()
+        await_quorum(2, size=2)
+        (tmp_path / "stop").touch()
+        for process in processes[2:]:
+            process.join(120 * busy())
+            assert process.exitcode == 0
+    finally:
+        for process in processes:
+            process.kill()
+    for name in AVERAGING:
+        survivor, late = (torch.load(tmp_path / f"{name}.{worker}.pt") for worker in (1, 2))
+        torch.testing.assert_close(survivor, late, rtol=0, atol=0, msg=name)
+        assert survivor[2] < 0.8 * Net()(batch(9, 0)), name
+
+
+@pytest.mark.parametrize(
+    "algorithm", [*(name for name in PRESETS if name not in AVERAGING), LocalSGD(PostLocal(5))], ids=str
+)
+def test_other_algorithms_need_fixed_workers(algorithm):
+    net = Net()
+    optimizer = (torch.optim.Adam if algorithm == "apmsqueeze" else torch.optim.SGD)(net.parameters(), lr=0.1)
+    with (
+        pytest.raises(ValueError, match="needs a fixed set of workers"),
+        local_steps(net, optimizer, algorithm, Elastic("127.0.0.1:1")),
+    ):
+        pass
+
+
+def test_the_residual_of_a_chunk_is_sent_by_its_previous_owner_when_the_quorum_changes():
+    p = torch.nn.Parameter(torch.zeros(30))
+    runtime, bucket = PRESETS["lean"].bind(torch.optim.SGD([p], lr=0.1), Workers()), Bucket([p])
+
+    def residuals_as(rank, size):
+        runtime.workers = Workers.simulated(size)[rank]
+        return residuals(runtime, bucket, p, Chunks(runtime.workers, TopK(0.5), [30], p.dtype, torch.Generator()))
+
+    whole, chunk = residuals_as(rank=1, size=3)
+    whole.fill_(1.0), chunk.copy_(torch.arange(10.0))
+    whole, chunk = residuals_as(rank=0, size=2)
+    assert whole.tolist() == [1] * 10 + (1 + 2 * torch.arange(10.0)).tolist() + [1] * 10
+    assert chunk.tolist() == [0] * 15
