@@ -41,6 +41,7 @@ class Sweep(Callback):
 
     def __init__(self, swept: Sequence[str] = ()) -> None:
         self.swept = list(swept)
+        self._failed: Path | None = None  # set in a sweep; launchers pickle this object into their jobs
 
     def on_multirun_start(self, config: DictConfig, **kwargs: Any) -> None:
         """Set the sweeper's defaults and check the sweep before its first job starts.
@@ -64,8 +65,9 @@ class Sweep(Callback):
             sys.exit(str(error))
         folder = Path(hydra.sweep.dir).absolute()
         os.environ.setdefault("WANDB_RUN_GROUP", f"{folder.parent.name}_{folder.name}")
-        shutil.rmtree(folder / FAILED, ignore_errors=True)
-        atexit.register(print_failures, folder)  # Hydra skips on_multirun_end if a job has failed
+        self._failed = folder / FAILED
+        shutil.rmtree(self._failed, ignore_errors=True)
+        atexit.register(print_failures, self._failed)  # Hydra skips on_multirun_end if a job has failed
 
     def on_job_end(self, config: DictConfig, job_return: JobReturn, **kwargs: Any) -> None:
         """Write a failed job's error to its log and to the sweep's list."""
@@ -74,11 +76,11 @@ class Sweep(Callback):
         hydra, error = config.hydra, job_return._return_value  # the public property raises the error
         log = Path(hydra.runtime.output_dir, LOG)
         append(log, f"Failed: {error}")
-        if hydra.mode != RunMode.MULTIRUN:
+        if self._failed is None:
             return
         swept = [each for each in hydra.overrides.task if each.lstrip("+~").partition("=")[0] in self.swept]
         summary = (str(error).strip() or type(error).__name__).splitlines()[0]
-        path = Path(hydra.sweep.dir, FAILED, str(hydra.job.num))
+        path = self._failed / str(hydra.job.num)
         path.parent.mkdir(parents=True, exist_ok=True)
         with (
             suppress(FileExistsError),
@@ -150,8 +152,8 @@ def check_launcher(hydra: HydraConf) -> None:
 
 
 def print_failures(folder: Path) -> None:
-    """Print the failed jobs of the sweep in a folder, if there are any."""
-    failures = sorted((folder / FAILED).glob("*"), key=lambda path: (len(path.name), path.name))
+    """Print the entries of a sweep's folder of failed jobs, if there are any."""
+    failures = sorted(folder.glob("*"), key=lambda path: (len(path.name), path.name))
     if failures:
         entries = "".join(path.read_text(encoding="utf-8") for path in failures)
         print(f"\n{len(failures)} job{'s' if len(failures) > 1 else ''} failed:\n{entries}", end="", file=sys.stderr)

@@ -282,6 +282,8 @@ def repeatable(overrides: Iterable[str]) -> list[str]:
 
 def shorten_path(value: str) -> str:
     """Shorten an absolute path, which is machine-specific, to its last component; return other values unchanged."""
+    if value.startswith(("'/", "'~")) and value.endswith("'"):  # quoted for Hydra
+        return f"'{shorten_path(value[1:-1])}'"
     return f".../{Path(value).name}" if value.startswith(("/", "~")) else value
 
 

@@ -1,4 +1,4 @@
-"""Real runs on digits, short ones, many of them in the same two processes."""
+"""Helpers for short real runs on digits: in this process, in two shared processes, or from the command line."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ CONF = Path(__file__).parents[2] / "conf"
 
 
 def configuration(folder: Path, overrides: Sequence[str]) -> DictConfig:
-    """What ``python -m recipes.train`` makes a run in a folder of."""
+    """Return the resolved configuration of a run in a folder."""
     return resolved(configured(folder, overrides))
 
 
 def configured(folder: Path, overrides: Sequence[str]) -> DictConfig:
-    """What Hydra composes for a run in a folder."""
+    """Return the configuration that Hydra composes for a run in a folder."""
     with initialize_config_dir(str(CONF), version_base="1.3"):
         config = compose("train", [*overrides, override("hydra.run.dir", folder)], return_hydra_config=True)
     config.hydra.runtime.output_dir = str(folder)

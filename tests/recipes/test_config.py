@@ -1,4 +1,4 @@
-"""Settings of one's own that nothing would read are refused, before anything starts."""
+"""Unreadable custom config files and unused keys are rejected before training."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ MINE = "defaults: [digits/_base]\noptimizer: {lr: 0.25}\n"
 
 
 def composed(folder, text):
-    """What an experiment of one's own, with this text, becomes."""
+    """Compose a custom experiment with this text."""
     (folder / "experiment/digits").mkdir(parents=True)
     (folder / "experiment/digits/mine.yaml").write_text(text, encoding="utf-8")
     overrides = ["experiment=digits/mine", f"hydra.searchpath=[file://{folder}]"]
@@ -57,7 +57,7 @@ def test_an_experiment_whose_header_hydra_would_not_see_is_named(before, tmp_pat
 
 
 @pytest.mark.parametrize("text", [HEADER + MINE, (HEADER + MINE).replace("0.25", '"${rate}"') + "rate: 0.25\n"])
-def test_settings_that_are_read_are_let_through(text, tmp_path):
+def test_settings_that_are_read_are_accepted(text, tmp_path):
     config = composed(tmp_path, text)
     check_names(config)
     assert config.optimizer.lr == 0.25

@@ -1,4 +1,4 @@
-"""What the loggers write, and that they all write the same."""
+"""The CSV, W&B and TensorBoard loggers record the same values."""
 
 import csv
 import math

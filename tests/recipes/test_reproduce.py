@@ -1,4 +1,4 @@
-"""Which commands the tables come to, and that what has finished is left out."""
+"""The commands of the tables, and skipping or resuming their runs."""
 
 import csv
 import re
@@ -55,7 +55,7 @@ def test_a_sweep_is_one_run_for_each_choice(capsys):
     }
 
 
-def test_several_machines_need_a_place_to_meet(capsys):
+def test_torchrun_needs_a_rendezvous(capsys):
     (words,) = commands(capsys, "cifar10", "--rows", "slowmo_local", "--seeds", "3", "--launch", "torchrun",
                         "--rendezvous", "node0:29500", "data.root=/data")  # fmt: skip
     assert words[1:3] == ["-m", "torch.distributed.run"]
@@ -98,21 +98,21 @@ def reported(folder):
     return row, (folder / "digits/report/table.tex").read_text().partition("\n")[0]
 
 
-def test_a_table_that_is_broken_off_goes_on_and_takes_more_seeds(tmp_path, monkeypatch, here):
-    """Twice broken off, gone on with, and given a seed more: the report is that of one call."""
+def test_an_interrupted_table_resumes_and_takes_more_seeds(tmp_path, monkeypatch, here):
+    """After two interruptions and an added seed, the report equals the report of a single call."""
     table = ("digits", "--rows", "local_sgd", *SMALL, "trainer.max_epochs=3")
     start, reached = Progress.on_validation_start, []
 
-    def broken_off(self, trainer, module):
+    def interrupt(self, trainer, module):
         reached.append(trainer.current_epoch)
         if trainer.current_epoch == len(broken) + 1:
             broken.append(trainer.current_epoch)
-            raise RuntimeError("broken off")
+            raise RuntimeError("interrupted")
         start(self, trainer, module)
 
     broken = []
     with monkeypatch.context() as while_broken:
-        while_broken.setattr(Progress, "on_validation_start", broken_off)
+        while_broken.setattr(Progress, "on_validation_start", interrupt)
         for _ in range(2):
             with pytest.raises(SystemExit, match=r"Failed: digits_local_sgd_seed_1\. See train\.log"):
                 main([*table, "--seeds", "1", "--folder", str(tmp_path / "pieces")])
@@ -135,8 +135,8 @@ def test_a_table_that_is_broken_off_goes_on_and_takes_more_seeds(tmp_path, monke
 
 
 @pytest.mark.parametrize("version", ["0.3", "0.4"])
-def test_tables_of_earlier_versions_go_on(version, tmp_path, here, capsys):
-    """Their first run has finished, and their second was broken off in its second epoch."""
+def test_tables_of_older_versions_resume(version, tmp_path, here, capsys):
+    """Their first run has finished, and their second was interrupted in its second epoch."""
     with tarfile.open(Path(__file__).with_name(f"table_of_{version}.tar.xz")) as archive:
         archive.extractall(tmp_path, filter="data")
     before = (tmp_path / "digits/digits_slowmo/seed_1/result.json").read_text()
@@ -153,7 +153,7 @@ def test_tables_of_earlier_versions_go_on(version, tmp_path, here, capsys):
     assert (second.steps, second.epochs) == (88, 2)
 
 
-def test_a_row_goes_on_as_an_older_version_began_it(tmp_path, capsys, monkeypatch):
+def test_a_row_keeps_the_settings_of_the_version_that_started_it(tmp_path, capsys, monkeypatch):
     """0.4 did not know that the last norm of a residual block can begin at 0, and its ``lean`` had other settings."""
     monkeypatch.setattr("lightning_slowmo.__version__", "0.5.0")
     with tarfile.open(Path(__file__).with_name("table_of_0.4.tar.xz")) as archive:
@@ -167,7 +167,7 @@ def test_a_row_goes_on_as_an_older_version_began_it(tmp_path, capsys, monkeypatc
     (words,) = commands(capsys, *table, "--seeds", "1,2", "--folder", str(tmp_path))
     lean = {"outer_lr=1.4", "outer_momentum=0.5", "overlap=1", "fragments=1", "as_far=False", "sgd_share=1.0"}
     assert {f"strategy.algorithm.{each}" for each in lean} | {"seed=2"} <= set(words)
-    monkeypatch.setattr("lightning_slowmo.__version__", "0.4.0")  # then somebody has edited a file
+    monkeypatch.setattr("lightning_slowmo.__version__", "0.4.0")  # the same version, so a config file was edited
     with pytest.raises(SystemExit, match=r"seed_1 has a run with .*outer_lr=1\.4"):
         main([*table, "--seeds", "1", "--folder", str(tmp_path), "--dry-run"])
 
@@ -185,7 +185,7 @@ def test_a_row_goes_on_as_an_older_version_began_it(tmp_path, capsys, monkeypatc
         ),
     ],
 )
-def test_a_papers_figure_stands_beside_the_papers_settings_alone(overrides, workers, expected):
+def test_deviations_from_the_papers_settings_are_listed(overrides, workers, expected):
     settings = dict(jobs.settings_of(["experiment=cifar10/sgp", *overrides]))
     found = departures("cifar10/sgp", settings, workers)
     assert len(found) == len(expected)

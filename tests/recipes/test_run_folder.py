@@ -18,7 +18,7 @@ from recipes.callbacks import Progress
 from recipes.logs import logged
 from recipes.overrides import override, quote_paths
 from recipes.record import Record
-from recipes.report.runs import find, read_history
+from recipes.report.runs import find, read_history, repeatable
 from tests.harness import run_trainers
 from tests.recipes.small_runs import composed, train, train_here
 
@@ -130,6 +130,7 @@ def test_hydra_reads_any_path_back_unchanged(path):
 def test_only_paths_that_hydra_cannot_parse_are_quoted_on_the_command_line():
     kept = ["data.root=a,b", "data.root='x (1)'", "hydra.run.dir=runs/${seed}", "optimizer.lr=(", "--multirun"]
     assert quote_paths([*kept, "data.root=Läufe (2)"]) == [*kept, "data.root='Läufe (2)'"]
+    assert repeatable(quote_paths(["data.root=/home/Läufe"])) == ["data.root='.../Läufe'"]
 
 
 def test_a_run_resumes_in_a_folder_with_special_characters(tmp_path):

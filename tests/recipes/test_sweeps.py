@@ -91,6 +91,18 @@ def test_a_diverging_trial_fails_and_the_study_continues(steps_between_syncs, er
     assert result["best_params"] == {"optimizer.lr": 0.1}
 
 
+@pytest.mark.faults
+def test_a_stored_study_is_continued(sweep_here, tmp_path):
+    import optuna
+
+    storage = f"sqlite:///{tmp_path}/study.db"
+    study = (f"hydra.sweeper.storage={storage}", "hydra.sweeper.study_name=lr", "hydra.sweeper.n_trials=1")
+    for _ in range(2):
+        code, output = sweep_here(*OPTUNA, *study, "metric=val/accuracy", "optimizer.lr=interval(0.01,0.5)")
+        assert code == 0, output
+    assert [trial.state.name for trial in optuna.load_study("lr", storage).trials] == ["COMPLETE"] * 2
+
+
 @pytest.mark.parametrize(
     ("overrides", "message"),
     [
@@ -131,7 +143,7 @@ def test_the_direction_of_nevergrad_and_ax_is_checked(sweeper, fix):
 
 @pytest.mark.faults
 def test_a_restarted_sweep_skips_finished_jobs_and_lists_only_its_own_failures(sweep_here, tmp_path):
-    code, output = sweep_here("optimizer.lr=0.1,1e30", "strategy.algorithm.sync_every=2")
+    code, output = sweep_here("optimizer.lr=0.1,1e30", "strategy.algorithm.sync_every=2", "hydra.job.chdir=true")
     assert code == 1
     assert "1 job failed:\n#1 optimizer.lr=1e+30\n" in output
     finished = (tmp_path / "runs/a/0/result.json").read_text()

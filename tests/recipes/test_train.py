@@ -1,4 +1,4 @@
-"""The entry point: sweeps, errors before anything starts, and what is left of a run."""
+"""The entry point: sweeps, errors before anything starts, and a run's output files."""
 
 from __future__ import annotations
 
@@ -109,18 +109,18 @@ def test_typos_are_refused_by_hydra(override):
         (["strategy.algorithm.slow_momentum=true"], r"slow_momentum must be float or Ramp or null, got True"),
     ],
 )
-def test_what_does_not_fit_is_refused_before_anything_starts(overrides, message, tmp_path):
+def test_unknown_keys_and_wrong_types_are_rejected_before_training(overrides, message, tmp_path):
     config = configuration(tmp_path, overrides)
     with pytest.raises(ValueError, match=message):
         configuration_check.check(config)
 
 
-def test_values_that_fit_are_let_through(tmp_path):
+def test_valid_values_are_accepted(tmp_path):
     overrides = ["optimizer.lr=1", "trainer.max_epochs=null", "trainer.devices=[0,1]", "strategy.algorithm.base=null"]
     configuration_check.check(configuration(tmp_path, [*overrides, "ckpt_path=here.ckpt"]))
 
 
-def test_several_machines_need_a_launcher_from_outside(tmp_path):
+def test_multi_node_training_needs_torchrun_or_srun(tmp_path):
     config = configuration(tmp_path, ["trainer=multi_node"])
     with pytest.raises(ValueError, match=r"num_nodes=2.*torchrun --nnodes 2 --nproc-per-node 8"):
         train.processes_of(config.trainer)
@@ -187,7 +187,7 @@ def test_a_sweep_trains_with_what_it_sweeps_over(sweep):
 
 @pytest.mark.faults
 @pytest.mark.processes
-def test_progress_is_logged_beside_what_was_validated(sweep):
+def test_progress_is_logged_with_the_validation_metrics(sweep):
     import csv
 
     with (sweep / "0" / "csv" / "metrics.csv").open() as file:
@@ -217,7 +217,7 @@ def test_processes_of_torchrun_are_the_workers_and_the_first_returns_the_metric(
 
 @pytest.mark.processes
 @pytest.mark.parametrize("strategy", ["slowmo", "ddp"])
-def test_a_resumed_run_goes_on_and_so_does_what_it_measures(strategy, tmp_path):
+def test_a_resumed_run_continues_its_steps_time_and_byte_counts(strategy, tmp_path):
     once = [f"strategy={strategy}", "trainer.limit_train_batches=4", "callbacks=checkpoint"]
     once += ["strategy.algorithm.sync_every=2"] if strategy == "slowmo" else []
     first, resumed, whole = (tmp_path / name for name in ("first", "resumed", "whole"))
@@ -275,7 +275,7 @@ def test_versions_name_the_commit():
     assert found["code"] is None or len(found["code"].partition(" with edits ")[0]) == 40
 
 
-def test_edited_code_is_told_from_what_was_committed(tmp_path):
+def test_uncommitted_changes_alter_the_recorded_commit(tmp_path):
     def git(*arguments):
         who = ["-c", "user.name=a", "-c", "user.email=a@example.org"]
         subprocess.run(["git", *who, *arguments], cwd=tmp_path, check=True, capture_output=True)
