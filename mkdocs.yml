@@ -65,17 +65,17 @@ nav:
       - Come from DDP: how-to/from-ddp.md
       - Run on a cluster: how-to/cluster.md
       - Compare before you train: how-to/compare.md
-      - Choose when to sync: how-to/when-to-sync.md
+      - Sync intervals and overlap: how-to/when-to-sync.md
       - Use another loop: how-to/other-loops.md
       - Let workers come and go: how-to/elastic.md
-      - Train large models: how-to/sharding.md
+      - FSDP and tensor parallelism: how-to/sharding.md
       - Close the ports: security.md
       - Run the recipes: recipes/README.md
       - Fix trouble: troubleshooting.md
   - Algorithms:
       - Overview: algorithms/index.md
       - Local steps and outer steps: algorithms/local-steps.md
-      - Compressed messages: algorithms/compressed.md
+      - Compression and error feedback: algorithms/compressed.md
       - Gossip: algorithms/gossip.md
   - Results:
       - What was measured: results.md
