@@ -1,10 +1,9 @@
-"""What a sync costs as workers that come and go grow in number, all on this machine, with a small model.
+"""Measure how the cost of an elastic sync scales with the number of workers, on one machine with a small model.
 
     python -m benchmarks.elastic_sync --workers 4,8,16,32,60
 
-Each worker is a process that trains, and 60 of them need 6 GB of memory. As they mostly wait for a processor, times are
-those in which a worker, or the rendezvous, has had one. Messages and bytes are those that the rendezvous gets and sends
-for a sync, and its memory is the most that it ever had.
+Each worker is a training process; 60 of them need 6 GB of memory. They share few cores, so the times are CPU times.
+Messages and bytes are the rendezvous server's traffic per sync in both directions; memory is the server's peak.
 """
 
 from __future__ import annotations
@@ -22,11 +21,11 @@ import numpy as np
 from benchmarks.processes import free_port, run_trainers
 
 WARMUP = 3
-"""Syncs that do not count: in the first ones, workers connect to one another."""
+"""Number of initial syncs that are not measured, because the workers are still connecting to each other."""
 
 
 class Counted:
-    """A socket that counts the lines and bytes that go through it."""
+    """A socket wrapper that counts the lines and bytes sent and received."""
 
     def __init__(self, inner: Any) -> None:
         self.inner, self.lines, self.bytes = inner, 0, 0
@@ -47,17 +46,17 @@ class Counted:
 
 
 def worked(process: int) -> float:
-    """Return the seconds for which a process of one thread has had a processor."""
+    """Return the CPU time of a single-threaded process, in seconds."""
     return int(Path(f"/proc/{process}/schedstat").read_text().split()[0]) / 1e9
 
 
 def peak(process: int) -> int:
-    """Return the most bytes that a process has had in memory."""
+    """Return the peak resident memory of a process, in bytes."""
     return 1024 * int(Path(f"/proc/{process}/status").read_text().partition("VmHWM:")[2].split()[0])
 
 
 def train(rank: int, port: int, server: int, workers: int, syncs: int) -> Any:
-    """Train as one of some workers; return seconds of this one and of the rendezvous, and its messages and bytes."""
+    """Run one worker; return its CPU seconds, the server's CPU seconds, and the messages and bytes between them."""
     import torch
 
     from lightning_slowmo import Elastic, SlowMo, local_steps
@@ -85,7 +84,7 @@ def train(rank: int, port: int, server: int, workers: int, syncs: int) -> Any:
 
 
 def measure(workers: int, syncs: int) -> tuple[float, ...]:
-    """Return seconds of a worker and of the rendezvous, messages and bytes of a sync, and the rendezvous's memory."""
+    """Return per sync the CPU seconds of a worker and of the server, messages and bytes; and the server's memory."""
     port, alone = free_port(), {"WORLD_SIZE": "1"}
     command = [str(Path(sys.executable).with_name("slowmo-rendezvous")), str(port), "--bind", "127.0.0.1"]
     server = subprocess.Popen(command, stdout=subprocess.DEVNULL)
@@ -101,10 +100,10 @@ def measure(workers: int, syncs: int) -> tuple[float, ...]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--workers", default="4,8,16,32,60", help="numbers of them")
-    parser.add_argument("--syncs", type=int, default=10, help="over which the mean is taken")
+    parser.add_argument("--workers", default="4,8,16,32,60", help="comma-separated worker counts to measure")
+    parser.add_argument("--syncs", type=int, default=10, help="number of syncs to average over")
     given = parser.parse_args()
-    print("workers  ms of a worker  ms of the rendezvous  messages      kB  memory, MB")
+    print("workers  worker CPU, ms    rendezvous CPU, ms  messages      kB  memory, MB")
     for workers in map(int, given.workers.split(",")):
         own, rendezvous, messages, traffic, memory = measure(workers, given.syncs)
         figures = f"{1e3 * own:16.1f}{1e3 * rendezvous:22.1f}{messages:10.0f}{traffic / 1e3:8.1f}{memory / 1e6:12.1f}"

@@ -1,4 +1,4 @@
-"""What plain DDP offers against slow links, for simulated workers: PyTorch's communication hooks as algorithms."""
+"""DDP's communication hooks, reimplemented as algorithms so that they can be baselines on simulated workers."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ from lightning_slowmo.communication.buckets import trainable
 
 
 def mean_of(workers: Workers, tensors: Sequence[Tensor]) -> list[Tensor]:
-    """The means of some tensors, in one message."""
+    """Collective: average tensors over the workers in one all-reduce."""
     mean = workers.mean(torch.cat([t.flatten() for t in tensors]))()
     return [piece.view_as(t) for piece, t in zip(mean.split([t.numel() for t in tensors]), tensors, strict=True)]
 
 
 @dataclass(frozen=True)
 class BFloat16(Algorithm):
-    """Gradients travel in bfloat16, as with ``bf16_compress_hook``."""
+    """All-reduce gradients in bfloat16, like ``bf16_compress_hook``."""
 
     def bind(self, optimizer: Optimizer, workers: Workers) -> AveragedGradients:
-        """Make what runs on one optimizer."""
+        """Create the runtime for one optimizer."""
         return Rounded(optimizer, workers)
 
 
 class Rounded(AveragedGradients):
-    """:class:`BFloat16` at work."""
+    """Runtime of :class:`BFloat16`."""
 
     def after_backward(self) -> None:
         """Average the rounded gradients."""
@@ -40,23 +40,23 @@ class Rounded(AveragedGradients):
 
 @dataclass(frozen=True)
 class PowerSGD(Algorithm):
-    """Gradients of low rank, https://arxiv.org/abs/1905.13727, as with ``powerSGD_hook``.
+    """All-reduce low-rank approximations of the gradients, like ``powerSGD_hook``; https://arxiv.org/abs/1905.13727.
 
     Args:
-        rank: of what is sent for a matrix; a convolution's weight is a matrix of its output channels.
-        start: steps whose gradients are sent whole.
+        rank: rank of the approximation. A convolution's weight is a matrix with one row per output channel.
+        start: number of initial steps with uncompressed gradients.
     """
 
     rank: int = 1
     start: int = 2
 
     def bind(self, optimizer: Optimizer, workers: Workers) -> AveragedGradients:
-        """Make what runs on one optimizer."""
+        """Create the runtime for one optimizer."""
         return LowRank(optimizer, workers, self)
 
 
 class LowRank(AveragedGradients):
-    """:class:`PowerSGD` at work. Q begins with what it was in the last step, and E is what has not been sent."""
+    """Runtime of :class:`PowerSGD`. Q is warm-started from the previous step; E is the error-feedback residual."""
 
     def __init__(self, optimizer: Optimizer, workers: Workers, config: PowerSGD) -> None:
         super().__init__(optimizer, workers)
@@ -69,7 +69,7 @@ class LowRank(AveragedGradients):
             return
         trains = [p for group in trainable(self.optimizer) for p in group if p.grad is not None]
         low = [p for p in trains if p.dim() > 1 and 2 * self.config.rank * sum(p.flatten(1).shape) < p.numel()]
-        whole = [p.grad for p in trains if p not in set(low)]  # where little would be saved
+        whole = [p.grad for p in trains if p not in set(low)]  # compression would save too little
         M = [p.grad.flatten(1) + self.state[p].get("E", 0) for p in low]
         Q = [self.state[p].get("Q", self._draw(m)) for p, m in zip(low, M, strict=True)]
         P = [torch.linalg.qr(mean)[0] for mean in mean_of(self.workers, [m @ q for m, q in zip(M, Q, strict=True)])]

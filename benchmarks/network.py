@@ -1,11 +1,11 @@
-"""Hosts on this machine, each with a network of its own behind a link of a given rate.
+"""Emulated hosts on one machine, connected by rate-limited links.
 
-A host is a network namespace with one interface, ``eth0``. A cable leads from it to a switch, a bridge in one more
-namespace; the machine's own network is not touched, and when the namespaces go, everything goes with them. A token
-bucket (``tc tbf``) on either end of every cable holds both directions at the rate.
+A host is a network namespace with one interface, ``eth0``. A veth pair connects it to a bridge in a further namespace.
+The machine's own network is not touched, and deleting the namespaces removes everything. A token bucket (``tc tbf``)
+at each end of a link limits both directions to the rate.
 
-Needs Linux, root, and iproute2. Processes join a host with :func:`enter`; whatever they connect to by its address then
-goes through the cables::
+Needs Linux, root, and iproute2. A process joins a host with :func:`enter`; its traffic to other hosts then crosses the
+rate-limited links::
 
     with Network(hosts=4, rate=100e6) as network:
         network.address(0)          # 10.77.0.1
@@ -23,34 +23,34 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 PREFIX = "slowlinks"
-"""How the names of all namespaces begin: ``slowlinks-<process>-<host>``."""
+"""Prefix of the namespace names: ``slowlinks-<process>-<host>``."""
 
 NAMESPACES = Path("/run/netns")
 
 MTU = 9000
-"""Large packets, so that their headers take less than a percent of the rate, and the machine handles fewer."""
+"""Jumbo frames: headers take under 1 % of the rate, and the kernel handles fewer packets."""
 
 QUEUE_SECONDS = 0.2
-"""How much traffic may wait at a link before packets are dropped."""
+"""Queue length of a link, in seconds of traffic; further packets are dropped."""
 
 CLONE_NEWNET = 0x40000000
 
 
 class Unavailable(RuntimeError):
-    """This machine cannot make such networks; says what is missing."""
+    """This machine cannot emulate a network; the message names what is missing."""
 
 
 @dataclass(frozen=True)
 class Link:
     """A token bucket.
 
-    Small bursts matter: tokens that gather while a link is idle let a short message through at once, which no cable
-    does. A millisecond's worth is the compromise with the work of handling many small packets, and no packet may be
-    larger than the bucket. Large buckets let the kernel handle large packets, as network cards that cut them do.
+    The burst must be small: tokens that accumulate on an idle link let a short message through instantly, unlike a real
+    link. But no packet may exceed the bucket, and small packets cost more CPU time than large ones with segmentation
+    offload. One millisecond of traffic is the compromise.
 
     Args:
-        rate: bits per second.
-        burst_seconds: traffic that fits into the bucket.
+        rate: bandwidth in bits per second.
+        burst_seconds: size of the bucket, in seconds of traffic.
     """
 
     rate: float
@@ -63,26 +63,26 @@ class Link:
 
     @property
     def largest(self) -> int:
-        """Bytes that the sender's network stack may hand over at once, to be cut into packets later."""
+        """Largest segment that the sender's network stack may pass to the link (``gso_max_size``), in bytes."""
         return min(65536, max(MTU, self.burst // 2))
 
     @property
     def limit(self) -> int:
-        """Bytes that may wait."""
+        """Queue length in bytes."""
         return max(256 * 1024, int(self.rate / 8 * QUEUE_SECONDS))
 
     def arguments(self) -> list[str]:
-        """For ``tc qdisc``."""
+        """Return the arguments for ``tc qdisc``."""
         return ["tbf", "rate", f"{self.rate:.0f}bit", "burst", str(self.burst), "limit", str(self.limit)]
 
 
 def build_commands(tag: str, hosts: int, link: Link) -> list[list[str]]:
-    """The commands that make a network.
+    """Return the commands that create a network.
 
     Args:
-        tag: begins the namespaces' names.
-        hosts: how many.
-        link: of each.
+        tag: prefix of the namespace names.
+        hosts: number of hosts.
+        link: rate limit of each host's link.
     """
     switch = f"{tag}-switch"
     lines = [
@@ -107,52 +107,52 @@ def build_commands(tag: str, hosts: int, link: Link) -> list[list[str]]:
 
 
 def cleanup_commands(names: list[str]) -> list[list[str]]:
-    """The commands that remove namespaces, and with them all that is in them."""
+    """Return the commands that delete namespaces, including their interfaces."""
     return [["ip", "netns", "delete", name] for name in names]
 
 
 def address(host: int) -> str:
-    """The IPv4 address of a host."""
+    """Return the IPv4 address of a host."""
     return f"10.77.{(host + 1) // 256}.{(host + 1) % 256}"
 
 
 def stale(names: list[str], alive: set[int]) -> list[str]:
-    """Which namespaces an earlier run has left behind: ours, of a process that is no more.
+    """Return the namespaces that this module created for processes that no longer exist.
 
     Args:
-        names: of all namespaces.
-        alive: processes that exist.
+        names: names of all namespaces.
+        alive: ids of the running processes.
     """
     owners = {name: re.fullmatch(rf"{PREFIX}-(\d+)-(\d+|switch)", name) for name in names}
     return [name for name, owner in owners.items() if owner and int(owner[1]) not in alive]
 
 
 def check() -> None:
-    """Make sure that networks can be made here, by making a small one.
+    """Check that this machine can emulate networks, by creating a small one.
 
     Raises:
-        Unavailable: if not; says what is missing.
+        Unavailable: if it cannot; the message names what is missing.
     """
     missing = [tool for tool in ("ip", "tc") if shutil.which(tool) is None]
     if missing:
         raise Unavailable(f"{' and '.join(missing)} cannot be found: install iproute2.")
     if os.geteuid() != 0:
-        raise Unavailable("Network namespaces need root: run this with sudo, or in a container that may make them.")
+        raise Unavailable("Network namespaces need root: run this with sudo, or in a container allowed to create them.")
     with Network(hosts=1, rate=1e6):
         pass
 
 
 @dataclass
 class Network:
-    """A network, from ``with`` to the end of the block, whatever happens inside. Leftovers of crashed runs go too.
+    """A context manager that creates a network and always deletes it. It also deletes leftovers of crashed runs.
 
     Args:
-        hosts: how many.
-        rate: of each link and direction, in bits per second.
-        burst_seconds: size of their token buckets, see :class:`Link`.
+        hosts: number of hosts.
+        rate: bandwidth of each link and direction, in bits per second.
+        burst_seconds: size of the token buckets, see :class:`Link`.
 
     Raises:
-        Unavailable: if a command fails, with what it said.
+        Unavailable: if a command fails; the message includes its error output.
     """
 
     hosts: int
@@ -181,7 +181,7 @@ class Network:
         self._remove()
 
     def name(self, host: int) -> str:
-        """The namespace of a host."""
+        """Return the name of a host's namespace."""
         return f"{self.tag}-{host}"
 
     def address(self, host: int) -> str:
@@ -191,7 +191,7 @@ class Network:
     def _remove(self) -> None:
         names = [*(self.name(host) for host in range(self.hosts)), f"{self.tag}-switch"]
         for command in cleanup_commands([name for name in names if (NAMESPACES / name).exists()]):
-            with suppress(Unavailable):  # the others must go too
+            with suppress(Unavailable):  # still delete the remaining namespaces
                 _run(command)
 
 
@@ -199,30 +199,30 @@ def _run(command: list[str]) -> None:
     done = subprocess.run(command, capture_output=True, text=True)
     if done.returncode:
         reason = done.stderr.strip() or f"exit code {done.returncode}"
-        hint = " Is the kernel module there (sch_tbf, veth, bridge)?" if "not supported" in reason.lower() else ""
+        hint = " Are sch_tbf, veth and bridge in the kernel?" if "not supported" in reason.lower() else ""
         if "Specified qdisc" in reason or "Unknown device type" in reason:
             hint = " The kernel lacks that module (sch_tbf, veth or bridge)."
         raise Unavailable(f"`{' '.join(command)}` failed: {reason}{hint}")
 
 
 def enter(name: str) -> None:
-    """Move this process, which must have one thread as yet, into a host's network.
+    """Move this process into a host's network namespace. Call this before starting any thread.
 
     Args:
-        name: of the namespace, :meth:`Network.name`.
+        name: name of the namespace, from :meth:`Network.name`.
     """
     libc = ctypes.CDLL(None, use_errno=True)
     with open(NAMESPACES / name) as namespace:
-        if libc.setns(namespace.fileno(), CLONE_NEWNET):  # os.setns is there from Python 3.12 on
+        if libc.setns(namespace.fileno(), CLONE_NEWNET):  # os.setns needs Python 3.12
             error = ctypes.get_errno()
             raise OSError(error, f"cannot enter {name}: {os.strerror(error)}")
 
 
 def interface_bytes(text: str | None = None) -> tuple[int, int]:
-    """Bytes that ``eth0`` of this process's network has sent and received, all protocols' headers included.
+    """Return the bytes sent and received by ``eth0`` in this process's namespace, including protocol headers.
 
     Args:
-        text: what ``/proc/net/dev`` says, if not this process's own.
+        text: contents of ``/proc/net/dev``; None reads this process's file.
     """
     text = Path("/proc/self/net/dev").read_text() if text is None else text
     columns = next(line.split(":")[1].split() for line in text.splitlines() if line.strip().startswith("eth0:"))

@@ -1,9 +1,9 @@
-"""Runs functions on real worker processes that talk over gloo, and never waits for ever: for benchmarks and tests.
+"""Run a function on several gloo worker processes with a timeout, for benchmarks and tests.
 
 ``run(4, check, argument)`` calls ``check(rank, argument)`` in four fresh processes with ``torch.distributed``
-initialised, and returns their results by rank. The processes are forked from a server that has torch loaded already,
-so starting them takes a fraction of a second. A process that is still alive after the limit is an error, and every
-rank's stack is printed. Time in which processes only wait for a processor does not count: a busy machine is no hang.
+initialised, and returns their results by rank. The processes are forked from a server that has already imported torch,
+so they start in a fraction of a second. A timeout raises an error with every rank's stack. Time spent waiting for a CPU
+does not count towards the timeout, so a busy machine is not mistaken for a deadlock.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from secrets import randbelow
 from typing import Any
 
 LIMIT = 100.0
-"""Seconds after which the processes of one call must have ended."""
+"""Default timeout of one call, in seconds."""
 
 _context = multiprocessing.get_context("forkserver")
 
 
 def preload(module: str) -> None:
-    """Let workers begin with another module loaded than ``benchmarks.preload``; to be said before the first ones."""
+    """Make the fork server import ``module`` instead of ``benchmarks.preload``. Call this before any worker starts."""
     _context.set_forkserver_preload([module])
 
 
@@ -40,11 +40,11 @@ preload("benchmarks.preload")
 
 
 class WorkerFailed(AssertionError):
-    """Some worker raised, died or did not end; the message has what every rank had to say."""
+    """A worker raised an exception, died or timed out; the message has the error of each failed rank."""
 
 
 def waited(thread: str | Path = "/proc/thread-self") -> float:
-    """Seconds for which a thread was ready to run and others had the processor; 0 where the system does not tell."""
+    """Return the seconds that a thread has spent waiting for a CPU; 0 if the system does not report it."""
     try:
         return int(Path(thread, "schedstat").read_text().split()[1]) / 1e9
     except OSError:  # not Linux, or the thread has ended
@@ -52,28 +52,28 @@ def waited(thread: str | Path = "/proc/thread-self") -> float:
 
 
 class Patience:
-    """A clock that stands still while processes are ready to run and others have the processor.
+    """A timeout that excludes the time that processes spend waiting for a CPU.
 
     Args:
-        seconds: that they may take.
-        processes: their ids; their threads and children count, too.
+        seconds: length of the timeout.
+        processes: process ids; their threads and children are included.
     """
 
     def __init__(self, seconds: float, processes: Sequence[int]) -> None:
         self.processes = processes
-        self._waited: dict[str, float] = {}  # by thread, also of those that have ended
+        self._waited: dict[str, float] = {}  # by thread, including finished threads
         self._end = 0.0
         self._end = seconds - self.left()
 
     def wait(self, ready: Callable[[float], Any]) -> bool:
-        """Whether something comes in time; ``ready(seconds)`` waits so long at most, and is true if it is there."""
+        """Poll ``ready(seconds)``, which blocks for at most that long, until it is true; return False on timeout."""
         while not ready(max(0.0, min(1.0, left := self.left()))):
             if left <= 0:
                 return False
         return True
 
     def left(self) -> float:
-        """Seconds that are left."""
+        """Return the remaining seconds."""
         processes = [*self.processes]
         for process in processes:
             for thread in glob(f"/proc/{process}/task/*"):  # none if the process has just ended; Path.glob may raise
@@ -84,12 +84,12 @@ class Patience:
 
 
 def busy() -> float:
-    """A factor for timeouts in seconds: more than 1 where more than two processes want each processor."""
+    """Return a multiplier for timeouts, which exceeds 1 if the load is above two processes per CPU."""
     return max(1.0, os.getloadavg()[0] / (os.cpu_count() or 1) / 2)
 
 
 def free_port() -> int:
-    """A TCP port on loopback that nobody uses, another one each time; Linux takes those above for connections."""
+    """Return a free loopback TCP port below Linux's ephemeral range, a different one on each call."""
     while True:
         port = 20000 + randbelow(12000)
         with socket.socket() as probe, suppress(OSError):
@@ -110,9 +110,9 @@ def run(
     Args:
         size: number of processes.
         function: a module-level function.
-        arguments: picklable.
-        limit: seconds.
-        expect_failure: return the text of exceptions instead of raising.
+        arguments: picklable arguments for the function.
+        limit: timeout in seconds.
+        expect_failure: whether to return the text of exceptions instead of raising.
 
     Returns:
         The results by rank; with ``expect_failure``, ``"Type: message"`` for ranks that raised.
@@ -224,7 +224,7 @@ def _worker(
             outcome = (False, call(function, rank, size, arguments, folder))
         except BaseException as error:
             outcome = (True, f"{type(error).__name__}: {error}\n{traceback.format_exc()}")
-        sender.send_bytes(pickle.dumps(outcome))  # by value: tensors are not shared with a process that ends
+        sender.send_bytes(pickle.dumps(outcome))  # by value: shared-memory tensors would not outlive this process
         sender.close()
 
 
@@ -234,7 +234,7 @@ def _with_gloo(function: Callable, rank: int, size: int, arguments: tuple, folde
     store = dist.FileStore(f"{folder}/store", size)
     dist.init_process_group("gloo", store=store, rank=rank, world_size=size, timeout=timedelta(seconds=20 * busy()))
     try:
-        dist.barrier()  # a function that ends at once must not close connections that others are still making
+        dist.barrier()  # a function that ends at once must not close connections that others are still opening
         return function(rank, *arguments)
     finally:
         dist.destroy_process_group()

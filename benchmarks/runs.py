@@ -1,4 +1,4 @@
-"""Runs of :mod:`benchmarks.side_by_side`: trained once, kept in files, and a search of learning rates among them."""
+"""The training runs of :mod:`benchmarks.side_by_side`, cached on disk, and the learning-rate search."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ class Runs:
     """The runs of a task.
 
     Attributes:
-        task: its name.
-        table: what is trained.
-        data: path of the data.
-        out: folder of all runs.
-        tuning: seeds of the search.
-        command: that asks for them.
+        task: the name of the task.
+        table: the task's problem and strategies.
+        data: the path of the data.
+        out: the output folder of all runs.
+        tuning: the seeds of the learning-rate search.
+        command: the command line to record with each run.
     """
 
     task: str
@@ -41,11 +41,11 @@ class Runs:
 
     @cached_property
     def problem(self) -> Problem:
-        """Data and models."""
+        """The task's data and model."""
         return self.table.problem(self.data)
 
     def run(self, name: str, rate: float, seed: int, held_out: bool = False) -> Record:
-        """A run, trained unless there is one."""
+        """Return the record of a run; train it unless a result with the same settings is cached."""
         row, training, measure = self.table.rows[name], self.table.training, self.problem.measure
         algorithm = row.make(rate)
         settings = {
@@ -64,7 +64,7 @@ class Runs:
                 return record
         except FileNotFoundError:
             pass
-        if held_out and algorithm == AllReduce():  # the same but for rounding, in a third of the time
+        if held_out and algorithm == AllReduce():  # equivalent up to rounding, and three times faster
             training = replace(training, workers=1, batch=training.workers * training.batch)
         start = time.process_time()
         inner = inner_of(row.inner, self.problem)
@@ -98,12 +98,12 @@ class Runs:
         return record
 
     def score(self, name: str, rate: float) -> float:
-        """On the held-out examples, higher is better; minus infinity if a run diverged."""
+        """Return the validation score of a learning rate: higher is better, and minus infinity if a run diverged."""
         values = [self.run(name, rate, seed, True).value for seed in self.tuning]
         return self.problem.measure.merit(sum(values) / len(values))
 
     def search(self, name: str) -> dict[float, float]:
-        """Scores by rate: three rates, and on from the best while it is the last on its side."""
+        """Return scores by learning rate. Start with three rates, and extend the grid while the best is at its edge."""
         row = self.table.rows[name]
         centre = self.table.rates[row.inner] * row.accumulate**0.5
         scores = {rate: self.score(name, rate) for rate in (centre / 2, centre, 2 * centre)}
@@ -112,7 +112,7 @@ class Runs:
         return scores
 
     def rate(self, name: str) -> float:
-        """The best one: of the row, or of ``ddp`` if all have the same."""
+        """Return the best learning rate for a row, or ``ddp``'s if all rows share one."""
         scores = self.search("ddp" if self.table.one_rate else name)
         return max(scores, key=lambda rate: scores[rate])
 

@@ -1,4 +1,4 @@
-"""Models of real sizes on a machine without GPUs: parameters, messages and steps are real, and computing is a pause."""
+"""Full-size models without a GPU: parameters, messages and optimizer steps are real; forward and backward sleep."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ Shape = tuple[int, ...]
 
 
 def gpt(vocabulary: int, length: int, layers: int, width: int) -> list[Shape]:
-    """The shapes of a GPT's parameters: embeddings, blocks, and the last normalization."""
+    """Return the shapes of a GPT's parameters: embeddings, blocks, and the last normalization."""
     block = [(width,), (width,), (3 * width, width), (3 * width,), (width, width), (width,), (width,), (width,)]
     block += [(4 * width, width), (4 * width,), (width, 4 * width), (width,)]
     return [(vocabulary, width), (length, width), *block * layers, (width,), (width,)]
 
 
 MODELS = {"gpt2": gpt(50257, 1024, 12, 768), "gpt2_tenth": gpt(16000, 1024, 12, 240)}
-"""GPT-2 has 124 million parameters. A tenth of them over a tenth of the rate takes as long on the link, and leaves a
-machine on which all hosts share a few cores time for the rest."""
+"""GPT-2 has 124 million parameters. A tenth of the parameters at a tenth of the bandwidth has the same transfer time,
+and needs less CPU time when all hosts share a few cores."""
 
 
 class Pause(torch.autograd.Function):
-    """Takes a third of the time in the forward pass, and the rest in the backward pass."""
+    """Sleeps for a third of the time in the forward pass, and the rest in the backward pass."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, seconds: float) -> Tensor:
@@ -42,13 +42,13 @@ class Pause(torch.autograd.Function):
 
 
 class Paused(L.LightningModule):
-    """A model whose gradients are made up once, with SGD.
+    """A model with constant random gradients, trained with SGD.
 
     Args:
-        shapes: of its parameters.
-        seconds: of forward and backward pass together.
+        shapes: shapes of the parameters.
+        seconds: duration of the forward and backward pass together.
         lr: learning rate.
-        rank: of this worker, whose gradients are its own.
+        rank: this worker's rank, which seeds its gradients.
     """
 
     def __init__(self, shapes: list[Shape], seconds: float, lr: float, rank: int) -> None:
@@ -73,7 +73,7 @@ class Paused(L.LightningModule):
 
 
 class Nothing(IterableDataset):
-    """Batches for a model that looks at none, without end."""
+    """An infinite stream of dummy batches."""
 
     def __iter__(self) -> Iterator[int]:
         while True:

@@ -1,4 +1,4 @@
-"""The table of :mod:`benchmarks.side_by_side`: differences to ``ddp`` seed by seed, and what is worse than it."""
+"""The table of :mod:`benchmarks.side_by_side`: each strategy's result, and its paired difference from ``ddp``."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from recipes.report.intervals import difference, half_interval
 
 @dataclass(frozen=True)
 class Line:
-    """A row of a task, with all of its seeds."""
+    """One table row: the runs of a strategy on a task, by seed."""
 
     name: str
     records: Mapping[int, Record]
@@ -21,11 +21,11 @@ class Line:
 
     @property
     def values(self) -> dict[int, float]:
-        """By seed, rounded as they are printed: what looks the same is the same."""
+        """The metric by seed, rounded as printed, so that values that look equal compare equal."""
         return {seed: round(record.value, self.measure.digits) for seed, record in self.records.items()}
 
-    def beside(self, ddp: Line) -> tuple[str, int]:
-        """The difference seed by seed with its interval, in bold if that does not contain 0; and 1 if it is worse."""
+    def versus(self, ddp: Line) -> tuple[str, int]:
+        """Return the paired difference with its interval, in bold if significant; and 1 if significantly worse."""
         found = difference(self.values, ddp.values)
         if found is None or found.half is None:
             return "" if found is None else f"{found.mean:+.{self.measure.digits}f}", 0
@@ -35,8 +35,8 @@ class Line:
 
 
 def markdown(tasks: Mapping[str, Sequence[Line]]) -> str:
-    """One table of all tasks."""
-    lines = ["| task | | rate | test | beside `ddp` | MB sent | seeds |", "|---|---|---:|---:|---:|---:|---:|"]
+    """Return one Markdown table of all tasks."""
+    lines = ["| task | | rate | test | vs. `ddp` | MB sent | seeds |", "|---|---|---:|---:|---:|---:|---:|"]
     worse: dict[str, list[str]] = {}
     for task, rows in tasks.items():
         measure = rows[0].measure
@@ -47,11 +47,11 @@ def markdown(tasks: Mapping[str, Sequence[Line]]) -> str:
             half = half_interval(values)
             mean = f"{sum(values) / len(values):.{measure.digits}f}"
             mean += "" if half is None else f" ± {half:.{measure.digits}f}"
-            beside, behind = ("", 0) if row is ddp else row.beside(ddp)
+            versus, behind = ("", 0) if row is ddp else row.versus(ddp)
             if behind or not all(map(isfinite, values)):
                 worse.setdefault(row.name, []).append(task)
-            cells = [title, row.name, f"{first.settings['optimizer.lr']:g}", mean, beside, f"{first.mb_sent:.3g}"]
+            cells = [title, row.name, f"{first.settings['optimizer.lr']:g}", mean, versus, f"{first.mb_sent:.3g}"]
             lines.append(f"| {' | '.join(cells)} | {len(values)} |")
             title = ""
     found = [f"* {name} is worse than ddp in {len(where)}: {', '.join(where)}" for name, where in worse.items()]
-    return "\n".join([*lines, "", *(found or ["No row is worse than ddp, beyond the 95 % interval."])])
+    return "\n".join([*lines, "", *(found or ["No row is significantly worse than ddp (95 % interval)."])])

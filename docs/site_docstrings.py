@@ -1,4 +1,4 @@
-"""Docstrings as the site shows them: roles of Sphinx become code, and examples become blocks of Python."""
+"""Convert docstrings for the site: Sphinx roles become inline code, and examples become fenced Python blocks."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ EXAMPLE = re.compile(r"^( *)(Example|Use)s?::\n\n((?:\1    .*\n?|\n)+)", re.M)
 
 
 def shown(docstring: str) -> str:
-    """A docstring in Markdown."""
+    """Return a docstring as Markdown."""
 
     def example(match: re.Match[str]) -> str:
         indent, inner = match[1], match[1] + " " * 4
@@ -24,9 +24,9 @@ def shown(docstring: str) -> str:
 
 
 class Docstrings(griffe.Extension):
-    """Rewrites every docstring as it is read."""
+    """A Griffe extension that converts each docstring when it is loaded."""
 
     def on_instance(self, *, obj: Any, **_: Any) -> None:
-        """Rewrite one."""
+        """Convert the docstring of one object."""
         if obj.docstring is not None:
             obj.docstring.value = shown(obj.docstring.value)

@@ -1,11 +1,11 @@
-"""What MkDocs does for the site beyond its plugins.
+"""MkDocs hooks for the documentation site.
 
-* Pages outside of docs/ (recipes, changelog) become pages of the site, and so does each file of code that is linked to;
-  other files come along. Links are written as they work in the repository, and are bent here.
-* ``<!-- source: path.py name -->`` becomes the code of that function, without its docstring.
-* Formulas become MathML, which browsers draw by themselves, without a script.
-* The header names the version, and the repository that was cloned.
-* A page that would load something from another host fails the build, and so does a link that leads nowhere.
+* Pages outside docs/ (recipes, changelog) and linked Python files become site pages; other linked files are copied.
+  Links are written to work in the repository, and are rewritten here.
+* ``<!-- source: path.py name -->`` is replaced by the code of that function, without its docstring.
+* Formulas become MathML, which browsers render without JavaScript.
+* The header shows the version and the repository's origin.
+* The build fails on a broken link, or if a page loads a resource from another host.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from mkdocs.structure.files import File
 
 ROOT = Path(__file__).parents[1]
 START = "index.md"
-"""README's place on the site."""
+"""The README's path on the site."""
 PAGES = ["CHANGELOG.md", "CONTRIBUTING.md", "recipes/README.md", "recipes/results/README.md"]
 PAGES += [str(page.relative_to(ROOT)) for page in sorted(ROOT.glob("recipes/results/*/*.md"))]
 
@@ -35,7 +35,7 @@ SHOWN = {
     "SimulatedMixin": "SimulatedStrategy",
     "ShardedMixin": "SlowMoModelParallelStrategy",
 }
-"""What a user calls the classes that the reference takes docstrings from."""
+"""Public names of the mixins from which the reference takes its docstrings."""
 
 LINK = re.compile(r"(\]\()(?!https?:|mailto:|#)([^)#\s]+)((?:#[^)\s]*)?\))")
 SOURCE = re.compile(r"^( *)<!-- source: (\S+) (\S+) -->$", re.M)
@@ -46,14 +46,14 @@ LOADED = re.compile(r"<(?:script|link|img|iframe)\b[^>]*?(?:src|href)=[\"']?(?:h
 
 
 def in_repository(path: str) -> str:
-    """Where a file of the site lies in the repository."""
+    """Convert a site path to a repository path."""
     if path == START:
         return "README.md"
     return path if not (ROOT / "docs" / path).exists() else posixpath.join("docs", path)
 
 
 def site_path(path: str) -> str:
-    """Where a file of the repository lies on the site."""
+    """Convert a repository path to a site path."""
     if path == "README.md":
         return START
     if (ROOT / path).is_dir():
@@ -75,7 +75,7 @@ def on_config(config: Any) -> Any:
 
 
 def on_files(files: Any, config: Any) -> Any:
-    """Take in pages and linked files from outside of docs/."""
+    """Add the pages and linked files from outside docs/."""
     wanted, more = set(PAGES), ["README.md", *PAGES]
     for page in [*files.documentation_pages(), *(File.generated(config, p, abs_src_path=str(ROOT / p)) for p in more)]:
         folder = posixpath.dirname(in_repository(page.src_uri))
@@ -92,11 +92,11 @@ def on_files(files: Any, config: Any) -> Any:
 
 
 def on_page_markdown(markdown: str, page: Any, config: Any, files: Any) -> str:
-    """Bend links, and put code in; where it stands beside equations, the table of contents makes room for it."""
+    """Rewrite links and insert source code. Pages with code next to equations hide the table of contents for space."""
     if 'class="beside"' in markdown:
         page.meta.setdefault("hide", ["toc"])
     here = in_repository(page.file.src_uri)
-    if here.endswith(".py.md"):  # code, in which nothing is a link
+    if here.endswith(".py.md"):  # source code has no links
         return markdown
 
     def bend(match: re.Match[str]) -> str:
@@ -107,7 +107,7 @@ def on_page_markdown(markdown: str, page: Any, config: Any, files: Any) -> str:
 
 
 def code_of(path: str, name: str) -> str:
-    """A fenced block with a function's or method's code, ``name`` or ``Class.name``, without its docstring."""
+    """Return the code of ``name`` or ``Class.name`` as a fenced block, without its docstring."""
     source = (ROOT / path).read_text()
     body = ast.parse(source).body
     for part in name.split("."):
@@ -124,24 +124,24 @@ def code_of(path: str, name: str) -> str:
 
 
 def on_page_content(html: str, page: Any, config: Any, files: Any) -> str:
-    """Formulas to MathML, and signatures under the names that users write."""
+    """Convert formulas to MathML, and show public class names in signatures."""
 
     def formula(match: re.Match[str]) -> str:
         latex = (match[2] or match[3]).replace("&amp;", "&").replace("&lt;", "<").replace("&gt;", ">")
         made = convert(latex.strip(), display="inline" if match[2] else "block")
-        return made.replace("<mo>&#x02016;</mo>", '<mo stretchy="false">&#x02016;</mo>')  # both bars of a norm alike
+        return made.replace("<mo>&#x02016;</mo>", '<mo stretchy="false">&#x02016;</mo>')  # equal-sized norm bars
 
     html = SIGNED.sub(lambda match: match[1] + SHOWN.get(match[2], match[2]) + match[3], html)
     return FORMULA.sub(formula, html)
 
 
 def on_post_page(output: str, page: Any, config: Any) -> str:
-    """Take out what lets the theme's script ask the repository's host for its stars."""
+    """Remove the attribute that makes the theme's script fetch the repository's star count."""
     return output.replace(' data-md-component="source"', "")
 
 
 class Page(HTMLParser):
-    """A page of the site: what it links to or loads, and the places in it that links can name."""
+    """A parsed site page: the URLs that it links to or loads, and its anchors."""
 
     def __init__(self, file: Path) -> None:
         super().__init__()
@@ -149,7 +149,7 @@ class Page(HTMLParser):
         self.feed(file.read_text())
 
     def handle_starttag(self, tag: str, attributes: list[tuple[str, str | None]]) -> None:
-        """Collect them."""
+        """Collect the URLs and the anchor of a tag."""
         for name, value in attributes:
             if name in ("href", "src"):
                 self.links.add(value or "")
@@ -158,8 +158,8 @@ class Page(HTMLParser):
 
 
 def dead_links(site: Path) -> list[str]:
-    """Return the links of a built site to files and places in pages that are not there. Other hosts are not asked."""
-    files = [file for file in site.rglob("*.html") if file.name != "404.html"]  # whose links begin at a root
+    """Return the internal links of a built site whose file or anchor is missing. External links are not checked."""
+    files = [file for file in site.rglob("*.html") if file.name != "404.html"]  # its links are absolute
     pages = {file: Page(file) for file in files}
     dead = []
     for file, page in pages.items():
@@ -176,7 +176,7 @@ def dead_links(site: Path) -> list[str]:
 
 
 def on_post_build(config: Any) -> None:
-    """Nothing on the site needs another host, and all links lead somewhere.
+    """Check that the site is self-contained and has no broken links.
 
     Raises:
         PluginError: if a page loads something from another host, or has a dead link.
@@ -184,6 +184,6 @@ def on_post_build(config: Any) -> None:
     site = Path(config.site_dir).resolve()
     for page in site.rglob("*.html"):
         if loaded := [tag for tag in LOADED.findall(page.read_text()) if 'rel="canonical"' not in tag]:
-            raise PluginError(f"{page} needs another host: {loaded[0]}")
+            raise PluginError(f"{page} loads a resource from another host: {loaded[0]}")
     if dead := dead_links(site):
-        raise PluginError("Links that lead nowhere:\n" + "\n".join(dead))
+        raise PluginError("Broken links:\n" + "\n".join(dead))

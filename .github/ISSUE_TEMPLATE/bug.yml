@@ -1,5 +1,5 @@
-name: Something went wrong
-description: An error, a hang, a wrong number, a slow run
+name: Bug report
+description: An error, a deadlock, a wrong result or a slow run
 labels: [bug]
 body:
   - type: textarea
@@ -7,7 +7,7 @@ body:
     attributes:
       label: What did you run, and what did you see?
       description: >-
-        The shortest script that shows it, the command that starts it, and the whole output, of every rank if they differ.
+        A minimal script, its launch command, and the full output (of every rank, if they differ).
       render: text
     validations:
       required: true
@@ -20,7 +20,7 @@ body:
   - type: textarea
     id: strategy
     attributes:
-      label: The strategy
+      label: Strategy
       placeholder: L.Trainer(strategy=SlowMoStrategy(SlowMo(sync_every=24)), devices=4, num_nodes=2)
       render: python
     validations:
@@ -29,14 +29,14 @@ body:
     id: versions
     attributes:
       label: Versions
-      description: What `python -c "import lightning_slowmo as s, lightning as l, torch as t; print(s.__version__, l.__version__, t.__version__)"` prints, the Python version, and the GPUs if there are any.
+      description: The output of `python -c "import lightning_slowmo as s, lightning as l, torch as t; print(s.__version__, l.__version__, t.__version__)"`, your Python version, and your GPU model, if any.
       render: text
     validations:
       required: true
   - type: checkboxes
     id: looked
     attributes:
-      label: Before
+      label: Checklist
       options:
-        - label: I looked into docs/troubleshooting.md, which is sorted by what one sees.
+        - label: I searched docs/troubleshooting.md for the message or symptom.
         - label: It does not happen with `strategy="ddp"`, or I say so above.

@@ -1,15 +1,15 @@
-name: A wish
-description: An algorithm, an option, a page that is missing
+name: Feature request
+description: A missing algorithm, option or documentation page
 labels: [enhancement]
 body:
   - type: textarea
     id: wanted
     attributes:
-      label: What would you like to do, and what is in the way?
+      label: What would you like to do, and what prevents it?
     validations:
       required: true
   - type: textarea
     id: paper
     attributes:
       label: The paper, if it is an algorithm
-      description: Its listing, what is sent and when, and what an implementation can be checked against.
+      description: Its pseudocode, its communication pattern, and reference results or code to check an implementation against.

@@ -1,9 +1,9 @@
-# What a public host runs. Every step is a make target, so that it runs the same way on a desk.
+# Every check is a make target, so that it runs the same way locally.
 name: CI
 on:
   push: {branches: [main]}
   pull_request:
-  schedule: [{cron: "17 3 * * 1"}]  # new versions of torch and Lightning break things on quiet days too
+  schedule: [{cron: "17 3 * * 1"}]  # weekly, to catch breakage from new torch and Lightning releases
   workflow_dispatch:
 
 permissions: {contents: read}
@@ -37,7 +37,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with: {python-version: "${{ matrix.python }}"}
-      - name: Hold torch and Lightning where the matrix wants them
+      - name: Pin torch and Lightning to the matrix versions
         run: |
           touch "$RUNNER_TEMP/constraints.txt"
           if [ -n "$TORCH" ]; then echo "torch==$TORCH" >> "$RUNNER_TEMP/constraints.txt"; fi
@@ -49,7 +49,7 @@ jobs:
       - run: make test
 
   wheel:
-    name: Wheel and sdist, as a new user installs them
+    name: Wheel and sdist in a clean environment
     runs-on: ubuntu-latest
     timeout-minutes: 60
     steps:
@@ -59,7 +59,7 @@ jobs:
       - run: make wheel
 
   docs:
-    name: Site, blocks of code, examples
+    name: Site, code blocks and examples
     runs-on: ubuntu-latest
     timeout-minutes: 60
     steps:
@@ -73,7 +73,7 @@ jobs:
         with: {name: site, path: site}
 
   slow:
-    name: Drawn faults
+    name: Randomized fault injection
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-latest
     timeout-minutes: 120

@@ -1,4 +1,4 @@
-"""What a table of algorithms is about: examples, models for many workers at once, and how good one is."""
+"""Benchmark problems: data, a model that runs batched over all workers, and an evaluation metric."""
 
 from benchmarks.problems.embeddings import BagOfWords, NewToken, Recommender
 from benchmarks.problems.images import Images

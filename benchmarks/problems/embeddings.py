@@ -1,4 +1,4 @@
-"""Made-up data with a known truth for models that are embeddings, of whose rows most learn only now and then."""
+"""Synthetic problems with a known ground truth, for embedding models in which most rows are rarely updated."""
 
 from __future__ import annotations
 
@@ -14,33 +14,33 @@ from benchmarks.problems.problem import Measure, Split
 
 
 def zipf(count: int, shape: tuple[int, ...], generator: Generator) -> Tensor:
-    """Numbers below ``count``, of which the k-th is 1/k times as frequent as the first, as words are."""
+    """Sample integers below ``count`` from a Zipf distribution: the k-th has a frequency proportional to 1/k."""
     frequencies = 1 / torch.arange(1, count + 1)
     return torch.multinomial(frequencies, shape.numel(), True, generator=generator).view(shape)
 
 
 @dataclass(frozen=True)
 class MadeUp(OfModule):
-    """Examples that are drawn, as many as wanted: others to learn from, for the search and for the test.
+    """A synthetic problem with independently drawn training, validation and test samples.
 
     Attributes:
-        learned: examples to learn from.
+        learned: number of training samples.
     """
 
     learned: int = 60_000
 
     def data(self, held_out: bool) -> tuple[Split, Split]:
-        """Examples of the same truth."""
+        """Return noisy training samples and noise-free evaluation samples of the same ground truth."""
         return _drawn(self, self.learned, 1, 1.0), _drawn(self, 5000, 2 if held_out else 3, 0.0)
 
     def draw(self, count: int, truth: Generator, chance: Generator, noise: float) -> Split:
-        """Examples.
+        """Draw samples.
 
         Args:
-            count: how many.
-            truth: draws the same at each call.
-            chance: draws other examples at each call.
-            noise: 1 in what is learned, 0 in what rates.
+            count: number of samples.
+            truth: generator of the ground truth, seeded identically for every split.
+            chance: generator of the samples, seeded differently for each split.
+            noise: scale of the label noise: 1 for training, 0 for evaluation.
         """
         raise NotImplementedError
 
@@ -52,17 +52,17 @@ def _drawn(problem: MadeUp, count: int, seed: int, noise: float) -> Split:
 
 @dataclass(frozen=True)
 class BagOfWords(MadeUp):
-    """Up to twelve words and padding, whose worths add up to a rating from 0 to 3."""
+    """Classify up to twelve words by the sum of their hidden scores, as a rating from 0 to 3."""
 
     words: int = 1000
     measure: ClassVar[Measure] = Measure("test/cross_entropy", 3, lower=True)
 
     def module(self) -> nn.Module:
-        """Embeddings that are added up, and a linear layer."""
+        """Return summed embeddings followed by a linear layer."""
         return _Bag(self.words, 32)
 
     def draw(self, count: int, truth: Generator, chance: Generator, noise: float) -> Split:
-        """Words [N, 12], where 0 is padding, and ratings."""
+        """Draw word indices [N, 12], where 0 is padding, and ratings."""
         worth = torch.randn(self.words, generator=truth)
         words = 1 + zipf(self.words - 1, torch.Size((count, 12)), chance)
         words[torch.rand(words.shape, generator=chance) < 0.5] = 0
@@ -75,13 +75,13 @@ class _Bag(nn.Module):
         self.words, self.out = nn.Embedding(words, width, padding_idx=0), nn.Linear(width, 4)
 
     def forward(self, words: Tensor, ratings: Tensor) -> Tensor:
-        known = (words > 0).unsqueeze(-1)  # torch.vmap forgets padding_idx
+        known = (words > 0).unsqueeze(-1)  # torch.vmap ignores padding_idx
         return nn.functional.cross_entropy(self.out((known * self.words(words)).sum(-2)), ratings)
 
 
 @dataclass(frozen=True)
 class Recommender(MadeUp):
-    """What people think of things, most of which few people know."""
+    """Predict users' ratings of items, most of which are rarely rated."""
 
     learned: int = 200_000
     people: int = 2000
@@ -89,11 +89,11 @@ class Recommender(MadeUp):
     measure: ClassVar[Measure] = Measure("test/squared_error", 3, lower=True)
 
     def module(self) -> nn.Module:
-        """A product of two embeddings."""
+        """Return a matrix-factorization model."""
         return _Factors(self.people, self.things, 16)
 
     def draw(self, count: int, truth: Generator, chance: Generator, noise: float) -> Split:
-        """People, things, and ratings, give or take 0.5."""
+        """Draw users, items, and ratings with noise of standard deviation 0.5."""
         of_people, of_things = (torch.randn(size, 3, generator=truth) for size in (self.people, self.things))
         general = 0.5 * torch.randn(self.things, generator=truth)
         people = torch.randint(self.people, (count,), generator=chance)
@@ -118,18 +118,18 @@ class _Factors(nn.Module):
 
 @dataclass(frozen=True)
 class NewToken(MadeUp):
-    """A pretrained model learns one new word: of its embedding one row changes, and nothing else."""
+    """Learn one new token for a frozen model: only one embedding row is trained."""
 
     words: int = 500
     width: int = 64
     measure: ClassVar[Measure] = Measure("test/squared_error", 3, lower=True)
 
     def module(self) -> nn.Module:
-        """The same for every seed but for the new row."""
+        """Return the model; only the new row depends on the seed."""
         return _Pretrained(self.words, self.width)
 
     def draw(self, count: int, truth: Generator, chance: Generator, noise: float) -> Split:
-        """Sentences [N, 4] that begin with the new word, and what the model is to say to them, give or take 0.5."""
+        """Draw sentences [N, 4] that start with the new token, and targets with noise of standard deviation 0.5."""
         model = _Pretrained(self.words, self.width)
         sentences = torch.randint(1, self.words, (count, 4), generator=chance)
         sentences[:, 0] = 0

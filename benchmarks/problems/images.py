@@ -1,4 +1,4 @@
-"""CIFAR-10 for a network of 20,754 parameters, which is convolutions of patches that do not overlap."""
+"""CIFAR-10 with a 20,754-parameter network of convolutions over non-overlapping patches."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from benchmarks.problems.problem import Measure, Split
 from recipes.images.files import cached, read_cifar10
 
 WIDTHS = (24, 48, 64)
-"""Channels after patches of 4 x 4 pixels, 2 x 2 of those, and 2 x 2 of those."""
+"""Output channels of the three convolutions, whose kernel sizes and strides are 4, 2 and 2."""
 
 HELD_OUT = 5000
-"""Training images that rate learning rates, drawn once; the test images are looked at by final runs alone."""
+"""Number of training images held out for tuning the learning rate. Only the final runs use the test images."""
 
 
 @dataclass(frozen=True)
 class Images:
-    """The problem: a :class:`~benchmarks.problems.Problem`.
+    """Image classification, as a :class:`~benchmarks.problems.Problem`.
 
     Attributes:
         path: torchvision's files, or a folder or tar of images.
@@ -35,11 +35,11 @@ class Images:
     hidden: ClassVar[frozenset[int]] = frozenset({0, 2, 4})
 
     def data(self, held_out: bool) -> tuple[Split, Split]:
-        """Images as bytes [N, 8, 8, 48], patch by patch, and their labels."""
+        """Return the training and evaluation splits: uint8 patches [N, 8, 8, 48] and labels."""
         return _data(self.path, held_out)
 
     def initial(self, seed: int) -> list[Tensor]:
-        """Weights [inputs, outputs] and biases of one model."""
+        """Return the initial weights [inputs, outputs] and biases of one model."""
         generator = torch.Generator().manual_seed(seed)
         sizes = [(48, WIDTHS[0]), (4 * WIDTHS[0], WIDTHS[1]), (4 * WIDTHS[1], WIDTHS[2]), (4 * WIDTHS[2], 10)]
         values = []
@@ -48,13 +48,13 @@ class Images:
         return values
 
     def loss(self, values: Sequence[Tensor], examples: Split) -> Tensor:
-        """Cross-entropy."""
+        """Return the workers' mean cross-entropies, summed."""
         patches, labels = examples
         losses = nn.functional.cross_entropy(logits(values, patches).flatten(0, 1), labels.flatten(), reduction="sum")
         return losses / labels.shape[1]
 
     def rating(self, values: Sequence[Tensor], split: Split) -> float:
-        """Accuracy in percent."""
+        """Return the accuracy in percent."""
         model = [value[None] for value in values]
         patches, labels = split
         right = [
@@ -77,25 +77,25 @@ def _data(path: str, held_out: bool) -> tuple[Split, Split]:
 
 
 def cut(images: Tensor) -> Tensor:
-    """Patches [N, 8, 8, 48] of images [N, 3, 32, 32]."""
+    """Cut images [N, 3, 32, 32] into patches [N, 8, 8, 48]."""
     return _merged(images.permute(0, 2, 3, 1)[None], 4)[0].contiguous()
 
 
 def _merged(grid: Tensor, size: int) -> Tensor:
-    """Squares of ``size`` x ``size`` places as one each, in [workers, images, height, width, channels]."""
+    """Fold ``size`` x ``size`` squares of a [workers, images, height, width, channels] grid into the channels."""
     squares = grid.unflatten(3, (-1, size)).unflatten(2, (-1, size)).transpose(3, 4)
     return squares.flatten(4)
 
 
 def logits(values: Sequence[Tensor], patches: Tensor) -> Tensor:
-    """Of each worker's model for its own images.
+    """Apply each worker's model to that worker's images.
 
     Args:
         values: weights [workers, inputs, outputs] and biases [workers, outputs].
-        patches: bytes, [workers, images, 8, 8, 48].
+        patches: uint8 patches, [workers, images, 8, 8, 48].
 
     Returns:
-        [workers, images, 10].
+        Logits, [workers, images, 10].
     """
     grid = torch.relu(_dense(patches.to(values[0].dtype).div_(64).sub_(2), *values[:2]))
     for layer in (2, 4):

@@ -1,4 +1,4 @@
-"""Problems whose model is a torch module: that of all workers is the same module with other parameters."""
+"""Base class for problems defined by a torch module, which is vectorized over the workers' parameters."""
 
 from __future__ import annotations
 
@@ -15,50 +15,50 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from benchmarks.problems.problem import Split
 
 RATED_AT_ONCE = 512
-"""Examples."""
+"""Batch size for evaluation."""
 
 
 class OfModule(ABC):
-    """What a :class:`~benchmarks.problems.Problem` has to know of its model, told by a torch module.
+    """Implements the model methods of :class:`~benchmarks.problems.Problem` with a torch module.
 
-    Its ``forward`` takes examples and returns their mean loss. Those of its parameters train that require gradients.
+    The module's ``forward`` takes samples and returns their mean loss. Parameters that require gradients are trained.
 
     Attributes:
-        hidden_in: how the names of parameters between hidden layers begin.
+        hidden_in: name prefixes of the hidden layers' parameters.
     """
 
     hidden_in: ClassVar[tuple[str, ...]] = ()
 
     @abstractmethod
     def module(self) -> nn.Module:
-        """A new model, of torch's random numbers."""
+        """Return a new model, initialized from torch's global random generator."""
 
     def initial(self, seed: int) -> list[Tensor]:
-        """Parameters of one model."""
+        """Return the initial parameters of one model."""
         with torch.random.fork_rng(devices=()):
             torch.manual_seed(seed)
             return [parameter.detach() for parameter in self.module().parameters() if parameter.requires_grad]
 
     def loss(self, values: Sequence[Tensor], examples: Split) -> Tensor:
-        """Mean loss of each worker's model on its own examples, summed over workers."""
+        """Return the mean loss of each worker's model on that worker's samples, summed over the workers."""
         return vmap(partial(self._loss, self._network))(tuple(values), examples).sum()
 
     def rating(self, values: Sequence[Tensor], split: Split) -> float:
-        """Mean loss."""
+        """Return the mean loss of one model."""
         parts = zip(*(each.split(RATED_AT_ONCE) for each in split), strict=True)
         return sum(float(self._loss(self._network, values, part)) * len(part[0]) for part in parts) / len(split[0])
 
     @cached_property
     def hidden(self) -> frozenset[int]:
-        """The matrices whose names begin as ``hidden_in`` says."""
+        """The indices of the matrices whose names start with a prefix in ``hidden_in``."""
         places = enumerate(self._names)
         return frozenset(
             i for i, name in places if name.startswith(self.hidden_in) and self._network.get_parameter(name).dim() == 2
         )
 
     def _loss(self, network: nn.Module, values: Sequence[Tensor], examples: Split) -> Tensor:
-        """Of one model with these parameters."""
-        with sdpa_kernel(SDPBackend.MATH):  # the other kinds of attention have no batching rule
+        """Return the loss of one model with the given parameters."""
+        with sdpa_kernel(SDPBackend.MATH):  # the other attention backends have no batching rule
             return functional_call(network, dict(zip(self._names, values, strict=True)), examples)
 
     @cached_property

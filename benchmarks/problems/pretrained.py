@@ -1,6 +1,6 @@
-"""Pretrained models learn something new: their last layers train, on what the others make of the examples, once.
+"""Fine-tuning problems: the last layers of a pretrained model train on precomputed features of the frozen layers.
 
-The models are downloaded from Hugging Face, and what they make of the examples stays in ``~/.cache/lightning-slowmo``.
+The models are downloaded from Hugging Face, and the features are cached in ``~/.cache/lightning-slowmo``.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ from recipes.lines import read_lines
 
 CACHE = Path.home() / ".cache" / "lightning-slowmo"
 LEARNED, RATED = 3000, 1000
-"""Examples to learn from; and held-out ones, and as many for the test."""
+"""Number of training samples, and of samples in each of the validation and test splits."""
 
 
 def parts(examples: Split, held_out: bool) -> tuple[Split, Split]:
-    """Examples to learn from, and others."""
+    """Return the training split, and the validation split if ``held_out``, otherwise the test split."""
     start = LEARNED + (0 if held_out else RATED)
     return tuple(e[:LEARNED] for e in examples), tuple(e[start : start + RATED] for e in examples)
 
 
 @dataclass(frozen=True)
 class Photos(OfModule):
-    """The last block of a ResNet-18 that knows ImageNet learns CIFAR-10, from 3,000 images.
+    """Fine-tune the last block of an ImageNet-pretrained ResNet-18 on 3,000 CIFAR-10 images.
 
     Attributes:
         path: torchvision's files, or a folder or tar of images.
@@ -45,13 +45,13 @@ class Photos(OfModule):
     measure: ClassVar[Measure] = Measure("test/cross_entropy", 3, lower=True)
 
     def data(self, held_out: bool) -> tuple[Split, Split]:
-        """What the other blocks make of images [N, 512, 2, 2], and labels."""
+        """Return the splits: features of the frozen blocks [N, 512, 2, 2], and labels."""
         root = Path(self.path)
         made = cached(root, CACHE / "photos", lambda: _seen(cached(root, CACHE, lambda: read_cifar10(root))))
         return parts((made["seen"], made["labels"]), held_out)
 
     def module(self) -> nn.Module:
-        """With a new last layer."""
+        """Return the last block with a new classifier head."""
         return _Block(_resnet().layer4[1])
 
 
@@ -90,22 +90,22 @@ def _seen(images: dict[str, Tensor]) -> dict[str, Tensor]:
 
 
 MISSING = ("man", "woman", "people", "boy", "girl", "men", "dog", "women", "child", "children")
-"""Who may be missing in a caption."""
+"""The words that may be masked in a caption, which are the classes."""
 
 LAYERS = 2
-"""How many train."""
+"""Number of trained layers."""
 
 WIDE = 60
-"""Characters that no caption has."""
+"""Captions with this many characters or more are skipped."""
 
 
 @dataclass(frozen=True)
 class Captions(OfModule):
-    """The last layers of MiniLM learn to tell who is missing in a caption.
+    """Fine-tune the last layers of MiniLM to predict the masked word of a caption.
 
     Attributes:
-        path: of a text file with a caption a line.
-        rank: of LoRA's matrices, which train in place of the layers; 0: no LoRA.
+        path: a text file with one caption per line.
+        rank: rank of the LoRA adapters, which are trained instead of the layers; 0 disables LoRA.
     """
 
     path: str
@@ -113,13 +113,13 @@ class Captions(OfModule):
     measure: ClassVar[Measure] = Measure("test/cross_entropy", 3, lower=True)
 
     def data(self, held_out: bool) -> tuple[Split, Split]:
-        """What the first layers make of captions [N, words, 384], which words there are, where one is missing, who."""
+        """Return the splits: frozen features [N, tokens, 384], attention masks, masked positions, and labels."""
         path = Path(self.path)
         made = cached(path, CACHE / "captions", lambda: _read(read_lines(path)))
         return parts((made["read"], made["there"], made["gap"], made["labels"]), held_out)
 
     def module(self) -> nn.Module:
-        """With a new last layer."""
+        """Return the last layers with a new classifier head."""
         return _Gaps(_minilm()[1].encoder.layer[-LAYERS:], self.rank)
 
 
@@ -156,7 +156,9 @@ def _read(captions: Sequence[str]) -> dict[str, Tensor]:
     found = [(caption, who) for caption in captions if (who := find.search(caption)) and len(caption) < WIDE]
     order = torch.randperm(len(found), generator=torch.Generator().manual_seed(0))[: LEARNED + 2 * RATED]
     if len(order) < LEARNED + 2 * RATED:
-        raise ValueError(f"Of {LEARNED + 2 * RATED} short lines with {', '.join(MISSING)}, the text has {len(found)}.")
+        raise ValueError(
+            f"The text has {len(found)} short lines with one of {', '.join(MISSING)}; {LEARNED + 2 * RATED} are needed."
+        )
     chosen = [found[i] for i in order]
     texts = [caption[: who.start()] + tokenizer.mask_token + caption[who.end() :] for caption, who in chosen]
     words = tokenizer(texts, padding=True, return_tensors="pt")

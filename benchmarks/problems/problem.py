@@ -1,4 +1,4 @@
-"""What the training loop and the tables have to know of a problem."""
+"""The interface between a benchmark problem, the training loop and the result tables."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from typing import Protocol
 from torch import Tensor
 
 Split = tuple[Tensor, ...]
-"""Examples: tensors whose first dimension counts them, or workers and then their examples."""
+"""Samples, as tensors of shape [samples, ...] or [workers, samples, ...]."""
 
 
 @dataclass(frozen=True)
 class Measure:
-    """What a model is rated by.
+    """An evaluation metric.
 
     Attributes:
-        name: of the figure, with its unit.
-        digits: behind the point.
+        name: name of the metric, including its unit.
+        digits: number of decimal places to print.
         lower: whether lower is better.
     """
 
@@ -28,7 +28,7 @@ class Measure:
     lower: bool = False
 
     def merit(self, value: float) -> float:
-        """A number that is higher if a value is better; minus infinity of a run that diverged.
+        """Convert a value to a score for which higher is better; minus infinity if the run diverged.
 
         Example:
             >>> bits = Measure("bits per character", 3, lower=True)
@@ -41,29 +41,29 @@ class Measure:
 
 
 class Problem(Protocol):
-    """Data and models. Those of all workers lie one after another in one tensor for each parameter."""
+    """Data and a model. Each parameter is stacked over the workers in one tensor."""
 
     @property
     def measure(self) -> Measure:
-        """What :meth:`rating` returns."""
+        """The metric that :meth:`rating` returns."""
 
     @property
     def hidden(self) -> frozenset[int]:
-        """Which parameters are matrices between hidden layers: those for Muon."""
+        """The indices of the hidden layers' weight matrices, which Muon trains."""
 
     def data(self, held_out: bool) -> tuple[Split, Split]:
-        """What is trained on, and what rates it: held-out examples of the training data, or the test data."""
+        """Return the training split, and held-out training data if ``held_out``, otherwise the test split."""
 
     def initial(self, seed: int) -> list[Tensor]:
-        """Parameters of one model."""
+        """Return the initial parameters of one model."""
 
     def loss(self, values: Sequence[Tensor], examples: Split) -> Tensor:
-        """Mean loss of each worker's model on its own examples, summed over workers.
+        """Return the mean loss of each worker's model on that worker's samples, summed over the workers.
 
         Args:
             values: parameters, [workers, ...].
-            examples: [workers, examples, ...].
+            examples: samples, [workers, samples, ...].
         """
 
     def rating(self, values: Sequence[Tensor], split: Split) -> float:
-        """Of one model."""
+        """Return the metric of one model on a split."""

@@ -1,4 +1,4 @@
-"""The characters of any text file, each to be told from those before it, by the recipes' GPT made small."""
+"""Character-level language modelling on any text file, with a small version of the recipes' GPT."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from recipes.text.gpt import GPT
 from recipes.text.tokens import Characters
 
 SHARE = 0.1
-"""The last of the text, which tests; and of the rest, the last that rates learning rates."""
+"""Fraction at the end of the text that is the test split; the same fraction of the rest is held out for tuning."""
 
 EMBEDDING = 0.1
 """Standard deviation of the embeddings."""
@@ -27,14 +27,14 @@ EMBEDDING = 0.1
 
 @dataclass(frozen=True)
 class Text(OfModule):
-    """The problem: a :class:`~benchmarks.problems.Problem`.
+    """Next-character prediction, as a :class:`~benchmarks.problems.Problem`.
 
     Attributes:
-        path: of the file; it may be compressed with gzip.
-        length: characters of an example.
-        layers: blocks of the GPT.
-        width: of its residual stream.
-        heads: of its attention.
+        path: the text file, optionally gzip-compressed.
+        length: context length in characters.
+        layers: number of transformer blocks.
+        width: width of the residual stream.
+        heads: number of attention heads.
     """
 
     path: str
@@ -46,7 +46,7 @@ class Text(OfModule):
     hidden_in: ClassVar[tuple[str, ...]] = ("gpt.blocks.",)
 
     def data(self, held_out: bool) -> tuple[Split, Split]:
-        """Pieces [N, length + 1]; the last character of a piece is the first one of the next."""
+        """Return the splits as sequences [N, length + 1]; consecutive sequences overlap by one character."""
         end = round(len(self._tokens) * (1 - SHARE))
         parts = self._tokens[:end], self._tokens[end:]
         if held_out:
@@ -54,14 +54,14 @@ class Text(OfModule):
             parts = self._tokens[:middle], self._tokens[middle:end]
         learn, rating = (Pieces(part, self.length) for part in parts)
         if not len(rating):
-            raise ValueError(f"The text is too short: the part that rates has no {self.length + 1} characters.")
+            raise ValueError(f"The text is too short: its evaluation split has under {self.length + 1} characters.")
         return (learn[list(range(len(learn)))],), (rating[list(range(len(rating)))],)
 
     def initial(self, seed: int) -> list[Tensor]:
-        """Parameters of one model, in the order of the GPT's.
+        """Return the initial parameters of one model, in the GPT's order.
 
-        Its deviation of 0.02 is for widths of about 1,000. Weights of so narrow a model need more, or AdamW stays for
-        long with what letters are frequent.
+        The GPT's standard deviation of 0.02 suits widths of about 1,000. A model this narrow needs larger weights, or
+        AdamW plateaus for a long time at the unigram distribution.
         """
         values = super().initial(seed)
         for place, value in enumerate(values):
@@ -70,7 +70,7 @@ class Text(OfModule):
         return values
 
     def rating(self, values: Sequence[Tensor], split: Split) -> float:
-        """Bits per character."""
+        """Return the loss in bits per character."""
         return super().rating(values, split) / math.log(2)
 
     @cached_property
@@ -86,7 +86,7 @@ class Text(OfModule):
         return read_text(Path(self.path))
 
     def module(self) -> nn.Module:
-        """The GPT, with cross-entropy."""
+        """Return the GPT with a cross-entropy loss."""
         return _Learner(GPT(len(self._characters.characters), self.length, self.layers, self.width, self.heads))
 
 

@@ -1,4 +1,4 @@
-"""Sentences and their translations, for the recipes' GPT: it reads one, and goes on with the other."""
+"""Decoder-only translation with the recipes' GPT, which reads the source sentence and predicts the target."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ from recipes.text.gpt import GPT
 
 PADDING, UNKNOWN, END, KNOWN = range(4)
 SILENT = -100
-"""What cross-entropy takes for no word."""
+"""The target that cross-entropy ignores."""
 
 
 @dataclass(frozen=True)
 class Translation(Text):
-    """The problem, with the most frequent words of both languages.
+    """Word-level translation, with a joint vocabulary of the most frequent words.
 
     Attributes:
-        path: of a folder with ``train.en.gz`` and ``train.de.gz``.
-        length: words of a sentence at most; pairs with longer ones are left out.
-        words: how many are known.
+        path: a folder with ``train.en.gz`` and ``train.de.gz``.
+        length: maximum sentence length in words; longer pairs are dropped.
+        words: vocabulary size.
     """
 
     length: int = 14
@@ -39,7 +39,7 @@ class Translation(Text):
     measure: ClassVar[Measure] = Measure("test/bits_per_word", 3, lower=True)
 
     def data(self, held_out: bool) -> tuple[Split, Split]:
-        """Pairs as they are read [N, 2 length + 1], and what to say after each word of them."""
+        """Return the splits: input tokens [N, 2 length + 1], and the target at each position."""
         end = round(len(self._pairs[0]) * (1 - SHARE))
         middle = round(end * (1 - SHARE)) if held_out else end
         parts = (slice(middle), slice(middle, end if held_out else None))
@@ -48,7 +48,7 @@ class Translation(Text):
 
     @cached_property
     def _pairs(self) -> Split:
-        """All pairs in an order by chance."""
+        """All sentence pairs, shuffled."""
         files = (Path(self.path, f"train.{language}.gz") for language in ("en", "de"))
         pairs = [tuple(re.findall(r"\w+|[^\w\s]", side.lower()) for side in pair) for pair in read_pairs(*files)]
         pairs = [pair for pair in pairs if max(map(len, pair)) <= self.length]
@@ -66,7 +66,7 @@ class Translation(Text):
         return read[order], say[order]
 
     def module(self) -> nn.Module:
-        """The GPT, with cross-entropy of the translation alone."""
+        """Return the GPT with a cross-entropy loss on the target sentence only."""
         return _Translator(GPT(self.words, 2 * self.length + 1, self.layers, self.width, self.heads))
 
 
