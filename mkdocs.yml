@@ -60,25 +60,26 @@ validation:
 nav:
   - Start: index.md
   - Tutorial: tutorial.md
+  - Concepts: concepts.md
   - Choosing: choosing.md
-  - How to:
-      - Come from DDP: how-to/from-ddp.md
-      - Run on a cluster: how-to/cluster.md
-      - Compare before you train: how-to/compare.md
-      - Sync intervals and overlap: how-to/when-to-sync.md
-      - Use another loop: how-to/other-loops.md
-      - Let workers come and go: how-to/elastic.md
-      - FSDP and tensor parallelism: how-to/sharding.md
-      - Close the ports: security.md
-      - Run the recipes: recipes/README.md
-      - Fix trouble: troubleshooting.md
+  - Guides:
+      - Coming from DDP: how-to/from-ddp.md
+      - Multi-node training: how-to/cluster.md
+      - Comparing strategies: how-to/compare.md
+      - Sync schedules and overlap: how-to/when-to-sync.md
+      - Other training loops: how-to/other-loops.md
+      - Fault-tolerant elastic training: how-to/elastic.md
+      - FSDP and large models: how-to/sharding.md
+      - Security: security.md
+      - Recipes, sweeps and W&B: recipes/README.md
+      - Troubleshooting: troubleshooting.md
   - Algorithms:
       - Overview: algorithms/index.md
       - Local steps and outer steps: algorithms/local-steps.md
       - Compression and error feedback: algorithms/compressed.md
       - Gossip: algorithms/gossip.md
   - Results:
-      - What was measured: results.md
+      - Accuracy and step time: results.md
       - Recipes' results: recipes/results/README.md
   - Reference: reference.md
   - Contributing:
