@@ -66,7 +66,8 @@ class BlockMomentum(OuterLoop):
     counters = (*OuterLoop.counters, "n")
 
     def __init__(self, config: BMUF, optimizer: Optimizer, workers: Workers) -> None:
-        outer = partial(SGD, lr=config.block_lr, momentum=0.5, nesterov=config.nesterov, foreach=True)
+        eta = 0.5 if config.block_momentum is None else config.block_momentum  # None: set before each outer step
+        outer = partial(SGD, lr=config.block_lr, momentum=eta, nesterov=config.nesterov and eta > 0, foreach=True)
         super().__init__(
             optimizer,
             workers,
@@ -77,11 +78,11 @@ class BlockMomentum(OuterLoop):
             fragments=config.fragments,
             warmup_steps=config.warmup_steps,
         )
-        self.eta, self.n = config.block_momentum, workers.size
+        self.default_eta, self.n = config.block_momentum is None, workers.size
 
     def _start_next_period(self) -> None:
         self.n = self.workers.size
         super()._start_next_period()
 
-    def _outer_momentum(self) -> float:
-        return 1 - 1 / self.n if self.eta is None else self.eta
+    def _outer_momentum(self) -> float | None:
+        return 1 - 1 / self.n if self.default_eta else None
