@@ -273,7 +273,7 @@ def resumed(rank, folder):
     own = numbers(state["model"])
     if rank == 0:
         with pytest.warns(UserWarning, match="models differ at the end of this process"):
-            fabric.strategy._warn_of_own_values()  # which runs when the process ends
+            fabric.strategy._warn_if_unfinished()  # which runs when the process ends
     fabric.save(f"{folder}/middle.ckpt", state | {"step": 8})
     found["mean"] = numbers(state["model"])
     loop(fabric, batches(rank, 1), *state.values())
