@@ -75,6 +75,7 @@ nav:
       - Troubleshooting: troubleshooting.md
   - Algorithms:
       - Overview: algorithms/index.md
+      - Lean: algorithms/lean.md
       - Local steps and outer steps: algorithms/local-steps.md
       - Compression and error feedback: algorithms/compressed.md
       - Gossip: algorithms/gossip.md

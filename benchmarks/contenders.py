@@ -19,6 +19,10 @@ LATE = 8
 """Steps to average over where messages come late: buffers swallow some, so a few steps pass early and others wait."""
 
 
+AUTO = 24
+"""Steps to average over where the period is measured."""
+
+
 class HookedDDP(DDPStrategy):
     """DDP with a communication hook, which Lightning itself would register on GPUs only.
 
@@ -77,7 +81,9 @@ def ours(algorithm: Algorithm, sync_every: int, warmup: int = 2) -> Row:
         warmup: steps of ordinary Adam for APMSqueeze.
     """
     period = getattr(algorithm, "sync_every", 1)
-    if isinstance(period, Schedule):
+    if period == "auto":
+        period = AUTO
+    elif isinstance(period, Schedule):
         algorithm = in_phase(algorithm)
         period = algorithm.sync_every  # type: ignore[attr-defined]
     elif period >= 12:

@@ -188,6 +188,14 @@ class Network:
         """The address of a host."""
         return address(host)
 
+    def set_rate(self, rate: float) -> None:
+        """Change the rate of all links while they are in use."""
+        for command in build_commands(self.tag, self.hosts, Link(rate, self.burst_seconds)):
+            if command[0] == "tc":
+                _run(["change" if word == "add" else word for word in command])
+            elif "gso_max_size" in command:  # no packet may exceed the token bucket
+                _run(command)
+
     def _remove(self) -> None:
         names = [*(self.name(host) for host in range(self.hosts)), f"{self.tag}-switch"]
         for command in cleanup_commands([name for name in names if (NAMESPACES / name).exists()]):

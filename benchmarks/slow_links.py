@@ -19,6 +19,8 @@ others do too, on the same share of the machine. Rows alternate within a run, an
   the time that the row's MB take at the nominal rate, none of it hidden.
 * ``--model`` takes the parameters of a real model, and pauses for ``--step-ms`` where a GPU would compute. GPT-2 needs
   16 GB of memory for four hosts.
+* ``--drop-to`` changes the rate of all links after the warm-up; the first period after that is part of the median.
+  The schedule that ``lean_auto`` has chosen is printed below the table.
 * ``--seconds`` also trains for so long, and tests ten times, which does not count as time.
 
 Writes ``.json``, ``.md`` and, with ``--seconds``, ``.png``.
@@ -92,10 +94,12 @@ class Outcome:
     Attributes:
         marks: at the end of each step.
         tests: steps, seconds of training, right answers, and questions at each test.
+        schedule: the periods that the algorithm has chosen, if it does.
     """
 
     marks: list[Mark] = field(default_factory=list)
     tests: list[tuple[int, float, int, int]] = field(default_factory=list)
+    schedule: str = ""
 
 
 def train(rank: int, hosts: list[str], folder: str, name: str, steps: int, every: int, given: Any) -> Outcome:
@@ -134,6 +138,8 @@ def train(rank: int, hosts: list[str], folder: str, name: str, steps: int, every
             assert self.start is not None
             time.sleep(given.late / 1e3 if rank == 0 else 0)
             outcome.marks.append(Mark.now().since(self.start))
+            if given.drop_to and rank == 0 and len(outcome.marks) == warmup_of(row.period):
+                given.network.set_rate(given.drop_to)
 
         def on_validation_end(self, trainer: L.Trainer, module: images.Classifier) -> None:  # type: ignore[override]
             self.start = None
@@ -168,6 +174,8 @@ def train(rank: int, hosts: list[str], folder: str, name: str, steps: int, every
         rate, schedule = (given.lr, steps) if every else (CALM, None)
         module = images.Classifier(rate, schedule, given.seed, row.plain, given.medium_cnn)
     trainer.fit(module, data, images.loader(questions) if every else None)
+    if engine := getattr(trainer.strategy, "engine", None):
+        outcome.schedule = engine.runtimes[0].summary()
     return outcome
 
 
@@ -263,7 +271,7 @@ def run(network: Network, folder: str, given: argparse.Namespace) -> str:
     periods = {name: row_of(name, given.sync_every).period for name in names}
     jobs = [(name, False) for _ in range(given.runs) for name in names]
     jobs += [(name, True) for name in names[1:] if given.seconds]
-    text = ""
+    text, schedules, given.network = "", "", network
     for name, tested in (bar := tqdm(jobs, dynamic_ncols=True)):
         bar.set_description(name)
         alone = timings["compute"][-1].seconds if timings else given.step or 0.15
@@ -278,6 +286,8 @@ def run(network: Network, folder: str, given: argparse.Namespace) -> str:
         else:
             steps = warmup_of(period) + period * max(2, min(60, round(given.budget / (period * takes))))
         job = [hosts, folder, name, steps, every, given]
+        if given.drop_to:
+            network.set_rate(given.rate)
         outcomes = run_trainers(len(hosts), train, *job, environment=environment, limit=10 * steps * takes + 120)
         if tested:
             curves[name] = curve(outcomes)
@@ -285,7 +295,8 @@ def run(network: Network, folder: str, given: argparse.Namespace) -> str:
         else:
             timings.setdefault(name, []).append(measure(outcomes, period, name != "compute"))
         text = f"{len(hosts)} hosts, {given.rate / 1e6:g} Mbit/s, sync_every={given.sync_every}\n\n"
-        text += table(timings, curves, given.rate) + "\n"
+        schedules += f"\n`{name}`: {outcomes[0].schedule}\n" if outcomes[0].schedule else ""
+        text += table(timings, curves, given.drop_to or given.rate) + "\n" + schedules
         given.out.with_suffix(".json").write_text(json.dumps({"timings": timings, "accuracy": curves}, indent=1))
         given.out.with_suffix(".md").write_text(text)
     return text
@@ -295,6 +306,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
     add("--rate", type=bandwidth, default=1e8, help="of each link, such as 10mbit or 1gbit")
+    add("--drop-to", type=bandwidth, help="the rate of each link after the warm-up")
     add("--hosts", type=int, default=4)
     add("--strategies", nargs="+", default=list(rows()), metavar="ROW", help="presets, or configurations")
     add("--sync-every", type=int, default=12, help="steps between syncs")

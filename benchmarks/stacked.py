@@ -8,7 +8,7 @@ the package's own, on workers that take turns (``Workers.simulated``).
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -54,6 +54,14 @@ def rate_at(step: int, steps: int, warmup: int) -> float:
     return 0.5 * (1 + math.cos(math.pi * (step - warmup) / (steps - warmup)))
 
 
+def embedding_layers(model: Sequence[nn.Parameter], tables: Collection[int]) -> nn.Module:
+    """Return a module in which an engine finds the parameters with the indices ``tables`` as embedding tables."""
+    layers = nn.ModuleList(nn.Embedding(0, 0) if index in tables else nn.Module() for index in range(len(model)))
+    for layer, parameter in zip(layers, model, strict=True):
+        layer.weight = parameter
+    return layers
+
+
 def train(
     problem: Problem,
     training: Training,
@@ -86,8 +94,9 @@ def train(
     models = [[nn.Parameter(value.detach()[i]) for value in stacked] for i in range(training.workers)]
     optimizers = [inner(model, rate) for model in models]
     peaks = [group["lr"] for optimizer in optimizers[0] for group in optimizer.param_groups]
+    modules = [embedding_layers(model, getattr(problem, "tables", ())) for model in models]
     workers = Workers.simulated(training.workers)
-    engines = together(workers, lambda own: Engine(algorithm, optimizers[own.rank], own))
+    engines = together(workers, lambda own: Engine(algorithm, optimizers[own.rank], own, modules[own.rank]))
     steps, warmup = training.steps // accumulate, training.warmup // accumulate
     step_examples = training.workers * training.batch * accumulate
 

@@ -19,33 +19,25 @@ from lightning_slowmo.algorithms.des_loc import DESLOC
 from lightning_slowmo.algorithms.diloco import DiLoCo
 from lightning_slowmo.algorithms.gossip import Gossip
 from lightning_slowmo.algorithms.iso_loco import IsoLoCo
+from lightning_slowmo.algorithms.lean import Lean
 from lightning_slowmo.algorithms.local_sgd import LocalSGD
 from lightning_slowmo.algorithms.noloco import NoLoCo
 from lightning_slowmo.algorithms.qprsgd import QPRSGD
-from lightning_slowmo.algorithms.schedules import Stages
 from lightning_slowmo.algorithms.sensed_sgd import SensedSGD
 from lightning_slowmo.algorithms.sketched_sgd import SketchedSGD
 from lightning_slowmo.algorithms.slowmo import SlowMo
 from lightning_slowmo.algorithms.sparse_loco import SparseLoCo
 from lightning_slowmo.algorithms.squarm import SQuARM, Threshold
 from lightning_slowmo.checks import nearest
-from lightning_slowmo.compression import QSGD, Uniform
+from lightning_slowmo.compression import QSGD
 
 _DPSGD = Gossip("ring", push_sum=False, order="combine_while_adapt")
 
 PRESETS: dict[str, Algorithm] = {
     "allreduce": AllReduce(),
     "local_sgd": LocalSGD(),
-    "lean": IsoLoCo(
-        Stages({0: 6, 400: 12, 1200: 24}),
-        outer_lr=1.0,
-        outer_momentum=0.0,
-        compressor=Uniform(bits=3),
-        overlap=2,
-        fragments=None,
-        as_far=True,
-        sgd_share="auto",
-    ),
+    "lean": Lean(),
+    "lean_auto": Lean(sync_every="auto"),
     "slowmo": SlowMo(),
     "bmuf": BMUF(),
     "diloco": DiLoCo(),
@@ -117,7 +109,8 @@ def with_settings(caller: str, algorithm: Algorithm | str, given: dict[str, Any]
     """
     chosen: Any = configuration(algorithm)
     hyperparameters = [field.name for field in fields(chosen) if field.init] if is_dataclass(chosen) else []
-    settings = {name: given.pop(name) for name in hyperparameters if name in given}
+    accepted = [*hyperparameters, *getattr(chosen, "deprecated_arguments", ())]
+    settings = {name: given.pop(name) for name in accepted if name in given}
     signatures = (
         inspect.signature(inspect.unwrap(consumer.__init__)) for consumer in consumers
     )  # without deprecated arguments

@@ -39,4 +39,19 @@ def rename_deprecated(strategy: dict[str, Any]) -> None:
 
 def with_current_names(settings: dict[str, Any]) -> dict[str, Any]:
     """Return the flat settings of a saved run with deprecated keys renamed."""
-    return {key.replace(".workers_per_node", ".processes_per_worker"): value for key, value in settings.items()}
+    renamed = {key.replace(".workers_per_node", ".processes_per_worker"): value for key, value in settings.items()}
+    return _with_current_lean(renamed)
+
+
+def _with_current_lean(settings: dict[str, Any]) -> dict[str, Any]:
+    """Rewrite the ``lean`` of 0.4 and 0.5, a quantized IsoLoCo with overlap, as the equivalent settings of Lean."""
+    prefix = "strategy.algorithm."
+    old = {key.removeprefix(prefix): value for key, value in settings.items() if key.startswith(prefix)}
+    targets = [str(old.get(key)).rpartition(".")[2] for key in ("_target_", "compressor._target_")]
+    if targets != ["IsoLoCo", "Uniform"] or not old.get("overlap"):
+        return settings
+    new = {"_target_": "lightning_slowmo.Lean", "keep_local": 1.0, "embedding_step": False, "damp_momentum": False}
+    new |= {"match_row_norms": old.get("as_far", False), "sgd_lr_scale": old.get("sgd_share", 1.0)}
+    removed = {prefix + name for name in ("as_far", "sgd_share", "divided")}
+    kept = {key: value for key, value in settings.items() if key not in removed}
+    return kept | {prefix + name: value for name, value in new.items()}

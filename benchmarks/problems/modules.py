@@ -13,6 +13,7 @@ from torch.func import functional_call, vmap
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from benchmarks.problems.problem import Split
+from lightning_slowmo.algorithms.embeddings import embedding_tables
 
 RATED_AT_ONCE = 512
 """Batch size for evaluation."""
@@ -55,6 +56,12 @@ class OfModule(ABC):
         return frozenset(
             i for i, name in places if name.startswith(self.hidden_in) and self._network.get_parameter(name).dim() == 2
         )
+
+    @cached_property
+    def tables(self) -> frozenset[int]:
+        """The indices of the embedding tables among the trained parameters."""
+        tables = embedding_tables(self._network)
+        return frozenset(i for i, name in enumerate(self._names) if self._network.get_parameter(name) in tables)
 
     def _loss(self, network: nn.Module, values: Sequence[Tensor], examples: Split) -> Tensor:
         """Return the loss of one model with the given parameters."""

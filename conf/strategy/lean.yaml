@@ -1,19 +1,24 @@
-# IsoLoCo with 3-bit quantization. The all-reduce overlaps with the next two steps; the outer step is sharded.
+# Local steps with a 3-bit all-reduce that overlaps with the following steps.
 defaults:
   - _base
   - /compressor@algorithm.compressor: uniform
   - _self_
 
 algorithm:
-  _target_: lightning_slowmo.IsoLoCo
-  sync_every:  # more often while the model changes fast
+  _target_: lightning_slowmo.Lean
+  sync_every:  # shorter while the model changes fast
     _target_: lightning_slowmo.Stages
     stages: {0: 6, 400: 12, 1200: 24}
   outer_lr: 1.0
   outer_momentum: 0.0
   outer_optimizer: null
-  overlap: 2  # steps during which an all-reduce is in flight
+  overlap: null  # steps that overlap with an all-reduce; null is 6
   fragments: null  # one fragment every 6 steps: the whole model at first, later a half, then a quarter
-  divided: false  # overlap with a compressor always shards the outer step
-  as_far: true  # rescale each row to the norm of the workers' updates of that row
-  sgd_share: auto  # learning-rate multiplier for inner SGD: a half, and more with few workers
+  keep_local: 0.5  # fraction of the progress during the overlap that stays in the local parameters
+  match_row_norms: true
+  embedding_step: true
+  sgd_lr_scale: auto  # local SGD steps take 1/sqrt(workers) of the learning rate, and at least half
+  damp_momentum: true
+  as_far: null  # deprecated name of match_row_norms
+  sgd_share: null  # deprecated name of sgd_lr_scale
+  divided: null  # deprecated, and without effect

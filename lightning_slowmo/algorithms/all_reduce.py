@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import torch
 from torch import Tensor
+from torch.nn import Module
 from torch.optim import Optimizer
 
 from lightning_slowmo.algorithms.base import Algorithm, Running
@@ -102,7 +103,13 @@ class AveragedGradients(GradientExchange):
         self.pending = 0
 
 
-def bind(algorithm: Algorithm, optimizer: Optimizer, workers: Workers, excluded: Collection[int] = ()) -> Running:
+def bind(
+    algorithm: Algorithm,
+    optimizer: Optimizer,
+    workers: Workers,
+    excluded: Collection[int] = (),
+    module: Module | None = None,
+) -> Running:
     """Create the runtime for one optimizer, preceded by gradient averaging if the schedule is ``PostLocal``.
 
     Args:
@@ -110,11 +117,12 @@ def bind(algorithm: Algorithm, optimizer: Optimizer, workers: Workers, excluded:
         optimizer: the inner optimizer.
         workers: the workers that train together.
         excluded: ``id()`` of the parameters that the runtime must not sync.
+        module: the model.
     """
     runtime, schedule = algorithm.bind(optimizer, workers), getattr(algorithm, "sync_every", None)
     phases = [runtime]
     if isinstance(schedule, PostLocal):
         phases.insert(0, AveragedGradients(optimizer, workers, runtime, schedule.start))
     for part in (part for phase in phases for part in phase.with_bases()):
-        part.excluded = excluded
+        part.excluded, part.module = excluded, module
     return phases[0].active_phase()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 from torch.optim import SGD, Optimizer
 
@@ -65,14 +66,17 @@ class DiLoCo(Algorithm):
 
     def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
         """Create the runtime for one optimizer."""
+        return OuterLoop(optimizer, workers, **self.loop_arguments())
+
+    def loop_arguments(self) -> dict[str, Any]:
+        """Return the keyword arguments of the :class:`OuterLoop` that runs this configuration."""
         mu, ramp = split_ramp(growing(0.9, self.sync_every) if self.outer_momentum is None else self.outer_momentum)
-        return OuterLoop(
-            optimizer,
-            workers,
-            self.sync_every,
-            self.outer_optimizer or partial(SGD, lr=self.outer_lr, momentum=mu, nesterov=bool(mu), foreach=True),
-            average=CompressedMean(self.compressor) if self.compressor else None,
-            overlap=self.overlap,
-            fragments=parts(self.sync_every, self.fragments),
-            momentum=None if self.outer_optimizer else ramp,
-        )
+        sgd = partial(SGD, lr=self.outer_lr, momentum=mu, nesterov=bool(mu), foreach=True)
+        return {
+            "sync_every": self.sync_every,
+            "outer": self.outer_optimizer or sgd,
+            "average": CompressedMean(self.compressor) if self.compressor else None,
+            "overlap": self.overlap,
+            "fragments": parts(self.sync_every, self.fragments),
+            "momentum": None if self.outer_optimizer else ramp,
+        }

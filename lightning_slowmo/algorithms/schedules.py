@@ -11,6 +11,7 @@ from typing import Any, Literal
 import numpy as np
 
 from lightning_slowmo.checks import check_integer, check_number
+from lightning_slowmo.communication.period_tuner import SHORTEST
 
 NEVER = 2**53
 """The length of a period that lasts until the end of training."""
@@ -269,9 +270,9 @@ def as_schedule(sync_every: int | Schedule) -> Schedule:
     return sync_every if isinstance(sync_every, Schedule) else Constant(sync_every)
 
 
-def shortest(sync_every: int | Schedule) -> int:
-    """Return the smallest number of steps between two syncs."""
-    return as_schedule(sync_every).shortest
+def shortest(sync_every: int | Schedule | Literal["auto"]) -> int:
+    """Return the smallest number of steps between two syncs; for a measured period, a lower bound."""
+    return 1 if sync_every == "auto" else as_schedule(sync_every).shortest
 
 
 def parts(sync_every: int | Schedule, fragments: int | None) -> int:
@@ -284,6 +285,8 @@ def parts(sync_every: int | Schedule, fragments: int | None) -> int:
 def in_phase(algorithm: Any, first: bool = False) -> Any:
     """Return a configuration with its schedule replaced by the longest period, or by the shortest if ``first``."""
     periods = getattr(algorithm, "sync_every", None)
+    if periods == "auto":  # its shortest period
+        return replace(algorithm, sync_every=SHORTEST)
     if not isinstance(periods, Schedule):
         return algorithm
     every, changes = periods.shortest if first else periods.longest, {}

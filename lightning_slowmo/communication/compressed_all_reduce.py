@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate, pairwise
@@ -21,6 +21,9 @@ if TYPE_CHECKING:
 
 Message = Literal["difference", "model"]
 """What is compressed: the difference from the global parameters, or the parameters themselves."""
+
+FirstPhase = Callable[[], Callable[[], Callable[[], Tensor]]]
+"""Launches a reduce-scatter. Calling its result launches the all-gather, and calling that one's waits for the mean."""
 
 ERRORS = "error", "error of means"
 """State keys of the error-feedback residuals of the reduce-scatter and the all-gather phase."""
@@ -53,21 +56,31 @@ class CompressedMean:
         """Launch the all-reduce of ``y``, this worker's values of a bucket, which are overwritten."""
         x = global_parameters(runtime, bucket) if self.message == "difference" else None
         y = runtime.workers.weigh(x.add_to(y, -1) if x else y)
-        generator = seeded_generator(self.seed, runtime.workers.rank, runtime.syncs)
-        batched = isinstance(self.compressor, Uniform) and self.compressor.bucket % 8 == 0
-        kind = Tables if batched and self.transport == "two_shot" else Chunks
-        chunks = kind(runtime.workers, self.compressor, bucket.sizes, y.dtype, generator, self.rows(bucket))
+        chunks = self.chunks(runtime, bucket, y)
         if self.transport == "ring":
             mean = ring(chunks, y)
         else:
             errors = residuals(runtime, bucket, y, chunks) if self.error_feedback else None
             reduce_fn = partial(self.reduce_fn, shares=runtime.workers.shares) if self.reduce_fn else None
-            mean = two_shots(chunks, y, errors, reduce_fn)
+            mean = self.launch(runtime, partial(two_shots, chunks, y, errors, reduce_fn))
         return lambda: x.add_to(mean()) if x else mean()
+
+    def chunks(self, runtime: Running, bucket: Bucket, y: Tensor, units: Sequence[int] = ()) -> Chunks:
+        """Return the chunk layout and message format for ``y``, the vector that is sent for a bucket."""
+        generator = seeded_generator(self.seed, runtime.workers.rank, runtime.syncs)
+        batched = isinstance(self.compressor, Uniform) and self.compressor.bucket % 8 == 0
+        kind = Tables if batched and self.transport == "two_shot" else Chunks
+        return kind(runtime.workers, self.compressor, bucket.sizes, y.dtype, generator, self.rows(bucket), units)
+
+    def launch(self, runtime: Running, first_phase: FirstPhase) -> Callable[[], Tensor]:
+        """Launch the reduce-scatter and defer the all-gather; return a function that waits for the average."""
+        all_gather = runtime.workers.defer(first_phase())
+        return lambda: all_gather()()
 
     def rows(self, bucket: Bucket) -> list[int]:
         """Return each tensor's row length, at whose multiples chunks may end; 1 if they may end anywhere."""
-        return [t[0].numel() if t.dim() > 1 and self.reduce_fn else 1 for t in bucket.tensors]
+        pairs = zip(bucket.parameters, bucket.tensors, strict=True)  # a complex vector is stored as a matrix
+        return [t[0].numel() if p.dim() > 1 and self.reduce_fn else 1 for p, t in pairs]
 
 
 def global_parameters(runtime: Running, bucket: Bucket) -> Bucket:
@@ -87,6 +100,7 @@ class Chunks:
         dtype: dtype of the vector.
         generator: source of the compressor's randomness.
         rows: row length of each tensor; a chunk never ends inside a row. Default: 1.
+        units: for each tensor, a multiple of its row length that a chunk does not split. Default: ``rows``.
     """
 
     def __init__(
@@ -97,13 +111,14 @@ class Chunks:
         dtype: torch.dtype,
         generator: torch.Generator,
         rows: Sequence[int] = (),
+        units: Sequence[int] = (),
     ) -> None:
         self.workers, self.compressor, self.dtype, self.generator = workers, compressor, dtype, generator
         rows, starts = rows or [1] * len(segments), list(accumulate(segments, initial=0))
         ends = []
         for end in (starts[-1] * rank // workers.size for rank in range(workers.size)):
             tensor = bisect(starts, end) - 1
-            ends.append(end - (end - starts[tensor]) % rows[tensor])
+            ends.append(end - (end - starts[tensor]) % (units or rows)[tensor])
         ends.append(starts[-1])
         self.segments = [slice_segments(segments, *bounds) for bounds in pairwise(ends)]
         self.bytes = [compressor.payload_bytes(own, dtype) for own in self.segments]
@@ -116,11 +131,13 @@ class Chunks:
         """Split a vector into its chunks."""
         return x.split([sum(own) for own in self.segments])
 
-    def matrices(self, own: Tensor) -> Iterator[Tensor]:
-        """Yield views of the matrix rows in this worker's chunk, which is the last dimension of ``own``."""
-        for piece, row in zip(own.split(self.segments[self.workers.rank], dim=-1), self.rows, strict=True):
-            if row > 1:
-                yield piece.unflatten(-1, (-1, row))
+    def reduce(self, messages: Tensor, reduce_fn: Callable[[Tensor], Tensor] | None = None) -> Tensor:
+        """Decode every worker's message for this worker's chunk, and return their mean; for matrices, ``reduce_fn``."""
+        pieces = self.each(messages)
+        if reduce_fn is None or not self.rows:
+            return torch.cat(pieces, dim=1).mean(0)
+        pairs = zip(pieces, self.rows, strict=True)
+        return torch.cat([reduce_fn(x.unflatten(1, (-1, row))).flatten() if row > 1 else x.mean(0) for x, row in pairs])
 
     def encode_all(self, x: Tensor) -> tuple[Tensor, Callable[[], Any]]:
         """Return one message per chunk, and a function that subtracts their decoded values from ``x``."""
@@ -137,9 +154,10 @@ class Chunks:
         message = self.encode(x, self.workers.rank)
         return message, lambda: x.sub_(self.decode(message, self.workers.rank))
 
-    def each(self, messages: Tensor) -> Tensor:
-        """Decode every worker's message for this worker's chunk, as [workers, elements]."""
-        return torch.stack([self.decode(message, self.workers.rank) for message in messages])
+    def each(self, messages: Tensor) -> list[Tensor]:
+        """Decode every worker's message for this worker's chunk, as one [workers, elements] tensor per segment."""
+        decoded = torch.stack([self.decode(message, self.workers.rank) for message in messages])
+        return [*decoded.split(self.segments[self.workers.rank] or [0], dim=1)]
 
     def decode_all(self, messages: Tensor) -> Tensor:
         """Decode one message per chunk into the whole vector."""
@@ -176,9 +194,9 @@ class Tables(Chunks):
         messages, decoded = self.own.encode(x)
         return messages[0], lambda: torch._foreach_sub_(self.own.cut(x), decoded())
 
-    def each(self, messages: Tensor) -> Tensor:
+    def each(self, messages: Tensor) -> list[Tensor]:
         """See :class:`Chunks`."""
-        return torch.cat(self.own.pieces(self.own.decode(messages, self.dtype).flatten(1)), dim=1)
+        return self.own.pieces(self.own.decode(messages, self.dtype).flatten(1))
 
     def decode_all(self, messages: Tensor) -> Tensor:
         """See :class:`Chunks`."""
@@ -204,8 +222,8 @@ def two_shots(
     x: Tensor,
     errors: tuple[Tensor, Tensor] | None = None,
     reduce_fn: Callable[[Tensor], Tensor] | None = None,
-) -> Callable[[], Tensor]:
-    """Launch a reduce-scatter and defer the all-gather; return a function that waits for the average.
+) -> Callable[[], Callable[[], Tensor]]:
+    """Launch the reduce-scatter of a two-shot all-reduce, and return a function that launches its all-gather.
 
     Args:
         chunks: chunk layout of ``x``.
@@ -221,19 +239,15 @@ def two_shots(
         keep_residual()
 
     def reduce_and_gather() -> Callable[[], Tensor]:
-        each = chunks.each(incoming())
-        mean = each.mean(0)
-        for matrix, differences in zip(chunks.matrices(mean), chunks.matrices(each), strict=True) if reduce_fn else ():
-            matrix.copy_(reduce_fn(differences))  # type: ignore[misc]
+        mean = chunks.reduce(incoming(), reduce_fn)
         mean = errors[1].add_(mean) if errors else mean
         message, keep_residual = chunks.encode_own(mean)
         outgoing = workers.all_gather(message)
         if errors:
             keep_residual()
-        return outgoing
+        return lambda: chunks.decode_all(outgoing())
 
-    gathered = workers.defer(reduce_and_gather)
-    return lambda: chunks.decode_all(gathered()())
+    return reduce_and_gather
 
 
 def ring(chunks: Chunks, x: Tensor) -> Callable[[], Tensor]:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from lightning_slowmo.communication.period_tuner import Timing, choose
+
 EXCHANGES: dict[str, Callable[[int], tuple[float, float]]] = {
     "all-reduce": lambda n: (2 * (n - 1), 2 * (n - 1) / n),
     "all-gather": lambda n: (n - 1, n - 1),
@@ -22,6 +24,7 @@ ROWS = {
     "muloco": (30, "all-reduce", 4.0, 2.0),
     "iso_loco": (4, "all-reduce", 0.508, 2.25),
     "lean": (24, "all-reduce", 0.383, 3.25),
+    "lean_auto": (2, "all-reduce", 0.383, 3.25),
     "noloco": (50, "one peer", 4.0, 2.0),
     "sparse_loco": (30, "all-gather", 0.0198, 2.0),
     "des_loc": (64, "all-reduce", 6.0, 0.0),
@@ -46,7 +49,7 @@ copies of the parameters (beyond weights, gradients and the inner optimizer's st
 TRAFFIC = {name: row[:3] for name, row in ROWS.items()}
 KEPT = {name: row[3] for name, row in ROWS.items()}
 
-HIDDEN = {"ddp": 0.6, "lean": 2.0, "osgp": 1.0, "slowmo_osgp": 1.0}
+HIDDEN = {"ddp": 0.6, "lean": 6.0, "lean_auto": 2.0, "osgp": 1.0, "slowmo_osgp": 1.0}
 """Steps of computation that overlap with communication; for DDP, the backward pass's fraction of a step."""
 
 PARTS = {"lean": 4}
@@ -114,6 +117,10 @@ def plan(
             every = min(every, AT_FIRST[name][0])
         messages, payloads = EXCHANGES[exchange](workers)
         between = max(1, default // PARTS[name]) if name in PARTS else every  # the same in all stages
+        hidden = HIDDEN.get(name, 0)
+        if name == "lean_auto":  # without the sync's own computation, which can lengthen the period
+            transfer = seconds(0, payloads * payload * params, messages, 1, 0, *link) + (workers - 1) * latency
+            every = between = hidden = choose([Timing(step, transfer, 0)], 0, 0)[0]
         sent = (counted or {}).get(name, payloads * payload * params / every)
-        rows[name] = {"step": seconds(step, sent, messages, between, HIDDEN.get(name, 0), *link), "sent": sent}
+        rows[name] = {"step": seconds(step, sent, messages, between, hidden, *link), "sent": sent}
     return dict(sorted(rows.items(), key=lambda row: row[1]["step"]))

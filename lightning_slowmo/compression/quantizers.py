@@ -149,9 +149,10 @@ class Uniform(Compressor):
         rows.clamp_(0, 2 * self._zero + 0.5)
         return w, rows.short().byte()  # three times as fast as converting to uint8 directly
 
-    def values(self, w: Tensor, codes: Tensor) -> Tensor:
-        """Dequantize the result of :meth:`codes`."""
-        return codes.to(w.dtype).sub_(self._zero).mul_(w[..., None])
+    def values(self, w: Tensor, codes: Tensor, out: Tensor | None = None) -> Tensor:
+        """Dequantize the result of :meth:`codes`, into ``out`` if it is given."""
+        rows = codes.to(w.dtype) if out is None else out.copy_(codes)
+        return rows.sub_(self._zero).mul_(w[..., None])
 
 
 @dataclass(frozen=True)

@@ -46,7 +46,7 @@ class Table:
         self.sqrt_lengths = self.sqrt_lengths.to(x.device)
         w, codes = self.compressor.codes(rows, self.sqrt_lengths)
         messages = torch.cat([w.view(torch.uint8), pack(codes.flatten(1), self.compressor.bits)], 1)
-        return messages, lambda: self.pieces(self.compressor.values(w, codes).view(-1))
+        return messages, lambda: self.pieces(self.compressor.values(w, codes, out=rows).view(-1))
 
     def decode(self, messages: Tensor, dtype: torch.dtype) -> Tensor:
         """Return the padded [rows, bucket] table of each message."""

@@ -90,9 +90,10 @@ class ElasticMembership(Membership):
     def adapt(self, algorithm: Algorithm) -> Algorithm:
         """Turn overlap off, as a sync commits only complete averages, and fix what depends on the worker count."""
         settings: Any = algorithm
-        if is_dataclass(algorithm) and getattr(algorithm, "overlap", 0) and hasattr(algorithm, "fragments"):
+        if is_dataclass(algorithm) and hasattr(algorithm, "fragments") and getattr(algorithm, "overlap", 0) != 0:
             settings = replace(settings, overlap=0, fragments=settings.fragments or 1)
-        return replace(settings, sgd_share=0.5) if getattr(settings, "sgd_share", 1.0) == "auto" else settings
+        scales = {name: 0.5 for name in ("sgd_lr_scale", "sgd_share") if vars(settings).get(name) == "auto"}
+        return replace(settings, **scales) if scales else settings
 
     def attach(self, replica: Replica, weight: float) -> LastAverage:
         """Take charge of a replica. A diverged worker always leaves the run with an error, and the others continue."""

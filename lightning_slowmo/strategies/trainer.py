@@ -83,7 +83,7 @@ class SlowMoMixin(EngineStrategy):
         start_method: Literal["popen", "spawn", "fork", "forkserver"] = "popen",
         *,
         weight: float = 1.0,
-        sync_every: int | Schedule | None = None,
+        sync_every: int | Schedule | Literal["auto"] | None = None,
         **settings: Any,
     ) -> None:
         settings |= {} if sync_every is None else {"sync_every": sync_every}

@@ -7,16 +7,11 @@ import numpy as np
 import pytest
 import torch
 
-from lightning_slowmo import PRESETS, DiLoCo, IsoLoCo, local_steps
-from lightning_slowmo.algorithms.iso_loco import (
-    moved_as_far,
-    newton_schulz,
-    orthogonalize_gradients,
-    orthogonalized,
-    orthogonalized_blocks,
-    polar,
-)
+from lightning_slowmo import PRESETS, DiLoCo, Engine, IsoLoCo, local_steps
+from lightning_slowmo.algorithms.iso_loco import orthogonalize_gradients
 from lightning_slowmo.algorithms.optimizer_probes import proportional
+from lightning_slowmo.algorithms.orthogonalize import in_blocks, newton_schulz, orthogonalized, polar
+from lightning_slowmo.algorithms.row_rules import norm_matched_mean
 from lightning_slowmo.compression import Identity, Uniform
 from tests.algorithms import optimizers, reference
 from tests.algorithms.training import CHANGING, MOMENTUM, Training, differ, goes_on_bit_exactly, same, train
@@ -117,17 +112,17 @@ def test_what_makes_twice_the_step_of_twice_the_gradient():
 def test_directions_in_which_nothing_moved_stay_small(shape):
     generator = torch.Generator().manual_seed(0)
     left, right = torch.randn(shape[0], 3, generator=generator), torch.randn(3, 40 if shape[0] == 8 else 8)
-    found = orthogonalized((left @ right).view(shape)).flatten(1)
+    found = orthogonalized(left @ right)
     s = torch.linalg.svdvals(found)
     torch.testing.assert_close(s[:3], s[:1].expand(3), rtol=1e-3, atol=0)
     assert s[3] < 1e-3 * s[0]
-    assert not orthogonalized(torch.zeros(shape)).any()
+    assert not orthogonalized(torch.zeros(shape).flatten(1)).any()
 
 
 def test_many_rows_are_equalized_in_parts_of_about_equal_length():
     rows = torch.randn(300, 150, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     expected = np.concatenate([svd(part) for part in np.split(rows.numpy(), 3)])
-    torch.testing.assert_close(orthogonalized_blocks(rows), torch.tensor(expected))
+    torch.testing.assert_close(in_blocks(orthogonalized, rows), torch.tensor(expected))
 
 
 def test_rows_move_as_far_as_the_workers_that_moved_them():
@@ -140,8 +135,8 @@ def test_rows_move_as_far_as_the_workers_that_moved_them():
         lengths = np.linalg.norm(differences, axis=2)
         far = (lengths**2).sum(0) / np.maximum(lengths.sum(0), 1e-300)
         expected = direction * (far / np.maximum(np.linalg.norm(direction, axis=1), 1e-300))[:, None]
-        torch.testing.assert_close(moved_as_far(torch.tensor(differences)), torch.tensor(expected))
-    torch.testing.assert_close(moved_as_far(torch.tensor(alone)), torch.tensor(alone.sum(0)))
+        torch.testing.assert_close(norm_matched_mean(torch.tensor(differences)), torch.tensor(expected))
+    torch.testing.assert_close(norm_matched_mean(torch.tensor(alone)), torch.tensor(alone.sum(0)))
 
 
 @pytest.mark.parametrize("algorithm", [PRESETS["lean"], PRESETS["iso_loco"]], ids=["lean", "iso_loco"])
@@ -174,6 +169,32 @@ def test_what_no_worker_changes_stays_as_it_is(algorithm):
         assert (learnt - 1).square().mean() < 0.02  # 1 at the start
 
 
+@taking_turns(7)
+def test_rounding_in_the_average_does_not_move_a_frozen_row(workers):
+    start = torch.randn(4, 64, generator=torch.Generator().manual_seed(0))
+    p, generator = torch.nn.Parameter(start.clone()), torch.Generator().manual_seed(1 + workers.rank)
+    optimizer = torch.optim.SGD([p], lr=0.01)
+    engine = Engine(IsoLoCo(1), [optimizer], workers)
+    for _ in range(5):
+        p.grad = torch.randn(4, 64, generator=generator).index_fill_(0, torch.tensor(0), 0)
+        engine.after_backward()
+        optimizer.step()
+        engine.after_step()
+    assert (p != start).any(1).tolist() == [False, True, True, True]
+
+
+@taking_turns(2, each=[{}, {"compressor": Identity(), "as_far": True}])
+def test_a_complex_vector_is_averaged_like_a_real_one(workers, options):
+    steps = torch.randn(2, 5, dtype=torch.complex128, generator=torch.Generator().manual_seed(0))
+    p = torch.nn.Parameter(torch.zeros_like(steps[0]))
+    optimizer = torch.optim.SGD([p], lr=1.0)
+    engine, p.grad = Engine(IsoLoCo(1, 1.0, 0.0, **options), [optimizer], workers), -steps[workers.rank]
+    engine.after_backward()
+    optimizer.step()
+    engine.after_step()
+    torch.testing.assert_close(p.detach(), steps.mean(0))
+
+
 @pytest.mark.parametrize("shape", [(64, 64), (32, 300)], ids=str)
 def test_products_alone_give_the_same_direction(shape):
     """What a GPU uses."""
@@ -190,7 +211,7 @@ def test_a_loop_under_autocast_computes_the_outer_step_in_full_precision():
     for enabled in (False, True):
         parameters[0].grad, parameters[1].grad = gradient.clone(), torch.zeros(3, 0)
         with torch.autocast("cpu", torch.bfloat16, enabled=enabled):
-            orthogonalize_gradients(torch.optim.SGD(parameters))
+            orthogonalize_gradients({p: {"anchor": p} for p in parameters})
         found.append(parameters[0].grad)
     assert torch.equal(*found)
     assert not torch.equal(found[0], gradient)

@@ -35,7 +35,7 @@ from lightning_slowmo.elastic.quorum import Quorum
 from tests.elastic.test_elastic import serve, start
 from tests.elastic.test_rendezvous import rendezvous
 
-AVERAGING = "local_sgd lean slowmo bmuf diloco muloco iso_loco sparse_loco des_loc qprsgd".split()  # noqa: SIM905
+AVERAGING = "local_sgd lean lean_auto slowmo bmuf diloco muloco iso_loco sparse_loco des_loc qprsgd".split()  # noqa: SIM905
 
 
 class Net(torch.nn.Module):
@@ -119,6 +119,25 @@ def assert_like_fixed_workers(nets, algorithm, **options):
 def test_elastic_workers_in_lockstep_equal_fixed_workers(elastic_run, case):
     algorithm, options = CASES[case]
     assert_like_fixed_workers(elastic_run(algorithm, **options), algorithm, **options)
+
+
+@pytest.mark.filterwarnings("ignore:sync_every=")
+def test_elastic_workers_agree_on_a_measured_period(address):
+    def run(worker):
+        net = torch.nn.Sequential(torch.nn.Embedding(20, 4), torch.nn.Linear(4, 2))
+        optimizer, elastic = torch.optim.Adam(net.parameters()), Elastic(address, 2, 30 * busy(), run="auto")
+        with local_steps(net, optimizer, "lean_auto", elastic) as loop:
+            while len(loop.engine.runtimes[0].stages) < 2 and not loop.engine.stop:
+                net(torch.randint(20, (3,))).square().sum().backward()
+                optimizer.step()
+        return net.state_dict(), loop.engine.runtimes[0].stages
+
+    with ThreadPoolExecutor() as pool:
+        first, second = [result.result(100 * busy()) for result in [pool.submit(run, worker) for worker in (0, 1)]]
+    torch.testing.assert_close(first, second, rtol=0, atol=0)
+    _, period, overlap = first[1][1]
+    assert period > 2  # a blocking sync takes far more than 5 % of two such steps
+    assert overlap == 0
 
 
 @pytest.mark.parametrize("case", ["fragments", "sparse messages with weights", "two optimizers"])

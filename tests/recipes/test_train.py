@@ -53,7 +53,8 @@ def test_a_strategys_file_is_its_preset_spelled_out(name):
     configuration_check.check(config, groups=["strategy"])
     assert instantiate(config.strategy, _convert_="all").algorithm == PRESETS[name]
     written = OmegaConf.to_container(config.strategy.algorithm)
-    assert {"_target_", *vars(PRESETS[name])} == set(written), "all arguments are there to be overridden"
+    arguments = set(written).difference(getattr(PRESETS[name], "deprecated_arguments", ()))
+    assert {"_target_", *vars(PRESETS[name])} == arguments, "all arguments are there to be overridden"
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in (CONF / "compressor").glob("*.yaml")))

@@ -1,0 +1,110 @@
+"""Lean: local steps with a quantized all-reduce that overlaps with training. This project's algorithm for slow links.
+
+With x the global parameters, x_i those of worker i, Q the quantizer, and e_i and e' error-feedback residuals::
+
+    e_i += x - x_i;    q_i = Q(e_i);    e_i -= q_i                  each worker, then the reduce-scatter
+    e' += R(q_1, ..., q_n);    D = Q(e');    e' -= D                each row's owner, then the all-gather
+    x -= D;    x_i = x + k s_i;    e_i -= (1 - k) s_i               after the overlap, with local progress s_i
+
+R is a rule of :mod:`~lightning_slowmo.algorithms.row_rules`, and k is ``keep_local``.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+from torch.optim import Optimizer
+
+from lightning_slowmo.algorithms.base import Running
+from lightning_slowmo.algorithms.diloco import DiLoCo
+from lightning_slowmo.algorithms.lean_loop import DEFAULT_OVERLAP, AutoLeanLoop, LeanLoop
+from lightning_slowmo.algorithms.outer_loop import OuterOptimizer
+from lightning_slowmo.algorithms.schedules import Ramp, Schedule, Stages, as_schedule, parts
+from lightning_slowmo.checks import check, check_fraction, check_integer, check_rate
+from lightning_slowmo.communication.period_tuner import SHORTEST
+from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.compression import Compressor, Uniform
+
+
+@dataclass(frozen=True)
+class Lean(DiLoCo):
+    """Local steps, and a quantized all-reduce of the pseudo-gradients that overlaps with the following steps.
+
+    It is meant to be used at DDP's learning rate. The defaults are the preset ``"lean"``.
+
+    Args:
+        sync_every: optimizer steps between two syncs of a parameter, or a schedule. ``"auto"`` measures the link while
+            training and takes the shortest period and overlap at which no step waits; such a run is not deterministic.
+        outer_lr: learning rate of the outer SGD.
+        outer_momentum: Nesterov momentum of the outer SGD, as for :class:`DiLoCo`.
+        outer_optimizer: another outer optimizer, as for :class:`DiLoCo`.
+        compressor: the quantizer of both phases of the all-reduce, used with error feedback. None sends float32.
+        overlap: number of steps that overlap with an all-reduce, or :class:`Stages` of such numbers. It is shortened
+            to the interval between two all-reduces. None is 6; with ``sync_every="auto"`` it is measured, and a number
+            is its upper bound.
+        fragments: number of parameter fragments that sync in turn. None derives it from the schedule, so that one
+            fragment syncs at the interval of the shortest stage.
+        keep_local: fraction of the progress made during the overlap that a worker keeps in its parameters when the
+            result arrives, in (0, 1]. The rest is added to its next pseudo-gradient.
+        match_row_norms: whether each matrix row is rescaled to the norm of the workers' updates of that row, and only
+            dense updates are orthogonalized. False orthogonalizes every matrix, as :class:`IsoLoCo` does.
+        embedding_step: whether the weights of ``nn.Embedding`` and ``nn.EmbeddingBag`` take the step that DDP's
+            optimizer would take. Applies with a :class:`Uniform` compressor, and not to weights that are tied to
+            another kind of layer.
+        sgd_lr_scale: learning-rate multiplier for inner optimizers whose step is proportional to the gradient, such as
+            SGD. A worker's gradient has √n times the noise of DDP's, so ``"auto"`` is 1/√n, and at least 0.5.
+        damp_momentum: whether the momentum buffer of such an optimizer is reduced when an overlapped result moves the
+            parameters against it. Otherwise the delayed correction can resonate near the largest stable rate.
+
+    Raises:
+        ValueError: if an argument is out of its range.
+
+    Example::
+
+        Trainer(strategy=SlowMoStrategy(Lean(sync_every=2)))
+    """
+
+    elementwise = False
+
+    sync_every: int | Schedule | Literal["auto"] = Stages({0: 6, 400: 12, 1200: 24})  # type: ignore[assignment]  # noqa: RUF009
+    outer_lr: float = 1.0
+    outer_momentum: float | Ramp | None = 0.0
+    outer_optimizer: OuterOptimizer | None = None
+    compressor: Compressor | None = Uniform(bits=3)  # noqa: RUF009
+    overlap: int | Stages | None = None  # type: ignore[assignment]
+    fragments: int | None = None
+    keep_local: float = 0.5
+    match_row_norms: bool = True
+    embedding_step: bool = True
+    sgd_lr_scale: float | Literal["auto"] = "auto"
+    damp_momentum: bool = True
+
+    def __post_init__(self) -> None:
+        self.outer_loop()
+        if self.sync_every == "auto":
+            check("fragments", self.fragments, self.fragments in (None, 1), 'None or 1 with sync_every="auto"')
+        if self.overlap is not None and (self.sync_every == "auto" or not isinstance(self.overlap, Stages)):
+            check_integer("overlap", self.overlap, least=0)
+        check_fraction("keep_local", self.keep_local)
+        for name in ("match_row_norms", "embedding_step", "damp_momentum"):
+            check(name, getattr(self, name), isinstance(getattr(self, name), bool), "True or False")
+        check_rate("sgd_lr_scale", 1.0 if self.sgd_lr_scale == "auto" else self.sgd_lr_scale)
+
+    def outer_loop(self) -> DiLoCo:
+        """Return the schedule and the outer optimizer as a configuration of DiLoCo, which validates them."""
+        every = SHORTEST if self.sync_every == "auto" else self.sync_every
+        return DiLoCo(
+            every, self.outer_lr, self.outer_momentum, self.outer_optimizer, self.compressor, 0, self.fragments
+        )
+
+    @property
+    def overlap_steps(self) -> float:
+        """The longest overlap. With ``sync_every="auto"`` this is only nominal."""
+        overlap, every = DEFAULT_OVERLAP if self.overlap is None else self.overlap, self.outer_loop().sync_every
+        interval = as_schedule(every).longest // parts(every, self.fragments)
+        return min(overlap.longest if isinstance(overlap, Stages) else overlap, interval)
+
+    def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
+        """Create the runtime for one optimizer."""
+        return (AutoLeanLoop if self.sync_every == "auto" else LeanLoop)(self, optimizer, workers)

@@ -1,0 +1,78 @@
+"""``sync_every="auto"``: the choice of period and overlap from timings, and a run on gloo over a delayed link."""
+
+import time
+import warnings
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from lightning_slowmo import PRESETS, Lean
+from lightning_slowmo.communication.period_tuner import LONGEST, WINDOW, Timing, choose
+from lightning_slowmo.plan import written
+from tests.algorithms.training import CONSTANT, MOMENTUM, Training, goes_on_bit_exactly, same, train
+from tests.on_workers import on_workers, taking_turns
+
+
+def follow(timings, max_overlap=LONGEST):
+    """Return the period and overlap after each timing."""
+    chosen = [(2, min(1, max_overlap))]
+    for count in range(1, len(timings) + 1):
+        chosen.append(choose(timings[:count][-WINDOW:], *chosen[-1], max_overlap))
+    return chosen[1:]
+
+
+@pytest.mark.parametrize(
+    ("timing", "max_overlap", "expected"),
+    [
+        (Timing(1.0, 0.01, 0.001), LONGEST, (2, 1)),
+        (Timing(1.0, 8.0, 0.001), LONGEST, (10, 10)),
+        (Timing(1.0, 0.5, 0.39), LONGEST, (8, 1)),
+        (Timing(0.001, 0.0001, 0.1), LONGEST, (24, 1)),
+        (Timing(1.0, 0.74, 0.0), 0, (15, 0)),
+        (Timing(0.001, 100.0, 0.0), LONGEST, (LONGEST, LONGEST)),
+    ],
+    ids=["fast link", "slow link", "slow sync", "tiny steps", "no overlap", "unusable link"],
+)
+def test_the_shortest_schedule_that_hides_the_sync_is_chosen(timing, max_overlap, expected):
+    assert follow([timing] * 3, max_overlap)[-1] == expected
+
+
+def test_a_slower_link_is_followed_at_once_and_a_faster_one_after_a_few_syncs():
+    fast, slow = Timing(1.0, 0.8, 0.0), Timing(1.0, 8.0, 0.0)
+    assert [period for period, _ in follow([fast, slow, fast, fast, fast])] == [2, 10, 10, 10, 2]
+
+
+def test_noise_hardly_changes_the_schedule():
+    noise = np.random.default_rng(0).uniform(0.93, 1.07, size=(200, 3))
+    assert len(set(follow([Timing(*row) for row in noise * (1.0, 8.0, 0.01)]))) <= 3
+
+
+@taking_turns(2)
+def test_simulated_workers_have_no_link_and_take_the_shortest_schedule(workers):
+    same(train(workers, PRESETS["lean_auto"], CONSTANT), train(workers, Lean(2, overlap=1), CONSTANT), 0)
+    goes_on_bit_exactly(lambda: Training(workers, PRESETS["lean_auto"], CONSTANT), 5)
+
+
+@on_workers(2)
+def test_workers_agree_on_a_schedule_that_reproduces_the_run(workers):
+    """The last rank's link is slow: its transfers take as long as hundreds of steps."""
+    problem, all_gather = replace(CONSTANT, rates=CONSTANT.rates * 2), workers.all_gather
+
+    def delayed(message):
+        time.sleep(0.3 * workers.rank)
+        return all_gather(message)
+
+    workers.all_gather, training = delayed, Training(workers, PRESETS["lean_auto"], problem, MOMENTUM)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        measured = training.trajectory()
+    training.engine.finish()
+    workers.all_gather, (runtime,) = all_gather, training.engine.runtimes
+    assert len(set(workers.gather_objects(runtime.summary()))) == 1
+    assert runtime.metrics()["sync/period"] >= runtime.metrics()["sync/overlap"] >= 12
+    assert sum("can cost accuracy" in str(warning.message) for warning in caught) == (workers.rank == 0)
+    same(train(workers, written(f"Lean({runtime.summary().partition(': ')[2]})"), problem, MOMENTUM), measured, 0)
+    resumed = Training(workers, PRESETS["lean_auto"], problem, MOMENTUM)
+    resumed.engine.load_shared_state(training.engine.shared_state())
+    assert resumed.engine.runtimes[0].summary() == runtime.summary()
