@@ -29,7 +29,7 @@ class Elastic:
         secret: the secret shared by the server and all workers; None reads ``SLOWMO_SECRET``, if it is set.
         run: the name of the training run, if one server hosts several. Workers with the same name train together.
         steps: the step count of the checkpoint from which a custom loop resumes. A new run starts from the worker with
-            the most steps, and among equals from the first to connect.
+            the most steps, and among equals from the first to connect. After its first 100 steps, it keeps its state.
 
     Raises:
         ValueError: if the address is malformed, or the secret is empty.

@@ -44,12 +44,6 @@ from lightning_slowmo.engine.state import outer_step
 
 log = logging.getLogger("lightning.pytorch")
 
-REFUSALS = {
-    "ended": "The run has ended, or did so before this worker could join. Restart the worker to begin a new run.",
-    "other": "Another run with the same name has started at this rendezvous. Restart this worker to join it.",
-}
-"""Error messages for the reasons for which the server turns a worker away."""
-
 
 def processes_as_one_worker() -> Workers:
     """Collective: return the single worker that consists of all processes of ``torch.distributed``."""
@@ -176,7 +170,7 @@ class ElasticMembership(Membership):
                     if not finished and len(self.names) >= self.config.min_workers:
                         return False
             elif "refused" in reply:
-                raise SyncError(REFUSALS[reply["refused"]])
+                raise SyncError("The run has ended before this worker could join. Restart the worker for a new run.")
             else:
                 self.joiner.back_off(reply)
 
@@ -338,8 +332,15 @@ class ElasticMembership(Membership):
         runtimes, counts = self.replica.runtimes, zip(self.replica.runtimes, self._steps, strict=True)
         local = [(runtime.pending, self._progress(runtime, steps)) for runtime, steps in counts]
         updates = self.model.local_updates() if any(pending for pending, _ in local) else {}
-        content = restore(self.model, self.config.state, state)
+        content, own_steps = restore(self.model, self.config.state, state), self._steps_at_sync
         self._adopt_step_counts()
+        if own_steps > self._steps_at_sync and reply["training"] != self.run_id and not self.connection.local_rank:
+            warnings.warn(
+                f"This worker gives up its state of {own_steps} steps to join the active run at step "
+                f"{self._steps_at_sync}. To resume from its checkpoint instead, copy the file before it is "
+                "overwritten, stop all workers, and start this one first.",
+                stacklevel=2,
+            )
         if updates and content["previous"] == self.sync_id:
             for runtime, steps, (pending, progress) in zip(runtimes, self._steps, local, strict=True):
                 outer_step(runtime)

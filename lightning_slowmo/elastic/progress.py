@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau
 from torch.utils.data import Sampler
 
 from lightning_slowmo.algorithms.base import Running
@@ -105,6 +105,13 @@ class ElasticSampler(Sampler[int]):
         vars(self).update(state, rank=-1, handed=0)
 
 
+def chain_links(scheduler: LRScheduler) -> list[LRScheduler]:
+    """Return the schedulers inside a ChainedScheduler, which has no step count; else the scheduler itself."""
+    if isinstance(scheduler, ChainedScheduler):
+        return [link for inner in scheduler._schedulers for link in chain_links(inner)]
+    return [scheduler]
+
+
 class Schedules:
     """Keep a worker's per-step learning rate schedulers at the step count of the whole run.
 
@@ -126,13 +133,14 @@ class Schedules:
 
     def all(self) -> list[Any]:
         """Return the schedulers, except those driven by a metric."""
-        found = [each for each in self.config.state if isinstance(each, LRScheduler) and hasattr(each, "last_epoch")]
+        found = [each for each in self.config.state if isinstance(each, LRScheduler)]
+        found = [each for each in found if hasattr(chain_links(each)[0], "last_epoch")]
         return [each for each in found if not isinstance(each, ReduceLROnPlateau)]
 
     def ahead(self) -> list[int]:
         """Return each scheduler's offset from the step count."""
         runtimes = {id(runtime.optimizer): runtime for runtime in self.runtimes}
-        pairs = ((each, runtimes.get(id(each.optimizer), self.runtimes[0])) for each in self.all())
+        pairs = ((chain_links(each)[0], runtimes.get(id(each.optimizer), self.runtimes[0])) for each in self.all())
         return [each.last_epoch + (runtime is self.stepping) - runtime.steps for each, runtime in pairs]
 
     def target_offsets(self) -> list[int | None]:
@@ -157,7 +165,8 @@ class Schedules:
     def end_now(self) -> bool:
         """Return whether a scheduler has reached its ``total_steps`` and would raise at the next step."""
         pairs = zip(self.all(), self.target_offsets(), strict=True)
-        return any(own.last_epoch + 1 >= getattr(own, "total_steps", inf) for own, moves in pairs if moves is not None)
+        links = [link for scheduler, offset in pairs if offset is not None for link in chain_links(scheduler)]
+        return any(link.last_epoch + 1 >= getattr(link, "total_steps", inf) for link in links)
 
 
 class Layers:

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from torch.optim.lr_scheduler import LambdaLR, OneCycleLR, StepLR
+from torch.optim.lr_scheduler import ChainedScheduler, ExponentialLR, LambdaLR, OneCycleLR, StepLR
 
 from lightning_slowmo import PRESETS, Elastic, LocalSGD, SlowMo, Stages, SyncError, local_steps
 from tests.elastic.test_rendezvous import rendezvous
@@ -145,6 +145,30 @@ def test_schedules_follow_the_steps_of_the_fastest(pool):
         with rendezvous() as address:
             fast, slow = [pool.submit(worker, pause, make) for pause in (0.003, 0.012)]
             assert all(95 <= end.result(60).last_epoch <= 105 for end in (fast, slow))
+
+
+def test_an_old_checkpoint_joins_a_running_run_with_a_warning(pool):
+    with rendezvous() as address:
+        note, wait = await_steps(120)
+        running = pool.submit(train, address, note, count=10**5)  # until the other worker finishes
+        wait()
+        with pytest.warns(UserWarning, match="gives up its state of 1000000 steps"):
+            old = train(address, net=Net(50), steps=10**6, count=10)
+        assert running.result(60).sums == old.sums
+    assert max(map(abs, old.sums)) < 50
+
+
+def test_chained_schedulers_follow_the_steps_of_the_fastest(pool):
+    def worker(pause: float) -> float:
+        net = Net()
+        optimizer = torch.optim.SGD(net.parameters(), lr=0.01)
+        chained = ChainedScheduler([StepLR(optimizer, 60, 0.5), ExponentialLR(optimizer, 0.99)])
+        train(address, net=net, optimizer=optimizer, count=100, pause=pause, state=[chained], min_workers=2)
+        return optimizer.param_groups[0]["lr"]
+
+    with rendezvous() as address:
+        rates = [end.result(60) for end in [pool.submit(worker, pause) for pause in (0.003, 0.012)]]
+    assert rates == pytest.approx([0.01 * 0.5 * 0.99**100] * 2, rel=0.06)
 
 
 def test_schedules_that_move_with_epochs_stay_as_they_are(pool):

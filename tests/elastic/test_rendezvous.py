@@ -136,7 +136,7 @@ def test_a_wrong_secret_is_rejected(capsys):
                 RendezvousClient(address, secret, expected=True)
         sent = b"".join(send_raw(address, HELLO + b'{"proof": "a guess"}\n' + json.dumps(STATUS).encode() + b"\n"))
         replies = {name: value for line in sent.splitlines() for name, value in json.loads(line).items()}
-        assert replies == {"number": ANY, "version": 2, "proof": ""}
+        assert replies == {"number": ANY, "version": 3, "proof": ""}
         assert sync(first, second) == [2, 2]
     output = capsys.readouterr().out
     assert output.count("127.0.0.1 failed authentication") == 1
@@ -272,7 +272,7 @@ def test_a_worker_is_admitted_only_if_it_raises_throughput(others, megabits, per
 
 def test_a_version_mismatch_is_reported(capsys):
     with rendezvous() as address:
-        assert send_raw(address, HELLO.replace(b', "version": 2', b"")) == {b""}
+        assert send_raw(address, HELLO.replace(b', "version": 3', b"")) == {b""}
     assert "127.0.0.1 has another version of lightning-slowmo." in capsys.readouterr().out
     with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor(1) as pool:
 
