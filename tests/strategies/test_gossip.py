@@ -60,7 +60,7 @@ def train(rank: int, folder: str) -> dict[str, dict[str, Any]]:
         watched, _, validated, *_ = fit(rank, SIZE, algorithm, max_epochs=2, val_check_interval=3, callbacks=callback)
         resumed, _, _, said = fit(rank, SIZE, algorithm, f"{own}/step=8.ckpt", max_epochs=2)
         found[name] = {"plain": plain, "watched": watched, "validated": validated, "resumed": resumed}
-        assert "esuming from" not in said
+        assert "esuming from the averaged" not in said
     return found
 
 

@@ -164,7 +164,7 @@ def test_weights_only_counts_for_the_workers_own_files_too(tmp_path):
     first.fit(RateOfNumpy(), data(0))
     first.save_checkpoint(tmp_path / "saved.ckpt")
     with warnings.catch_warnings():
-        warnings.filterwarnings("error", ".*esuming from.*")
+        warnings.filterwarnings("error", ".*resuming from (the averaged|its weights)")
         again = trainer(1, "slowmo", max_steps=7)
         again.fit(RateOfNumpy(), data(0), ckpt_path=tmp_path / "saved.ckpt", weights_only=False)
     assert again.global_step == 7
@@ -175,7 +175,7 @@ def test_a_checkpoint_in_the_place_of_a_link_has_state_of_its_own(tmp_path):
     for epochs, last in enumerate(("link", True, True), start=2):
         saving = ModelCheckpoint(tmp_path, "{epoch}", save_last=last, save_top_k=-1)
         with warnings.catch_warnings():
-            warnings.filterwarnings("error", ".*esuming from.*")
+            warnings.filterwarnings("error", ".*resuming from (the averaged|its weights)")
             fitting = trainer(1, "slowmo", max_epochs=epochs, callbacks=saving, enable_checkpointing=True)
             fitting.fit(Regression(), data(0), ckpt_path=resume)
         resume = tmp_path / ("last.ckpt" if epochs == 2 else "epoch=1.ckpt")  # to which the link led

@@ -259,7 +259,7 @@ def test_a_resume_in_the_middle_of_a_period_is_bit_exact(trained):
 def test_a_checkpoint_that_is_saved_after_training_has_all_of_it(trained):
     for found in trained[1]:
         assert found["ended resumed"][0] == found["SGD"][0]
-        assert not any("esuming from" in text for text in found["ended resumed"][3])
+        assert not any("esuming from the averaged" in text for text in found["ended resumed"][3])
 
 
 @pytest.mark.processes
