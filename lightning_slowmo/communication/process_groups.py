@@ -17,6 +17,9 @@ NCCL_SETTINGS = {
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "250",
 }
 
+TORCHRUN_DEFAULTS = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"}
+"""Values that torchrun sets in every process, and that therefore do not count as the user's choice."""
+
 
 class SyncError(RuntimeError):
     """The workers could not communicate, or their models or settings do not match."""
@@ -25,13 +28,15 @@ class SyncError(RuntimeError):
 @contextmanager
 def nccl_settings(*names: str) -> Iterator[None]:
     """Set the named :data:`NCCL_SETTINGS`, or all, while process groups are created. The user's own values stay."""
-    missing = {name: NCCL_SETTINGS[name] for name in names or NCCL_SETTINGS if name not in os.environ}
-    os.environ.update(missing)
+    before = {name: os.environ.get(name) for name in names or NCCL_SETTINGS}
+    defaults = TORCHRUN_DEFAULTS if "TORCHELASTIC_RUN_ID" in os.environ else {}
+    replaced = {name: value for name, value in before.items() if value in (None, defaults.get(name))}
+    os.environ.update({name: NCCL_SETTINGS[name] for name in replaced})
     try:
         yield
     finally:
-        for name in missing:
-            os.environ.pop(name, None)
+        for name, value in replaced.items():
+            os.environ.pop(name, None) if value is None else os.environ.update({name: value})
 
 
 def ranks_by_worker(machines: Sequence[float], per_worker: int | Literal["all"]) -> list[list[int]]:

@@ -21,7 +21,6 @@ from torch.nn.utils import get_total_norm
 
 from lightning_slowmo.algorithms.base import Algorithm
 from lightning_slowmo.communication.buckets import local_tensor
-from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings
 from lightning_slowmo.elastic.configuration import Elastic
 from lightning_slowmo.engine.engine import Engine
@@ -163,8 +162,8 @@ class ShardedMixin(EngineStrategy):
     @nccl_settings("TORCH_NCCL_DUMP_ON_TIMEOUT")
     def setup_environment(self) -> None:
         """Join the process group, and build the device mesh."""
-        name_interface(getattr(self.cluster_environment, "main_address", None))
-        self._setup_distributed()  # type: ignore[attr-defined]
+        with self._connecting():
+            self._setup_distributed()  # type: ignore[attr-defined]
         workers, data, tensor = self.sizes
         workers = (1 if self.elastic else self.num_nodes) if workers is None else workers
         data = self.world_size // max(workers * tensor, 1) if data == "auto" else data

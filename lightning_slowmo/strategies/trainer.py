@@ -15,7 +15,6 @@ from lightning_utilities.core.rank_zero import rank_zero_warn
 from lightning_slowmo.algorithms.base import Algorithm
 from lightning_slowmo.algorithms.schedules import Schedule
 from lightning_slowmo.checks import check_integer
-from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings
 from lightning_slowmo.elastic.configuration import Elastic
 from lightning_slowmo.engine.averaged_model import require_equal
@@ -112,7 +111,8 @@ class SlowMoMixin(EngineStrategy):
 
     def __getstate__(self) -> dict[str, Any]:
         """Omit the state of a fit: process groups cannot be pickled."""
-        return {k: v for k, v in super().__getstate__().items() if k not in ("workers", "engines", "_undo")}
+        omitted = "workers", "engines", "_undo", "_failures"
+        return {k: v for k, v in super().__getstate__().items() if k not in omitted}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Restore the options."""
@@ -131,8 +131,8 @@ class SlowMoMixin(EngineStrategy):
     @nccl_settings("TORCH_NCCL_DUMP_ON_TIMEOUT")  # read when the first process group is created
     def setup_environment(self) -> None:
         """Join the process group."""
-        name_interface(getattr(self.cluster_environment, "main_address", None))
-        super().setup_environment()
+        with self._connecting():
+            super().setup_environment()
 
     def setup(self, trainer: Any) -> None:
         """Set up model and optimizers as DDP does, then the engine."""

@@ -10,6 +10,7 @@ import lightning as L
 import pytest
 import torch
 import torch.distributed as dist
+from lightning.pytorch.plugins.environments import LightningEnvironment
 
 from lightning_slowmo import SlowMoStrategy, SyncError, Workers
 from lightning_slowmo.communication.simulated import take_turns
@@ -73,7 +74,9 @@ def test_the_first_group_of_a_trainer_reads_that_no_traces_are_wanted(monkeypatc
     monkeypatch.delenv(name, raising=False)
     if own:
         monkeypatch.setenv(name, own)
-    SlowMoStrategy().setup_environment()
+    SlowMoStrategy(
+        cluster_environment=LightningEnvironment(), parallel_devices=[torch.device("cpu")]
+    ).setup_environment()
     assert seen == [own or "0"]
     assert os.environ.get(name) == own
 

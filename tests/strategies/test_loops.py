@@ -3,6 +3,7 @@
 import os
 import signal
 import time
+import warnings
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
@@ -446,3 +447,55 @@ def test_hugging_faces_trainer_trains_evaluates_and_resumes(tmp_path):
         for name, (weights, losses, loss) in found.items():
             assert weights == results[0][0][name][0]
             assert losses[-1] == loss < losses[0]
+
+
+def train_on_a_stream(folder, max_steps, dispatch):
+    """Evaluate, then train on a stream of five batches per worker; return the steps, the weights and the warnings."""
+    import transformers
+
+    transformers.utils.logging.set_verbosity_error()
+    rows = torch.randint(16, (40, 8), generator=torch.Generator().manual_seed(0))
+    rows = [{"input_ids": row, "labels": row} for row in rows]
+
+    class Stream(torch.utils.data.IterableDataset):
+        remaining = iter(rows)
+
+        def __iter__(self):
+            yield from self.remaining
+
+    class Limit(transformers.TrainerCallback):
+        epochs = 0
+
+        def on_epoch_begin(self, *_, **__):
+            self.epochs += 1
+            assert self.epochs < 5, "training does not end"
+
+    config = transformers.GPT2Config(vocab_size=16, n_positions=8, n_embd=16, n_layer=1, n_head=2)
+    arguments = transformers.TrainingArguments(
+        folder, per_device_train_batch_size=4, max_steps=max_steps, use_cpu=True, disable_tqdm=True, report_to="none",
+        save_strategy="no", accelerator_config={"dispatch_batches": dispatch},
+    )  # fmt: skip
+    trainer = transformers.Trainer(
+        transformers.GPT2LMHeadModel(config), arguments, train_dataset=Stream(), eval_dataset=rows[:8],
+        callbacks=[Limit(), SlowMoCallback(SlowMo(sync_every=3))],
+    )  # fmt: skip
+    trainer.evaluate()
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        trainer.train()
+    return trainer.state.global_step, numbers(trainer.model), " ".join(str(warning.message) for warning in caught)
+
+
+def train_on_streams(_, folder):
+    return train_on_a_stream(folder, 100, dispatch=False), train_on_a_stream(folder, 4, dispatch=None)
+
+
+@pytest.mark.faults
+def test_hugging_faces_trainer_ends_with_its_stream_and_warns_of_dispatched_batches(tmp_path):
+    pytest.importorskip("transformers")
+    pytest.importorskip("accelerate")
+    (exhausted, dispatched), (other, _) = run_trainers(2, train_on_streams, str(tmp_path))
+    assert exhausted[:2] == other[:2]
+    assert exhausted[0] == 5
+    assert "Rank 0 reads the stream for all workers" in dispatched[2]
+    assert "Rank 0 reads" not in exhausted[2]
