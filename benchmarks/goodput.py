@@ -1,170 +1,180 @@
-"""How much of their work elastic workers keep while some are lost, frozen, cut off and come back.
+"""Goodput of elastic training: the share of steps that survive while workers are killed, frozen and cut off.
 
-    sudo .venv/bin/python -m benchmarks.goodput --workers 6 --every 20 --seconds 120
+    sudo .venv/bin/python -m benchmarks.goodput --runs 3 --torchft
 
-Each worker has a host of its own on this machine, behind a link of 100 Mbit/s. Events are drawn: a worker is killed and
-started again, stands still for five seconds, or cannot reach one of the others for ten. A step is useful if it is in a
-mean that all use. Steps last as long as they would on a GPU: the processes sleep. The first run has no events, and the
-last column says how many steps the second one had beside it.
+Each worker has its own network namespace on this machine, behind a 100 Mbit/s link. Faults are drawn: a worker is
+killed and restarted, is frozen for five seconds, or cannot reach one other worker for ten. A step is useful if it is
+part of a committed sync. Workers sleep for the duration of a GPU step. Goodput is the rate of useful steps, relative to
+an undisturbed run of the same contender.
 
-The line on fixed workers is computed from this run: each event stops all of them, for as long as a new worker needs to
-start, and the steps since the last checkpoint are lost if one was killed.
+--torchft runs torchft's DiLoCo under the same faults. Install torchft==0.2.0 and opentelemetry-sdk==1.39.* for it.
+
+The figure for fixed workers is computed, not measured: a frozen or cut-off worker stops all of them, and a killed one
+costs a restart and the steps since the last checkpoint.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import logging
 import os
 import random
 import signal
+import subprocess
 import tempfile
 import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from statistics import fmean
+from typing import Any, NamedTuple
 
-from benchmarks.network import Network, Unavailable, check, enter
+from benchmarks.goodput_contenders import PORT, serve, train
+from benchmarks.network import Network, Unavailable, check
 from benchmarks.processes import _context
 
-KINDS = ("killed", "frozen", "cut off")
-FROZEN, CUT = 5.0, 10.0
-PORT = 29400
+DURATIONS = {"killed": 0.0, "frozen": 5.0, "cut off": 10.0}
+"""Seconds for which each kind of fault lasts."""
 
 
-def serve(host: str) -> None:
-    """Run a rendezvous."""
-    import asyncio
+class Fault(NamedTuple):
+    """A fault that hits ``worker`` at ``time`` seconds; ``peer`` is the other end of a cut link."""
 
-    from lightning_slowmo.elastic.rendezvous import Rendezvous
-
-    enter(host)
-    with open(os.devnull, "w") as nothing:
-        os.dup2(nothing.fileno(), 1)
-    asyncio.run(Rendezvous().listen(PORT))
+    time: float
+    kind: str
+    worker: int
+    peer: int
 
 
-def train(host: str, address: str, file: str, options: dict[str, Any]) -> None:
-    """Train until somebody ends this process, and write down how many steps each sync has made useful."""
-    enter(host)
-    os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
-    with open(f"{file}.said", "w") as said:  # gloo and stores have much to say of connections that are cut
-        os.dup2(said.fileno(), 2)
-    import torch
-
-    from lightning_slowmo import Elastic, SlowMo, local_steps
-    from lightning_slowmo.presets import configuration
-
-    torch.set_num_threads(1)
-    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
-    width = int((options["megabytes"] * 1e6 / 8) ** 0.5)
-    model = torch.nn.Sequential(torch.nn.Linear(width, width), torch.nn.Tanh(), torch.nn.Linear(width, width))
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
-    name = options["algorithm"]
-    algorithm = SlowMo(sync_every=options["sync_every"]) if name == "slowmo" else configuration(name)
-    elastic, began = Elastic(address, grace=options["grace"]), time.monotonic()
-    with local_steps(model, optimizer, algorithm, elastic) as steps, open(file, "a") as log:
-        point, since, inputs = "", 0, torch.randn(1, width)
-        while True:
-            model(inputs).square().mean().backward()
-            time.sleep(options["step"])
-            since += 1
-            optimizer.step()
-            optimizer.zero_grad()
-            if steps.engine.membership.sync_id != point:
-                there = steps.engine.membership.name in steps.engine.membership.names  # else it has just joined
-                point = steps.engine.membership.sync_id
-                print(
-                    json.dumps([time.monotonic(), since if there else 0, time.monotonic() - began]),
-                    file=log,
-                    flush=True,
-                )
-                since = 0
+def draw_faults(seed: int, workers: int, seconds: float, every: float) -> list[Fault]:
+    """Draw one fault every ``every`` seconds, with all kinds equally frequent."""
+    draw, kinds, faults = random.Random(seed), list[str](), []
+    for index in range(int(seconds / every + 0.5)):
+        kinds = kinds or draw.sample([*DURATIONS], len(DURATIONS))
+        faults.append(Fault(every * (index + 0.25), kinds.pop(), *draw.sample(range(workers), 2)))
+    return faults
 
 
-def play(events: bool, given: argparse.Namespace) -> dict[str, float]:
-    """Let workers train for some time; return useful steps, how long a new worker needs, and the time of each kind."""
-    kinds: list[str] = []
-    draw, happened, back = random.Random(given.seed), list[str](), list[tuple[float, Any]]()
-    with Network(hosts=given.workers + 1, rate=given.rate * 1e6) as network, tempfile.TemporaryDirectory() as folder:
-        address = f"{network.address(given.workers)}:{PORT}"
-        server = _context.Process(target=serve, args=(network.name(given.workers),), daemon=True)
-        server.start()
-        workers: dict[int, Any] = {}
+class Cluster:
+    """The workers of one contender. As under a scheduler, a worker that exits is restarted."""
 
-        def start(number: int) -> None:
-            file = f"{folder}/{number}-{time.monotonic()}"
-            process = _context.Process(
-                target=train, args=(network.name(number), address, file, vars(given)), daemon=True
-            )
-            process.start()
-            workers[number] = process
+    def __init__(self, contender: str, network: Network, folder: str, options: argparse.Namespace) -> None:
+        self.contender, self.network, self.folder, self.options = contender, network, folder, options
+        self.address = network.address(options.workers)
+        arguments = contender, network.name(options.workers), self.address, options
+        self.server = _context.Process(target=serve, args=arguments, daemon=True)
+        self.server.start()
+        self.workers = [self.start(number) for number in range(options.workers)]
 
-        def link(number: int, other: int, isolated: str) -> None:
-            for port in (number, other):
-                os.system(f"ip -n {network.tag}-switch link set dev port{port} type bridge_slave isolated {isolated}")
+    def start(self, number: int) -> Any:
+        """Start a worker and return its process."""
+        host, file = (self.network.name(number), self.network.address(number)), f"{number}-{time.monotonic()}"
+        arguments = self.contender, *host, f"{self.address}:{PORT}", f"{self.folder}/{file}", self.options
+        process = _context.Process(target=train, args=arguments, daemon=True)
+        process.start()
+        return process
 
+    def run_until(self, deadline: float) -> None:
+        """Let the workers train until a monotonic time."""
+        while time.monotonic() < deadline:
+            self.workers = [own if own.is_alive() else self.start(number) for number, own in enumerate(self.workers)]
+            time.sleep(0.05)
+
+    def inject(self, fault: Fault, active: bool) -> None:
+        """Begin or end a fault."""
+        process = self.workers[fault.worker]
+        if fault.kind == "frozen":
+            os.kill(process.pid, signal.SIGSTOP if active else signal.SIGCONT)
+        elif fault.kind == "cut off":  # isolated ports of a bridge reach all ports but each other
+            for port in (fault.worker, fault.peer):
+                command = f"ip -n {self.network.tag}-switch link set dev port{port} type bridge_slave isolated"
+                subprocess.run([*command.split(), "on" if active else "off"], check=True)
+        elif active:
+            process.kill()
+
+    def stop(self) -> None:
+        """Kill all processes."""
+        for process in (*self.workers, self.server):
+            process.kill()
+            process.join()
+
+
+def measure(
+    contender: str, faults: Sequence[Fault], seconds: float, options: argparse.Namespace
+) -> tuple[float, float]:
+    """Return the useful steps per second, and the longest time that a restarted worker needed to join."""
+    with Network(options.workers + 1, options.rate * 1e6) as network, tempfile.TemporaryDirectory() as folder:
+        cluster = Cluster(contender, network, folder, options)
         try:
-            for number in range(given.workers):
-                start(number)
-            time.sleep(given.warm_up)
-            begin = time.monotonic()
-            while (now := time.monotonic()) < begin + given.seconds:
-                for each in [each for each in back if each[0] < now]:
-                    back.remove(each)
-                    each[1]()
-                if events and now > begin + given.every * (len(happened) + 0.5):
-                    kinds = kinds or draw.sample(KINDS, len(KINDS))  # all of them equally often
-                    kind, number, other = kinds.pop(), *draw.sample(range(given.workers), 2)
-                    happened.append(kind)
-                    if kind == "killed":
-                        workers[number].kill()
-                        start(number)
-                    elif kind == "frozen":
-                        process = workers[number].pid
-                        os.kill(process, signal.SIGSTOP)
-                        back.append((now + FROZEN, lambda process=process: os.kill(process, signal.SIGCONT)))
-                    else:
-                        link(number, other, "on")
-                        back.append((now + CUT, lambda pair=(number, other): link(*pair, "off")))
-                time.sleep(0.1)
-            end = time.monotonic()
+            limit = time.monotonic() + 120
+            while sum(bool(file.stat().st_size) for file in Path(folder).glob("*.jsonl")) < options.workers:
+                if time.monotonic() > limit:
+                    output = "\n".join(file.read_text()[-1000:] for file in Path(folder).glob("0-*.log"))
+                    raise SystemExit(f"The workers of {contender} did not start within two minutes:\n{output}")
+                cluster.run_until(time.monotonic() + 0.5)
+            period = options.step * options.sync_every
+            begin = time.monotonic() + 2 * period
+            actions: list[tuple[float, Callable[[], None]]] = []
+            for fault in faults:
+                actions.append((fault.time, partial(cluster.inject, fault, True)))
+                actions.append((fault.time + DURATIONS[fault.kind], partial(cluster.inject, fault, False)))
+            for offset, action in sorted(actions, key=lambda entry: entry[0]):
+                cluster.run_until(begin + offset)
+                action()
+            cluster.run_until(begin + seconds + 2 * period)  # until the last steps are committed
         finally:
-            for process in (*workers.values(), server):
-                process.kill()
-                process.join()
-        logs = [[json.loads(line) for line in file.read_text().splitlines()] for file in Path(folder).glob("*[0-9]")]
-    useful = sum(steps for log in logs for when, steps, _ in log if begin < when < end)
-    returned = [log[0][2] for log in logs if log and log[0][0] > begin]
-    print(f"{useful / (end - begin):6.1f} useful steps in a second; {', '.join(happened) or 'no events'}", flush=True)
-    return {"useful": useful, "restart": max(returned, default=0.0), **{kind: happened.count(kind) for kind in KINDS}}
+            cluster.stop()
+        logs = [[json.loads(line) for line in file.read_text().splitlines()] for file in Path(folder).glob("*.jsonl")]
+    useful = sum(begin <= step < begin + seconds for log in logs for sync in log for step in sync["steps"])
+    joins = [log[0]["time"] - log[0]["started"] for log in logs if log and log[0]["started"] > begin]
+    kinds = ", ".join(fault.kind for fault in faults) or "undisturbed"
+    print(f"{contender:17}{useful / seconds:6.1f} useful steps/s; {kinds}", flush=True)
+    return useful / seconds, max(joins, default=0.0)
+
+
+def fixed_goodput(faults: Sequence[Fault], restart: float, options: argparse.Namespace) -> float:
+    """Compute the goodput of fixed workers that restart from a checkpoint."""
+    costs = DURATIONS | {"killed": restart + options.checkpoint_every / 2}
+    return max(0.0, 1 - sum(costs[fault.kind] for fault in faults) / options.seconds)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--workers", type=int, default=6)
-    parser.add_argument("--every", type=float, default=20, help="seconds between two events")
-    parser.add_argument("--seconds", type=float, default=120)
-    parser.add_argument("--rate", type=float, default=100, help="of each link, in Mbit/s")
+    parser.add_argument("--workers", type=int, default=6, help="number of workers")
+    parser.add_argument("--every", type=float, default=20, help="seconds between two faults")
+    parser.add_argument("--seconds", type=float, default=120, help="duration of a run with faults")
+    parser.add_argument("--runs", type=int, default=1, help="number of runs with faults, each with its own seed")
+    parser.add_argument("--rate", type=float, default=100, help="bandwidth of each link, in Mbit/s")
     parser.add_argument("--megabytes", type=float, default=2, help="size of the model")
-    parser.add_argument("--step", type=float, default=0.1, help="seconds of a step")
-    parser.add_argument("--sync-every", type=int, default=24)
-    parser.add_argument("--algorithm", default="slowmo", help="or lean")
-    parser.add_argument("--grace", type=float, default=1)
-    parser.add_argument("--checkpoint-every", type=float, default=10, help="seconds, for the line on fixed workers")
-    parser.add_argument("--warm-up", type=float, default=15)
-    parser.add_argument("--seed", type=int, default=1)
-    given = parser.parse_args()
+    parser.add_argument("--step", type=float, default=0.1, help="duration of a step, in seconds")
+    parser.add_argument("--sync-every", type=int, default=24, help="steps between two syncs")
+    parser.add_argument("--algorithm", default="diloco", help="our preset, such as slowmo or lean")
+    parser.add_argument("--grace", type=float, default=1, help="our grace; torchft's heartbeat and join timeouts")
+    parser.add_argument("--torchft", action="store_true", help="also run torchft's DiLoCo")
+    parser.add_argument("--torchft-timeout", type=float, default=2, help="timeout of its collectives, in seconds")
+    parser.add_argument("--checkpoint-every", type=float, default=10, help="seconds between fixed workers' checkpoints")
+    parser.add_argument("--warm-up", type=float, help=argparse.SUPPRESS)  # measuring starts once all workers train
+    parser.add_argument("--seed", type=int, default=1, help="seed of the first run's faults")
+    options = parser.parse_args()
+    if options.torchft and not find_spec("torchft"):
+        parser.error("torchft is not installed: pip install torchft==0.2.0 'opentelemetry-sdk==1.39.*'")
     try:
         check()
-    except Unavailable as error:  # `make faults` goes on without it
-        parser.exit(0, f"Left out: {error}\n")
-    quiet, eventful = (play(events, given) for events in (False, True))
-    print(f"elastic workers: {100 * eventful['useful'] / quiet['useful']:.0f} % of the undisturbed steps")
-    lost = eventful["killed"] * (eventful["restart"] + given.checkpoint_every / 2)
-    lost += eventful["frozen"] * FROZEN + eventful["cut off"] * CUT
-    share = 100 * max(0.0, 1 - lost / given.seconds)
-    print(f"fixed workers, computed: {share:.0f} %; a new worker trained after {eventful['restart']:.1f} s")
+    except Unavailable as error:  # `make faults` continues without this benchmark
+        parser.exit(0, f"Skipped: {error}\n")
+    seeds = range(options.seed, options.seed + options.runs)
+    schedules = [draw_faults(seed, options.workers, options.seconds, options.every) for seed in seeds]
+    goodput: dict[str, list[float]] = {}
+    for contender in ["lightning-slowmo", "torchft"][: 1 + options.torchft]:
+        undisturbed, _ = measure(contender, [], min(options.seconds, 10 * options.step * options.sync_every), options)
+        runs = [measure(contender, faults, options.seconds, options) for faults in schedules]
+        goodput[contender] = [rate / undisturbed for rate, _ in runs]
+        restart = max(seconds for _, seconds in runs)
+        goodput.setdefault("fixed, computed", [fixed_goodput(faults, restart, options) for faults in schedules])
+    for name, shares in goodput.items():
+        each = ", ".join(f"{100 * share:.1f}" for share in shares)
+        print(f"{name:17}{100 * fmean(shares):6.1f} % goodput ({each})")
 
 
 if __name__ == "__main__":
