@@ -1,0 +1,249 @@
+"""Random LightningModules and Trainer settings for the comparison with DDP.
+
+A draw is a dictionary of features. Each feature is optional, so a failing draw shrinks by removing them one at a time.
+"""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import lightning as L
+import torch
+from torch import Tensor, nn
+from torch.jit._script import script
+from torch.utils.data import DataLoader
+
+Draw = dict[str, Any]
+
+WIDTH = 4
+DTYPES = ("float64", "float32", "bfloat16", "int64", "int32", "int8", "uint8", "bool")
+HOOKS = ("on_train_batch_start", "on_after_backward", "on_train_batch_end", "on_train_epoch_end")
+MOMENTS = (*HOOKS, "training_step")
+
+BUFFER_UPDATES = (
+    "never",
+    "initialized by rank",
+    "on rank 0 at the first batch",
+    "from the batch",
+    "from the batch, by assignment",
+    "from the batch, after backward",
+    "from the weights, after the step",
+)
+
+CONFLICTS = (
+    ("own optimizer", "accumulation"),  # Lightning refuses accumulation with manual optimization
+    ("own optimizer", "schedule"),
+    ("swap", "resume"),  # the real weights would be missing from the checkpoint
+    ("unused", "momentum"),  # see INTENDED_DIFFERENCES
+)
+
+
+def draw(seed: int) -> Draw:
+    """Return the features for a seed; each is present with a probability of 0.3."""
+    rng = random.Random(seed)
+
+    def buffer() -> tuple[str, bool, str]:
+        return rng.choice(DTYPES), rng.random() < 0.5, rng.choice(BUFFER_UPDATES)
+
+    def edit(*moments: str) -> tuple[str, str]:
+        moment = rng.choice(moments)
+        return moment, rng.choice(("module", "callback")) if moment in HOOKS else "module"
+
+    features = {
+        "buffer": buffer(),
+        "second buffer": buffer(),
+        "ignored buffer": True,
+        "batch norm": True,
+        "clamp": edit(*MOMENTS),
+        "normalize": edit(*MOMENTS),
+        "reinitialize": (*edit(*MOMENTS), rng.randrange(3)),
+        "swap": edit("on_train_batch_start", "training_step", "on_train_batch_end"),
+        "unused": rng.choice(("on all ranks", "on rank 1")),
+        "tied": True,
+        "frozen": True,
+        "infinite": True,
+        "torchscript": True,
+        "own optimizer": rng.choice(("for the head", "for everything")),
+        "momentum": True,
+        "schedule": True,
+        "uneven": rng.randrange(2),
+        "accumulation": 2,
+        "validation": True,
+        "resume": True,
+    }
+    chosen = {name: value for name, value in features.items() if rng.random() < 0.3}
+    for pair in CONFLICTS:
+        if chosen.keys() >= set(pair):
+            del chosen[rng.choice(pair)]
+    return chosen
+
+
+class Model(L.LightningModule):
+    """A small float64 network with the features of a draw.
+
+    Args:
+        features: the draw.
+        rank: rank of this process.
+        steps: optimizer steps per epoch.
+        even: whether to ignore the feature "uneven", on which DDP would hang.
+        idle_from: the step from which gradients are zero and buffers constant; None for never.
+    """
+
+    def __init__(self, features: Draw, rank: int, steps: int, even: bool, idle_from: int | None = None) -> None:
+        super().__init__()
+        self.features, self.rank, self.steps, self.idle_from = features, rank, steps, idle_from
+        self.accumulation = features.get("accumulation", 1)
+        self.batches = self.accumulation * (steps + 2 * (features.get("uneven") == rank and not even))
+        self.index, self.real, self.reinitialized, self.latest = 0, None, False, {}
+        torch.manual_seed(rank)  # all ranks must start from rank 0's weights
+        self.stem, self.body, self.head = (nn.Linear(WIDTH, WIDTH) for _ in range(3))
+        self.norm = nn.BatchNorm1d(WIDTH) if "batch norm" in features else nn.Identity()
+        self.extra = nn.Linear(WIDTH, WIDTH) if "torchscript" in features else nn.Identity()
+        self.spare = nn.Linear(WIDTH, WIDTH) if "unused" in features else None
+        self.double()
+        if "torchscript" in features:
+            self.extra = script(self.extra)
+        if "tied" in features:
+            self.body.bias = self.stem.bias
+        if "frozen" in features:
+            self.stem.bias.requires_grad_(False)
+        if "infinite" in features:
+            self.logits = nn.Parameter(torch.tensor([0.0, 0.5, -torch.inf, 1.0], dtype=torch.float64))
+        self.updates = {}
+        for name in ("buffer", "second buffer"):
+            if name in features:
+                dtype, persistent, update = features[name]
+                start = torch.arange(WIDTH) % 2 if rank and update == "initialized by rank" else torch.ones(WIDTH)
+                self.register_buffer(name.replace(" ", "_"), start.to(getattr(torch, dtype)), persistent)
+                self.updates[name.replace(" ", "_")] = update
+        if "ignored buffer" in features:
+            self.register_buffer("ignored", torch.tensor(0.1 * rank, dtype=torch.float64), persistent=False)
+            self._ddp_params_and_buffers_to_ignore = ["ignored"]
+        self.automatic_optimization = "own optimizer" not in features
+        if not self.automatic_optimization:  # without momentum, which Lightning would not save
+            owner = self.head if features["own optimizer"] == "for the head" else self
+            self.own_optimizer = torch.optim.SGD(owner.parameters(), 0.1)
+
+    @property
+    def step(self) -> int:
+        """Optimizer steps before the current batch; ``global_step`` misses optimizers that Lightning does not know."""
+        return self.current_epoch * self.steps + self.index // self.accumulation
+
+    @property
+    def idle(self) -> bool:
+        return self.idle_from is not None and self.step >= self.idle_from
+
+    def train_dataloader(self) -> DataLoader:
+        generator = torch.Generator().manual_seed(self.rank)
+        samples = torch.randn(64, 5, WIDTH, generator=generator, dtype=torch.float64)
+        return DataLoader(samples[: self.batches] + self.rank, batch_size=None)
+
+    def val_dataloader(self) -> DataLoader:
+        return DataLoader(torch.eye(WIDTH, dtype=torch.float64)[None], batch_size=None)
+
+    def configure_optimizers(self) -> Any:
+        own = set() if self.automatic_optimization else set(self.own_optimizer.param_groups[0]["params"])
+        if not (parameters := [p for p in self.parameters() if p not in own]):
+            return None
+        extras = {"momentum": 0.5, "weight_decay": 0.01} if "momentum" in self.features and not self.idle_from else {}
+        optimizer = torch.optim.SGD(parameters, 0.1, **extras)
+        if "schedule" not in self.features:
+            return optimizer
+        scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.2, self.trainer.estimated_stepping_batches)
+        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+    def loss(self, batch: Tensor) -> Tensor:
+        x = batch + sum(0.2 * buffer.double() for buffer in self.buffers(recurse=False))
+        x = self.extra(self.body(self.norm(self.stem(x)).tanh()))
+        if self.features.get("unused") == "on rank 1" and self.rank == 0:
+            x = x + self.spare(x)
+        if "infinite" in self.features:
+            x = x * (1 + self.logits.softmax(0))
+        return (self.head(x.tanh()) - batch.sin()).square().mean()
+
+    def training_step(self, batch: Tensor, _: int) -> Tensor | None:
+        self.batch = batch
+        self.update_buffers(batch[0], "from the batch", "from the batch, by assignment")
+        self.edit("training_step", "module")
+        loss = self.loss(batch) * (not self.idle)
+        if self.automatic_optimization:
+            return loss
+        self.zero_grad()
+        self.manual_backward(loss)
+        self.own_optimizer.step()
+        if self.features["own optimizer"] == "for the head":
+            self.optimizers().step()
+        return None
+
+    def validation_step(self, batch: Tensor, _: int) -> None:
+        self.loss(batch)
+
+    def on_train_batch_start(self, batch: Tensor, index: int) -> None:
+        self.index = index
+        if self.rank == self.current_epoch == index == 0:
+            self.update_buffers(batch[0], "on rank 0 at the first batch")
+        self.edit("on_train_batch_start", "module")
+
+    def on_after_backward(self) -> None:
+        self.update_buffers(self.batch[1], "from the batch, after backward")
+        if self.real is not None:
+            self.body.weight.data.copy_(self.real)
+            self.real = None
+        self.edit("on_after_backward", "module")
+        self.latest = self.tensors()
+
+    def on_train_batch_end(self, *_: Any) -> None:
+        self.update_buffers(5 * self.stem.weight.detach()[0], "from the weights, after the step")
+        self.edit("on_train_batch_end", "module")
+
+    def on_train_epoch_end(self) -> None:
+        self.edit("on_train_epoch_end", "module")
+
+    def update_buffers(self, source: Tensor, *updates: str) -> None:
+        for name in (name for name, update in self.updates.items() if update in updates and not self.idle):
+            old = getattr(self, name)
+            new = (old + source) / 2 if old.is_floating_point() else (old.long() + (source > 0.3)) % 3
+            if self.updates[name].endswith("by assignment"):
+                setattr(self, name, new.to(old.dtype))
+            else:
+                old.copy_(new)
+
+    def edit(self, *place: str) -> None:
+        """Apply the draw's weight edits that belong to a hook of the module or of the callback."""
+        features = self.features
+        if features.get("clamp") == place:
+            self.stem.weight.data.clamp_(-0.4, 0.4)
+        if features.get("normalize") == place:
+            self.body.weight.data = nn.functional.normalize(self.body.weight.data, dim=1)
+        if features.get("reinitialize", ())[:2] == place:
+            first = (self.idle_from or 0) + features["reinitialize"][2]
+            if self.step == first or (place[0] == "on_train_epoch_end" and self.step - self.steps < first <= self.step):
+                self.head.weight.data.copy_(3 * torch.eye(WIDTH))
+                self.reinitialized = True
+        ends_epoch = place[0] == "on_train_batch_end" and self.trainer.num_training_batches == self.index + 1
+        if features.get("swap") == place and not ends_epoch:
+            self.real = self.body.weight.detach().clone()
+            self.body.weight.data.copy_(0.3 * self.real.sign())
+
+    def tensors(self) -> dict[str, Tensor]:
+        """Return copies of all parameters and buffers that DDP keeps equal."""
+        named = (*self.named_parameters(), *self.named_buffers())
+        return {name: tensor.detach().double().clone() for name, tensor in named if name != "ignored"}
+
+
+class Edits(L.Callback):
+    """Applies the weight edits that a draw assigns to a callback."""
+
+    def on_train_batch_start(self, _: Any, model: Model, batch: Tensor, index: int) -> None:
+        model.index = index
+        model.edit("on_train_batch_start", "callback")
+
+    def on_after_backward(self, _: Any, model: Model) -> None:
+        model.edit("on_after_backward", "callback")
+
+    def on_train_batch_end(self, _: Any, model: Model, *__: Any) -> None:
+        model.edit("on_train_batch_end", "callback")
+
+    def on_train_epoch_end(self, _: Any, model: Model) -> None:
+        model.edit("on_train_epoch_end", "callback")
