@@ -44,6 +44,24 @@ class Exchanging(Regression):
         return super().training_step(batch, batch_idx) * everyones / 2
 
 
+class Scheduled(Regression):
+    """Reads the number of steps before the strategy has an engine."""
+
+    def configure_optimizers(self):
+        optimizer = super().configure_optimizers()
+        scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.05, self.trainer.estimated_stepping_batches)
+        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+
+class Stopping(Validated):
+    """Sets should_stop after the seventh step, on some ranks."""
+
+    ranks = (0, 1)
+
+    def on_train_batch_end(self, *_):
+        self.trainer.should_stop |= self.global_step == 7 and self.global_rank in self.ranks
+
+
 KNOWN = {"accumulated": {"accumulate_grad_batches": 2}, "loaded anew": {"reload_dataloaders_every_n_epochs": 1}}
 
 
@@ -60,6 +78,14 @@ def fit_all(rank):
         fitting = trainer(2, SlowMoStrategy(LocalSGD(5), timeout=60), max_epochs=2)
         fitting.fit(module, DataLoader(Stream(own), batch_size=None), data(9))
         found[name] = fitting.global_step, module.validations, numbers(module)
+    fitting = trainer(2, SlowMoStrategy(LocalSGD(5), timeout=60), max_epochs=2)
+    fitting.fit(Scheduled(), DataLoader(batches, batch_size=None))
+    found["scheduled"] = fitting.global_step, fitting.lr_scheduler_configs[0].scheduler.total_steps
+    for name, ranks in {"all stop": (0, 1), "one stops": (1,)}.items():
+        module, fitting = Stopping(), trainer(2, SlowMoStrategy(LocalSGD(5), timeout=60), max_epochs=2)
+        module.ranks = ranks
+        fitting.fit(module, DataLoader(batches, batch_size=None), data(9))
+        found[name] = fitting.global_step, module.validations
     Workers.poll_seconds = 0.1
     fitting = trainer(2, SlowMoStrategy(LocalSGD(1000), timeout=60), max_epochs=1)
     with pytest.raises(SIGTERMException):
@@ -76,4 +102,6 @@ def test_all_take_as_many_steps_and_stop_together():
     assert first["accumulated"][:2] == (18, 3)
     assert first["loaded anew"][:2] == (36, 3)
     assert first["an empty stream"][:2] == (0, 0)
+    assert first["scheduled"] == (24, 24)
+    assert (first["all stop"], first["one stops"]) == ((7, 1), (10, 1))
     assert 10 < first["SIGTERM"] < 200
