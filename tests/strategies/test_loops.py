@@ -1,6 +1,8 @@
 """The same algorithms in other loops: plain ones with and without DDP, Fabric, and Hugging Face's Trainer."""
 
+import copy
 import os
+import pickle
 import signal
 import time
 import warnings
@@ -167,6 +169,19 @@ def test_gradients_are_exchanged_once_however_an_optimizer_is_called(algorithm, 
         return numbers(model)
 
     assert distance(simulate(2, train)[0], simulate(2, partial(train, in_a_loop=True))[0]) < 1e-12
+
+
+def test_a_model_can_be_copied_and_pickled_during_training():
+    model, optimizer = prepare()
+    with local_steps(model, optimizer, SlowMo(sync_every=1)) as steps:
+        backward(model, optimizer, *batches(0)[0])
+        optimizer.step()
+        copies = [copy.deepcopy(model), pickle.loads(pickle.dumps(model))]
+        for other in copies:
+            assert numbers(other) == numbers(model)
+            other(batches(0)[0][0].double())
+        assert steps.engine.runtimes[0].outer_step_due  # a copy's forward pass does not drive the engine
+    pickle.dumps(copies)
 
 
 class Deaf(torch.optim.Optimizer):
@@ -422,6 +437,17 @@ def train_language_model(rank, folder):
         def on_train_end(self, args, state, control, model, **_):
             self.seen = numbers(model)
 
+    class Gathering(transformers.TrainerCallback):
+        """Runs a collective within each step, as trl's metrics do."""
+
+        def on_step_begin(self, *_, **__):
+            torch.distributed.all_reduce(torch.ones(1))
+
+    for callbacks in ([], [Gathering()]):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            train(slowmo(), *callbacks, max_steps=5, eval_strategy="no")
+        assert sum("waited for one another" in str(each.message) for each in caught) == len(callbacks) * (rank == 0)
     exporting = Exporting()
     train(Preempted(), slowmo(), enable_jit_checkpoint=True)
     written = [path.parent.name for path in Path(folder).glob("run/*/slowmo.ckpt")]
