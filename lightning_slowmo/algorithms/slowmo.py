@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch.optim import SGD, Optimizer
 
-from lightning_slowmo.algorithms.base import Algorithm, Running
+from lightning_slowmo.algorithms.base import Algorithm, Running, learning_rates
 from lightning_slowmo.algorithms.bmuf import BMUF
 from lightning_slowmo.algorithms.diloco import DiLoCo
 from lightning_slowmo.algorithms.local_sgd import LocalSGD
@@ -39,7 +39,7 @@ class SlowMomentum(Optimizer):
 
     @torch.no_grad()
     def step(self, closure: None = None) -> None:  # type: ignore[override]
-        """Make an outer step; each group's ``inner_lr`` is the inner learning rate gamma of the last local step."""
+        """Make an outer step; each group's ``inner_lr`` is gamma, the mean inner learning rate of the period."""
         for group in self.param_groups:
             alpha, beta, gamma = group["lr"], group["momentum"], group["inner_lr"]
             x = [p for p in group["params"] if p.grad is not None]
@@ -54,11 +54,49 @@ class SlowMomentum(Optimizer):
             self.state[x[0]]["inner_lr"] = gamma or before
             # Where a schedule restarts, u has been divided by almost 0, and would throw x far away.
             torch._foreach_mul_(u, beta if gamma <= 100 * before else 0.0)
-            if gamma == 0:  # the last step moved nothing: the difference counts as it is, and u keeps its units
+            if gamma == 0:  # no local step moved anything: apply the pseudo-gradient as it is, and keep u's units
                 torch._foreach_add_(x, difference, alpha=-alpha)
                 continue
             torch._foreach_add_(u, difference, alpha=1 / gamma)  # u[t+1] = beta u[t] + (x[t,0] - x[t,tau]) / gamma
             torch._foreach_add_(x, u, alpha=-alpha * gamma)  # x[t+1,0] = x[t,0] - alpha gamma u[t+1]
+
+
+class SlowMoLoop(OuterLoop):
+    """An outer loop that uses the mean learning rate of a period for gamma, which the paper holds constant in it.
+
+    The pseudo-gradient grows with the sum of the rates. Divided by the last rate alone, it would be far too large
+    whenever a schedule dips at a sync.
+
+    Attributes:
+        rate_means: for each of the latest syncs, one per fragment, each parameter group's mean rate before it.
+        rate_count: the number of steps in the last of these means.
+    """
+
+    counters = (*OuterLoop.counters, "rate_means", "rate_count")
+    rate_means: Sequence[Sequence[float]] = ()
+    rate_count = 0
+
+    def after_step(self) -> None:
+        """Count an optimizer step, and add its learning rates to the running means."""
+        super().after_step()
+        rates, means = learning_rates(self.optimizer), list(self.rate_means)
+        if self.pending == 1 or not means:
+            means, self.rate_count = [*means, rates][-self.fragments :], 0
+        self.rate_count += 1
+        self.rate_means = [*means[:-1], _running_mean(means[-1], rates, self.rate_count)]
+
+    def local_rates(self) -> list[float]:
+        """Return the mean learning rates since the current fragment was last averaged."""
+        rates = learning_rates(self.optimizer)
+        for count, means in enumerate(self.rate_means, 1):
+            rates = _running_mean(rates, [*means, *rates[len(means) :]][: len(rates)], count)
+        return rates
+
+
+def _running_mean(means: Sequence[float], values: Sequence[float], count: int) -> list[float]:
+    """Return the means after the ``count``-th values. A constant stays exact, and further values start new means."""
+    updated = [mean + (value - mean) / count for mean, value in zip(means, values, strict=False) if count > 1]
+    return [*updated, *values[len(updated) :]]
 
 
 @dataclass(frozen=True)
@@ -155,7 +193,7 @@ class SlowMo(Algorithm):
             base = None
         else:
             base = OuterLoop(optimizer, workers, self.base.sync_every, average=average)
-        return OuterLoop(
+        return SlowMoLoop(
             optimizer,
             workers,
             self.sync_every,

@@ -16,7 +16,7 @@ from zlib import crc32
 
 from torch import Tensor
 
-from lightning_slowmo.algorithms.base import Running, average, learning_rates
+from lightning_slowmo.algorithms.base import Running, average
 from lightning_slowmo.communication.buckets import checksums
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.elastic.state import named_parameters
@@ -49,7 +49,7 @@ def describe_runtime(runtime: Running) -> dict[str, Any]:
     """Return the status of one optimizer's runtime."""
     counts = [[part.pending, part.period, part.epoch] for part in runtime.with_bases()]
     flags = {"equal": runtime.equal, "modified": runtime.externally_modified}
-    return {"counts": counts, "rates": learning_rates(runtime.optimizer), **flags}
+    return {"counts": counts, "rates": runtime.local_rates(), **flags}
 
 
 def is_due(runtime: Status, sync_all: bool) -> bool:

@@ -160,6 +160,7 @@ def trajectory(
     history: list[list[Array]] = [[] for _ in range(workers)]
     corrections: dict[int, list[tuple[int, int, Array]]] = {}
     before = counts[0]
+    averaged_at = [0] * len(sizes)
 
     def correct(step: int) -> None:
         for i, p, correction in corrections.pop(step, []):
@@ -178,7 +179,8 @@ def trajectory(
             chosen = [p for p in indices if fragment_of[p] == turn]
             for p in chosen:
                 mean = sum(x[i][p] for i in range(workers)) / workers
-                start[p] = outer(p, rates[problem.group_of[p]], start[p], mean)
+                rate = np.mean([row[problem.group_of[p]] for row in problem.rates[averaged_at[p] : step + 1]])
+                start[p], averaged_at[p] = outer(p, rate, start[p], mean), step + 1
                 corrections.setdefault(step + overlap, []).extend((i, p, start[p] - x[i][p]) for i in range(workers))
             _treat(optimizers, inner_buffers, chosen)
         correct(step)

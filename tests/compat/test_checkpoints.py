@@ -4,11 +4,14 @@ import json
 import tarfile
 import warnings
 from pathlib import Path
+from unittest import mock
 
 import lightning as L
 import pytest
 import torch
 
+from lightning_slowmo.algorithms.base import Running
+from lightning_slowmo.algorithms.slowmo import SlowMoLoop
 from tests.compat import runs
 from tests.harness import run_trainers
 
@@ -20,6 +23,14 @@ OTHER_NUMBERS = {"qprsgd": 8, "qprsgd_gossip": 8, "sketched_sgd": 7, "sensed_sgd
 
 OTHER_LEVELS = {"divided means": 8}
 """Cases whose messages have other levels than in 0.4, with the first step after one."""
+
+
+def with_the_last_rate():
+    """Return a context in which SlowMo divides by a period's last learning rate, as it did up to 0.5.
+
+    It now divides by the period's mean rate. These runs have a decaying rate, so that is the one intended difference.
+    """
+    return mock.patch.object(SlowMoLoop, "local_rates", Running.local_rates)
 
 
 def archive(version):
@@ -48,7 +59,7 @@ def folders(tmp_path_factory):
 def test_training_goes_on_as_in_the_version_that_saved_it(folders, version, case):
     folder = folders[version]
     went = json.loads((folder / f"{case}.json").read_text())
-    with warnings.catch_warnings(record=True) as caught:
+    with warnings.catch_warnings(record=True) as caught, with_the_last_rate():
         warnings.simplefilter("always")
         goes = runs.fit(case, resume=f"{folder}/{case}.ckpt")
     assert not [str(w.message) for w in caught if "raining goes on" in str(w.message)]
@@ -66,7 +77,8 @@ def test_training_goes_on_as_in_the_version_that_saved_it(folders, version, case
 
 
 def go_on(rank, paths):
-    return [runs.fit(runs.SHARDS, resume=path)["losses"] for path in paths]
+    with with_the_last_rate():
+        return [runs.fit(runs.SHARDS, resume=path)["losses"] for path in paths]
 
 
 @pytest.mark.processes
@@ -77,6 +89,13 @@ def test_shards_go_on_as_in_the_version_that_saved_them(folders):
     for file, losses in zip(went, goes, strict=True):
         before = json.loads(file.read_text())["losses"]
         assert losses == pytest.approx({name: before[name] for name in losses}, rel=1e-9)
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_the_mean_rate_changes_resumed_slowmo_runs_only_slightly(folders, version):
+    before = json.loads((folders[version] / "slowmo.json").read_text())["losses"]
+    now = runs.fit("slowmo", resume=f"{folders[version]}/slowmo.ckpt")["losses"]
+    assert now == pytest.approx({name: before[name] for name in now}, rel=0.02)
 
 
 class Momentum(L.Callback):
