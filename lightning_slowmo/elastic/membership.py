@@ -37,6 +37,7 @@ from lightning_slowmo.elastic.progress import ElasticSampler, Schedules, decorre
 from lightning_slowmo.elastic.quorum import Quorum, backup, overridden
 from lightning_slowmo.elastic.state import LastAverage, named_parameters, pack, restore
 from lightning_slowmo.elastic.state_transfer import State, unreached
+from lightning_slowmo.engine.buffers import describe_buffers, launch_buffer_sync, write_buffers
 from lightning_slowmo.engine.membership import EQUAL_BATCHES, Agreement, Membership, Trigger
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.report import SyncReport
@@ -203,7 +204,7 @@ class ElasticMembership(Membership):
             "signature": status.signature(replica),
             "runtimes": described,
             "layout": status.layout(replica),
-            "buffers": status.describe_buffers(replica),
+            "buffers": describe_buffers(replica.module),
             "scheduler_offsets": self.schedules.target_offsets(),
             "samples": [getattr(each, "handed", 0) for each in self.config.state],
         }
@@ -239,7 +240,9 @@ class ElasticMembership(Membership):
         self._probe_at, quorum.aborted = time.monotonic() + 0.5, self._aborted
         try:
             quorum.connect(f"{self._reply['sync']}/{self.connection.local_rank}")
-            self._averaged = [*status.sync_buffers(quorum, replica, members), *self._irregular]
+            quorum.shares = status.shares(members, (member["pending"] for member in members))
+            updates = launch_buffer_sync(quorum, replica.module, [member["buffers"] for member in members])()
+            self._averaged = [*write_buffers(replica.module, updates), *self._irregular]
             status.average_irregular(quorum, replica, members, self._irregular)
             for index in agreement.due:
                 runtime, statuses = replica.runtimes[index], [member["runtimes"][index] for member in members]

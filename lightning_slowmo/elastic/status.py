@@ -17,11 +17,10 @@ from zlib import crc32
 from torch import Tensor
 
 from lightning_slowmo.algorithms.base import Running, average
-from lightning_slowmo.communication.buckets import checksums
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.elastic.state import named_parameters
 from lightning_slowmo.engine.replica import Replica
-from lightning_slowmo.engine.state import averaged_tensors, broadcast, shared_tensors, shift_weight_copies
+from lightning_slowmo.engine.state import shift_weight_copies
 
 Status = Mapping[str, Any]
 """What a worker sends to the rendezvous server before a sync, and what the server forwards to the quorum."""
@@ -113,25 +112,3 @@ def average_irregular(
         for trained in dict.fromkeys(irregular.values()):
             quorum.shares = shares(members, (max(1, m["pending"]) * t for m, t in zip(members, trained, strict=True)))
             average(quorum, [[p for p in irregular if irregular[p] == trained]])
-
-
-def describe_buffers(replica: Replica) -> dict[str, list[Any]]:
-    """Return the shape and checksum of each buffer by name; batch-norm statistics need no checksum."""
-    parameters, averaged = named_parameters(replica), averaged_tensors(replica.module)
-    buffers = {name: t for name, t in shared_tensors(replica.module).items() if name not in parameters}
-    others = [t for t in buffers.values() if t not in averaged]
-    sums = dict(zip(others, checksums(others).tolist(), strict=True))
-    return {name: [f"{list(t.shape)} {t.dtype}", sums.get(t)] for name, t in buffers.items()}
-
-
-def sync_buffers(quorum: Workers, replica: Replica, members: Sequence[Status]) -> list[Tensor]:
-    """Collective: average batch-norm statistics, and broadcast other buffers that differ; return all of these."""
-    tensors, statistics, differing = shared_tensors(replica.module), list[Tensor](), list[Tensor]()
-    for name, (shape, checksum) in members[0]["buffers"].items():
-        shapes, sums = zip(*(member["buffers"].get(name, ("", None)) for member in members), strict=True)
-        if set(shapes) == {shape} and (checksum is None or len(set(sums)) > 1):
-            (statistics if checksum is None else differing).append(tensors[name])
-    quorum.shares = shares(members, (member["pending"] for member in members))
-    average(quorum, [statistics])
-    broadcast(quorum, differing)
-    return statistics + differing

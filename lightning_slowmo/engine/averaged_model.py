@@ -81,7 +81,9 @@ class AveragedModel:
             exact: for each optimizer, whether to average without compression.
         """
         self.reshard()
+        hidden = self.replica.constraints.hide_infinite()
         self._load_average(exact)
+        self.replica.constraints.restore(hidden, self.local_values or ())
         self._checksums = checksums(t for t, _ in self.local_values or ())
 
     def _save_local_values(self, tensors: Iterable[Tensor]) -> None:

@@ -1,77 +1,141 @@
-"""Detection of weights that a hook, a callback or ``load_state_dict()`` overwrites outside the optimizer."""
+"""Detection of weights that are overwritten outside the optimizer: by a hook, a callback or ``load_state_dict()``."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from math import gcd
 from typing import Any
 from weakref import finalize, ref
 
 import torch
 from torch import Tensor
+from torch.jit import ScriptModule
 from torch.nn import Module
 
-from lightning_slowmo.algorithms.base import Running
 from lightning_slowmo.communication.buckets import local_tensor
+
+MAX_SAMPLE = 4096
+"""The number of elements that are watched in a large parameter."""
 
 
 class WeightOverwriteDetector:
     """Distinguishes overwritten weights, which reset the outer optimizer, from small edits such as clamping.
 
-    Loaded weights always count as overwritten. Other changes are detected where hooks may make them: between a sync and
-    the next batch, and between two epochs. A change is an overwrite if it moves the weights further than training did
-    since the previous snapshot. Clamping and normalizing project onto a set that contained the weights then, so they
-    never move them that far.
+    *Updates* are the steps of the optimizers and the engine's syncs and outer steps. A sample of the weights is taken
+    right before and after each update, and any change between two updates is an *edit*. Weights that are swapped for a
+    forward pass and restored before the step are therefore not edited. A parameter is overwritten if an edit
+
+    * moves an element more than twice as far as the updates of this or the previous period have moved any element,
+      which clamping and normalizing do not, or
+    * comes from ``load_state_dict()``, or
+    * restores the values from before an outer step, which is thereby lost.
+
+    The samples stay on the device until :meth:`evaluate`, so the host does not wait for a GPU in each step.
 
     Args:
         module: the model.
 
     Attributes:
-        snapshots: sampled elements of each parameter, taken before hooks could change them.
         overwritten: the parameters that are known to be overwritten.
+        reverted: the parameters among them of which an edit has undone an outer step.
+        loaded: the parameters that ``load_state_dict()`` has written since the last evaluation.
         swapped: the tensors that currently hold the averaged model, which detects their changes itself.
     """
 
     def __init__(self, module: Module) -> None:
         self.swapped: Sequence[Tensor] = ()
-        self.reset()
+        self.reset(())
         for part in module.modules():
-            finalize(self, part.register_load_state_dict_pre_hook(LoadHook(self)).remove)
+            if not isinstance(part, ScriptModule):  # it takes no hooks, so its parent's hook covers it
+                finalize(self, part.register_load_state_dict_pre_hook(LoadHook(self)).remove)
 
-    def reset(self) -> None:
-        """Accept the current weights as the result of training."""
-        self.snapshots: dict[Tensor, Tensor] = {}
-        self.previous: dict[Tensor, Tensor] = {}  # the samples at the previous check
-        self.loaded, self.overwritten = set[Tensor](), set[Tensor]()
+    def reset(self, parameters: Iterable[Tensor]) -> None:
+        """Watch these parameters, and accept their current values as the result of training."""
+        self.loaded, self.overwritten, self.reverted = set[Tensor](), set[Tensor](), set[Tensor]()
+        self._watch([p for p in parameters if local_tensor(p).numel()])
 
-    def snapshot(self, parameters: Iterable[Tensor]) -> None:
-        """Record samples of parameters before hooks may change them."""
-        parameters = list(parameters)
-        self.snapshots.update(zip(parameters, _samples(parameters), strict=True))
+    def _watch(self, parameters: list[Tensor]) -> None:
+        self._parameters, self._addresses = parameters, self._current_addresses(parameters)
+        self._layouts = [(x.shape, x.stride(), x.device) for x in map(local_tensor, parameters)]
+        self._views = [_sample_view(local_tensor(p)) for p in parameters]
+        self._after = self._read() if parameters else torch.zeros(0)
+        self._before: Tensor | None = None
+        self._outer_step: tuple[Tensor, Tensor] | None = None  # the sample after the update before it, and its change
+        self._edits, self._path, self._previous_path = (torch.zeros_like(self._after) for _ in range(3))
+        lengths = torch.tensor([len(view) for view in self._views], dtype=torch.long)
+        self._owners = torch.repeat_interleave(lengths).to(self._after.device)
+        self._reverted = torch.zeros(len(parameters), dtype=torch.bool, device=self._after.device)
 
-    def was_overwritten(self, runtime: Running, peek: bool = False) -> bool:
-        """Return whether parameters of a runtime were overwritten. Call this before training continues.
+    def before_update(self) -> None:
+        """Record the edits since the last update. Further calls do nothing until :meth:`after_update`."""
+        if self._before is None and self._parameters:
+            now = self._before = self._sample()
+            torch.maximum(self._edits, (now - self._after).abs_(), out=self._edits)
+            if self._outer_step is not None:
+                previous, written = self._outer_step
+                restored = self._per_parameter((now != previous).float()) == 0
+                self._reverted |= restored & (self._per_parameter((written * previous).abs_()) > 0)
+                self._outer_step = None
+
+    def after_update(self, outer_step: bool = False) -> None:
+        """Record the update that has just been made.
 
         Args:
-            runtime: the runtime whose parameters are checked.
-            peek: whether to keep the evidence for the next call, because training does not continue yet.
+            outer_step: whether it was a deferred outer step, which a later edit might undo.
         """
-        parameters = runtime.trained_parameters()
-        if not (self.snapshots or self.overwritten) and all(p in self.previous for p in parameters[-1:]):
-            return False
-        checked = [p for p in parameters if p in self.snapshots or p not in self.previous]
-        now = _samples(checked)
-        snapshots = [self.snapshots.get(p, x) for p, x in zip(checked, now, strict=True)]
-        previous = [self.previous.get(p, x) for p, x in zip(checked, now, strict=True)]
-        limit = 2 * _distances(snapshots, previous) + 1e-3 * _distances(now)
-        limit[[p in self.loaded for p in checked]] = 0.0
-        found = not self.overwritten.isdisjoint(parameters) or bool((_distances(now, snapshots) > limit).any())
-        if not peek:
-            self.previous.update(zip(checked, now, strict=True))
-            for p in checked:
-                self.snapshots.pop(p, None)
-            self.overwritten.difference_update(parameters)
-            self.loaded.difference_update(parameters)
-        return found
+        if self._parameters:
+            previous, self._after = self._after, self._sample()
+            update = self._after - (previous if self._before is None else self._before)
+            self._outer_step, self._before = (previous, update) if outer_step else None, None
+            self._path += update.abs()
+
+    def evaluate(self) -> None:
+        """Add the parameters that the recorded edits have overwritten to :attr:`overwritten`."""
+        if self._parameters:
+            samples = self._edits, torch.fmax(self._path, self._previous_path), self._after.abs()
+            rows = torch.stack([*map(self._per_parameter, samples), self._reverted.float()]).T.tolist()
+            for p, (edit, path, size, reverted) in zip(self._parameters, rows, strict=True):
+                if reverted or edit > (0.0 if p in self.loaded else 2 * path + 1e-3 * size):
+                    self.overwritten.add(p)
+                    self.reverted.update([p] if reverted else [])
+            self._edits.zero_()
+            self._reverted.zero_()
+        self.loaded.clear()
+
+    def next_period(self) -> None:
+        """Start a period: updates from before the one that has just ended no longer count."""
+        self._previous_path, self._path = self._path, torch.zeros_like(self._path)
+
+    def watch(self, parameters: Iterable[Tensor]) -> None:
+        """Also watch those of the parameters that are new. Call this right after :meth:`evaluate`."""
+        watched = set(map(id, self._parameters))
+        if new := [p for p in parameters if id(p) not in watched and local_tensor(p).numel()]:
+            self.loaded.difference_update(new)
+            self._watch([*self._parameters, *new])
+
+    @staticmethod
+    def _current_addresses(parameters: Sequence[Tensor]) -> list[int]:
+        return [getattr(p, "_local_tensor", p).data_ptr() for p in parameters]
+
+    def _sample(self) -> Tensor:
+        """Return the watched elements, also if ``p.data`` was assigned."""
+        if (addresses := self._current_addresses(self._parameters)) != self._addresses:
+            tensors = [local_tensor(p) for p in self._parameters]
+            if [(x.shape, x.stride(), x.device) for x in tensors] == self._layouts:
+                self._views, self._addresses = [_sample_view(x) for x in tensors], addresses
+            else:  # the samples would be of other elements
+                self._watch(self._parameters)
+        return self._read()
+
+    def _read(self) -> Tensor:
+        if len({device for _, _, device in self._layouts}) > 1:
+            return torch.cat([view.to(self._views[0].device) for view in self._views]).float()
+        return torch.cat(self._views).float()
+
+    def _per_parameter(self, sample: Tensor) -> Tensor:
+        """Return each parameter's largest finite element of a non-negative sample."""
+        zeros = sample.new_zeros(len(self._parameters))
+        return zeros.scatter_reduce_(0, self._owners, sample.nan_to_num(0.0, 0.0), "amax")
 
 
 class LoadHook:
@@ -81,32 +145,23 @@ class LoadHook:
         self.detector = ref(detector) if detector else lambda: None
 
     def __call__(self, module: Module, *_: Any) -> None:
-        """Take a snapshot of the module's parameters, and mark them as loaded."""
+        """Mark the module's parameters as loaded."""
         if detector := self.detector():
-            parameters = set(module.parameters(recurse=False)).difference(detector.swapped)
-            detector.snapshot(parameters - detector.snapshots.keys())
-            detector.loaded |= parameters
+            scripted = (p for child in module.children() if isinstance(child, ScriptModule) for p in child.parameters())
+            detector.loaded |= {*module.parameters(recurse=False), *scripted}.difference(detector.swapped)
 
     def __reduce__(self) -> Any:
         return LoadHook, ()
 
 
-def _samples(parameters: Iterable[Tensor]) -> list[Tensor]:
-    """Return up to 32 elements of each parameter, copied to the CPU in one transfer."""
-    samples = []
-    for x in map(local_tensor, parameters):
-        stride = x.numel() // 32 + 1
-        if x.is_contiguous():
-            samples.append(x.view(-1)[::stride])
-        else:  # flattening a channels_last tensor would copy all of it
-            samples.append(x.take(torch.arange(0, x.numel(), stride, device=x.device)))
-    x = torch.cat([x.to(samples[0].device) for x in samples]) if samples else torch.zeros(0)
-    return list(x.double().cpu().split([len(x) for x in samples]))
+def _sample_view(x: Tensor) -> Tensor:
+    """Return a strided view that crosses every row and column of a matrix, up to :data:`MAX_SAMPLE` of them.
 
-
-def _distances(tensors: Sequence[Tensor], others: Sequence[Tensor] | None = None) -> Tensor:
-    """Return the Euclidean distance of each tensor from its counterpart in ``others``, or from zero."""
-    x = torch.cat([torch.zeros(0).double(), *tensors])
-    x = x if others is None else x - torch.cat([torch.zeros(0).double(), *others])
-    owners = torch.tensor([index for index, tensor in enumerate(tensors) for _ in range(len(tensor))], dtype=torch.long)
-    return x.new_zeros(len(tensors)).index_add_(0, owners, x.square()).sqrt()
+    It thus sees a single neuron that is reinitialized.
+    """
+    rows = len(x) if x.dim() else 1
+    columns = x.numel() // rows
+    stride = x.numel() // min(max(rows, columns), MAX_SAMPLE)
+    while gcd(stride, columns) > 1:
+        stride -= 1
+    return x.as_strided([(x.numel() - 1) // stride + 1], [stride])

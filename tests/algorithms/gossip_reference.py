@@ -92,11 +92,11 @@ class SlowMo:
 
     def step(self) -> None:
         """One step, and lines 6 to 8 after every period."""
-        rate = self.base.rate(self.base.k)
         self.base.step()
         if self.base.k % self.every:
             return
         base, n = self.base, len(self.base.x)
+        rate = np.mean([base.rate(k) for k in range(base.k - self.every, base.k)], axis=0)
         if self.average:
             x, w = base.total()
             base.x, base.w, base.mail = [x / w] * n, [1.0] * n, []

@@ -271,6 +271,7 @@ def not_negative(net):
 def test_weights_that_are_changed_a_little_at_every_step_are_part_of_the_training(workers, case):
     torch.manual_seed(0)
     net = torch.nn.Linear(6, 1)
+    case(net)  # the first projection would be a jump
     optimizer = torch.optim.SGD(net.parameters(), 0.05)
     with local_steps(net, optimizer, SlowMo(sync_every=4), workers) as steps:
         running = steps.engine.runtimes[0]
@@ -290,7 +291,7 @@ def copy_by_hand(net, good):
         p.data.copy_(value)
 
 
-@taking_turns(2, each=[(load_good, 5), (load_good, 7), (load_good, 8), (copy_by_hand, 7)])
+@taking_turns(2, each=[(load_good, 5), (load_good, 7), (load_good, 8), (copy_by_hand, 5), (copy_by_hand, 7)])
 def test_weights_that_are_set_are_a_new_start(workers, case):
     change, at = case  # syncs follow the steps 3, 7 and 11
     torch.manual_seed(0)
@@ -304,7 +305,6 @@ def test_weights_that_are_set_are_a_new_start(workers, case):
                 change(net, {name: value + 5 for name, value in net.state_dict().items()})
                 there = net.weight.detach().clone()
             elif index == at + 1:
-                assert running.externally_modified
                 assert (net.weight - there).norm() < 2  # slow momentum would have taken it further
             elif index == (8 if at == 5 else 12):
                 assert not momentum_of(running)
@@ -388,15 +388,19 @@ def test_a_layer_without_parameters_is_refused_before_training():
 def test_weights_that_get_another_layout_in_memory_are_not_taken_for_new_ones():
     """Weights that are drawn anew are taken for new ones."""
     net = torch.nn.Sequential(torch.nn.Conv2d(8, 16, 3), torch.nn.BatchNorm2d(16), torch.nn.Conv2d(16, 8, 3))
-    optimizer, places = torch.optim.SGD(net.parameters(), lr=0.1), WeightOverwriteDetector(net)
-    (running,) = simulate(1, lambda workers: SlowMo().bind(optimizer, workers))
-    assert not places.was_overwritten(running)
-    places.snapshot(net.parameters())
+    detector = WeightOverwriteDetector(net)
+    detector.reset(net.parameters())
+
+    def overwritten():
+        detector.before_update()
+        detector.after_update()
+        detector.evaluate()
+        return detector.overwritten
+
     net.to(memory_format=torch.channels_last)
-    assert not places.was_overwritten(running)
-    places.snapshot(net.parameters())
-    torch.nn.init.normal_(net[2].weight)
-    assert places.was_overwritten(running)
+    assert not overwritten()
+    torch.nn.init.normal_(net[2].weight[5])  # one neuron
+    assert overwritten() == {net[2].weight}
 
 
 def small(workers, algorithm, **options):

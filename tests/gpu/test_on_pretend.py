@@ -172,13 +172,13 @@ def test_the_host_waits_in_no_step_of_a_plain_loop(algorithm):
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
         waits = []
         with local_steps(model, optimizer, algorithm, workers) if algorithm else nullcontext():
-            for _ in range(8):
+            for _ in range(9):
                 model(torch.ones(2, 3, device=CARD)).square().mean().backward()
                 clip_grad_norm_(model.parameters(), 1.0)
                 optimizer.step()
                 optimizer.zero_grad()
                 waits.append(card.waits)
-        return waits[-1] - waits[2]  # at first, workers begin with equal parameters
+        return waits[-2] - waits[2]  # without the start, and the end of the worker that gets there first
 
     with Pretend() as card:
         assert together(Workers.simulated(2), loop) == [0, 0]
@@ -233,7 +233,7 @@ def test_a_local_step_of_a_trainer_waits_as_often_as_without_this_package(option
         return counting.counts[6] - counting.counts[2]  # the last batch of an epoch is another matter
 
     alone = waits(SingleDeviceStrategy(CARD))
-    assert waits(SimulatedStrategy(LocalSGD(99), 2)) == 2 * alone
+    assert waits(SimulatedStrategy(LocalSGD(99), 2)) == 2 * alone + 4  # per batch, whether Waits has changed weights
 
 
 @pytest.mark.parametrize("workers", [1, 3])

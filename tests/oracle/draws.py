@@ -35,6 +35,7 @@ CONFLICTS = (
     ("own optimizer", "accumulation"),  # Lightning refuses accumulation with manual optimization
     ("own optimizer", "schedule"),
     ("swap", "resume"),  # the real weights would be missing from the checkpoint
+    ("infinite", "momentum"),  # its weight decay makes NaN, also with DDP
     ("unused", "momentum"),  # see INTENDED_DIFFERENCES
 )
 

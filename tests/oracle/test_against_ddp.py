@@ -25,6 +25,7 @@ from torch import Tensor
 from tqdm import tqdm
 
 from lightning_slowmo import LocalSGD, SlowMoStrategy
+from lightning_slowmo.engine.guard import DivergenceWarning
 from tests.harness import LIMIT, run_trainers
 from tests.oracle.draws import Draw, Edits, Model, draw
 from tests.strategies.models import trainer
@@ -98,7 +99,9 @@ def problems_of(features: Draw, folder: str, preset: str | None) -> list[str]:
             found = check_convergence(features, folder, preset) if preset else compare_with_ddp(features, folder)
         except (RuntimeError, ValueError) as error:
             found = [f"{type(error).__name__}: {error}"]
-    found += [str(warning.message) for warning in caught if warning.category.__name__ == "DivergenceWarning"]
+    warned = [str(warning.message) for warning in caught if warning.category is DivergenceWarning]
+    early_swap = features.get("swap", ("",))[0] == "on_train_batch_end"  # rightly reported: it precedes the outer step
+    found += [text for text in warned if not (early_swap and text.startswith("body.weight was reset"))]
     return sorted(set().union(*gathered(found)))
 
 

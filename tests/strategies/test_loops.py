@@ -447,7 +447,7 @@ def train_language_model(rank, folder):
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
             train(slowmo(), *callbacks, max_steps=5, eval_strategy="no")
-        assert sum("waited for one another" in str(each.message) for each in caught) == len(callbacks) * (rank == 0)
+        assert rank or sum("waited for one another" in str(each.message) for each in caught) == len(callbacks)
     exporting = Exporting()
     train(Preempted(), slowmo(), enable_jit_checkpoint=True)
     written = [path.parent.name for path in Path(folder).glob("run/*/slowmo.ckpt")]

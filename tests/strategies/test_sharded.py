@@ -134,8 +134,8 @@ def on_whole_models(algorithm=SLOWMO, optimizer=SGD, sizes=(2, 2, 1), **_):
         steps = module.configure_optimizers()
         engine = Engine(algorithm, [steps], workers, module, late=True)
         for step in range(2 * BATCHES):
-            module.on_train_batch_start()
             engine.before_batch()
+            module.on_train_batch_start()
             steps.zero_grad()
             module(batch(workers.rank, step % BATCHES)).backward()
             engine.after_backward()
@@ -219,6 +219,7 @@ def train_plainly(rank):
     workers = Workers.from_world(per_node=2)
     with local_steps(module, optimizer, SLOWMO, workers) as steps:
         for step in range(2 * BATCHES):
+            steps.engine.before_batch()  # before the hook, as in a Trainer
             module.on_train_batch_start()
             module(batch(worker, step % BATCHES, place, 2)).backward()
             nn.utils.clip_grad_norm_(module.parameters(), CLIP)

@@ -1,0 +1,100 @@
+"""Buffers at a sync: batch-norm statistics are averaged, and every other buffer takes worker 0's values, as with DDP.
+
+Workers first compare short descriptions of their buffers, so a constant buffer is never sent, however large it is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+from zlib import crc32
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+
+from lightning_slowmo.communication.buckets import Bucket, buckets, checksums, local_tensor
+from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.engine.state import batch_norm_statistics, shared_buffers
+
+Description = Mapping[str, Sequence[Any]]
+"""For each buffer's name, its shape and dtype as a string, and its checksum; None for batch-norm statistics."""
+
+Updates = Mapping[str, Sequence[Tensor]]
+"""For each synced buffer's name, flat tensors: its average and the local values that were sent, on top of which later
+changes are kept; or worker 0's values; or none on worker 0 itself, which may have newer values by then."""
+
+
+def describe_buffers(module: Module) -> Description:
+    """Return the description of this worker's buffers."""
+    if not (buffers := shared_buffers(module)):
+        return {}
+    statistics = batch_norm_statistics(module)
+    return {
+        name: [f"{list(t.shape)} {t.dtype}", None if t in statistics else _checksum(t)] for name, t in buffers.items()
+    }
+
+
+def digest(value: Any) -> int:
+    """Return a number that stands for a small plain value, such as a description, in a control message."""
+    return crc32(repr(value).encode())
+
+
+def _checksum(t: Tensor) -> int:
+    return (
+        int(checksums([t])) if t.dim() else digest(local_tensor(t).tolist())
+    )  # counters are common, and this is faster
+
+
+def launch_buffer_sync(
+    workers: Workers, module: Module, descriptions: Sequence[Description], average_statistics: bool = True
+) -> Callable[[], Updates]:
+    """Collective: start to sync the buffers that have the same shape on all workers.
+
+    Args:
+        workers: the workers that take part.
+        module: the model.
+        descriptions: the workers' descriptions; a single one if all are equal.
+        average_statistics: whether to average batch-norm statistics, too.
+
+    Returns:
+        A function that waits for the transfers, and returns the input of :func:`write_buffers`.
+    """
+    statistics, differing = list[str](), list[str]()
+    for name, (shape, checksum) in descriptions[0].items():
+        shapes, sums = zip(*(description.get(name, ("", None)) for description in descriptions), strict=True)
+        if set(shapes) == {shape} and (average_statistics if checksum is None else len(set(sums)) > 1):
+            (statistics if checksum is None else differing).append(name)
+    buffers = shared_buffers(module) if statistics or differing else {}
+    name_of, updates, waits = {t: name for name, t in buffers.items()}, dict[str, list[Tensor]](), []
+
+    def expect(bucket: Bucket, *vectors: Tensor) -> None:
+        for t, *pieces in zip(bucket.parameters, *(x.split(bucket.sizes) for x in vectors), strict=True):
+            updates[name_of[t]] = pieces
+
+    for bucket in buckets([[buffers[name] for name in statistics]]):
+        mean, sent = bucket.read(), bucket.read()
+        waits.append(workers.mean(mean))
+        expect(bucket, mean, sent)
+    for bucket in buckets([[buffers[name] for name in differing]]):
+        x = torch.cat([t.reshape(-1) for t in bucket.tensors])
+        waits.append(workers.broadcast(x.view(torch.uint8)))  # as bytes: backends lack bool and int16
+        expect(bucket, *([x] if workers.rank else []))
+
+    def wait() -> Updates:
+        while waits:
+            waits.pop(0)()
+        return updates
+
+    return wait
+
+
+def write_buffers(module: Module, updates: Updates) -> list[Tensor]:
+    """Write the results of a buffer sync, possibly some steps after its launch, and return the buffers concerned."""
+    buffers = shared_buffers(module) if updates else {}  # a forward pass may have assigned other tensors meanwhile
+    for name, vectors in updates.items():
+        # .data leaves the version counter alone: another optimizer's backward pass may still need the buffer.
+        if name in buffers and vectors and (x := local_tensor(buffers[name].data)).numel() == len(vectors[0]):
+            result, *sent = (vector.to(x.device).view(x.shape) for vector in vectors)
+            x.copy_(result + (x - sent[0]) if sent else result)
+    return [buffers[name] for name in updates if name in buffers]

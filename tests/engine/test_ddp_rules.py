@@ -1,0 +1,262 @@
+"""Buffers, weights that change outside the optimizer, and the guard that names what no rule covers."""
+
+import copy
+import warnings
+
+import pytest
+import torch
+from torch import nn
+
+from lightning_slowmo import AllReduce, Gossip, LocalSGD, SlowMo, local_steps
+from lightning_slowmo.engine import fixed_membership
+from lightning_slowmo.engine.guard import DivergenceWarning
+from lightning_slowmo.engine.overwrites import WeightOverwriteDetector
+from tests.on_workers import simulate, taking_turns
+
+
+class Net(nn.Module):
+    """A layer with a constant buffer and one that follows the batches."""
+
+    def __init__(self, constant=1, dtype=torch.float32):
+        super().__init__()
+        self.layer = nn.Linear(4, 4)
+        self.register_buffer("constant", torch.ones(constant))
+        self.register_buffer("seen", torch.zeros(4, dtype=dtype), persistent=False)
+
+    def forward(self, x):
+        self.seen.copy_(10 * x[0].abs())
+        return self.layer(x)
+
+
+def train(workers, net, algorithm, steps, hook=None, optimizer=None):
+    """Train in a plain loop, and call ``hook(step, local_steps)`` after each step."""
+    optimizer, generator = optimizer or torch.optim.SGD(net.parameters(), 0.05), torch.Generator()
+    generator.manual_seed(workers.rank)
+    with local_steps(net, optimizer, algorithm, workers) as loop:
+        for step in range(1, steps + 1):
+            x = torch.randn(8, 4, generator=generator)
+            optimizer.zero_grad()
+            (net(x) - x).square().mean().backward()
+            optimizer.step()
+            if hook:
+                hook(step, loop)
+    return loop
+
+
+def equal(workers, tensor):
+    first, *others = workers.gather_objects(tensor.tolist())
+    return all(other == first for other in others)
+
+
+def steps_with_equal(workers, net, name, algorithm, steps):
+    found = []
+
+    def hook(step, _):
+        found.extend([step] * equal(workers, net.get_buffer(name)))
+
+    train(workers, net, algorithm, steps, hook)
+    return found
+
+
+# Buffers --------------------------------------------------------------------------------------------------------------
+
+
+@taking_turns(2, each=[torch.float32, torch.int16])
+def test_buffers_are_broadcast_at_each_sync(workers, case):
+    assert steps_with_equal(workers, Net(dtype=case), "seen", SlowMo(sync_every=3), 7) == [3, 6]
+
+
+@taking_turns(2)
+def test_algorithms_that_communicate_at_every_step_broadcast_buffers(workers):
+    assert steps_with_equal(workers, Net(), "seen", AllReduce(), 5) == [2, 3, 4, 5]
+    assert steps_with_equal(workers, Net(), "seen", Gossip(), 19) == [2, 18]
+
+
+@taking_turns(2)
+def test_a_worker_that_ends_early_takes_part_in_the_broadcasts(workers):
+    net = Net()
+    train(workers, net, Gossip(), (1, 19)[workers.rank])
+    assert equal(workers, net.seen)
+
+
+@taking_turns(2)
+def test_batch_norm_statistics_are_averaged_at_each_sync(workers):
+    net = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
+    assert steps_with_equal(workers, net, "1.running_var", LocalSGD(3), 7) == [3, 6]
+
+
+def test_a_large_buffer_is_sent_only_while_it_differs():
+    def sent(workers, size):
+        net = Net(size)
+
+        def hook(step, _):
+            net.constant.add_(workers.rank * (step == 1))
+
+        return train(workers, net, LocalSGD(2), 10, hook).report.bytes_sent
+
+    small, large = (simulate(2, lambda workers, size=size: sent(workers, size))[0] for size in (1, 100_001))
+    assert large - small == 100_000 * 4 / 2  # one broadcast, which counts half for each of two workers
+
+
+@taking_turns(2)
+def test_an_overlapped_sync_writes_buffers_with_its_outer_step(workers):
+    net, found = Net(), []
+
+    def hook(step, _):
+        net.constant.add_(workers.rank * (step == 1))
+        found.append(equal(workers, net.constant))
+
+    train(workers, net, LocalSGD(3, overlap=2), 6, hook)
+    assert found == [False] * 5 + [True]
+
+
+@taking_turns(2)
+def test_a_buffer_that_ddp_ignores_stays_local(workers):
+    net = Net()
+    net._ddp_params_and_buffers_to_ignore = ["seen"]
+    assert steps_with_equal(workers, net, "seen", LocalSGD(1), 3) == []
+    assert not equal(workers, net.seen)
+
+
+# Weights --------------------------------------------------------------------------------------------------------------
+
+
+@taking_turns(2, each=[SlowMo(sync_every=4), SlowMo(sync_every=4, fragments=2, overlap=1)])
+def test_a_neuron_that_is_reinitialized_within_a_period_gets_no_slow_momentum(workers, case):
+    net = Net()
+
+    def hook(step, _):
+        if step == 5:
+            net.layer.bias.data[2] = 50.0
+        assert net.layer.bias[2] <= 50
+
+    net.layer.bias.register_hook(torch.zeros_like)
+    train(workers, net, case, 16, hook)
+    assert net.layer.bias[2] == 50
+
+
+@taking_turns(2, each=[SlowMo(sync_every=3, overlap=2), Gossip(overlap=1)])
+def test_a_parameter_may_get_new_memory_while_its_average_is_in_flight(workers, case):
+    nets = [Net()]
+    nets.append(copy.deepcopy(nets[0]))
+    train(workers, nets[0], case, 8)
+    train(
+        workers, nets[1], case, 8, lambda *_: setattr(nets[1].layer.weight, "data", nets[1].layer.weight.data.clone())
+    )
+    assert torch.equal(nets[0].layer.weight, nets[1].layer.weight)
+
+
+class Sphere:
+    """The part of geoopt's interface that the engine uses."""
+
+    def projx(self, x):
+        return nn.functional.normalize(x, dim=-1)
+
+
+@taking_turns(2, each=["slowmo", "lean"])
+def test_weights_stay_on_their_manifold(workers, case):
+    net = Net()
+    weight = net.layer.weight
+    weight.manifold, weight.data = Sphere(), Sphere().projx(weight.data)
+
+    class Riemannian(torch.optim.SGD):
+        def step(self):
+            assert torch.allclose(weight.norm(dim=1), torch.ones(4))
+            torch._foreach_add_([p.data for p in net.parameters()], [p.grad for p in net.parameters()], alpha=-0.05)
+            weight.data.copy_(Sphere().projx(weight.data))
+
+    train(workers, net, case, 26, optimizer=Riemannian(net.parameters()))
+    torch.testing.assert_close(weight.norm(dim=1), torch.ones(4))
+
+
+@taking_turns(2, each=["slowmo", "lean", "sgp", "allreduce", "squarm_sgd"])
+def test_infinite_elements_stay_infinite_while_the_others_train(workers, case):
+    net = nn.Sequential(nn.Linear(4, 4), nn.Softmax(1))
+    net[0].bias.data[1] = -torch.inf
+
+    def validate(_, loop):
+        with loop.consensus():
+            assert net[0].bias[1] == -torch.inf
+        assert net[0].bias.isfinite().tolist() == [True, False, True, True]
+
+    train(workers, net, case, 14, validate)
+    assert equal(workers, net[0].bias)
+
+
+def test_adalora_ends_with_one_rank_pattern_within_its_budget():
+    peft = pytest.importorskip("peft")
+
+    def run(workers):
+        schedule = {"tinit": 2, "tfinal": 12, "deltaT": 2, "total_step": 24}
+        config = peft.AdaLoraConfig(target_modules=["0", "1"], init_r=6, target_r=2, **schedule)
+        net = peft.get_peft_model(nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4)), config)
+        train(workers, net, LocalSGD(5), 24, lambda step, _: net.base_model.update_and_allocate(step))
+        return config.rank_pattern, sum(int(p.count_nonzero()) for name, p in net.named_parameters() if "_E" in name)
+
+    first, second = simulate(2, run)
+    assert first == second
+    assert first[1] == 4
+
+
+# The guard ------------------------------------------------------------------------------------------------------------
+
+
+def guard_messages(run):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        simulate(2, run)
+    return [str(warning.message) for warning in caught if warning.category is DivergenceWarning]
+
+
+def test_the_guard_names_a_parameter_that_another_optimizer_trains():
+    def run(workers):
+        net = Net()
+        known, other = (torch.optim.SGD([p], 0.05) for p in net.parameters())
+        train(workers, net, LocalSGD(2), 6, lambda *_: other.step(), known)
+
+    assert [text[:28] for text in guard_messages(run)] == ["layer.bias is never averaged"] * 2  # once on each worker
+
+
+def test_the_guard_names_a_buffer_if_buffers_are_not_synced(monkeypatch):
+    def run(workers):
+        train(workers, Net(), "slowmo", 12)
+
+    assert guard_messages(run) == []
+    monkeypatch.setattr(fixed_membership, "launch_buffer_sync", lambda *_: dict)
+    assert [text[:12] for text in guard_messages(run)] == ["seen differs"] * 2
+
+
+def test_the_guard_names_a_parameter_if_overwrites_are_not_detected(monkeypatch):
+    def run(workers):
+        net = Net()
+        train(
+            workers,
+            net,
+            SlowMo(sync_every=2),
+            4,
+            lambda step, _: net.layer.bias.data.add_(9 * workers.rank * (step == 2)),
+        )
+
+    assert guard_messages(run) == []
+    monkeypatch.setattr(WeightOverwriteDetector, "evaluate", lambda _: None)
+    assert [text[:18] for text in guard_messages(run)] == ["layer.bias differs"] * 2
+
+
+def test_weights_that_are_restored_over_an_outer_step_are_named_and_still_averaged():
+    def run(workers):
+        net, real, in_sync = Net(), [], []
+        weight = net.layer.weight
+
+        def swap(*_):
+            in_sync.append(equal(workers, weight))
+            real[:] = [weight.detach().clone()]
+            weight.data.add_(1e-5)
+
+        def restore(_):
+            weight.data.copy_(real[0] if real else weight.data)
+
+        weight.register_post_accumulate_grad_hook(restore)
+        train(workers, net, LocalSGD(3, overlap=1), 7, swap)
+        assert in_sync[5]
+
+    assert [text[:22] for text in guard_messages(run)] == ["layer.weight was reset"] * 2
