@@ -1,4 +1,4 @@
-"""Who runs in :mod:`benchmarks.slow_links`: DDP, DDP with hooks of PyTorch's, and our presets."""
+"""The strategies that :mod:`benchmarks.slow_links` compares: DDP, DDP with communication hooks, and our presets."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from lightning_slowmo.algorithms.schedules import Schedule, in_phase
 from lightning_slowmo.plan import written
 
 LATE = 8
-"""Steps to average over where messages come late: buffers swallow some, so a few steps pass early and others wait."""
+"""Steps to average over with overlap: socket buffers absorb some messages, so step times vary."""
 
 
 AUTO = 24
-"""Steps to average over where the period is measured."""
+"""Steps to average over with ``sync_every="auto"``."""
 
 
 class HookedDDP(DDPStrategy):
     """DDP with a communication hook, which Lightning itself would register on GPUs only.
 
     Args:
-        make_hook: makes the hook's state and the hook, in the worker.
-        options: of DistributedDataParallel.
+        make_hook: creates the hook's state and the hook, in the worker process.
+        options: arguments for DistributedDataParallel.
     """
 
     def __init__(self, make_hook: Callable[[], tuple[Any, Callable]], **options: Any) -> None:
@@ -41,19 +41,19 @@ class HookedDDP(DDPStrategy):
 
 
 def powersgd(rank: int) -> HookedDDP:
-    """DDP with PowerSGD, all in one bucket: the hook waits inside gloo's two threads, and two would occupy both."""
+    """Return DDP with PowerSGD in one bucket: the hook blocks one of gloo's two threads, so two buckets deadlock."""
     state = partial(PowerSGDState, None, matrix_approximation_rank=rank, start_powerSGD_iter=2)
     return HookedDDP(lambda: (state(), powerSGD_hook), bucket_cap_mb=100)
 
 
 @dataclass(frozen=True)
 class Row:
-    """One way to train.
+    """A strategy to benchmark.
 
     Attributes:
-        strategy: makes what goes into ``Trainer(strategy=...)``, in the worker.
-        period: steps after which the traffic repeats itself.
-        plain: whether it keeps momentum itself and needs SGD without.
+        strategy: creates the argument of ``Trainer(strategy=...)``, in the worker process.
+        period: number of steps after which the communication pattern repeats.
+        plain: whether the algorithm has its own momentum and needs SGD without momentum.
     """
 
     strategy: Callable[[], Any]
@@ -62,7 +62,7 @@ class Row:
 
 
 def row_of(name: str, sync_every: int = 12, warmup: int = 2) -> Row:
-    """Return the row of a name, or of a configuration as one writes it, such as ``DiLoCo(12, overlap=1)``."""
+    """Return the row for a name or a configuration expression, such as ``DiLoCo(12, overlap=1)``."""
     known = rows(sync_every, warmup)
     if name in known:
         return known[name]
@@ -71,9 +71,9 @@ def row_of(name: str, sync_every: int = 12, warmup: int = 2) -> Row:
 
 
 def ours(algorithm: Algorithm, sync_every: int, warmup: int = 2) -> Row:
-    """Return the row of a configuration, which syncs every ``sync_every`` steps if it usually waits 12 or more.
+    """Return the row for a configuration, replacing a sync interval of 12 or more by ``sync_every``.
 
-    Where periods change, the row has the one that lasts.
+    A schedule is replaced by its longest period.
 
     Args:
         algorithm: the configuration.
@@ -97,7 +97,7 @@ def ours(algorithm: Algorithm, sync_every: int, warmup: int = 2) -> Row:
 
 
 def rows(sync_every: int = 12, warmup: int = 2) -> dict[str, Row]:
-    """Return all rows by name; ``compute`` trains every worker alone."""
+    """Return all rows by name; ``compute`` is the baseline without communication."""
     return {
         "compute": Row(lambda: SlowMoStrategy(LocalSGD(10**9)), sync_every),
         "ddp": Row(DDPStrategy),

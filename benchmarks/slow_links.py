@@ -1,27 +1,26 @@
-"""Training over slow links: step time, traffic and accuracy of every strategy, beside computing alone.
+"""Measure each strategy's step time, traffic and accuracy over slow links, vs. a compute-only baseline.
 
     sudo python -m benchmarks.slow_links                                        # 4 hosts, 100 Mbit/s, every row
     sudo python -m benchmarks.slow_links --rate 10mbit --hosts 8 --strategies ddp slowmo
-    sudo python -m benchmarks.slow_links --late 65 --strategies slowmo sgp osgp # one host is slower than the others
+    sudo python -m benchmarks.slow_links --late 65 --strategies slowmo sgp osgp # one host is a straggler
     sudo python -m benchmarks.slow_links --strategies ddp slowmo --seconds 300 --data cifar10.tar.xz
     sudo python -m benchmarks.slow_links --model gpt2 --step-ms 800 --strategies lean lean_at_first
 
-Hosts are network namespaces of this machine, see :mod:`benchmarks.network`; the same LightningModule runs through the
-Trainer under each strategy. ``compute`` trains every worker alone, all at once, so it is the computation that the
-others do too, on the same share of the machine. Rows alternate within a run, and ratios are taken within it.
+Hosts are network namespaces on this machine (:mod:`benchmarks.network`). Every strategy trains the same LightningModule
+with the Trainer. The baseline ``compute`` runs all workers concurrently without communication. Strategies alternate
+within a run, and ratios are computed within it.
 
-* ms and MB per step: after a warm-up, whole periods of traffic; medians over periods and runs. MB are what a host's
-  interface has sent, headers of all protocols included.
-* "more" are the ms by which a step takes longer than the compute-only one: the worker is *computing* for a sync, or
-  ready while other hosts of this machine have the *core*, or waits for *messages*. "on own cores" is "÷ compute"
-  without waiting for a core, as each of your hosts has its own.
-* "÷ compute" is the step time in units of the compute-only step, and "÷ limit" in units of the compute-only step plus
-  the time that the row's MB take at the nominal rate, none of it hidden.
-* ``--model`` takes the parameters of a real model, and pauses for ``--step-ms`` where a GPU would compute. GPT-2 needs
-  16 GB of memory for four hosts.
+* ms and MB per step are measured over whole sync intervals after a warm-up; the table shows medians. MB are the bytes
+  sent by a host's interface, including protocol headers.
+* "more" splits the extra ms per step over the baseline into *computing* for syncs, waiting for a *core* that another
+  host is using, and waiting for *messages*. "on own cores" is "÷ compute" without waiting for a core, as on real hosts.
+* "÷ compute" is the step time relative to the baseline. "÷ limit" is the step time relative to the baseline plus the
+  transfer time of the row's MB at the nominal bandwidth, without overlap.
+* ``--model`` uses a real model's parameter shapes, and sleeps for ``--step-ms`` instead of computing. GPT-2 needs 16 GB
+  of memory for four hosts.
 * ``--drop-to`` changes the rate of all links after the warm-up; the first period after that is part of the median.
   The schedule that ``lean_auto`` has chosen is printed below the table.
-* ``--seconds`` also trains for so long, and tests ten times, which does not count as time.
+* ``--seconds`` also trains for that long and evaluates ten times; evaluation time is excluded.
 
 Writes ``.json``, ``.md`` and, with ``--seconds``, ``.png``.
 """
@@ -56,20 +55,20 @@ from lightning_slowmo.communication.cost_model import plan
 from lightning_slowmo.quantities import bandwidth, duration
 
 LEAST_WARMUP = 4
-"""Steps that are not measured, at least: whole periods of those rows that have one."""
+"""Minimum number of unmeasured warm-up steps; it is rounded up to whole periods."""
 
 CALM = 1e-6
-"""The learning rate where only time is measured, which it does not change: nothing diverges at it."""
+"""The learning rate of timing runs: it does not affect step time, and is too small to diverge."""
 
 
 class Mark(NamedTuple):
-    """What a worker has used up so far, or in a step.
+    """A worker's resource usage, cumulative or per step.
 
     Attributes:
-        seconds: of training.
-        sent: bytes, at the interface.
-        computed: processor seconds of the thread that trains.
-        waited: seconds for which that thread was ready, and others had the core.
+        seconds: wall-clock training time.
+        sent: bytes sent by the network interface.
+        computed: CPU seconds of the training thread.
+        waited: seconds that the training thread waited for a core.
     """
 
     seconds: float
@@ -79,21 +78,21 @@ class Mark(NamedTuple):
 
     @staticmethod
     def now() -> Mark:
-        """What this process has used up."""
+        """Return this process's current counters."""
         return Mark(time.perf_counter(), interface_bytes()[0], time.thread_time(), waited())
 
     def since(self, start: Mark) -> Mark:
-        """The difference to an earlier mark."""
+        """Return the usage since an earlier mark."""
         return Mark(*(now - before for now, before in zip(self, start, strict=True)))
 
 
 @dataclass
 class Outcome:
-    """What a worker has seen.
+    """The measurements of one worker.
 
     Attributes:
-        marks: at the end of each step.
-        tests: steps, seconds of training, right answers, and questions at each test.
+        marks: cumulative usage at the end of each step.
+        tests: steps, training seconds, correct predictions and samples at each evaluation.
         schedule: the periods that the algorithm has chosen, if it does.
     """
 
@@ -106,13 +105,13 @@ def train(rank: int, hosts: list[str], folder: str, name: str, steps: int, every
     """Train on one host.
 
     Args:
-        rank: of the host.
-        hosts: their namespaces.
-        folder: where the images are.
-        name: of the row.
-        steps: how many.
-        every: steps between tests; 0 for none.
-        given: the arguments of the command.
+        rank: rank of the host.
+        hosts: namespace names of all hosts.
+        folder: folder with the images.
+        name: name of the row.
+        steps: number of training steps.
+        every: steps between evaluations; 0 disables them.
+        given: the parsed command line.
     """
     enter(hosts[rank])
     import lightning as L
@@ -124,12 +123,12 @@ def train(rank: int, hosts: list[str], folder: str, name: str, steps: int, every
     questions = images.TestShare(path, rank, len(hosts), given.test_images)
 
     class Clock(L.Callback):
-        """Marks what training takes, without validations."""
+        """Records the usage after each step, excluding validation."""
 
         start: Mark | None = None  # when training would have begun without validations
 
         def on_train_batch_start(self, trainer: L.Trainer, *_: Any) -> None:
-            if len(outcome.marks) == 1:  # the first weights came seconds apart, and whoever computes alone is faster
+            if len(outcome.marks) == 1:  # the initial broadcast staggers the workers, which would skew CPU contention
                 trainer.strategy.barrier()
             if self.start is None:
                 self.start = Mark.now().since(outcome.marks[-1] if outcome.marks else Mark(0, 0))
@@ -188,9 +187,9 @@ def warmup_of(period: int) -> int:
 
 
 def measure(outcomes: Sequence[Outcome], period: int, meet: bool = True) -> Mark:
-    """Return what a step takes: the median over periods of the mean over workers, and of bytes the mean.
+    """Return the usage per step: the median over periods of the mean over workers; for bytes, the overall mean.
 
-    Of the time for which workers wait for a core, the longest counts if they ``meet``: all wait for that worker.
+    If the workers synchronize (``meet``), the longest wait for a core counts instead, because it delays all of them.
     """
     ends = [outcome.marks[warmup_of(period) - 1 :: period] for outcome in outcomes]
     each = [[later.since(earlier) for earlier, later in itertools.pairwise(own)] for own in ends]
@@ -217,9 +216,9 @@ def table(timings: dict[str, list[Mark]], curves: dict[str, Any], rate: float) -
     """Return a line for each strategy, as Markdown.
 
     Args:
-        timings: what a step takes, in each run.
-        curves: of accuracy, by strategy.
-        rate: of each link, in bits a second.
+        timings: usage per step in each run, by strategy.
+        curves: accuracy curves, by strategy.
+        rate: bandwidth of each link, in bits per second.
     """
     lines = []
     for name, runs in timings.items():
@@ -246,7 +245,7 @@ def table(timings: dict[str, list[Mark]], curves: dict[str, Any], rate: float) -
 
 
 def draw(curves: dict[str, Any], path: Path) -> None:
-    """Draw accuracy over seconds."""
+    """Plot accuracy against training time."""
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(5, 3.2), layout="constrained")
@@ -258,11 +257,11 @@ def draw(curves: dict[str, Any], path: Path) -> None:
     figure.savefig(path, dpi=130)
 
 
-# The whole ------------------------------------------------------------------------------------------------------------
+# Running the rows -----------------------------------------------------------------------------------------------------
 
 
 def run(network: Network, folder: str, given: argparse.Namespace) -> str:
-    """Train all rows, and write what is known after each; returns the table."""
+    """Train all rows, updating the output files after each, and return the table."""
     hosts = [network.name(host) for host in range(network.hosts)]
     environment = {"MASTER_ADDR": network.address(0), "GLOO_SOCKET_IFNAME": "eth0", "OMP_NUM_THREADS": "1"}
     timings: dict[str, list[Mark]] = {}
@@ -305,29 +304,29 @@ def run(network: Network, folder: str, given: argparse.Namespace) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
-    add("--rate", type=bandwidth, default=1e8, help="of each link, such as 10mbit or 1gbit")
-    add("--drop-to", type=bandwidth, help="the rate of each link after the warm-up")
-    add("--hosts", type=int, default=4)
-    add("--strategies", nargs="+", default=list(rows()), metavar="ROW", help="presets, or configurations")
+    add("--rate", type=bandwidth, default=1e8, help="bandwidth of each link, such as 10mbit or 1gbit")
+    add("--drop-to", type=bandwidth, help="bandwidth of each link after the warm-up")
+    add("--hosts", type=int, default=4, help="number of hosts, with one worker each")
+    add("--strategies", nargs="+", default=list(rows()), metavar="ROW", help="preset names or configurations")
     add("--sync-every", type=int, default=12, help="steps between syncs")
-    add("--runs", type=int, default=3, help="how often each row is timed")
+    add("--runs", type=int, default=3, help="number of timing runs per row")
     add("--budget", type=float, default=6.0, help="seconds of steps to measure, per row and run")
-    add("--seconds", type=float, default=0.0, help="train so long, for accuracy at equal time")
-    add("--data", type=Path, help="a tar of JPEG files by class; generated images if left out")
-    add("--batch", type=int, default=8, help="examples per worker and step")
-    add("--late", type=float, default=0.0, help="milliseconds that the first host takes longer for every step")
-    add("--model", choices=list(MODELS), help="a model of a real size in place of images; does not go with ddp")
-    add("--step-ms", dest="step", type=duration, help="what its step takes on a GPU")
-    add("--medium-cnn", action="store_true", help="train that network of the recipes, of 1.2 million parameters")
-    add("--lr", type=float, default=1e-3)
-    add("--seed", type=int, default=0)
-    add("--test-images", type=int, default=2000)
-    add("--out", type=Path, default=Path("slow_links"), help="results, without a suffix")
+    add("--seconds", type=float, default=0.0, help="training time, to compare accuracy at equal time")
+    add("--data", type=Path, help="a tar of JPEG files by class; synthetic images by default")
+    add("--batch", type=int, default=8, help="batch size per worker")
+    add("--late", type=float, default=0.0, help="extra ms per step on the first host, to emulate a straggler")
+    add("--model", choices=list(MODELS), help="emulate a full-size model instead of the CNN; not with ddp")
+    add("--step-ms", dest="step", type=duration, help="GPU step time of --model")
+    add("--medium-cnn", action="store_true", help="train the recipes' medium_cnn (1.2 million parameters)")
+    add("--lr", type=float, default=1e-3, help="peak learning rate with --seconds")
+    add("--seed", type=int, default=0, help="seed of the initial weights and the sample order")
+    add("--test-images", type=int, default=2000, help="number of images per evaluation")
+    add("--out", type=Path, default=Path("slow_links"), help="output path, without a suffix")
     given = parser.parse_args()
     if bool(given.model) != bool(given.step) or (
         given.model and any(name.startswith("ddp") for name in given.strategies)
     ):
-        parser.error("--model needs --step-ms, and --strategies without those of DDP, whose gradients must be real")
+        parser.error("--model and --step-ms need each other, and --strategies without ddp, which needs real gradients")
     for number in (signal.SIGINT, signal.SIGTERM):  # so that the network is removed
         signal.signal(number, lambda number, _: sys.exit(128 + number))
     os.environ |= {"TORCH_CPP_LOG_LEVEL": "ERROR", "OMP_NUM_THREADS": "1"}

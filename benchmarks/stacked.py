@@ -1,8 +1,8 @@
-"""Many workers on one core, quickly: their gradients come from one batched computation, and each has an engine.
+"""Fast simulation of many workers on one core: one batched backward pass, and one engine per worker.
 
-The parameters of all workers lie one after another in one tensor for each layer, of which a worker's own are a view.
-So a batched product makes a step of all of them, at little more than the cost of its arithmetic, and the algorithms are
-the package's own, on workers that take turns (``Workers.simulated``).
+Each parameter is stacked over the workers in one tensor, of which a worker's parameter is a view. Batched matrix
+products therefore compute all workers' gradients with little overhead. The package's real algorithms run on
+``Workers.simulated``.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from benchmarks.problems import Problem
 from lightning_slowmo import Algorithm, Engine, Workers, together
 
 Inner = Callable[[Sequence[nn.Parameter], float], list[Optimizer]]
-"""Makes the optimizers of a worker's parameters at a peak learning rate."""
+"""Creates a worker's inner optimizers from its parameters and a peak learning rate."""
 
 
 @dataclass(frozen=True)
 class Training:
-    """What all rows have in common.
+    """The training settings shared by all rows of a table.
 
     Attributes:
-        workers: how many.
-        batch: examples of one worker in a step.
-        steps: optimizer steps.
-        warmup: of them, in which the learning rate rises; then it follows half a cosine down to 0.
+        workers: number of workers.
+        batch: batch size per worker.
+        steps: number of optimizer steps.
+        warmup: number of learning-rate warm-up steps, which a cosine decay to 0 follows.
     """
 
     workers: int = 8
@@ -41,14 +41,14 @@ class Training:
 
 
 class Outcome(NamedTuple):
-    """What a run came to: the rating of the consensus, and MB (10^6 bytes) that a worker has sent."""
+    """The result of a run: the averaged model's metric, and the MB (10^6 bytes) sent per worker."""
 
     rating: float
     mb: float
 
 
 def rate_at(step: int, steps: int, warmup: int) -> float:
-    """Share of the peak learning rate at a step: a straight line up, then half a cosine."""
+    """Return the learning-rate multiplier at a step: linear warm-up, then cosine decay."""
     if step < warmup:
         return (step + 1) / (warmup + 1)
     return 0.5 * (1 + math.cos(math.pi * (step - warmup) / (steps - warmup)))
@@ -72,20 +72,20 @@ def train(
     held_out: bool,
     accumulate: int = 1,
 ) -> Outcome:
-    """Train, and look at the consensus at the end.
+    """Train, and evaluate the final averaged model.
 
     Args:
-        problem: data and models.
-        training: the size of the training.
-        algorithm: the configuration.
-        inner: makes the optimizers.
-        rate: peak learning rate of the first of them; those of the others keep their proportion to it.
-        seed: of the model and the order of examples.
-        held_out: whether held-out training examples rate it, and not the test data.
-        accumulate: batches whose mean gradient makes one step; there are as many fewer steps.
+        problem: the data and model.
+        training: worker count, batch size and schedule.
+        algorithm: the algorithm's configuration.
+        inner: creates the inner optimizers.
+        rate: peak learning rate of the first optimizer; the others' rates are proportional to it.
+        seed: seed of the initial weights and the sample order.
+        held_out: whether to evaluate on held-out training data instead of the test data.
+        accumulate: gradient accumulation factor, which also divides the number of steps.
 
     Returns:
-        The rating, NaN if the run diverged, and MB.
+        The metric (NaN if the run diverged) and the MB sent per worker.
     """
     learn, rating = problem.data(held_out)
     count = len(learn[0])
