@@ -55,7 +55,8 @@ class Lean(DiLoCo):
         sgd_lr_scale: learning-rate multiplier for inner optimizers whose step is proportional to the gradient, such as
             SGD. A worker's gradient has √n times the noise of DDP's, so ``"auto"`` is 1/√n, and at least 0.5.
         damp_momentum: whether the momentum buffer of such an optimizer is reduced when an overlapped result moves the
-            parameters against it. Otherwise the delayed correction can resonate near the largest stable rate.
+            parameters against it, unless the worker is descending steadily. Otherwise the delayed correction can
+            resonate near the largest stable rate.
 
     Raises:
         ValueError: if an argument is out of its range.

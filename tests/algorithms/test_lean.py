@@ -19,6 +19,10 @@ VECTORS = replace(CHANGING, groups=(((6,), ()), ((7,), (3,))))
 MATRICES = replace(CHANGING, groups=(((8, 5), (), (6, 2, 2)), ((7,), (9, 6), (5, 1), (6, 4))))
 
 
+def cosines(a, b):
+    return (a * b).sum(1) / np.linalg.norm(a, axis=1) / np.linalg.norm(b, axis=1)
+
+
 def reference(problem, n, period, overlap, keep, damp):
     """Return Lean's trajectory for vectors, without quantization, over SGD with a momentum of 0.9."""
     history = []
@@ -32,11 +36,11 @@ def reference(problem, n, period, overlap, keep, damp):
             momentum = 0.9 * momentum + gradients
             x = x - rates[problem.group_of[index]] * momentum
             if step == arrival:
+                unsteady = cosines(x - sent, sent - anchor) < 0.5
                 anchor, rest = anchor + delta, (1 - keep) * (x - sent)
                 correction = anchor + keep * (x - sent) - x
                 x = x + correction
-                cosine = -(momentum * correction).sum(1) / np.hypot.reduce(abs(momentum), 1)
-                momentum *= 1 - damp * np.minimum(cosine / np.linalg.norm(correction, axis=1), 0)[:, None] ** 2
+                momentum *= 1 - (damp * unsteady * np.minimum(cosines(-momentum, correction), 0) ** 2)[:, None]
             if step % period == 0:
                 sent, delta, arrival = x, (x - anchor + rest).mean(0), step + overlap
             rows.append(x)
@@ -62,6 +66,22 @@ def test_without_its_newer_rules_it_is_the_lean_of_0_5(workers):
 @taking_turns(2)
 def test_the_overlap_ends_with_the_period(workers):
     same(train(workers, Lean(3), MATRICES), train(workers, Lean(3, overlap=3), MATRICES), 0)
+
+
+@taking_turns(2)
+def test_momentum_is_not_damped_during_a_steady_descent(workers):
+    def descend(damp):
+        p = nn.Parameter(torch.zeros(3))
+        optimizer = MOMENTUM([p])
+        engine = Engine(Lean(4, damp_momentum=damp), [optimizer], workers)
+        for _ in range(20):
+            p.grad = torch.tensor([1.0, 2.0, 3.0 + workers.rank])
+            engine.after_backward()
+            optimizer.step()
+            engine.after_step()
+        return p.detach()
+
+    assert torch.equal(descend(True), descend(False))
 
 
 def steps_with_a_validation(workers):
