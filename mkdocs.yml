@@ -76,7 +76,7 @@ nav:
   - Algorithms:
       - Overview: algorithms/index.md
       - Lean: algorithms/lean.md
-      - Local steps and outer steps: algorithms/local-steps.md
+      - Local SGD, SlowMo and DiLoCo: algorithms/local-steps.md
       - Compression and error feedback: algorithms/compressed.md
       - Gossip: algorithms/gossip.md
   - Results:
