@@ -56,6 +56,11 @@ def draw_faults(seed: int, workers: int, seconds: float, every: float) -> list[F
     return faults
 
 
+def read_log(file: Path) -> list[dict[str, Any]]:
+    """Return a worker's syncs, without a last line that is still being written."""
+    return [json.loads(line) for line in file.read_text().split("\n")[:-1]]
+
+
 class Cluster:
     """The workers of one contender. As under a scheduler, a worker that exits is restarted."""
 
@@ -80,6 +85,11 @@ class Cluster:
         while time.monotonic() < deadline:
             self.workers = [own if own.is_alive() else self.start(number) for number, own in enumerate(self.workers)]
             time.sleep(0.05)
+
+    def contributing(self) -> int:
+        """Return how many worker processes had steps in their latest sync."""
+        logs = (read_log(file) for file in Path(self.folder).glob("*.jsonl"))
+        return sum(bool(log and log[-1]["steps"]) for log in logs)
 
     def inject(self, fault: Fault, active: bool) -> None:
         """Begin or end a fault."""
@@ -108,7 +118,7 @@ def measure(
         cluster = Cluster(contender, network, folder, options)
         try:
             limit = time.monotonic() + 120
-            while sum(bool(file.stat().st_size) for file in Path(folder).glob("*.jsonl")) < options.workers:
+            while cluster.contributing() < options.workers:
                 if time.monotonic() > limit:
                     output = "\n".join(file.read_text()[-1000:] for file in Path(folder).glob("0-*.log"))
                     raise SystemExit(f"The workers of {contender} did not start within two minutes:\n{output}")
@@ -125,7 +135,7 @@ def measure(
             cluster.run_until(begin + seconds + 2 * period)  # until the last steps are committed
         finally:
             cluster.stop()
-        logs = [[json.loads(line) for line in file.read_text().splitlines()] for file in Path(folder).glob("*.jsonl")]
+        logs = [read_log(file) for file in Path(folder).glob("*.jsonl")]
     useful = sum(begin <= step < begin + seconds for log in logs for sync in log for step in sync["steps"])
     joins = [log[0]["time"] - log[0]["started"] for log in logs if log and log[0]["started"] > begin]
     kinds = ", ".join(fault.kind for fault in faults) or "undisturbed"
@@ -150,9 +160,9 @@ def main() -> None:
     parser.add_argument("--step", type=float, default=0.1, help="duration of a step, in seconds")
     parser.add_argument("--sync-every", type=int, default=24, help="steps between two syncs")
     parser.add_argument("--algorithm", default="diloco", help="our preset, such as slowmo or lean")
-    parser.add_argument("--grace", type=float, default=1, help="our grace; torchft's heartbeat and join timeouts")
+    parser.add_argument("--grace", type=float, default=1, help="our grace; torchft's heartbeat timeout")
     parser.add_argument("--torchft", action="store_true", help="also run torchft's DiLoCo")
-    parser.add_argument("--torchft-timeout", type=float, default=2, help="timeout of its collectives, in seconds")
+    parser.add_argument("--torchft-timeout", type=float, default=5, help="seconds for its collectives and recovery")
     parser.add_argument("--checkpoint-every", type=float, default=10, help="seconds between fixed workers' checkpoints")
     parser.add_argument("--warm-up", type=float, help=argparse.SUPPRESS)  # measuring starts once all workers train
     parser.add_argument("--seed", type=int, default=1, help="seed of the first run's faults")

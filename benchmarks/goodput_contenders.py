@@ -32,8 +32,10 @@ def serve(contender: str, namespace: str, address: str, options: Namespace) -> N
     if contender == "torchft":
         from torchft.coordination import LighthouseServer
 
+        # The heartbeat detects lost workers. A join timeout below the sync interval would leave healthy workers out of
+        # every quorum, once one of them has fallen out of phase.
         grace = int(1000 * options.grace)
-        _server = LighthouseServer(f"{address}:{PORT}", 1, join_timeout_ms=grace, heartbeat_timeout_ms=grace)
+        _server = LighthouseServer(f"{address}:{PORT}", 1, join_timeout_ms=60_000, heartbeat_timeout_ms=grace)
         Event().wait()
     else:
         from lightning_slowmo.elastic.rendezvous import Rendezvous
