@@ -23,7 +23,7 @@ from lightning_slowmo.compat.compressors import CountSketch, ErrorFeedback, Reco
 from lightning_slowmo.compat.deprecated import deprecated
 from lightning_slowmo.compat.outer_loop import RunningOuterLoop, add, multiply, subtract
 from lightning_slowmo.elastic import rendezvous
-from lightning_slowmo.engine import engine
+from lightning_slowmo.engine import engine, overwrites
 from lightning_slowmo.strategies import loops, qsdp, sharded
 from lightning_slowmo.strategies import simulated as simulated_strategy
 from lightning_slowmo.strategies import trainer as strategy
@@ -141,6 +141,7 @@ def listen_at(*_: Any, **__: Any) -> None:
 
 
 vars(rendezvous)["listen_at"] = listen_at
+vars(import_module("lightning_slowmo.engine.state"))["BeforeLoading"] = overwrites.LoadHook  # in models pickled by 0.5
 vars(presets)["preset"] = presets.configuration
 
 

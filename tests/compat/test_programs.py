@@ -382,3 +382,8 @@ def test_workers_per_node_in_a_lightning_cli_file(version, tmp_path):
     (tmp_path / "config.yaml").write_text(text)
     cli = LightningCLI(Line, run=False, save_config_callback=None, args=["--config", str(tmp_path / "config.yaml")])
     assert cli.trainer.strategy.processes_per_worker == "all"
+
+
+def test_the_hook_in_a_model_that_0_5_has_pickled_loads():
+    hook = pickle.loads(b"\x80\x02clightning_slowmo.engine.state\nBeforeLoading\n)R.")
+    assert hook(Line()) is None
