@@ -77,6 +77,10 @@ def draw(seed: int) -> Draw:
     for pair in CONFLICTS:
         if chosen.keys() >= set(pair):
             del chosen[rng.choice(pair)]
+    if "own optimizer" in chosen:  # see INTENDED_DIFFERENCES
+        chosen = {
+            k: v for k, v in chosen.items() if not (k in ("buffer", "second buffer") and "from the batch" in v[2])
+        }
     return chosen
 
 

@@ -37,6 +37,9 @@ INTENDED_DIFFERENCES = {
     "a buffer that a hook between two steps sets differently on each rank": (
         "is broadcast at the next sync, not at the next forward pass; drawn only before the first batch"
     ),
+    "buffers under manual optimization": (
+        "are broadcast at each sync, but by Lightning's DDP only once; drawn without updates from the batch"
+    ),
     "uneven loaders": "are truncated to the shortest, where DDP hangs; DDP gets the truncated ones",
 }
 """Every way in which ``LocalSGD(sync_every=1)`` over SGD is meant to differ from DDP, and how the test treats it."""
@@ -83,8 +86,10 @@ def compare_with_ddp(features: Draw, folder: str) -> list[str]:
 def check_convergence(features: Draw, folder: str, preset: str) -> list[str]:
     model = fit(features, lambda: SlowMoStrategy(preset, sync_every=3, timeout=20), folder, steps=8, idle_from=4)
     (idle, end), (other_idle, other_end) = gathered((model.latest, model.tensors()))
-    apart = [name for name in differing(idle, other_idle, 1e-9) if name not in BATCH_NORM_STATISTICS]
-    problems = [f"{name} does not converge" for name in apart]
+    # A projection after an outer step counts as local progress, so these workers converge only geometrically.
+    tolerance = 2e-3 if features.keys() & {"clamp", "normalize"} else 1e-9
+    apart = [name for name in differing(idle, other_idle, tolerance) if name not in BATCH_NORM_STATISTICS]
+    problems = [f"{name} stays apart by {(idle[name] - other_idle[name]).abs().max():.1e}" for name in apart]
     problems += [f"{name} ends differently on the workers" for name in differing(end, other_end, 0.0)]
     if "reinitialize" in features and (end["head.weight"] - 3 * torch.eye(4)).abs().max() > 0.15:
         problems.append("head.weight does not stay where it was reinitialized")
