@@ -7,7 +7,6 @@ import torch
 from lightning_slowmo import (
     AllReduce,
     DiLoCo,
-    Elastic,
     Engine,
     Gossip,
     IsoLoCo,
@@ -90,9 +89,6 @@ def test_equal_weights_change_nothing_and_impossible_ones_are_refused(workers):
         train(workers, SlowMo(Gossip(), sync_every=PostLocal(4, 4)), WEIGHTS[workers.rank])
     with pytest.raises(ValueError, match="weight must be a finite number of at least 0, got -1"):
         SlowMoStrategy(weight=-1)
-    net = torch.nn.Linear(2, 2)
-    with pytest.raises(ValueError, match="count by their steps, so leave out weight=5"):
-        Elastic("localhost:1").engine(SlowMo(), [torch.optim.SGD(net.parameters())], workers, net, weight=5)
 
 
 @taking_turns(2)

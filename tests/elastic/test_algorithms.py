@@ -5,6 +5,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from itertools import count
+from threading import Event
 
 import pytest
 import torch
@@ -155,6 +156,35 @@ def test_a_sync_that_fails_on_one_worker_is_rolled_back_on_all(elastic_run, monk
     monkeypatch.setattr(OuterLoop, "sync", sync_and_fail_once)
     assert_like_fixed_workers(elastic_run(algorithm, **options), algorithm, **options)
     assert failed
+
+
+def test_a_sync_does_not_interrupt_a_round_of_two_optimizers(address, request):
+    """As in a GAN, the second backward pass reuses a graph from before the first step. One worker is slow and late."""
+
+    def run(worker, started):
+        net = Net()
+        first, second = (torch.optim.Adam(part.parameters(), lr=0.01) for part in (net.head, net.body))
+        elastic = Elastic(address, grace=30 * busy(), run=request.node.name)
+        with local_steps(net, [second, first], SlowMo(sync_every=4), elastic) as loop:
+            for step in count():
+                loop.engine.before_batch()
+                features = net.body(batch(worker, step))
+                for optimizer, inputs in ((first, features.detach()), (second, features)):
+                    net.zero_grad()
+                    (net.head(inputs) - 1).square().mean().backward()
+                    time.sleep(0.002 + 0.005 * worker)
+                    optimizer.step()
+                if step == 10:
+                    started.set()
+                if loop.engine.stop or (worker and step == 30):
+                    break
+        return net.state_dict()
+
+    started = Event()
+    with ThreadPoolExecutor() as pool:
+        early = pool.submit(run, 0, started)
+        assert started.wait(60 * busy())
+        torch.testing.assert_close(run(1, Event()), early.result(60 * busy()), rtol=0, atol=0)
 
 
 def train_all_presets(port, worker, folder):
