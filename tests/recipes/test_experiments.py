@@ -123,7 +123,7 @@ def test_machines_of_ones_own_are_workers_as_they_are(tmp_path):
     assert own.data.batch_size == 7
     with pytest.raises(ValueError, match=r"batch size of 4,096 .* not divisible into 96 equal batches"):
         configuration(tmp_path, ["experiment=cifar10/sgp", "trainer.accumulate_grad_batches=3"])
-    with pytest.raises(ValueError, match=r"trainer\.devices=auto does not say"):
+    with pytest.raises(ValueError, match=r"trainer\.devices=auto does not determine"):
         configuration(tmp_path, ["experiment=cifar10/sgp", "trainer.devices=auto"])
 
 
