@@ -24,7 +24,7 @@ from lightning_slowmo.checks import check_integer
 from lightning_slowmo.communication.cost_model import HIDDEN, RECOMMENDED, seconds
 from lightning_slowmo.communication.workers import SyncError
 from lightning_slowmo.presets import configuration
-from lightning_slowmo.progress import RunsProgress, quiet_lightning
+from lightning_slowmo.progress_bar import RunsProgress, quiet_lightning
 from lightning_slowmo.strategies.simulated import SimulatedStrategy
 
 AS_GOOD = 0.01
