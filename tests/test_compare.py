@@ -59,7 +59,7 @@ def test_trains_copies_counts_bytes_and_estimates_the_time_on_the_link(monkeypat
 
 
 def test_counts_the_time_that_an_algorithm_computes_at_its_syncs(monkeypatch):
-    monkeypatch.setattr("lightning_slowmo.algorithms.iso_loco.equalize", lambda *_: time.sleep(1))
+    monkeypatch.setattr("lightning_slowmo.algorithms.iso_loco.orthogonalize_gradients", lambda *_: time.sleep(1))
     module, data = make()
     algorithms = {"quick": LocalSGD(2), "slow": IsoLoCo(2)}
     options = {"workers": 2, "steps": 20, "seeds": 1, "bandwidth": 1e12, "latency": 1e-9, "step_seconds": 0.1}
@@ -127,7 +127,10 @@ def test_the_command_prints_a_table_and_draws(tmp_path, capsys):
 
 
 @pytest.mark.parametrize("terminal", [False, True])
-def test_progress_names_the_run_and_the_time_left_without_lightnings_banners(terminal, capsys, monkeypatch, recwarn):
+def test_progress_names_the_run_and_the_time_left_without_lightnings_banners(
+    terminal, capsys, caplog, monkeypatch, recwarn
+):
+    caplog.set_level(logging.INFO, "lightning.pytorch")  # other test modules lower it on import
     monkeypatch.setattr(sys.stderr, "isatty", lambda: terminal)
     logged = []
     monkeypatch.setattr(logging.Logger, "handle", lambda _, record: logged.append(record.getMessage()))

@@ -84,10 +84,12 @@ def simulate(sync_every=SYNC_EVERY, spoiled=None, rates=None, dtype=torch.float6
         batches = [(inputs.to(dtype), targets.to(dtype)) for inputs, targets in batches_of(rank, spoiled)]
         rate = rates and (lambda epoch, step, rank=rank: rates(rank, epoch, step))
         workers.append(steps_of(model, batches, rate=rate, **options))
+    period_rates = []
     for count, used in enumerate(zip(*workers, strict=True), start=1):
+        period_rates += used
         if count % sync_every == 0:
             final = mean(models)  # what everybody sees until the next batch begins
-            gamma = math.fsum(used) / SIZE
+            gamma, period_rates = math.fsum(period_rates) / len(period_rates), []
             with torch.no_grad():
                 for x, u, average in zip(anchor, momentum, final, strict=True):
                     u.mul_(BETA).add_((x - average) / gamma if gamma else 0.0)
