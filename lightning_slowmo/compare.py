@@ -138,8 +138,12 @@ class Watch(L.Callback):
         self.monitor, self.curve = monitor, dict[int, float]()
         self.seconds: dict[bool, list[float]] = {False: [], True: []}  # by whether the step had a sync
 
-    def on_train_batch_start(self, *_: Any) -> None:
-        """Start the clock."""
+    def on_train_start(self, trainer: L.Trainer, *_: Any) -> None:
+        """Start the clock ahead of the strategy's own callback, which applies the outer step."""
+        first = L.pytorch.callbacks.LambdaCallback(on_train_batch_start=self._start_clock)
+        trainer.callbacks = [first, *trainer.callbacks]  # type: ignore[attr-defined]
+
+    def _start_clock(self, *_: Any) -> None:
         self.began = time.perf_counter()
 
     def on_train_batch_end(self, trainer: L.Trainer, *_: Any) -> None:

@@ -15,6 +15,7 @@ from lightning_slowmo.compat.deprecated import accept, attribute, deprecated, mo
 from lightning_slowmo.strategies import loops, sharded
 from lightning_slowmo.strategies import simulated as simulated_strategy
 from lightning_slowmo.strategies import trainer as strategy
+from lightning_slowmo.strategies.simulated import SimulatedMixin
 
 NO_SHARDS = (bool, False, "It has no effect: use offload_slow_state='cpu', or SlowMoModelParallelStrategy.")
 RENAMED = (int | Literal["all"] | None, None, None)
@@ -122,3 +123,6 @@ if find_spec("pytorch_lightning"):  # 0.2 offered all strategies for this packag
         registry.register(f"{name}_simulated", simulated, override=True, algorithm=name)
     for name in ("slowmo", "local_sgd", "diloco"):
         registry.register(f"{name}_fsdp", sharded_strategy, override=True, algorithm=name)
+
+
+moved(SimulatedMixin, number="num_workers")

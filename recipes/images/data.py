@@ -56,7 +56,7 @@ def batches_of(
     trainer, shares = module.trainer, None
     assert trainer is not None
     if training and module.dirichlet is not None:
-        simulated = getattr(trainer.strategy, "number", 1)  # number of workers in this process
+        simulated = getattr(trainer.strategy, "num_workers", 1)  # simulated workers in this process
         first = trainer.global_rank * simulated
         shares = skewed(labels, trainer.world_size * simulated, module.dirichlet, module.seed)
         shares = shares[first : first + simulated]
