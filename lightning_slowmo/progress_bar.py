@@ -13,6 +13,9 @@ from typing import Any
 import lightning as L
 from tqdm import tqdm
 
+LIGHTNING_LOGGERS = "lightning.pytorch", "lightning.fabric", "pytorch_lightning", "lightning_fabric"
+"""The loggers of Lightning's packages. The package that is imported last logs the banners for all of them."""
+
 
 class RunsProgress(L.Callback):
     """Shows the current run and the time left for all runs on stderr: a bar in a terminal, else one line per run.
@@ -58,8 +61,7 @@ class RunsProgress(L.Callback):
 @contextmanager
 def quiet_lightning() -> Iterator[None]:
     """Suppress the messages that Lightning repeats for every Trainer. Other warnings are still shown."""
-    names = ("lightning.pytorch", "lightning.fabric", "pytorch_lightning", "lightning_fabric")
-    levels = {logger: logger.level for logger in map(logging.getLogger, names)}
+    levels = {logger: logger.level for logger in map(logging.getLogger, LIGHTNING_LOGGERS)}
     for logger, level in levels.items():
         logger.setLevel(max(level, logging.WARNING))
     try:

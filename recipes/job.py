@@ -20,6 +20,7 @@ from lightning.pytorch.callbacks import Checkpoint
 from omegaconf import DictConfig, OmegaConf
 
 import lightning_slowmo
+from lightning_slowmo.progress_bar import LIGHTNING_LOGGERS
 from recipes import run_folder, slurm, wandb_runs
 from recipes.callbacks import CheckResume, Progress
 from recipes.logs import logged
@@ -58,8 +59,8 @@ def run(config: DictConfig) -> Record | None:
 
 def silence_libraries() -> None:
     """Hide Lightning's banners, and warnings that only library authors can act on; ``python -W default`` shows them."""
-    for package in ("lightning.pytorch", "lightning.fabric", "pytorch_lightning", "lightning_fabric"):
-        logging.getLogger(package).setLevel(logging.WARNING)  # whichever package is imported last logs for both
+    for name in LIGHTNING_LOGGERS:
+        logging.getLogger(name).setLevel(logging.WARNING)
     if not sys.warnoptions:
         warnings.filterwarnings("ignore", ".*does not have many workers.*|.*LeafSpec.*is deprecated.*")
         warnings.filterwarnings("ignore", "Experiment logs directory .* exists")  # the old metrics have been renamed

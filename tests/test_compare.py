@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_slowmo import IsoLoCo, LocalSGD, SlowMo
 from lightning_slowmo.compare import Comparison, Result, Watch, compare, main
+from lightning_slowmo.progress_bar import LIGHTNING_LOGGERS
 
 
 class Regression(L.LightningModule):
@@ -130,7 +131,8 @@ def test_the_command_prints_a_table_and_draws(tmp_path, capsys):
 def test_progress_names_the_run_and_the_time_left_without_lightnings_banners(
     terminal, capsys, caplog, monkeypatch, recwarn
 ):
-    caplog.set_level(logging.INFO, "lightning.pytorch")  # other test modules lower it on import
+    for name in LIGHTNING_LOGGERS:  # earlier tests may have silenced them
+        caplog.set_level(logging.INFO, name)
     monkeypatch.setattr(sys.stderr, "isatty", lambda: terminal)
     logged = []
     monkeypatch.setattr(logging.Logger, "handle", lambda _, record: logged.append(record.getMessage()))
