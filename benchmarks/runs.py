@@ -28,7 +28,7 @@ class Runs:
         table: the task's problem and strategies.
         data: the path of the data.
         out: the output folder of all runs.
-        tuning: the seeds of the learning-rate search.
+        tuning: the seeds of the learning-rate search; without any, the table's base rate is used.
         command: the command line to record with each run.
     """
 
@@ -64,13 +64,16 @@ class Runs:
                 return record
         except FileNotFoundError:
             pass
-        if held_out and algorithm == AllReduce():  # equivalent up to rounding, and three times faster
+        as_one_worker = algorithm == AllReduce()  # equivalent up to rounding, and three times faster
+        if as_one_worker:
             training = replace(training, workers=1, batch=training.workers * training.batch)
         start = time.process_time()
         inner = inner_of(row.inner, self.problem)
         outcome = train(self.problem, training, algorithm, inner, rate, seed, held_out, row.accumulate)
         seconds = time.process_time() - start
         steps, examples = settings["trainer.max_steps"], len(self.problem.data(held_out)[0][0])
+        parameters, n = sum(value.numel() for value in self.problem.initial(seed)), self.table.training.workers
+        ring_all_reduce_mb = steps * 2 * (n - 1) / n * 4 * parameters / 1e6
         record = Record(
             experiment=None,
             label=name,
@@ -84,17 +87,18 @@ class Runs:
             value=outcome.rating if isfinite(outcome.rating) else nan,
             steps=steps,
             epochs=training.steps * training.batch * training.workers // examples,
-            workers=self.table.training.workers,
+            workers=n,
             seconds=round(seconds, 3),
             ms_per_step=round(1000 * seconds / steps, 3),
-            mb_sent=outcome.mb,
-            parameters=sum(value.numel() for value in self.problem.initial(seed)),
+            mb_sent=ring_all_reduce_mb if as_one_worker else outcome.mb,
+            parameters=parameters,
             versions=_versions(),
             settings=settings,
             command=self.command,
         )
         record.write(folder)
-        print(f"{kind}/{self.task}/{folder.name}: {record.value:.{measure.digits}f}, {outcome.mb:.4g} MB", flush=True)
+        result = f"{record.value:.{measure.digits}f}, {record.mb_sent:.4g} MB"
+        print(f"{kind}/{self.task}/{folder.name}: {result}", flush=True)
         return record
 
     def score(self, name: str, rate: float) -> float:
@@ -102,10 +106,14 @@ class Runs:
         values = [self.run(name, rate, seed, True).value for seed in self.tuning]
         return self.problem.measure.merit(sum(values) / len(values))
 
+    def base_rate(self, name: str) -> float:
+        """Return the learning rate at the centre of a row's search."""
+        row = self.table.rows[name]
+        return self.table.rates[row.inner] * row.accumulate**0.5
+
     def search(self, name: str) -> dict[float, float]:
         """Return scores by learning rate. Start with three rates, and extend the grid while the best is at its edge."""
-        row = self.table.rows[name]
-        centre = self.table.rates[row.inner] * row.accumulate**0.5
+        centre = self.base_rate(name)
         scores = {rate: self.score(name, rate) for rate in (centre / 2, centre, 2 * centre)}
         while len(scores) < MOST_RATES and (rate := beyond(scores)) is not None:
             scores[rate] = self.score(name, rate)
@@ -113,7 +121,10 @@ class Runs:
 
     def rate(self, name: str) -> float:
         """Return the best learning rate for a row, or ``ddp``'s if all rows share one."""
-        scores = self.search("ddp" if self.table.one_rate else name)
+        name = "ddp" if self.table.one_rate else name
+        if not self.tuning:
+            return self.base_rate(name)
+        scores = self.search(name)
         return max(scores, key=lambda rate: scores[rate])
 
 
