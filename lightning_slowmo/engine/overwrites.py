@@ -28,7 +28,8 @@ class WeightOverwriteDetector:
     * moves an element more than twice as far as the updates of this or the previous period have moved any element,
       which clamping and normalizing do not, or
     * comes from ``load_state_dict()``, or
-    * restores the values from before an outer step, which is thereby lost.
+    * restores the values from before an outer step, which is thereby lost. A parameter that has not been updated
+      since the previous outer step is exempt: a projection also returns it to where it was.
 
     The samples stay on the device until :meth:`evaluate`, so the host does not wait for a GPU in each step.
 
@@ -60,8 +61,9 @@ class WeightOverwriteDetector:
         self._views = [_sample_view(local_tensor(p)) for p in parameters]
         self._after = self._read() if parameters else torch.zeros(0)
         self._before: Tensor | None = None
-        self._outer_step: tuple[Tensor, Tensor] | None = None  # the sample after the update before it, and its change
+        self._outer_step: tuple[Tensor, Tensor] | None = None  # the sample before it, and its relevant change
         self._edits, self._path, self._previous_path = (torch.zeros_like(self._after) for _ in range(3))
+        self._trained = torch.zeros_like(self._after)  # like _path, but since the last outer step and without it
         lengths = torch.tensor([len(view) for view in self._views], dtype=torch.long)
         self._owners = torch.repeat_interleave(lengths).to(self._after.device)
         self._reverted = torch.zeros(len(parameters), dtype=torch.bool, device=self._after.device)
@@ -85,9 +87,11 @@ class WeightOverwriteDetector:
         """
         if self._parameters:
             previous, self._after = self._after, self._sample()
-            update = self._after - (previous if self._before is None else self._before)
-            self._outer_step, self._before = (previous, update) if outer_step else None, None
-            self._path += update.abs()
+            distance = (self._after - (previous if self._before is None else self._before)).abs_()
+            self._outer_step = (previous, distance * self._trained.sign()) if outer_step else None
+            self._trained.zero_() if outer_step else self._trained.add_(distance)
+            self._path += distance
+            self._before = None
 
     def evaluate(self) -> None:
         """Add the parameters that the recorded edits have overwritten to :attr:`overwritten`."""

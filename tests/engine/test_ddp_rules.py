@@ -242,6 +242,22 @@ def test_the_guard_names_a_parameter_if_overwrites_are_not_detected(monkeypatch)
     assert [text[:18] for text in guard_messages(run)] == ["layer.bias differs"] * 2
 
 
+def test_a_projection_that_undoes_the_outer_step_of_an_idle_parameter_is_not_reported():
+    def run(workers):
+        net = Net()
+        bias = net.layer.bias
+        bias.data.zero_()
+        optimizer = torch.optim.SGD(net.parameters(), 0.05)
+        with local_steps(net, optimizer, SlowMo(sync_every=2), workers):
+            for step in range(12):  # the bias reaches its bound, and slow momentum keeps pushing it further
+                optimizer.zero_grad()
+                bias.data.clamp_(max=0.05)
+                (net(torch.ones(1, 4)).sum() * -float(step < 2)).backward()
+                optimizer.step()
+
+    assert guard_messages(run) == []
+
+
 def test_weights_that_are_restored_over_an_outer_step_are_named_and_still_averaged():
     def run(workers):
         net, real, in_sync = Net(), [], []
