@@ -49,7 +49,7 @@ def host(name):
             self.seconds = time.perf_counter() - self.start
 
     logging.disable(logging.INFO)
-    warnings.filterwarnings("ignore")
+    warnings.filterwarnings("ignore", module=r"lightning\.|torch\.")
     L.seed_everything(1, workers=True, verbose=False)
     images, labels = load_digits(return_X_y=True)
     images, labels = torch.tensor(images, dtype=torch.float32) / 16, torch.tensor(labels)

@@ -28,6 +28,7 @@ def run(folder: Path, *arguments: str, launcher: tuple[str, ...] = ()) -> str:
     command = [sys.executable, *launcher, str(EXAMPLES / arguments[0]), *arguments[1:]]
     done = subprocess.run(command, cwd=folder, env=environment, timeout=LIMIT, text=True, capture_output=True)
     assert done.returncode == 0, f"{done.stdout[-4000:]}\n{done.stderr[-4000:]}"
+    assert "DivergenceWarning" not in done.stderr, done.stderr[-4000:]
     return done.stdout
 
 
@@ -76,17 +77,19 @@ def test_two_machines_train_together(tmp_path: Path):
                 cwd=tmp_path,
                 env={**usual, "NODE_RANK": str(rank)},
                 stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
                 text=True,
             )
             for rank in (0, 1)
         ]
         try:
-            first, second = (machine.communicate(timeout=LIMIT)[0] for machine in machines)
+            (first, warned), (second, _) = (machine.communicate(timeout=LIMIT) for machine in machines)
         finally:
             for machine in machines:
                 machine.kill()
     assert numbers(first.splitlines()[-1])[0] > 85  # 25 by guessing
     assert "accuracy" not in second
+    assert "DivergenceWarning" not in warned
 
 
 def test_fabric_resumes_from_its_checkpoint_and_learns(tmp_path: Path):
@@ -155,3 +158,4 @@ def test_the_notebook_runs_from_top_to_bottom(tmp_path: Path, monkeypatch: pytes
     logged, by_hand = re.search(r"accuracy ([\d.]+)%.*here: ([\d.]+)%", printed).groups()
     assert float(logged) > 80
     assert logged == by_hand
+    assert "DivergenceWarning" not in printed

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 import time
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from hydra import compose, initialize_config_dir
 from hydra.core.hydra_config import HydraConfig
 from omegaconf import DictConfig, OmegaConf
 
+from lightning_slowmo.engine.guard import DivergenceWarning
 from recipes.overrides import override
 from recipes.record import Record
 from recipes.simulated import resolved
@@ -57,6 +59,7 @@ def train(rank: int, runs: dict[str, dict]) -> None:
 
     for name in ("lightning.pytorch.utilities.rank_zero", "lightning.pytorch.accelerators"):
         logging.getLogger(name).setLevel(logging.ERROR)
+    warnings.simplefilter("error", DivergenceWarning)
     for folder, config in runs.items():
         Path(folder).mkdir(parents=True, exist_ok=True)
         job.run(OmegaConf.create(config))

@@ -8,12 +8,14 @@ import random
 import re
 import shutil
 import sys
+import warnings
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 
+from lightning_slowmo.engine.guard import DivergenceWarning
 from tests.harness import run_trainers
 from tests.recipes.small_runs import CONF, composed, train
 
@@ -134,6 +136,7 @@ def work(rank: int, folder: str, runs: dict[str, dict]) -> dict[str, Any]:
     from recipes.translation import RawText, Translation
 
     logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
+    warnings.simplefilter("error", DivergenceWarning)
     result: dict[str, Any] = {}
     text = RawText(merges=20, cache=f"{folder}/cache")
     result["cache"] = str(text.binarize(f"{folder}/raw", "en", "de"))  # both workers at the same time
