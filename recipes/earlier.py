@@ -38,9 +38,10 @@ def rename_deprecated(strategy: dict[str, Any]) -> None:
 
 
 def with_current_names(settings: dict[str, Any]) -> dict[str, Any]:
-    """Return the flat settings of a saved run with deprecated keys renamed."""
+    """Return the flat settings of a saved run with deprecated keys renamed, and newer keys at their old values."""
     renamed = {key.replace(".workers_per_node", ".processes_per_worker"): value for key, value in settings.items()}
-    return _with_current_lean(renamed)
+    uniform = (key for key, value in renamed.items() if key.endswith("._target_") and str(value).endswith(".Uniform"))
+    return _with_current_lean({key.replace("._target_", ".fit_range"): False for key in uniform} | renamed)
 
 
 def _with_current_lean(settings: dict[str, Any]) -> dict[str, Any]:

@@ -47,6 +47,7 @@ COMPRESSORS = [
     Bins(bits=3),
     Uniform(bits=3),
     Uniform(bits=3, bucket=100),
+    Uniform(bits=3, fit_range=True),
     QSGD(bits=2),
     QSGD(bits=3, bucket=100, norm="max"),
     QSGD(bits=4, contractive=True),
@@ -139,6 +140,7 @@ CONTRACTIONS = {  # the error is at most this share of the vector's squared norm
     Bins(bits=3): lambda d: 1.0,
     Uniform(bits=2): lambda d: 1.0,
     Uniform(bits=3): lambda d: 1.0,
+    Uniform(bits=3, fit_range=True): lambda d: 1.0,
     QSGD(bits=4, contractive=True): lambda d: 1 - 1 / (1 + min(min(d, 64) / 49, min(d, 64) ** 0.5 / 7)),
     TopK(fraction=0.1): lambda d: 1 - -(-d // 10) / d,
     SignTopK(fraction=0.1): lambda d: 1 - 1 / d,
@@ -486,6 +488,13 @@ def test_uniform_levels_lose_as_little_of_normal_numbers_as_any(bits, lost):
 
     widths = np.linspace(0.8, 1.2, 41) * WIDTHS[bits - 1]
     assert widths[np.argmin([error(w) for w in widths])] == pytest.approx(WIDTHS[bits - 1], rel=0.03)
+
+
+def test_fit_range_sends_a_single_element_exactly_and_changes_nothing_for_long_normal_buckets():
+    one, many = torch.tensor([-0.75]), vector((512 * 8,))
+    assert decode(Uniform(3), one).item() == pytest.approx(-0.75 * 1.3, rel=0.01)
+    assert decode(Uniform(3, fit_range=True), one).item() == -0.75
+    assert torch.equal(decode(Uniform(3, fit_range=True), many), decode(Uniform(3), many))
 
 
 @pytest.mark.parametrize("bits", range(2, 9))

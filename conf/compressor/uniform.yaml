@@ -2,3 +2,4 @@
 _target_: lightning_slowmo.compression.Uniform
 bits: 3
 bucket: 512
+fit_range: false

@@ -1,7 +1,7 @@
 # Local steps with a 3-bit all-reduce that overlaps with the following steps.
 defaults:
   - _base
-  - /compressor@algorithm.compressor: uniform
+  - /compressor@algorithm.compressor: uniform_fit_range
   - _self_
 
 algorithm:

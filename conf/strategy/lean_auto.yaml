@@ -1,7 +1,7 @@
 # lean with a period and an overlap that follow the measured link.
 defaults:
   - _base
-  - /compressor@algorithm.compressor: uniform
+  - /compressor@algorithm.compressor: uniform_fit_range
   - _self_
 
 algorithm:

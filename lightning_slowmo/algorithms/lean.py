@@ -72,7 +72,7 @@ class Lean(DiLoCo):
     outer_lr: float = 1.0
     outer_momentum: float | Ramp | None = 0.0
     outer_optimizer: OuterOptimizer | None = None
-    compressor: Compressor | None = Uniform(bits=3)  # noqa: RUF009
+    compressor: Compressor | None = Uniform(bits=3, fit_range=True)  # noqa: RUF009
     overlap: int | Stages | None = None  # type: ignore[assignment]
     fragments: int | None = None
     keep_local: float = 0.5

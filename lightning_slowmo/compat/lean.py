@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import fields
+from dataclasses import fields, replace
 from operator import attrgetter
 from typing import Any, Literal
 
@@ -13,6 +13,7 @@ from lightning_slowmo.algorithms.iso_loco import IsoLoCo
 from lightning_slowmo.algorithms.lean import Lean
 from lightning_slowmo.algorithms.schedules import shortest
 from lightning_slowmo.compat.deprecated import accept, attribute, deprecated
+from lightning_slowmo.compression import Uniform
 from lightning_slowmo.engine.checkpoint import KEY
 
 RENAMED = {"as_far": "match_row_norms", "sgd_share": "sgd_lr_scale"}
@@ -49,6 +50,8 @@ def lean_of_0_5(lean: Lean) -> Algorithm:
     shared["overlap"] = (
         lean.overlap if isinstance(lean.overlap, int) else min(2, shortest(lean.outer_loop().sync_every))
     )
+    if isinstance(lean.compressor, Uniform):
+        shared["compressor"] = replace(lean.compressor, fit_range=False)
     return IsoLoCo(**shared, as_far=lean.match_row_norms and bool(lean.compressor), sgd_share=lean.sgd_lr_scale)
 
 

@@ -111,6 +111,8 @@ class Uniform(Compressor):
     Args:
         bits: bits per element, 1 to 8.
         bucket: number of elements that share a step size, 1 to 512. Buckets do not cross tensors.
+        fit_range: whether the step size shrinks until the outermost level is the bucket's largest magnitude, if it lies
+            beyond that. This matters for short buckets: at 3 bits, a single element is otherwise sent 30 % too large.
 
     References:
         Max 1960, "Quantizing for Minimum Distortion", Table II.
@@ -118,10 +120,12 @@ class Uniform(Compressor):
 
     bits: int = 3
     bucket: int = 512
+    fit_range: bool = False
 
     def __post_init__(self) -> None:
         check_range("bits", self.bits, 1, 8)
         check_range("bucket", self.bucket, 1, 512)
+        check("fit_range", self.fit_range, isinstance(self.fit_range, bool), "True or False")
 
     @property
     def _zero(self) -> float:
@@ -145,6 +149,8 @@ class Uniform(Compressor):
     def codes(self, rows: Tensor, sqrt_lengths: Tensor) -> tuple[Tensor, Tensor]:
         """Return the step size and codes of each row, overwriting ``rows``; ``sqrt_lengths`` excludes padding."""
         w = torch.linalg.vector_norm(rows, dim=-1).div_(sqrt_lengths).mul_(WIDTHS[self.bits - 1])
+        if self.fit_range:  # two reductions are faster than allocating the absolute values
+            w = torch.minimum(w, torch.maximum(rows.amax(-1), -rows.amin(-1)).div_(self._zero))
         rows.div_(w.clamp(min=torch.finfo(w.dtype).tiny)[..., None]).add_(self._zero + 0.5)
         rows.clamp_(0, 2 * self._zero + 0.5)
         return w, rows.short().byte()  # three times as fast as converting to uint8 directly

@@ -59,7 +59,8 @@ def test_matches_the_reference(workers, case):
 def test_without_its_newer_rules_it_is_the_lean_of_0_5(workers):
     old = IsoLoCo(4, 1.0, 0.0, compressor=Uniform(3), overlap=2, as_far=True, sgd_share="auto")
     expected = train(workers, old, MATRICES, MOMENTUM)
-    same(train(workers, Lean(4, overlap=2, keep_local=1.0, damp_momentum=False), MATRICES, MOMENTUM), expected, 0)
+    plain = Lean(4, compressor=Uniform(3), overlap=2, keep_local=1.0, damp_momentum=False)
+    same(train(workers, plain, MATRICES, MOMENTUM), expected, 0)
     differ(train(workers, Lean(4, overlap=2), MATRICES, MOMENTUM), expected)
 
 

@@ -167,6 +167,7 @@ def test_a_row_keeps_the_settings_of_the_version_that_started_it(tmp_path, capsy
     (words,) = commands(capsys, *table, "--seeds", "1,2", "--folder", str(tmp_path))
     lean = {"outer_lr=1.4", "outer_momentum=0.5", "overlap=1", "fragments=1", "sgd_lr_scale=1.0"}
     lean |= {"match_row_norms=False", "keep_local=1.0", "embedding_step=False", "damp_momentum=False"}
+    lean |= {"compressor.fit_range=False"}
     assert {f"strategy.algorithm.{each}" for each in lean} | {"seed=2"} <= set(words)
     monkeypatch.setattr("lightning_slowmo.__version__", "0.4.0")  # the same version, so a config file was edited
     with pytest.raises(SystemExit, match=r"seed_1 has a run with .*outer_lr=1\.4"):

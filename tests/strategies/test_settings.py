@@ -179,7 +179,11 @@ def test_hydra_instantiates_the_strategy_with_its_nested_algorithm():
     ("arguments", "named", "answer"),
     [
         (("allreduce",), {"sync_every": 12}, "sync_every=12. Allowed are algorithm, .* settings of AllReduce"),
-        (("lean",), {"bits": 4}, r"belongs to the compressor: compressor=Uniform\(bits=4, bucket=512\)"),
+        (
+            ("lean",),
+            {"bits": 4},
+            r"belongs to the compressor: compressor=Uniform\(bits=4, bucket=512, fit_range=True\)",
+        ),
         (("slowmo_sgp",), {"topology": "ring"}, r"belongs to the base: base=Gossip\(topology='ring'"),
         (("lean",), {"num_nodes": 2}, r"beside the strategy: Trainer\(strategy=..., num_nodes=2\)"),
         ((), {"find_unused_parameters": True}, r"ddp_kwargs=\{'find_unused_parameters': True\}"),
