@@ -281,7 +281,7 @@ def ratio(subject: str, name: str) -> float | None:
             raise
         return None
     together_, alone = trained(subject, name, 1, 1), trained(subject, name, 1)
-    rounding = 0.2 if name in ROUNDED else 0.01
+    rounding = {"lean": 0.3}.get(name, 0.2 if name in ROUNDED else 0.01)  # lean orthogonalizes each owner's rows apart
     assert abs(together_ - alone) < rounding * alone, f"equal batches end at {together_}, one worker at {alone}"
     return end / goal(subject, name if name == "sketched_sgd" else None)
 
