@@ -154,7 +154,7 @@ def norms(tensors: Iterable[Tensor]) -> Tensor:
 
 def launch_norms(tensors: Iterable[Tensor]) -> Callable[[], Tensor]:
     """Launch the computation of :func:`norms`, and return a function that waits for them."""
-    found = [local_tensor(t) for t in tensors]
+    found = [local_tensor(t.coalesce().values() if t.is_sparse else t) for t in tensors]
     found = [t if t.is_floating_point() else t.double() for t in found]
     parts = []
     for kind in {(t.dtype, t.device) for t in found}:
