@@ -62,7 +62,7 @@ def test_a_compressor_can_be_put_into_a_strategy(name):
     config = composed("strategy=choco_sgd", f"compressor@strategy.algorithm.compressor={name}")
     configuration_check.check(config, groups=["strategy"])
     compressor = instantiate(config.strategy, _convert_="all").algorithm.compressor
-    assert type(compressor).__name__.lower() == name.replace("_", "").removesuffix("l2")
+    assert type(compressor).__name__.lower() == name.removesuffix("_l2").removesuffix("_fit_range").replace("_", "")
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in (CONF / "trainer").glob("*.yaml")))
