@@ -11,6 +11,7 @@ from lightning_slowmo import AllReduce, Gossip, LocalSGD, SlowMo, local_steps
 from lightning_slowmo.engine import fixed_membership
 from lightning_slowmo.engine.guard import DivergenceWarning
 from lightning_slowmo.engine.overwrites import WeightOverwriteDetector
+from tests.algorithms.test_contract import ALL, configured, optimizer_for
 from tests.on_workers import simulate, taking_turns
 
 
@@ -206,6 +207,15 @@ def guard_messages(run):
         warnings.simplefilter("always")
         simulate(2, run)
     return [str(warning.message) for warning in caught if warning.category is DivergenceWarning]
+
+
+@pytest.mark.parametrize("name", ALL)
+def test_the_guard_is_silent_with_every_algorithm(name):
+    def run(workers):
+        net = Net()
+        train(workers, net, configured(name), 8, optimizer=optimizer_for(name)(net.parameters(), lr=0.05))
+
+    assert guard_messages(run) == []
 
 
 def test_the_guard_names_a_parameter_that_another_optimizer_trains():
