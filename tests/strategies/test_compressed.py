@@ -92,8 +92,10 @@ class Onwards(Regression):
 
     def on_train_start(self):
         self.start = numbers(self)
-        with self.trainer.strategy.consensus():
-            self.mean = numbers(self)
+        engine = self.trainer.strategy.engine
+        engine.enter_consensus(exact=True)  # with a compressor, the average for a validation is quantized
+        self.mean = numbers(self)
+        engine.leave_consensus()
 
 
 def save_elsewhere(rank, size, folder):
