@@ -201,7 +201,8 @@ def test_tuned_rows_are_trained_and_reported(tmp_path, capsys, monkeypatch):
     assert made.settings["optimizer.lr"] == 0.3
     reproduce([*arguments, "--folder", "final", "--tuned", "tune/digits/tuned.json", *few])
     assert "already finished" in capsys.readouterr().out
-    with pytest.raises(SystemExit, match=r"seed_1 has a run with optimizer\.lr=0\.3; this command has optimizer\.lr"):
+    conflict = r"seed_1 has a run with optimizer\.lr=0\.3; this command has optimizer\.lr=0\."
+    with pytest.raises(SystemExit, match=conflict):
         reproduce([*arguments, "--folder", "final", *few])
     report(["final", "--bandwidth", "10mbit"])
     assert "predicted ms per step, 10 Mbit/s and 0.2 ms" in capsys.readouterr().out
