@@ -25,14 +25,14 @@ import tempfile
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from importlib.util import find_spec
 from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
 
-from benchmarks.goodput_contenders import PORT, serve, train
+from benchmarks.goodput_contenders import serve, train
 from benchmarks.network import Network, Unavailable, check
 from benchmarks.processes import _context
+from benchmarks.torchft_peer import MISSING, PORT, installed
 
 DURATIONS = {"killed": 0.0, "frozen": 5.0, "cut off": 10.0}
 """Seconds for which each kind of fault lasts."""
@@ -167,8 +167,8 @@ def main() -> None:
     parser.add_argument("--warm-up", type=float, help=argparse.SUPPRESS)  # measuring starts once all workers train
     parser.add_argument("--seed", type=int, default=1, help="seed of the first run's faults")
     options = parser.parse_args()
-    if options.torchft and not find_spec("torchft"):
-        parser.error("torchft is not installed: pip install torchft==0.2.0 'opentelemetry-sdk==1.39.*'")
+    if options.torchft and not installed():
+        parser.error(MISSING)
     try:
         check()
     except Unavailable as error:  # `make faults` continues without this benchmark

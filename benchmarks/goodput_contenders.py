@@ -5,17 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import socket
 import time
 from argparse import Namespace
 from collections.abc import Callable, Iterator
-from datetime import timedelta
 from threading import Event
 from typing import Any
 
 from benchmarks.network import enter
-
-PORT = 29400
+from benchmarks.torchft_peer import PORT, start_lighthouse, start_manager
 
 
 def redirect_output(path: str) -> None:
@@ -30,12 +27,7 @@ def serve(contender: str, namespace: str, address: str, options: Namespace) -> N
     enter(namespace)
     redirect_output(os.devnull)
     if contender == "torchft":
-        from torchft.coordination import LighthouseServer
-
-        # The heartbeat detects lost workers. A join timeout below the sync interval would leave healthy workers out of
-        # every quorum, once one of them has fallen out of phase.
-        grace = int(1000 * options.grace)
-        _server = LighthouseServer(f"{address}:{PORT}", 1, join_timeout_ms=60_000, heartbeat_timeout_ms=grace)
+        _server = start_lighthouse(address, 1, options.grace)
         Event().wait()
     else:
         from lightning_slowmo.elastic.rendezvous import Rendezvous
@@ -94,33 +86,10 @@ def torchft_syncs(
 ) -> Iterator[bool]:
     """Train with torchft's DiLoCo; after each sync, yield whether this worker's steps are part of it."""
     import torch
-    from torchft import Manager, ProcessGroupGloo
     from torchft.local_sgd import DiLoCo
 
-    socket.gethostname = lambda: address  # torchft serves its state under this name, which all namespaces share
-    store = torch.distributed.TCPStore(address, 0, is_master=True, wait_for_workers=False)
-    timeout, healed = timedelta(seconds=options.torchft_timeout), Event()
-
-    def load_state(state: dict[str, Any]) -> None:
-        model.load_state_dict(state["model"])
-        optimizer.load_state_dict(state["optimizer"])
-        healed.set()
-
-    manager = Manager(
-        ProcessGroupGloo(timeout),
-        load_state,
-        lambda: {"model": model.state_dict(), "optimizer": optimizer.state_dict()},
-        min_replica_size=1,
-        use_async_quorum=False,
-        timeout=timeout,
-        rank=0,
-        world_size=1,
-        store_addr=address,
-        store_port=store.port,
-        lighthouse_addr=f"http://{server}",
-        replica_id=f"worker{address.rpartition('.')[2]}",
-        hostname=address,
-    )
+    healed = Event()
+    manager = start_manager(model, optimizer, address, server, options.torchft_timeout, healed.set)
     outer = torch.optim.SGD(model.parameters(), lr=0.7, momentum=0.9, nesterov=True)
     with DiLoCo(manager, [model], optimizer, outer, options.sync_every, pin_memory=False, use_bucketization=True):
         while True:

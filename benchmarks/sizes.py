@@ -57,15 +57,16 @@ class Paused(L.LightningModule):
         self.weights = nn.ParameterList(torch.randn(shape, generator=generator).mul_(0.02) for shape in shapes)
         self.seconds, self.lr = seconds, lr
         generator.manual_seed(1 + rank)
-        for p in self.weights:
-            p.grad = torch.randn(p.shape, generator=generator)
+        self.gradients = [torch.randn(shape, generator=generator) for shape in shapes]
 
     def training_step(self, batch: Any, index: int) -> Tensor:
         """Wait as long as a GPU would compute."""
         return Pause.apply(torch.zeros((), requires_grad=True), self.seconds)  # type: ignore[no-untyped-call]
 
     def optimizer_zero_grad(self, *_: Any) -> None:
-        """Keep the gradients for the next step."""
+        """Set the constant gradients. torchft replaces them by pseudo-gradients at each sync."""
+        for p, gradient in zip(self.weights, self.gradients, strict=True):
+            p.grad = gradient
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
         """Return SGD."""

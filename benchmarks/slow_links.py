@@ -20,6 +20,7 @@ within a run, and ratios are computed within it.
   of memory for four hosts.
 * ``--drop-to`` changes the rate of all links after the warm-up; the first period after that is part of the median.
   The schedule that ``lean_auto`` has chosen is printed below the table.
+* The row ``torchft`` is its Streaming DiLoCo on the schedule of ``lean``; it needs torchft 0.2.0 to be installed.
 * ``--seconds`` also trains for that long and evaluates ten times; evaluation time is excluded.
 
 Writes ``.json``, ``.md`` and, with ``--seconds``, ``.png``.
@@ -46,7 +47,7 @@ from typing import Any, NamedTuple
 
 from tqdm import tqdm
 
-from benchmarks import images
+from benchmarks import images, torchft_peer
 from benchmarks.contenders import row_of, rows
 from benchmarks.network import Network, Unavailable, check, enter, interface_bytes
 from benchmarks.processes import run_trainers, waited
@@ -147,6 +148,7 @@ def train(rank: int, hosts: list[str], folder: str, name: str, steps: int, every
             )
 
     row = row_of(name, given.sync_every, max(2, steps // 5) if every else 2)
+    addresses = [given.network.address(host) for host in range(len(hosts))]
     torch.manual_seed(given.seed)
     trainer = L.Trainer(
         accelerator="cpu",
@@ -163,7 +165,7 @@ def train(rank: int, hosts: list[str], folder: str, name: str, steps: int, every
         enable_checkpointing=False,
         enable_progress_bar=False,
         enable_model_summary=False,
-        callbacks=[Clock()],
+        callbacks=[Clock(), *([row.callback(addresses)] if row.callback else [])],
     )
     module: L.LightningModule
     if given.model:
@@ -327,6 +329,8 @@ def main() -> None:
         given.model and any(name.startswith("ddp") for name in given.strategies)
     ):
         parser.error("--model and --step-ms need each other, and --strategies without ddp, which needs real gradients")
+    if "torchft" in given.strategies and not torchft_peer.installed():
+        parser.error(torchft_peer.MISSING)
     for number in (signal.SIGINT, signal.SIGTERM):  # so that the network is removed
         signal.signal(number, lambda number, _: sys.exit(128 + number))
     os.environ |= {"TORCH_CPP_LOG_LEVEL": "ERROR", "OMP_NUM_THREADS": "1"}

@@ -1,0 +1,114 @@
+"""torchft as an optional contender of the benchmarks. All its servers listen on the emulated hosts' own addresses."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Callable
+from datetime import timedelta
+from importlib.util import find_spec
+from typing import Any
+
+import lightning as L
+import torch
+from torch import Tensor, nn
+
+PORT = 29400
+
+MISSING = "torchft is not installed: pip install torchft==0.2.0 'opentelemetry-sdk==1.39.*'"
+
+PERIOD, FRAGMENTS = 24, 4
+"""The schedule of :class:`StreamingDiLoCo`, which is that of ``lean`` from step 1,200 on."""
+
+
+def installed() -> bool:
+    """Return whether torchft can be imported."""
+    return find_spec("torchft") is not None
+
+
+def start_lighthouse(address: str, min_replicas: int, heartbeat_seconds: float) -> Any:
+    """Start torchft's quorum server, which runs for as long as the result is referenced."""
+    from torchft.coordination import LighthouseServer
+
+    # The heartbeat detects lost workers. A join timeout below the sync interval would leave healthy workers out of
+    # every quorum, once one of them has fallen out of phase.
+    heartbeat = int(1000 * heartbeat_seconds)
+    return LighthouseServer(f"{address}:{PORT}", min_replicas, join_timeout_ms=60_000, heartbeat_timeout_ms=heartbeat)
+
+
+def start_manager(
+    model: nn.Module, optimizer: Any, address: str, lighthouse: str, seconds: float, on_load: Callable[[], None]
+) -> Any:
+    """Start torchft's manager of one worker.
+
+    Args:
+        model: the model.
+        optimizer: the inner optimizer.
+        address: this host's address.
+        lighthouse: the lighthouse's address and port.
+        seconds: timeout of collectives and of recovery.
+        on_load: called after the worker has loaded a peer's state.
+    """
+    from torchft import Manager, ProcessGroupGloo
+
+    socket.gethostname = lambda: address  # torchft serves its state under this name, which all namespaces share
+    store = torch.distributed.TCPStore(address, 0, is_master=True, wait_for_workers=False)
+
+    def load_state(state: dict[str, Any]) -> None:
+        model.load_state_dict(state["model"])
+        optimizer.load_state_dict(state["optimizer"])
+        on_load()
+
+    manager = Manager(
+        ProcessGroupGloo(timedelta(seconds=seconds)),
+        load_state,
+        lambda: {"model": model.state_dict(), "optimizer": optimizer.state_dict()},
+        min_replica_size=1,
+        use_async_quorum=False,
+        timeout=timedelta(seconds=seconds),
+        rank=0,
+        world_size=1,
+        store_addr=address,
+        store_port=store.port,
+        lighthouse_addr=f"http://{lighthouse}",
+        replica_id=f"worker{address.rpartition('.')[2]}",
+        hostname=address,
+    )
+    manager.store_server = store  # it must live as long as the manager
+    return manager
+
+
+class StreamingDiLoCo(L.Callback):
+    """Syncs with torchft's Streaming DiLoCo, at its longest overlap. The Trainer's own strategy must never sync.
+
+    Args:
+        addresses: the address of each rank's host.
+    """
+
+    def __init__(self, addresses: list[str]) -> None:
+        self.addresses = addresses
+
+    def on_train_start(self, trainer: L.Trainer, module: L.LightningModule) -> None:
+        """Start the lighthouse on rank 0, and register torchft's hooks on the optimizer."""
+        os.environ.setdefault("RUST_LOG", "error")  # torchft reads this at import, and otherwise logs every quorum
+        from torchft.local_sgd import DiLoCo
+
+        rank, optimizer, first = trainer.global_rank, trainer.optimizers[0], self.addresses[0]
+        self.lighthouse = start_lighthouse(first, len(self.addresses), 60) if rank == 0 else None
+        trainer.strategy.barrier()
+        self.manager = start_manager(module, optimizer, self.addresses[rank], f"{first}:{PORT}", 120, lambda: None)
+        groups: list[list[Tensor]] = [[] for _ in range(FRAGMENTS)]
+        for p in sorted(module.parameters(), key=lambda p: -p.numel()):
+            min(groups, key=lambda group: sum(map(torch.numel, group))).append(p)
+        outer = [torch.optim.SGD(group, lr=0.7, momentum=0.9, nesterov=True) for group in groups]
+        options = {"pin_memory": False, "use_bucketization": True, "fragment_sync_delay": PERIOD // FRAGMENTS - 1}
+        self.diloco = DiLoCo(self.manager, [*map(nn.ParameterList, groups)], optimizer, outer, PERIOD, **options)
+        self.diloco.__enter__()
+
+    def on_train_end(self, trainer: L.Trainer, module: L.LightningModule) -> None:
+        """Stop torchft, and fail unless every sync was committed: a failed one would look fast."""
+        self.diloco.__exit__(None, None, None)
+        trainer.strategy.barrier()
+        self.manager.shutdown(wait=False)
+        if (committed := self.manager.current_step()) != (due := trainer.global_step * FRAGMENTS // PERIOD):
+            raise RuntimeError(f"torchft committed {committed} of {due} syncs, so its step time is not valid.")
