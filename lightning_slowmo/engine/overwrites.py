@@ -161,11 +161,13 @@ class LoadHook:
 def _sample_view(x: Tensor) -> Tensor:
     """Return a strided view that crosses every row and column of a matrix, up to :data:`MAX_SAMPLE` of them.
 
-    It thus sees a single neuron that is reinitialized.
+    It thus sees a single neuron that is reinitialized. A large convolution counts as the matrix of its kernels'
+    centres, because each sampled element costs a cache miss in every step.
     """
-    rows = len(x) if x.dim() else 1
-    columns = x.numel() // rows
-    stride = x.numel() // min(max(rows, columns), MAX_SAMPLE)
+    kernel = x[0, 0].numel() if x.dim() > 2 and x.numel() > MAX_SAMPLE and x.is_contiguous() else 1
+    rows, numel = len(x) if x.dim() else 1, x.numel() // kernel
+    columns = numel // rows
+    stride = numel // min(max(rows, columns), MAX_SAMPLE)
     while gcd(stride, columns) > 1:
         stride -= 1
-    return x.as_strided([(x.numel() - 1) // stride + 1], [stride])
+    return x.as_strided([(numel - 1) // stride + 1], [stride * kernel], x.storage_offset() + kernel // 2)

@@ -136,6 +136,19 @@ def test_a_neuron_that_is_reinitialized_within_a_period_gets_no_slow_momentum(wo
     assert net.layer.bias[2] == 50
 
 
+@pytest.mark.parametrize("layout", [torch.contiguous_format, torch.channels_last])
+@pytest.mark.parametrize("dim", [0, 1])
+def test_every_reinitialized_channel_of_a_convolution_is_detected(dim, layout):
+    conv = torch.nn.Conv2d(24, 40, 3).to(memory_format=layout)
+    detector = WeightOverwriteDetector(conv)
+    for channel in range(conv.weight.shape[dim]):
+        detector.reset(conv.parameters())
+        conv.weight.data.select(dim, channel).add_(1)
+        detector.before_update()
+        detector.evaluate()
+        assert detector.overwritten == {conv.weight}, channel
+
+
 @taking_turns(2, each=[SlowMo(sync_every=3, overlap=2), Gossip(overlap=1)])
 def test_a_parameter_may_get_new_memory_while_its_average_is_in_flight(workers, case):
     nets = [Net()]
