@@ -9,6 +9,7 @@ from unittest import mock
 import lightning as L
 import pytest
 import torch
+from torch.distributed.checkpoint import FileSystemReader
 
 from lightning_slowmo.algorithms.base import Running
 from lightning_slowmo.algorithms.slowmo import SlowMoLoop
@@ -84,6 +85,10 @@ def go_on(rank, paths):
 @pytest.mark.processes
 def test_shards_go_on_as_in_the_version_that_saved_them(folders):
     went = [*(file for folder in folders.values() for file in folder.glob(f"{runs.SHARDS}.json"))]
+    try:
+        FileSystemReader(went[0].with_suffix(".ckpt")).read_metadata()
+    except ValueError:
+        pytest.skip("this torch cannot read the distributed checkpoints of the newer torch that saved them")
     goes = run_trainers(4, go_on, [str(file.with_suffix(".ckpt")) for file in went])[0]
     assert len(went) == len(VERSIONS) - 1  # 0.1 had no shards
     for file, losses in zip(went, goes, strict=True):

@@ -28,7 +28,7 @@ class Counting(Regression):
             setattr(dist.ProcessGroup, name, self._counted(name, getattr(dist.ProcessGroup, name)))
 
     def _counted(self, name, original):
-        kind = "gather" if name in ("_allgather_base", "all_gather_single") else name  # by version of torch
+        kind = "gather" if name in ("allgather", "_allgather_base", "all_gather_single") else name  # by torch version
 
         def counted(*arguments, **options):
             self.counts[kind] += 1
