@@ -6,7 +6,8 @@
     assert card.waits == 0
 
 It finds what a first run on a real GPU would: tensors on two devices, generators of the wrong one, a GPU's tensors in
-NumPy, and steps in which the host waits for the GPU. It says nothing of streams, NCCL, speed, or other rounding.
+NumPy, and steps in which the host waits for the GPU. It says nothing of NCCL, speed, or other rounding;
+:mod:`tests.gpu.streams` adds streams.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 from unittest.mock import patch
+from weakref import WeakValueDictionary
 
 import torch
 from lightning.pytorch.accelerators import CPUAccelerator
@@ -123,8 +125,8 @@ def compute(function: Any, args: tuple, kwargs: dict[str, Any]) -> tuple[Any, bo
         raise RuntimeError(f"Expected all tensors to be on the same device, but found cuda:0 and cpu ({function})")
     if any(t.is_meta for t in others):
         raise NotImplementedError(f"torch makes a tensor of a list in C++, and leaves the pretend GPU out ({function})")
-    for each in given:
-        if isinstance(each, torch.Generator) and (each.device.type == "cuda") != to_card:
+    for each in (GENERATORS.get(each._cdata) for each in given if isinstance(each, torch._C.Generator)):
+        if each is not None and (each.device.type == "cuda") != to_card:
             raise RuntimeError(f"Expected a generator on {device or CARD} but found one on {each.device} ({function})")
     if cards and kind in UNSTEADY and torch.are_deterministic_algorithms_enabled() and cards[-1].is_floating_point():
         raise RuntimeError(f"{function} does not have a deterministic implementation")
@@ -158,8 +160,13 @@ class Generator(torch.Generator):
 
     def __init__(self, device: Any = "cpu") -> None:
         self.where = torch.device(device)
+        GENERATORS[self._cdata] = self
 
     device = property(lambda self: self.where)
+
+
+GENERATORS: WeakValueDictionary[int, Generator] = WeakValueDictionary()
+"""The generators by the address of their C++ object: torch 2.10 passes operators a new Python object for it."""
 
 
 class Pretend(TorchDispatchMode):
@@ -178,7 +185,7 @@ class Pretend(TorchDispatchMode):
             """Waiting for what the GPU did before its latest operations does not count: it is done, or soon."""
 
             def record(self, stream: Any) -> None:  # without one, it would be that of the current GPU
-                assert stream == CARD
+                assert getattr(stream, "device", stream) == CARD
                 self.place = card.given
 
             def synchronize(self) -> None:

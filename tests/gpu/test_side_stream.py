@@ -1,0 +1,67 @@
+"""Lean's side stream, on the pretend GPU with real processes: no data race, and the CPU's results."""
+
+import pytest
+import torch
+from torch import nn
+
+from lightning_slowmo import Lean, Stages, Workers, local_steps
+from lightning_slowmo.communication.side_stream import side_stream
+from tests.gpu.pretend import CARD
+from tests.gpu.streams import PretendWithStreams, Stream
+from tests.harness import run
+
+
+@pytest.mark.parametrize("mistake", [None, "reads", "writes", "reuses memory"])
+def test_the_race_detector_finds_a_missing_wait(mistake):
+    with PretendWithStreams() as card:
+        main, side, x = card.current, Stream(), torch.ones(2, device=CARD)
+        if mistake != "reads":
+            side.wait_stream(main)
+        with card.use(side):
+            x.sum()
+        if mistake in (None, "reads"):
+            main.wait_stream(side)
+        if mistake == "writes":
+            x.zero_()
+        else:
+            del x
+            torch.ones(2, device=CARD)
+    assert [race.split(" ", 1)[1] for race in card.races] == [f"{mistake} too early"] * bool(mistake)
+
+
+def train(workers, device):
+    """Train through a change of fragments, a validation, a checkpoint's state and an overwrite of the weights."""
+    torch.manual_seed(0)
+    model = nn.ModuleList([nn.Embedding(9, 4), nn.Linear(4, 20), nn.Linear(20, 3)]).double().to(device)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
+    with local_steps(model, optimizer, Lean(sync_every=Stages({0: 4, 16: 8})), workers) as loop:
+        for step in range(30):
+            loop.engine.before_batch()
+            if step == 5:
+                loop.engine.local_state()
+            if step == 9:
+                with loop.engine.consensus():
+                    pass
+            if step == 21:
+                model[1].weight.data.add_(5.0)
+            for p in model.parameters():
+                p.grad = p.detach() - workers.rank + 0.1 * torch.sin(3 * p.detach() + step)
+            optimizer.step()
+    return [p.detach().cpu() for p in model.parameters()]
+
+
+def train_on_both(rank):
+    expected = train(Workers.from_world(), "cpu")
+    workers = Workers.from_world()  # gloo
+    side_stream.cache_clear()
+    with PretendWithStreams() as card:
+        found, side = train(workers, CARD), side_stream(CARD)
+    return max(float((a - b).abs().max()) for a, b in zip(found, expected, strict=True)), card.races, side.clock[side]
+
+
+@pytest.mark.processes
+def test_the_side_stream_has_no_race_and_gives_the_results_of_the_cpu():
+    for difference, races, side_kernels in run(2, train_on_both):
+        assert side_kernels > 500
+        assert not races
+        assert difference < 1e-6
