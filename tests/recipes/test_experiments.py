@@ -184,4 +184,6 @@ def test_image_experiments_train(tmp_path, every):
         assert (folder / "csv" / "metrics.csv").is_file()
     for problem in group(find([tmp_path / "runs"])[0])[0]:
         assert "paper" not in summary.head(problem)  # no paper trained these
-        assert problem.record.paper is None or "2 workers instead of " in " ".join(summary.paper_lines(problem))
+        only_all_reduce = all(each.record.algorithm == "AllReduce()" for each in problem.groups)  # any worker count
+        deviation = "global batch size 4 instead of " if only_all_reduce else "2 workers instead of "
+        assert problem.record.paper is None or deviation in " ".join(summary.paper_lines(problem))
