@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate, pairwise
@@ -135,33 +135,32 @@ class Chunks:
         """Decode every worker's message for this worker's chunk, and return their mean; for matrices, ``reduce_fn``."""
         pieces = self.each(messages)
         if reduce_fn is None or not self.rows:
-            return torch.cat(pieces, dim=1).mean(0)
+            return torch.cat([*pieces], dim=1).mean(0)
         pairs = zip(pieces, self.rows, strict=True)
         return torch.cat([reduce_fn(x.unflatten(1, (-1, row))).flatten() if row > 1 else x.mean(0) for x, row in pairs])
 
-    def encode_all(self, x: Tensor) -> tuple[Tensor, Callable[[], Any]]:
-        """Return one message per chunk, and a function that subtracts their decoded values from ``x``."""
+    def encode_all(self, x: Tensor, keep_residual: bool) -> Tensor:
+        """Return one message per chunk. With ``keep_residual``, also subtract their decoded values from ``x``."""
         messages = torch.stack([self.encode(chunk, owner) for owner, chunk in enumerate(self.of(x))])
+        for owner, chunk in enumerate(self.of(x) if keep_residual else ()):
+            chunk -= self.decode(messages[owner], owner)
+        return messages
 
-        def keep_residual() -> None:
-            for owner, chunk in enumerate(self.of(x)):
-                chunk -= self.decode(messages[owner], owner)
-
-        return messages, keep_residual
-
-    def encode_own(self, x: Tensor) -> tuple[Tensor, Callable[[], Any]]:
-        """Return the message for this worker's chunk, and a function that subtracts its decoded values."""
+    def encode_own(self, x: Tensor, keep_residual: bool) -> Tensor:
+        """Return the message for this worker's chunk ``x``; ``keep_residual`` is as for :meth:`encode_all`."""
         message = self.encode(x, self.workers.rank)
-        return message, lambda: x.sub_(self.decode(message, self.workers.rank))
+        if keep_residual:
+            x.sub_(self.decode(message, self.workers.rank))
+        return message
 
-    def each(self, messages: Tensor) -> list[Tensor]:
+    def each(self, messages: Tensor) -> Iterable[Tensor]:
         """Decode every worker's message for this worker's chunk, as one [workers, elements] tensor per segment."""
         decoded = torch.stack([self.decode(message, self.workers.rank) for message in messages])
-        return [*decoded.split(self.segments[self.workers.rank] or [0], dim=1)]
+        return decoded.split(self.segments[self.workers.rank] or [0], dim=1)
 
-    def decode_all(self, messages: Tensor) -> Tensor:
-        """Decode one message per chunk into the whole vector."""
-        return torch.cat([self.decode(message, owner) for owner, message in enumerate(messages)])
+    def decode_all(self, messages: Tensor, out: Tensor) -> Tensor:
+        """Decode one message per chunk into the vector ``out``, and return it."""
+        return torch.cat([self.decode(message, owner) for owner, message in enumerate(messages)], out=out)
 
     def encode(self, chunk: Tensor, owner: int) -> Tensor:
         """Compress a chunk, and pad the payload to the common message size."""
@@ -184,23 +183,21 @@ class Tables(Chunks):
         self.all = Table(self.compressor, self.segments, rows)
         self.own = Table(self.compressor, [self.segments[self.workers.rank]], rows)
 
-    def encode_all(self, x: Tensor) -> tuple[Tensor, Callable[[], Any]]:
+    def encode_all(self, x: Tensor, keep_residual: bool) -> Tensor:
         """See :class:`Chunks`."""
-        messages, decoded = self.all.encode(x)
-        return messages, lambda: torch._foreach_sub_(self.all.cut(x), decoded())
+        return self.all.encode(x, keep_residual)
 
-    def encode_own(self, x: Tensor) -> tuple[Tensor, Callable[[], Any]]:
+    def encode_own(self, x: Tensor, keep_residual: bool) -> Tensor:
         """See :class:`Chunks`."""
-        messages, decoded = self.own.encode(x)
-        return messages[0], lambda: torch._foreach_sub_(self.own.cut(x), decoded())
+        return self.own.encode(x, keep_residual)[0]
 
-    def each(self, messages: Tensor) -> list[Tensor]:
+    def each(self, messages: Tensor) -> Iterable[Tensor]:
         """See :class:`Chunks`."""
-        return self.own.pieces(self.own.decode(messages, self.dtype).flatten(1))
+        return self.own.decode_segments(messages, self.dtype)
 
-    def decode_all(self, messages: Tensor) -> Tensor:
+    def decode_all(self, messages: Tensor, out: Tensor) -> Tensor:
         """See :class:`Chunks`."""
-        return torch.cat(self.all.pieces(self.all.decode(messages, self.dtype).view(-1)))
+        return self.all.decode(messages, out)
 
 
 def residuals(runtime: Running, bucket: Bucket, x: Tensor, chunks: Chunks) -> tuple[Tensor, Tensor]:
@@ -227,25 +224,18 @@ def two_shots(
 
     Args:
         chunks: chunk layout of ``x``.
-        x: this worker's values.
+        x: this worker's values, which the result overwrites.
         errors: error-feedback residuals of the two phases, updated in place.
         reduce_fn: reduction of matrix rows, see :class:`CompressedMean`.
     """
     workers = chunks.workers
-    x = errors[0].add_(x) if errors else x
-    outgoing, keep_residual = chunks.encode_all(x)
-    incoming = workers.all_to_all(outgoing)
-    if errors:
-        keep_residual()
+    incoming = workers.all_to_all(chunks.encode_all(errors[0].add_(x) if errors else x, keep_residual=bool(errors)))
 
     def reduce_and_gather() -> Callable[[], Tensor]:
         mean = chunks.reduce(incoming(), reduce_fn)
-        mean = errors[1].add_(mean) if errors else mean
-        message, keep_residual = chunks.encode_own(mean)
+        message = chunks.encode_own(errors[1].add_(mean) if errors else mean, keep_residual=bool(errors))
         outgoing = workers.all_gather(message)
-        if errors:
-            keep_residual()
-        return lambda: chunks.decode_all(outgoing())
+        return lambda: chunks.decode_all(outgoing(), out=x)
 
     return reduce_and_gather
 

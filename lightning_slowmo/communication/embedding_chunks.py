@@ -42,26 +42,30 @@ class EmbeddingChunks(Chunks):
         self.counts = [sum(segments) // self.width for segments in self.segments]
         self.height = max(self.counts)
 
-    def encode_all(self, x: Tensor) -> tuple[Tensor, Callable[[], Any]]:
+    def encode_all(self, x: Tensor, keep_residual: bool) -> Tensor:
         """See :class:`Chunks`."""
         rows, rms = (pad_sequence([*t.split(self.counts)], True) for t in (x.view(-1, self.width), self.rms))
         messages, decoded = self._encode(rows, rms)
-        return messages, lambda: x.sub_(self._unpadded(decoded()))
+        if keep_residual:
+            torch._foreach_sub_(self.of(x), self._unpadded(decoded()))
+        return messages
 
-    def encode_own(self, x: Tensor) -> tuple[Tensor, Callable[[], Any]]:
+    def encode_own(self, x: Tensor, keep_residual: bool) -> Tensor:
         """See :class:`Chunks`."""
         rows = torch.cat([x, x.new_zeros(self.height * self.width - len(x))]).view(1, -1, self.width)
         messages, decoded = self._encode(rows)
-        return messages[0], lambda: x.sub_(decoded().view(-1)[: len(x)])
+        if keep_residual:
+            x.sub_(decoded().view(-1)[: len(x)])
+        return messages[0]
 
     def reduce(self, messages: Tensor, reduce_fn: Any = None) -> Tensor:
         """Decode every worker's message for this worker's rows, and apply ``rule``."""
         (deltas, rms), count = self._decode(messages, headers=2), self.counts[self.workers.rank]
         return self.rule(deltas[:, :count], rms[:, :count], self.workers.shares).view(-1)
 
-    def decode_all(self, messages: Tensor) -> Tensor:
+    def decode_all(self, messages: Tensor, out: Tensor) -> Tensor:
         """See :class:`Chunks`."""
-        return self._unpadded(self._decode(messages, headers=1)[0])
+        return torch.cat(self._unpadded(self._decode(messages, headers=1)[0]), out=out)
 
     def _encode(self, rows: Tensor, *headers: Tensor) -> tuple[Tensor, Callable[[], Tensor]]:
         """Quantize [chunks, height, width], which is overwritten; also return a function that dequantizes it."""
@@ -78,5 +82,5 @@ class EmbeddingChunks(Chunks):
         rows = self.compressor.values(header[:, : self.height], codes.view(-1, self.height, self.width))
         return rows, header[:, self.height :]
 
-    def _unpadded(self, rows: Tensor) -> Tensor:
-        return torch.cat([chunk[:count] for chunk, count in zip(rows, self.counts, strict=True)]).view(-1)
+    def _unpadded(self, rows: Tensor) -> list[Tensor]:
+        return [chunk[:count].view(-1) for chunk, count in zip(rows, self.counts, strict=True)]

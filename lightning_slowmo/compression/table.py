@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Iterator, Sequence
+from math import prod
 
 import torch
 from torch import Tensor
 
-from lightning_slowmo.communication.packing import (
-    pack,
-    unpack,
-)
+from lightning_slowmo.communication.packing import pack, unpack
 from lightning_slowmo.compression.quantizers import Uniform
 from lightning_slowmo.compression.segments import row_counts, row_lengths
+
+TILE = 2**17
+"""The number of elements that a CPU processes at a time: they stay in its cache, and temporaries cause no page faults.
+A GPU processes the whole table at once."""
 
 
 class Table:
@@ -27,38 +29,67 @@ class Table:
     """
 
     def __init__(self, compressor: Uniform, parts: Sequence[Sequence[int]], rows: int) -> None:
-        self.compressor, self.shape, self.lengths = compressor, (len(parts), rows, compressor.bucket), list[int]()
-        for segments in parts:  # lengths of data and of padding alternate
-            empty = (rows - sum(row_counts(segments, compressor.bucket))) * compressor.bucket
-            for length in segments:
-                self.lengths += length, -length % compressor.bucket
-            self.lengths += 0, empty
+        self.compressor, self.parts, self.shape = compressor, parts, (len(parts), rows, compressor.bucket)
+        self.runs: list[tuple[int, int]] = []  # the length of each segment, and of the padding that follows it
+        for segments in parts:
+            self.runs += [(length, -length % compressor.bucket) for length in segments]
+            self.runs.append((0, (rows - sum(row_counts(segments, compressor.bucket))) * compressor.bucket))
         counts = [row_lengths(tuple(segments), compressor.bucket) for segments in parts]
-        self.sqrt_lengths = torch.stack(
-            [torch.nn.functional.pad(own, (0, rows - len(own)), value=1) for own in counts]
-        ).sqrt()
+        padded = [torch.nn.functional.pad(own, (0, rows - len(own)), value=1) for own in counts]
+        self.sqrt_lengths = torch.cat(padded).sqrt()
 
-    def encode(self, x: Tensor) -> tuple[Tensor, Callable[[], list[Tensor]]]:
-        """Return one message per chunk, and a function that returns their decoded values as :meth:`pieces`."""
-        zeros = x.new_zeros(max(self.lengths[1::2]))
-        pairs = zip(x.split(self.lengths[::2]), self.lengths[1::2], strict=True)
-        rows = torch.cat([piece for own, gap in pairs for piece in (own, zeros[:gap]) if len(piece)]).view(self.shape)
-        self.sqrt_lengths = self.sqrt_lengths.to(x.device)
-        w, codes = self.compressor.codes(rows, self.sqrt_lengths)
-        messages = torch.cat([w.view(torch.uint8), pack(codes.flatten(1), self.compressor.bits)], 1)
-        return messages, lambda: self.pieces(self.compressor.values(w, codes, out=rows).view(-1))
+    def encode(self, x: Tensor, keep_residual: bool) -> Tensor:
+        """Return one message per chunk. With ``keep_residual``, also subtract their decoded values from ``x``."""
+        (chunks, height, width), sqrt_lengths = self.shape, self.sqrt_lengths.to(x.device)
+        w, codes = x.new_empty(chunks * height), x.new_empty(chunks * height, width, dtype=torch.uint8)
+        zeros = x.new_zeros(max(padding for _, padding in self.runs))
+        for rows, pieces, lengths in self._tiles(x):
+            pairs = zip(pieces, lengths[1::2], strict=True)
+            tile = torch.cat([part for piece, gap in pairs for part in (piece, zeros[:gap]) if len(part)])
+            w[rows], codes[rows] = self.compressor.codes(tile.view(-1, width), sqrt_lengths[rows])
+            if keep_residual:
+                self.compressor.values(w[rows], codes[rows], out=tile.view(-1, width))
+                torch._foreach_sub_(pieces, tile.split(lengths)[::2])
+        return torch.cat([w.view(chunks, -1).view(torch.uint8), pack(codes.view(chunks, -1), self.compressor.bits)], 1)
 
-    def decode(self, messages: Tensor, dtype: torch.dtype) -> Tensor:
-        """Return the padded [rows, bucket] table of each message."""
+    def decode(self, messages: Tensor, out: Tensor) -> Tensor:
+        """Decode one message per chunk into the vector ``out``, and return it."""
+        w, codes = (part.flatten(0, 1) for part in self._unpack(messages, out.dtype))
+        for rows, pieces, lengths in self._tiles(out):
+            torch._foreach_copy_(pieces, self.compressor.values(w[rows], codes[rows]).view(-1).split(lengths)[::2])
+        return out
+
+    def decode_segments(self, messages: Tensor, dtype: torch.dtype) -> Iterator[Tensor]:
+        """Decode several messages for a table of one chunk, as one [messages, elements] tensor per segment."""
+        (w, codes), lengths = self._unpack(messages, dtype), self.parts[0] or [0]
+        counts = row_counts(lengths, self.shape[2])
+        counts.append(self.shape[1] - sum(counts))
+        tables: Iterator[Tensor]
+        if messages.is_cpu:  # lazily, so that the caller finds each segment in the cache
+            tables = map(self.compressor.values, w.split(counts, 1), codes.split(counts, 1))
+        else:
+            tables = iter(self.compressor.values(w, codes).split(counts, 1))
+        return (table.flatten(1)[:, :length] for length, table in zip(lengths, tables, strict=False))
+
+    def _unpack(self, messages: Tensor, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
+        """Return the step sizes as [messages, rows], and the codes as [messages, rows, bucket]."""
         _, rows, width = self.shape
         w, packed = messages.split([rows * dtype.itemsize, rows * width * self.compressor.bits // 8], 1)
         codes = unpack(packed, rows * width, self.compressor.bits).view(-1, rows, width)
-        return self.compressor.values(w.clone(memory_format=torch.contiguous_format).view(dtype), codes)
+        return w.clone(memory_format=torch.contiguous_format).view(dtype), codes
 
-    def pieces(self, tables: Tensor) -> list[Tensor]:
-        """Return views without padding of tables that are flattened into the last dimension."""
-        return [piece for piece in tables.split(self.lengths, dim=-1)[::2] if piece.numel()] or [tables[..., :0]]
-
-    def cut(self, x: Tensor) -> list[Tensor]:
-        """Split an unpadded vector into views that match :meth:`pieces`."""
-        return [piece for piece in x.split(self.lengths[::2]) if len(piece)] or [x]
+    def _tiles(self, x: Tensor) -> Iterator[tuple[slice, Sequence[Tensor], list[int]]]:
+        """Yield each tile's rows, its pieces of ``x``, and the alternating lengths of these and of their padding."""
+        width, left = self.shape[2], prod(self.shape)
+        size = TILE // width * width if x.is_cpu else left
+        row, start, room, lengths = 0, 0, min(size, left), list[int]()
+        for data, padding in self.runs:
+            while data or padding:
+                taken = min(data, room)
+                lengths += taken, min(padding, room - taken)
+                data, padding, room = data - taken, padding - lengths[-1], room - taken - lengths[-1]
+                if not room:
+                    height, count = sum(lengths) // width, sum(lengths[::2])
+                    yield slice(row, row + height), x[start : start + count].split(lengths[::2]), lengths
+                    row, start, left = row + height, start + count, left - height * width
+                    room, lengths = min(size, left), []
