@@ -95,11 +95,13 @@ class Outcome:
         marks: cumulative usage at the end of each step.
         tests: steps, training seconds, correct predictions and samples at each evaluation.
         schedule: the periods that the algorithm has chosen, if it does.
+        metrics: the algorithm's own metrics at the end, such as the chosen period.
     """
 
     marks: list[Mark] = field(default_factory=list)
     tests: list[tuple[int, float, int, int]] = field(default_factory=list)
     schedule: str = ""
+    metrics: dict[str, float] = field(default_factory=dict)
 
 
 def train(rank: int, hosts: list[str], folder: str, name: str, steps: int, every: int, given: Any) -> Outcome:
@@ -176,7 +178,7 @@ def train(rank: int, hosts: list[str], folder: str, name: str, steps: int, every
         module = images.Classifier(rate, schedule, given.seed, row.plain, given.medium_cnn)
     trainer.fit(module, data, images.loader(questions) if every else None)
     if engine := getattr(trainer.strategy, "engine", None):
-        outcome.schedule = engine.runtimes[0].summary()
+        outcome.schedule, outcome.metrics = engine.runtimes[0].summary(), engine.runtimes[0].metrics()
     return outcome
 
 
@@ -268,6 +270,7 @@ def run(network: Network, folder: str, given: argparse.Namespace) -> str:
     environment = {"MASTER_ADDR": network.address(0), "GLOO_SOCKET_IFNAME": "eth0", "OMP_NUM_THREADS": "1"}
     timings: dict[str, list[Mark]] = {}
     curves: dict[str, Any] = {}
+    metrics: dict[str, dict[str, float]] = {}
     names = list(dict.fromkeys(["compute", *given.strategies]))  # the others are measured against it
     periods = {name: row_of(name, given.sync_every).period for name in names}
     jobs = [(name, False) for _ in range(given.runs) for name in names]
@@ -298,7 +301,9 @@ def run(network: Network, folder: str, given: argparse.Namespace) -> str:
         text = f"{len(hosts)} hosts, {given.rate / 1e6:g} Mbit/s, sync_every={given.sync_every}\n\n"
         schedules += f"\n`{name}`: {outcomes[0].schedule}\n" if outcomes[0].schedule else ""
         text += table(timings, curves, given.drop_to or given.rate) + "\n" + schedules
-        given.out.with_suffix(".json").write_text(json.dumps({"timings": timings, "accuracy": curves}, indent=1))
+        metrics[name] = outcomes[0].metrics
+        results = {"rate": given.drop_to or given.rate, "timings": timings, "accuracy": curves, "metrics": metrics}
+        given.out.with_suffix(".json").write_text(json.dumps(results, indent=1))
         given.out.with_suffix(".md").write_text(text)
     return text
 
