@@ -61,6 +61,9 @@ LEAST_WARMUP = 4
 CALM = 1e-6
 """The learning rate of timing runs: it does not affect step time, and is too small to diverge."""
 
+FAST = 1e10
+"""The bandwidth after the last step, in bits per second."""
+
 
 class Mark(NamedTuple):
     """A worker's resource usage, cumulative or per step.
@@ -136,12 +139,16 @@ def train(rank: int, hosts: list[str], folder: str, name: str, steps: int, every
             if self.start is None:
                 self.start = Mark.now().since(outcome.marks[-1] if outcome.marks else Mark(0, 0))
 
-        def on_train_batch_end(self, *_: Any) -> None:
+        def on_train_batch_end(self, trainer: L.Trainer, *_: Any) -> None:
             assert self.start is not None
             time.sleep(given.late / 1e3 if rank == 0 else 0)
             outcome.marks.append(Mark.now().since(self.start))
             if given.drop_to and rank == 0 and len(outcome.marks) == warmup_of(row.period):
                 given.network.set_rate(given.drop_to)
+            if len(outcome.marks) == steps:  # the exact average that ends a fit is not measured, and takes minutes
+                trainer.strategy.barrier()
+                if rank == 0:
+                    given.network.set_rate(FAST)
 
         def on_validation_end(self, trainer: L.Trainer, module: images.Classifier) -> None:  # type: ignore[override]
             self.start = None
@@ -290,8 +297,7 @@ def run(network: Network, folder: str, given: argparse.Namespace) -> str:
         else:
             steps = warmup_of(period) + period * max(2, min(60, round(given.budget / (period * takes))))
         job = [hosts, folder, name, steps, every, given]
-        if given.drop_to:
-            network.set_rate(given.rate)
+        network.set_rate(given.rate)
         outcomes = run_trainers(len(hosts), train, *job, environment=environment, limit=10 * steps * takes + 120)
         if tested:
             curves[name] = curve(outcomes)
