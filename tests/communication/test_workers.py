@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from lightning.pytorch.plugins.environments import LightningEnvironment
 
-from lightning_slowmo import SlowMoStrategy, SyncError, Workers
+from lightning_slowmo import Engine, LocalSGD, SlowMoStrategy, SyncError, Workers, together
 from lightning_slowmo.communication.simulated import take_turns
 from lightning_slowmo.communication.workers import SimulatedWorkers
 from lightning_slowmo.engine.fixed_membership import FixedMembership
@@ -103,6 +103,31 @@ def test_processes_of_a_worker_meet_after_the_same_step_however_slow_the_one_tha
             if own.called(step, last=False):
                 met.setdefault(place, step)
     assert met[0] == met[1] > 500
+
+
+@pytest.mark.parametrize(("round_trip", "polls"), [(0.001, 40), (0.1, 8), (1.0, 4)])
+def test_all_ranks_poll_less_often_if_one_has_a_slow_round_trip(round_trip, polls, monkeypatch):
+    clocks, polled, current = [0.0, 0.0], [[], []], [0]
+    monkeypatch.setattr("lightning_slowmo.engine.fixed_membership.time.monotonic", lambda: clocks[current[0]])
+
+    def train(workers):
+        def proposed(_):
+            polled[workers.rank].append(step)
+            clocks[workers.rank] += round_trip * workers.rank
+
+        optimizer = torch.optim.SGD([p := torch.nn.Parameter(torch.zeros(1))], lr=0.1)
+        workers.poll_seconds, workers.proposed, p.grad = 1.0, proposed, torch.ones(1) * workers.rank
+        engine = Engine(LocalSGD(40), [optimizer], workers)
+        for step in range(200):  # noqa: B007
+            engine.after_backward()
+            optimizer.step()
+            current[0] = workers.rank
+            clocks[workers.rank] += 0.25
+            engine.after_step()
+
+    together(Workers.simulated(2), train)
+    for steps in polled:  # in the 40 seconds after the first sync
+        assert sum(step >= 40 for step in steps) == pytest.approx(polls, abs=1.5)
 
 
 def test_simulated_workers_average_a_parameter_that_takes_turns_in_one_module():
