@@ -3,6 +3,7 @@
 import json
 import tarfile
 import warnings
+from contextlib import nullcontext
 from pathlib import Path
 from unittest import mock
 
@@ -26,12 +27,13 @@ OTHER_LEVELS = {"divided means": 8}
 """Cases whose messages have other levels than in 0.4, with the first step after one."""
 
 
-def with_the_last_rate():
-    """Return a context in which SlowMo divides by a period's last learning rate, as it did up to 0.5.
+def with_the_rate_of(version):
+    """Return a context in which SlowMo divides by the same learning rate as in a version.
 
-    It now divides by the period's mean rate. These runs have a decaying rate, so that is the one intended difference.
+    Up to 0.5 that was a period's last rate, and now it is its mean. These runs have a decaying rate, so that is the one
+    intended difference.
     """
-    return mock.patch.object(SlowMoLoop, "local_rates", Running.local_rates)
+    return mock.patch.object(SlowMoLoop, "local_rates", Running.local_rates) if version <= "0.5" else nullcontext()
 
 
 def archive(version):
@@ -60,7 +62,7 @@ def folders(tmp_path_factory):
 def test_training_goes_on_as_in_the_version_that_saved_it(folders, version, case):
     folder = folders[version]
     went = json.loads((folder / f"{case}.json").read_text())
-    with warnings.catch_warnings(record=True) as caught, with_the_last_rate():
+    with warnings.catch_warnings(record=True) as caught, with_the_rate_of(version):
         warnings.simplefilter("always")
         goes = runs.fit(case, resume=f"{folder}/{case}.ckpt")
     assert not [str(w.message) for w in caught if "raining goes on" in str(w.message)]
@@ -78,20 +80,23 @@ def test_training_goes_on_as_in_the_version_that_saved_it(folders, version, case
 
 
 def go_on(rank, paths):
-    with with_the_last_rate():
-        return [runs.fit(runs.SHARDS, resume=path)["losses"] for path in paths]
+    losses = []
+    for version, path in paths.items():
+        with with_the_rate_of(version):
+            losses.append(runs.fit(runs.SHARDS, resume=path)["losses"])
+    return losses
 
 
 @pytest.mark.processes
 def test_shards_go_on_as_in_the_version_that_saved_them(folders):
-    went = [*(file for folder in folders.values() for file in folder.glob(f"{runs.SHARDS}.json"))]
+    went = {version: file for version, folder in folders.items() for file in folder.glob(f"{runs.SHARDS}.json")}
     try:
-        FileSystemReader(went[0].with_suffix(".ckpt")).read_metadata()
+        FileSystemReader(went["0.2"].with_suffix(".ckpt")).read_metadata()
     except ValueError:
         pytest.skip("this torch cannot read the distributed checkpoints of the newer torch that saved them")
-    goes = run_trainers(4, go_on, [str(file.with_suffix(".ckpt")) for file in went])[0]
+    goes = run_trainers(4, go_on, {version: str(file.with_suffix(".ckpt")) for version, file in went.items()})[0]
     assert len(went) == len(VERSIONS) - 1  # 0.1 had no shards
-    for file, losses in zip(went, goes, strict=True):
+    for file, losses in zip(went.values(), goes, strict=True):
         before = json.loads(file.read_text())["losses"]
         assert losses == pytest.approx({name: before[name] for name in losses}, rel=1e-9)
 

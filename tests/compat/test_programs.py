@@ -342,7 +342,7 @@ def test_attributes_of_the_engine_that_its_meetings_have_now():
     assert not warned("engine.membership.epoch_ended", lambda: engine.last)
 
 
-@pytest.mark.parametrize("version", ["0.2", "0.3", "0.4", "0.5"])
+@pytest.mark.parametrize("version", ["0.2", "0.3", "0.4", "0.5", "0.6"])
 def test_a_configuration_that_lightning_cli_has_written(version):
     """As ``examples/cli.py --print_config`` did, and ``config.yaml`` in a folder of logs."""
     arguments = ["--config", str(HERE / f"cli_of_{version}.yaml")]
