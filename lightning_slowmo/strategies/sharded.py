@@ -17,6 +17,7 @@ import torch
 from lightning.pytorch.strategies import ModelParallelStrategy, StrategyRegistry
 from torch import Tensor
 from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.tensor.placement_types import _StridedShard
 from torch.nn.utils import get_total_norm
 
 from lightning_slowmo.algorithms.base import Algorithm
@@ -28,6 +29,9 @@ from lightning_slowmo.engine.state import broadcast_if_different, shared_tensors
 from lightning_slowmo.presets import PRESETS, configuration, with_settings
 from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
 from lightning_slowmo.strategies.qsdp import QSDP
+
+# Per-worker files of FSDP2 over tensor parallelism contain this placement, which torch 2.10 does not allow to load.
+torch.serialization.add_safe_globals([_StridedShard])
 
 
 def for_shards(algorithm: Algorithm | str) -> Algorithm:
