@@ -233,6 +233,8 @@ def test_names_have_the_arguments_and_defaults_that_they_had(interface):
     changed = {}
     for line in interface.read_text().splitlines():
         name, bracket, arguments = line.partition("(")
+        if "processes_per_worker=" in arguments:
+            arguments = arguments.replace("; workers_per_node=None", "")
         arguments = arguments.replace("workers_per_node=", "processes_per_worker=")  # same position, same default
         before = [argument for argument in (bracket + arguments)[1:-1].split("; ") if argument[:1] != "*"]
         now = parameters(find(name)).replace("; workers_per_node=None", "")  # the alias is keyword-only
