@@ -52,7 +52,8 @@ def points(link: dict[str, Any], runs: Runs, seeds: list[int]) -> list[Point]:
         note = ""
         if row == "lean_auto":  # simulated workers have no link, so fix the schedule that was chosen on this one
             period, overlap = (int(link["metrics"][row][f"sync/{key}"]) for key in ("period", "overlap"))
-            name, note, fixed = f"lean, {period} and {overlap}", f"period {period}", Lean(period, overlap=overlap)
+            name, fixed = f"lean, {period} and {overlap}", Lean(period, overlap=overlap)
+            note = f"period {period}, overlap {overlap}"
             added = Row(lambda _, fixed=fixed: fixed, runs.table.rows["ddp"].inner)
             runs = replace(runs, table=replace(runs.table, rows={**runs.table.rows, name: added}))
         accuracies = [runs.run(name, runs.rate(name), seed).value for seed in seeds]
@@ -69,12 +70,13 @@ def draw(links: list[dict[str, Any]], panels: list[list[Point]], path: Path) -> 
     """Draw one panel per link."""
     figure = Figure(figsize=(3 * len(links), 3.5), layout="constrained")
     axes = figure.subplots(1, len(links), sharex=True, sharey=True, squeeze=False)[0]
+    baselines = [step_ms(link, "compute") for link in links]  # their range shows the noise between runs
     for axis, link, panel in zip(axes, links, panels, strict=True):
-        axis.axvline(step_ms(link, "compute"), color="gray", linestyle=":", label="no communication")
+        axis.axvspan(min(baselines), max(baselines), color="gray", alpha=0.2, label="compute only")
         for row, note, ms, accuracies in panel:
             (label, colour, marker), accuracy = ROWS[row], fmean(accuracies)
             axis.errorbar(ms, accuracy, half_interval(accuracies), color=colour, marker=marker, lw=1, label=label)
-            axis.annotate(note, (ms, accuracy), (7, -3), textcoords="offset points", color=colour, fontsize=8)
+            axis.text(0.97, 0.03, note, transform=axis.transAxes, ha="right", color=colour, fontsize=8)
         axis.set(xscale="log", title=f"{link['rate'] / 1e6:,g} Mbit/s", xlabel="ms per step (measured)")
         axis.xaxis.set(major_formatter=ScalarFormatter(), minor_formatter=NullFormatter())
         axis.grid(alpha=0.2)

@@ -77,16 +77,16 @@ def test_tables_have_rows(page: Path):
     assert not re.findall(r"^(\|.*\|)\n\|[-:| ]+\|\n(?!\|)", prose(page), flags=re.M)
 
 
-def test_accuracies_on_the_page_of_results_are_those_of_the_runs():
-    page = (ROOT / "docs" / "results.md").read_text()
-    compared = 0
-    for section in page.split("\n## "):
-        accuracies = re.findall(r"^\| [^|]+ \| (\d+\.\d+ ± \d+\.\d+) \|", section, flags=re.M)
-        for folder in set(re.findall(r"\(\.\./recipes/results/(\w+)/README\.md\)", section)):
-            table = (ROOT / "recipes" / "results" / folder / "table.md").read_text()
-            assert not [accuracy for accuracy in accuracies if accuracy not in table], folder
-            compared += len(accuracies)
-    assert compared > 5
+@pytest.mark.parametrize(
+    ("page", "runs"),
+    [("docs/results.md", "ten_tasks"), *((f"recipes/results/{x}/README.md", x) for x in ("cifar10_14_epochs", "gpt"))],
+)
+def test_accuracies_on_a_page_of_results_are_those_of_the_runs(page: str, runs: str):
+    rows = [line for line in (ROOT / page).read_text().splitlines() if line.startswith("|")]
+    accuracies = re.findall(r"[-+]?\d+\.\d+ ± \d+\.\d+", "\n".join(rows))
+    table = (ROOT / "recipes" / "results" / runs / "table.md").read_text()
+    assert len(accuracies) > 2
+    assert not [accuracy for accuracy in accuracies if accuracy not in table]
 
 
 def messages() -> list[str]:
