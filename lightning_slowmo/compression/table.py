@@ -78,7 +78,7 @@ class Table:
         codes = unpack(packed, rows * width, self.compressor.bits).view(-1, rows, width)
         return w.clone(memory_format=torch.contiguous_format).view(dtype), codes
 
-    def _tiles(self, x: Tensor) -> Iterator[tuple[slice, Sequence[Tensor], list[int]]]:
+    def _tiles(self, x: Tensor) -> Iterator[tuple[slice, tuple[Tensor, ...], list[int]]]:
         """Yield each tile's rows, its pieces of ``x``, and the alternating lengths of these and of their padding."""
         width, left = self.shape[2], prod(self.shape)
         size = TILE // width * width if x.is_cpu else left
