@@ -176,12 +176,14 @@ def dead_links(site: Path) -> list[str]:
 
 
 def on_post_build(config: Any) -> None:
-    """Check that the site is self-contained and has no broken links.
+    """Make "W&B" searchable, and check that the site is self-contained and has no broken links.
 
     Raises:
         PluginError: if a page loads something from another host, or has a dead link.
     """
     site = Path(config.site_dir).resolve()
+    index = site / "search" / "search_index.json"  # the index is HTML-escaped, and queries are not
+    index.write_bytes(index.read_bytes().replace(b"W&amp;B", b"W&B"))
     for page in site.rglob("*.html"):
         if loaded := [tag for tag in LOADED.findall(page.read_text()) if 'rel="canonical"' not in tag]:
             raise PluginError(f"{page} loads a resource from another host: {loaded[0]}")
