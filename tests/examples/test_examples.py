@@ -14,8 +14,8 @@ from benchmarks.network import Network, Unavailable, check
 pytestmark = pytest.mark.examples
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
-LIMIT = 600
-"""Seconds; alone on two cores each takes less than 240."""
+LIMIT = 1200
+"""Seconds. On two idle cores the slowest, fine_tuning.py, takes about 440."""
 
 
 def run(folder: Path, *arguments: str, launcher: tuple[str, ...] = ()) -> str:
