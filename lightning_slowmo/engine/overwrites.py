@@ -17,6 +17,9 @@ from lightning_slowmo.communication.buckets import local_tensor
 MAX_SAMPLE = 4096
 """The number of elements that are watched in a large parameter."""
 
+MAX_KERNEL = 7 * 7
+"""The largest size of the dimensions after the second that counts as a convolution's kernel."""
+
 
 class WeightOverwriteDetector:
     """Distinguishes overwritten weights, which reset the outer optimizer, from small edits such as clamping.
@@ -165,6 +168,7 @@ def _sample_view(x: Tensor) -> Tensor:
     centres, because each sampled element costs a cache miss in every step.
     """
     kernel = x[0, 0].numel() if x.dim() > 2 and x.numel() > MAX_SAMPLE and x.is_contiguous() else 1
+    kernel = kernel if kernel <= MAX_KERNEL else 1  # such as stacked experts, whose last dimension holds neurons
     rows, numel = len(x) if x.dim() else 1, x.numel() // kernel
     columns = numel // rows
     stride = numel // min(max(rows, columns), MAX_SAMPLE)

@@ -149,6 +149,17 @@ def test_every_reinitialized_channel_of_a_convolution_is_detected(dim, layout):
         assert detector.overwritten == {conv.weight}, channel
 
 
+def test_every_reinitialized_neuron_of_stacked_experts_is_detected():
+    experts = nn.ParameterList([torch.zeros(4, 32, 96)])
+    detector = WeightOverwriteDetector(experts)
+    for neuron in range(96):
+        detector.reset(experts.parameters())
+        experts[0].data[..., neuron] += 1
+        detector.before_update()
+        detector.evaluate()
+        assert detector.overwritten == {experts[0]}, neuron
+
+
 @taking_turns(2, each=[SlowMo(sync_every=3, overlap=2), Gossip(overlap=1)])
 def test_a_parameter_may_get_new_memory_while_its_average_is_in_flight(workers, case):
     nets = [Net()]
