@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
-from math import prod
+from itertools import accumulate, chain, pairwise
 
 import torch
 from torch import Tensor
@@ -26,14 +27,18 @@ class Table:
         compressor: the quantizer.
         parts: segment lengths of each chunk.
         rows: number of rows per chunk, at least as many as the longest chunk needs.
+
+    Attributes:
+        bounds: positions in the flattened table at which a segment and its padding start, alternately, and its end.
     """
 
     def __init__(self, compressor: Uniform, parts: Sequence[Sequence[int]], rows: int) -> None:
         self.compressor, self.parts, self.shape = compressor, parts, (len(parts), rows, compressor.bucket)
-        self.runs: list[tuple[int, int]] = []  # the length of each segment, and of the padding that follows it
+        runs: list[tuple[int, int]] = []  # the length of each segment, and of the padding that follows it
         for segments in parts:
-            self.runs += [(length, -length % compressor.bucket) for length in segments]
-            self.runs.append((0, (rows - sum(row_counts(segments, compressor.bucket))) * compressor.bucket))
+            runs += [(length, -length % compressor.bucket) for length in segments]
+            runs.append((0, (rows - sum(row_counts(segments, compressor.bucket))) * compressor.bucket))
+        self.bounds, self.longest_padding = [*accumulate(chain(*runs), initial=0)], max(gap for _, gap in runs)
         counts = [row_lengths(tuple(segments), compressor.bucket) for segments in parts]
         padded = [torch.nn.functional.pad(own, (0, rows - len(own)), value=1) for own in counts]
         self.sqrt_lengths = torch.cat(padded).sqrt()
@@ -42,7 +47,7 @@ class Table:
         """Return one message per chunk. With ``keep_residual``, also subtract their decoded values from ``x``."""
         (chunks, height, width), sqrt_lengths = self.shape, self.sqrt_lengths.to(x.device)
         w, codes = x.new_empty(chunks * height), x.new_empty(chunks * height, width, dtype=torch.uint8)
-        zeros = x.new_zeros(max(padding for _, padding in self.runs))
+        zeros = x.new_zeros(self.longest_padding)
         for rows, pieces, lengths in self._tiles(x):
             pairs = zip(pieces, lengths[1::2], strict=True)
             tile = torch.cat([part for piece, gap in pairs for part in (piece, zeros[:gap]) if len(part)])
@@ -80,16 +85,14 @@ class Table:
 
     def _tiles(self, x: Tensor) -> Iterator[tuple[slice, tuple[Tensor, ...], list[int]]]:
         """Yield each tile's rows, its pieces of ``x``, and the alternating lengths of these and of their padding."""
-        width, left = self.shape[2], prod(self.shape)
-        size = TILE // width * width if x.is_cpu else left
-        row, start, room, lengths = 0, 0, min(size, left), list[int]()
-        for data, padding in self.runs:
-            while data or padding:
-                taken = min(data, room)
-                lengths += taken, min(padding, room - taken)
-                data, padding, room = data - taken, padding - lengths[-1], room - taken - lengths[-1]
-                if not room:
-                    height, count = sum(lengths) // width, sum(lengths[::2])
-                    yield slice(row, row + height), x[start : start + count].split(lengths[::2]), lengths
-                    row, start, left = row + height, start + count, left - height * width
-                    room, lengths = min(size, left), []
+        width, total, consumed = self.shape[2], self.bounds[-1], 0
+        size = TILE // width * width if x.is_cpu else max(total, 1)
+        for start in range(0, total, size):
+            end = min(start + size, total)
+            # The bounds of all segments that the tile touches: an even index is the start of a segment.
+            first, last = bisect_right(self.bounds, start) - 1, bisect_left(self.bounds, end)
+            touched = self.bounds[first - first % 2 : last + last % 2 + 1]
+            lengths = [b - a for a, b in pairwise(min(max(bound, start), end) for bound in touched)]
+            count = sum(lengths[::2])
+            yield slice(start // width, end // width), x[consumed : consumed + count].split(lengths[::2]), lengths
+            consumed += count
