@@ -18,15 +18,16 @@ class BackgroundTransfer:
     While it encodes or reduces one bucket, another is in flight. The order does not depend on timing, so it is the same
     on all ranks, and the results are bit-identical to those of the training thread.
 
-    Attributes:
-        seconds: time from :meth:`start` until the last result was decoded; 0 until then.
+    Args:
+        workers: the workers that train together.
     """
 
-    def __init__(self) -> None:
-        self.seconds = 0.0
+    def __init__(self, workers: Workers) -> None:
+        self.workers = workers
+        self.seconds: float | None = None
         self._phases: list[FirstPhase] = []
         self._results: dict[int, Tensor] = {}
-        self.wait: Callable[[], None] = lambda: None
+        self._join: Callable[[], None] = lambda: None
 
     def add(self, first_phase: FirstPhase) -> Callable[[], Tensor]:
         """Add an all-reduce, and return a function that waits for its result. Call that once, after :meth:`start`."""
@@ -39,7 +40,7 @@ class BackgroundTransfer:
 
         return result
 
-    def start(self, workers: Workers) -> None:
+    def start(self) -> None:
         """Collective: start the thread."""
         started = time.perf_counter()
 
@@ -55,4 +56,8 @@ class BackgroundTransfer:
                 self._results[index] = gathering.pop(0)()
             self.seconds = time.perf_counter() - started
 
-        self.wait = workers.run_in_background(run)
+        self._join = self.workers.run_in_background(run)
+
+    def wait(self) -> None:
+        """Wait for the thread, if it has been started."""
+        self._join()

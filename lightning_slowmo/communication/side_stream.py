@@ -33,6 +33,8 @@ class SideStreamTransfer:
         device: the GPU of the parameters.
     """
 
+    seconds: float | None = None  # timing the stream would make the host wait for it
+
     def __init__(self, workers: Workers, device: torch.device) -> None:
         self.workers, self.device, self.stream = workers, device, side_stream(device)
         self._inputs: list[FirstPhase] = []
@@ -48,6 +50,9 @@ class SideStreamTransfer:
             return mean
 
         return result
+
+    def start(self) -> None:
+        """Do nothing: :meth:`add` has launched the reduce-scatters."""
 
     def wait(self) -> None:
         """Make the training stream wait for the kernels that were launched so far. The host does not wait."""
