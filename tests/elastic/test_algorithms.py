@@ -7,6 +7,7 @@ from dataclasses import replace
 from itertools import count
 from threading import Event
 
+import lightning as L
 import pytest
 import torch
 
@@ -20,6 +21,7 @@ from lightning_slowmo import (
     LocalSGD,
     PostLocal,
     SlowMo,
+    SlowMoStrategy,
     SparseLoCo,
     Stages,
     SyncError,
@@ -185,6 +187,58 @@ def test_a_sync_does_not_interrupt_a_round_of_two_optimizers(address, request):
         early = pool.submit(run, 0, started)
         assert started.wait(60 * busy())
         torch.testing.assert_close(run(1, Event()), early.result(60 * busy()), rtol=0, atol=0)
+
+
+class Alternating(L.LightningModule):
+    """Steps two optimizers in turn, each with the other's parameters frozen. Stops 20 batches after a peer joins."""
+
+    def __init__(self, started):
+        super().__init__()
+        self.net, self.started, self.batches_together = Net(), started, 0
+        self.automatic_optimization = False
+
+    def configure_optimizers(self):
+        return [torch.optim.Adam(part.parameters(), lr=0.02) for part in self.net.children()]
+
+    def training_step(self, inputs, index):
+        for optimizer in self.optimizers():
+            with optimizer.toggle_model():
+                optimizer.zero_grad()
+                self.manual_backward(self.net(inputs))
+                optimizer.step()
+        if index == 10:
+            self.started.touch()
+        self.batches_together += len(self.trainer.strategy.engine.membership.names) == 2
+        self.trainer.should_stop |= self.batches_together >= 20
+
+
+def fit_two_optimizers(elastic, worker, folder):
+    model, batches = Alternating(folder / "started"), (batch(worker, step) for step in count())
+    quiet = {"logger": False, "enable_progress_bar": False, "enable_checkpointing": False}
+    strategy = SlowMoStrategy("lean", sync_every=4, elastic=elastic)
+    L.Trainer(accelerator="cpu", devices=1, strategy=strategy, max_epochs=-1, **quiet).fit(model, batches)
+    torch.save(model.net.state_dict(), folder / f"{worker}.pt")
+
+
+@pytest.mark.processes
+def test_a_trainer_with_two_toggled_optimizers_admits_a_late_worker(address, tmp_path, request):
+    elastic, deadline = Elastic(address, grace=30 * busy(), run=request.node.name), time.monotonic() + 60 * busy()
+    processes = [start(fit_two_optimizers, elastic, 0, tmp_path)]
+    try:
+        while not (tmp_path / "started").exists():
+            assert processes[0].is_alive()
+            assert time.monotonic() < deadline
+            time.sleep(0.05)
+        processes.append(start(fit_two_optimizers, elastic, 1, tmp_path))
+        for process in processes:
+            process.join(60 * busy())
+            assert process.exitcode == 0
+    finally:
+        for process in processes:
+            process.kill()
+    early, late = (torch.load(tmp_path / f"{worker}.pt") for worker in (0, 1))
+    torch.testing.assert_close(early, late, rtol=0, atol=0)
+    assert not any(torch.equal(late[name], initial) for name, initial in Net().named_parameters())
 
 
 def train_all_presets(port, worker, folder):
