@@ -8,14 +8,18 @@ import signal
 import subprocess
 import sys
 import time
+from dataclasses import replace
 
 import pytest
 
-from benchmarks import network
+from benchmarks import network, trade_off
 from benchmarks.contenders import LATE, rows
 from benchmarks.network import MTU, Link, Network, Unavailable, build_commands, check, interface_bytes, stale
 from benchmarks.slow_links import Mark, Outcome, curve, measure, table
-from lightning_slowmo import PRESETS
+from benchmarks.stacked import Training
+from lightning_slowmo import PRESETS, Lean
+from recipes.record import Record
+from tests.benchmarks.test_side_by_side import FewImages
 from tests.harness import WorkerFailed, run_trainers
 
 # Without rights -------------------------------------------------------------------------------------------------------
@@ -149,3 +153,41 @@ def test_two_hosts_send_what_theory_says_and_the_network_goes_when_they_are_stop
     finally:
         process.kill()
     assert not alive(process.pid)
+
+
+@pytest.mark.faults
+@pytest.mark.processes
+def test_the_trade_off_plot_pairs_each_step_time_with_the_accuracy_of_its_schedule(rights, tmp_path, monkeypatch):
+    command = [
+        sys.executable,
+        "-m",
+        "benchmarks.slow_links",
+        *SMALL,
+        "--out",
+        str(tmp_path / "link"),
+        "--rate",
+        "1gbit",
+    ]
+    done = subprocess.run([*command, "--strategies", *trade_off.ROWS], capture_output=True, text=True, timeout=500)
+    assert done.returncode == 0, done.stderr[-3000:]
+    link = json.loads((tmp_path / "link.json").read_text())
+    task = replace(trade_off.TEN[trade_off.TASK], problem=FewImages, training=Training(2, 4, 14, 2))
+    monkeypatch.setitem(trade_off.TEN, trade_off.TASK, task)
+    draw, drawn = trade_off.draw, []
+    monkeypatch.setattr(trade_off, "draw", lambda *arguments: (drawn.extend(arguments[1]), draw(*arguments)))
+    arguments = [str(tmp_path / "link.json"), "--data", "", "--seeds", "1,2", "--runs", str(tmp_path / "accuracy")]
+    trade_off.main([*arguments, "--out", str(tmp_path / "plot.png")])
+
+    assert (tmp_path / "plot.png").read_bytes().startswith(b"\x89PNG")
+    (points,) = drawn
+    assert {point.row: point.ms for point in points} == {
+        row: 1e3 * link["timings"][row][0][0] for row in trade_off.ROWS
+    }
+    period, overlap = (int(link["metrics"]["lean_auto"][f"sync/{key}"]) for key in ("period", "overlap"))
+    records = [Record.read(path.parent) for path in sorted((tmp_path / "accuracy").rglob("result.json"))]
+    fixed = [record.value for record in records if record.algorithm == repr(Lean(period, overlap=overlap))]
+    assert (points[-1].note, points[-1].accuracies) == (f"period {period}, overlap {overlap}", fixed)
+
+    monkeypatch.setitem(trade_off.ROWS, "diloco", ("diloco", "green", "x"))
+    with pytest.raises(SystemExit):  # a row that was not measured
+        trade_off.main(arguments)
