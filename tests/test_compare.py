@@ -60,10 +60,10 @@ def test_trains_copies_counts_bytes_and_estimates_the_time_on_the_link(monkeypat
 
 
 def test_counts_the_time_that_an_algorithm_computes_at_its_syncs(monkeypatch):
-    monkeypatch.setattr("lightning_slowmo.algorithms.iso_loco.orthogonalize_gradients", lambda *_: time.sleep(1))
+    monkeypatch.setattr("lightning_slowmo.algorithms.iso_loco.orthogonalize_gradients", lambda *_: time.sleep(0.3))
     module, data = make()
     algorithms = {"quick": LocalSGD(2), "slow": IsoLoCo(2)}
-    options = {"workers": 2, "steps": 20, "seeds": 1, "bandwidth": 1e12, "latency": 1e-9, "step_seconds": 0.1}
+    options = {"workers": 2, "steps": 20, "seeds": 1, "bandwidth": 1e12, "latency": 1e-9, "step_seconds": 0.03}
     found = compare(module, data, algorithms, **options, enable_progress_bar=False)
     assert found.results["slow"].minutes > 3 * found.results["quick"].minutes
 

@@ -48,8 +48,9 @@ def test_all_rows_of_slowmos_table_are_there():
 def test_it_composes_and_fits_what_it_configures(experiment, tmp_path):
     if folder_of(experiment) in ("multi30k", "wmt16") and find_spec("fairseq") is None:
         pytest.skip("fairseq is not installed: pip install 'lightning-slowmo[translation]'")
-    configuration_check.check_names(configured(tmp_path, [f"experiment={experiment}"]))
-    config = configuration(tmp_path, [f"experiment={experiment}"])
+    composed = configured(tmp_path, [f"experiment={experiment}"])
+    configuration_check.check_names(composed)
+    config = resolved(composed)
     configuration_check.check(config)
     assert config.run.experiment == experiment
     paper = config.paper
