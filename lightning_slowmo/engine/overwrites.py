@@ -11,14 +11,12 @@ import torch
 from torch import Tensor
 from torch.jit import ScriptModule
 from torch.nn import Module
+from torch.nn.modules.conv import _ConvNd
 
 from lightning_slowmo.communication.buckets import local_tensor
 
 MAX_SAMPLE = 4096
 """The number of elements that are watched in a large parameter."""
-
-MAX_KERNEL = 7 * 7
-"""The largest size of the dimensions after the second that counts as a convolution's kernel."""
 
 
 class WeightOverwriteDetector:
@@ -48,6 +46,8 @@ class WeightOverwriteDetector:
 
     def __init__(self, module: Module) -> None:
         self.swapped: Sequence[Tensor] = ()
+        convolutions = (part for part in module.modules() if isinstance(part, _ConvNd))
+        self._of_convolutions = {p for part in convolutions for p in part.parameters(recurse=False)}
         self.reset(())
         for part in module.modules():
             if not isinstance(part, ScriptModule):  # it takes no hooks, so its parent's hook covers it
@@ -61,7 +61,7 @@ class WeightOverwriteDetector:
     def _watch(self, parameters: list[Tensor]) -> None:
         self._parameters, self._addresses = parameters, self._current_addresses(parameters)
         self._layouts = [(x.shape, x.stride(), x.device) for x in map(local_tensor, parameters)]
-        self._views = [_sample_view(local_tensor(p)) for p in parameters]
+        self._views = self._sample_views()
         self._after = self._read() if parameters else torch.zeros(0)
         self._before: Tensor | None = None
         self._outer_step: tuple[Tensor, Tensor] | None = None  # the sample before it, and its relevant change
@@ -124,12 +124,15 @@ class WeightOverwriteDetector:
     def _current_addresses(parameters: Sequence[Tensor]) -> list[int]:
         return [getattr(p, "_local_tensor", p).data_ptr() for p in parameters]
 
+    def _sample_views(self) -> list[Tensor]:
+        return [_sample_view(local_tensor(p), p in self._of_convolutions) for p in self._parameters]
+
     def _sample(self) -> Tensor:
         """Return the watched elements, also if ``p.data`` was assigned."""
         if (addresses := self._current_addresses(self._parameters)) != self._addresses:
             tensors = [local_tensor(p) for p in self._parameters]
             if [(x.shape, x.stride(), x.device) for x in tensors] == self._layouts:
-                self._views, self._addresses = [_sample_view(x) for x in tensors], addresses
+                self._views, self._addresses = self._sample_views(), addresses
             else:  # the samples would be of other elements
                 self._watch(self._parameters)
         return self._read()
@@ -161,14 +164,13 @@ class LoadHook:
         return LoadHook, ()
 
 
-def _sample_view(x: Tensor) -> Tensor:
+def _sample_view(x: Tensor, is_convolution: bool) -> Tensor:
     """Return a strided view that crosses every row and column of a matrix, up to :data:`MAX_SAMPLE` of them.
 
     It thus sees a single neuron that is reinitialized. A large convolution counts as the matrix of its kernels'
     centres, because each sampled element costs a cache miss in every step.
     """
-    kernel = x[0, 0].numel() if x.dim() > 2 and x.numel() > MAX_SAMPLE and x.is_contiguous() else 1
-    kernel = kernel if kernel <= MAX_KERNEL else 1  # such as stacked experts, whose last dimension holds neurons
+    kernel = x[0, 0].numel() if is_convolution and x.dim() > 2 and x.numel() > MAX_SAMPLE and x.is_contiguous() else 1
     rows, numel = len(x) if x.dim() else 1, x.numel() // kernel
     columns = numel // rows
     stride = numel // min(max(rows, columns), MAX_SAMPLE)

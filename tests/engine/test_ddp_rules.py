@@ -149,10 +149,11 @@ def test_every_reinitialized_channel_of_a_convolution_is_detected(dim, layout):
         assert detector.overwritten == {conv.weight}, channel
 
 
-def test_every_reinitialized_neuron_of_stacked_experts_is_detected():
-    experts = nn.ParameterList([torch.zeros(4, 32, 96)])
+@pytest.mark.parametrize("shape", [(4, 32, 96), (8, 96, 32), (16, 32, 3, 3)], ids=str)
+def test_every_reinitialized_neuron_of_stacked_experts_is_detected(shape):
+    experts = nn.ParameterList([torch.zeros(shape)])
     detector = WeightOverwriteDetector(experts)
-    for neuron in range(96):
+    for neuron in range(shape[-1]):
         detector.reset(experts.parameters())
         experts[0].data[..., neuron] += 1
         detector.before_update()
