@@ -123,13 +123,13 @@ def test_the_network_goes_when_a_worker_crashes_and_takes_leftovers_along(rights
 
 
 SMALL = ["--hosts", "2", "--runs", "1", "--budget", "1", "--sync-every", "4", "--batch", "2", "--test-images", "40"]
+SMALL_RUN = [sys.executable, "-m", "benchmarks.slow_links", *SMALL, "--rate", "1gbit"]
 
 
 @pytest.mark.faults
 @pytest.mark.processes
 def test_two_hosts_send_what_theory_says_and_the_network_goes_when_they_are_stopped(rights, tmp_path):
-    command = [sys.executable, "-m", "benchmarks.slow_links", *SMALL, "--out", str(tmp_path / "out"), "--rate", "1gbit"]
-    command += ["--strategies", "ddp", "slowmo", "--seconds"]
+    command = [*SMALL_RUN, "--out", str(tmp_path / "out"), "--strategies", "ddp", "slowmo", "--seconds"]
     done = subprocess.run([*command, "2"], capture_output=True, text=True, timeout=500)
     assert done.returncode == 0, done.stderr[-3000:]
     found = json.loads((tmp_path / "out.json").read_text())
@@ -158,16 +158,7 @@ def test_two_hosts_send_what_theory_says_and_the_network_goes_when_they_are_stop
 @pytest.mark.faults
 @pytest.mark.processes
 def test_the_trade_off_plot_pairs_each_step_time_with_the_accuracy_of_its_schedule(rights, tmp_path, monkeypatch):
-    command = [
-        sys.executable,
-        "-m",
-        "benchmarks.slow_links",
-        *SMALL,
-        "--out",
-        str(tmp_path / "link"),
-        "--rate",
-        "1gbit",
-    ]
+    command = [*SMALL_RUN, "--out", str(tmp_path / "link")]
     done = subprocess.run([*command, "--strategies", *trade_off.ROWS], capture_output=True, text=True, timeout=500)
     assert done.returncode == 0, done.stderr[-3000:]
     link = json.loads((tmp_path / "link.json").read_text())
