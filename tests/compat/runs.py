@@ -1,13 +1,14 @@
-"""Small fits on two workers, which any version can make: an earlier one has saved them, and today's goes on.
+"""Small fits on two workers that every version can run: an earlier one saves a checkpoint, and today's resumes it.
 
-This is how version 0.2 has written checkpoints of all cases that it knows, and how its own fits went on from there::
+These commands freeze a version's checkpoints of all cases that it knows, with the losses of its own continuation::
 
-    PYTHONPATH=<0.2> python tests/compat/runs.py FOLDER
-    PYTHONPATH=<0.2> python tests/compat/runs.py FOLDER "sharded slow state"
-    PYTHONPATH=<0.2> torchrun --nproc-per-node 4 tests/compat/runs.py FOLDER slowmo_fsdp
-    tar --sort=name -cJf tests/compat/saved_by_0.2.tar.xz -C FOLDER .
+    PYTHONPATH=<0.6> python tests/compat/runs.py FOLDER
+    PYTHONPATH=<0.6> python tests/compat/runs.py FOLDER "sharded slow state"
+    PYTHONPATH=<0.6> torchrun --nproc-per-node 4 tests/compat/runs.py FOLDER
+    tar --sort=name -cJf tests/compat/saved_by_0.6.tar.xz -C FOLDER .
 """
 
+import inspect
 import json
 import os
 import sys
@@ -81,8 +82,18 @@ CASES = {
     "sharded slow state": (slowmo(), "momentum"),
     "divided means": (lambda: ls.IsoLoCo(4, compressor=compression.Uniform(3), divided=True), "momentum"),
     "stages": (lambda: SlowMo(sync_every=ls.Stages({0: 2, 4: 5}), slow_momentum=0.5), "momentum"),
+    "lean with a table in flight": (lambda: ls.Lean(sync_every=4, fragments=2), "Adam"),
 }
 """Configurations, with the optimizer of each."""
+
+HIERARCHICAL = {
+    "hierarchical lean": CASES["lean"],
+    "hierarchical lean within the overlap": (lambda: ls.Lean(sync_every=4, overlap=3), "momentum"),
+    "hierarchical lean with a table in flight": CASES["lean with a table in flight"],
+    "hierarchical slowmo": CASES["slowmo"],
+    "hierarchical slowmo within the overlap": CASES["a mean on its way"],
+}
+"""Cases of two workers with two processes each. All but the plain SlowMo are saved with an all-reduce in flight."""
 
 SHARDS = "slowmo_fsdp"
 """A further case: two workers of two processes each, with halves of the model."""
@@ -116,6 +127,23 @@ class Net(L.LightningModule):
         return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "interval": "step"}}
 
 
+class Lookup(torch.nn.Module):
+    """Turns each feature into a token, and adds up the tokens' embeddings. Rare tokens leave rows without updates."""
+
+    def __init__(self):
+        super().__init__()
+        self.table = torch.nn.Embedding(48, 6)
+
+    def forward(self, x):
+        return self.table((8 * x + 24).long().clamp(0, 47)).mean(1)
+
+
+class WithTable(Net):
+    def __init__(self, kind):
+        super().__init__(kind)
+        self.net.insert(0, Lookup().double())
+
+
 class Sharded(Net):
     def configure_model(self):
         fully_shard(self.net, mesh=self.device_mesh["data_parallel"])
@@ -132,10 +160,14 @@ class Save(L.Callback):
 
 def fit(case, save=None, resume=None, workers=2, callbacks=()):
     """Train; returns the loss of each worker at each step, and the weights at the end."""
-    make, kind = CASES.get(case, (slowmo(), "momentum"))
-    module = Sharded(kind) if case == SHARDS else Net(kind)
+    make, kind = (CASES | HIERARCHICAL).get(case, CASES["slowmo"])
+    module = (Sharded if case == SHARDS else WithTable if "a table" in case else Net)(kind)
     if case == SHARDS:
         place = {"devices": 4, "strategy": ls.SlowMoModelParallelStrategy(make(), workers=2)}
+    elif case in HIERARCHICAL:
+        renamed = "processes_per_worker" in inspect.signature(ls.SlowMoStrategy).parameters
+        option = "processes_per_worker" if renamed else "workers_per_node"
+        place = {"devices": 4, "strategy": ls.SlowMoStrategy(make(), **{option: 2})}
     elif (save and case in OPTIONS) or not hasattr(ls, "SimulatedStrategy"):
         place = {"devices": 2, "strategy": ls.SlowMoStrategy(make(), **OPTIONS.get(case, {}))}
     else:
@@ -153,11 +185,12 @@ def fit(case, save=None, resume=None, workers=2, callbacks=()):
     return {"losses": module.losses, "end": {name: x.tolist() for name, x in end.items()}}
 
 
-if __name__ == "__main__":
+def freeze(folder, *cases):
+    """Write the checkpoints and results of these cases; by default, of all that fit the number of processes."""
     warnings.simplefilter("ignore")
-    folder, *cases = sys.argv[1:]
     os.makedirs(folder, exist_ok=True)
-    for case in cases or [case for case in CASES if case not in OPTIONS]:
+    simulated = [case for case in CASES if case not in OPTIONS]
+    for case in cases or ([SHARDS, *HIERARCHICAL] if os.environ.get("WORLD_SIZE") == "4" else simulated):
         try:
             went = fit(case, save=f"{folder}/{case}.ckpt")
         except (AttributeError, KeyError, TypeError) as error:
@@ -166,3 +199,7 @@ if __name__ == "__main__":
         if os.environ.get("LOCAL_RANK", "0") == "0":
             with open(f"{folder}/{case}.json", "w") as file:
                 json.dump(went, file)
+
+
+if __name__ == "__main__":
+    freeze(*sys.argv[1:])

@@ -1,4 +1,4 @@
-"""What earlier versions have saved opens whole: training goes on as theirs did."""
+"""What earlier versions have saved opens whole: training continues as theirs did."""
 
 import json
 import tarfile
@@ -26,6 +26,9 @@ OTHER_NUMBERS = {"qprsgd": 8, "qprsgd_gossip": 8, "sketched_sgd": 7, "sensed_sgd
 OTHER_LEVELS = {"divided means": 8}
 """Cases whose messages have other levels than in 0.4, with the first step after one."""
 
+SHARDS_TORCH = "2.16"
+"""The version of torch that has written the distributed checkpoints, whose metadata older ones may not read."""
+
 
 def with_the_rate_of(version):
     """Return a context in which SlowMo divides by the same learning rate as in a version.
@@ -40,12 +43,12 @@ def archive(version):
     return tarfile.open(HERE / f"saved_by_{version}.tar.xz")
 
 
-def cases():
-    """Each case that a version has saved."""
+def cases(among):
+    """Yield each version with those of the cases that it has saved."""
     for version in VERSIONS:
         with archive(version) as files:
             saved = {Path(name).stem for name in files.getnames() if name.endswith(".json")}
-        yield from ((version, case) for case in runs.CASES if case in saved)
+        yield from ((version, case) for case in among if case in saved)
 
 
 @pytest.fixture(scope="module")
@@ -58,14 +61,18 @@ def folders(tmp_path_factory):
     return found
 
 
-@pytest.mark.parametrize(("version", "case"), [*cases()])
-def test_training_goes_on_as_in_the_version_that_saved_it(folders, version, case):
-    folder = folders[version]
-    went = json.loads((folder / f"{case}.json").read_text())
+def resume(folder, version, case):
+    """Resume a checkpoint, which must not fall back to the averaged model, and return the results of the fit."""
     with warnings.catch_warnings(record=True) as caught, with_the_rate_of(version):
         warnings.simplefilter("always")
-        goes = runs.fit(case, resume=f"{folder}/{case}.ckpt")
-    assert not [str(w.message) for w in caught if "raining goes on" in str(w.message)]
+        resumed = runs.fit(case, resume=f"{folder}/{case}.ckpt")
+    assert not [str(w.message) for w in caught if "resuming from" in str(w.message).lower()]
+    return resumed
+
+
+def assert_continues(folder, version, case, goes):
+    """Compare the losses and final weights of a resumed fit with those of the version that saved it."""
+    went = json.loads((folder / f"{case}.json").read_text())
     equal = {name: loss for name, loss in went["losses"].items() if int(name[2:]) >= runs.SAVED_AT}
     assert goes["losses"].keys() == equal.keys()
     if case in OTHER_LEVELS and version < "0.5":
@@ -79,7 +86,29 @@ def test_training_goes_on_as_in_the_version_that_saved_it(folders, version, case
     assert {name: goes["losses"][name] for name in equal} == pytest.approx(equal, rel=1e-9)
 
 
-def go_on(rank, paths):
+@pytest.mark.parametrize(("version", "case"), [*cases(runs.CASES)])
+def test_training_continues_as_in_the_version_that_saved_it(folders, version, case):
+    assert_continues(folders[version], version, case, resume(folders[version], version, case))
+
+
+def resume_hierarchical(rank, folders):
+    return {(version, case): resume(folders[version], version, case) for version, case in cases(runs.HIERARCHICAL)}
+
+
+@pytest.fixture(scope="module")
+def hierarchical(folders):
+    """The results of all hierarchical cases, by rank."""
+    return run_trainers(4, resume_hierarchical, folders)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("version", "case"), [*cases(runs.HIERARCHICAL)])
+def test_workers_of_two_processes_continue_as_in_the_version_that_saved_them(folders, hierarchical, version, case):
+    for results in hierarchical:
+        assert_continues(folders[version], version, case, results[version, case])
+
+
+def resume_shards(rank, paths):
     losses = []
     for version, path in paths.items():
         with with_the_rate_of(version):
@@ -88,13 +117,16 @@ def go_on(rank, paths):
 
 
 @pytest.mark.processes
-def test_shards_go_on_as_in_the_version_that_saved_them(folders):
+def test_shards_continue_as_in_the_version_that_saved_them(folders):
     went = {version: file for version, folder in folders.items() for file in folder.glob(f"{runs.SHARDS}.json")}
     try:
         FileSystemReader(went["0.2"].with_suffix(".ckpt")).read_metadata()
-    except ValueError:
-        pytest.skip("this torch cannot read the distributed checkpoints of the newer torch that saved them")
-    goes = run_trainers(4, go_on, {version: str(file.with_suffix(".ckpt")) for version, file in went.items()})[0]
+    except ValueError as error:  # TensorProperties has gained a field, strides
+        if torch.__version__ >= SHARDS_TORCH or "too many values to unpack (expected 5" not in str(error):
+            raise
+        pytest.skip(f"torch {torch.__version__} cannot read the distributed checkpoints of torch {SHARDS_TORCH}")
+    paths = {version: str(file.with_suffix(".ckpt")) for version, file in went.items()}
+    goes = run_trainers(4, resume_shards, paths)[0]
     assert len(went) == len(VERSIONS) - 1  # 0.1 had no shards
     for file, losses in zip(went.values(), goes, strict=True):
         before = json.loads(file.read_text())["losses"]
@@ -117,7 +149,7 @@ class Momentum(L.Callback):
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_another_number_of_workers_goes_on_with_the_slow_momentum(folders, version):
+def test_another_number_of_workers_resumes_with_the_slow_momentum(folders, version):
     momenta = Momentum(), Momentum()
     runs.fit("slowmo", resume=f"{folders[version]}/slowmo.ckpt", callbacks=[momenta[0]])
     with pytest.warns(UserWarning, match="saved by 2 workers and is resumed by 3"):
