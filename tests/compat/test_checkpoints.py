@@ -1,6 +1,7 @@
 """What earlier versions have saved opens whole: training continues as theirs did."""
 
 import json
+import re
 import tarfile
 import warnings
 from contextlib import nullcontext
@@ -25,6 +26,9 @@ OTHER_NUMBERS = {"qprsgd": 8, "qprsgd_gossip": 8, "sketched_sgd": 7, "sensed_sgd
 
 OTHER_LEVELS = {"divided means": 8}
 """Cases whose messages have other levels than in 0.4, with the first step after one."""
+
+FALLBACK = r"(?i)resum\w+ from (the averaged model|its weights|the edited weights)"
+"""Matches the warnings that a checkpoint cannot be resumed exactly."""
 
 SHARDS_TORCH = "2.16"
 """The version of torch that has written the distributed checkpoints, whose metadata older ones may not read."""
@@ -66,7 +70,7 @@ def resume(folder, version, case):
     with warnings.catch_warnings(record=True) as caught, with_the_rate_of(version):
         warnings.simplefilter("always")
         resumed = runs.fit(case, resume=f"{folder}/{case}.ckpt")
-    assert not [str(w.message) for w in caught if "resuming from" in str(w.message).lower()]
+    assert not [str(w.message) for w in caught if re.search(FALLBACK, str(w.message))]
     return resumed
 
 
