@@ -17,6 +17,12 @@ def environment() -> Iterator[None]:
     os.environ.update(before)
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Treat the marker ``faults`` as ``slow``."""
+    if item.get_closest_marker("faults"):
+        item.add_marker(pytest.mark.slow)
+
+
 def pytest_collection_modifyitems() -> None:
     """Load what most tests need; the process that deals out the files needs nothing of it, and does not come here."""
     import tests.preload  # noqa: F401

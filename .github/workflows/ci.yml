@@ -47,6 +47,8 @@ jobs:
           echo "UV_CONSTRAINT=$RUNNER_TEMP/constraints.txt" >> "$GITHUB_ENV"
         env: {TORCH: "${{ matrix.torch }}", LIGHTNING: "${{ matrix.lightning }}"}
       - run: make test
+      - run: make test-integration
+        if: ${{ !cancelled() }}
 
   wheel:
     name: Wheel and sdist in a clean environment
@@ -73,12 +75,17 @@ jobs:
         with: {name: site, path: site}
 
   slow:
-    name: Randomized fault injection
+    name: make ${{ matrix.target }}
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-latest
-    timeout-minutes: 120
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [slow-core, slow-matrix, slow-strategies, slow-recipes, slow-benchmarks,
+                 faults-fixed, faults-elastic, goodput, oracle, combinations]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with: {python-version: "3.11"}
-      - run: make faults SEED=${{ github.run_number }}
+      - run: make faults FAULTS=${{ matrix.target }} SEED=${{ github.run_number }} DRAWS=2000
