@@ -37,7 +37,7 @@ from lightning_slowmo.elastic.progress import ElasticSampler, Schedules, decorre
 from lightning_slowmo.elastic.quorum import Quorum, backup, overridden
 from lightning_slowmo.elastic.state import LastAverage, named_parameters, pack, restore
 from lightning_slowmo.elastic.state_transfer import State, unreached
-from lightning_slowmo.engine.buffers import describe_buffers, launch_buffer_sync, write_buffers
+from lightning_slowmo.engine.buffers import launch_buffer_sync, write_buffers
 from lightning_slowmo.engine.membership import EQUAL_BATCHES, Agreement, Membership, Trigger
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.report import SyncReport
@@ -204,7 +204,7 @@ class ElasticMembership(Membership):
             "signature": status.signature(replica),
             "runtimes": described,
             "layout": status.layout(replica),
-            "buffers": describe_buffers(replica.module),
+            "buffers": replica.describe_buffers(),
             "scheduler_offsets": self.schedules.target_offsets(),
             "samples": [getattr(each, "handed", 0) for each in self.config.state],
         }
@@ -260,6 +260,7 @@ class ElasticMembership(Membership):
             log.info("Retrying the sync with the remaining workers. (%s)", str(error).partition("\n")[0][:200])
         sent, received = quorum.traffic()
         self.workers.sent, self.workers.received = self.workers.sent + sent, self.workers.received + received
+        self.workers.payload, quorum.payload = self.workers.payload + quorum.payload, 0
         return report
 
     def _aborted(self) -> bool:

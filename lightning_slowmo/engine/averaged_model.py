@@ -82,7 +82,8 @@ class AveragedModel:
         """
         self.reshard()
         hidden = self.replica.constraints.hide_infinite()
-        self._load_average(exact)
+        with self.workers.overhead():
+            self._load_average(exact)
         self.replica.constraints.restore(hidden, self.local_values or ())
         self._checksums = checksums(t for t, _ in self.local_values or ())
 
@@ -96,7 +97,7 @@ class AveragedModel:
         # Schedule-free optimizers switch their weights for evaluation, and back only with a rounding error.
         unequal = [runtime for runtime in runtimes if not runtime.equal or weight_copy_keys(runtime.optimizer)]
         trained = {p for runtime in unequal for p in runtime.trained_parameters()}
-        others = same_shape_tensors(self.workers, module, exclude=trained)
+        others = same_shape_tensors(self.workers, module, exclude={*trained, *self.replica.local_tensors().values()})
         rows = self.workers.gather_numbers(checksums(others).double())()
         changed = [t for t, differs in zip(others, (rows != rows[0]).any(0).tolist(), strict=True) if differs]
         self._optimizer_managed = {t for runtime in unequal for pair in weight_copies(runtime) for t in pair}

@@ -72,14 +72,15 @@ def launch_buffer_sync(
         for t, *pieces in zip(bucket.parameters, *(x.split(bucket.sizes) for x in vectors), strict=True):
             updates[name_of[t]] = pieces
 
-    for bucket in buckets([[buffers[name] for name in statistics]]):
-        mean, sent = bucket.read(), bucket.read()
-        waits.append(workers.mean(mean))
-        expect(bucket, mean, sent)
-    for bucket in buckets([[buffers[name] for name in differing]]):
-        x = torch.cat([t.reshape(-1) for t in bucket.tensors])
-        waits.append(workers.broadcast(x.view(torch.uint8)))  # as bytes: backends lack bool and int16
-        expect(bucket, *([x] if workers.rank else []))
+    with workers.overhead():
+        for bucket in buckets([[buffers[name] for name in statistics]]):
+            mean, sent = bucket.read(), bucket.read()
+            waits.append(workers.mean(mean))
+            expect(bucket, mean, sent)
+        for bucket in buckets([[buffers[name] for name in differing]]):
+            x = torch.cat([t.reshape(-1) for t in bucket.tensors])
+            waits.append(workers.broadcast(x.view(torch.uint8)))  # as bytes: backends lack bool and int16
+            expect(bucket, *([x] if workers.rank else []))
 
     def wait() -> Updates:
         while waits:

@@ -42,6 +42,8 @@ class SyncReport:
         skipped: number of messages that an event trigger has suppressed.
         count: number of syncs.
         largest_drift: the maximum drift over these syncs.
+        payload_bytes: the part of ``bytes_sent`` that is the algorithm's own messages, without control messages,
+            buffers, the broadcast at the start, and the averages for validation and checkpoints.
     """
 
     bytes_sent: int = 0
@@ -51,6 +53,7 @@ class SyncReport:
     skipped: int = 0
     count: int = 1
     largest_drift: float = LazyFloat()  # type: ignore[assignment]
+    payload_bytes: int = 0
 
     def __add__(self, later: SyncReport) -> SyncReport:
         """Return the totals of two reports, with the later report's drift."""
@@ -63,6 +66,7 @@ class SyncReport:
             self.skipped + later.skipped,
             self.count + later.count,
             reduce(_maximum, drifts),
+            self.payload_bytes + later.payload_bytes,
         )
 
     def metrics(self) -> dict[str, float]:
