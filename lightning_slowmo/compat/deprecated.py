@@ -65,6 +65,20 @@ def accept(
     cls.__init__ = __init__
 
 
+def renamed_argument(cls: Any, name: str, old: str, new: str) -> None:
+    """Let a method of a class accept a deprecated name of one of its arguments."""
+    original = getattr(cls, name)
+
+    @functools.wraps(original)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if old in kwargs:
+            deprecated(f"{cls.__name__}.{name}({old}=...)", f"Use {new}=.")
+            kwargs[new] = kwargs.pop(old)
+        return original(*args, **kwargs)
+
+    setattr(cls, name, call)
+
+
 def renamed(owner: Any, **names: str) -> None:
     """Add silent aliases, given as ``old="new"``, for members of a class or module."""
     for old, new in names.items():
@@ -89,12 +103,70 @@ def attribute(
         new: the replacement that the warning names.
         write: the setter, or None for a read-only property.
     """
+    setattr(cls, name, property(_warning(cls, name, new, read), write and _warning(cls, name, new, write)))
 
-    def warning(function: Callable[..., Any]) -> Callable[..., Any]:
-        def use(*arguments: Any) -> Any:
-            deprecated(f"{cls.__name__}.{name}", f"Use {new}.")
-            return function(*arguments)
 
-        return use
+def method(cls: Any, name: str, function: Callable[..., Any], new: str) -> None:
+    """Add a function to a class as a deprecated method, whose warning names ``new``."""
+    setattr(cls, name, functools.wraps(function)(_warning(cls, name, new, function)))
 
-    setattr(cls, name, property(warning(read), write and warning(write)))
+
+def _warning(cls: Any, name: str, new: str, function: Callable[..., Any]) -> Callable[..., Any]:
+    def use(*args: Any, **kwargs: Any) -> Any:
+        deprecated(f"{cls.__name__}.{name}", f"Use {new}.")
+        return function(*args, **kwargs)
+
+    return use
+
+
+def overridable(cls: Any, **names: str) -> None:
+    """Add deprecated aliases, given as ``old="new"``, for members that subclasses may override under either name.
+
+    An alias refers to the definition in its own class, so that an override may call it through ``super()``.
+    """
+
+    def link(subclass: Any) -> None:
+        own = vars(subclass)
+        for old, new in names.items():
+            if old in own and new not in own:
+                deprecated(f"Defining {subclass.__name__}.{old}", f"Name it {new}.")
+                setattr(subclass, new, own[old] if inspect.isfunction(own[old]) else _forward(old))
+            elif new in own and old not in own:
+                if inspect.isfunction(own[new]):
+                    method(subclass, old, own[new], f"{new}()")
+                else:
+                    member = own[new] if isinstance(own[new], property) else _forward(new)
+                    attribute(subclass, old, member.fget, new, member.fset)
+        for other in subclass.__subclasses__():
+            link(other)
+
+    inherited = cls.__init_subclass__
+
+    def init_subclass(subclass: Any, **options: Any) -> None:
+        getattr(inherited, "__func__", lambda _, **given: inherited(**given))(subclass, **options)
+        link(subclass)
+
+    link(cls)
+    cls.__init_subclass__ = classmethod(init_subclass)
+
+
+def _forward(name: str) -> Any:
+    return property(attrgetter(name), lambda self, value: setattr(self, name, value))
+
+
+class Removed:
+    """A member without a replacement. Reading it raises an AttributeError that names the alternative."""
+
+    def __init__(self, name: str, advice: str) -> None:
+        self.name, self.advice = name, advice
+
+    def __get__(self, instance: Any, cls: type) -> Any:
+        if instance is None:  # tools that list a class's members
+            return self
+        raise AttributeError(f"{cls.__name__}.{self.name} was removed in 0.6. {self.advice}")
+
+
+def removed(cls: Any, **advice: str) -> None:
+    """Make members of a class, given as ``name="advice"``, raise an AttributeError with that advice."""
+    for name, text in advice.items():
+        setattr(cls, name, Removed(name, text))

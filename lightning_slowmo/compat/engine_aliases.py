@@ -1,4 +1,4 @@
-"""Deprecated members of Engine, Workers and Running. Importing this module adds them to the classes."""
+"""Deprecated members of the engine, the workers and the algorithms. Importing this module adds them to the classes."""
 
 from __future__ import annotations
 
@@ -13,11 +13,23 @@ from torch import Tensor
 
 from lightning_slowmo import topology
 from lightning_slowmo.algorithms import base as algorithm
+from lightning_slowmo.algorithms.outer_loop import OuterLoop
 from lightning_slowmo.communication import buckets, workers
 from lightning_slowmo.communication.buckets import trainable
-from lightning_slowmo.compat.deprecated import accept, attribute, deprecated, moved, renamed
+from lightning_slowmo.compat.deprecated import (
+    accept,
+    attribute,
+    deprecated,
+    method,
+    moved,
+    overridable,
+    removed,
+    renamed,
+)
 from lightning_slowmo.compat.strategy_aliases import NO_SHARDS
+from lightning_slowmo.elastic.configuration import Elastic
 from lightning_slowmo.engine import engine, membership
+from lightning_slowmo.engine.averaged_model import AveragedModel
 from lightning_slowmo.engine.state import broadcast_if_different, shared_tensors
 
 Engine: Any = engine.Engine
@@ -98,6 +110,22 @@ attribute(Engine, "joined", lambda _: False, "no replacement: workers may sync a
 Engine.saved = lambda self: self.membership.clear_request("save")
 
 
+def meet(self: Any, due: int | None = None, last: bool = False, patient: bool = False, here: bool = False) -> Any:
+    """Collective: run a control all-gather, and sync the optimizers that are due on any worker."""
+    return self.sync(membership.Trigger(due, due is not None, last_batch=last, non_blocking=patient, barrier=here))
+
+
+method(Engine, "meet", meet, "sync(Trigger(...))")
+method(Engine, "gather", lambda self: self.barrier(), "barrier()")
+method(Engine, "halfway", lambda self, more=0.5: self.maybe_launch_all_gather(more), "maybe_launch_all_gather()")
+method(Engine, "settle", lambda self: self.expose_final_average(), "expose_final_average()")
+method(Engine, "rest", lambda self: self.replica.offload_slow_state(True), "replica.offload_slow_state(True)")
+moved(Engine, agreed="averaged_model")
+moved(AveragedModel, own="local_values")
+attribute(Engine, "offload", lambda each: "cpu" if each.replica.offload else None, "engine.replica.offload")
+removed(Engine, placed="Overwritten weights are detected at every step, by engine.replica.overwrites.")
+
+
 def gather(self: workers.Workers, numbers: Any, purpose: str = "") -> list[list[float]]:
     """All-gather a list of numbers; return them by rank."""
     return self.gather_numbers(torch.tensor(numbers, dtype=torch.float64))().tolist()
@@ -118,8 +146,43 @@ Workers.gather, Workers.sum, Workers.listen = gather, total, listen
 Workers.naming = lambda self, purpose="": nullcontext()
 renamed(Workers, meet="gather_numbers", tell="gather_objects")
 attribute(Workers, "alone", lambda each: each.size == 1, "workers.size == 1")
+method(Workers, "later", lambda self, second_half: self.defer(second_half), "defer()")
+method(Workers, "go_on", lambda self: self.launch_deferred(), "launch_deferred()")
+method(Workers, "call", lambda self, meeting, step: self.propose(meeting, step), "propose()")
+method(Workers, "called", lambda self, meeting: self.proposed(meeting), "proposed()")
+method(Workers, "all_come", lambda self, place, seconds: self.timed_barrier(place, seconds), "timed_barrier()")
+moved(Workers, look_seconds="poll_seconds")
+
+# Up to 0.5, Elastic was a subclass of Workers.
+moved(Elastic, place="host_and_port")
+for name in {*vars(Workers), *vars(Workers())} - {*dir(Elastic)}:
+    if not name.startswith("_"):
+        removed(Elastic, **{name: f"Elastic is only a configuration: use engine.workers.{name} during training."})
+removed(Elastic, **dict.fromkeys(("engine", "unite"), "Pass it to local_steps(workers=...) or to a strategy instead."))
 
 renamed(algorithm.Running, slow="slow_state", kept="slow_bucket", note="vector", moved="after_lone_step")
-moved(algorithm.Running, owed="outer_step_due", disturbed="externally_modified")
+moved(algorithm.Running, disturbed="externally_modified")
+overridable(algorithm.Algorithm, hidden="overlap_steps")
+overridable(
+    algorithm.Running,
+    agree="average_as_base",
+    earlier="previous_phase",
+    holds="blocking_sync",
+    now="active_phase",
+    owed="outer_step_due",
+    show="load_eval_average",
+    since="first_step",
+)
+
+
+def outer_period(loop: Any) -> Any:
+    """Return the period of an outer loop as a number, or its schedule if it varies."""
+    schedule = loop.outer_schedule
+    return schedule.longest if schedule.shortest == schedule.longest else schedule
+
+
+attribute(OuterLoop, "every", outer_period, "outer_schedule")
+moved(OuterLoop, largest="bucket_numel", on_their_way="in_flight", turn="fragment_index")
+removed(OuterLoop, go_on_from="To supply the averages yourself, pass a function as OuterLoop(average=...).")
 renamed(buckets, trained="trainable", values="local_tensor")
 renamed(topology, Schedule="Rounds")

@@ -20,7 +20,7 @@ from lightning_slowmo.communication.buckets import precise
 from lightning_slowmo.compat import topologies
 from lightning_slowmo.compat.callbacks import callbacks
 from lightning_slowmo.compat.compressors import CountSketch, ErrorFeedback, Recovery, Sensing
-from lightning_slowmo.compat.deprecated import deprecated
+from lightning_slowmo.compat.deprecated import deprecated, renamed_argument
 from lightning_slowmo.compat.outer_loop import RunningOuterLoop, add, multiply, subtract
 from lightning_slowmo.elastic import rendezvous
 from lightning_slowmo.engine import engine, overwrites
@@ -165,4 +165,5 @@ def moved_compressor(name: str) -> Any:
 
 
 vars(compression)["__getattr__"] = moved_compressor
+renamed_argument(compression.Uniform, "codes", "root", "sqrt_lengths")
 topologies.add()

@@ -60,6 +60,7 @@ def upgrade_arguments(args: list[Any], kwargs: dict[str, Any]) -> None:
 
 accept(strategy.SlowMoMixin, upgrade_arguments, **BOTH)
 accept(sharded.ShardedMixin, bucket_cap_mb=NO_SIZE)
+attribute(sharded.ShardedMixin, "whole", lambda self: self._single_file, "the value of save_distributed_checkpoint")
 DDP: Any = strategy.SlowMoMixin
 DDP.strategy_name = "slowmo"
 for option in ("on_nonfinite", "offload_slow_state"):

@@ -1,11 +1,16 @@
-"""What a version offers to programs, one line for each name; each version has written its own down::
+"""What a version offers to programs, one line for each name. These commands freeze it::
 
-PYTHONPATH=<that version> python tests/compat/interface.py > tests/compat/interface_of_0.3.txt
+PYTHONPATH=<0.6> python tests/compat/interface.py > tests/compat/interface_of_0.6.txt
+PYTHONPATH=<0.6> python tests/compat/interface.py --members > tests/compat/members_of_0.6.txt
 """
 
+import ast
 import importlib
 import inspect
 import re
+import sys
+import textwrap
+from contextlib import suppress
 from operator import attrgetter
 
 import lightning_slowmo
@@ -72,6 +77,27 @@ def offered():
             yield f"{name}.{member}", parameters(find(f"{name}.{member}"))
 
 
+def member_names(cls):
+    """Return the public members that this package gives a class, and the attributes that its methods assign."""
+    names = set()
+    for base in (base for base in cls.__mro__ if base.__module__.startswith("lightning_slowmo")):
+        names |= {*vars(base), *inspect.get_annotations(base)}
+        with suppress(OSError):  # a class that type() has made
+            nodes = ast.walk(ast.parse(textwrap.dedent(inspect.getsource(base))))
+            assigned = (node for node in nodes if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store))
+            names |= {node.attr for node in assigned if getattr(node.value, "id", None) == "self"}
+    return {name for name in names if not name.startswith("_")}
+
+
+def members():
+    """Yield every public member of every exported class, with the arguments of methods."""
+    for name in sorted({*lightning_slowmo.__all__, *MEMBERS}):
+        if isinstance(cls := find(name), type):
+            for member in sorted(member_names(cls)):
+                method = getattr(cls, member, None)
+                yield f"{name}.{member}", parameters(method) if inspect.isroutine(method) else ""
+
+
 if __name__ == "__main__":
-    for name, arguments in offered():
+    for name, arguments in members() if "--members" in sys.argv else offered():
         print(name + arguments)
