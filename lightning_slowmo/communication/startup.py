@@ -38,6 +38,8 @@ LINGER = 3.0
 ROSTER = "slowmo/roster"
 """Key of the store to which each process appends its :class:`Arrival`."""
 
+_attempted: set[tuple[int, int]] = set()  # the process id and port of each roll call that has registered
+
 
 class Arrival(NamedTuple):
     """A process's entry in the roll call."""
@@ -84,13 +86,16 @@ def roll_call(environment: Any, timeout: timedelta) -> Iterator[None]:
     call = RollCall(environment, timeout)
     # torchrun has counted the nodes already, and its store keeps the keys of earlier attempts.
     launcher_has_store = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
-    with reporting(call.describe if environment.local_rank() == 0 else str):
-        if not launcher_has_store:
-            call.wait()
-        call.complete = True
-        yield
-    if call.store is not None and call.own.rank == 0:  # the store may serve another process group later
-        call.store.delete_key(ROSTER)
+    try:
+        with reporting(call.describe if environment.local_rank() == 0 else str):
+            if not launcher_has_store:
+                call.wait()
+            call.complete = True
+            yield
+    finally:
+        if call.store is not None and call.own.rank == 0:  # the store may serve a retry, or another process group
+            with suppress(dist.DistError):
+                call.store.set(ROSTER, "")
 
 
 class RollCall:
@@ -139,24 +144,26 @@ class RollCall:
         deadline, pause = time.monotonic() + self.timeout.total_seconds(), 0.005
         while True:
             self._refresh()
-            if conflict := find_conflict(self.arrivals or [self.own]):
-                time.sleep(LINGER if self.own.rank == 0 else 0)
-                raise SyncError(conflict)
-            if len(self.arrivals) == self.own.world_size:
+            problem = find_conflict(self.arrivals or [self.own])
+            if not problem and len(self.arrivals) == self.own.world_size:
                 return
-            if time.monotonic() > deadline:
-                raise SyncError(f"The processes did not start within {self.timeout}. {self.describe()}")
+            if problem or time.monotonic() > deadline:
+                time.sleep(LINGER if self.own.rank == 0 else 0)
+                raise SyncError(problem or f"The processes did not start within {self.timeout}. {self.describe()}")
             time.sleep(pause := min(1.5 * pause, 0.5))
 
     def _refresh(self) -> None:
-        """Read the roster. Register first if there is no connection, also after rank 0 was restarted."""
+        """Read the roster, and register unless it lists this process, as it may in a retry."""
         try:
             if self.store is None:
                 if self.own.rank and not is_listening(self.address, self.port):
                     return
                 self.store = self._connect()
+                self.store.append(ROSTER, "")  # get() would wait for a missing key
+            if (attempt := (os.getpid(), self.port)) not in _attempted or self.own not in self._read():
+                _attempted.add(attempt)
                 self.store.append(ROSTER, json.dumps(self.own) + "\n")
-            self.arrivals = [Arrival(*json.loads(line)) for line in self.store.get(ROSTER).splitlines()]
+            self.arrivals = self._read()
         except dist.DistError as error:
             if os.strerror(errno.EADDRINUSE).lower() in str(error).lower():
                 raise SyncError(
@@ -166,6 +173,9 @@ class RollCall:
             if self.own.rank == 0:
                 raise
             self.store, self.arrivals = None, []
+
+    def _read(self) -> list[Arrival]:
+        return [Arrival(*json.loads(line)) for line in self.store.get(ROSTER).splitlines()]
 
     def _connect(self) -> Any:
         options: dict[str, Any] = {"is_master": self.own.rank == 0, "wait_for_workers": False, "multi_tenant": True}

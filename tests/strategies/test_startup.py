@@ -8,7 +8,9 @@ import resource
 import socket
 import time
 import warnings
+from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,7 +23,7 @@ from lightning.pytorch.plugins.environments import KubeflowEnvironment
 from torch.utils.data import DataLoader
 
 import lightning_slowmo
-from lightning_slowmo import Elastic, SlowMo, SlowMoFabricStrategy, SlowMoStrategy, local_steps
+from lightning_slowmo import Elastic, SlowMo, SlowMoFabricStrategy, SlowMoStrategy, SyncError, local_steps
 from lightning_slowmo.communication import startup
 from lightning_slowmo.communication.process_groups import nccl_settings
 from lightning_slowmo.communication.startup import Arrival, find_conflict
@@ -30,7 +32,7 @@ from tests.harness import busy, free_port, run, run_trainers
 from tests.strategies.models import trainer
 
 pytestmark = pytest.mark.processes
-slow = pytest.mark.faults
+slow = pytest.mark.slow
 
 NO_HOST = "no such host"
 """Not a valid host name, so the resolver rejects it without a query."""
@@ -119,6 +121,34 @@ def test_a_late_node_is_reported_and_then_trains(tmp_path):
     assert "Waiting for 1 of 2 processes" in first
     assert first.endswith("trained")
     assert second.endswith("trained")
+
+
+def retry(rank: int, port: int, impatient: int) -> list[str]:
+    """Of three ranks, one times out, and retries while its error keeps the store alive. Rank 2 starts only then."""
+    startup.LINGER, errors = 0.0, []
+    names = {"main_address": "127.0.0.1", "main_port": port, "world_size": lambda: 3, "global_rank": lambda: rank}
+    signals = torch.distributed.FileStore(os.environ["SIGNALS"], 3)
+    if rank == 2:
+        signals.wait(["timed out"])
+    while rank == impatient == 1 and not startup.is_listening("127.0.0.1", port):
+        time.sleep(0.02)
+    for seconds in (1, 1, 60) if rank == impatient else (60,):
+        if len(errors) == 2:
+            signals.set("timed out", "")
+        try:
+            with startup.roll_call(SimpleNamespace(**names, local_rank=lambda: 0), timedelta(seconds=seconds)):
+                signals.set(f"complete {rank}", "")
+                signals.wait([f"complete {other}" for other in range(3)])
+        except SyncError as error:
+            errors.append(error)
+    return [str(error) for error in errors]
+
+
+@pytest.mark.parametrize("impatient", [0, 1])
+def test_a_retry_after_a_timeout_waits_for_the_missing_rank_again(tmp_path, impatient):
+    errors = run_trainers(3, retry, free_port(), impatient, environment={"SIGNALS": str(tmp_path / "store")}, limit=30)
+    assert [len(each) for each in errors] == [2 * (rank == impatient) for rank in range(3)]
+    assert all(error.startswith("The processes did not start within") for error in errors[impatient])
 
 
 @slow
