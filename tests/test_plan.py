@@ -32,6 +32,19 @@ def test_the_table_says_of_presets_what_they_say_themselves():
             assert AT_FIRST[name] == (periods.shortest, max(periods.stages)), name
 
 
+def count_control_messages(workers: Workers) -> list[int]:
+    """Return a list to which the bytes of each further control all-gather of a worker are appended."""
+    gather, counts = workers.gather_numbers, []
+
+    def counted(message):
+        before, wait = workers.sent, gather(message)
+        counts.append(workers.sent - before)
+        return wait
+
+    workers.gather_numbers = counted
+    return counts
+
+
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[] if name in QUICK else pytest.mark.faults) for name in PRESETS]
 )
@@ -43,23 +56,25 @@ def test_workers_send_what_is_planned(name):
         algorithm = replace(algorithm, warmup_steps=1)
     steps = {"des_loc": 6 * every, "slowmo_sgp": 48, "slowmo_osgp": 48, "slowmo_dpsgd": 48}.get(name, every)
 
-    def train(workers: Workers) -> tuple[float, float]:
+    def train(workers: Workers) -> list[float]:
         parameter = torch.nn.Parameter(torch.ones(256, 1024))
         kind = torch.optim.Adam if name in ("apmsqueeze", "des_loc") else torch.optim.SGD
         optimizer = kind([parameter], lr=0.1)
-        engine = Engine(algorithm, [optimizer], workers)
+        engine, control = Engine(algorithm, [optimizer], workers), count_control_messages(workers)
         for step in range(2 * every + steps):
             if step == 2 * every:
                 before = workers.sent, engine.total.bytes_sent
+                control.clear()
             parameter.grad = (2 * workers.rank - 1) * parameter.detach()
             engine.after_backward()
             optimizer.step()
             engine.after_step()
-        return (workers.sent - before[0]) / steps, (engine.total.bytes_sent - before[1]) / steps
+        sent = workers.sent - before[0], engine.total.bytes_sent - before[1]
+        return [(count - sum(control)) / steps for count in sent]  # the plan omits control messages
 
     planned = plan(2**18, 0.1, 4, 1e9, 0, sync_every=2)[name]["sent"]
     for sent in map(fmean, zip(*together(Workers.simulated(4), train), strict=True)):
-        assert planned == pytest.approx(sent, rel=0.05, abs=500)  # the plan omits the status that precedes a sync
+        assert planned == pytest.approx(sent, rel=0.05)
 
 
 @pytest.mark.parametrize("name", [*QUICK[:-1], "slowmo_osgp", "allreduce", "squarm_sgd"])

@@ -135,7 +135,7 @@ def test_the_methods_of_workers_forward_and_name_their_replacement():
 
 
 def test_a_renamed_argument_is_accepted_under_its_earlier_name():
-    rows, roots = torch.arange(8.0).view(2, 4), torch.full((2, 1), 2.0)
+    rows, roots = torch.arange(8.0).view(2, 4), torch.full((2,), 2.0)
     torch.testing.assert_close(Uniform().codes(rows.clone(), root=roots), Uniform().codes(rows.clone(), roots))
 
 

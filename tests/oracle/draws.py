@@ -217,9 +217,11 @@ class Model(L.LightningModule):
     def edit(self, *place: str) -> None:
         """Apply the draw's weight edits that belong to a hook of the module or of the callback."""
         features = self.features
-        if features.get("clamp") == place:
+        # A projection after an outer step is local progress, so workers become equal only once projections have ended.
+        projects = self.idle_from is None or self.step < 2 * self.idle_from
+        if features.get("clamp") == place and projects:
             self.stem.weight.data.clamp_(-0.4, 0.4)
-        if features.get("normalize") == place:
+        if features.get("normalize") == place and projects:
             self.body.weight.data = nn.functional.normalize(self.body.weight.data, dim=1)
         if features.get("reinitialize", ())[:2] == place:
             first = (self.idle_from or 0) + features["reinitialize"][2]

@@ -86,9 +86,7 @@ def compare_with_ddp(features: Draw, folder: str) -> list[str]:
 def check_convergence(features: Draw, folder: str, preset: str) -> list[str]:
     model = fit(features, lambda: SlowMoStrategy(preset, sync_every=3, timeout=20), folder, steps=8, idle_from=4)
     (idle, end), (other_idle, other_end) = gathered((model.latest, model.tensors()))
-    # A projection after an outer step counts as local progress, so these workers converge only geometrically.
-    tolerance = 2e-3 if features.keys() & {"clamp", "normalize"} else 1e-9
-    apart = [name for name in differing(idle, other_idle, tolerance) if name not in BATCH_NORM_STATISTICS]
+    apart = [name for name in differing(idle, other_idle, 1e-9) if name not in BATCH_NORM_STATISTICS]
     problems = [f"{name} stays apart by {(idle[name] - other_idle[name]).abs().max():.1e}" for name in apart]
     problems += [f"{name} ends differently on the workers" for name in differing(end, other_end, 0.0)]
     if "reinitialize" in features and (end["head.weight"] - 3 * torch.eye(4)).abs().max() > 0.15:

@@ -150,28 +150,33 @@ SETTINGS = [
 ]
 
 
+class Saved(Regression):
+    """Remembers this worker's local model after the last step."""
+
+    def on_train_batch_end(self, *_):
+        self.local = numbers(self)
+
+
 def save_with_one_resume_with_the_other(rank, folder):
     results = {}
     for index, pair in enumerate(SETTINGS):
         for saves, resumes in (pair, pair[::-1]):
             path = f"{folder}/checkpoint.ckpt"
-            first = trainer(2, SlowMoStrategy(saves), max_epochs=1, callbacks=[SaveAt(path, epoch=0)])
-            first.fit(saved := Regression(), data(rank))
+            saved = Saved()
+            trainer(2, SlowMoStrategy(saves), max_epochs=1, callbacks=[SaveAt(path, epoch=0)]).fit(saved, data(rank))
             module = Onwards()
             trainer(2, SlowMoStrategy(resumes), max_epochs=2).fit(module, data(rank), ckpt_path=path)
-            weights = torch.load(path, weights_only=True)["state_dict"].values()
-            # With a compressor the file has a quantized average; the per-worker files restore the exact one.
-            expected = [value.double().flatten().tolist() for value in weights], numbers(saved)
-            results[index, saves == pair[0]] = module.mean in expected, numbers(module)
+            results[index, saves == pair[0]] = (module.start, saved.local), numbers(module)
     return results
 
 
 @pytest.mark.faults
 @pytest.mark.processes
-def test_training_goes_on_with_other_settings(tmp_path):
+def test_a_resume_with_other_settings_starts_from_each_workers_local_model(tmp_path):
     first, second = run_trainers(2, save_with_one_resume_with_the_other, str(tmp_path))
     assert len(first) == 2 * len(SETTINGS)
-    for case, (from_weights, end) in first.items():
-        assert from_weights, case
+    for case, (_, end) in first.items():
+        for resumed, saved in (first[case][0], second[case][0]):
+            assert resumed == saved, case
         assert all_finite(end)
         assert end == second[case][1]

@@ -1,7 +1,7 @@
 """Whatever people train: the optimizers and layers of torch that keep state, with an algorithm of every family.
 
-``make test`` tries a few pairs, ``make faults`` all of them. ``python -m tests.strategies.test_matrix`` prints them as
-a table.
+``make test-integration`` tries a few pairs, ``make slow-matrix`` all of them.
+``python -m tests.strategies.test_matrix`` prints them as a table.
 """
 
 from __future__ import annotations
@@ -11,9 +11,11 @@ import sys
 import warnings
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache, partial
 from typing import Any
+from unittest import mock
 
 import lightning as L
 import pytest
@@ -29,7 +31,8 @@ from torch import Tensor, nn
 from torch.nn.utils import parametrizations, prune, spectral_norm, weight_norm
 from torch.utils.data import DataLoader
 
-from lightning_slowmo import PRESETS, SimulatedStrategy, SlowMoStrategy, Workers, local_steps, together
+from lightning_slowmo import PRESETS, Algorithm, SimulatedStrategy, SlowMoStrategy, Workers, local_steps, together
+from lightning_slowmo.algorithms import orthogonalize
 from lightning_slowmo.compression import SignTopK
 from tests.harness import run_trainers
 from tests.strategies.models import trainer
@@ -48,7 +51,10 @@ FAMILIES = {
 }
 """One preset of every family, with a period that ends often in these short runs."""
 
-ROUNDED = ("lean", "qprsgd", "choco_sgd", "apmsqueeze", "sketched_sgd")
+LOSSLESS_LEAN = replace(FAMILIES["lean"], compressor=None, sgd_lr_scale=1.0)
+"""Lean without what depends on the number of workers, if rows are also orthogonalized one by one."""
+
+ROUNDED = ("qprsgd", "choco_sgd", "apmsqueeze", "sketched_sgd")
 """Those whose messages leave something out, which depends on the number of workers."""
 
 ADAM, PLAIN = partial(torch.optim.Adam, lr=0.02), partial(torch.optim.SGD, lr=0.05)
@@ -213,14 +219,23 @@ def fitted(subject: str, algorithm: str | None, strategy: Any, data: Iterable[An
     return error(module.net)
 
 
+@contextmanager
+def configured(name: str, equal_batches: bool) -> Iterator[Algorithm]:
+    """A family's algorithm. With equal batches, on which any number of workers must agree, lean is lossless."""
+    lossless = name == "lean" and equal_batches
+    with mock.patch.object(orthogonalize, "BLOCK_ROWS", 1 if lossless else orthogonalize.BLOCK_ROWS):
+        yield LOSSLESS_LEAN if lossless else FAMILIES[name]
+
+
 def fit_all(rank: int, subject: str) -> dict[tuple[str, int], float]:
     """The losses of two processes, of which the second has the batches of one seed or the other."""
     warnings.filterwarnings("ignore", "All workers have taken the same steps")
     ends = {}
-    for name, algorithm in FAMILIES.items():
+    for name in FAMILIES:
         for seed in (1, 2):
             data = batches(seed if rank else 1)
-            ends[name, seed] = fitted(subject, name, SlowMoStrategy(algorithm), data, workers=2)
+            with configured(name, equal_batches=seed == 1) as algorithm:
+                ends[name, seed] = fitted(subject, name, SlowMoStrategy(algorithm), data, workers=2)
     return ends
 
 
@@ -257,14 +272,14 @@ def trained(subject: str, name: str, *seeds: int) -> float:
 
     def work(workers: Workers) -> float:
         net, optimizer = build(subject, name)
-        with local_steps(net, optimizer, FAMILIES[name], workers):
+        with local_steps(net, optimizer, algorithm, workers):
             train(net, optimizer, seeds[workers.rank])
         return error(net)
 
-    with warnings.catch_warnings():
+    with warnings.catch_warnings(), configured(name, equal_batches=len(set(seeds)) == 1) as algorithm:
         warnings.filterwarnings("ignore", "All workers have taken the same steps")
         if subject in CALLBACKS and len(seeds) == 1:
-            return fitted(subject, name, SimulatedStrategy(FAMILIES[name], workers=1), batches(*seeds))
+            return fitted(subject, name, SimulatedStrategy(algorithm, workers=1), batches(*seeds))
         if subject in CALLBACKS:
             return fits(subject)[name, seeds[1]]
         ends = together(Workers.simulated(len(seeds)), work)
@@ -281,13 +296,19 @@ def ratio(subject: str, name: str) -> float | None:
             raise
         return None
     together_, alone = trained(subject, name, 1, 1), trained(subject, name, 1)
-    rounding = {"lean": 0.3}.get(name, 0.2 if name in ROUNDED else 0.01)  # lean orthogonalizes each owner's rows apart
-    assert abs(together_ - alone) < rounding * alone, f"equal batches end at {together_}, one worker at {alone}"
+    rounding = 0.0 if name == "lean" else 0.2 if name in ROUNDED else 0.01
+    assert abs(together_ - alone) <= rounding * alone, f"equal batches end at {together_}, one worker at {alone}"
     return end / goal(subject, name if name == "sketched_sgd" else None)
 
 
 SUBJECTS = (*LAYERS, *OPTIMIZERS, *CALLBACKS)
-QUICK = [("spectral_norm", "slowmo"), ("codebook", "sgp"), ("BatchNorm1d", "qprsgd"), ("RMSprop", "diloco")]
+QUICK = [
+    ("spectral_norm", "slowmo"),
+    ("codebook", "sgp"),
+    ("BatchNorm1d", "qprsgd"),
+    ("RMSprop", "diloco"),
+    ("SGD", "lean"),
+]
 PAIRS = [(subject, name) for subject in SUBJECTS for name in FAMILIES]
 
 
