@@ -93,17 +93,11 @@ def training(self: Any) -> Iterator[None]:
     self.finish()
 
 
-def start_epoch(self: Any, epoch: int) -> None:
-    """Set the current epoch for period schedules that count epochs."""
-    for runtime in self.engine.runtimes:
-        runtime.epoch = epoch
-
-
 NO_OFFLOAD = (str | None, None, "It has no effect with Fabric.")
 Fabric: Any = loops.SlowMoFabricStrategy
 accept(Fabric, upgrade_fabric_arguments, **BOTH, offload_slow_state=NO_OFFLOAD)
 moved(Fabric, per_node="processes_per_worker")
-Fabric.training, Fabric.start_epoch = training, start_epoch
+Fabric.training, Fabric.start_epoch = training, Fabric.set_epoch
 
 if find_spec("pytorch_lightning"):  # 0.2 offered all strategies for this package, too
     import pytorch_lightning

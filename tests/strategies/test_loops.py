@@ -27,6 +27,7 @@ from lightning_slowmo import (
     SlowMoCallback,
     SlowMoFabricStrategy,
     SlowMoStrategy,
+    Stages,
     Workers,
     local_steps,
 )
@@ -370,6 +371,43 @@ def test_models_that_are_set_up_apart_train_as_together(with_fabric):
         assert apart[1] == 16 // SYNC_EVERY + 8 // SYNC_EVERY
 
 
+BY_EPOCH, SYNCS_BY_EPOCH = Stages({0: 1, 1: 4}, by="epoch"), 8 + 2
+"""A schedule, and its syncs in two epochs of eight steps."""
+
+
+def test_stages_by_epoch_follow_set_epoch_and_warn_without_it():
+    def train(workers, sets_epoch):
+        model, optimizer = prepare()
+        with local_steps(model, optimizer, LocalSGD(BY_EPOCH), workers) as steps:
+            for epoch in range(EPOCHS):
+                if sets_epoch:
+                    steps.set_epoch(epoch)
+                for batch in data(workers.rank):
+                    backward(model, optimizer, *batch)
+                    optimizer.step()
+        return steps.report.count
+
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", ".*does not know the epoch")
+        assert simulate(2, partial(train, sets_epoch=True)) == [SYNCS_BY_EPOCH] * 2
+    with pytest.warns(UserWarning, match=r"does not know the epoch. Call steps.set_epoch\(epoch\)"):
+        simulate(2, partial(train, sets_epoch=False))
+
+
+def count_fabrics_syncs_by_epoch(rank):
+    fabric = launched(SlowMoFabricStrategy(LocalSGD(BY_EPOCH)))
+    objects = setup(fabric)
+    for epoch in range(EPOCHS):
+        fabric.strategy.set_epoch(epoch)
+        loop(fabric, data(rank), *objects)
+    fabric.strategy.finish()
+    return fabric.strategy.report.count
+
+
+def test_stages_by_epoch_follow_set_epoch_in_fabric():
+    assert run_trainers(2, count_fabrics_syncs_by_epoch) == [SYNCS_BY_EPOCH] * 2
+
+
 def train_on_two_levels(rank):
     algorithm = SlowMo(sync_every=SYNC_EVERY)
     fabric = launched(SlowMoFabricStrategy(algorithm, processes_per_worker=2), size=4)
@@ -448,6 +486,9 @@ def train_language_model(rank, folder):
             warnings.simplefilter("always")
             train(slowmo(), *callbacks, max_steps=5, eval_strategy="no")
         assert rank or sum("waited for one another" in str(each.message) for each in caught) == len(callbacks)
+    by_epoch = SlowMoCallback(LocalSGD(BY_EPOCH))
+    train(by_epoch, max_steps=16, gradient_accumulation_steps=4, eval_strategy="no")  # eight steps per epoch
+    assert by_epoch.report.count == SYNCS_BY_EPOCH
     exporting = Exporting()
     train(Preempted(), slowmo(), enable_jit_checkpoint=True)
     written = [path.parent.name for path in Path(folder).glob("run/*/slowmo.ckpt")]
