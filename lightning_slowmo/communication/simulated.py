@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, TypeVar
 
 import torch
@@ -40,12 +40,18 @@ def together(workers: Sequence[W], function: Callable[[W], T]) -> list[T]:
 
 
 def modes() -> Callable[[], None]:
-    """Return a function that restores torch's current grad mode and default dtype, which workers may change."""
+    """Return a function that restores torch's grad mode, autocast and default dtype, which workers may change."""
     grad, dtype = torch.is_grad_enabled(), torch.get_default_dtype()
+    autocast = [(kind, torch.is_autocast_enabled(kind), torch.get_autocast_dtype(kind)) for kind in ("cpu", "cuda")]
 
     def restore() -> None:
         torch.set_grad_enabled(grad)
-        torch.set_default_dtype(dtype)
+        if torch.get_default_dtype() is not dtype:  # setting it is slow
+            torch.set_default_dtype(dtype)
+        for kind, enabled, precision in autocast:
+            torch.set_autocast_enabled(kind, enabled)
+            torch.set_autocast_dtype(kind, precision)
+        torch.clear_autocast_cache()  # its casts are those of the previous worker's weights
 
     return restore
 
@@ -55,24 +61,32 @@ def take_turns(
 ) -> list[T]:
     """Run one function per worker round-robin, switching workers at each collective.
 
+    If one worker raises an exception, the others are unwound first: their ``finally`` blocks see their own state.
+
     Args:
         functions: the code of each worker, by rank.
         replicas: per-worker contexts, entered whenever that worker runs.
     """
     coroutines = [greenlet(lambda _, function=function: function()) for function in functions]
-    contexts: Sequence[AbstractContextManager[Any]] = replicas or [nullcontext()] * len(coroutines)
+    workers = list(zip(coroutines, replicas or [nullcontext()] * len(coroutines), strict=True))
     restore = modes()
     messages: list[Any] = []
-    while True:
-        yielded = []
-        for coroutine, context in zip(coroutines, contexts, strict=True):
-            with context:
-                restore()
-                yielded.append(coroutine.switch(messages))
+    try:
+        while True:
+            yielded = []
+            for coroutine, context in workers:
+                with context:
+                    restore()
+                    yielded.append(coroutine.switch(messages))
+            ended = [coroutine.dead for coroutine in coroutines]
+            if all(ended):
+                return yielded
+            if any(ended):
+                raise SyncError(f"Worker {ended.index(False)} waits for worker {ended.index(True)}, which has ended.")
+            messages = yielded
+    finally:
+        for coroutine, context in workers:
+            if coroutine:  # suspended in a collective
+                with context, suppress(Exception):  # the first error is the cause
+                    coroutine.throw()
         restore()
-        ended = [coroutine.dead for coroutine in coroutines]
-        if all(ended):
-            return yielded
-        if any(ended):
-            raise SyncError(f"Worker {ended.index(False)} waits for worker {ended.index(True)}, which has ended.")
-        messages = yielded
