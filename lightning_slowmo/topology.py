@@ -143,7 +143,7 @@ class Rounds:
         """Return a worker's sends and receives at a step, ordered by peer rank."""
         W = self.weights(step)
         sends, receives = (
-            tuple((peer, weight) for peer, weight in enumerate(weights.tolist()) if weight and peer != rank)
+            tuple((peer, weights.item(peer)) for peer in weights.nonzero()[0].tolist() if peer != rank)
             for weights in (W[:, rank], W[rank])
         )
         return Exchange(float(W[rank, rank]), sends, receives)

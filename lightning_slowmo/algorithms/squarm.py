@@ -9,6 +9,7 @@ import math
 import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Literal, get_args
 
 import numpy as np
@@ -21,7 +22,7 @@ from lightning_slowmo.algorithms.gossip import to_peers
 from lightning_slowmo.algorithms.schedules import Schedule, check_sync_every
 from lightning_slowmo.checks import check, check_choice, check_integer, check_number
 from lightning_slowmo.communication.buckets import buckets, local_tensor, precise, trainable
-from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.communication.workers import SimulatedWorkers, Workers
 from lightning_slowmo.compression import Compressor, SignTopK, TopK, check_compressor, seeded_generator
 from lightning_slowmo.topology import freeze, make
 
@@ -105,18 +106,17 @@ class CompressedGossip(Running):
         triggered = self._triggered(groups)
         w_ii, sends, receives = self.W.exchange(i, self.syncs)
         to, sources = [j for j, _ in sends if triggered[i]], {j: w_ij for j, w_ij in receives if triggered[j]}
-        generator = seeded_generator(self.config.seed, i, self.syncs)
+        generator = seeded_generator(self.config.seed, i, self.syncs) if C.stochastic else None
         for bucket in buckets(groups):
             x, estimate, mix = bucket.read(), self.slow_bucket(bucket, "h"), self.slow_bucket(bucket, "Wh")
             h, Wh = estimate.read().to(x.device), mix.read().to(x.device)
-            message = C.compress(x - h, bucket.sizes, generator)
-            incoming = self.workers.send(message, to, list(sources))
+            message = C.compress(x - h, bucket.sizes, generator) if triggered[i] else None
+            q = self._exchange(message, to, list(sources), bucket.sizes, x)
             if triggered[i]:
-                q_i = C.decompress(message, bucket.sizes, x.dtype)
-                h += q_i
-                Wh.add_(q_i, alpha=w_ii)
-            for w_ij, q_j in zip(sources.values(), incoming(), strict=True):
-                Wh.add_(C.decompress(q_j, bucket.sizes, x.dtype), alpha=w_ij)
+                h += q[i]
+                Wh.add_(q[i], alpha=w_ii)
+            for j, w_ij in sources.items():
+                Wh.add_(q[j], alpha=w_ij)
             estimate.write(h)
             mix.write(Wh)
             bucket.write(Wh if self.gamma is None else x.add_(Wh - h, alpha=self.gamma))
@@ -124,6 +124,16 @@ class CompressedGossip(Running):
         self.syncs += 1
         if self.syncs < self.cold_syncs:
             self.restart()
+
+    def _exchange(self, message: Tensor | None, to: list[int], sources: list[int], sizes: list[int], x: Tensor) -> Any:
+        """Collective: send a message, if any; return the decoded messages of this worker and its sources, by rank."""
+        C, workers = self.config.compressor, self.workers
+        decode = partial(C.decompress, segments=sizes, dtype=x.dtype)
+        payload = x.new_empty(C.payload_bytes(sizes, x.dtype), dtype=torch.uint8) if message is None else message
+        incoming, own = workers.send(payload, to, sources), None if message is None else decode(message)
+        if isinstance(workers, SimulatedWorkers):  # equal payloads decode to equal bits, so one decoding serves all
+            return workers.gather_objects(own)
+        return {workers.rank: own} | dict(zip(sources, map(decode, incoming()), strict=True))
 
     def _triggered(self, groups: Sequence[Sequence[Tensor]]) -> list[bool]:
         """Collective: return for each worker whether |x - h|² > c eta² over the whole model."""

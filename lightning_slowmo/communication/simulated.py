@@ -68,7 +68,7 @@ def take_turns(
         replicas: per-worker contexts, entered whenever that worker runs.
     """
     coroutines = [greenlet(lambda _, function=function: function()) for function in functions]
-    workers = list(zip(coroutines, replicas or [nullcontext()] * len(coroutines), strict=True))
+    workers: list[Any] = list(zip(coroutines, replicas or [nullcontext()] * len(coroutines), strict=True))
     restore = modes()
     messages: list[Any] = []
     try:
