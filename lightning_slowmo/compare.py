@@ -64,11 +64,13 @@ class Comparison:
         monitor: the name of the compared metric.
         mode: ``"min"`` if lower values are better, ``"max"`` if higher ones are.
         results: the result of each algorithm by name, ``ddp`` first.
+        link: the workers and the link for which the minutes are estimated.
     """
 
     monitor: str
     mode: str
     results: Mapping[str, Result]
+    link: str = ""
 
     def loss(self, name: str) -> tuple[float, float]:
         """Return the relative degradation vs. ``ddp``, paired by seed: its mean and 95 % interval half-width."""
@@ -115,7 +117,7 @@ class Comparison:
         if as_good and may_be and self.results[may_be[0]].minutes < self.results[self.best].minutes:
             advice += f" {may_be[0]} is faster, and may be as good: {more}."
         chance = " Only one seed was trained, so this may be chance." if len(ddp.values) == 1 else ""
-        return "\n".join([*lines, "", advice + chance])
+        return "\n".join([*lines, "", *([f"Minutes are estimated for {self.link}."] if self.link else []), advice + chance])
 
     def plot(self, path: str) -> None:
         """Plot the monitored value against the estimated time on the link; needs matplotlib."""
@@ -258,7 +260,7 @@ def compare(
             minutes = made * seconds(computing, total.bytes_sent / made, *how, *link) / 60
             curve = {step: fmean(each[step] for each in curves) for step in watch.curve}
             results[name] = Result(curve, total.bytes_sent / 1e6, minutes, [each[max(each)] for each in curves])
-    return Comparison(monitor, mode, results)
+    return Comparison(monitor, mode, results, f"{workers} workers at {rate / 1e6:g} Mbit/s and {1e3 * delay:g} ms")
 
 
 def _check_validated(watch: Watch, steps: int, workers: int) -> None:

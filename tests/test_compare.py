@@ -124,6 +124,7 @@ def test_the_command_prints_a_table_and_draws(tmp_path, capsys):
     main([f"{__name__}:make", *options, f"{tmp_path}/a.png"])
     lines = capsys.readouterr().out.splitlines()
     assert [line.split()[0] for line in lines if line.startswith(("ddp", "slowmo"))] == ["ddp", "slowmo"]
+    assert "Minutes are estimated for 2 workers at 100 Mbit/s and 0.2 ms." in lines
     assert (tmp_path / "a.png").stat().st_size > 1000
 
 
