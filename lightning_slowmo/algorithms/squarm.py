@@ -150,7 +150,7 @@ class CompressedGossip(Running):
 def largest_consensus_step(
     topology: Any, compressor: Compressor, workers: int, mixing: str = "uniform", segments: Sequence[int] = (10_000,)
 ) -> float:
-    """Return the consensus step size at which compressed gossip starts to diverge; 0 if it always does.
+    """Return the consensus step size up to which compressed gossip converges; 0 if it always diverges.
 
     See :func:`suggest_consensus_step` for the arguments. Along an eigenvector of W with eigenvalue 1 - mu, and
     with a = gamma mu, a sync is::
@@ -182,10 +182,25 @@ def largest_consensus_step(
     return max(0.0, 2 * c * (1 - q) / (c * (3 + q) - 2 * (1 - q)) * share / mu)
 
 
+def diverging_consensus_step(
+    topology: Any, compressor: Compressor, workers: int, mixing: str = "uniform", segments: Sequence[int] = (10_000,)
+) -> float:
+    """Estimate the consensus step size at which gossip diverges: for sparsifiers, above :func:`largest_consensus_step`.
+
+    That bound puts all compression error into the steepest eigenvector. A sparsifier's errors are independent between
+    workers and spread over all eigenvectors, which replaces mu by 1 - w_ii. In simulations, top-k bears another 1 to 2
+    times as much, because it sends the elements that have moved most.
+    """
+    W = make(topology, mixing).on(workers).weights()
+    mu, mu_i = (max(1 - float(w), 1e-9) for w in (np.linalg.eigvalsh(W)[0], W.diagonal().min()))
+    gain, unsent = mu / mu_i * (1.5 if isinstance(compressor, TopK) else 1), 1 - compressor.share(max([1, *segments]))
+    return largest_consensus_step(topology, compressor, workers, mixing, segments) * (1 + (gain - 1) * unsent)
+
+
 def suggest_consensus_step(
     topology: Any, compressor: Compressor, workers: int, mixing: str = "uniform", segments: Sequence[int] = (10_000,)
 ) -> float:
-    """Return two thirds of the consensus step size at which compressed gossip diverges, at most 1.
+    """Return two thirds of the consensus step size up to which compressed gossip converges, at most 1.
 
     The result is rounded to three digits, because eigenvalues differ in their last bits between machines.
 
@@ -272,7 +287,7 @@ class SQuARM(Algorithm):
         """Create the runtime for one optimizer."""
         lengths = [local_tensor(p).numel() for group in trainable(optimizer) for p in group]
         setting = (self.topology, self.compressor, workers.size, self.mixing, lengths)
-        largest, gamma = largest_consensus_step(*setting), suggest_consensus_step(*setting)
+        largest, gamma = diverging_consensus_step(*setting), suggest_consensus_step(*setting)
         if not largest:
             raise ValueError(
                 f"{self.compressor} is not contractive, so the estimates of a worker's model do not converge. Use a "

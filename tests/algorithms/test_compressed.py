@@ -22,7 +22,7 @@ from lightning_slowmo import (
     Workers,
     suggest_consensus_step,
 )
-from lightning_slowmo.algorithms.squarm import largest_consensus_step
+from lightning_slowmo.algorithms.squarm import diverging_consensus_step, largest_consensus_step
 from lightning_slowmo.compression import QSGD, Cast, Identity, RandomK, Sign, SignTopK, TopK, seeded_generator
 from lightning_slowmo.engine.membership import Trigger
 from lightning_slowmo.topology import make
@@ -312,6 +312,26 @@ def test_suggested_steps_are_those_that_were_found_by_tuning(compressor, low, hi
     assert low <= suggest_consensus_step("ring", compressor, workers=8) <= high
 
 
+def test_the_step_of_chocos_authors_converges_and_causes_no_warning():
+    """Their logistic regression: the top 1 % of 2,000 elements on a ring of 9, with a step of 0.04."""
+    assert distance_after(0.04, 1000, "ring", TopK(0.01), 9, "uniform", (2000,), enough=0.01) < 0.01
+    optimizer, workers = torch.optim.SGD([torch.nn.Parameter(torch.zeros(2000))]), Workers.simulated(9)[0]
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        SQuARM("ring", 1, TopK(0.01), consensus_step=0.04).bind(optimizer, workers)
+    with pytest.warns(UserWarning, match="is in the region that diverges"):
+        SQuARM("ring", 1, TopK(0.01), consensus_step=0.08).bind(optimizer, workers)
+
+
+@pytest.mark.parametrize("compressor", [TopK(0.1), TopK(0.5), SignTopK(0.1), RandomK(0.1), RandomK(0.5)], ids=str)
+@pytest.mark.parametrize(("graph", "workers"), [("ring", 9), ("complete", 8)])
+def test_a_sparsifier_diverges_within_a_factor_of_two_of_the_warning(graph, workers, compressor):
+    given = settings(graph, workers, compressor)
+    limit = diverging_consensus_step(**given)
+    assert distance_after(0.5 * limit, 400, **given, enough=0.1) < 0.1
+    assert distance_after(2 * limit, 400, **given) > 1
+
+
 def test_the_longest_tensor_and_the_steepest_mode_decide():
     assert suggest_consensus_step("ring", Sign(), workers=1) == 1
     few = [largest_consensus_step("complete", TopK(k=5), 4, segments=lengths) for lengths in ((50,), (5, 500), (5000,))]
@@ -362,7 +382,8 @@ def test_a_step_in_the_region_that_diverges_is_warned_of_once_and_diverges(size,
     (said_once,) = said
     assert "is in the region that diverges" in said_once
     assert f"on 'complete' between {size} workers" in said_once
-    assert f"apart, from about {largest:.3g} on" in said_once
+    limit = diverging_consensus_step("complete", compressor, size, segments=lengths)
+    assert f"apart, from about {limit:.3g} on" in said_once
     assert f"Use consensus_step={2 / 3 * largest:.3g}" in said_once or "Use consensus_step=1," in said_once
     assert not distances(size, SQuARM("complete", 1, compressor, 0.9 * largest), steps=4)[2]
 
