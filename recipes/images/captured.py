@@ -6,7 +6,7 @@ launches the same kernels, so they are captured once and replayed.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -114,19 +114,36 @@ class Capture:
     @torch.no_grad()
     def replay(self, images: Tensor, labels: Tensor) -> Tensor:
         """Compute the loss and gradients of a batch, and return the loss."""
-        torch._foreach_copy_([*self._copies, self._images, self._labels], [*self._live, images, labels])
+        _copy([*self._copies, self._images, self._labels], [*self._live, images, labels])
         self._graph.replay()
         if self._buffers:
-            torch._foreach_copy_(self._buffers, self._copies[-len(self._buffers) :])
+            _copy(self._buffers, self._copies[-len(self._buffers) :])
         return self._loss.clone()
 
     def hand_over(self, share: float) -> None:
         """Accumulate ``share`` times the gradients into the parameters' ``grad``."""
-        for parameter, gradient in zip(self._parameters, self._gradients, strict=True):
-            if parameter.grad is None:
-                parameter.grad = gradient * share
-            else:
-                parameter.grad.add_(gradient, alpha=share)
+        for parameters, gradients in _by_dtype(self._parameters, self._gradients):
+            earlier, sums = [], []
+            for parameter, gradient in zip(parameters, torch._foreach_mul(gradients, share), strict=True):
+                if parameter.grad is None:
+                    parameter.grad = gradient
+                else:
+                    earlier.append(parameter.grad)
+                    sums.append(gradient)
+            if earlier:
+                torch._foreach_add_(earlier, sums)
+
+
+def _by_dtype(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> Iterator[tuple[list[Tensor], list[Tensor]]]:
+    """Group pairs of tensors by dtype: a foreach operation on mixed dtypes launches one kernel per tensor."""
+    for dtype in dict.fromkeys(target.dtype for target in targets):
+        indices = [index for index, target in enumerate(targets) if target.dtype == dtype]
+        yield [targets[index] for index in indices], [sources[index] for index in indices]
+
+
+def _copy(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
+    for group in _by_dtype(targets, sources):
+        torch._foreach_copy_(*group)
 
 
 def _laid_out(gradient: Tensor, parameter: Tensor) -> Tensor:

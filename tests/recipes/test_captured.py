@@ -179,3 +179,19 @@ def test_gradients_lie_as_their_parameters_do(recorded):
         objective.backward()
         assert module.weight.grad.stride() == module.weight.stride()
         torch.testing.assert_close(module.weight.grad, expected)
+
+
+def test_a_replay_copies_and_hands_over_with_one_foreach_operation_per_dtype(recorded, monkeypatch):
+    """On a GPU, a foreach operation on mixed dtypes falls back to one kernel per tensor."""
+    module = network()
+    objective = CapturedObjective(lambda images, labels: nn.functional.cross_entropy(module(images), labels), module)
+    batch = torch.randn(4, 64), torch.arange(4)
+    objective(*batch)
+    monkeypatch.setattr(recorded[0], "replay", lambda: None)
+    with Recorder() as around:
+        objective(*batch)
+        objective.backward()
+    launched = [(str(function), tree_leaves(arguments)) for function, arguments, _, _ in around.operations]
+    launched = [(name, leaves) for name, leaves in launched if "detach" not in name]
+    assert [name.split(".")[1] for name, _ in launched] == ["_foreach_copy_"] * 4 + ["clone", "_foreach_mul"]
+    assert all(len({t.dtype for t in leaves if isinstance(t, torch.Tensor)}) == 1 for _, leaves in launched)
