@@ -4,6 +4,7 @@ network:
   depth: 20
   classes: 10
   width: 16
+  projection: false  # true: shortcuts that change the shape are 1 x 1 convolutions instead of zero padding
 label_smoothing: 0.0
 decay_norms: true
 channels_last: false

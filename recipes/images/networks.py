@@ -8,24 +8,30 @@ from torchvision.models import resnet18
 
 
 class ResidualBlock(nn.Module):
-    """Two convolutions, and a shortcut without parameters.
+    """Two convolutions and a shortcut.
 
-    Where the shape changes, the shortcut subsamples and pads channels with zeros (option A of the paper).
+    Where the shape changes, the shortcut subsamples and pads channels with zeros (option A of the paper), or with
+    ``projection`` is a 1 x 1 convolution and BatchNorm (option B).
     """
 
-    def __init__(self, before: int, after: int, stride: int) -> None:
+    def __init__(self, before: int, after: int, stride: int, projection: bool = False) -> None:
         super().__init__()
         self.first = nn.Conv2d(before, after, 3, stride, padding=1, bias=False)
         self.first_norm = nn.BatchNorm2d(after)
         self.second = nn.Conv2d(after, after, 3, padding=1, bias=False)
         self.second_norm = nn.BatchNorm2d(after)
         self.stride, self.widening = stride, after - before
+        self.shortcut: nn.Module | None = None
+        if projection and (stride > 1 or self.widening):
+            self.shortcut = nn.Sequential(nn.Conv2d(before, after, 1, stride, bias=False), nn.BatchNorm2d(after))
 
     def forward(self, x: Tensor) -> Tensor:
         """Return the block's output."""
         y = torch.relu(self.first_norm(self.first(x)))
         y = self.second_norm(self.second(y))
-        if self.stride > 1 or self.widening:
+        if self.shortcut is not None:
+            x = self.shortcut(x)
+        elif self.stride > 1 or self.widening:
             x = nn.functional.pad(x[:, :, :: self.stride, :: self.stride], (0, 0, 0, 0, 0, self.widening))
         return torch.relu(x + y)
 
@@ -37,19 +43,20 @@ class CifarResNet(nn.Sequential):
         depth: layers with weights: 20, 32, 44, 56 or 110 in the paper. ResNet-20 has 0.27 million parameters.
         classes: number of classes.
         width: channels of the first of the three stages.
+        projection: whether shortcuts that change the shape are 1 x 1 convolutions.
 
     Raises:
         ValueError: if ``depth`` is not 6n + 2.
     """
 
-    def __init__(self, depth: int = 20, classes: int = 10, width: int = 16) -> None:
+    def __init__(self, depth: int = 20, classes: int = 10, width: int = 16, projection: bool = False) -> None:
         if depth < 8 or (depth - 2) % 6:
             raise ValueError(f"depth must be 6n + 2, such as 20 or 56, got {depth}.")
         blocks, before = [], width
         for stage in range(3):
             for block in range((depth - 2) // 6):
                 after = width << stage
-                blocks.append(ResidualBlock(before, after, stride=2 if stage and not block else 1))
+                blocks.append(ResidualBlock(before, after, 2 if stage and not block else 1, projection))
                 before = after
         super().__init__(
             *(nn.Conv2d(3, width, 3, padding=1, bias=False), nn.BatchNorm2d(width), nn.ReLU()),

@@ -15,7 +15,7 @@ optimizer:
 schedule:
   warmup_epochs: 0
   drops: [0.5]
-machines:  # the paper's setup; other clusters keep its workers and global batch, see recipes/README.md
+machines:  # not checked against the paper; other clusters keep these workers and global batch, see recipes/README.md
   workers: 8
   batch: 1024  # global batch size, in images
   num_nodes: 1
@@ -29,4 +29,4 @@ paper:
   table: null
   value: null
   unit: "% test accuracy"
-  unstated: [all settings and figures of its experiments could not be read]
+  unstated: [all settings]

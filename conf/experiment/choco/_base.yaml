@@ -1,6 +1,7 @@
 # @package _global_
 # CHOCO-SGD, Table 1: CIFAR-10, ResNet-20 on 8 workers in a ring, batch size 128 per worker, 300 epochs, 5 warm-up
 # epochs, learning rate x0.1 at epochs 150 and 225. The paper tests each worker's model; this tests the averaged model.
+# The learning rate, the shortcuts and QSGD's levels follow the authors' code: github.com/epfml/ChocoSGD, dl_code.
 defaults:
   - override /data: cifar10
   - override /model: resnet20
@@ -12,14 +13,16 @@ data:
   batch_size: auto  # this process's share of machines.batch
 model:
   decay_norms: false
+  network:
+    projection: true
 optimizer:
-  lr: 0.8  # 0.1 for 128 images
+  lr: 1.6
   momentum: 0.9
   nesterov: true
   weight_decay: 1.0e-4
 schedule:
   warmup_epochs: 5
-  warmup_from: 0.125
+  warmup_from: 0.0625  # 0.1
   drops: [0.5, 0.75]  # epochs 150 and 225 of 300
 machines:  # the paper's setup; other clusters keep its workers and global batch, see recipes/README.md
   workers: 8
@@ -35,6 +38,6 @@ paper:
   table: Table 1
   unit: "% test accuracy"
   unstated:
-    - learning rate and weight decay (tuned for each row; here 0.1 for 128 images, and 1e-4)
+    - learning rate and weight decay (tuned for each row; here 1.6 and 1e-4, as in the authors' all-reduce and sign examples)
     - augmentation (here crops of padded images, and flips)
     - consensus step (tuned for each row; here from suggest_consensus_step where nothing else is said)

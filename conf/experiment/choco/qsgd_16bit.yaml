@@ -10,7 +10,7 @@ strategy:
     sync_every: 1
     initial_estimate: zero  # as in the paper's listing
     compressor:
-      bits: 16
+      bits: 16  # 32,767 levels, the most that QSGD supports; the authors' code has 65,535
       bucket: 65536  # no tensor is larger
       norm: l2
       contractive: true

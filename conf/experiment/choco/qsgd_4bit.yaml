@@ -11,6 +11,7 @@ strategy:
     initial_estimate: zero  # as in the paper's listing
     compressor:
       bits: 4
+      levels: 15  # 2^bits - 1: the authors do not count the sign, so 5 bits are sent
       bucket: 65536  # no tensor is larger
       norm: l2
       contractive: true

@@ -12,7 +12,7 @@ data:
   batch_size: auto  # this process's share of machines.batch
 optimizer:
   lr: 0.1
-  momentum: 0.0  # the paper uses plain SGD
+  momentum: 0.0  # the abstract names plain SGD
   nesterov: false
   weight_decay: 1.0e-4
 schedule:
@@ -20,7 +20,7 @@ schedule:
 strategy:
   algorithm:
     sync_every: 12
-machines:  # the paper's setup; other clusters keep its workers and global batch, see recipes/README.md
+machines:  # not checked against the paper; other clusters keep these workers and global batch, see recipes/README.md
   workers: 8
   batch: 256  # global batch size, in images
   num_nodes: 1
@@ -34,4 +34,4 @@ paper:
   table: null
   value: null
   unit: "% test accuracy"
-  unstated: [all settings and tables of its experiments could not be read]
+  unstated: [all settings]

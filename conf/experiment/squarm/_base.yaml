@@ -19,7 +19,7 @@ schedule:
   warmup_epochs: 5
   drops: [0.5, 0.75]
   factor: 0.2
-machines:  # the paper's setup; other clusters keep its workers and global batch, see recipes/README.md
+machines:  # not checked against the paper; other clusters keep these workers and global batch, see recipes/README.md
   workers: 8
   batch: 256  # global batch size, in images
   num_nodes: 1
@@ -33,4 +33,4 @@ paper:
   table: null
   value: null
   unit: "% test accuracy"
-  unstated: ["all settings and tables of its experiments could not be read; these are as others report them"]
+  unstated: ["all settings, which are as others report them"]

@@ -10,6 +10,6 @@ optimizer:
 strategy:
   algorithm:
     sync_every: 1
-    initial_estimate: zero  # as in the paper's listing
+    initial_estimate: zero  # as in CHOCO-SGD's listing
 paper:
   row: CHOCO-SGD

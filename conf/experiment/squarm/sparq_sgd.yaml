@@ -10,7 +10,7 @@ optimizer:
 strategy:
   algorithm:
     sync_every: 5
-    initial_estimate: zero  # as in the paper's listing
+    initial_estimate: zero  # as in CHOCO-SGD's listing
     trigger:
       initial: 2.0
       growth: 1.0

@@ -7,7 +7,7 @@ defaults:
 strategy:
   algorithm:
     sync_every: 5
-    initial_estimate: zero  # as in the paper's listing
+    initial_estimate: zero  # as in CHOCO-SGD's listing
     trigger:
       initial: 2.5
       growth: 1.5
