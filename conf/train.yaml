@@ -12,11 +12,11 @@ defaults:
   - experiment: null  # last, so that it can override everything
 
 seed: 1
-metric: test/accuracy  # recorded in result.json and returned to sweepers
+metric: test/accuracy  # any logged metric; recorded in result.json and returned to sweepers
 mode: max  # min if lower is better; also the direction of an Optuna search
 ckpt_path: null  # checkpoint to resume from; an interrupted run in the same folder resumes without it
 sweep_name: null  # W&B group of a sweep's runs; null: named after the sweep's folder
-machines: null  # a paper's setup: workers, global batch, num_nodes, devices and precision
+machines: null  # an experiment's cluster: workers, global batch, num_nodes, devices and precision
 paper: null  # the paper and table row that an experiment reproduces
 
 run:  # filled in from Hydra; do not override

@@ -39,6 +39,8 @@ def _run(module: str, *needs: str) -> None:
         )
     here = Path(__file__).parent
     folder = str(here / "bundled" if (here / "bundled").is_dir() else here.parent)  # in a wheel, or in a checkout
-    sys.path.insert(0, folder)
+    sys.path[:0] = [folder, os.getcwd()]
+    if "torch" not in sys.modules:  # the package has skipped its imports, and must run them when a run needs it
+        del sys.modules["lightning_slowmo"]
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [folder, os.environ.get("PYTHONPATH")]))
     runpy.run_module(module, run_name="__main__", alter_sys=True)

@@ -117,7 +117,9 @@ class Comparison:
         if as_good and may_be and self.results[may_be[0]].minutes < self.results[self.best].minutes:
             advice += f" {may_be[0]} is faster, and may be as good: {more}."
         chance = " Only one seed was trained, so this may be chance." if len(ddp.values) == 1 else ""
-        return "\n".join([*lines, "", *([f"Minutes are estimated for {self.link}."] if self.link else []), advice + chance])
+        return "\n".join(
+            [*lines, "", *([f"Minutes are estimated for {self.link}."] if self.link else []), advice + chance]
+        )
 
     def plot(self, path: str) -> None:
         """Plot the monitored value against the estimated time on the link; needs matplotlib."""

@@ -3,21 +3,36 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
+from statistics import fmean
 from typing import Any
 
 import lightning as L
 import torch.distributed as dist
+from lightning.pytorch.callbacks import TQDMProgressBar
+from lightning.pytorch.callbacks.progress.tqdm_progress import Tqdm
 
 from lightning_slowmo import SimulatedStrategy, SlowMoModelParallelStrategy, SlowMoStrategy
 
 COUNTING_STRATEGIES = (SlowMoStrategy, SimulatedStrategy, SlowMoModelParallelStrategy)
 """Strategies that count their workers and the bytes that each worker sends."""
 
+EPOCH_LOSS = "train/epoch_loss"
+"""The metric that :class:`EpochLoss` logs, for modules that log none of their own."""
+
+
+def from_all_ranks(value: Any) -> list[Any]:
+    """Collective: gather a small object from every process."""
+    values = [value] * (dist.get_world_size() if dist.is_initialized() else 1)
+    if len(values) > 1:
+        dist.all_gather_object(values, value)
+    return values
+
 
 class Progress(L.Callback):
     """Logs training time and communication volume with each validation, as the x-axes of the report's plots.
 
-    Both counters continue when a run is resumed.
+    All counters continue when a run is resumed.
 
     Attributes:
         seconds: training time without validation, up to the last time the timer was stopped.
@@ -31,6 +46,7 @@ class Progress(L.Callback):
         self._first_step = 0
         self._saved_megabytes: float | None = None
         self._sent = 0
+        self._earlier_payload = self._payload = 0.0
 
     def on_fit_start(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:
         """Count the workers, even if no steps are left to train."""
@@ -52,10 +68,10 @@ class Progress(L.Callback):
         self._stop()
 
     def on_validation_epoch_end(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:
-        """Log both counters with the validation metrics."""
+        """Log the counters with the validation metrics."""
         if trainer.state.fn == "fit" and not trainer.sanity_checking:
             values = {"progress/seconds": self.seconds, "progress/mb_sent": self.megabytes(trainer)}
-            pl_module.log_dict(values, sync_dist=True)
+            pl_module.log_dict(values | {"progress/payload_mb": self.payload(trainer)}, sync_dist=True)
 
     def on_validation_end(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:
         """Restart the timer."""
@@ -67,8 +83,21 @@ class Progress(L.Callback):
         self._stop()
 
     def on_fit_end(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:
-        """Read the byte counter once more, before the strategy is torn down."""
+        """Read the byte counters once more, before the strategy is torn down."""
         self.megabytes(trainer)
+        self.payload(trainer)
+
+    def payload(self, trainer: L.Trainer) -> float:
+        """Return the megabytes of the algorithm's own messages, without control messages and validation averages.
+
+        Simulated workers count with their mean, as event triggers make them differ.
+        """
+        strategy: Any = trainer.strategy
+        if not isinstance(strategy, COUNTING_STRATEGIES):
+            return self.megabytes(trainer)
+        if strategy.engines:
+            self._payload = fmean(engine.total.payload_bytes for engine in strategy.engines) / 1e6
+        return self._earlier_payload + self._payload
 
     def megabytes(self, trainer: L.Trainer) -> float:
         """Return the megabytes (10^6 bytes) that this worker has sent.
@@ -85,22 +114,70 @@ class Progress(L.Callback):
         return self._earlier_megabytes + steps * gradients * 2 * (self.workers - 1) / self.workers / 1e6
 
     def on_save_checkpoint(self, trainer: L.Trainer, pl_module: L.LightningModule, checkpoint: dict[str, Any]) -> None:
-        """Save both counters."""
+        """Save the counters."""
         running = time.perf_counter() - self._since if self._since is not None else 0.0
         self._saved_megabytes = self.megabytes(trainer)
         checkpoint["progress"] = {"seconds": self.seconds + running, "megabytes": self._saved_megabytes}
+        checkpoint["progress"]["payload"] = self.payload(trainer)
 
     def on_load_checkpoint(self, trainer: L.Trainer, pl_module: L.LightningModule, checkpoint: dict[str, Any]) -> None:
-        """Restore both counters."""
+        """Restore the counters. Older versions counted no payload, so all their bytes stand in for it."""
         kept = checkpoint.get("progress", {"seconds": 0.0, "megabytes": 0.0})
         self.seconds, self._earlier_megabytes = kept["seconds"], kept["megabytes"]
-        self._saved_megabytes = kept["megabytes"]
+        self._saved_megabytes, self._earlier_payload = kept["megabytes"], kept.get("payload", kept["megabytes"])
         self._first_step = checkpoint["global_step"]
 
     def _stop(self) -> None:
         if self._since is not None:
             self.seconds += time.perf_counter() - self._since
             self._since = None
+
+
+class EpochLoss(L.Callback):
+    """Logs an epoch's mean of the losses that ``training_step`` returns; of simulated workers, the first one's."""
+
+    def on_train_batch_end(self, trainer: L.Trainer, pl_module: L.LightningModule, outputs: Any, *_: Any) -> None:
+        """Add a batch's loss."""
+        if outputs and "loss" in outputs:
+            loss = outputs["loss"] * trainer.accumulate_grad_batches  # Lightning has divided it
+            pl_module.log(EPOCH_LOSS, loss, on_step=False, on_epoch=True, sync_dist=True, batch_size=1)
+
+
+class Watch(L.Callback):
+    """Runs a check when the optimizers exist, and records the last validation, which need not follow the last step.
+
+    Attributes:
+        check: a function that raises an error if training must not start.
+        validated: the number of steps before the last validation of the fit; None if there was none.
+    """
+
+    def __init__(self, check: Callable[[], None]) -> None:
+        self.check = check
+        self.validated: int | None = None
+
+    def on_fit_start(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:
+        """Run the check."""
+        self.check()
+
+    def on_validation_start(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:
+        """Record the step."""
+        self.validated = None if trainer.sanity_checking else trainer.global_step
+
+
+class TransientProgressBar(TQDMProgressBar):
+    """Shows only the training bar and erases it at the end, so that a table's runs leave one line each."""
+
+    def init_train_tqdm(self) -> Any:
+        """Return the training bar."""
+        bar = super().init_train_tqdm()
+        bar.leave = False
+        return bar
+
+    def init_validation_tqdm(self) -> Any:
+        """Return a hidden bar."""
+        return Tqdm(disable=True)
+
+    init_test_tqdm = init_validation_tqdm
 
 
 class CheckResume(L.Callback):
@@ -120,10 +197,9 @@ class CheckResume(L.Callback):
         Raises:
             RuntimeError: on every rank, if the decisions differ.
         """
-        if stage != "fit" or trainer.world_size == 1 or not dist.is_initialized():
+        if stage != "fit" or trainer.world_size == 1:
             return
-        decisions: list[bool | None] = [None] * dist.get_world_size()
-        dist.all_gather_object(decisions, self.resumes)
+        decisions = from_all_ranks(self.resumes)
         if len(set(decisions)) > 1:
             raise RuntimeError(
                 f"Rank {decisions.index(True)} found a checkpoint to resume from in {self.folder}, but rank "

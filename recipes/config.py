@@ -22,6 +22,8 @@ from yaml import YAMLError
 
 SPECIAL = {"_target_", "_partial_", "_args_", "_convert_", "_recursive_"}
 
+DERIVED = ("trainer.use_distributed_sampler", None)
+"""A null that the recipes replace before they build the Trainer."""
 
 OWN = {"seed": int, "metric": str, "mode": typing.Literal["max", "min"], "ckpt_path": str | None}
 """Types of the top-level values of ``conf/train.yaml``."""
@@ -76,6 +78,9 @@ def check_names(config: DictConfig) -> None:
     Raises:
         ValueError: with the first unused key and the valid keys.
     """
+    for name in ("data", "model"):
+        if "_target_" not in (config.get(name) or ()):
+            raise ValueError(f"{name}._target_ is missing: name a class there, or select a file with {name}=NAME.")
     own = set(re.findall(r"\$\{\.*(\w+)", OmegaConf.to_yaml(config)))
     known = [*GROUPS, *OWN, "sweep_name", *NAMES, "run"]
     for name in map(str, config):
@@ -124,13 +129,14 @@ def _check(node: Any, path: str) -> None:
     hints, open_ended = _parameters(node["_target_"]) if "_target_" in node else ({}, True)
     for name, value in node.items():
         key = f"{path}.{name}".removeprefix(".")
-        if name not in SPECIAL:
+        if name not in SPECIAL and (key, value) != DERIVED:
             if name in hints:
                 check_value(key, value, hints[name])
             elif not open_ended:
-                raise ValueError(
-                    f"{key} is not known: {node['_target_']} takes {', '.join(hints)}.{_suggestion(name, list(hints))}"
-                )
+                own = path in ("data", "model") and not node["_target_"].startswith("recipes.")
+                origin = f" If it is of the default {path}, add `- override /{path}: null` to your defaults." * own
+                fix = _suggestion(name, list(hints)) or origin
+                raise ValueError(f"{key} is not known: {node['_target_']} takes {', '.join(hints) or 'nothing'}.{fix}")
         _check(value, key)
 
 

@@ -40,6 +40,8 @@ def rename_deprecated(strategy: dict[str, Any]) -> None:
 def with_current_names(settings: dict[str, Any]) -> dict[str, Any]:
     """Return the flat settings of a saved run with deprecated keys renamed, and newer keys at their old values."""
     renamed = {key.replace(".workers_per_node", ".processes_per_worker"): value for key, value in settings.items()}
+    if str(renamed.get("data._target_")).startswith("recipes.") and not renamed.get("trainer.use_distributed_sampler"):
+        renamed.pop("trainer.use_distributed_sampler", None)  # false until 0.6, and null with the same effect since
     uniform = (key for key, value in renamed.items() if key.endswith("._target_") and str(value).endswith(".Uniform"))
     return _with_current_lean({key.replace("._target_", ".fit_range"): False for key in uniform} | renamed)
 

@@ -11,19 +11,21 @@ import sys
 import warnings
 from collections.abc import Mapping
 from pathlib import Path
+from statistics import mean
 from typing import Any
 
 import lightning as L
 import torch
-from hydra.utils import instantiate
-from lightning.pytorch.callbacks import Checkpoint
+from hydra.utils import get_object, instantiate
+from lightning.pytorch.callbacks import Checkpoint, ProgressBar
+from lightning.pytorch.loggers.logger import DummyLogger
 from omegaconf import DictConfig, OmegaConf
 
 import lightning_slowmo
 from lightning_slowmo.progress_bar import LIGHTNING_LOGGERS
-from recipes import run_folder, slurm, wandb_runs
-from recipes.callbacks import CheckResume, Progress
-from recipes.logs import logged
+from recipes import arguments, probe, run_folder, slurm, wandb_runs
+from recipes.callbacks import EPOCH_LOSS, CheckResume, EpochLoss, Progress, TransientProgressBar, Watch, from_all_ranks
+from recipes.logs import in_table, logged, note
 from recipes.record import Record, settings
 
 
@@ -37,30 +39,55 @@ def run(config: DictConfig) -> Record | None:
         The record on rank 0; None on the other ranks.
 
     Raises:
-        ValueError: if the metric was not logged, or the checkpoint to resume from is unusable.
+        ValueError: if the model lacks the metric or ignores a setting, or the checkpoint to resume from is unusable.
     """
     silence_libraries()
     with logged(config.run.folder):
         plain: Any = OmegaConf.to_container(config, resolve=True)
         start = run_folder.plan(plain)
         plain["versions"] = versions()  # now, as the code may be edited while this run trains
-        L.seed_everything(config.seed, workers=True, verbose=False)
-        model, data = build(config)
-        trainer = make_trainer(config, start)
+        model, data, factories = _checked(config)
+        watch = Watch(lambda: arguments.check_read(config, [name for name, each in factories.items() if each.called]))
+        trainer = make_trainer(config, start, watch)
         if trainer.is_global_zero:
             run_folder.prepare(plain, start)
         with wandb_runs.closing(trainer.loggers):
             for logger in trainer.loggers:
-                logger.log_hyperparams(plain)
+                logger.log_hyperparams({k: v for k, v in plain.items() if k in factories or k not in arguments.GROUPS})
             trainer.fit(model, datamodule=data, ckpt_path=start.ckpt_path)
             slurm.hide_requeue_checkpoints(config)
-            return _conclude(config, plain, trainer, model, data)
+            measured = measure(trainer)
+            metrics = final_metrics(config.metric, trainer, model, data, watch.validated)
+            return _conclude(config, plain, trainer, model, measured, metrics) if trainer.is_global_zero else None
+
+
+def _checked(config: DictConfig) -> tuple[L.LightningModule, L.LightningDataModule, dict[str, arguments.Factory]]:
+    """Collective: return the seeded model, data and factories, after checking that the model logs the metric."""
+
+    def seeded() -> tuple[L.LightningModule, L.LightningDataModule, dict[str, arguments.Factory]]:
+        L.seed_everything(config.seed, workers=True, verbose=False)
+        factories = make_factories(config)
+        return *build(config, factories), factories
+
+    model, data, factories = seeded()
+    declared = getattr(model, "logged_metrics", ())
+    if config.metric in (*declared, EPOCH_LOSS):
+        return model, data, factories
+    if not type(model).__module__.startswith("recipes."):  # these declare all their metrics
+        callbacks = [each for each in _instantiated(config.callbacks) if not isinstance(each, Checkpoint | ProgressBar)]
+        options = probe.TRAINER | {"callbacks": [*callbacks, probe.OneBatch()], "logger": DummyLogger()}
+        declared = {*declared, *probe.probe(_trainer(config, **options), model, data, config.metric)}
+    probe.check_logged(config.metric, declared, model, data)
+    del model, data  # before the second copy is built
+    return seeded()
 
 
 def silence_libraries() -> None:
     """Hide Lightning's banners, and warnings that only library authors can act on; ``python -W default`` shows them."""
     for name in LIGHTNING_LOGGERS:
         logging.getLogger(name).setLevel(logging.WARNING)
+    if in_table():
+        os.environ.setdefault("WANDB_SILENT", "true")
     if not sys.warnoptions:
         warnings.filterwarnings("ignore", ".*does not have many workers.*|.*LeafSpec.*is deprecated.*")
         warnings.filterwarnings("ignore", "Experiment logs directory .* exists")  # the old metrics have been renamed
@@ -69,35 +96,61 @@ def silence_libraries() -> None:
             warnings.filterwarnings("ignore", category=category)
 
 
-def build(config: DictConfig) -> tuple[L.LightningModule, L.LightningDataModule]:
-    """Return the model and the data module of a configuration."""
+def make_factories(config: DictConfig) -> dict[str, arguments.Factory]:
+    """Return the functions that build the optimizer and the schedule, if the model asks for them."""
+    made = {name: instantiate(config[name], _convert_="all") for name in arguments.requested(config.model)}
+    return {name: arguments.Factory(each) for name, each in made.items() if each is not None}
+
+
+def build(
+    config: DictConfig, factories: Mapping[str, Any] | None = None
+) -> tuple[L.LightningModule, L.LightningDataModule]:
+    """Return the model and the data module of a configuration; ``factories`` default to :func:`make_factories`."""
     data = instantiate(config.data, _convert_="all")
-    model = instantiate(
-        config.model,
-        optimizer=instantiate(config.optimizer, _convert_="all"),
-        schedule=instantiate(config.schedule, _convert_="all"),
-        _convert_="all",
-    )
-    return model, data
+    given = dict.fromkeys(arguments.requested(config.model)) | dict(factories or make_factories(config))
+    return instantiate(config.model, _partial_=True, _convert_="all")(**given), data
+
+
+def final_metrics(
+    metric: str, trainer: L.Trainer, model: L.LightningModule, data: L.LightningDataModule, validated: int | None
+) -> dict[str, float]:
+    """Collective: return the metrics of the trained model, each as the mean over the ranks that have logged it.
+
+    The test runs only if training and validation do not log the metric: a search must not see the test data.
+
+    Args:
+        metric: the run's metric.
+        trainer: the Trainer, after its fit.
+        model: the trained model.
+        data: the data module.
+        validated: the number of steps before the fit's last validation; None if there was none.
+    """
+
+    def logged() -> dict[str, float]:
+        ranks = from_all_ranks({name: float(value) for name, value in trainer.callback_metrics.items()})
+        return {name: mean(own[name] for own in ranks if name in own) for name in sorted(set().union(*ranks))}
+
+    metrics = logged()
+    if validated != trainer.global_step and not metric.startswith("test") and probe.can_run("val", model, data):
+        trainer.validate(model, datamodule=data, verbose=False)
+        metrics |= logged()
+    if metric not in metrics and probe.can_run("test", model, data):
+        trainer.test(model, datamodule=data, verbose=False)
+        metrics |= logged()
+    if metric not in metrics:
+        raise ValueError(f"metric={metric} was not logged. Logged metrics: {', '.join(metrics)}.")
+    return metrics
 
 
 def _conclude(
-    config: DictConfig, plain: dict[str, Any], trainer: L.Trainer, model: L.LightningModule, data: L.LightningDataModule
-) -> Record | None:
-    """Evaluate the trained model, and write the record on rank 0."""
-    measured = measure(trainer)
-    metrics = dict(trainer.callback_metrics)
-    if config.metric.startswith("val/"):  # hyperparameter selection must not see the test data
-        if config.metric not in metrics:  # resumed after the last step
-            trainer.validate(model, datamodule=data, verbose=False)
-            metrics |= trainer.callback_metrics
-    else:
-        trainer.test(model, datamodule=data, verbose=False)
-        metrics |= trainer.callback_metrics
-    if not trainer.is_global_zero:
-        return None
-    if config.metric not in metrics:
-        raise ValueError(f"metric={config.metric} was not logged. Logged metrics: {', '.join(sorted(metrics))}.")
+    config: DictConfig,
+    plain: dict[str, Any],
+    trainer: L.Trainer,
+    model: L.LightningModule,
+    measured: dict[str, Any],
+    metrics: dict[str, float],
+) -> Record:
+    """Write the record, and print its summary."""
     algorithm = getattr(trainer.strategy, "algorithm", None)
     about = config.run
     record = Record(
@@ -110,7 +163,8 @@ def _conclude(
         seed=config.seed,
         metric=config.metric,
         mode=config.mode,
-        value=float(metrics[config.metric]),
+        value=metrics[config.metric],
+        metrics={name: value for name, value in metrics.items() if not name.startswith("progress/")},
         parameters=sum(parameter.numel() for parameter in model.parameters()),
         sync_every=every if isinstance(every := getattr(algorithm, "sync_every", None), int) else None,
         slow_momentum=beta if isinstance(beta := getattr(algorithm, "slow_momentum", None), (int, float)) else None,
@@ -121,7 +175,7 @@ def _conclude(
         **measured,
     )
     record.write(about.folder)
-    print(summary(record, {name: float(value) for name, value in metrics.items()}, about.folder), flush=True)
+    note(summary(record, metrics, about.folder), about.folder)
     return record
 
 
@@ -133,41 +187,58 @@ def summary(record: Record, metrics: Mapping[str, float], folder: str) -> str:
         metrics: the last logged value of each metric.
         folder: the run's folder.
     """
-    tested = [f"{name} {value:.4g}" for name, value in sorted(metrics.items()) if name.startswith("test/")]
+    shown = [
+        f"{name} {value:.4g}" for name, value in metrics.items() if name.startswith("test") or name == record.metric
+    ]
     took = f"{record.steps} steps on {record.workers} worker{'s' if record.workers > 1 else ''}"
     where = os.path.relpath(folder)
     return "\n".join(
         [
-            ", ".join(tested or [f"{record.metric} {record.value:.4g}"]),
+            ", ".join(shown),
             f"{took}, {record.ms_per_step:.1f} ms per step, {record.mb_sent:.4g} MB sent per worker",
             f"Results are in {where}. For a table and plots: slowmo-report {shlex.quote(where)}",
         ]
     )
 
 
-def make_trainer(config: DictConfig, start: run_folder.Plan | None = None) -> L.Trainer:
+def make_trainer(config: DictConfig, start: run_folder.Plan | None = None, *more: L.Callback) -> L.Trainer:
     """Return the Trainer with its strategy, callbacks and loggers. It saves checkpoints only if a callback does.
 
     Args:
         config: the resolved configuration.
         start: how the run starts in its folder; None for a new run.
+        more: callbacks besides those of the configuration.
     """
     start = start or run_folder.Plan(config.ckpt_path)
-    callbacks = [instantiate(each, _convert_="all") for each in (config.callbacks or {}).values()]
+    callbacks = [*_instantiated(config.callbacks), *more, *([EpochLoss()] if config.metric == EPOCH_LOSS else [])]
+    options = slurm.trainer_arguments(config)
+    if in_table() and not any(isinstance(callback, ProgressBar) for callback in callbacks):
+        options["enable_progress_bar"] = shown = config.trainer.enable_progress_bar and sys.stdout.isatty()
+        callbacks += [TransientProgressBar()] if shown else []
     for_wandb = wandb_runs.logger_arguments(config, start.continues)
     loggers = [
         instantiate(each, **(for_wandb if each._target_.endswith(".WandbLogger") else {}), _convert_="all")
         for each in (config.logger or {}).values()
     ]
-    return instantiate(
-        config.trainer,
-        strategy=instantiate(config.strategy, _convert_="all"),
+    return _trainer(
+        config,
         callbacks=[CheckResume(config.run.folder, resumes=bool(start.ckpt_path)), *callbacks],
         logger=loggers or False,
         enable_checkpointing=any(isinstance(callback, Checkpoint) for callback in callbacks),
-        **slurm.trainer_arguments(config),
-        _convert_="all",
+        **options,
     )
+
+
+def _instantiated(group: DictConfig | None) -> list[Any]:
+    return [instantiate(each, _convert_="all") for each in (group or {}).values()]
+
+
+def _trainer(config: DictConfig, **options: Any) -> L.Trainer:
+    """Return a Trainer with a new strategy. By default it shards the data, unless the data module ``shards_itself``."""
+    if config.trainer.get("use_distributed_sampler") is None:
+        options["use_distributed_sampler"] = not getattr(get_object(config.data._target_), "shards_itself", False)
+    strategy = instantiate(config.strategy, _convert_="all")
+    return instantiate(config.trainer, _partial_=True, _convert_="all")(strategy=strategy, **options)
 
 
 def measure(trainer: L.Trainer) -> dict[str, Any]:
@@ -175,14 +246,16 @@ def measure(trainer: L.Trainer) -> dict[str, Any]:
     strategy: Any = trainer.strategy
     callbacks: list[Any] = trainer.callbacks  # type: ignore[attr-defined]
     progress = next((each for each in callbacks if isinstance(each, Progress)), Progress())
-    sent = strategy.reduce(torch.tensor(progress.megabytes(trainer), device=strategy.root_device), reduce_op="mean")
+    own = torch.tensor([progress.megabytes(trainer), progress.payload(trainer)], device=strategy.root_device)
+    sent, payload = strategy.reduce(own, reduce_op="mean").tolist()
     return {
         "steps": trainer.global_step,
         "epochs": trainer.current_epoch,
         "workers": progress.workers,
         "seconds": round(progress.seconds, 3),
         "ms_per_step": round(1000 * progress.seconds / max(1, trainer.global_step), 3),
-        "mb_sent": round(float(sent), 6),
+        "mb_sent": round(sent, 6),
+        "payload_mb": round(payload, 6),
     }
 
 

@@ -15,8 +15,6 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from lightning_slowmo.quantities import parse_number
-
 MARKS = {
     codecs.BOM_UTF8: "utf-8",
     codecs.BOM_UTF32_LE: "utf-32-le",  # starts with the UTF-16 mark, so it is tried first
@@ -152,6 +150,8 @@ def read_numbers(path: Path, key: str | None = None) -> list[dict[str, float]]:
 
 def _parse_cells(cells: dict[tuple[int, str], str]) -> dict[tuple[int, str], float]:
     """Parse cells, keyed by line and column, with the decimal separator that fits all numeric columns."""
+    from lightning_slowmo.quantities import parse_number  # the package imports torch
+
     signs = [sign for sign in ".," if any(sign in cell for cell in cells.values())] or ["."]
     readings = [{place: parse_number(cell, sign) for place, cell in cells.items()} for sign in signs]
     numeric = {name for reading in readings for (_, name), value in reading.items() if value is not None}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import re
 import sys
 import traceback
@@ -12,6 +13,9 @@ from pathlib import Path
 from typing import Any, TextIO
 
 LOG = "train.log"
+
+IN_TABLE = "LIGHTNING_SLOWMO_IN_TABLE"
+"""Environment variable of the runs that ``reproduce`` and ``tune`` start, which print one line per run themselves."""
 
 _REDRAW = re.compile(r"\x1b\[\d*[AK]")
 """ANSI codes for cursor up and erase line, with which progress bars redraw themselves."""
@@ -52,6 +56,16 @@ def append(path: Path, text: str) -> None:
             file.write(text.rstrip("\n") + "\n")
     except OSError:
         pass
+
+
+def in_table() -> bool:
+    """Return whether this run is one of a table's."""
+    return IN_TABLE in os.environ
+
+
+def note(text: str, folder: str | Path) -> None:
+    """Print a text; in a table, only append it to the run's log."""
+    append(Path(folder, LOG), text) if in_table() else print(text, flush=True)
 
 
 @contextmanager

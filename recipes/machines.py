@@ -6,6 +6,7 @@ An experiment sets both as ``machines.workers`` and ``machines.batch``. If its d
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 SHARED = ("batch_size", "max_tokens")
@@ -41,6 +42,16 @@ def share_out(config: dict[str, Any]) -> None:
                     f"The global batch size of {machines['batch']:,} (machines.batch) is not divisible into {shares} "
                     f"equal batches. Use another number of processes, or set data.{name}."
                 )
+
+
+def cpus_per_task(data: Mapping[str, Any]) -> int:
+    """Return the CPUs to request from SLURM for each process: one, and one per DataLoader worker; at least four."""
+    return max(4, 1 + (data.get("num_workers") or 0))
+
+
+def uses_gpus(trainer: Mapping[str, Any]) -> bool:
+    """Return whether a job must request GPUs from SLURM, which otherwise grants none."""
+    return trainer.get("accelerator") != "cpu"
 
 
 def number_of(devices: Any) -> int:

@@ -5,10 +5,13 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterable
+from pathlib import Path
 
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.core.override_parser.types import Quote, QuotedString
 from hydra.errors import HydraException
+
+from recipes.record import IRRELEVANT
 
 PATH_KEYS = ("ckpt_path", "data.root", "data.path", "data.cache", "data.text.cache", "hydra.run.dir", "hydra.sweep.dir")
 """Config keys whose values are paths."""
@@ -39,6 +42,24 @@ def quote_paths(arguments: Iterable[str]) -> list[str]:
         is_path = equals and key.lstrip("+") in PATH_KEYS
         result.append(override(key, value) if is_path and not _parses(argument) else argument)
     return result
+
+
+def repeatable(overrides: Iterable[str]) -> list[str]:
+    """Return overrides for another machine: paths are shortened, and options without effect on the result dropped."""
+    parts = (override.rpartition("=") for override in overrides)
+    return [f"{name}{sign}{shorten_path(value)}" for name, sign, value in parts if name.lstrip("+") not in IRRELEVANT]
+
+
+def shorten_path(value: str) -> str:
+    """Shorten an absolute path, which is machine-specific, to its last component; return other values unchanged."""
+    if value.startswith(("'/", "'~")) and value.endswith("'"):  # quoted for Hydra
+        return f"'{shorten_path(value[1:-1])}'"
+    return f".../{Path(value).name}" if value.startswith(("/", "~")) else value
+
+
+def rounded(value: str) -> str:
+    """Round a sweeper's float, which has all 17 digits, to four for a label; return other values unchanged."""
+    return f"{float(value):.4g}" if re.fullmatch(r"-?\d+\.\d{9,}(e-?\d+)?", value) else value
 
 
 def _parses(argument: str) -> bool:

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 from hydra.errors import MissingConfigException
 
-from recipes.overrides import quoted
 from recipes.record import default_of
 from recipes.reproduce.jobs import settings_of
 
@@ -41,10 +39,8 @@ def departures(
     """
     if experiment is None:
         return []
-    own = [f"file://{Path(word.partition('=')[2]).absolute()}" for word in options if word.startswith("--config-dir=")]
-    search_path = f"hydra.searchpath=[{','.join(map(quoted, own))}]"
     try:
-        theirs = settings_of([f"experiment={experiment}", *([search_path] if own else [])])
+        theirs = settings_of([*options, f"experiment={experiment}"])
     except MissingConfigException:  # a custom experiment whose file is not on this machine
         return []
     found = []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -42,6 +43,17 @@ PASSIVE_CALLBACKS = {"Progress", "ModelCheckpoint", "LearningRateMonitor", "Devi
 
 PLACES = ("data.root", "data.path")
 """Keys of paths, which differ between machines: only the last component is compared."""
+
+
+def validation_counterpart(metric: str) -> str:
+    """Return ``val/loss`` for ``test/loss`` and ``val_acc`` for ``test_acc``; other names are returned unchanged."""
+    return re.sub("^test", "val", metric)
+
+
+def mode_of(metric: str) -> str | None:
+    """Return ``"min"`` or ``"max"`` if a metric's name shows which values are better, and None otherwise."""
+    lower, higher = metric.endswith(("loss", "nll", "perplexity")), metric.endswith(("accuracy", "acc", "bleu"))
+    return "min" if lower else "max" if higher else None
 
 
 def settings(config: Mapping[str, Any]) -> dict[str, Any]:
@@ -119,6 +131,8 @@ class Record:
         slow_momentum: SlowMo's beta; None if there is none.
         versions: package versions, and the code's commit.
         paper: the paper and table row that the experiment reproduces, from its config file.
+        payload_mb: the part of ``mb_sent`` in the algorithm's own messages; None in older records.
+        metrics: final values of all logged metrics; empty in older records.
     """
 
     experiment: str | None
@@ -145,6 +159,8 @@ class Record:
     options: list[str] = field(default_factory=list)
     settings: dict[str, Any] | None = None
     command: str | None = None
+    payload_mb: float | None = None
+    metrics: dict[str, float] = field(default_factory=dict)
     finished: float | None = field(default=None, compare=False)  # Unix time of the first write; survives copying
 
     def write(self, folder: str | Path) -> None:

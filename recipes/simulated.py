@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
+from recipes.arguments import unread
 from recipes.earlier import rename_deprecated
 from recipes.machines import number_of, share_out
+from recipes.replaced import with_replaced_strategy
 
 SUPPORTED = ("algorithm", "on_nonfinite", "offload_slow_state", "log_syncs")
 """Strategy options that carry over to ``SimulatedStrategy``."""
@@ -55,7 +58,12 @@ def resolved(config: DictConfig) -> DictConfig:
     Raises:
         ValueError: as :func:`simulated` and :func:`recipes.machines.share_out`.
     """
+    config = with_replaced_strategy(config)
+    if unnamed := [group for group in ("data", "model") if config.run.get(group, "") is None]:  # not from a file
+        config = deepcopy(config)
+        config.run.update({group: config[group]._target_.rpartition(".")[2] for group in unnamed})
     plain: Any = OmegaConf.to_container(config, resolve=True)
+    plain["run"]["unread"] = unread(config)
     rename_deprecated(plain["strategy"])
     share_out(plain)
     return simulated(DictConfig(plain))

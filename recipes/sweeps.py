@@ -20,6 +20,8 @@ from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf, read_write
 
 from recipes.logs import LOG, append
+from recipes.machines import cpus_per_task, uses_gpus
+from recipes.record import mode_of, validation_counterpart
 
 DIRECTIONS: dict[str, dict[str, Any]] = {
     "direction": {"max": "maximize", "min": "minimize"},  # Optuna
@@ -57,6 +59,11 @@ class Sweep(Callback):
         given = {each.lstrip("+").partition("=")[0] for each in hydra.overrides.hydra}
         if hydra.sweeper.get("max_failure_rate") == 0 and "hydra.sweeper.max_failure_rate" not in given:
             _override(config, "sweeper.max_failure_rate", 1.0)  # a diverging trial must not end the study
+        if hydra.runtime.choices["hydra/launcher"] == "slurm":
+            if hydra.launcher.cpus_per_task is None:
+                _override(config, "launcher.cpus_per_task", cpus_per_task(config.data))
+            if "hydra.launcher.gpus_per_node" not in given and not uses_gpus(config.trainer):
+                _override(config, "launcher.gpus_per_node", None)
         try:
             check_launcher(hydra)
             if not {"experiment", "data", "data.held_out", "metric", "mode"} & set(self.swept):
@@ -93,7 +100,7 @@ def _override(config: DictConfig, key: str, value: Any) -> None:
     """Set a key below ``hydra`` for the sweeper, and for the jobs, whose configurations are composed again."""
     with read_write(config.hydra):
         OmegaConf.update(config.hydra, key, value)
-        config.hydra.overrides.hydra.append(f"hydra.{key}={value}")
+        config.hydra.overrides.hydra.append(f"hydra.{key}={'null' if value is None else value}")
 
 
 def swept_keys(hydra: HydraConf) -> list[str]:
@@ -117,16 +124,14 @@ def check_choice(config: DictConfig, hydra: HydraConf) -> None:
     """
     if not is_search(hydra):
         return
-    if config.metric.startswith("test/") or config.data.get("held_out") == 0:
+    if config.metric.startswith("test") or config.data.get("held_out") == 0:
         held_out = " data.held_out=0.1" if "held_out" in config.data else ""
         raise ValueError(
             f"hydra/sweeper={hydra.runtime.choices['hydra/sweeper']} would select hyperparameters on test data "
-            f"(metric={config.metric}). Set metric={config.metric.replace('test/', 'val/')}{held_out}."
+            f"(metric={config.metric}). Set metric={validation_counterpart(config.metric)}{held_out}."
         )
-    if config.mode == "max" and config.metric.endswith(("loss", "nll", "perplexity")):
-        raise ValueError(f"The search would maximize metric={config.metric}. Set mode=min.")
-    if config.mode == "min" and config.metric.endswith(("accuracy", "bleu")):
-        raise ValueError(f"The search would minimize metric={config.metric}. Set mode=max.")
+    if (mode := mode_of(config.metric)) not in (None, config.mode):
+        raise ValueError(f"The search would {config.mode}imize metric={config.metric}. Set mode={mode}.")
     for key, required in DIRECTIONS.items():
         value = OmegaConf.select(hydra.sweeper, key)
         value = value.name if isinstance(value, Enum) else value

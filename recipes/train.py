@@ -25,12 +25,13 @@ from hydra.core.hydra_config import HydraConfig
 from hydra.errors import CompactHydraException
 from hydra.types import RunMode
 from hydra.utils import instantiate
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig, OmegaConf, open_dict
 
 from recipes import config as configuration
 from recipes import run_folder
+from recipes.arguments import check_read
 from recipes.earlier import ignoring_removed_options
-from recipes.logs import logged
+from recipes.logs import in_table, logged
 from recipes.overrides import quote_paths
 from recipes.paper import departures
 from recipes.processes import processes_of, start_workers, started_outside
@@ -54,14 +55,16 @@ def main(config: DictConfig) -> float | None:
             Hydra prints its message without a traceback.
     """
     context = HydraConfig.get()
-    with_report = is_simulated(config) and context.mode == RunMode.RUN
+    with_report = is_simulated(config) and context.mode == RunMode.RUN and not in_table()
     with without_traceback():
         check_choice(config, context)
         configuration.check_names(config)
+        with open_dict(config):
+            config.run.options = options(context)
         hierarchical, config = config.strategy.get("workers_per_node"), resolved(config)  # set under either name
-        config.run.options = options(context)
         config.run.swept = list(OmegaConf.select(context.callbacks, "sweep.swept", default=[]))  # type: ignore[arg-type]
         configuration.check(config)
+        check_read(config)
         start = run_folder.plan(OmegaConf.to_container(config))  # type: ignore[arg-type]
     if hierarchical and not config.paper and not config.strategy.processes_per_worker:
         print("On a single node each process is a worker: strategy.processes_per_worker=all would leave only one.")
@@ -95,7 +98,8 @@ def check_and_start(config: DictConfig) -> Record:
         workers = config.strategy.get("workers") or processes // (config.strategy.get("processes_per_worker") or 1)
         plain: Any = OmegaConf.to_container(config)
         if config.paper and (other := departures(config.run.experiment, settings(plain), workers, config.run.options)):
-            print(f"This run differs from the paper's: {', '.join(other)}. It may need another learning rate.")
+            whose = "paper" if config.paper.get("table") else "experiment"  # without a table, the settings are ours
+            print(f"This run differs from the {whose}'s: {', '.join(other)}. It may need another learning rate.")
         instantiate(config.strategy, _convert_="all")
         instantiate(config.data, _convert_="all").prepare_data()
     return start_workers(config, processes)

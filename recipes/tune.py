@@ -25,14 +25,14 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+from hydra.errors import HydraException
 from omegaconf import OmegaConf
 
-from recipes.overrides import quote_paths
-from recipes.record import Record
-from recipes.report.runs import repeatable
+from recipes.overrides import quote_paths, repeatable
+from recipes.record import Record, validation_counterpart
 from recipes.reproduce.jobs import Job, composed, settings_of
 from recipes.reproduce.pool import train_all
-from recipes.reproduce.tables import TABLES, Row, chosen
+from recipes.reproduce.tables import Row, chosen, table_named
 
 GRID = (
     "optimizer.lr=x0.5,x1,x2,x4",
@@ -116,7 +116,7 @@ def _times(own: Any, value: str) -> str:
 def rating(row: Row) -> tuple[str, ...]:
     """Return the overrides that score a row by the validation counterpart of its metric."""
     config = composed(Job("", Path(), row.overrides))
-    measure = config.metric.replace("test/", "val/")
+    measure = validation_counterpart(config.metric)
     if measure == "val/bleu" and config.model.val_beam is None:
         return "metric=val/nll", "mode=min"
     return f"metric={measure}", f"mode={config.mode}"
@@ -164,8 +164,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(
         prog="python -m recipes.tune", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("table", choices=TABLES, metavar="table", help="see python -m recipes.reproduce --list")
+    parser.add_argument("table", help="see python -m recipes.reproduce --list")
     parser.add_argument("overrides", nargs="*", help="config overrides for every run")
+    parser.add_argument("--config-dir", metavar="FOLDER", help="a folder with your own table/, experiment/, ...")
     parser.add_argument("--rows", help="only rows that match one of these comma-separated regular expressions")
     parser.add_argument("--grid", action="append", metavar="KEY=VALUES", help=f"repeatable; default: {' '.join(GRID)}")
     parser.add_argument("--workers", default="auto", help="number of simulated workers (default: the experiment's)")
@@ -182,7 +183,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
         f"data.held_out={a.held_out}",
         "callbacks=default",
     )
-    wanted = chosen(TABLES[a.table], a.rows)
+    try:
+        wanted = chosen(table_named(a.table, a.config_dir), a.rows)
+    except (ValueError, HydraException) as error:
+        parser.error(str(error))
     if not wanted:
         parser.error(f"--rows {a.rows}: no row matches.")
     seeds = [int(seed) for seed in a.seeds.split(",")]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import signal
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -11,6 +10,8 @@ from typing import Any
 
 from lightning.pytorch.loggers import WandbLogger
 from omegaconf import DictConfig
+
+from recipes.overrides import rounded
 
 
 def logger_arguments(config: DictConfig, continues: bool) -> dict[str, str]:
@@ -39,8 +40,7 @@ def run_name(config: DictConfig) -> str:
         if key == "strategy":
             parts += [value] if run.experiment else []
         elif key not in ("experiment", "seed") and (key in swept or key.startswith("strategy.algorithm.")):
-            sampled = re.fullmatch(r"-?\d+\.\d{9,}(e-?\d+)?", value)  # a sweeper's float, with all 17 digits
-            parts += [key.rpartition(".")[2], f"{float(value):.4g}" if sampled else value.strip("'\"")]
+            parts += [key.rpartition(".")[2], rounded(value).strip("'\"")]
     return "_".join([*parts, f"seed_{config.seed}"])
 
 
@@ -51,7 +51,11 @@ def closing(loggers: Sequence[Any]) -> Iterator[None]:
     Lightning leaves them open, and worker processes exit without running W&B's ``atexit`` hook.
     """
     exit_code = 1
-    runs = [logger.experiment for logger in loggers if isinstance(logger, WandbLogger)]
+    own = [logger for logger in loggers if isinstance(logger, WandbLogger)]
+    for options in (getattr(logger, "_wandb_init", {}) for logger in own):
+        if options.get("anonymous") is None:  # Lightning always passes it, and W&B warns of it in every run
+            options.pop("anonymous", None)
+    runs = [logger.experiment for logger in own]
     try:
         yield
         exit_code = 0

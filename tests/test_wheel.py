@@ -114,3 +114,33 @@ def test_a_missing_extra_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
         SystemExit, match=r"slowmo-train needs hydra, .* extra: pip install 'lightning-slowmo\[recipes\]'"
     ):
         commands.train()
+
+
+DEMO = """# @package _global_
+defaults:
+  - override /model: null
+  - override /data: null
+model:
+  _target_: lightning.pytorch.demos.boring_classes.DemoModel
+  learning_rate: 0.02
+data:
+  _target_: lightning.pytorch.demos.boring_classes.BoringDataModule
+trainer:
+  max_epochs: 2
+metric: train/epoch_loss
+mode: min
+"""
+
+
+@pytest.mark.processes
+def test_lightnings_demo_classes_are_swept_with_one_file_and_two_commands(installed: Path, tmp_path: Path) -> None:
+    """The module logs nothing, has no validation or test step, and builds its own optimizer."""
+    (tmp_path / "experiment").mkdir()
+    (tmp_path / "experiment" / "demo.yaml").write_text(DEMO)
+    search = ["hydra/sweeper=optuna", "hydra.sweeper.n_trials=2", "model.learning_rate=tag(log,interval(1e-4,0.1))"]
+    given = ["--config-dir", ".", "--multirun", "experiment=demo", "logger=wandb", *search]
+    run(installed / "slowmo-train", *given, folder=tmp_path)
+    report = run(installed / "slowmo-report", "multirun", folder=tmp_path).stdout
+    assert report.startswith("# demo\n\n## DemoModel on BoringDataModule")
+    assert len(re.findall(r"^\| demo, learning_rate=.* \| 64 \| 2 \| 1 \|$", report, re.MULTILINE)) == 2  # sharded
+    assert len(list(tmp_path.glob("multirun/*/*/*/wandb/offline-run-*"))) == 2

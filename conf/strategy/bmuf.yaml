@@ -1,6 +1,7 @@
 # BMUF: block momentum over local steps; null is the rule 1 - 1/workers.
 defaults:
   - _base
+  - /compressor@algorithm.compressor: null  # none; lets it replace the strategy of an experiment that selects one
 
 algorithm:
   _target_: lightning_slowmo.BMUF

@@ -1,6 +1,7 @@
 # DES-LOC: Adam's parameters and moments are averaged at separate intervals.
 defaults:
   - _base
+  - /compressor@algorithm.compressor: null  # none; lets it replace the strategy of an experiment that selects one
   - _self_
 
 algorithm:

@@ -1,6 +1,7 @@
 # D-PSGD: gossip with both neighbours on a ring, doubly stochastic.
 defaults:
   - _base
+  - /compressor@algorithm.compressor: null  # none; lets it replace the strategy of an experiment that selects one
 
 algorithm:
   _target_: lightning_slowmo.Gossip

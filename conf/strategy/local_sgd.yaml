@@ -1,6 +1,7 @@
 # Local SGD: the workers' parameters are averaged every sync_every steps; over Adam, Local Adam.
 defaults:
   - _base
+  - /compressor@algorithm.compressor: null  # none; lets it replace the strategy of an experiment that selects one
 
 algorithm:
   _target_: lightning_slowmo.LocalSGD

@@ -1,6 +1,7 @@
 # NoLoCo: local steps, then an outer step between two workers at a time.
 defaults:
   - _base
+  - /compressor@algorithm.compressor: null  # none; lets it replace the strategy of an experiment that selects one
   - _self_
 
 algorithm:

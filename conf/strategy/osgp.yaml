@@ -1,6 +1,7 @@
 # OSGP: SGP whose communication overlaps with the next step.
 defaults:
   - _base
+  - /compressor@algorithm.compressor: null  # none; lets it replace the strategy of an experiment that selects one
 
 algorithm:
   _target_: lightning_slowmo.Gossip

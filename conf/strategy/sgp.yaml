@@ -1,6 +1,7 @@
 # SGP: stochastic gradient push, gossip with one peer at every step.
 defaults:
   - _base
+  - /compressor@algorithm.compressor: null  # none; lets it replace the strategy of an experiment that selects one
 
 algorithm:
   _target_: lightning_slowmo.Gossip

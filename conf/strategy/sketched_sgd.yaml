@@ -1,6 +1,7 @@
 # SketchedSGD: count sketches of the gradients and top-k recovery at every step. Needs SGD without momentum.
 defaults:
   - _base
+  - /compressor@algorithm.compressor: null  # none; lets it replace the strategy of an experiment that selects one
   - _self_
 
 algorithm:

@@ -1,4 +1,7 @@
 # SlowMo between workers that are several processes each, with FSDP2 and tensor parallelism inside.
+defaults:
+  - /compressor@algorithm.compressor: null  # none; lets it replace the strategy of an experiment that selects one
+
 _target_: lightning_slowmo.SlowMoModelParallelStrategy
 workers: null  # null: one per node
 data_parallel_size: auto  # processes / (workers * tensor_parallel_size)

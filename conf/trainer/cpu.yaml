@@ -14,7 +14,7 @@ limit_train_batches: null
 limit_val_batches: null
 limit_test_batches: null
 num_sanity_val_steps: 0
-use_distributed_sampler: false  # the recipes' data modules shard the data themselves
+use_distributed_sampler: null  # null: true as in a plain Trainer, unless the data module sets shards_itself = True
 enable_progress_bar: true
 enable_model_summary: false
 benchmark: null

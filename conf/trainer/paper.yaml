@@ -1,4 +1,4 @@
-# The cluster that the experiment's paper used; torchrun or srun starts the processes, see recipes/README.md.
+# The experiment's cluster, from its `machines`; torchrun or srun starts the processes, see recipes/README.md.
 defaults:
   - multi_node
 

@@ -248,8 +248,8 @@ class SQuARM(Algorithm):
         consensus_step: consensus step size gamma; None takes :func:`suggest_consensus_step`. A value that diverges
             causes a warning before training.
         trigger: the condition under which a message is sent.
-        initial_estimate: ``"model"``: estimates start at the initial model. ``"zero"``: they start at zero, as in the
-            paper's listing; the first messages then carry the model itself.
+        initial_estimate: ``"model"``: estimates start at the initial model. ``"zero"``: they start at zero, as in
+            CHOCO-SGD's listing; the first messages then carry the model itself.
         mixing: how the topology's graph is weighted.
         seed: seed of the compressor's randomness.
 

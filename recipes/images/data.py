@@ -1,4 +1,4 @@
-"""Data modules for small images in memory (digits, CIFAR-10) and for folders of image files (ImageNet)."""
+"""Data modules for small images in memory (digits, MNIST, CIFAR-10) and for folders of image files (ImageNet)."""
 
 from __future__ import annotations
 
@@ -9,12 +9,14 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import lightning as L
 import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
+from torchvision import datasets
 from torchvision.transforms import v2
 
 from recipes.images import files
@@ -84,6 +86,8 @@ class InMemoryImages(L.LightningDataModule):
             images across the workers in each epoch.
     """
 
+    shards_itself = True
+
     def __init__(
         self,
         batch_size: int = 128,
@@ -128,7 +132,7 @@ class InMemoryImages(L.LightningDataModule):
 
     def train_dataloader(self) -> DataLoader:
         """Return shuffled training batches."""
-        return self._loader("train", self.batch_size)
+        return self._loader("train", self.batch_size, training=True)
 
     def val_dataloader(self) -> DataLoader:
         """Return batches of the held-out images, else of the validation split, else of the test set."""
@@ -138,10 +142,10 @@ class InMemoryImages(L.LightningDataModule):
         """Return batches of the test set."""
         return self._loader("test", self.test_batch_size)
 
-    def _loader(self, split: str, batch_size: int) -> DataLoader:
+    def _loader(self, split: str, batch_size: int, training: bool = False) -> DataLoader:
         assert self.images is not None
         data = TensorBatches(self.images[f"{split}_images"], self.images[f"{split}_labels"])
-        batches = batches_of(self, data.labels, batch_size, split == "train", data.labels.device)
+        batches = batches_of(self, data.labels, batch_size, training, data.labels.device)
         return DataLoader(data, batch_size=None, sampler=batches)
 
     def on_after_batch_transfer(self, batch: Batch, dataloader_idx: int) -> Batch:
@@ -171,6 +175,65 @@ class Digits(InMemoryImages):
             "test_images": images[test],
             "test_labels": labels[test],
         }
+
+
+class MNIST(InMemoryImages):
+    """70,000 handwritten digits of 28 x 28 pixels: LeCun, Cortes and Burges, "The MNIST Database", 1998.
+
+    The test also evaluates the training set, as a second dataloader.
+
+    Args:
+        root: the folder of torchvision's ``MNIST/raw``.
+        download: whether torchvision may download the files (12 MB) into ``root`` if they are missing.
+        batch_size: the training batch size per worker.
+        test_batch_size: the evaluation batch size per worker.
+        seed: the seed for shuffling.
+        held_out: the number or fraction of training images that form the validation set.
+        dirichlet: the concentration of a non-IID partition.
+    """
+
+    def __init__(
+        self,
+        root: str,
+        download: bool = True,
+        batch_size: int = 32,
+        test_batch_size: int = 1000,
+        seed: int = 0,
+        held_out: float = 0,
+        dirichlet: float | None = None,
+    ) -> None:
+        super().__init__(batch_size, test_batch_size, 0, False, (0.1307,), (0.3081,), seed, held_out, dirichlet)
+        self.root, self.download = Path(root).expanduser(), download
+
+    def prepare_data(self) -> None:
+        """Download if allowed and needed. The files appear all at once, as parallel runs may do this together."""
+        if self.download and not (self.root / "MNIST").exists():
+            self.root.mkdir(parents=True, exist_ok=True)
+            with TemporaryDirectory(dir=self.root) as partial:
+                datasets.MNIST(partial, download=True)
+                with suppress(OSError):  # another run was faster
+                    Path(partial, "MNIST").rename(self.root / "MNIST")
+        self.read()
+
+    def read(self) -> Images:
+        """Return all splits.
+
+        Raises:
+            FileNotFoundError: if the files are missing or damaged.
+        """
+        try:
+            splits = {name: datasets.MNIST(str(self.root), train=name == "train") for name in ("train", "test")}
+        except (RuntimeError, AssertionError, ValueError) as error:
+            raise FileNotFoundError(
+                f"{self.root / 'MNIST'} is missing or damaged: remove it and set data.download=true, or set data.root= "
+                "to a folder with torchvision's MNIST/raw."
+            ) from error
+        images = {f"{name}_images": split.data[:, None] for name, split in splits.items()}
+        return images | {f"{name}_labels": split.targets for name, split in splits.items()}
+
+    def test_dataloader(self) -> Any:
+        """Return the batches of the test set, and those of the training set."""
+        return [super().test_dataloader(), self._loader("train", self.test_batch_size)]
 
 
 class Cifar10(InMemoryImages):
@@ -273,6 +336,7 @@ class ImageNet(L.LightningDataModule):
         ValueError: from :meth:`prepare_data`, if a class has no training images.
     """
 
+    shards_itself = True
     MEAN, STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 
     def __init__(

@@ -19,11 +19,15 @@ from recipes.schedules import scheduled
 GRAPHS = ("reduce-overhead", "max-autotune")
 """Modes of ``torch.compile`` that use CUDA graphs."""
 
+SPLITS = ("test", "train_set", "val")
+"""Prefixes of the metrics: of the test dataloaders, and of validation."""
+
 
 class ImageClassifier(L.LightningModule):
     """Trains a network with cross-entropy.
 
-    Logs ``train/loss``, and ``loss`` and ``accuracy`` (in percent) under ``val/`` and ``test/``.
+    Logs ``train/loss``, and ``loss`` and ``accuracy`` (in percent) under ``val/`` and ``test/``. A second
+    test dataloader is taken for the training set, and logged under ``train_set/``.
 
     Args:
         network: a module from images to logits.
@@ -41,6 +45,8 @@ class ImageClassifier(L.LightningModule):
     Raises:
         ValueError: if ``capture`` is combined with a compile mode that uses CUDA graphs itself.
     """
+
+    logged_metrics = ("train/loss", *(f"{split}/{name}" for split in SPLITS for name in ("loss", "accuracy")))
 
     def __init__(
         self,
@@ -115,18 +121,19 @@ class ImageClassifier(L.LightningModule):
         """Log the loss and accuracy of a batch."""
         self._evaluate("val", self(batch[0]), batch[1])
 
-    def test_step(self, batch: Batch, batch_idx: int) -> None:
+    def test_step(self, batch: Batch, batch_idx: int, dataloader_idx: int = 0) -> None:
         """Log the loss and accuracy of a batch."""
         images, labels = batch
         seen = views(images) if self.average_views else [images]
-        self._evaluate("test", torch.stack([self(view) for view in seen]).mean(0), labels)
+        self._evaluate(SPLITS[dataloader_idx], torch.stack([self(view) for view in seen]).mean(0), labels)
 
     def _evaluate(self, split: str, logits: Tensor, labels: Tensor) -> None:
         values = {
             f"{split}/loss": nn.functional.cross_entropy(logits, labels),
             f"{split}/accuracy": 100 * (logits.argmax(1) == labels).float().mean(),
         }
-        self.log_dict(values, on_epoch=True, sync_dist=True, batch_size=batch_weight(self, len(labels)), prog_bar=True)
+        weight = batch_weight(self, len(labels))
+        self.log_dict(values, on_epoch=True, sync_dist=True, batch_size=weight, prog_bar=True, add_dataloader_idx=False)
 
     def configure_optimizers(self) -> Any:
         """Return the optimizer and a schedule that spans the whole run."""

@@ -1,12 +1,13 @@
 """Write tables and plots of finished runs.
 
     python -m recipes.report outputs/cifar10_small
-    python -m recipes.report outputs/simulated --bandwidth 100mbit --latency 1ms --step-ms 20
+    python -m recipes.report outputs/simulated --bandwidth 100mbit --latency 1ms --step-ms 20 --target 95
     python -m recipes.report multirun outputs/2025-01-31 --out recipes/results/digits --title "Digits" --metric val/loss
 
 Reads every ``result.json`` and ``csv/metrics.csv`` below the folders, and groups runs that differ only in their seed.
 Writes ``table.md``, ``table.csv``, ``table.tex``, plots as PNG and PDF, and ``index.html``, which contains everything.
-With --bandwidth it also estimates the step time on such a link, with the cost model of ``slowmo-plan``.
+A second table has the steps, bytes and time until the curves reach a target. Time is predicted for a link with the
+cost model of ``slowmo-plan``; --bandwidth also adds the predicted step time and its plot.
 """
 
 from __future__ import annotations
@@ -14,14 +15,18 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
+from itertools import zip_longest
 from pathlib import Path
 
 from lightning_slowmo.quantities import bandwidth, duration, latency
+from recipes.record import validation_counterpart
 from recipes.report import summary
 from recipes.report.page import page
 from recipes.report.plots import Picture, draw
 from recipes.report.predicted import Network
-from recipes.report.runs import Problem, find, group
+from recipes.report.runs import Problem, Run, find, group
+from recipes.report.target import Target, choose_target
 
 
 def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> None:
@@ -40,15 +45,16 @@ def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> 
     add = parser.add_argument
     add("folders", nargs="+", type=Path, help="folders that are searched recursively for runs")
     add("--out", type=Path, help="output folder (default: report/ in the first folder)")
-    add("--title", help="heading of the report (default: derived from the output folder)")
+    add("--title", help="heading of the report (default: the runs' experiment)")
     add("--metric", help="metric of the training curves (default: val/NAME if the runs report test/NAME)")
-    add("--bandwidth", type=bandwidth, help="bandwidth of each worker's link, such as 100mbit")
+    add("--target", type=float, help="value that this metric must reach (default: the best that all runs reach)")
+    add("--also", action="append", default=[], metavar="METRIC", help="a column for another final metric; repeatable")
+    add("--bandwidth", type=bandwidth, help="bandwidth of each worker's link (default: 100mbit)")
     add("--latency", type=latency, default=2e-4, help="latency of a message (default: 0.2ms)")
     add("--step-ms", type=duration, help="step time of a single worker (default: as measured in simulated runs)")
     a = parser.parse_args(arguments)
-    network = None
-    if a.bandwidth is not None:
-        network = Network(a.bandwidth, a.latency, a.step_ms)
+    link = Network(a.bandwidth or 1e8, a.latency, a.step_ms)
+    network = link if a.bandwidth else None
     try:
         runs, unread = find(a.folders)
     except FileNotFoundError as error:
@@ -59,14 +65,21 @@ def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> 
         print(line, file=sys.stderr)
     if not problems:
         sys.exit(f"No finished run in {', '.join(map(str, a.folders))}: a finished run has a result.json.")
+    final = sorted({name for run in runs for name in run.record.metrics})
+    if unknown := [name for name in a.also if name not in final]:
+        sys.exit(f"--also {unknown[0]}: no run has its final value. They have: {', '.join(final) or 'none'}.")
+    problems = [replace(problem, also=tuple(a.also)) for problem in problems]
+    targets = [choose_target(problem, a.metric or curve_metric(problem), a.target, link) for problem in problems]
+    if a.target is not None and not any(targets):
+        sys.exit("--target needs the curve of a metric that the runs logged during training: name one with --metric.")
     drawn = [(problem, draw(problem, a.metric or curve_metric(problem), network)) for problem in problems]
     if a.metric and not any(name.name.startswith("over_") for _, pictures in drawn for name in pictures):
         logged = sorted({name for run in runs for row in run.history.values() for name in row})
         sys.exit(f"No run logged {a.metric!r}. They logged: {', '.join(logged) or 'nothing'}.")
     out = a.out or a.folders[0] / "report"
-    title = a.title or out.resolve().name.replace("report", out.resolve().parent.name)
+    title = a.title or default_title(runs)
     try:
-        text = write(out, title, drawn, remarks, network, made_by)
+        text = write(out, title, drawn, remarks, network, made_by, targets)
     except OSError as error:
         sys.exit(f"The report cannot be written to {out} ({error}). Choose a writable folder with --out.")
     text += f"\n\nWritten to {out}: table.md, table.csv, table.tex, plots, and index.html with everything."
@@ -76,7 +89,13 @@ def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> 
 
 def curve_metric(problem: Problem) -> str:
     """Return the default metric of the training curves: the validation counterpart of the final metric."""
-    return problem.record.metric.replace("test/", "val/")
+    return validation_counterpart(problem.record.metric)
+
+
+def default_title(runs: Sequence[Run]) -> str:
+    """Return the runs' experiment, else the folders of their experiments; runs without one count by their data."""
+    names = {run.record.experiment or run.record.data for run in runs}
+    return ", ".join(sorted(names if len(names) == 1 else {name.partition("/")[0] for name in names}))
 
 
 def write(
@@ -86,6 +105,7 @@ def write(
     remarks: Sequence[str] = (),
     network: Network | None = None,
     made_by: str | None = None,
+    targets: Sequence[Target | None] = (),
 ) -> str:
     """Write all files of the report, in UTF-8.
 
@@ -96,13 +116,14 @@ def write(
         remarks: notes on runs that were skipped.
         network: the link for which step times are estimated, if any.
         made_by: the command that started all the runs, if there was one.
+        targets: each problem's target, if any.
 
     Returns:
         The tables and comparisons, as in ``table.md``.
     """
     out.mkdir(parents=True, exist_ok=True)
     sections = []
-    for problem, pictures in drawn:
+    for (problem, pictures), target in zip_longest(drawn, targets):
         record = problem.record
         prefix = f"{record.data}_{record.model}_" if len(drawn) > 1 else ""
         for picture in pictures:
@@ -113,6 +134,11 @@ def write(
         heading = f"## {record.model} on {record.data}, {record.parameters:,} parameters"
         note = [f"{summary.NOTE}."] if any(group.half is not None for group in problem.groups) else []
         sections.append("\n\n".join([heading, *common, summary.markdown(problem, network), *note, *_bullets(lines)]))
+        if target is not None:
+            sections += [
+                summary.as_markdown(summary.target_table(problem, target)),
+                summary.target_note(problem, target),
+            ]
     text = "\n\n".join([f"# {title}", *sections])
     lines = [*([made_by, ""] if made_by else []), *(c for problem, _ in drawn for c in summary.commands(problem))]
     extra = [
@@ -123,9 +149,9 @@ def write(
     tables = [summary.latex(problem, network) for problem, _ in drawn]
     files = {
         "table.md": "\n\n".join([text, *extra]) + "\n",
-        "table.csv": summary.as_csv([problem for problem, _ in drawn]),
+        "table.csv": summary.as_csv([problem for problem, _ in drawn], targets),
         "table.tex": "\n".join([*(f"% {line}".rstrip() for line in lines), *tables]) + "\n",
-        "index.html": page(title, drawn, remarks, network, made_by),
+        "index.html": page(title, drawn, remarks, network, made_by, targets),
     }
     for name, content in files.items():
         (out / name).write_text(content, encoding="utf-8", errors="surrogateescape")  # for undecodable arguments

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from html import escape
+from itertools import zip_longest
 
 from recipes.report import summary
 from recipes.report.plots import Picture
 from recipes.report.predicted import Network
 from recipes.report.runs import Problem
+from recipes.report.target import Target
 
 MOST_LINES = 6
 """Number of SlowMo comparisons above which the list is collapsed."""
@@ -19,15 +21,16 @@ _STYLE = """
 @media (prefers-color-scheme: dark) {
   :root { --text: #e6e9ee; --soft: #9aa4b0; --paper: #14171c; --line: #343b45; --shade: #1d222a; }
 }
-body { margin: 0 auto; max-width: 74rem; padding: 1.2rem 1rem 3rem; color: var(--text); background: var(--paper);
+body { margin: 0 auto; max-width: 72rem; padding: 1.2rem 1rem 3rem; color: var(--text); background: var(--paper);
        font: 1rem/1.5 system-ui, sans-serif; }
 h1 { font-size: 1.5rem; margin: 0 0 .2rem; }
 h2 { font-size: 1.2rem; margin: 2rem 0 .4rem; }
 p, li { max-width: 46rem; }
 .soft { color: var(--soft); }
-.wide { overflow-x: auto; }
+.wide { overflow-x: auto; margin-top: 1rem; }
 table { border-collapse: collapse; font-variant-numeric: tabular-nums; }
 th, td { padding: .35rem .8rem .35rem 0; border-bottom: 1px solid var(--line); text-align: right; white-space: nowrap; }
+th { white-space: normal; vertical-align: bottom; }
 th:first-child, td:first-child { text-align: left; white-space: normal; min-width: 8.5rem; }
 .plots { display: grid; grid-template-columns: repeat(auto-fit, minmax(min(100%, 25rem), 1fr)); gap: 1.2rem;
          margin-top: 1.2rem; }
@@ -44,6 +47,7 @@ def page(
     remarks: Sequence[str],
     network: Network | None = None,
     made_by: str | None = None,
+    targets: Sequence[Target | None] = (),
 ) -> str:
     """Return the report as HTML.
 
@@ -53,19 +57,23 @@ def page(
         remarks: notes on runs that were skipped.
         network: the link for which step times are estimated, if any.
         made_by: the command that started all the runs, if there was one.
+        targets: each problem's target, if any.
     """
     parts = [f"<h1>{escape(title)}</h1>"]
-    for problem, pictures in drawn:
+    for (problem, pictures), target in zip_longest(drawn, targets):
         record = problem.record
         parts.append(f"<h2>{escape(record.model)} on {escape(record.data)}</h2>")
         about = [f"{record.parameters:,} parameters"]
         about += [f"all with {', '.join(problem.common)}"] if problem.common else []
         about += [summary.NOTE, "bands around curves are 95 % intervals too"]
         parts.append(f'<p class="soft">{escape("; ".join(about))}.</p>')
-        parts.append(_table(problem, network))
+        parts.append(_table([summary.head(problem, network), *summary.rows(problem, network)]))
         parts.append(_list(summary.order_lines(problem)))
         pairs = summary.slowmo_lines(problem)
         parts.append(_list(pairs) if len(pairs) <= MOST_LINES else _folded("With and without SlowMo", _list(pairs)))
+        if target is not None:
+            parts.append(_table(summary.target_table(problem, target)))
+            parts.append(f'<p class="soft">{escape(summary.target_note(problem, target))}</p>')
         figures = [f'<figure role="img" aria-label="{escape(p.caption)}">{p.svg}</figure>' for p in pictures]
         parts.append(f'<div class="plots">{"".join(figures)}</div>' if figures else "")
         stands_for = summary.paper_lines(problem)
@@ -82,9 +90,9 @@ def page(
     return f"{top}\n<style>{_STYLE}</style>\n</head>\n<body>\n{body}\n</body>\n</html>\n"
 
 
-def _table(problem: Problem, network: Network | None) -> str:
-    first = "".join(f"<th>{escape(cell)}</th>" for cell in summary.head(problem, network))
-    rows = ["".join(f"<td>{escape(cell)}</td>" for cell in row) for row in summary.rows(problem, network)]
+def _table(table: Sequence[Sequence[str]]) -> str:
+    first = "".join(f"<th>{escape(cell)}</th>" for cell in table[0])
+    rows = ["".join(f"<td>{escape(cell)}</td>" for cell in row) for row in table[1:]]
     lines = "\n".join(f"<tr>{row}</tr>" for row in rows)
     return f'<div class="wide"><table>\n<thead><tr>{first}</tr></thead>\n<tbody>\n{lines}\n</tbody></table></div>'
 

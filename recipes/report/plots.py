@@ -20,7 +20,7 @@ from matplotlib.ticker import LogLocator, NullLocator
 from recipes.record import SWEPT
 from recipes.report.intervals import half_interval
 from recipes.report.predicted import Network, is_simulated
-from recipes.report.runs import EVERY_STEP, Group, Problem, with_unit
+from recipes.report.runs import EVERY_STEP, PAYLOAD, Group, Problem, with_unit
 
 logging.getLogger("fontTools").setLevel(logging.WARNING)  # it logs every font table that it embeds in a PDF
 
@@ -34,7 +34,7 @@ INK = "#010203"
 """Placeholder for the text colour, which SVG output replaces with ``currentColor``."""
 
 AXES = {"steps": "optimizer steps", "mb": "MB sent per worker", "seconds": "seconds of training"}
-_SOURCES = {"mb": "progress/mb_sent", "seconds": "progress/seconds"}
+_SOURCES = {"mb": "progress/mb_sent", "payload": PAYLOAD, "seconds": "progress/seconds"}
 _SWEEPS = {"sync_every": "sync_every (τ), steps", "slow_momentum": "slow_momentum (β)"}
 
 STYLE: dict[Any, Any] = {
@@ -105,18 +105,21 @@ def draw(problem: Problem, metric: str, network: Network | None = None) -> list[
     best = "" if len(shown) == len(logged) else f", {_choice(logged)}"
     looks = _looks(shown)
     for axis, label in AXES.items():
+        if axis == "mb" and shown and all(curve(group, metric, "payload") for group in shown):
+            axis, label = "payload", "MB of payload per worker"
         curves = {group: points for group in shown if (points := curve(group, metric, axis))}
         if axis == "seconds" and any(is_simulated(group.record) for group in curves):
             label = "seconds of all workers in one process"
         if curves:
             caption = f"{metric} over {label}{best}"
-            plot = _curve_plot(problem, curves, looks, metric, label, log=axis == "mb")
-            pictures.append(_picture(f"over_{axis}", caption, plot))
+            plot = _curve_plot(problem, curves, looks, metric, label, log=axis in ("mb", "payload"))
+            pictures.append(_picture(f"over_{axis.replace('payload', 'mb')}", caption, plot))
     if network is not None:
-        taken = {group: seconds for group in shown if (seconds := network.seconds_per_step(group)) is not None}
+        elapsed = {group: [network.elapsed(group, run) for run in group.runs] for group in shown}
         predicted = {
-            group: [(step * seconds, y, band) for step, y, band in curve(group, metric, "steps")]
-            for group, seconds in taken.items()
+            group: [(fmean(run[round(x) - 1] for run in runs), y, band) for x, y, band in points]
+            for group, runs in elapsed.items()
+            if all(runs) and (points := curve(group, metric, "steps"))
         }
         label = f"predicted seconds, {network.name}"
         if predicted:
@@ -135,7 +138,7 @@ def curve(group: Group, metric: str, axis: str) -> list[tuple[float, float, floa
     Args:
         group: the runs to average.
         metric: the metric on the vertical axis.
-        axis: the horizontal axis: ``"steps"``, ``"mb"`` or ``"seconds"``.
+        axis: the horizontal axis: ``"steps"``, ``"mb"``, ``"payload"`` or ``"seconds"``.
 
     Returns:
         Points (mean x, mean y, half-width of y's 95 % interval) at the steps that all seeds logged. For runs without
@@ -249,7 +252,7 @@ def _curve_plot(
             axes.set_xlabel(f"{label} (log scale)")
         else:
             axes.set_xlabel(label)
-        axes.set_ylabel(with_unit(metric))
+        axes.set_ylabel(with_unit(metric, problem))
 
     return plot
 
@@ -282,7 +285,7 @@ def _sweep_plot(problem: Problem, lines: dict[str, list[Group]], name: str, labe
             dashes = (0, (1, 1.5)) if group.record.label in EVERY_STEP else (0, (5, 2))
             axes.axhline(group.mean, color="#808080", linestyle=dashes, linewidth=1.6, label=problem.name(group))
         axes.set_xlabel(label)
-        axes.set_ylabel(with_unit(problem.record.metric))
+        axes.set_ylabel(with_unit(problem.record.metric, problem))
 
     return plot
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from lightning_slowmo.communication.cost_model import TRAFFIC, plan
 from recipes.record import Record
-from recipes.report.runs import Group
+from recipes.report.runs import PAYLOAD, Group, Run
 
 
 @dataclass(frozen=True)
@@ -28,16 +28,39 @@ class Network:
         """The link's description in tables and plots."""
         return f"{self.bandwidth / 1e6:g} Mbit/s and {1e3 * self.latency:g} ms"
 
-    def seconds_per_step(self, group: Group) -> float | None:
-        """Return the cost model's step time for a group's communication volume, or None if it has no estimate."""
+    def seconds_per_step(self, group: Group, megabytes: float | None = None) -> float | None:
+        """Return the cost model's step time, or None if it has no estimate.
+
+        Args:
+            group: the runs.
+            megabytes: the payload of a step; None for the group's average.
+        """
         record, step = group.record, self.step
         if step is None and is_simulated(record):
             step = group.average("ms_per_step") / 1e3 / record.workers
         if step is None or record.label not in TRAFFIC:
             return None
-        counted = {record.label: 1e6 * group.average("mb_sent") / record.steps}
+        if megabytes is None:
+            megabytes = (group.average("mb_sent") if group.payload_mb is None else group.payload_mb) / record.steps
         link = self.bandwidth, self.latency, record.sync_every
-        return plan(record.parameters, step, record.workers, *link, counted)[record.label]["step"]
+        return plan(record.parameters, step, record.workers, *link, {record.label: 1e6 * megabytes})[record.label][
+            "step"
+        ]
+
+    def elapsed(self, group: Group, run: Run) -> dict[int, float]:
+        """Return a run's estimated training time at each logged step; empty if there is no estimate.
+
+        The rate of the payload may change, as after a warm-up, so each interval between validations has its own.
+        """
+        if (average := self.seconds_per_step(group)) is None:
+            return {}
+        found, start, sent, seconds = {}, -1, 0.0, 0.0
+        for step, row in sorted(run.history.items()):
+            if PAYLOAD in row:
+                seconds += (step - start) * (self.seconds_per_step(group, (row[PAYLOAD] - sent) / (step - start)) or 0)
+                start, sent = step, row[PAYLOAD]
+            found[step] = seconds + (step - start) * average
+        return found
 
 
 def is_simulated(record: Record) -> bool:

@@ -14,8 +14,9 @@ from typing import Any
 
 from lightning_slowmo import PRESETS
 from recipes.lines import read_numbers
+from recipes.overrides import rounded, shorten_path
 from recipes.paper import departures
-from recipes.record import FILE, IRRELEVANT, METRICS, SUPERSEDED, SWEPT, Record
+from recipes.record import FILE, METRICS, SUPERSEDED, SWEPT, Record
 from recipes.report.intervals import half_interval
 
 NAMED = 3
@@ -30,6 +31,9 @@ NOT_SETTINGS = (
 
 EVERY_STEP = ("ddp", "allreduce")
 """The baselines: two equivalent strategies that all-reduce gradients at every step."""
+
+PAYLOAD = "progress/payload_mb"
+"""The logged megabytes of the algorithm's own messages."""
 
 _UNCOUNTED_GROUPS = ("logger", "callbacks", "hydra")
 _NUMBERS = {f"strategy.algorithm.{name}" for name in SWEPT}
@@ -114,6 +118,15 @@ class Group:
         """Whether the strategy has slow momentum."""
         return self.base != self.record.label and self.record.slow_momentum != 0
 
+    @property
+    def payload_mb(self) -> float | None:
+        """The mean payload per worker; None if an older version made one of the runs."""
+        return None if any(run.record.payload_mb is None for run in self.runs) else self.average("payload_mb")
+
+    def values_of(self, metric: str) -> dict[int, float]:
+        """Return the final value of any logged metric by seed, for the runs that have it."""
+        return {run.record.seed: run.record.metrics[metric] for run in self.runs if metric in run.record.metrics}
+
     def average(self, name: str) -> float:
         """Return the mean of a numeric field of the records."""
         return statistics.fmean(getattr(run.record, name) for run in self.runs)
@@ -125,9 +138,11 @@ class Problem:
 
     Attributes:
         groups: the groups, in table order.
+        also: further metrics whose final values the table shows.
     """
 
     groups: tuple[Group, ...]
+    also: tuple[str, ...] = ()
 
     @property
     def record(self) -> Record:
@@ -162,9 +177,10 @@ class Problem:
         return ", ".join([stem, *(f"{name}={getattr(group.record, name)}" for name in numbers), *apart])
 
 
-def with_unit(metric: str) -> str:
-    """Return a metric's label for a column or an axis."""
-    return f"{metric}, %" if metric.endswith("accuracy") else metric
+def with_unit(metric: str, problem: Problem) -> str:
+    """Return a metric's label for a column or an axis. Only the recipes' own modules are known to log percent."""
+    own = (problem.record.settings or {}).get("model._target_", "recipes.").startswith("recipes.")
+    return f"{metric}, %" if own and metric.endswith("accuracy") else metric
 
 
 def find(folders: Iterable[Path]) -> tuple[list[Run], list[str]]:
@@ -229,7 +245,8 @@ def group(runs: Iterable[Run]) -> tuple[list[Problem], list[str]]:
         runs, key=lambda run: (run.record.finished or 0, (run.folder / FILE).stat().st_mtime, run.folder)
     ):
         record = run.record
-        alike = json.dumps([settings(record), record.paper], sort_keys=True)
+        paper = {key: value for key, value in (record.paper or {}).items() if key != "unstated"}  # only prose
+        alike = json.dumps([settings(record), paper], sort_keys=True)
         key = (record.data, record.model, record.metric, record.label, alike)
         replaced = seeds.setdefault(key, {}).get(record.seed)
         if replaced is not None:
@@ -274,19 +291,6 @@ def changed(overrides: Iterable[str]) -> tuple[str, ...]:
     return tuple(sorted(kept))
 
 
-def repeatable(overrides: Iterable[str]) -> list[str]:
-    """Return overrides for another machine: paths are shortened, and options without effect on the result dropped."""
-    parts = (override.rpartition("=") for override in overrides)
-    return [f"{name}{sign}{shorten_path(value)}" for name, sign, value in parts if name.lstrip("+") not in IRRELEVANT]
-
-
-def shorten_path(value: str) -> str:
-    """Shorten an absolute path, which is machine-specific, to its last component; return other values unchanged."""
-    if value.startswith(("'/", "'~")) and value.endswith("'"):  # quoted for Hydra
-        return f"'{shorten_path(value[1:-1])}'"
-    return f".../{Path(value).name}" if value.startswith(("/", "~")) else value
-
-
 def _candidates(top: Path) -> Iterable[Path]:
     if not top.is_dir():
         raise FileNotFoundError(f"There is no folder {top}.")
@@ -320,7 +324,7 @@ def _stem(group: Group) -> str:
 
 def _short(setting: str) -> str:
     name, _, value = setting.partition("=")
-    return f"{name.rpartition('.')[2]}={value}"
+    return f"{name.rpartition('.')[2]}={rounded(value)}"
 
 
 def _rank(group: Group) -> tuple:

@@ -7,12 +7,15 @@ import io
 import json
 import shlex
 from collections.abc import Sequence
-from itertools import combinations
+from itertools import combinations, zip_longest
+from statistics import fmean
 from typing import Any
 
-from recipes.report.intervals import Difference, difference, spread
-from recipes.report.predicted import Network
-from recipes.report.runs import EVERY_STEP, Group, Problem, repeatable, with_unit
+from recipes.overrides import repeatable
+from recipes.report.intervals import Difference, difference, half_interval, spread
+from recipes.report.predicted import Network, is_simulated
+from recipes.report.runs import EVERY_STEP, Group, Problem, with_unit
+from recipes.report.target import Target
 
 MISSING = "–"
 
@@ -39,14 +42,16 @@ def head(problem: Problem, network: Network | None = None) -> list[str]:
     paper = ["paper"] if any(paper_value(group) is not None for group in problem.groups) else []
     versus = [f"vs. {problem.name(first)}"] if others else []
     predicted = [] if network is None else [f"predicted ms per step, {network.name}"]
-    took = ["MB sent per worker", "ms per step", *predicted]
-    return ["run", with_unit(problem.record.metric), *versus, *paper, *took, "steps", "workers", "seeds"]
+    payload = ["MB of payload"] if any(group.payload_mb is not None for group in problem.groups) else []
+    took = ["MB sent per worker", *payload, "ms per step", *predicted]
+    metric, *also = (with_unit(name, problem) for name in (problem.record.metric, *problem.also))
+    return ["run", metric, *versus, *paper, *also, *took, "steps", "workers", "seeds"]
 
 
 def rows(problem: Problem, network: Network | None = None) -> list[list[str]]:
     """Return the table's rows, one per group."""
     first, *others = problem.groups
-    with_paper = "paper" in head(problem)
+    with_paper, with_payload = (name in head(problem) for name in ("paper", "MB of payload"))
     lines = []
     for group in problem.groups:
         line = [problem.name(group), with_interval(group.mean, group.half)]
@@ -55,7 +60,11 @@ def rows(problem: Problem, network: Network | None = None) -> list[list[str]]:
             line.append(MISSING if versus is None else _signed(versus, group.mean))
         if with_paper:
             line.append(_in_the_paper(group))
-        line += [number(group.average("mb_sent")), number(group.average("ms_per_step"))]
+        line += [_mean(list(group.values_of(name).values())) for name in problem.also]
+        line.append(number(group.average("mb_sent")))
+        if with_payload:
+            line.append(MISSING if group.payload_mb is None else number(group.payload_mb))
+        line.append(number(group.average("ms_per_step")))
         if network is not None:
             seconds = network.seconds_per_step(group)
             line.append(MISSING if seconds is None else number(1e3 * seconds))
@@ -64,9 +73,37 @@ def rows(problem: Problem, network: Network | None = None) -> list[list[str]]:
     return lines
 
 
+def target_table(problem: Problem, target: Target) -> list[list[str]]:
+    """Return the header and the rows of the costs until a target. The means are over the seeds that reach it."""
+    lines = [[f"until {target}", "steps", "MB of payload", f"predicted seconds, {target.network.name}", "seeds"]]
+    for group in problem.groups:
+        costs = target.costs(group)
+        steps = f"{fmean(cost.steps for cost in costs):.0f}" if costs else "not reached"
+        spent = [_mean([getattr(cost, name) for cost in costs]) for name in ("payload_mb", "seconds")]
+        lines.append([problem.name(group), steps, *spent, f"{len(costs)} of {len(group.runs)}"])
+    return lines
+
+
+def target_note(problem: Problem, target: Target) -> str:
+    """Return the assumptions of a target's table."""
+    step = target.network.step
+    if step is not None:
+        time = f"assumes {1e3 * step:g} ms of computation per step"
+    elif all(is_simulated(group.record) for group in problem.groups):
+        time = "assumes the measured step time of one simulated worker"
+    else:
+        time = "needs --step-ms, unless the workers were simulated"
+    return f"Costs are per worker, at the first logged step that reaches the target; the prediction {time}."
+
+
 def markdown(problem: Problem, network: Network | None = None) -> str:
     """Return the table as Markdown."""
-    first, *rest = [head(problem, network), *rows(problem, network)]
+    return as_markdown([head(problem, network), *rows(problem, network)])
+
+
+def as_markdown(table: Sequence[Sequence[str]]) -> str:
+    """Return a header and rows as Markdown."""
+    first, *rest = table
     marks = ["---", *["---:"] * (len(first) - 1)]
     return "\n".join(f"| {' | '.join(line)} |" for line in [first, marks, *rest])
 
@@ -94,17 +131,19 @@ def latex(problem: Problem, network: Network | None = None) -> str:
     )
 
 
-def as_csv(problems: Sequence[Problem]) -> str:
+def as_csv(problems: Sequence[Problem], targets: Sequence[Target | None] = ()) -> str:
     """Return the tables of all problems as CSV, with unrounded numbers."""
     names = [
         *("data", "model", "run", "experiment", "strategy", "sync_every", "slow_momentum", "settings", "metric"),
         *("mode", "mean", "spread", "half_interval", "difference", "difference_half_interval", "paper", "paper_spread"),
-        *("mb_sent", "ms_per_step", "steps", "workers", "seeds", "values"),
+        *("mb_sent", "ms_per_step", "steps", "workers", "seeds", "values", "payload_mb"),
+        *dict.fromkeys(name for problem in problems for name in problem.also),
+        *("target", "seeds_at_target", "steps_to_target", "payload_mb_to_target", "seconds_to_target"),
     ]
     file = io.StringIO()
     writer = csv.DictWriter(file, names, lineterminator="\n")
     writer.writeheader()
-    for problem in problems:
+    for problem, target in zip_longest(problems, targets):
         for group in problem.groups:
             r = group.record
             row: dict[str, Any] = {name: getattr(r, name) for name in ("data", "model", "experiment", "metric", "mode")}
@@ -117,7 +156,13 @@ def as_csv(problems: Sequence[Problem]) -> str:
             if paper_value(group) is not None:
                 row |= {"paper": paper_value(group), "paper_spread": (r.paper or {}).get("spread")}
             row |= {"seeds": " ".join(map(str, group.values)), "values": " ".join(map(repr, group.values.values()))}
-            writer.writerow(row)
+            row |= {name: fmean(values.values()) for name in problem.also if (values := group.values_of(name))}
+            if target is not None:
+                costs = target.costs(group)
+                row |= {"target": target.value, "seeds_at_target": len(costs)}
+                columns = {name: [getattr(cost, name) for cost in costs] for name in ("steps", "payload_mb", "seconds")}
+                row |= {f"{name}_to_target": fmean(of) for name, of in columns.items() if of and None not in of}
+            writer.writerow(row | {"payload_mb": group.payload_mb})
     return file.getvalue()
 
 
@@ -130,7 +175,10 @@ def slowmo_lines(problem: Problem) -> list[str]:
         names = EVERY_STEP if slow.base in EVERY_STEP else (slow.base,)
         bases = [group for group in problem.groups if group.record.label in names and _comparable(group, slow)]
         bases = [base for base in bases if _of(base, "optimizer.") == _of(slow, "optimizer.")] or bases
-        lines += [f"{problem.name(slow)} vs. {problem.name(base)}: {_verdict(base, slow)}" for base in bases]
+        for base in bases:
+            more = [(name, difference(slow.values_of(name), base.values_of(name))) for name in problem.also]
+            also = "".join(f" In {name}: {_signed(d, fmean(base.values_of(name).values()))}." for name, d in more if d)
+            lines.append(f"{problem.name(slow)} vs. {problem.name(base)}: {_verdict(base, slow)}{also}")
     return lines
 
 
@@ -169,7 +217,7 @@ def paper_lines(problem: Problem) -> list[str]:
             continue
         about = f"{paper.get('title')} (arXiv:{paper.get('arxiv')})."
         if paper.get("unstated"):
-            about += f" Not stated in the paper: {'; '.join(paper['unstated'])}."
+            about += f" Not taken from the paper: {'; '.join(paper['unstated'])}."
         place = ", ".join(filter(None, [paper.get("table"), paper.get("row")]))
         if group.departures:
             line = f"{problem.name(group)} deviates from {place}: {', '.join(group.departures)}."
@@ -221,6 +269,11 @@ def number(value: float, like: float | None = None) -> str:
     """Format a number with a precision that depends on its magnitude, or on the magnitude of ``like``."""
     size = abs(value if like is None else like)
     return f"{value:.0f}" if size >= 1000 else f"{value:.2f}" if size >= 1 else f"{value:.4f}"
+
+
+def _mean(values: Sequence[Any]) -> str:
+    """Format the mean of the seeds' values with its interval; a dash if there are none, or one is None."""
+    return with_interval(fmean(values), half_interval(values) or None) if values and None not in values else MISSING
 
 
 def _extent(group: Group, name: str) -> str:

@@ -4,7 +4,10 @@
     python -m recipes.reproduce cifar10_small data.root=data/cifar10
     python -m recipes.reproduce cifar10_small --launch simulated --workers 32 --parallel 2 data.root=data/cifar10
     python -m recipes.reproduce cifar10 --dry-run --launch torchrun --rendezvous node0:29500 data.root=/data/cifar10
-    python -m recipes.reproduce imagenet --launch slurm --sbatch=--partition=long --sbatch=--gpus-per-node=8
+    python -m recipes.reproduce imagenet --launch slurm --sbatch=--partition=long
+    python -m recipes.reproduce mine --config-dir my_conf
+
+A table is a file in conf/table, or in table/ of the folder that --config-dir names.
 
 --launch local trains the runs one after another on this machine and reports at the end. --launch simulated runs all
 workers of a run in one process on one device. With --launch torchrun, start the same command on every node at about the
@@ -22,15 +25,16 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from hydra.errors import HydraException
+
 from recipes.lines import read_json
-from recipes.overrides import quote_paths
+from recipes.logs import IN_TABLE
+from recipes.overrides import quote_paths, repeatable
 from recipes.record import FILE
-from recipes.report.__main__ import main as report
-from recipes.report.runs import repeatable
 from recipes.reproduce.jobs import Job, legacy_overrides, settings_of
 from recipes.reproduce.launchers import Launcher, Local, Simulated, Slurm, Torchrun, launch
 from recipes.reproduce.pool import train_all
-from recipes.reproduce.tables import TABLES, Row, chosen, rows
+from recipes.reproduce.tables import Row, Table, chosen, rows, table_named, tables
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -45,9 +49,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(
         prog="python -m recipes.reproduce", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("table", nargs="?", choices=TABLES, metavar="table", help="name of the table, see --list")
+    parser.add_argument("table", nargs="?", help="name of the table, see --list")
     parser.add_argument("overrides", nargs="*", help="config overrides for every run, such as data.root=...")
     parser.add_argument("--list", action="store_true", help="list the tables")
+    parser.add_argument("--config-dir", metavar="FOLDER", help="a folder with your own table/, experiment/, ...")
     parser.add_argument("--launch", choices=("local", "simulated", "torchrun", "slurm"), default="local")
     parser.add_argument("--nodes", type=int, help="nodes per run (default: the experiment's)")
     parser.add_argument("--processes", type=int, help="processes per node (default: the experiment's)")
@@ -63,16 +68,19 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--folder", type=Path, default=Path("outputs/reproduce"), help="parent folder of the runs")
     parser.add_argument("--dry-run", action="store_true", help="only print the commands of unfinished runs")
     a = parser.parse_intermixed_args(arguments)
-    if a.list or a.table is None:
-        width = max(map(len, TABLES))
-        for name, table in TABLES.items():
-            print(f"{name:{width}}  {table.title}; seeds {', '.join(map(str, table.seeds))}")
-        return
+    try:
+        if a.list or a.table is None:
+            found = tables(a.config_dir)
+            for name, table in found.items():
+                print(f"{name:{max(map(len, found))}}  {table.title}; seeds {', '.join(map(str, table.seeds))}")
+            return
+        table, folder = table_named(a.table, a.config_dir), a.folder / a.table
+        wanted = chosen(table, a.rows)
+    except (ValueError, HydraException) as error:
+        parser.error(str(error))
     if a.launch == "torchrun" and not a.rendezvous:
         parser.error("--launch torchrun needs --rendezvous HOST:PORT, the same on every node.")
-    table, folder = TABLES[a.table], a.folder / a.table
     seeds = [int(seed) for seed in a.seeds.split(",")] if a.seeds else table.seeds
-    wanted = chosen(table, a.rows)
     if not wanted:
         parser.error(f"--rows {a.rows}: no row matches; the rows are {', '.join(row.name for row in rows(table))}.")
     try:
@@ -99,38 +107,55 @@ def main(arguments: Sequence[str] | None = None) -> None:
             job = Job(f"{row.name}_seed_{seed}", folder / row.name / f"seed_{seed}", overrides)
             jobs.append((row, job.resuming()))
     os.environ.setdefault("WANDB_RUN_GROUP", a.table)  # W&B's own variable: with logger=wandb, a table is a group
-    failed = []
-    if a.launch == "simulated" and a.parallel > 1 and not a.dry_run:
+    os.environ[IN_TABLE] = "1"
+    failed, finished_before = [], sum(each.done for _, each in jobs)
+    if finished_before:
+        print(f"# {finished_before} of {len(jobs)} runs have already finished", flush=True)
+    own_trainer = any(word.startswith("trainer=") for word in a.overrides)
+    simulated = a.launch == "simulated" or (
+        a.launch == "local" and not own_trainer and all(r.simulated for r in wanted)
+    )
+    if simulated and not a.dry_run:
         failed = train_all([each for _, each in jobs], a.parallel)
-    for number, (row, each) in enumerate(jobs, start=1):
-        if each.name in failed:
-            continue
-        print(f"# {number}/{len(jobs)} {each.name}", flush=True)
-        if not launch(each, launchers[row.name], a.dry_run):
-            failed.append(each.name)
+    else:
+        for number, (row, each) in enumerate([job for job in jobs if not job[1].done], start=finished_before + 1):
+            label, waits = f"# {number}/{len(jobs)} {each.name}", not a.dry_run and a.launch != "slurm"
+            if not waits:
+                print(label, flush=True)
+            if not launch(each, launchers[row.name], a.dry_run):
+                failed.append(each.name)
+            if waits:  # under torchrun, another node may still be writing the record
+                print(
+                    f"{label}: {each.outcome if each.done else 'failed' if each.name in failed else 'ended'}",
+                    flush=True,
+                )
     if failed:
         sys.exit(f"Failed: {', '.join(failed)}. See train.log in their folders; the same command retries them.")
     if all(each.done for _, each in jobs) and not a.dry_run:
         if a.launch == "torchrun":  # every node reaches this point, and one report is enough
-            print(f"All have finished: python -m recipes.report {folder} --title {shlex.quote(table.title)}")
+            options = ["--title", table.title, *shlex.split(table.report)]
+            print(f"All have finished: python -m recipes.report {shlex.join([str(folder), *options])}")
         else:
+            from recipes.report.__main__ import main as report  # imports torch
+
             finished = [run.parent for row in rows(table) for run in (folder / row.name).glob(f"seed_*/{FILE}")]
-            command = made_by(a.table, finished, sys.argv[1:] if arguments is None else arguments)
-            report([*map(str, finished), "--out", str(folder / "report"), "--title", table.title], command)
+            command = made_by(table, finished, sys.argv[1:] if arguments is None else arguments)
+            options = ["--out", str(folder / "report"), "--title", table.title, *shlex.split(table.report)]
+            report([*map(str, finished), *options], command)
 
 
-def made_by(name: str, finished: Sequence[Path], words: Sequence[str]) -> str | None:
+def made_by(table: Table, finished: Sequence[Path], words: Sequence[str]) -> str | None:
     """Return a single command that would reproduce all finished runs of a table.
 
     Args:
-        name: name of the table.
+        table: the table.
         finished: the runs' folders.
         words: arguments of the last call.
 
     Returns:
         The command, or None if the rows have different seeds.
     """
-    every = [row.name for row in rows(TABLES[name])]
+    every = [row.name for row in rows(table)]
     made = [row for row in every if row in {run.parent.name for run in finished}]
     seeds = sorted({int(run.name.removeprefix("seed_")) for run in finished})
     if len(finished) != len(made) * len(seeds):
@@ -140,7 +165,7 @@ def made_by(name: str, finished: Sequence[Path], words: Sequence[str]) -> str | 
         if before not in left_out and word.partition("=")[0] not in left_out:
             kept.append(word)
     kept += [] if made == every else ["--rows", ",".join(f"^{row}$" for row in made)]
-    kept += [] if seeds == sorted(TABLES[name].seeds) else ["--seeds", ",".join(map(str, seeds))]
+    kept += [] if seeds == sorted(table.seeds) else ["--seeds", ",".join(map(str, seeds))]
     return shlex.join(["python", "-m", "recipes.reproduce", *repeatable(kept)])
 
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import subprocess
 import sys
 from dataclasses import dataclass
 
-from recipes.reproduce.jobs import Job
+from recipes.machines import cpus_per_task, uses_gpus
+from recipes.reproduce.jobs import Job, composed
 
 
 @dataclass(frozen=True)
@@ -97,7 +99,14 @@ class Slurm:
         # In some SLURM versions from 22.05 on, srun does not inherit --cpus-per-task from sbatch.
         cpus = "${SLURM_CPUS_PER_TASK:+--cpus-per-task=$SLURM_CPUS_PER_TASK}"
         workers = f"srun {cpus} {shlex.join([sys.executable, *job.train()])}"
-        return ["sbatch", "--parsable", *size, *log, *self.options, "--wrap", workers]
+        return ["sbatch", "--parsable", *size, *self._resources(job), *log, *self.options, "--wrap", workers]
+
+    def _resources(self, job: Job) -> list[str]:
+        """Return the requests for GPUs and CPUs that :attr:`options` lack. SLURM's default is one CPU and no GPU."""
+        config, given = composed(job), " " + " ".join(self.options)
+        gpus = uses_gpus(config.trainer) and not re.search(r" (--gpus|-G|--gres[= ]\S*gpu)", given)
+        cpus = not re.search(r" (--cpus-per-|-c)", given)
+        return [f"--gpus-per-node={self.processes}"] * gpus + [f"--cpus-per-task={cpus_per_task(config.data)}"] * cpus
 
 
 Launcher = Local | Simulated | Torchrun | Slurm
@@ -115,10 +124,10 @@ def launch(job: Job, launcher: Launcher, dry_run: bool = False) -> bool:
         False if it failed, or could not be queued.
     """
     if job.done:
-        print("# already finished", flush=True)
         return True
     command = launcher.command(job)
-    print(shlex.join(command), flush=True)
+    if dry_run or isinstance(launcher, Slurm):
+        print(shlex.join(command), flush=True)
     if dry_run:
         return True
     job.folder.mkdir(parents=True, exist_ok=True)  # SLURM does not create its log's folder

@@ -2,41 +2,45 @@
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
 import os
+import sys
 import threading
 import time
-import traceback
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 
 from tqdm import tqdm
 
+from recipes.logs import IN_TABLE
 from recipes.reproduce.jobs import Job, composed
 
 
 def train_all(jobs: Sequence[Job], processes: int) -> list[str]:
-    """Train the unfinished jobs with simulated workers.
+    """Train the unfinished jobs with simulated workers, and print one line for each.
 
     Args:
-        jobs: the runs; each must have ``trainer=simulated`` among its overrides.
+        jobs: the runs; each must simulate its workers.
         processes: number of runs in parallel.
 
     Returns:
-        Names of the failed jobs, whose tracebacks have been printed.
+        Names of the failed jobs, whose tracebacks are in their logs.
     """
     wanted = [job for job in jobs if not job.done]
     failed = []
     with ProcessPoolExecutor(
         processes, multiprocessing.get_context("spawn"), _exit_with_parent, (os.getpid(),)
     ) as pool:
-        futures = {pool.submit(_train, job): job for job in wanted}
+        futures = {pool.submit(_train, job, alone=processes == 1): job for job in wanted}
         try:
-            for future in tqdm(as_completed(futures), total=len(futures), desc="runs", smoothing=0):
-                error = future.result()
-                if error:
-                    failed.append(futures[future].name)
-                    tqdm.write(f"{futures[future].name} failed:\n{error}")
+            finished = as_completed(futures)  # a single run at a time shows its own bar
+            bar = tqdm(finished, "runs", len(futures), leave=False, smoothing=0, disable=processes == 1 or None)
+            for number, future in enumerate(bar, start=len(jobs) - len(wanted) + 1):
+                job, error = futures[future], future.result()
+                failed += [job.name] if error else []
+                tqdm.write(f"# {number}/{len(jobs)} {job.name}: {f'failed: {error}' if error else job.outcome}")
+                sys.stdout.flush()
         except BaseException:  # Ctrl-C: running jobs get the signal too, and no new ones start
             pool.shutdown(wait=False, cancel_futures=True)
             raise
@@ -54,22 +58,33 @@ def _exit_with_parent(parent: int) -> None:
     threading.Thread(target=watch, daemon=True).start()
 
 
-def _train(job: Job) -> str:
-    """Train in this process, and return the traceback of a failure or an empty string."""
+def _train(job: Job, alone: bool = False) -> str:
+    """Train in this process, and return the message of a failure or an empty string.
+
+    Args:
+        job: the run.
+        alone: whether no other run is in progress, so that this one may use all cores and show a progress bar.
+    """
     import torch
 
     from recipes import config as configuration
+    from recipes.arguments import check_read
     from recipes.job import run
     from recipes.simulated import resolved
 
-    torch.set_num_threads(1)
+    os.environ[IN_TABLE] = "1"
+    if not alone:
+        torch.set_num_threads(1)
     try:
         config = composed(job)
         configuration.check_names(config)
-        config.trainer.enable_progress_bar = False
+        config.trainer.enable_progress_bar &= alone
         config = resolved(config)
         configuration.check(config)
+        check_read(config)
         run(config)
-    except Exception:  # a failed run must not stop the others
-        return traceback.format_exc()
+    except Exception as error:  # a failed run must not stop the others
+        return f"{type(error).__name__}: {error}"
+    finally:
+        gc.collect()  # the replicas are in reference cycles
     return ""

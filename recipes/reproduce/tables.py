@@ -1,19 +1,29 @@
-"""The tables: their experiments and seeds."""
+"""The tables of ``conf/table``, and their rows."""
 
 from __future__ import annotations
 
+import os
 import re
+import shlex
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from functools import cache
 from itertools import product
 from pathlib import Path
+from typing import Any, get_type_hints
 
 from hydra import compose, initialize_config_dir
 from hydra.core.global_hydra import GlobalHydra
-from omegaconf import DictConfig
+from omegaconf import DictConfig, OmegaConf
+from yaml import YAMLError
+
+from recipes.config import check_value
+from recipes.overrides import quoted
 
 CONF = Path(__file__).parents[2] / "conf"
+
+CONFIG_DIR = "--config-dir="
+"""Hydra's option for a custom config folder. It precedes the overrides of a row from such a folder."""
 
 
 @dataclass(frozen=True)
@@ -22,53 +32,78 @@ class Table:
 
     Attributes:
         title: heading of the report.
-        experiments: files of ``conf/experiment``, each a row, or a sweep of several.
+        experiments: ``rows`` in the table's file. Each is a file of ``conf/experiment``, optionally followed by config
+            overrides. An experiment that is a sweep makes several rows.
         seeds: default seeds of each row.
+        report: options of ``recipes.report``, such as ``--target 95``.
+        config_dir: a custom config folder, in which experiments are searched as well.
     """
 
     title: str
     experiments: tuple[str, ...]
     seeds: tuple[int, ...]
+    report: str = ""
+    config_dir: str | None = None
 
 
-def _in(folder: str, *names: str) -> tuple[str, ...]:
-    return tuple(f"{folder}/{name}" for name in names)
+@dataclass
+class _File:
+    """The keys of a table's file."""
+
+    rows: list[str]
+    title: str = ""
+    seeds: Sequence[int] = (1, 2, 3)
+    report: str = ""
 
 
-_SLOWMO = ("local_sgd", "slowmo_local_sgd", "osgp", "slowmo_osgp", "sgp", "slowmo_sgp", "ar_sgd", "slowmo_ar_sgd")
-_VARIANTS = ("double_averaging_local_sgd", "double_averaging_sgp", "slowmo_sgp_noaverage")
-_SMALL = ("ddp", "local_sgd", "slowmo", "sgp", "slowmo_sgp")
-_COMPRESSORS = ("qsgd_16bit", "qsgd_8bit", "qsgd_4bit", "qsgd_2bit", "random_50", "random_10", "random_1", "top_50",
-                "top_10", "top_1", "sign")  # fmt: skip
+def read_table(path: Path, config_dir: str | None = None) -> Table:
+    """Read a file of the config group ``table``.
 
-TABLES = {
-    "digits": Table("Handwritten digits", _in("digits", *_SMALL), (1, 2, 3)),
-    "digits_tau_sweep": Table("Handwritten digits, sync interval", _in("digits", "tau_sweep"), (1, 2, 3)),
-    "cifar10_small": Table(
-        "CIFAR-10, a small network", _in("cifar10_small", *_SMALL, "iso_loco", "lean", "qprsgd"), (1, 2, 3)
-    ),
-    "cifar10_small_tau_sweep": Table(
-        "CIFAR-10, a small network, sync interval", _in("cifar10_small", "tau_sweep"), (1, 2, 3)
-    ),
-    "multi30k": Table(
-        "Multi30k, a small transformer", _in("multi30k", "allreduce", "local_adam", "slowmo", "lean"), (1, 2, 3)
-    ),
-    "text": Table("A small GPT, whole and sharded", _in("text", "ddp", "lean", "slowmo", "slowmo_fsdp"), (1, 2, 3)),
-    "cifar10": Table("SlowMo, Table 1: CIFAR-10", _in("cifar10", *_SLOWMO), (1, 2, 3, 4, 5)),
-    "cifar10_tau_sweep": Table("CIFAR-10, sync interval", _in("cifar10", "tau_sweep"), (1, 2, 3, 4, 5)),
-    "imagenet": Table("SlowMo, Table 1: ImageNet", _in("imagenet", *_SLOWMO, *_VARIANTS), (1,)),
-    "wmt16": Table(
-        "SlowMo, Table 1: WMT'16 En-De",
-        _in("wmt16", "local_adam", "slowmo_local_adam", "sgp", "slowmo_sgp", "slowmo_sgp_noaverage", "ar_adam"),
-        (1,),
-    ),
-    "qprsgd": Table("QPRSGD", _in("qprsgd", "local_sgd", "ring", "gossip"), (1, 2, 3)),
-    "squarm": Table("SQuARM-SGD", _in("squarm", "dpsgd", "choco_sgd", "sparq_sgd", "squarm_sgd"), (1, 2, 3)),
-    "choco": Table("CHOCO-SGD, Table 1", _in("choco", "all_reduce", *_COMPRESSORS), (1, 2, 3)),
-    "apmsqueeze": Table("APMSqueeze: ResNet-18", _in("apmsqueeze", "resnet18_adam", "resnet18"), (1, 2, 3)),
-    "apmsqueeze_wmt16": Table("APMSqueeze: transformer", _in("wmt16", "ar_adam", "apmsqueeze"), (1,)),
-}
-"""All tables, by their command-line name."""
+    Raises:
+        ValueError: with the file's name, if it does not describe a table.
+    """
+    try:
+        values: Any = OmegaConf.to_container(OmegaConf.load(path), resolve=True)
+        known = [field.name for field in fields(_File)]
+        if not isinstance(values, dict) or not values.get("rows") or values.keys() - known:
+            raise ValueError(f"it needs rows, and may have only the keys {', '.join(known)}.")
+        for key, value in values.items():
+            check_value(key, value, get_type_hints(_File)[key])
+        file = _File(**values)
+        for key, kind in (("rows", str), ("seeds", int)):
+            for value in getattr(file, key):
+                check_value(f"each of its {key}", value, kind)
+    except (ValueError, YAMLError) as error:
+        raise ValueError(f"{path} is not a table: {error}") from None
+    return Table(file.title or path.stem, tuple(file.rows), tuple(file.seeds), file.report, config_dir)
+
+
+def tables(config_dir: str | None = None) -> dict[str, Table]:
+    """Return all tables by name. Those of a custom config folder replace the built-in ones of the same name.
+
+    Raises:
+        ValueError: if the folder does not exist, or a file is not a table.
+    """
+    if config_dir and not os.path.isdir(config_dir):
+        raise ValueError(f"--config-dir {config_dir} is not a folder.")
+    folders = [CONF, *([Path(config_dir)] if config_dir else [])]
+    return {path.stem: read_table(path, config_dir) for top in folders for path in sorted(top.glob("table/*.yaml"))}
+
+
+def table_named(name: str, config_dir: str | None = None) -> Table:
+    """Return a table by its name.
+
+    Raises:
+        ValueError: as :func:`tables`, or if there is no such table.
+    """
+    found = tables(config_dir)
+    if name not in found:
+        raise ValueError(f"There is no table {name!r}: choose from {', '.join(found)}, or give --config-dir.")
+    return found[name]
+
+
+TABLES = tables()
+"""The built-in tables, by their command-line name."""
 
 
 @dataclass(frozen=True)
@@ -81,6 +116,7 @@ class Row:
         nodes: number of nodes that the experiment is meant for.
         processes: processes per node; None for one per GPU.
         workers: number of workers on any cluster; None if each process is a worker.
+        simulated: whether the experiment itself simulates its workers.
     """
 
     name: str
@@ -88,6 +124,7 @@ class Row:
     nodes: int
     processes: int | None
     workers: int | None = None
+    simulated: bool = False
 
 
 @cache
@@ -96,20 +133,24 @@ def rows(table: Table) -> list[Row]:
 
     Raises:
         hydra.errors.HydraException: if there is no such experiment.
+        ValueError: if two rows would have the same name.
     """
-    found = []
-    for experiment in table.experiments:
-        config = composed(experiment)
+    found: list[Row] = []
+    for experiment, *own in map(shlex.split, table.experiments):
+        given = (*([CONFIG_DIR + table.config_dir] if table.config_dir else []), f"experiment={experiment}", *own)
+        config = compose_train(given)
         processes = config.trainer.devices if isinstance(config.trainer.devices, int) else None
         params = dict(config.hydra.sweeper.params) if config.hydra.mode else {}
         choices = [[f"{name}={value}" for value in str(values).split(",")] for name, values in params.items()]
         for chosen in product(*choices):
-            parts = [experiment.replace("/", "_"), *(choice.rpartition("=")[2] for choice in chosen)]
+            parts = [experiment.replace("/", "_"), *(choice.rpartition("=")[2] for choice in (*own, *chosen))]
             # Each combination of a sweep is a run of its own, so that finished ones can be skipped.
             alone = ("hydra.mode=RUN",) if params else ()
-            overrides = (f"experiment={experiment}", *chosen, *alone)
-            workers = (config.machines or {}).get("workers")
-            found.append(Row("_".join(parts), overrides, config.trainer.num_nodes, processes, workers))
+            workers, simulated = (config.machines or {}).get("workers"), config.trainer.get("workers") is not None
+            name = re.sub(r"[^\w.+-]", "_", "_".join(parts))
+            if name in (row.name for row in found):
+                raise ValueError(f"Two rows of the table are named {name}: make one of them an experiment of its own.")
+            found.append(Row(name, (*given, *chosen, *alone), config.trainer.num_nodes, processes, workers, simulated))
     return found
 
 
@@ -128,10 +169,13 @@ def composed(experiment: str) -> DictConfig:
 
 def compose_train(overrides: Sequence[str]) -> DictConfig:
     """Compose as ``recipes.train`` would, including the ``hydra`` section. Safe to call while that command runs."""
+    own = [Path(word.removeprefix(CONFIG_DIR)).absolute() for word in overrides if word.startswith(CONFIG_DIR)]
+    words = [word for word in overrides if not word.startswith("--")]
+    words += [f"hydra.searchpath=[{','.join(quoted(f'file://{folder}') for folder in own)}]"] if own else []
     running = GlobalHydra.instance().hydra
     GlobalHydra.instance().clear()
     try:
         with initialize_config_dir(str(CONF), version_base="1.3"):
-            return compose("train", list(overrides), return_hydra_config=True)
+            return compose("train", words, return_hydra_config=True)
     finally:
         GlobalHydra.instance().hydra = running

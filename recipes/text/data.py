@@ -46,6 +46,8 @@ class TextFile(L.LightningDataModule):
         ValueError: if ``tokens`` is unknown, the vocabulary is too small, or the text is too short.
     """
 
+    shards_itself = True
+
     def __init__(
         self,
         path: str,

@@ -85,6 +85,8 @@ class LanguageModel(L.LightningModule):
         heads: the number of attention heads.
     """
 
+    logged_metrics = ("train/loss", "val/loss", "test/loss")
+
     def __init__(
         self,
         optimizer: Callable[[Any], Optimizer],

@@ -92,6 +92,8 @@ class TranslationData(L.LightningDataModule):
         ValueError: if ``max_length`` exceeds ``max_tokens``.
     """
 
+    shards_itself = True
+
     def __init__(
         self,
         root: str | Path,

@@ -72,6 +72,8 @@ class Translation(L.LightningModule):
         self.label_smoothing = label_smoothing
         self.generation = dict(generation or {})
         self.val_beam = val_beam
+        evaluated = [f"{split}/{name}" for split in ("val", "test") for name in ("loss", "nll", "perplexity")]
+        self.logged_metrics = ["train/loss", *evaluated, "test/bleu", *(["val/bleu"] if val_beam else [])]
         if architecture not in ARCH_MODEL_REGISTRY:
             known = ", ".join(sorted(name for name in ARCH_MODEL_REGISTRY if name.startswith("transformer")))
             raise ValueError(f"fairseq knows no architecture {architecture!r}. Transformers that it knows: {known}.")

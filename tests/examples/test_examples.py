@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -145,6 +146,23 @@ def test_diloco_is_faster_over_a_slow_link(tmp_path: Path):
     rows = run(tmp_path, "diloco_over_slow_links.py").splitlines()
     seconds = {row.split()[0]: numbers(row)[0] for row in rows[1:]}
     assert seconds["diloco"] < 0.5 * seconds["ddp"]
+
+
+def test_a_plain_script_becomes_a_sweep_with_wandb_and_a_report(tmp_path: Path):
+    """Runs the three commands of the example's docstring."""
+    folder = shutil.copytree(EXAMPLES / "own_model", tmp_path / "own_model")
+    commands = re.findall(r"^    (\S.*?) +#", (folder / "my_project.py").read_text(), re.MULTILINE)
+    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
+    environment = {**os.environ, "PYTHONPATH": str(EXAMPLES.parent), "PATH": path}
+    assert len(commands) == 3
+    for command in commands:
+        subprocess.run(command.split(), cwd=folder, env=environment, timeout=LIMIT, check=True)
+    records = [json.loads(file.read_text()) for file in folder.glob("multirun/*/*/*/result.json")]
+    assert [record["steps"] for record in records] == [5 * 1408 // (2 * 16)] * 4
+    assert len({record["settings"]["model.lr"] for record in records}) == 4
+    assert max(record["value"] for record in records) > 0.85  # 0.1 by guessing
+    assert len(list(folder.glob("multirun/*/*/*/wandb/offline-run-*"))) == 4
+    assert "<h1>search</h1>" in (folder / "report" / "index.html").read_text()
 
 
 def test_the_notebook_runs_from_top_to_bottom(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

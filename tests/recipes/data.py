@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import struct
 import tarfile
 from pathlib import Path
 
@@ -43,3 +44,14 @@ def write_tar(tree: Path, path: Path) -> None:
     """Pack a tree; the suffix says how it is compressed."""
     with tarfile.open(path, f"w:{path.suffix[1:]}" if path.suffix != ".tar" else "w") as archive:
         archive.add(tree, arcname=tree.name)
+
+
+def write_mnist(root: Path) -> None:
+    """Write a few random images in MNIST's format, where torchvision looks for them."""
+    raw, draw = root / "MNIST" / "raw", np.random.default_rng(0)
+    raw.mkdir(parents=True)
+    for split, count in (("train", 100), ("t10k", 20)):
+        images, labels = draw.integers(256, size=(count, 28, 28)), draw.integers(10, size=count)
+        for name, values in (("images-idx3", images), ("labels-idx1", labels)):
+            header = struct.pack(f">{1 + values.ndim}i", 0x800 + values.ndim, *values.shape)
+            (raw / f"{split}-{name}-ubyte").write_bytes(header + values.astype(np.uint8).tobytes())

@@ -15,12 +15,13 @@ from recipes.report import summary
 from recipes.report.runs import find, group
 from recipes.reproduce.tables import TABLES, rows
 from recipes.simulated import resolved
-from tests.recipes.data import write_tar, write_tree
+from tests.recipes.data import write_mnist, write_tar, write_tree
 from tests.recipes.small_runs import CONF, configuration, configured, run_all
 
 FOLDER = CONF / "experiment"
 EXPERIMENTS = sorted(str(path.relative_to(FOLDER).with_suffix("")) for path in FOLDER.rglob("[!_]*.yaml"))
 OWN = {"cifar10_small", "digits", "multi30k", "text"}
+OWN |= {f"mnist_{paper}" for paper in ("slowmo", "squarm", "qprsgd", "apmsqueeze")}
 """Folders of experiments that are no paper's."""
 
 SMALL_NETWORK = ["model=resnet20", "model.network.depth=8", "model.network.width=4"]
@@ -66,7 +67,7 @@ def test_it_composes_and_fits_what_it_configures(experiment, tmp_path):
 def test_trainer_cpu_puts_it_on_this_machines_processor(experiment, tmp_path):
     trainer = configuration(tmp_path, [f"experiment={experiment}", "trainer=cpu"]).trainer
     assert (trainer.accelerator, trainer.num_nodes, trainer.precision) == ("cpu", 1, "32-true")
-    assert trainer.devices in (2, 4, 8)
+    assert trainer.devices in (2, 4, 8, 16)
 
 
 PAPERS = {
@@ -148,6 +149,7 @@ def test_image_experiments_train(tmp_path, every):
     """Two of them; in ``make faults`` every one. Strategies have tests of their own."""
     write_tree(tmp_path / "small", size=16)
     write_tar(tmp_path / "small", tmp_path / "small.tar.xz")
+    write_mnist(tmp_path / "mnist")
     write_tree(tmp_path / "large", size=40, split="val")
     runs: dict[Path, list[str]] = {}
     folders: set[str] = set()
@@ -159,10 +161,12 @@ def test_image_experiments_train(tmp_path, every):
         overrides += ["trainer.limit_val_batches=2", "trainer.limit_test_batches=2"]
         config = configuration(tmp_path, overrides)
         large = folder_of(experiment) == "imagenet"
-        if folder_of(experiment) in folders and "root" in config.data:
+        if mnist := experiment.startswith("mnist_"):
+            overrides += [f"data.root={tmp_path}/mnist"]
+        elif folder_of(experiment) in folders and "root" in config.data:
             overrides += [*SMALL_NETWORK, *(["model.network.classes=1000"] if large else [])]
         folders.add(folder_of(experiment))
-        if "root" in config.data:
+        if "root" in config.data and not mnist:
             overrides += [f"data.root={tmp_path}/large" if large else f"data.root={tmp_path}/small.tar.xz"]
             overrides += ["data.size=32", "data.resize=36", "data.num_workers=0"] if large else []
             overrides += [] if large else [f"data.cache={tmp_path}/cache"]

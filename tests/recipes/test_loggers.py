@@ -4,6 +4,7 @@ import csv
 import math
 import re
 import struct
+import subprocess
 import zlib
 from dataclasses import replace
 
@@ -18,7 +19,7 @@ from wandb.sdk.launch.sweeps.utils import create_sweep_command_args
 from recipes.job import versions
 from recipes.reproduce.jobs import Job
 from recipes.reproduce.pool import _train
-from tests.recipes.small_runs import CONF, configuration, run_all
+from tests.recipes.small_runs import CONF, configuration, run_all, train_here
 
 PAPER = {"title": "SlowMo", "arxiv": "1910.00643", "table": "Table 1", "row": "a test", "value": 93.2, "unit": "%"}
 SETTINGS = [
@@ -167,3 +168,12 @@ def test_the_sweep_of_wandb_makes_command_lines_that_hydra_takes():
         assert config.strategy.algorithm.sync_every == chosen["strategy.algorithm.sync_every"]["value"]
         assert config.strategy.algorithm.slow_momentum == chosen["strategy.algorithm.slow_momentum"]["value"]
         assert not config.logger.wandb.offline
+
+
+def test_the_documented_wandb_sync_leaves_out_superseded_runs(tmp_path):
+    for rate in (0.1, 0.2):
+        train_here(tmp_path / "outputs/run", "logger=wandb", "trainer.max_epochs=1", f"optimizer.lr={rate}")
+    (find,) = re.findall(r"wandb sync \$\((.*)\)", (CONF.parent / "recipes/README.md").read_text())
+    found = subprocess.run(find, shell=True, cwd=tmp_path, capture_output=True, text=True, check=True, timeout=60)
+    assert len(list(tmp_path.rglob("offline-run-*"))) == 2
+    assert [tmp_path / line for line in found.stdout.split()] == list(tmp_path.glob("outputs/run/wandb/offline-run-*"))

@@ -79,7 +79,8 @@ def test_the_table_says_what_the_records_say(outputs, tmp_path, capsys):
     assert cells[0] == f"{statistics.mean(values):.2f} ± {12.7062 * statistics.stdev(values) / 2**0.5:.2f}"
     assert cells[1].startswith(f"{statistics.mean(above):+.2f}")
     assert float(cells[2]) == pytest.approx(sgp[0].mb_sent, abs=6e-5)
-    assert cells[4:] == ["24", "2", "2"]
+    assert float(cells[3]) == pytest.approx(24 * 4 * sgp[0].parameters / 1e6, abs=6e-5)  # one model per step
+    assert cells[5:] == ["24", "2", "2"]
     assert "python -m recipes.train --multirun strategy=ddp trainer.max_epochs=2" in text
     assert "```bash\npython -m this_one\n" in text
     latex = (tmp_path / "table.tex").read_text()

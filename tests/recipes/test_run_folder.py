@@ -16,9 +16,9 @@ from tqdm import tqdm
 from recipes import job
 from recipes.callbacks import Progress
 from recipes.logs import logged
-from recipes.overrides import override, quote_paths
+from recipes.overrides import override, quote_paths, repeatable
 from recipes.record import Record
-from recipes.report.runs import find, read_history, repeatable
+from recipes.report.runs import find, read_history
 from tests.harness import run_trainers
 from tests.recipes.small_runs import composed, train, train_here
 

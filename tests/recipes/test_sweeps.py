@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import re
 import runpy
 import signal
@@ -15,10 +16,12 @@ import pytest
 import torch
 import yaml
 from hydra import compose, initialize_config_dir
+from hydra.core.hydra_config import HydraConfig
 from omegaconf import open_dict
 
 from recipes import sweeps
 from recipes.callbacks import Progress
+from recipes.images import Digits
 from recipes.lines import read_numbers
 from recipes.processes import started_outside
 from recipes.record import Record
@@ -223,7 +226,7 @@ def test_a_launcher_runs_jobs_of_two_workers_and_reports_their_failures(launcher
 @pytest.mark.processes
 def test_a_slurm_job_saves_on_submitits_signal_and_resumes_after_the_requeue(tmp_path):
     state, run = tmp_path / "slurm", tmp_path / "runs/0"
-    launcher = ["hydra/launcher=slurm", "hydra.launcher.gpus_per_node=null", "hydra.launcher.cpus_per_task=3"]
+    launcher = ["hydra/launcher=slurm", "hydra.launcher.cpus_per_task=3"]
     words = ["--multirun", *TWO_PROCESSES, *launcher, "trainer.max_epochs=20", "hydra.sweep.dir=runs"]
     sweep = command("train", tmp_path, *words, **fake_slurm.install(state))
     try:
@@ -260,6 +263,45 @@ def test_a_table_runs_under_slurm_with_the_cpus_that_sbatch_requested(tmp_path):
         fake_slurm.signal_tasks(state, signal.SIGKILL)
     assert Record.read(tmp_path / "Läufe (2)/digits/digits_ddp/seed_1").workers == 2
     assert (state / "cpus_per_task").read_text() == "3"
+
+
+@pytest.mark.parametrize(
+    ("overrides", "gpus", "cpus"),
+    [
+        (["experiment=imagenet/sgp"], 8, 9),
+        (["experiment=digits/sgp"], None, 4),
+        (["experiment=imagenet/sgp", "hydra.launcher.cpus_per_task=2"], 8, 2),
+    ],
+)
+def test_a_sweep_requests_the_gpus_and_cpus_of_its_configuration_from_slurm(overrides, gpus, cpus, tmp_path):
+    with initialize_config_dir(str(CONF), version_base="1.3"):
+        words = ["hydra/launcher=slurm", f"hydra.sweep.dir={tmp_path}", *overrides]
+        config = compose("train", words, return_hydra_config=True)
+    sweeps.Sweep().on_multirun_start(config)
+    assert (config.hydra.launcher.gpus_per_node, config.hydra.launcher.cpus_per_task) == (gpus, cpus)
+
+
+class Killed(Digits):
+    """Kills the second job of a sweep, as SLURM does when a job exceeds its memory."""
+
+    def prepare_data(self):
+        if HydraConfig.get().job.num == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_killed_job_ends_a_study_and_its_storage_keeps_the_finished_trials(tmp_path):
+    import optuna
+
+    storage = f"sqlite:///{tmp_path}/study.db"
+    study = [f"hydra.sweeper.storage={storage}", "hydra.sweeper.study_name=lr", "hydra.sweeper.n_jobs=1"]
+    trial = [*TINY, "trainer.max_epochs=1", f"data._target_={__name__}.Killed", "optimizer.lr=interval(0.01,0.5)"]
+    words = ["--multirun", *OPTUNA, *study, "metric=val/accuracy", "hydra/launcher=submitit_local", *trial]
+    code, output = finish(command("train", tmp_path, *words))
+    assert code != 0
+    assert "UncompletedJobError" in output
+    assert [trial.state.name for trial in optuna.load_study("lr", storage).trials] == ["COMPLETE", "RUNNING"]
 
 
 @pytest.mark.parametrize(("step", "is_task"), [(None, False), ("0", True), ("4294967290", False)])

@@ -5,8 +5,8 @@ defaults:
 
 nodes: ${trainer.num_nodes}
 tasks_per_node: ${trainer.devices}  # srun starts all workers, and Lightning reads their ranks from SLURM
-gpus_per_node: ${trainer.devices}  # null on CPUs
-cpus_per_task: 4
+gpus_per_node: ${trainer.devices}  # none with trainer.accelerator=cpu
+cpus_per_task: null  # null: 1 + data.num_workers, and at least 4
 timeout_min: 1440
 partition: null
 account: null

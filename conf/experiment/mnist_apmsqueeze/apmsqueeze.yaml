@@ -1,0 +1,11 @@
+# @package _global_
+# Adam for 15 % of the steps, as DeepSpeed recommends; then one bit per element of the momentum.
+defaults:
+  - mnist_apmsqueeze/_base
+  - override /strategy: apmsqueeze
+
+optimizer:
+  lr: 0.008
+strategy:
+  algorithm:
+    warmup_steps: 70

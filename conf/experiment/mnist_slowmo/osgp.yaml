@@ -1,0 +1,8 @@
+# @package _global_
+# OSGP.
+defaults:
+  - mnist_slowmo/_base
+  - override /strategy: osgp
+
+optimizer:
+  lr: 0.1

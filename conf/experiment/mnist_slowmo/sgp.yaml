@@ -1,0 +1,8 @@
+# @package _global_
+# SGP.
+defaults:
+  - mnist_slowmo/_base
+  - override /strategy: sgp
+
+optimizer:
+  lr: 0.1

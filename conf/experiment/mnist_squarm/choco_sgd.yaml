@@ -1,0 +1,10 @@
+# @package _global_
+# CHOCO-SGD: a compressed message at every step, without momentum.
+defaults:
+  - mnist_squarm/_base
+  - override /strategy: choco_sgd
+
+optimizer:
+  lr: 0.2
+  momentum: 0.0
+  nesterov: false

@@ -1,0 +1,8 @@
+# @package _global_
+# The lean preset, for comparison. It all-reduces instead of gossiping.
+defaults:
+  - mnist_squarm/_base
+  - override /strategy: lean
+
+optimizer:
+  lr: 0.1

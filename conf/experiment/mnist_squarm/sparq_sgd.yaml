@@ -1,0 +1,10 @@
+# @package _global_
+# SPARQ-SGD: a compressed message every 5 steps if the trigger fires, without momentum.
+defaults:
+  - mnist_squarm/_base
+  - override /strategy: sparq_sgd
+
+optimizer:
+  lr: 0.2
+  momentum: 0.0
+  nesterov: false

@@ -1,0 +1,8 @@
+# @package _global_
+# SQuARM-SGD: as SPARQ-SGD, with Nesterov momentum.
+defaults:
+  - mnist_squarm/_base
+  - override /strategy: squarm_sgd
+
+optimizer:
+  lr: 0.02

@@ -1,0 +1,9 @@
+title: "SQuARM-SGD on MNIST"
+seeds: [1, 2, 3]
+rows:
+  - mnist_squarm/dpsgd
+  - mnist_squarm/choco_sgd
+  - mnist_squarm/sparq_sgd
+  - mnist_squarm/squarm_sgd
+  - mnist_squarm/lean
+report: --target 90 --bandwidth 10mbit --latency 1ms --step-ms 1

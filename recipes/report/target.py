@@ -1,0 +1,80 @@
+"""The steps, bytes and estimated time that runs take until a metric reaches a target."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from math import isfinite
+
+from recipes.record import mode_of
+from recipes.report.predicted import Network
+from recipes.report.runs import PAYLOAD, Group, Problem, Run
+
+
+@dataclass(frozen=True)
+class Cost:
+    """What a run has spent at the first logged step at which it reached a target.
+
+    Attributes:
+        steps: optimizer steps.
+        payload_mb: megabytes of the algorithm's own messages per worker; None if they were not logged.
+        seconds: estimated training time on the link; None if there is no estimate.
+    """
+
+    steps: int
+    payload_mb: float | None
+    seconds: float | None
+
+
+@dataclass(frozen=True)
+class Target:
+    """A value of a logged metric.
+
+    Attributes:
+        metric: the metric's name.
+        value: the value to reach.
+        mode: ``"max"`` if higher is better, ``"min"`` if lower is.
+        network: the link for which time is estimated.
+    """
+
+    metric: str
+    value: float
+    mode: str
+    network: Network
+
+    def __str__(self) -> str:
+        """Return the condition, such as ``val/accuracy ≥ 95``."""
+        return f"{self.metric} {'≥' if self.mode == 'max' else '≤'} {self.value:.4g}"
+
+    def costs(self, group: Group) -> list[Cost]:
+        """Return the costs of a group's runs that reach the target."""
+        sign, found = 1 if self.mode == "max" else -1, []
+        for run in group.runs:
+            reached = [step for step, value in _values(run, self.metric).items() if sign * value >= sign * self.value]
+            if reached:
+                step = min(reached)
+                seconds = self.network.elapsed(group, run).get(step)
+                found.append(Cost(step + 1, run.history[step].get(PAYLOAD), seconds))  # loggers count from 0
+        return found
+
+
+def choose_target(problem: Problem, metric: str, value: float | None, network: Network) -> Target | None:
+    """Return the target for a problem's table; None if no run has logged the metric, or there is nothing to compare.
+
+    Args:
+        problem: the groups.
+        metric: the metric of the training curves.
+        value: the value to reach; None for the best value that all runs reach.
+        network: the link for which time is estimated.
+    """
+    mode = mode_of(metric) or problem.record.mode
+    best, worst = (max, min) if mode == "max" else (min, max)
+    curves = [values for group in problem.groups for run in group.runs if (values := _values(run, metric))]
+    if not curves or (value is None and len(problem.groups) == 1):
+        return None
+    return Target(metric, worst(best(each.values()) for each in curves) if value is None else value, mode, network)
+
+
+def _values(run: Run, metric: str) -> dict[int, float]:
+    """Return the finite values of a metric during training, by step."""
+    rows = ((step, row) for step, row in run.history.items() if step < run.record.steps)
+    return {step: row[metric] for step, row in rows if isfinite(row.get(metric, float("nan")))}
