@@ -140,8 +140,17 @@ def listen_at(*_: Any, **__: Any) -> None:
     deprecated("rendezvous.listen_at", "The rendezvous listens on all interfaces: close its port to other networks.")
 
 
+class InertHook:
+    """Stands for the hooks that 0.5 and 0.6 have left in pickled models, and does nothing."""
+
+    def __call__(self, *_: Any) -> None:
+        """Do nothing."""
+
+
 vars(rendezvous)["listen_at"] = listen_at
-vars(import_module("lightning_slowmo.engine.state"))["BeforeLoading"] = overwrites.LoadHook  # in models pickled by 0.5
+vars(import_module("lightning_slowmo.engine.state"))["BeforeLoading"] = InertHook  # 0.5
+vars(overwrites)["LoadHook"] = InertHook  # 0.6
+vars(loops)["ForwardHook"] = InertHook
 vars(presets)["preset"] = presets.configuration
 
 

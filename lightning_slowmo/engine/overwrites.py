@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from math import gcd
+from math import gcd, inf
 from typing import Any
-from weakref import finalize, ref
 
+import numpy as np
 import torch
 from torch import Tensor
-from torch.jit import ScriptModule
-from torch.nn import Module
+from torch.nn import Embedding, EmbeddingBag, Module, Parameter
 from torch.nn.modules.conv import _ConvNd
 
 from lightning_slowmo.communication.buckets import local_tensor
 
 MAX_SAMPLE = 4096
 """The number of elements that are watched in a large parameter."""
+
+MAX_PENDING, MAX_PENDING_NUMEL = 64, 2**21
+"""How many samples, and how many elements in all, are collected before their differences are taken in one batch."""
+
+Sample = Tensor | bytes
+"""The watched elements. For float32 on a CPU they are bytes, which take a third of the time to copy and compare."""
 
 
 class WeightOverwriteDetector:
@@ -26,61 +31,56 @@ class WeightOverwriteDetector:
     right before and after each update, and any change between two updates is an *edit*. Weights that are swapped for a
     forward pass and restored before the step are therefore not edited. A parameter is overwritten if an edit
 
-    * moves an element more than twice as far as the updates of this or the previous period have moved any element,
-      which clamping and normalizing do not, or
-    * comes from ``load_state_dict()``, or
-    * restores the values from before an outer step, which is thereby lost. A parameter that has not been updated
-      since the previous outer step is exempt: a projection also returns it to where it was.
+    * moves an element more than twice as far as this or the previous period has moved any element, and more than half
+      as far as the period's other edits together. Clamping does not, nor does an edit that recurs in every period, nor
+      the renormalization of an embedding table with ``max_norm``;
+    * changes nearly all trained elements of the model, as ``load_state_dict()`` does, after a period in which
+      few were edited; or
+    * restores the values from before an outer step, which is thereby lost. A parameter that has not changed since the
+      previous outer step is exempt: a projection also returns it to where it was.
 
-    The samples stay on the device until :meth:`evaluate`, so the host does not wait for a GPU in each step.
+    A step costs two concatenations. The samples stay on the device, and only :meth:`evaluate` waits for a GPU.
 
     Args:
-        module: the model.
+        module: the model, which is not modified.
 
     Attributes:
         overwritten: the parameters that are known to be overwritten.
         reverted: the parameters among them of which an edit has undone an outer step.
-        loaded: the parameters that ``load_state_dict()`` has written since the last evaluation.
-        swapped: the tensors that currently hold the averaged model, which detects their changes itself.
     """
 
+    swapped: Sequence[Tensor] = ()
+
     def __init__(self, module: Module) -> None:
-        self.swapped: Sequence[Tensor] = ()
         convolutions = (part for part in module.modules() if isinstance(part, _ConvNd))
         self._of_convolutions = {p for part in convolutions for p in part.parameters(recurse=False)}
+        tables = (part for part in module.modules() if isinstance(part, Embedding | EmbeddingBag))
+        self._renormalized = {table.weight for table in tables if table.max_norm is not None}
         self.reset(())
-        for part in module.modules():
-            if not isinstance(part, ScriptModule):  # it takes no hooks, so its parent's hook covers it
-                finalize(self, part.register_load_state_dict_pre_hook(LoadHook(self)).remove)
 
     def reset(self, parameters: Iterable[Tensor]) -> None:
         """Watch these parameters, and accept their current values as the result of training."""
-        self.loaded, self.overwritten, self.reverted = set[Tensor](), set[Tensor](), set[Tensor]()
+        self.overwritten, self.reverted = set[Tensor](), set[Tensor]()
         self._watch([p for p in parameters if local_tensor(p).numel()])
 
     def _watch(self, parameters: list[Tensor]) -> None:
-        self._parameters, self._addresses = parameters, self._current_addresses(parameters)
-        self._layouts = [(x.shape, x.stride(), x.device) for x in map(local_tensor, parameters)]
-        self._views = self._sample_views()
-        self._after = self._read() if parameters else torch.zeros(0)
-        self._before: Tensor | None = None
-        self._outer_step: tuple[Tensor, Tensor] | None = None  # the sample before it, and its relevant change
-        self._edits, self._path, self._previous_path = (torch.zeros_like(self._after) for _ in range(3))
-        self._trained = torch.zeros_like(self._after)  # like _path, but since the last outer step and without it
-        lengths = torch.tensor([len(view) for view in self._views], dtype=torch.long)
-        self._owners = torch.repeat_interleave(lengths).to(self._after.device)
-        self._reverted = torch.zeros(len(parameters), dtype=torch.bool, device=self._after.device)
+        self._parameters = parameters
+        self._layouts = [(x.shape, x.stride(), x.device, x.dtype) for x in map(local_tensor, parameters)]
+        lengths = torch.tensor([len(view) for view in self._locate()], dtype=torch.long)
+        self._owners = torch.repeat_interleave(lengths).to(self._layouts[0][2] if parameters else "cpu")
+        self._after = self._after_outer_step = self._read()
+        self._pending = [self._after]  # alternately after an update and before the next
+        self._outer_step: list[Sample] = []  # four consecutive samples, with the last outer step in the middle
+        self._largest_edit = self._edits = self._path = self._zeros = torch.zeros_like(self._owners).float()
+        self._previous_period, self._edited, self._quiet_periods = (self._path, [self._after]), False, 0
 
     def before_update(self) -> None:
         """Record the edits since the last update. Further calls do nothing until :meth:`after_update`."""
-        if self._before is None and self._parameters:
-            now = self._before = self._sample()
-            torch.maximum(self._edits, (now - self._after).abs_(), out=self._edits)
-            if self._outer_step is not None:
-                previous, written = self._outer_step
-                restored = self._per_parameter((now != previous).float()) == 0
-                self._reverted |= restored & (self._per_parameter((written * previous).abs_()) > 0)
-                self._outer_step = None
+        if len(self._pending) % 2 and self._parameters:
+            now = self._sample()
+            self._pending.append(now)
+            self._edited |= not isinstance(now, bytes) or now != self._after  # comparing tensors would wait for a GPU
+            self._outer_step += [now] if len(self._outer_step) == 3 else []
 
     def after_update(self, outer_step: bool = False) -> None:
         """Record the update that has just been made.
@@ -89,79 +89,97 @@ class WeightOverwriteDetector:
             outer_step: whether it was a deferred outer step, which a later edit might undo.
         """
         if self._parameters:
-            previous, self._after = self._after, self._sample()
-            distance = (self._after - (previous if self._before is None else self._before)).abs_()
-            self._outer_step = (previous, distance * self._trained.sign()) if outer_step else None
-            self._trained.zero_() if outer_step else self._trained.add_(distance)
-            self._path += distance
-            self._before = None
+            now = self._sample()
+            self._pending += [self._after, now] if len(self._pending) % 2 else [now]
+            if outer_step or len(self._outer_step) == 3:
+                self._outer_step = [self._after, self._pending[-2], now] if outer_step else []
+            self._after = now
+            if len(self._pending) > min(MAX_PENDING, MAX_PENDING_NUMEL // len(self._owners)):
+                self._accumulate()
+
+    def _accumulate(self) -> None:
+        """Add the distances between the pending samples to the edits and to the path of the updates."""
+        if len(self._pending) > 1:
+            distances = self._stack(self._pending).diff(dim=0).abs_()
+            self._largest_edit = torch.maximum(self._largest_edit, distances[::2].amax(0))
+            self._edits, self._path = self._edits + distances[::2].sum(0), self._path + distances[1::2].sum(0)
+            self._pending = self._pending[-1:] * (2 - len(self._pending) % 2)
 
     def evaluate(self) -> None:
         """Add the parameters that the recorded edits have overwritten to :attr:`overwritten`."""
-        if self._parameters:
-            samples = self._edits, torch.fmax(self._path, self._previous_path), self._after.abs()
-            rows = torch.stack([*map(self._per_parameter, samples), self._reverted.float()]).T.tolist()
-            for p, (edit, path, size, reverted) in zip(self._parameters, rows, strict=True):
-                if reverted or edit > (0.0 if p in self.loaded else 2 * path + 1e-3 * size):
-                    self.overwritten.add(p)
-                    self.reverted.update([p] if reverted else [])
-            self._edits.zero_()
-            self._reverted.zero_()
-        self.loaded.clear()
+        if self._edited:
+            self._accumulate()
+            self._judge_edits()
+            self._path = self._path + self._edits  # from now on they count as training, in case they recur
+            self._largest_edit, self._edits, self._edited = self._zeros, self._zeros, False
+        if len(self._outer_step) == 4:
+            self._after_outer_step, self._outer_step = self._outer_step[3], []
+
+    def _judge_edits(self) -> None:
+        if not self._edits.any():
+            return
+        path, samples = self._previous_period
+        path = torch.fmax(self._path, path + self._stack(samples).diff(dim=0).abs_().sum(0))
+        edited = float(((self._edits > 0) & (path > 0)).sum() / (path > 0).sum())  # the fraction of trained elements
+        loaded = edited > 0.9 and self._quiet_periods > 1
+        self._quiet_periods *= edited < 0.1
+        outer_step = self._outer_step if len(self._outer_step) == 4 else [self._after] * 4
+        start, previous, before, after, now = self._stack([self._after_outer_step, *outer_step])
+        stepped, others = (after != before) & (previous != start) & (previous != 0), self._edits - self._largest_edit
+        rows = self._maxima([self._largest_edit, path, others, after.abs(), stepped, now != previous])
+        for p, (edit, moved, other, size, outer, new) in zip(self._parameters, rows, strict=True):
+            usual = 0.0 if loaded else inf if p in self._renormalized else 2 * moved + 1e-3 * size
+            self.reverted.update([p] if outer and not new else [])
+            self.overwritten.update([p] if (outer and not new) or edit > usual + other / 2 else [])
 
     def next_period(self) -> None:
-        """Start a period: updates from before the one that has just ended no longer count."""
-        self._previous_path, self._path = self._path, torch.zeros_like(self._path)
+        """Start a period, after :meth:`evaluate` and an update. Changes before the previous one no longer count."""
+        self._previous_period, self._path, self._pending = (self._path, self._pending), self._zeros, [self._after]
+        self._quiet_periods += 1
 
     def watch(self, parameters: Iterable[Tensor]) -> None:
         """Also watch those of the parameters that are new. Call this right after :meth:`evaluate`."""
         watched = set(map(id, self._parameters))
         if new := [p for p in parameters if id(p) not in watched and local_tensor(p).numel()]:
-            self.loaded.difference_update(new)
             self._watch([*self._parameters, *new])
 
-    @staticmethod
-    def _current_addresses(parameters: Sequence[Tensor]) -> list[int]:
-        return [getattr(p, "_local_tensor", p).data_ptr() for p in parameters]
+    def _current_addresses(self) -> list[int]:
+        return [(p if type(p) is Parameter else getattr(p, "_local_tensor", p)).data_ptr() for p in self._parameters]
 
-    def _sample_views(self) -> list[Tensor]:
-        return [_sample_view(local_tensor(p), p in self._of_convolutions) for p in self._parameters]
+    def _locate(self) -> list[Tensor]:
+        """Point the views of the watched elements at the parameters' current memory, and return them."""
+        views = self._views = [_sample_view(local_tensor(p), p in self._of_convolutions) for p in self._parameters]
+        plain = all(type(view) is Tensor and view.is_cpu and view.dtype is torch.float32 for view in views)
+        self._memory = [np.from_dlpack(view).data for view in views] if plain else None
+        self._addresses = self._current_addresses()
+        return views
 
-    def _sample(self) -> Tensor:
+    def _sample(self) -> Sample:
         """Return the watched elements, also if ``p.data`` was assigned."""
-        if (addresses := self._current_addresses(self._parameters)) != self._addresses:
-            tensors = [local_tensor(p) for p in self._parameters]
-            if [(x.shape, x.stride(), x.device) for x in tensors] == self._layouts:
-                self._views, self._addresses = self._sample_views(), addresses
+        if self._current_addresses() != self._addresses:
+            if [(x.shape, x.stride(), x.device, x.dtype) for x in map(local_tensor, self._parameters)] == self._layouts:
+                self._locate()
             else:  # the samples would be of other elements
                 self._watch(self._parameters)
         return self._read()
 
-    def _read(self) -> Tensor:
-        if len({device for _, _, device in self._layouts}) > 1:
-            return torch.cat([view.to(self._views[0].device) for view in self._views]).float()
-        return torch.cat(self._views).float()
+    def _read(self) -> Sample:
+        if self._memory is not None:
+            return b"".join(map(memoryview.tobytes, self._memory))
+        if len({layout[2] for layout in self._layouts}) > 1:
+            return torch.cat([view.to(self._owners.device) for view in self._views])
+        return torch.cat(self._views)
 
-    def _per_parameter(self, sample: Tensor) -> Tensor:
-        """Return each parameter's largest finite element of a non-negative sample."""
-        zeros = sample.new_zeros(len(self._parameters))
-        return zeros.scatter_reduce_(0, self._owners, sample.nan_to_num(0.0, 0.0), "amax")
+    def _stack(self, samples: list[Any]) -> Tensor:
+        if self._memory is not None:
+            return torch.frombuffer(bytearray().join(samples), dtype=torch.float32).view(len(samples), -1)
+        return torch.stack(samples).float()
 
-
-class LoadHook:
-    """A ``load_state_dict()`` pre-hook. It holds the detector weakly, and is inert in copies of the module."""
-
-    def __init__(self, detector: WeightOverwriteDetector | None = None) -> None:
-        self.detector = ref(detector) if detector else lambda: None
-
-    def __call__(self, module: Module, *_: Any) -> None:
-        """Mark the module's parameters as loaded."""
-        if detector := self.detector():
-            scripted = (p for child in module.children() if isinstance(child, ScriptModule) for p in child.parameters())
-            detector.loaded |= {*module.parameters(recurse=False), *scripted}.difference(detector.swapped)
-
-    def __reduce__(self) -> Any:
-        return LoadHook, ()
+    def _maxima(self, samples: Sequence[Tensor]) -> list[list[float]]:
+        """Return each parameter's largest finite element in each of several non-negative samples."""
+        rows = torch.stack([sample.float() for sample in samples]).nan_to_num_(0.0, 0.0)
+        zeros = rows.new_zeros(len(rows), len(self._parameters))
+        return zeros.scatter_reduce_(1, self._owners.expand_as(rows), rows, "amax").T.tolist()
 
 
 def _sample_view(x: Tensor, is_convolution: bool) -> Tensor:

@@ -185,10 +185,23 @@ def fit(case, save=None, resume=None, workers=2, callbacks=()):
     return {"losses": module.losses, "end": {name: x.tolist() for name, x in end.items()}}
 
 
+def pickle_models(folder):
+    """Save a whole network during and after training, with whatever hooks this version has on it."""
+    net = Net("plain").net
+    optimizer = torch.optim.SGD(net.parameters(), 0.1)
+    with ls.local_steps(net, optimizer) as steps:
+        if ls.__version__ >= "0.6":  # the hook of 0.5 could not be pickled
+            torch.save(net, f"{folder}/pickled during training.pt")
+    torch.save(net, f"{folder}/pickled after training.pt")
+    del steps  # the hooks live as long as the engine
+
+
 def freeze(folder, *cases):
     """Write the checkpoints and results of these cases; by default, of all that fit the number of processes."""
     warnings.simplefilter("ignore")
     os.makedirs(folder, exist_ok=True)
+    if not cases and "WORLD_SIZE" not in os.environ:
+        pickle_models(folder)
     simulated = [case for case in CASES if case not in OPTIONS]
     for case in cases or ([SHARDS, *HIERARCHICAL] if os.environ.get("WORLD_SIZE") == "4" else simulated):
         try:

@@ -144,6 +144,15 @@ def test_the_mean_rate_changes_resumed_slowmo_runs_only_slightly(folders, versio
     assert now == pytest.approx({name: before[name] for name in now}, rel=0.02)
 
 
+@pytest.mark.parametrize(("version", "moment"), [("0.5", "after"), ("0.6", "after"), ("0.6", "during")])
+def test_a_model_that_was_pickled_with_hooks_loads_and_computes_the_same(folders, version, moment):
+    loaded, fresh = torch.load(folders[version] / f"pickled {moment} training.pt", weights_only=False), runs.Net("").net
+    x = torch.randn(4, 6, dtype=torch.float64)
+    assert loaded[0]._load_state_dict_pre_hooks
+    torch.testing.assert_close(loaded(x), fresh(x))
+    assert not loaded.load_state_dict(fresh.state_dict()).missing_keys
+
+
 class Momentum(L.Callback):
     """The slow momentum with which training goes on."""
 
