@@ -9,7 +9,6 @@ from dataclasses import fields, is_dataclass, replace
 from typing import Any
 
 from lightning.pytorch import Trainer
-from torch.nn.parallel import DistributedDataParallel
 
 from lightning_slowmo.algorithms.all_reduce import AllReduce
 from lightning_slowmo.algorithms.apmsqueeze import APMSqueeze
@@ -129,8 +128,6 @@ def advice(chosen: Algorithm, hyperparameters: list[str], known: list[str], name
         inner: Any = getattr(chosen, part)
         if is_dataclass(type(inner)) and name in {field.name for field in fields(inner)}:
             return f"It belongs to the {part}: {part}={replace(inner, **{name: value})!r}."
-    if "ddp_kwargs" in known and name in inspect.signature(DistributedDataParallel).parameters:
-        return f"It is an option of DDP inside nodes: processes_per_worker='all', ddp_kwargs={{{name!r}: {value!r}}}."
     if name in inspect.signature(Trainer).parameters.keys() - {"strategy"}:
         return f"It belongs beside the strategy: Trainer(strategy=..., {name}={value!r})."
     if suggestion := nearest(name, [*known, *hyperparameters]):

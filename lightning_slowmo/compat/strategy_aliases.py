@@ -20,7 +20,8 @@ from lightning_slowmo.strategies.simulated import SimulatedMixin
 NO_SHARDS = (bool, False, "It has no effect: use offload_slow_state='cpu', or SlowMoModelParallelStrategy.")
 RENAMED = (int | Literal["all"] | None, None, None)
 NO_SIZE = (float | None, None, "It has no effect: messages have one size.")
-BOTH = {"shard_slow_state": NO_SHARDS, "bucket_cap_mb": NO_SIZE, "workers_per_node": RENAMED}  # Trainer and Fabric
+FOR_DDP = (float | None, None, None)  # passed on, and in the signature for earlier files of LightningCLI
+BOTH = {"shard_slow_state": NO_SHARDS, "bucket_cap_mb": FOR_DDP, "workers_per_node": RENAMED}  # Trainer and Fabric
 
 
 def rename_workers_per_node(positional: list[Any], kwargs: dict[str, Any]) -> None:
@@ -81,7 +82,9 @@ def upgrade_fabric_arguments(args: list[Any], kwargs: dict[str, Any]) -> None:
     if (limit := kwargs.pop("sync_timeout", None)) is not None:
         kwargs["timeout"] = limit if isinstance(limit, timedelta) else timedelta(seconds=limit)
     rename_workers_per_node(args[1:2], kwargs)
-    for name in {"processes_per_worker", "timeout"} & {name for name, value in kwargs.items() if value is None}:
+    for name in {"processes_per_worker", "timeout", "bucket_cap_mb"} & {
+        name for name, value in kwargs.items() if value is None
+    }:
         del kwargs[name]
 
 

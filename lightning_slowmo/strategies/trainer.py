@@ -19,9 +19,10 @@ from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings
 from lightning_slowmo.elastic.configuration import Elastic
 from lightning_slowmo.engine.averaged_model import require_equal
 from lightning_slowmo.engine.engine import SyncReport
-from lightning_slowmo.engine.state import broadcast_if_different, shared_tensors
+from lightning_slowmo.engine.state import broadcast_if_different
 from lightning_slowmo.presets import fork_in_notebooks, register, with_settings
 from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
+from lightning_slowmo.strategies.ddp_options import DDP_OPTIONS, check_ddp_options, initial_tensors, syncs_buffers
 
 
 class SlowMoMixin(EngineStrategy):
@@ -38,7 +39,7 @@ class SlowMoMixin(EngineStrategy):
             ``"all"``. None makes every process a worker. ``workers_per_node`` is its deprecated name.
         ddp_kwargs: options of that DistributedDataParallel.
         offload_slow_state: ``"cpu"`` to keep the global parameters and the slow momentum in CPU memory.
-        log_syncs: whether to log metrics of each sync, and a line after the fit.
+        log_syncs: whether to log the syncs' metrics every ``log_every_n_steps`` steps, and a line after the fit.
         local_metrics: whether metrics that are logged in training steps with ``sync_dist=True`` stay local,
             which avoids a blocking all-reduce per step. They always do if workers may have different numbers of
             batches.
@@ -54,7 +55,8 @@ class SlowMoMixin(EngineStrategy):
         start_method: how processes are started, as for DDPStrategy; in a notebook they are forked.
         weight: this worker's weight in the average, such as its number of samples.
         sync_every: steps between two syncs, or a schedule, overriding the algorithm's setting.
-        settings: other settings of the algorithm, such as ``outer_lr=1.0`` beside ``"lean"``.
+        settings: other settings of the algorithm, such as ``outer_lr=1.0`` beside ``"lean"``, and options of
+            DDPStrategy, such as ``broadcast_buffers=False``.
 
     Raises:
         ValueError: if an option is invalid.
@@ -86,6 +88,8 @@ class SlowMoMixin(EngineStrategy):
         **settings: Any,
     ) -> None:
         settings |= {} if sync_every is None else {"sync_every": sync_every}
+        ddp_options = {name: settings.pop(name) for name in DDP_OPTIONS & settings.keys()}
+        check_ddp_options(ddp_options, hierarchical=processes_per_worker not in (None, 1) or elastic is not None)
         algorithm = with_settings(type(self).__name__, algorithm, settings, SlowMoMixin)
         if processes_per_worker not in (None, "all"):
             check_integer("processes_per_worker, if not 'all',", processes_per_worker)
@@ -101,7 +105,7 @@ class SlowMoMixin(EngineStrategy):
             process_group_backend=process_group_backend,
             timeout=limit,
             start_method=start_method,
-            **(ddp_kwargs or {}),
+            **{name: value for name, value in ddp_options.items() if value is not None} | (ddp_kwargs or {}),
         )
         self.sync_timeout = limit if sync_timeout is None else as_timeout("sync_timeout", sync_timeout)
         self.processes_per_worker = processes_per_worker or 1
@@ -156,11 +160,11 @@ class SlowMoMixin(EngineStrategy):
             rank_zero_warn("sync_batchnorm=True is ignored: workers keep local statistics, which are averaged.")
         super().setup(trainer)
         self._layer_sync = layers if self.workers.node else None  # Lightning reverts the layers at teardown
-        self.make_engine(trainer, self.workers)
+        self.make_engine(trainer, self.workers, broadcast_buffers=syncs_buffers(self._ddp_kwargs))
 
     def configure_ddp(self) -> None:
         """Broadcast rank 0's model. Wrap it in DDP only within a worker of several processes."""
-        tensors = shared_tensors(self.lightning_module)
+        tensors = initial_tensors(self.lightning_module, self._ddp_kwargs)
         described = {name: f"{list(t.shape)} {t.dtype}" for name, t in tensors.items()}
         require_equal(self.workers, "The model", described, "Build the same model on all ranks.")
         broadcast_if_different(self.workers, list(tensors.values()))

@@ -82,7 +82,7 @@ def test_options_of_strategies():
     SlowMoStrategy(SlowMo(), shard_slow_state=False, bucket_cap_mb=None, timeout=None)
     sharded = warned("offload_slow_state='cpu'", SlowMoStrategy, SlowMo(), shard_slow_state=True)
     assert sharded.engine_options["offload_slow_state"] is None
-    warned("messages have one size", SlowMoStrategy, bucket_cap_mb=25)
+    SlowMoStrategy(bucket_cap_mb=25)
     warned("messages have one size", ls.SlowMoModelParallelStrategy, "slowmo", workers=2, bucket_cap_mb=25)
     in_order = warned("by their names", SlowMoStrategy, SlowMo(), None, "skip", None, None, False, "cpu", False)
     assert in_order.engine_options == {"on_nonfinite": "skip", "offload_slow_state": "cpu"}

@@ -1,4 +1,4 @@
-"""What is logged at each sync, and that the totals are their sum."""
+"""The syncs' metrics follow ``log_every_n_steps``, and their sums are the totals."""
 
 import csv
 import warnings
@@ -11,7 +11,8 @@ from lightning_slowmo.strategies.base import describe
 from tests.harness import run_trainers
 from tests.strategies.models import Regression, data, trainer
 
-NAMES = ["bytes_sent", "bytes_received", "seconds", "count", "drift", "skipped"]
+SUMS = ["bytes_sent", "bytes_received", "payload_bytes", "seconds", "skipped"]
+MODEL_BYTES = sum(p.nbytes for p in Regression().parameters())
 
 
 def train(rank, folder):
@@ -19,7 +20,7 @@ def train(rank, folder):
     for name, options in (("logged", {}), ("silent", {"log_syncs": False})):
         strategy = SlowMoStrategy(SlowMo(LocalSGD(5), sync_every=10), **options)
         logger = CSVLogger(folder, name, version="")
-        fitting = trainer(2, strategy, logger=logger, max_steps=23, max_epochs=-1, log_every_n_steps=1000)
+        fitting = trainer(2, strategy, logger=logger, max_steps=23, max_epochs=-1, log_every_n_steps=1)
         fitting.fit(Regression(), data(rank))
         reports.append(vars(fitting.strategy.report))
     return reports
@@ -29,22 +30,29 @@ def train(rank, folder):
 def logged(tmp_path_factory):
     folder = tmp_path_factory.mktemp("metrics")
     (report, silent), _ = run_trainers(2, train, str(folder))
+    return folder, rows_in(folder), report, silent
+
+
+def rows_in(folder):
     with open(folder / "logged" / "metrics.csv") as file:
-        rows = [row for row in csv.DictReader(file) if row["sync/count"]]
-    return folder, rows, report, silent
+        return [row for row in csv.DictReader(file) if row["sync/count"]]
+
+
+def assert_sums(rows, report):
+    for name in SUMS:
+        assert report[name] == pytest.approx(sum(float(row[f"sync/{name}"]) for row in rows), rel=1e-12), name
+    assert [report["count"], report["drift"]] == [float(rows[-1][f"sync/{name}"]) for name in ("count", "drift")]
 
 
 @pytest.mark.processes
-def test_each_sync_logs_all_metrics_at_its_step(logged):
-    _, rows, _, _ = logged
+def test_with_logs_at_every_step_each_sync_is_logged_at_its_step(logged):
+    *rows, final_average = logged[1]
     # Loggers count from 0, as for Lightning's own metrics of a step: the fifth step is step 4.
-    assert [int(row["step"]) for row in rows] == [4, 9, 14, 19]
+    assert [int(row["step"]) for row in (*rows, final_average)] == [4, 9, 14, 19, 22]
     assert [float(row["sync/count"]) for row in rows] == [1, 2, 3, 4]
     for row in rows:
-        values = {name: float(row[f"sync/{name}"]) for name in NAMES}
-        numel = sum(parameter.numel() for parameter in Regression().parameters())
-        assert values["bytes_sent"] == values["bytes_received"]
-        assert 0 < values["bytes_sent"] - numel * 4 < 500  # the rest tells who syncs, and why
+        values = {name: float(row[f"sync/{name}"]) for name in (*SUMS, "drift")}
+        assert values["bytes_sent"] == values["bytes_received"] > values["payload_bytes"] == MODEL_BYTES
         assert 0 < values["seconds"] < 10
         assert 0 < values["drift"] < 1
         assert values["skipped"] == 0
@@ -53,24 +61,19 @@ def test_each_sync_logs_all_metrics_at_its_step(logged):
 @pytest.mark.processes
 def test_the_report_after_fit_is_the_sum_of_what_was_logged(logged):
     _, rows, report, _ = logged
-    assert report["count"] == len(rows)
-    for name in ("skipped", "seconds"):
-        assert report[name] == pytest.approx(sum(float(row[f"sync/{name}"]) for row in rows)), name
-    for name in ("bytes_sent", "bytes_received"):  # the mean with which training ends comes after the last sync
-        last = report[name] - sum(float(row[f"sync/{name}"]) for row in rows)
-        assert 0 < last - sum(p.nbytes for p in Regression().parameters()) < 500, name
-    assert report["drift"] == pytest.approx(float(rows[-1]["sync/drift"]))
+    assert_sums(rows, report)
 
 
-def test_simulated_workers_log_each_sync_once(tmp_path):
-    logger = CSVLogger(tmp_path, "logged", version="")
-    strategy = SimulatedStrategy(LocalSGD(5), workers=3)
-    fitting = trainer(1, strategy, logger=logger, max_steps=20, max_epochs=-1, log_every_n_steps=1000)
-    fitting.fit(Regression(), data(0))
-    with open(tmp_path / "logged" / "metrics.csv") as file:
-        rows = [row for row in csv.DictReader(file) if row["sync/count"]]
-    assert [int(row["step"]) for row in rows] == [4, 9, 14, 19]
-    assert len(rows) == strategy.report.count
+@pytest.mark.parametrize("accumulation", [1, 2])
+@pytest.mark.parametrize(("every", "steps"), [(2, [3, 5, 9, 11, 15, 17, 19]), (8, [7, 15, 19]), (1000, [19])])
+def test_syncs_between_two_logging_steps_are_added_up(tmp_path, every, steps, accumulation):
+    strategy = SimulatedStrategy(LocalSGD(3), workers=2)
+    options = {"log_every_n_steps": every, "accumulate_grad_batches": accumulation, "max_steps": 20, "max_epochs": -1}
+    trainer(1, strategy, logger=CSVLogger(tmp_path, "logged", version=""), **options).fit(Regression(), data(0))
+    rows = rows_in(tmp_path)
+    assert [int(row["step"]) for row in rows] == steps
+    assert [float(row["sync/count"]) for row in rows] == [(step + 1) // 3 for step in steps]
+    assert_sums(rows, vars(strategy.report))
 
 
 @pytest.mark.processes

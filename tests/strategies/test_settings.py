@@ -186,7 +186,6 @@ def test_hydra_instantiates_the_strategy_with_its_nested_algorithm():
         ),
         (("slowmo_sgp",), {"topology": "ring"}, r"belongs to the base: base=Gossip\(topology='ring'"),
         (("lean",), {"num_nodes": 2}, r"beside the strategy: Trainer\(strategy=..., num_nodes=2\)"),
-        ((), {"find_unused_parameters": True}, r"ddp_kwargs=\{'find_unused_parameters': True\}"),
         ((), {"sync_timout": 3}, "Did you mean sync_timeout"),
         ((), {"momentum": 0.5}, "Did you mean slow_momentum"),
         ((), {"zeal": 3}, "zeal=3. Allowed are algorithm, sync_timeout, .* settings of SlowMo: base, sync_every"),
