@@ -1,8 +1,8 @@
 """From a plain Lightning script to an Optuna sweep with W&B and a report. In this folder:
 
-    python my_project.py                                     # trains once, without lightning-slowmo
-    slowmo-train --config-dir my_conf experiment=search      # the sweep that my_conf/experiment/search.yaml describes
-    slowmo-report multirun --out report                      # report/index.html
+    python my_project.py                                             # trains once, without lightning-slowmo
+    slowmo-train --config-dir my_conf --multirun experiment=search   # the sweep of my_conf/experiment/search.yaml
+    slowmo-report multirun --out report                              # report/index.html
 
 The last two commands need ``pip install 'lightning-slowmo[sweeps]'``, and no change to this file.
 """  # noqa: D415

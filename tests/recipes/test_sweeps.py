@@ -285,7 +285,7 @@ class Killed(Digits):
     """Kills the second job of a sweep, as SLURM does when a job exceeds its memory."""
 
     def prepare_data(self):
-        if HydraConfig.get().job.num == 1:
+        if HydraConfig.initialized() and HydraConfig.get().job.num == 1:  # only the job's own process has one
             os.kill(os.getpid(), signal.SIGKILL)
 
 

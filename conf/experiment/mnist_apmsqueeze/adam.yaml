@@ -5,4 +5,4 @@ defaults:
   - override /strategy: allreduce
 
 optimizer:
-  lr: 0.008
+  lr: 0.016

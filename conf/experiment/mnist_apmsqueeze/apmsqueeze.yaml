@@ -5,7 +5,7 @@ defaults:
   - override /strategy: apmsqueeze
 
 optimizer:
-  lr: 0.008
+  lr: 0.016
 strategy:
   algorithm:
     warmup_steps: 70

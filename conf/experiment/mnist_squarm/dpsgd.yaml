@@ -5,7 +5,7 @@ defaults:
   - override /strategy: dpsgd
 
 optimizer:
-  lr: 0.1
+  lr: 0.2
 strategy:
   algorithm:
     order: adapt_then_combine  # as in the compressed rows

@@ -5,4 +5,4 @@ defaults:
   - override /strategy: squarm_sgd
 
 optimizer:
-  lr: 0.02
+  lr: 0.04

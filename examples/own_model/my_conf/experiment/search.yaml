@@ -17,8 +17,7 @@ trainer:
 metric: val_acc
 mode: max
 
-hydra:
-  mode: MULTIRUN
+hydra:  # what --multirun searches
   sweeper:
     n_trials: 4
     params:
