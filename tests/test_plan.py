@@ -22,7 +22,7 @@ QUICK = ("slowmo", "iso_loco", "lean", "qprsgd", "sparse_loco", "apmsqueeze")
 COMMAND = ["--params", "25.6M", "--step-ms", "170", "--workers", "32", "--bandwidth", "1gbit"]
 
 
-def test_the_table_says_of_presets_what_they_say_themselves():
+def test_the_cost_table_agrees_with_the_presets():
     for name, algorithm in PRESETS.items():
         assert EXCHANGES[TRAFFIC[name][1]](8) == algorithm.messages(8), name
         assert HIDDEN.get(name, 0) == algorithm.overlap_steps, name
@@ -46,7 +46,7 @@ def count_control_messages(workers: Workers) -> list[int]:
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[] if name in QUICK else pytest.mark.faults) for name in PRESETS]
+    "name", [pytest.param(name, marks=[] if name in QUICK else pytest.mark.slow) for name in PRESETS]
 )
 def test_workers_send_what_is_planned(name):
     algorithm, every = PRESETS[name], TRAFFIC[name][0]
@@ -89,7 +89,7 @@ def test_a_configuration_is_planned_as_its_preset(name):
     assert max(kept) == pytest.approx(KEPT[name], abs=0.2)
 
 
-def test_parts_and_overlap_count():
+def test_fragments_and_overlap_shorten_the_planned_step():
     link = {"params": 124e6, "step": 0.8, "workers": 4, "bandwidth": 1e8, "latency": 0}
     whole, parts = (
         written(f"IsoLoCo(Stages({{0: 6, 400: 24}}), compressor=Uniform(3), {more})")
@@ -111,7 +111,7 @@ def test_a_text_that_is_no_configuration_is_refused(text, capsys):
     assert "argument --algorithm: " in capsys.readouterr().err
 
 
-def test_memory_is_a_word_where_it_is_large(capsys):
+def test_the_plan_mentions_memory_only_if_it_is_large(capsys):
     main([*COMMAND, "--params", "7B", "--algorithm", "DiLoCo(24, overlap=1)"])
     printed = capsys.readouterr().out
     assert "lean keeps 91 GB" in printed
@@ -141,7 +141,7 @@ def test_the_command_starts_without_torch_and_prints_three_rows():
 
 
 @pytest.mark.parametrize(("bandwidth", "name"), [("10000gbit", "ddp"), ("1gbit", "lean")])
-def test_what_is_advised_goes_with_the_link_and_can_be_pasted(bandwidth, name, capsys):
+def test_the_advice_depends_on_the_link_and_is_valid_code(bandwidth, name, capsys):
     main([*COMMAND, "--bandwidth", bandwidth, "--json"])
     printed = json.loads(capsys.readouterr().out)
     assert (printed["recommended"], printed["strategy"]) == (name, f'"{name}"')
@@ -174,7 +174,7 @@ def test_a_link_may_have_no_latency(capsys):
         (["--measure", "--params", "3M"], "--measure needs torchrun"),
     ],
 )
-def test_the_command_says_what_is_wrong(arguments, complaint, capsys):
+def test_the_command_names_an_invalid_argument(arguments, complaint, capsys):
     with pytest.raises(SystemExit):
         main(arguments)
     assert complaint in " ".join(capsys.readouterr().err.split())
@@ -186,7 +186,7 @@ def tiny():
     return model, lambda: model(torch.ones(1, 100)).sum().backward()
 
 
-@pytest.mark.faults
+@pytest.mark.slow
 @pytest.mark.processes
 def test_the_command_measures_under_torchrun():
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]

@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 from lightning_slowmo import presets
 from lightning_slowmo.compat.callbacks import callbacks
-from lightning_slowmo.compat.deprecated import accept, attribute, deprecated, moved
+from lightning_slowmo.compat.deprecated import accept, attribute, deprecated, moved, overridable
 from lightning_slowmo.strategies import loops, sharded
 from lightning_slowmo.strategies import simulated as simulated_strategy
 from lightning_slowmo.strategies import trainer as strategy
@@ -97,6 +97,7 @@ def training(self: Any) -> Iterator[None]:
 
 
 NO_OFFLOAD = (str | None, None, "It has no effect with Fabric.")
+overridable(loops.LocalSteps, show_mean="load_averaged_model", silence="disable_ddp_sync")
 Fabric: Any = loops.SlowMoFabricStrategy
 accept(Fabric, upgrade_fabric_arguments, **BOTH, offload_slow_state=NO_OFFLOAD)
 moved(Fabric, per_node="processes_per_worker")

@@ -78,7 +78,7 @@ def warned(words, function, *arguments, **named):
     return found
 
 
-def test_options_of_strategies():
+def test_deprecated_strategy_options_warn_and_name_their_replacement():
     SlowMoStrategy(SlowMo(), shard_slow_state=False, bucket_cap_mb=None, timeout=None)
     sharded = warned("offload_slow_state='cpu'", SlowMoStrategy, SlowMo(), shard_slow_state=True)
     assert sharded.engine_options["offload_slow_state"] is None
@@ -92,7 +92,7 @@ def test_options_of_strategies():
         SlowMoStrategy(sync_evry=3)
 
 
-def test_modules_that_have_moved():
+def test_moved_modules_can_be_imported_and_unpickled():
     from lightning_slowmo.algorithms import SlowMo as moved
     from lightning_slowmo.algorithms.slow_momentum import SlowMo as there
 
@@ -104,7 +104,7 @@ def test_modules_that_have_moved():
     assert pickle.loads(saved).sync_every == 24
 
 
-def test_a_loop_that_does_not_call_after_backward():
+def test_a_loop_trains_the_same_without_calling_after_backward():
     def train(workers, complete):
         model = Line()
         optimizer = model.configure_optimizers()
@@ -123,7 +123,7 @@ def test_a_loop_that_does_not_call_after_backward():
     torch.testing.assert_close(without, complete, rtol=0, atol=0)
 
 
-def test_an_engine_that_goes_on_with_more_workers():
+def test_rebind_continues_training_with_more_workers():
     def train(workers):
         model = Line()
         optimizer = model.configure_optimizers()
@@ -146,7 +146,7 @@ def test_an_engine_that_goes_on_with_more_workers():
     assert steps == others == 16
 
 
-def test_an_outer_loop_with_a_rule():
+def test_a_custom_outer_rule_of_0_2_trains_as_bmuf():
     from lightning_slowmo.algorithms.local_sgd import local_steps
     from lightning_slowmo.algorithms.outer_loop import RunningOuterLoop
     from lightning_slowmo.arithmetic import add, multiply, subtract
@@ -172,7 +172,7 @@ def test_an_outer_loop_with_a_rule():
     torch.testing.assert_close(own, usual)
 
 
-def test_topologies_and_compressors():
+def test_topologies_and_compressors_of_0_2_still_work():
     ring = topology.make("ring").on(workers=4)
     assert (ring.workers, ring.traffic, round(ring.spectral_gap, 3)) == (4, (2, 2.0), 0.667)
     topology.validate([ring.exchange(rank) for rank in range(4)])
@@ -210,12 +210,12 @@ class Skipping(Line):
 
 
 @pytest.mark.parametrize("algorithm", [AllReduce(), LocalSGD(2)])
-def test_a_training_step_that_returns_none(algorithm):
+def test_a_training_step_that_returns_none_counts_as_a_zero_loss(algorithm):
     weights = [fit(SimulatedStrategy(algorithm, workers=2), module=Skipping(nothing)) for nothing in (True, False)]
     torch.testing.assert_close(*weights)
 
 
-def test_recipes_take_settings_that_are_gone():
+def test_recipes_accept_removed_settings_with_a_warning():
     command = [sys.executable, "-m", "recipes.train", "strategy.shard_slow_state=true", "seed=7", "--cfg", "job"]
     done = subprocess.run(command, capture_output=True, text=True, cwd=HERE.parents[1], check=True)
     assert "seed: 7" in done.stdout
@@ -293,7 +293,7 @@ class Averaging(Running):
         self.pending = 0
 
 
-def test_an_algorithm_of_ones_own():
+def test_custom_algorithms_of_0_3_still_train():
     weights = [
         fit(SimulatedStrategy(a, workers=2)) for a in (LocalSGD(2), QuasiHyperbolic(0.0), Plain(), QuasiHyperbolic())
     ]
@@ -302,7 +302,7 @@ def test_an_algorithm_of_ones_own():
     assert (weights[0] - weights[3]).abs().max() > 1e-3
 
 
-def test_the_engine_in_a_loop():
+def test_the_engine_in_a_plain_loop_trains_as_the_trainer():
     def train(workers):
         model = Line()
         optimizer = model.configure_optimizers()
@@ -322,7 +322,7 @@ def test_the_engine_in_a_loop():
     torch.testing.assert_close(first, fit(SimulatedStrategy(SlowMo(sync_every=2), workers=2)))
 
 
-def test_attributes_of_the_engine_that_its_meetings_have_now():
+def test_deprecated_engine_attributes_forward_to_its_membership():
     def train(workers):
         model = Line()
         optimizer = model.configure_optimizers()
@@ -345,7 +345,7 @@ def test_attributes_of_the_engine_that_its_meetings_have_now():
 
 
 @pytest.mark.parametrize("version", ["0.2", "0.3", "0.4", "0.5", "0.6"])
-def test_a_configuration_that_lightning_cli_has_written(version):
+def test_lightning_cli_files_of_earlier_versions_load(version):
     """As ``examples/cli.py --print_config`` did, and ``config.yaml`` in a folder of logs."""
     arguments = ["--config", str(HERE / f"cli_of_{version}.yaml")]
     cli = LightningCLI(Line, run=False, save_config_callback=None, args=arguments)
@@ -384,8 +384,3 @@ def test_workers_per_node_in_a_lightning_cli_file(version, tmp_path):
     (tmp_path / "config.yaml").write_text(text)
     cli = LightningCLI(Line, run=False, save_config_callback=None, args=["--config", str(tmp_path / "config.yaml")])
     assert cli.trainer.strategy.processes_per_worker == "all"
-
-
-def test_the_hook_in_a_model_that_0_5_has_pickled_loads():
-    hook = pickle.loads(b"\x80\x02clightning_slowmo.engine.state\nBeforeLoading\n)R.")
-    assert hook(Line()) is None

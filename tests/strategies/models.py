@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 import logging
+import pickle
+import pickletools
 import warnings
 from typing import Any
 
@@ -108,3 +111,14 @@ def distance(a: list[list[float]], b: list[list[float]]) -> float:
 
 def all_finite(model: list[list[float]]) -> bool:
     return all(torch.tensor(values).isfinite().all() for values in model)
+
+
+def traces(model: torch.nn.Module) -> set[tuple[Any, ...]]:
+    """Return a model's attributes and hooks, those of its deep copy, and the names in its pickle that are ours."""
+    found = {("pickle", name) for _, name, _ in pickletools.genops(pickle.dumps(model)) if "slowmo" in str(name)}
+    for kind, root in (("model", model), ("copy", copy.deepcopy(model))):
+        for path, part in root.named_modules():
+            found |= {(kind, path, name) for name in vars(part)}
+            hooks = {name: value for name, value in vars(part).items() if name.endswith("_hooks") and value}
+            found |= {(kind, path, name, len(value)) for name, value in hooks.items()}
+    return found

@@ -172,7 +172,7 @@ def test_every_mode_of_model_checkpoint_saves_the_mean_of_the_workers_and_leaves
 
 
 @pytest.mark.processes
-def test_the_last_checkpoint_goes_on_as_if_training_had_never_stopped(saved):
+def test_resuming_the_last_checkpoint_equals_an_uninterrupted_run(saved):
     results = run_trainers(2, resume_from, str(saved[0]))
     assert results[0] == results[1]
     assert results[0]["last alone"] == results[0]["last as a link"] == results[0]["in one go"]
@@ -234,7 +234,7 @@ def listen(rank):
 
 
 @pytest.mark.processes
-def test_metrics_that_workers_reduce_at_each_step_give_one_warning_with_the_cure():
+def test_a_metric_all_reduce_at_each_step_warns_once_with_the_fix():
     assert run_trainers(2, listen) == [[1, 0, 0], [0, 0, 0]]  # rank 0 speaks for all
 
 

@@ -133,7 +133,7 @@ def saved(tmp_path_factory):
 
 @pytest.mark.processes
 @pytest.mark.parametrize("size", [1, 3])
-def test_another_number_of_workers_goes_on_from_the_consensus_with_the_slow_momentum(saved, size):
+def test_another_number_of_workers_resumes_from_the_averaged_model_with_the_slow_momentum(saved, size):
     folder, slow = saved
     path = folder / "ours" / "step=8.ckpt"
     results = run_trainers(size, go_on, size, str(path))
@@ -190,7 +190,7 @@ def go_on_from_each(rank, paths):
 
 
 @pytest.mark.processes
-def test_without_the_file_of_a_rank_all_go_on_from_the_mean_and_say_so(saved, tmp_path):
+def test_a_missing_per_worker_file_resumes_from_the_averaged_model_with_a_warning(saved, tmp_path):
     folder, slow = saved
     paths = []
     for damage, rank in DAMAGES.items():

@@ -60,7 +60,7 @@ class SaveAt(L.Callback):
             trainer.save_checkpoint(self.path)
 
 
-@pytest.mark.faults
+@pytest.mark.slow
 @pytest.mark.processes
 def test_every_compressed_algorithm_trains_agrees_and_resumes_bit_for_bit(tmp_path):
     first, second = run_trainers(2, interrupted_and_not, 2, str(tmp_path))
@@ -124,9 +124,9 @@ def loss(model, workers=4):
         return float(torch.stack([module.loss(batch) for rank in range(workers) for batch in data(rank)]).mean())
 
 
-@pytest.mark.faults
+@pytest.mark.slow
 @pytest.mark.processes
-def test_another_number_of_workers_goes_on_from_the_mean_and_converges(tmp_path):
+def test_another_number_of_workers_resumes_from_the_averaged_model_and_converges(tmp_path):
     run_trainers(3, save_elsewhere, 3, str(tmp_path))
     results = run_trainers(2, go_on_elsewhere, 2, str(tmp_path))
     for name in ELSEWHERE:
@@ -170,7 +170,7 @@ def save_with_one_resume_with_the_other(rank, folder):
     return results
 
 
-@pytest.mark.faults
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_resume_with_other_settings_starts_from_each_workers_local_model(tmp_path):
     first, second = run_trainers(2, save_with_one_resume_with_the_other, str(tmp_path))

@@ -169,7 +169,7 @@ def export(rank, folder):
 
 
 @pytest.mark.processes
-def test_the_consensus_can_be_exported_from_any_hook_and_training_does_not_notice(tmp_path):
+def test_exporting_the_averaged_model_from_any_hook_does_not_change_training(tmp_path):
     first, second = run_trainers(2, export, str(tmp_path))
     assert first[0] == second[0] == first[2] == second[2]
     assert len(first[1][0]) == 3 + 2 + 1

@@ -84,7 +84,7 @@ def same(one, other):
 
 @pytest.mark.parametrize("edit", [rate, momentum, drop, head])
 @pytest.mark.parametrize("where", ["hook", "file"])
-def test_every_worker_goes_on_with_what_the_user_has_changed(saved, tmp_path, edit, where):
+def test_edits_to_a_checkpoint_apply_to_every_worker(saved, tmp_path, edit, where):
     path, before = saved
     assert not torch.equal(before[0][3], before[1][3])  # in the middle of a period, workers are apart
     if where == "file":
@@ -106,7 +106,7 @@ def test_every_worker_goes_on_with_what_the_user_has_changed(saved, tmp_path, ed
         assert same(module.seen, before) == [True, True]
 
 
-def test_layers_that_stay_each_workers_own_are_its_own_after_a_resume(tmp_path):
+def test_a_resume_restores_each_workers_local_layers(tmp_path):
     saving = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=8)
     whole, _ = fit(LocalSGD(4), Edited(personal=True), callbacks=[saving], steps=12)
     module, _ = fit(LocalSGD(4), Edited(personal=True), tmp_path / "step=8.ckpt", steps=12)

@@ -39,7 +39,7 @@ def one_layer(module):
 
 
 @pytest.mark.parametrize("name", ["slowmo", "lean", "osgp", "slowmo_osgp", "squarm_sgd", "allreduce"])
-def test_the_model_is_what_hooks_leave_when_training_ends(name):
+def test_weights_that_end_of_training_hooks_set_are_the_final_model(name):
     def fit(change, steps):
         module, callback = Regression(), AtTheEnd(change)
         strategy = SimulatedStrategy(name, workers=2)

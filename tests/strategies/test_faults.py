@@ -1,6 +1,6 @@
 """Workers that die, freeze, fail or diverge, drawn at random: the others end soon, and nothing wrong is saved.
 
-``make test`` plays a few; ``python -m tests.strategies.test_faults --seed 1 --count 100`` plays more.
+``make test-integration`` plays a few; ``python -m tests.strategies.test_faults --seed 1 --count 100`` plays more.
 """
 
 from __future__ import annotations
@@ -143,7 +143,7 @@ def play(scenario: Scenario) -> list[str]:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("fault", FAULTS)
-def test_the_others_end_soon_and_the_newest_checkpoint_goes_on(fault):
+def test_a_failed_worker_ends_the_others_and_the_newest_checkpoint_resumes(fault):
     assert not play(Scenario("slowmo", 3, fault, 1, 10, "on_train_batch_end"))
 
 
@@ -159,7 +159,7 @@ def poison(rank: int, on_nonfinite: str) -> tuple[Any, str]:
 
 
 @pytest.mark.processes
-def test_a_worker_that_diverges_is_named_or_left_out():
+def test_a_diverged_worker_is_named_in_the_error_or_skipped():
     for _, error in run_trainers(2, poison, "raise"):
         assert "The parameters of rank 1 have become NaN or infinite" in error
     (first, _), (second, _) = run_trainers(2, poison, "skip")

@@ -109,7 +109,7 @@ def test_training_is_bit_identical_with_validation_and_after_a_resume(trained: t
 
 
 @pytest.mark.processes
-def test_checkpoints_hold_the_mean_of_all_mass(trained: tuple[Path, list[dict]]) -> None:
+def test_checkpoints_hold_the_average_including_messages_in_flight(trained: tuple[Path, list[dict]]) -> None:
     folder, _ = trained
     for name in SITUATIONS:
         saved = torch.load(folder / name / "step=8.ckpt", weights_only=True)["state_dict"]
@@ -120,7 +120,7 @@ def test_checkpoints_hold_the_mean_of_all_mass(trained: tuple[Path, list[dict]])
 
 
 @pytest.mark.processes
-def test_another_number_of_workers_goes_on_from_the_consensus(trained: tuple[Path, list[dict]]) -> None:
+def test_another_number_of_workers_resumes_from_the_averaged_model(trained: tuple[Path, list[dict]]) -> None:
     folder, _ = trained
     results = run_trainers(2, go_on, str(folder))
     for name in ("sgp", "slowmo over osgp"):

@@ -80,7 +80,7 @@ def set_weights(rank):
     return told
 
 
-def test_weights_that_a_hook_sets_stay_and_are_no_progress():
+def test_weights_that_a_hook_overwrites_get_no_outer_momentum():
     for told in run_trainers(2, set_weights):
         assert told == dict.fromkeys(told, 0.0)
 
@@ -248,7 +248,7 @@ def test_models_of_all_kinds_train_and_end_equal(others):
     assert first["Bank"] == (start, 0)
 
 
-def test_parameters_that_ddp_is_told_to_ignore_stay_each_workers_own(others):
+def test_parameters_that_ddp_ignores_stay_local(others):
     for rank, told in enumerate(others):
         assert told["shard"] == pytest.approx([rank + 1] * 3, abs=0.2)
 
@@ -258,7 +258,7 @@ def test_workers_start_from_the_same_weights_and_agree_on_those_that_are_frozen(
     assert others[0]["drawn"][0] != others[0]["drawn"][1]
 
 
-def test_what_costs_accuracy_gives_a_warning(others):
+def test_settings_that_cost_accuracy_give_a_warning(others):
     for told in others[:1]:
         assert "sync_batchnorm=True is ignored" in told["sync_batchnorm"]
         assert "they train on the same batches" in told["equal batches"]
@@ -326,7 +326,7 @@ def test_hooks_around_a_validation_and_a_save_see_the_mean(tmp_path):
     assert first["validation starts"] == first["validation ends"]
 
 
-def test_weights_that_are_swapped_for_a_validation_come_back(tmp_path):
+def test_weights_that_are_swapped_for_a_validation_are_restored(tmp_path):
     for _, plain, swapping in run_trainers(2, watch, str(tmp_path)):
         assert distance(plain, swapping) < 1e-6
 
@@ -380,7 +380,7 @@ def finetune(rank, folder):
     return [go("whole"), *(go(f"from{epoch}", f"{folder}/whole/epoch={epoch}.ckpt") for epoch in (0, 1))]
 
 
-def test_training_goes_on_exactly_before_and_after_parameters_have_joined(tmp_path):
+def test_a_resume_is_exact_before_and_after_parameters_are_added(tmp_path):
     first, second = run_trainers(2, finetune, str(tmp_path))
     assert first == second
     (whole, groups), *resumed = first
@@ -439,7 +439,7 @@ def fit_often(rank, folder):
     return numbers(module), counts
 
 
-def test_twelve_fits_leave_as_many_files_and_threads_as_two(tmp_path):
+def test_repeated_fits_leak_no_files_or_threads(tmp_path):
     (first, counts), (second, _) = run_trainers(2, fit_often, str(tmp_path))
     assert first == second
     assert counts[-1] <= counts[1]

@@ -58,7 +58,7 @@ def train_pairs(rank, size):
     return results, differing
 
 
-@pytest.mark.faults
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("size", [1, 3])
 def test_equal_algorithms_give_equal_models(size):

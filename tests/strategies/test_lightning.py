@@ -25,7 +25,7 @@ class Shards(Regression):
         return ZeroRedundancyOptimizer(self.parameters(), optimizer_class=torch.optim.Adam, lr=0.1)
 
 
-def test_an_optimizer_that_steps_for_other_workers_is_refused():
+def test_a_distributed_optimizer_is_refused():
     """Each worker would train its part of the parameters on its own data alone."""
     with pytest.raises(ValueError, match="ZeroRedundancyOptimizer steps for all processes at once"):
         trainer(1, "slowmo").fit(Shards(), data(0))
@@ -97,7 +97,7 @@ def files(folder):
 
 
 @pytest.mark.processes
-def test_all_workers_validate_at_the_same_steps_when_a_clock_says_so(fitted):
+def test_timed_validations_run_at_the_same_steps_on_all_workers(fitted):
     _, (first, second) = fitted
     assert first["clock"] == second["clock"]
     steps, validated, _ = first["clock"]
@@ -114,7 +114,7 @@ def test_files_are_removed_after_the_workers_have_written_them(fitted):
 
 
 @pytest.mark.processes
-def test_each_worker_removes_what_it_has_on_a_disk_of_its_own(fitted):
+def test_each_worker_removes_its_files_from_its_local_disk(fitted):
     folder, _ = fitted
     assert files(folder / "disk0") == ["saved/step=16.ckpt", "saved/step=16.ckpt.slowmo/rank0.ckpt"]
     assert files(folder / "disk1") == ["saved/step=16.ckpt.slowmo/rank1.ckpt"]
@@ -142,7 +142,7 @@ def compile_it(rank):
     return trained
 
 
-@pytest.mark.faults
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_compiled_module_with_manual_optimization_trains_as_it_does_without():
     for plain, compiled in run_trainers(2, compile_it, limit=300):
@@ -159,7 +159,7 @@ class RateOfNumpy(Regression):
         return torch.optim.SGD(self.parameters(), lr=np.float64(0.05), momentum=0.9)
 
 
-def test_weights_only_counts_for_the_workers_own_files_too(tmp_path):
+def test_weights_only_applies_to_per_worker_files_too(tmp_path):
     first = trainer(1, "slowmo", max_steps=5)
     first.fit(RateOfNumpy(), data(0))
     first.save_checkpoint(tmp_path / "saved.ckpt")
@@ -170,7 +170,7 @@ def test_weights_only_counts_for_the_workers_own_files_too(tmp_path):
     assert again.global_step == 7
 
 
-def test_a_checkpoint_in_the_place_of_a_link_has_state_of_its_own(tmp_path):
+def test_a_checkpoint_that_replaces_a_symlink_gets_its_own_per_worker_files(tmp_path):
     resume = None
     for epochs, last in enumerate(("link", True, True), start=2):
         saving = ModelCheckpoint(tmp_path, "{epoch}", save_last=last, save_top_k=-1)

@@ -31,21 +31,21 @@ def ready():
     return fitting
 
 
-def test_this_version_of_lightning_has_everything_in_the_table():
+def test_the_installed_lightning_has_every_private_attribute_that_is_used():
     assert LIGHTNING_INTERNALS.keys() == {"Trainer", *KINDS}
     assert missing("Trainer", ready()) == []
     for kind, each in KINDS.items():
         assert missing(kind, each()) == [], kind
 
 
-def test_a_strategy_says_what_a_newer_lightning_lacks(monkeypatch):
+def test_a_missing_private_attribute_of_lightning_gives_a_warning(monkeypatch):
     fitting = trainer(1, "slowmo", max_epochs=1)
     monkeypatch.delattr(type(fitting.fit_loop.epoch_loop), "_broadcast_sigterm_tensor")
     with pytest.warns(UserWarning, match="no fit_loop.epoch_loop._broadcast_sigterm_tensor.* wait for one another"):
         fitting.fit(Regression(), data(0))
 
 
-def test_nothing_else_inside_of_lightning_is_used():
+def test_the_table_lists_every_private_attribute_that_is_used():
     """Each private name that a strategy takes from Lightning, or from its own base class, is in the table."""
     source = "\n".join(
         file.read_text()

@@ -101,7 +101,7 @@ def train_plainly(rank):
     return results
 
 
-def show_means(rank):
+def train_with_consensus(rank):
     """Look at the mean in the middle, and not; then let worker 0 end first."""
     results = []
     for look in (True, False):
@@ -130,7 +130,7 @@ def plain():
 
 
 @pytest.mark.parametrize("name", PLAIN)
-def test_hooks_do_what_the_engine_does_in_a_loop(plain, name):
+def test_local_steps_trains_as_explicit_calls_of_the_engine(plain, name):
     for expected, bare, wrapped, with_ddp in (results[name] for results in plain):
         assert expected == plain[0][name][0]
         assert distance(bare, expected) < 1e-12
@@ -194,7 +194,7 @@ class Deaf(torch.optim.Optimizer):
             p.sub_(p.grad, alpha=0.05)
 
 
-def test_a_closure_that_nobody_calls_changes_nothing():
+def test_a_closure_that_the_optimizer_ignores_does_not_change_training():
     def train(workers, *closure):
         model = prepare()[0]
         optimizer = Deaf(model.parameters(), {})
@@ -207,8 +207,8 @@ def test_a_closure_that_nobody_calls_changes_nothing():
     assert simulate(2, lambda workers: train(workers, lambda: 0.0)) == simulate(2, train)
 
 
-def test_the_mean_leaves_no_trace_and_workers_may_end_apart():
-    first, second = run(2, show_means)
+def test_consensus_does_not_change_training_and_workers_may_take_unequal_steps():
+    first, second = run(2, train_with_consensus)
     assert first == second
     _, looked, trained, _, syncs = first
     assert looked == trained
@@ -364,7 +364,7 @@ def test_fabric_resumes_in_the_middle_of_a_period_and_ddp_opens_its_checkpoints(
         assert found["from ddp"] == found["in ddp"] == found["mean"] == with_fabric[0]["resumed"]["mean"]
 
 
-def test_models_that_are_set_up_apart_train_as_together(with_fabric):
+def test_models_that_fabric_sets_up_separately_train_as_one(with_fabric):
     for results in with_fabric:
         apart, together = results["two models"]
         assert apart == together == with_fabric[0]["two models"][0]
@@ -422,7 +422,7 @@ def train_on_two_levels(rank):
     return numbers(model), numbers(module.net), own
 
 
-def test_on_two_levels_fabric_does_as_the_trainer():
+def test_hierarchical_fabric_trains_as_the_trainer():
     results = run_trainers(4, train_on_two_levels)
     assert results[0][2] == results[1][2] != results[2][2] == results[3][2]
     for end, fitted, _ in results:
@@ -557,7 +557,7 @@ def train_on_streams(_, folder):
     return train_on_a_stream(folder, 100, dispatch=False), train_on_a_stream(folder, 4, dispatch=None)
 
 
-@pytest.mark.faults
+@pytest.mark.slow
 def test_hugging_faces_trainer_ends_with_its_stream_and_warns_of_dispatched_batches(tmp_path):
     pytest.importorskip("transformers")
     pytest.importorskip("accelerate")

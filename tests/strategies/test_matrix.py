@@ -313,9 +313,9 @@ PAIRS = [(subject, name) for subject in SUBJECTS for name in FAMILIES]
 
 
 @pytest.mark.parametrize(
-    ("subject", "name"), [pytest.param(*pair, marks=[] if pair in QUICK else pytest.mark.faults) for pair in PAIRS]
+    ("subject", "name"), [pytest.param(*pair, marks=[] if pair in QUICK else pytest.mark.slow) for pair in PAIRS]
 )
-def test_workers_train_whatever_one_can_train(subject, name):
+def test_every_layer_optimizer_and_callback_trains_with_every_family(subject, name):
     above = ratio(subject, name)
     assert above is None or above < 1.5
 

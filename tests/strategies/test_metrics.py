@@ -83,7 +83,7 @@ def test_log_syncs_false_logs_nothing_and_counts_all_the_same(logged):
     assert (silent["count"], silent["bytes_sent"]) == (report["count"], report["bytes_sent"])
 
 
-def test_a_line_says_what_was_counted():
+def test_the_summary_line_has_syncs_bytes_time_and_drift():
     report = SyncReport(bytes_sent=2_500_000, seconds=0.5, count=1, largest_drift=0.1234)
     assert describe(report, 900, 2.0) == (
         "1 sync, 2.5 MB sent per worker (DDP would have sent 0.0009), 25 % of the time in syncs, largest drift 0.12"

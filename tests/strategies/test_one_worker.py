@@ -38,7 +38,7 @@ def weights(path):
     return [value.double().flatten().tolist() for value in state.values()]
 
 
-@pytest.mark.faults
+@pytest.mark.slow
 @pytest.mark.processes
 def test_every_preset_trains_alone_then_with_three_workers_then_alone_again(tmp_path):
     before = None

@@ -102,7 +102,7 @@ def test_both_networks_are_averaged_after_each_period_of_their_own_steps(fitted,
 
 
 @pytest.mark.processes
-def test_ranks_that_step_an_optimizer_differently_often_neither_hang_nor_part(fitted):
+def test_ranks_with_unequal_step_counts_neither_hang_nor_diverge(fitted):
     (first, end, steps), (second, end_there, steps_there) = (results["unequal"] for results in fitted)
     assert steps != steps_there
     assert len(first["generator"]) > len(second["generator"])

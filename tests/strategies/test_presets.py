@@ -23,7 +23,7 @@ def train_presets(rank, size):
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("size", [pytest.param(2, marks=pytest.mark.faults), 3])
+@pytest.mark.parametrize("size", [pytest.param(2, marks=pytest.mark.slow), 3])
 def test_every_preset_trains_and_ends_with_the_same_bits_on_all_ranks(size):
     """Of three workers, each has another number of batches."""
     start = numbers(Regression())

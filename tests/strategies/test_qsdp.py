@@ -214,7 +214,7 @@ def test_all_ranks_see_the_same_weights_within_half_a_step_of_the_owners(found):
 
 
 @pytest.mark.processes
-def test_without_bits_it_is_fsdp_and_with_sixteen_nearly(found):
+def test_qsdp_equals_fsdp_without_quantization_and_is_close_with_16_bits(found):
     for results in found:
         plain, none, sixteen, eight = results["near_fsdp"]
         assert plain.equal(none)
@@ -224,7 +224,7 @@ def test_without_bits_it_is_fsdp_and_with_sixteen_nearly(found):
 
 
 @pytest.mark.processes
-def test_rounded_gradients_are_unbiased(found):
+def test_quantized_gradients_are_unbiased(found):
     scores, off = [], 0
     for results in found:
         exact, mean, deviation, draws = results["mean_gradient"]
@@ -247,7 +247,7 @@ def test_bytes_are_as_predicted(found):
 
 
 @pytest.mark.processes
-def test_it_goes_with_what_fsdp_does(found):
+def test_qsdp_supports_the_options_of_fsdp(found):
     for results in found:
         uses = results["other_uses"]
         assert not any(uses.pop("infinity"))
@@ -255,7 +255,7 @@ def test_it_goes_with_what_fsdp_does(found):
             assert 0 < (ours - exact).norm() / exact.norm() < 0.05, name
 
 
-@pytest.mark.faults
+@pytest.mark.slow
 @pytest.mark.processes
 def test_with_eight_bits_digits_are_learned_as_well_as_in_full_precision():
     found = {bits: torch.tensor(results) for bits, results in run(2, digits, limit=600)[0].items()}

@@ -32,7 +32,7 @@ SCHEDULES = {
 }
 
 
-@pytest.mark.faults
+@pytest.mark.slow
 @pytest.mark.parametrize("name", list(SCHEDULES))
 def test_flags_yaml_and_hydra_give_the_schedule_to_every_algorithm(name, tmp_path):
     schedule, arguments = SCHEDULES[name]
@@ -83,7 +83,7 @@ def fit(schedule, epochs, folder=None, ckpt=None, save_at=None):
     return seen, module
 
 
-def test_qsr_takes_the_rate_of_a_periods_first_step_and_goes_on_from_a_checkpoint_in_its_middle(tmp_path):
+def test_qsr_takes_the_rate_of_a_periods_first_step_and_resumes_within_a_period(tmp_path):
     schedule = QSR(2, 0.06, warmup_steps=5)
     seen, module = fit(schedule, 4, tmp_path, save_at=16)
     expected, end = [], 0

@@ -192,7 +192,7 @@ def test_hydra_instantiates_the_strategy_with_its_nested_algorithm():
         (("lean", 6), {}, "sync_every=6 for steps between syncs, or sync_timeout=6 for seconds"),
     ],
 )
-def test_arguments_that_are_not_known(arguments, named, answer):
+def test_an_unknown_argument_is_refused_with_a_suggestion(arguments, named, answer):
     with pytest.raises(TypeError, match=answer):
         SlowMoStrategy(*arguments, **named)
 
@@ -215,7 +215,7 @@ PLACES = {
 
 
 @pytest.mark.parametrize("place", PLACES)
-def test_settings_beside_the_name_of_a_preset_keep_the_rest_of_it(place):
+def test_keyword_settings_override_only_their_fields_of_a_preset(place):
     make = PLACES[place]
     assert make("lean").algorithm == PRESETS["lean"]
     every_six = replace(PRESETS["lean"], sync_every=6)
@@ -229,14 +229,14 @@ def test_settings_beside_the_name_of_a_preset_keep_the_rest_of_it(place):
         make("lean", on_nonfinite="ignore")
 
 
-def test_settings_beside_the_name_of_a_sharded_preset():
+def test_keyword_settings_override_a_sharded_preset():
     strategy = SlowMoModelParallelStrategy("slowmo", workers=2, sync_every=6)
     assert strategy.algorithm == SlowMo(sync_every=6)
     with pytest.raises(TypeError, match=r"SlowMoModelParallelStrategy got .* Did you mean workers"):
         SlowMoModelParallelStrategy("slowmo", workrs=2)
 
 
-def test_a_number_by_place_that_may_be_a_timeout_is_one():
+def test_a_large_positional_number_is_the_timeout():
     already_warned.clear()
     with pytest.warns(DeprecationWarning, match="sync_every=600 for steps"):
         assert SlowMoStrategy("lean", 600).sync_timeout == timedelta(minutes=10)
@@ -255,7 +255,7 @@ def test_a_number_by_place_that_may_be_a_timeout_is_one():
         *(({"timeout": value}, "timeout must be") for value in (0, True, float("nan"), "1 min", timedelta(0))),
     ],
 )
-def test_values_that_are_not_allowed(arguments, answer):
+def test_an_invalid_value_is_refused_at_construction(arguments, answer):
     with pytest.raises(ValueError, match=answer):
         SlowMoStrategy(**arguments)
 
@@ -279,19 +279,19 @@ def test_timeouts_may_be_seconds():
         ("ddp_notebok", "invalid strategy name"),
     ],
 )
-def test_what_a_trainer_takes_for_a_strategy(wanted, answer):
+def test_a_wrong_strategy_argument_is_refused_with_the_fix(wanted, answer):
     with pytest.raises(ValueError, match=answer):
         L.Trainer(strategy=wanted, accelerator="cpu", devices=1)
 
 
-def test_other_loops_say_which_strategy_is_theirs():
+def test_a_strategy_for_another_loop_is_refused_with_the_right_class():
     with pytest.raises(ValueError, match=r"use lightning_slowmo.pl.SlowMoStrategy"):
         pytorch_lightning.Trainer(strategy=SlowMoStrategy("lean"))
     with pytest.raises(ValueError, match=r"use lightning_slowmo.SlowMoFabricStrategy"):
         Fabric(strategy=SlowMoStrategy("lean"))
 
 
-def test_others_get_an_answer_from_the_registry():
+def test_the_registry_raises_no_error_for_other_callers():
     names = StrategyRegistry.available_strategies()
     assert "slowmo" in names
     assert "sgd" not in names
@@ -317,7 +317,7 @@ def test_a_notebook_takes_the_name_of_a_preset(monkeypatch):
         (1, {"fast_dev_run": True}, ""),
     ],
 )
-def test_a_fit_without_a_sync_warns_unless_it_is_a_trial(recwarn, workers, options, warning):
+def test_a_fit_without_a_sync_warns_except_with_fast_dev_run(recwarn, workers, options, warning):
     trainer(1, SimulatedStrategy("lean", workers=workers), **options).fit(Regression(), data(0))
     ours = [str(each.message) for each in recwarn if "average" in str(each.message)]
     assert bool(ours) == bool(warning)

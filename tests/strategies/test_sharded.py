@@ -197,7 +197,7 @@ def trained(tmp_path_factory):
 
 @pytest.mark.processes
 @pytest.mark.parametrize("name", LIKE_WHOLE_MODELS)
-def test_shards_do_what_whole_models_do(trained, name):
+def test_sharded_workers_train_as_unsharded_ones(trained, name):
     end, validated, syncs = on_whole_models(**LIKE_WHOLE_MODELS[name])
     assert distance(end, numbers(Module())) > 1e-2
     for found in trained[1]:
@@ -257,14 +257,14 @@ def test_a_resume_in_the_middle_of_a_period_is_bit_exact(trained):
 
 
 @pytest.mark.processes
-def test_a_checkpoint_that_is_saved_after_training_has_all_of_it(trained):
+def test_a_checkpoint_after_fit_has_the_full_state(trained):
     for found in trained[1]:
         assert found["ended resumed"][0] == found["SGD"][0]
         assert not any("esuming from the averaged" in text for text in found["ended resumed"][3])
 
 
 @pytest.mark.processes
-def test_other_numbers_of_workers_go_on_from_the_mean(trained):
+def test_another_number_of_workers_resumes_from_the_averaged_model(trained):
     folder, found = trained
     dcp_to_torch_save(folder / "folder/step=5.ckpt", folder / "whole.pt")
     saved = torch.load(folder / "whole.pt", weights_only=True)["state_dict"]
@@ -275,7 +275,7 @@ def test_other_numbers_of_workers_go_on_from_the_mean(trained):
 
 
 @pytest.mark.processes
-def test_one_file_is_an_ordinary_checkpoint(trained):
+def test_a_single_file_checkpoint_is_an_ordinary_one(trained):
     path = trained[0] / "file/step=10.ckpt"
     module = Module.load_from_checkpoint(path, weights_only=True)
     assert distance(numbers(module), trained[1][0]["two dimensions"][0]) < 1e-12
@@ -300,7 +300,7 @@ def test_workers_may_have_different_numbers_of_batches(trained):
 
 
 @pytest.mark.processes
-def test_rounded_messages_train_nearly_the_same_and_resume_bit_for_bit(trained):
+def test_qsdp_trains_nearly_the_same_and_resumes_bit_for_bit(trained):
     for found in trained[1]:
         assert 1e-6 < distance(found["rounded"][0], found["SGD"][0]) < 0.1
         assert found["rounded resumed"][0] == found["rounded"][0] == trained[1][0]["rounded"][0]
@@ -323,7 +323,7 @@ def test_algorithms_that_need_whole_tensors_are_refused(algorithm):
 
 
 @pytest.mark.parametrize("sizes", [{"workers": 2}, {"workers": 0}, {"data_parallel_size": 2}])
-def test_sizes_must_make_up_the_processes(sizes):
+def test_mesh_sizes_must_multiply_to_the_world_size(sizes):
     strategy = SlowMoModelParallelStrategy(**sizes)
     with pytest.raises(ValueError, match=r"must be the number of processes, 1\."):
         trainer(1, strategy).fit(Module(), DataLoader([batch(0, 0)], batch_size=None))

@@ -149,5 +149,5 @@ def come(rank):
     return together, workers.timed_barrier("one is late", 0.0 if rank == 0 else 60.0)
 
 
-def test_who_waits_for_others_elsewhere_gives_up_together_with_who_comes_late():
+def test_a_timed_barrier_gives_the_same_answer_to_a_straggler():
     assert run(2, come) == [(True, False)] * 2

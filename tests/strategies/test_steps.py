@@ -247,7 +247,7 @@ def fitted():
 
 @pytest.mark.processes
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_a_fit_is_what_the_simulation_of_all_workers_says(fitted, name):
+def test_a_fit_equals_a_reference_simulation_of_all_workers(fitted, name):
     _, arguments, simulation, tolerance = SCENARIOS[name]
     first, second = (results[name] for results in fitted)
     assert first["model"] == second["model"]
@@ -261,7 +261,7 @@ def test_a_fit_is_what_the_simulation_of_all_workers_says(fitted, name):
 
 
 @pytest.mark.processes
-def test_ranks_differ_where_the_scenario_means_them_to(fitted):
+def test_the_scenarios_make_the_ranks_differ(fitted):
     first, second = (results["a plateau on one rank"]["rate"] for results in fitted)
     assert (first, second) == (RATE, RATE * 0.25**2)
     first, second = (results["16-mixed, one rank skips a step"]["scale"] for results in fitted)

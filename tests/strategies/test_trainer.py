@@ -221,7 +221,7 @@ def files(folder):
 
 
 @pytest.mark.parametrize("row", [*ARGUMENTS, *CALLBACKS, *PLUGINS])
-def test_it_trains_as_with_ddp(trained, row):
+def test_each_trainer_feature_trains_as_with_ddp(trained, row):
     folder, (first, second) = trained
     (seen, equal, loss), (_, also_equal, _) = first["ddp", row], second["ddp", row]
     for name in ("slowmo", "lean") if row in WITH_LEAN else ("slowmo",):
@@ -235,7 +235,7 @@ def test_it_trains_as_with_ddp(trained, row):
     assert all(Path(file).exists() for file in beside)
 
 
-def test_the_table_has_all_that_this_version_of_lightning_has(tmp_path):
+def test_the_table_covers_every_feature_of_the_installed_lightning(tmp_path):
     table = rows(tmp_path)
     arguments = inspect.signature(L.Trainer.__init__).parameters.keys() - {"self"}
     assert arguments - {option for options in table.values() for option in options} - ELSEWHERE.keys() == set()

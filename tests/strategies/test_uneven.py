@@ -95,7 +95,7 @@ def fit_all(rank):
 
 
 @pytest.mark.processes
-def test_all_take_as_many_steps_and_stop_together():
+def test_workers_with_uneven_data_take_equal_steps_and_stop_together():
     first, second = run_trainers(2, fit_all)
     assert first.pop("streams")[1:] == second.pop("streams")[1:]  # the longer one may get some steps further
     assert first == second

@@ -3,7 +3,6 @@
 import copy
 import io
 import pickle
-import pickletools
 from contextlib import nullcontext
 
 import lightning as L
@@ -15,18 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lightning_slowmo import SimulatedStrategy, SlowMoCallback, local_steps
 from tests.harness import run_trainers
-from tests.strategies.models import Regression, data, numbers, trainer
-
-
-def traces(model):
-    """Return a model's attributes and hooks, those of its deep copy, and the names in its pickle that are ours."""
-    found = {("pickle", name) for _, name, _ in pickletools.genops(pickle.dumps(model)) if "slowmo" in str(name)}
-    for kind, root in (("model", model), ("copy", copy.deepcopy(model))):
-        for path, part in root.named_modules():
-            found |= {(kind, path, name) for name in vars(part)}
-            hooks = {name: value for name, value in vars(part).items() if name.endswith("_hooks") and value}
-            found |= {(kind, path, name, len(value)) for name, value in hooks.items()}
-    return found
+from tests.strategies.models import Regression, data, numbers, traces, trainer
 
 
 def unwrap(model):
