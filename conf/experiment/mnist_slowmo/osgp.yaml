@@ -5,4 +5,4 @@ defaults:
   - override /strategy: osgp
 
 optimizer:
-  lr: 0.1
+  lr: 0.2
