@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor
@@ -11,22 +11,31 @@ BLOCK_ROWS = 128
 """Largest number of rows that :func:`in_blocks` processes together. The cost per element is proportional to it."""
 
 NEWTON_SCHULZ = (
-    (8.509885, -25.2643, 18.75357),
-    (4.249573, -3.154976, 0.5858848),
-    (4.225122, -3.138044, 0.5839535),
-    (4.124839, -3.068332, 0.576003),
-    (3.75801, -2.809274, 0.5464842),
-    (2.856178, -2.134056, 0.4701108),
-    (2.0206, -1.403721, 0.3906739),
-    (1.875875, -1.250972, 0.3750972),
+    (8.318822, -23.68896, 17.36931),
+    (4.155678, -2.960925, 0.5432069),
+    (4.138529, -2.956466, 0.5438161),
+    (4.069144, -2.938752, 0.5464812),
+    (3.792017, -2.833584, 0.5492517),
+    (2.918129, -2.182869, 0.4755812),
+    (2.046572, -1.429735, 0.3933796),
+    (1.876386, -1.251539, 0.3751539),
     (1.875, -1.25, 0.375),
 )
-"""Coefficients of odd quintics; each best approximates 1 on the image of [1e-4, 1] under its predecessors."""
+"""Coefficients of odd quintics; each best approximates 1 on the image of [1e-4, 1] under its predecessors.
+
+The fit ignores the lowest 2.4 % of each interval. Otherwise a quintic would map some large singular values to almost 0,
+where TF32's rounding replaces their directions.
+"""
+
+SAFETY = 1.01
+"""Each quintic but the last is applied to x / SAFETY, as in Polar Express (https://arxiv.org/abs/2505.16932). Rounding
+can push a singular value beyond a quintic's interval, from where it would diverge."""
 
 
 def polar(matrix: Tensor) -> Tensor:
     """Return U V^T for matrices U S V^T with no more rows than columns."""
-    squares, u = torch.linalg.eigh(matrix @ matrix.mT)  # S^2 and U, in a fifth of the time of an SVD
+    gram = (matrix @ matrix.mT).nan_to_num_(0.0, 0.0, 0.0)  # the engine reports a diverged worker; eigh would raise
+    squares, u = torch.linalg.eigh(gram)  # S^2 and U, in a fifth of the time of an SVD
     precision = torch.finfo(matrix.dtype)
     s = squares.maximum(precision.eps * squares[..., -1:] + precision.tiny).sqrt()
     return (u / s[..., None, :]) @ u.mT @ matrix
@@ -35,10 +44,12 @@ def polar(matrix: Tensor) -> Tensor:
 def newton_schulz(matrix: Tensor) -> Tensor:
     """Return U V^T using only matrix products; singular values below 1e-4 of the norm stay below 1."""
     x = matrix.reshape(-1, *matrix.shape[-2:])
-    x = x / x.norm(dim=(1, 2), keepdim=True).clamp(min=torch.finfo(matrix.dtype).tiny)
-    for a, b, c in NEWTON_SCHULZ:
-        gram = x @ x.mT
-        x = torch.baddbmm(x, torch.baddbmm(gram, gram, gram, beta=b, alpha=c), x, beta=a)
+    tiny = torch.finfo(matrix.dtype).tiny
+    x = x / torch.linalg.vector_norm(x, torch.inf, (1, 2), True).clamp_(min=tiny)  # squares could overflow or vanish
+    x /= torch.linalg.vector_norm(x, 2, (1, 2), True).clamp_(min=tiny)
+    for index, (a, b, c) in enumerate(NEWTON_SCHULZ, 1):
+        s, gram = SAFETY if index < len(NEWTON_SCHULZ) else 1.0, x @ x.mT
+        x = torch.baddbmm(x, torch.baddbmm(gram, gram, gram, beta=b / s**3, alpha=c / s**5), x, beta=a / s)
     return x.view_as(matrix)
 
 
@@ -62,12 +73,26 @@ def orthogonalized(matrices: Tensor) -> Tensor:
     return direction.mul_(trace / rank.clamp(min=torch.finfo(rank.dtype).tiny))
 
 
-def in_blocks(function: Callable[[Tensor], Tensor], matrix: Tensor) -> Tensor:
-    """Apply a batched function to blocks of at most :data:`BLOCK_ROWS` rows, whose sizes differ by at most one."""
-    count = -(-len(matrix) // BLOCK_ROWS)
-    length, longer = divmod(len(matrix), count)
-    batches = zip(
-        matrix.split([longer * (length + 1), (count - longer) * length]), (longer, count - longer), strict=True
-    )
-    results = [function(rows.unflatten(0, (blocks, -1))).flatten(0, 1) for rows, blocks in batches if blocks]
-    return torch.cat(results) if longer else results[0]
+def in_blocks(function: Callable[[Tensor], Tensor], matrix: Tensor, heights: Sequence[int] = ()) -> Tensor:
+    """Apply a batched function to blocks of at most :data:`BLOCK_ROWS` rows, whose sizes differ by at most one.
+
+    Args:
+        function: maps [blocks, rows, columns] to the same shape, and keeps rows of zeros.
+        matrix: the rows of one matrix, or of several.
+        heights: the number of rows of each matrix. Their blocks are then padded with zeros to one batch.
+    """
+    sizes = []
+    for height in heights or [len(matrix)]:
+        count = -(-height // BLOCK_ROWS)
+        length, longer = divmod(height, count)
+        sizes += [length + 1] * longer + [length] * (count - longer)
+    if len(set(sizes)) == 1:
+        return function(matrix.unflatten(0, (len(sizes), -1))).flatten(0, 1)
+    if not heights:
+        batches = matrix.split([size * sizes.count(size) for size in dict.fromkeys(sizes)])
+        pairs = zip(batches, dict.fromkeys(sizes), strict=True)
+        return torch.cat([function(rows.unflatten(0, (-1, size))).flatten(0, 1) for rows, size in pairs])
+    zeros = matrix.new_zeros(max(sizes), matrix.shape[1])
+    padded = torch.cat([part for block in matrix.split(sizes) for part in (block, zeros[len(block) :])])
+    results = function(padded.unflatten(0, (len(sizes), -1)))
+    return torch.cat([block[:size] for block, size in zip(results, sizes, strict=True)])
