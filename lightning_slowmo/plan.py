@@ -120,7 +120,14 @@ def plan_of(
     every = getattr(getattr(algorithm, "base", None) or algorithm, "sync_every", 1)  # the base exchanges more often
     link = params, workers, bandwidth, latency
     between = every // parts(every, getattr(algorithm, "fragments", 1))
-    return {"step": seconds(step, sent, messages, between, algorithm.overlap_steps, *link), "sent": sent, "kept": kept}
+    fragments = None
+    if getattr(algorithm, "streamed", False):
+        between, fragments, _ = algorithm.schedule().stage(0, 0)
+    return {
+        "step": seconds(step, sent, messages, between, algorithm.overlap_steps, *link, fragments),
+        "sent": sent,
+        "kept": kept,
+    }
 
 
 def measure(given: argparse.Namespace) -> int:

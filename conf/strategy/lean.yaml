@@ -12,8 +12,8 @@ algorithm:
   outer_lr: 1.0
   outer_momentum: 0.0
   outer_optimizer: null
-  overlap: null  # steps that overlap with an all-reduce; null is 6
-  fragments: null  # one fragment every 6 steps: the whole model at first, later a half, then a quarter
+  overlap: null  # steps that overlap with an all-reduce; null is 2
+  fragments: null  # one fragment every 2 steps: a third of the model at first, later a sixth, then a twelfth
   keep_local: 0.5  # fraction of the progress during the overlap that stays in the local parameters
   match_row_norms: true
   embedding_step: true

@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 
 from lightning_slowmo.algorithms.base import Algorithm, Running
 from lightning_slowmo.algorithms.schedules import PostLocal
-from lightning_slowmo.communication.buckets import Bucket, buckets, trainable
+from lightning_slowmo.communication.buckets import Bucket, bucket_numel, buckets, trainable
 from lightning_slowmo.communication.workers import SyncError, Workers
 
 NO_STEP = -1
@@ -45,7 +45,7 @@ def average_gradients(workers: Workers, optimizer: Optimizer) -> None:
     if gather_gradient_summary(workers, sum(has))[:, 0].min() < len(has):
         has = workers.gather_numbers(torch.tensor(has, dtype=torch.float64))().any(0).tolist()
     anywhere = iter(has)
-    for bucket in buckets([[p for p in group if next(anywhere)] for group in groups]):
+    for bucket in buckets([[p for p in group if next(anywhere)] for group in groups], bucket_numel(groups)):
         for p in bucket.parameters:
             if p.grad is None or p.grad.layout is not torch.strided:
                 p.grad = torch.zeros_like(p) if p.grad is None else p.grad.to_dense()

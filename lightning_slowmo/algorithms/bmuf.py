@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from functools import partial
 
+from torch import Tensor
 from torch.optim import SGD, Optimizer
 
 from lightning_slowmo.algorithms.base import Algorithm, Running
@@ -80,9 +82,9 @@ class BlockMomentum(OuterLoop):
         )
         self.default_eta, self.n = config.block_momentum is None, workers.size
 
-    def _start_next_period(self) -> None:
+    def _reset_inner_state(self, parameters: Collection[Tensor]) -> None:
         self.n = self.workers.size
-        super()._start_next_period()
+        super()._reset_inner_state(parameters)
 
-    def _outer_momentum(self) -> float | None:
+    def _outer_momentum(self, step: int) -> float | None:
         return 1 - 1 / self.n if self.default_eta else None

@@ -30,7 +30,7 @@ def undo_elementwise_scaling(optimizer: Optimizer, bucket: Bucket, update: Tenso
 
     Args:
         optimizer: the inner optimizer, whose state is only read.
-        bucket: a bucket that contains only the table.
+        bucket: a bucket that contains only rows of the table.
         update: the update, as [rows, columns].
     """
     table, eps = bucket.parameters[0], optimizer.param_groups[bucket.group].get("eps")
@@ -39,7 +39,7 @@ def undo_elementwise_scaling(optimizer: Optimizer, bucket: Bucket, update: Tenso
     v = next((state[key] for key in SECOND_MOMENTS if fits(state.get(key), table)), None)
     if v is None or "acc_delta" in state:  # Adadelta's step is not divided by the root alone
         return update.new_full((len(update),), eps)
-    v = v.to(update.dtype)
+    v = bucket.of([v]).tensors[0].to(update.dtype)
     rms = v.mean(1).sqrt_().add_(eps)
     update.mul_(torch.sqrt(v).add_(eps)).div_(rms[:, None])
     return rms

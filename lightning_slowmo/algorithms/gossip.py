@@ -24,7 +24,7 @@ from torch.optim import Optimizer
 from lightning_slowmo.algorithms.base import Algorithm, Running
 from lightning_slowmo.algorithms.schedules import Schedule
 from lightning_slowmo.checks import check, check_choice, check_integer
-from lightning_slowmo.communication.buckets import Bucket, buckets, local_tensor, pipeline
+from lightning_slowmo.communication.buckets import LARGEST, Bucket, bucket_numel, buckets, local_tensor, pipeline
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.topology import freeze, make
 
@@ -103,10 +103,12 @@ class PushSum(Running):
     Attributes:
         w: push-sum weights of all workers. They follow from the mixing matrices, so they are never sent.
         in_flight: for each pending round, oldest first, its increment of w and its messages.
+        bucket_numel: the bucket size. It is saved because the messages in flight are stored per bucket.
     """
 
     coupled = needs_fixed_workers = True
     anywhere = ("z",)
+    counters = (*Running.counters, "bucket_numel")
 
     def __init__(self, config: Gossip, optimizer: Optimizer, workers: Workers, sync_every: int | Schedule = 1) -> None:
         super().__init__(optimizer, workers, sync_every)
@@ -120,12 +122,12 @@ class PushSum(Running):
         self.keeps_z = workers.size > 1 and (
             self.overlap > 0 or not self.topology.doubly_stochastic or not self.adapt_first
         )
-        self.w = np.ones(workers.size)
+        self.w, self.bucket_numel = np.ones(workers.size), bucket_numel(self.trained_groups())
         self.in_flight: deque[tuple[np.ndarray, Messages]] = deque()
 
     def start(self) -> None:
         """Initialize z from the parameters."""
-        for bucket in buckets(self.trained_groups()):
+        for bucket in buckets(self.trained_groups(), self.bucket_numel):
             self._split(bucket)
 
     def sync(self) -> None:
@@ -151,7 +153,7 @@ class PushSum(Running):
 
             return end
 
-        pipeline(mix(bucket) for bucket in buckets(self.trained_groups()))
+        pipeline(mix(bucket) for bucket in buckets(self.trained_groups(), self.bucket_numel))
         for total in incoming.values():  # of parameters that are no longer trained
             total()
         self.w, self.syncs, self.pending = w, self.syncs + 1, 0
@@ -176,14 +178,14 @@ class PushSum(Running):
 
     def mean(self) -> None:
         """Set the parameters to the exact average of x, including the messages in flight."""
-        for bucket in buckets(self.trained_groups()):
+        for bucket in buckets(self.trained_groups(), self.bucket_numel):
             x, d = self._split(bucket)
             bucket.write(sum((self._received(*delayed, bucket) for delayed in self.in_flight), x.add_(d)))
         super().mean()
 
     def after_lone_step(self) -> None:
         """Shift z and the incoming messages by the worker-local outer step."""
-        for bucket in buckets(self.trained_groups()) if self.keeps_z else ():
+        for bucket in buckets(self.trained_groups(), self.bucket_numel) if self.keeps_z else ():
             _, move = self._split(bucket)
             for w_increment, messages in self.in_flight:
                 if tuple(bucket.parameters) in messages:
@@ -215,6 +217,7 @@ class PushSum(Running):
     def load_state_dict(self, names: Mapping[Tensor, str], saved: Mapping[str, Any]) -> None:
         """Load the result of :meth:`state_dict`."""
         self.restart()
+        self.bucket_numel = LARGEST  # the value of checkpoints that do not store it
         super().load_state_dict(names, saved)
         self.w = np.array(saved.get("w", self.w))
         parameters = {name: p for p, name in names.items()}

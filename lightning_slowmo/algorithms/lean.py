@@ -18,9 +18,11 @@ from torch.optim import Optimizer
 
 from lightning_slowmo.algorithms.base import Running
 from lightning_slowmo.algorithms.diloco import DiLoCo
-from lightning_slowmo.algorithms.lean_loop import DEFAULT_OVERLAP, AutoLeanLoop, LeanLoop
+from lightning_slowmo.algorithms.lean_auto import AutoLeanLoop
+from lightning_slowmo.algorithms.lean_loop import LeanLoop
+from lightning_slowmo.algorithms.lean_schedule import PERIODS, LeanSchedule
 from lightning_slowmo.algorithms.outer_loop import OuterOptimizer
-from lightning_slowmo.algorithms.schedules import Ramp, Schedule, Stages, as_schedule, parts
+from lightning_slowmo.algorithms.schedules import NEVER, QSR, Ramp, Schedule, Stages
 from lightning_slowmo.checks import check, check_fraction, check_integer, check_rate
 from lightning_slowmo.communication.period_tuner import SHORTEST
 from lightning_slowmo.communication.workers import Workers
@@ -40,11 +42,11 @@ class Lean(DiLoCo):
         outer_momentum: Nesterov momentum of the outer SGD, as for :class:`DiLoCo`.
         outer_optimizer: another outer optimizer, as for :class:`DiLoCo`.
         compressor: the quantizer of both phases of the all-reduce, used with error feedback. None sends float32.
-        overlap: number of steps that overlap with an all-reduce, or :class:`Stages` of such numbers. It is shortened
-            to the interval between two all-reduces. None is 6; with ``sync_every="auto"`` it is measured, and a number
-            is its upper bound.
-        fragments: number of parameter fragments that sync in turn. None derives it from the schedule, so that one
-            fragment syncs at the interval of the shortest stage.
+        overlap: number of steps that overlap with an all-reduce, or :class:`Stages` of such numbers. It ends when the
+            same rows are sent again, at the latest. None is the interval between two fragments, usually 2, and at most
+            6. With ``sync_every="auto"`` it is measured, and a number is its upper bound.
+        fragments: number of equal parts of the model that sync in turn, in the longest period. None sends one every 2
+            steps; less often if that gives more than 12 fragments, or more than two all-reduces in flight.
         keep_local: fraction of the progress made during the overlap that a worker keeps in its parameters when the
             result arrives, in (0, 1]. The rest is added to its next pseudo-gradient.
         match_row_norms: whether each matrix row is rescaled to the norm of the workers' updates of that row, and only
@@ -68,7 +70,7 @@ class Lean(DiLoCo):
 
     elementwise = False
 
-    sync_every: int | Schedule | Literal["auto"] = Stages({0: 6, 400: 12, 1200: 24})  # type: ignore[assignment]  # noqa: RUF009
+    sync_every: int | Schedule | Literal["auto"] = PERIODS  # type: ignore[assignment]
     outer_lr: float = 1.0
     outer_momentum: float | Ramp | None = 0.0
     outer_optimizer: OuterOptimizer | None = None
@@ -100,11 +102,21 @@ class Lean(DiLoCo):
         )
 
     @property
+    def streamed(self) -> bool:
+        """Whether fragments are ranges of rows, as frequent as :func:`sync_interval` says.
+
+        That needs an overlap, periods that are known in advance, and the outer SGD, which works on parts of tensors.
+        """
+        return self.overlap != 0 and self.outer_optimizer is None and not isinstance(self.sync_every, QSR)
+
+    def schedule(self) -> LeanSchedule:
+        """Return the schedule of fragments and overlaps. With ``sync_every="auto"`` this is only nominal."""
+        return LeanSchedule(self.outer_loop().sync_every, self.overlap, self.fragments, self.streamed)
+
+    @property
     def overlap_steps(self) -> float:
-        """The longest overlap. With ``sync_every="auto"`` this is only nominal."""
-        overlap, every = DEFAULT_OVERLAP if self.overlap is None else self.overlap, self.outer_loop().sync_every
-        interval = as_schedule(every).longest // parts(every, self.fragments)
-        return min(overlap.longest if isinstance(overlap, Stages) else overlap, interval)
+        """The overlap in the last stage."""
+        return self.schedule().stage(NEVER, NEVER).overlap
 
     def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
         """Create the runtime for one optimizer."""

@@ -2,7 +2,8 @@
 
 The owner of a chunk applies them between the reduce-scatter and the all-gather, when it holds every worker's
 pseudo-gradient for its rows. ``deltas`` is [workers, rows, columns], and each worker's entry is already multiplied by
-its weight. ``shares`` are these weights, with a mean of 1, or empty if they are equal.
+its weight. ``shares`` are these weights, with a mean of 1, or empty if they are equal. A GPU reduces the rows of
+several matrices at once; ``heights`` then has the number of rows of each.
 """
 
 from __future__ import annotations
@@ -13,14 +14,15 @@ import torch
 from torch import Tensor
 
 from lightning_slowmo.algorithms.orthogonalize import in_blocks, orthogonal_factor, orthogonalized
+from lightning_slowmo.communication.buckets import on_device, repeated, segment_norms
 
 DENSE = 0.8
 """A matrix is orthogonalized if its average row is updated by more than this fraction of the workers."""
 
 
-def orthogonalized_mean(deltas: Tensor, shares: Sequence[float] = ()) -> Tensor:
+def orthogonalized_mean(deltas: Tensor, shares: Sequence[float] = (), heights: Sequence[int] = ()) -> Tensor:
     """Return the mean, orthogonalized block by block."""
-    return in_blocks(orthogonalized, deltas.mean(0))
+    return in_blocks(orthogonalized, deltas.mean(0), heights)
 
 
 def row_norms(deltas: Tensor, shares: Sequence[float]) -> tuple[Tensor, Tensor]:
@@ -36,14 +38,14 @@ def row_norms(deltas: Tensor, shares: Sequence[float]) -> tuple[Tensor, Tensor]:
     return target, total / target.clamp(min=tiny)
 
 
-def norm_matched_mean(deltas: Tensor, shares: Sequence[float] = ()) -> Tensor:
+def norm_matched_mean(deltas: Tensor, shares: Sequence[float] = (), heights: Sequence[int] = ()) -> Tensor:
     """Return the mean, orthogonalized if it is dense, with each row rescaled to the workers' norm for that row."""
     mean, (target, contributors) = deltas.mean(0), row_norms(deltas, shares)
-    dense = contributors.mean() > DENSE * len(deltas)
-    if dense.is_cuda:  # avoid a host-device sync
-        direction = torch.where(dense, in_blocks(orthogonal_factor, mean), mean)
+    if heights:  # select on the device, so that the host does not wait for it
+        dense = segment_norms(contributors, heights, 1) / on_device(tuple(heights), mean.device) > DENSE * len(deltas)
+        direction = torch.where(repeated(dense, heights)[:, None], in_blocks(orthogonal_factor, mean, heights), mean)
     else:
-        direction = in_blocks(orthogonal_factor, mean) if dense else mean.clone()
+        direction = in_blocks(orthogonal_factor, mean) if contributors.mean() > DENSE * len(deltas) else mean.clone()
     norms = torch.linalg.vector_norm(direction, dim=-1)
     scale = torch.where(norms > 0, target / norms, 0)
     return direction.mul_(scale[:, None]).mul_(mean.ne_(0))  # padding and masked weights stay unchanged

@@ -290,7 +290,8 @@ def in_phase(algorithm: Any, first: bool = False) -> Any:
     if not isinstance(periods, Schedule):
         return algorithm
     every, changes = periods.shortest if first else periods.longest, {}
-    if (fragments := parts(periods, getattr(algorithm, "fragments", 1))) > 1:
+    derived = getattr(algorithm, "streamed", False) and algorithm.fragments is None
+    if not derived and (fragments := parts(periods, getattr(algorithm, "fragments", 1))) > 1:
         changes["fragments"] = every * fragments // periods.longest  # keeps the interval between two all-reduces
     return replace(algorithm, sync_every=every, **changes)
 
@@ -317,8 +318,9 @@ def check_sync_every(value: Any, overlap: int = 0, fragments: int = 1) -> None:
             shared = math.gcd(*lengths)
             allowed = [number for number in range(2, most + 1) if most % number == 0 and shared % (most // number) == 0]
             raise ValueError(
-                f"fragments must divide sync_every, which is {most}, "
-                f"{'and the rest its other periods, ' if len(lengths) > 1 else ''}as {allowed} do, got {fragments}."
+                f"fragments must divide sync_every, which is {most}"
+                f"{', and the quotient must divide every period' if len(lengths) > 1 else ''}. Valid are {allowed}, "
+                f"got {fragments}."
             )
     if overlap > between:
         raise ValueError(f"overlap must be at most the {between} steps between two syncs, got {overlap}.")

@@ -14,7 +14,7 @@ from lightning_slowmo.algorithms.outer_loop import OuterLoop
 from lightning_slowmo.algorithms.schedules import Schedule, check_sync_every
 from lightning_slowmo.checks import check, check_integer, check_rate
 from lightning_slowmo.communication.buckets import Bucket
-from lightning_slowmo.communication.compressed_all_reduce import global_parameters
+from lightning_slowmo.communication.compressed_all_reduce import first_residual, global_parameters
 from lightning_slowmo.communication.cost_model import EXCHANGES
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import ChunkedTopK, Compressor, check_compressor, seeded_generator
@@ -38,13 +38,14 @@ class DecayedMean:
 
     def __call__(self, runtime: Running, bucket: Bucket, x_i: Tensor) -> Callable[[], Tensor]:
         """Launch the all-gather for a bucket; return a function that waits for x - mean_i q_i."""
-        x, e, workers = global_parameters(runtime, bucket).read(), runtime.vector(bucket, "error", x_i), runtime.workers
+        residual, workers = first_residual(runtime, bucket), runtime.workers
+        x, e = global_parameters(runtime, bucket).read(), residual.read()
         generator = seeded_generator(self.seed, workers.rank, runtime.syncs)
         x_i = x_i if workers.share == 1 else x.lerp(x_i, workers.share)  # scales D_i by this worker's weight
         e.mul_(self.beta).add_(x).sub_(x_i)  # e_i = beta e_i + D_i
         message = self.compressor.compress(e, bucket.sizes, generator)
         incoming = workers.all_gather(message)
-        e -= self.compressor.decompress(message, bucket.sizes, e.dtype)  # e_i = e_i - q_i
+        residual.write(e.sub_(self.compressor.decompress(message, bucket.sizes, e.dtype)))  # e_i = e_i - q_i
 
         def result() -> Tensor:
             for q in incoming():

@@ -27,7 +27,6 @@ class BackgroundTransfer:
         self.seconds: float | None = None
         self._phases: list[FirstPhase] = []
         self._results: dict[int, Tensor] = {}
-        self._join: Callable[[], None] = lambda: None
 
     def add(self, first_phase: FirstPhase) -> Callable[[], Tensor]:
         """Add an all-reduce, and return a function that waits for its result. Call that once, after :meth:`start`."""
@@ -35,29 +34,24 @@ class BackgroundTransfer:
         self._phases.append(first_phase)
 
         def result() -> Tensor:
-            self.wait()
+            self._join()
             return self._results.pop(index)
 
         return result
 
     def start(self) -> None:
         """Collective: start the thread."""
+        self._join = self.workers.run_in_background(self._run)
+
+    def _run(self) -> None:
         started = time.perf_counter()
-
-        def run() -> None:
-            scattering: list[Callable[[], Callable[[], Tensor]]] = []
-            gathering: list[Callable[[], Tensor]] = []
-            while self._phases or scattering:
-                if self._phases:
-                    scattering.append(self._phases.pop(0)())
-                if len(scattering) == 2 or not self._phases:
-                    gathering.append(scattering.pop(0)())
-            for index in range(len(gathering)):
-                self._results[index] = gathering.pop(0)()
-            self.seconds = time.perf_counter() - started
-
-        self._join = self.workers.run_in_background(run)
-
-    def wait(self) -> None:
-        """Wait for the thread, if it has been started."""
-        self._join()
+        scattering: list[Callable[[], Callable[[], Tensor]]] = []
+        gathering: list[Callable[[], Tensor]] = []
+        while self._phases or scattering:
+            if self._phases:
+                scattering.append(self._phases.pop(0)())
+            if len(scattering) == 2 or not self._phases:
+                gathering.append(scattering.pop(0)())
+        for index in range(len(gathering)):
+            self._results[index] = gathering.pop(0)()
+        self.seconds = time.perf_counter() - started

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from functools import lru_cache
+from typing import Any
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+
+from lightning_slowmo.communication.layout import WHOLE, Slices
 
 LARGEST = 2**22
 """The size of a bucket on a CPU, in elements, unless one parameter is larger. Larger allocations cost page faults."""
@@ -36,6 +40,22 @@ def fetched(x: Tensor) -> Callable[[], Tensor]:
     return read
 
 
+@lru_cache(maxsize=1024)
+def on_device(numbers: tuple[int, ...], device: torch.device) -> Tensor:
+    """Return integers as a cached tensor, which must not be changed: a copy to a GPU makes the host wait for it."""
+    return torch.tensor(numbers, dtype=torch.int64, device=device)
+
+
+def segment_norms(x: Tensor, lengths: Sequence[int], order: int = 2) -> Tensor:
+    """Return the norm of each segment of a vector, with a number of kernels that does not grow with the segments."""
+    return torch.stack(torch._foreach_norm(x.split(list(lengths)), order))
+
+
+def repeated(values: Tensor, lengths: Sequence[int]) -> Tensor:
+    """Return ``values.repeat_interleave(lengths)``, without its index tensors and its wait for a GPU."""
+    return torch.cat([value.expand(length) for value, length in zip(values, lengths, strict=True)])
+
+
 def precise(dtype: torch.dtype) -> torch.dtype:
     """Return the dtype of averages and slow state: at least float32, because 1 - 0.001 rounds to 1 in bfloat16."""
     return torch.promote_types(dtype.to_real(), torch.float32)
@@ -56,6 +76,11 @@ def trainable(optimizer: Optimizer, excluded: Collection[int] = ()) -> list[list
     return groups
 
 
+def rows_of(x: Tensor, rows: slice) -> Tensor:
+    """Return a view of some rows of a tensor; for :data:`WHOLE` the tensor itself, which may be a scalar."""
+    return x if rows == WHOLE else x[rows]
+
+
 class Bucket:
     """Parameters of one group, dtype and device, or a state tensor of each, read and written as one vector.
 
@@ -63,12 +88,25 @@ class Bucket:
         parameters: the parameters in the bucket.
         group: index of their parameter group.
         tensors: the tensors to read and write, if not the parameters themselves.
+        slices: the rows of each parameter that belong to the bucket; by default all.
     """
 
-    def __init__(self, parameters: Sequence[Tensor], group: int = 0, tensors: Iterable[Tensor] | None = None) -> None:
-        self.parameters, self.group = parameters, group
+    def __init__(
+        self,
+        parameters: Sequence[Tensor],
+        group: int = 0,
+        tensors: Iterable[Tensor] | None = None,
+        slices: Slices | None = None,
+    ) -> None:
+        self.parameters, self.group, self.slices = parameters, group, slices or {}
         self.tensors = [local_tensor(t) for t in (parameters if tensors is None else tensors)]
+        if slices:
+            self.tensors = [rows_of(t, slices[p]) for p, t in zip(parameters, self.tensors, strict=True)]
         self.sizes = [t.numel() for t in self.tensors]
+
+    def of(self, tensors: Iterable[Tensor] | None = None) -> Bucket:
+        """Return the same rows of one tensor per parameter; by default of the parameters' current memory."""
+        return Bucket(self.parameters, self.group, tensors, self.slices)
 
     def read(self) -> Tensor:
         """Return a copy of the values as one vector, in at least float32."""
@@ -78,18 +116,19 @@ class Bucket:
 
     def write(self, x: Tensor) -> None:
         """Overwrite the values from a vector."""
-        torch._foreach_copy_(self.tensors, self._pieces(x))
+        torch._foreach_copy_(self.tensors, self.pieces(x))
 
     def add(self, x: Tensor, alpha: float = 1) -> None:
         """Add a vector to the values."""
-        torch._foreach_add_(self.tensors, self._pieces(x), alpha=alpha)
+        torch._foreach_add_(self.tensors, self.pieces(x), alpha=alpha)
 
     def add_to(self, x: Tensor, alpha: float = 1) -> Tensor:
         """Add the values to a vector, in place: allocating takes longer than the arithmetic."""
-        torch._foreach_add_(self._pieces(x), self.tensors, alpha=alpha)
+        torch._foreach_add_(self.pieces(x), self.tensors, alpha=alpha)
         return x
 
-    def _pieces(self, x: Tensor) -> list[Tensor]:
+    def pieces(self, x: Tensor) -> list[Tensor]:
+        """Return views of a vector in the shapes of the tensors."""
         return [piece.view(t.shape) for piece, t in zip(x.split(self.sizes), self.tensors, strict=True)]
 
 
@@ -98,23 +137,32 @@ def bucket_numel(groups: Iterable[Sequence[Tensor]]) -> int:
     return LARGEST * (ON_GPU if any(p.is_cuda for group in groups for p in group) else 1)
 
 
-def buckets(groups: Iterable[Sequence[Tensor]], most: int | None = None) -> Iterator[Bucket]:
-    """Split each parameter group into buckets of at most ``most`` elements, by default :data:`LARGEST`."""
+def buckets(
+    groups: Iterable[Sequence[Tensor]], most: int | None = None, slices: Slices | None = None
+) -> Iterator[Bucket]:
+    """Split each parameter group into buckets.
+
+    Args:
+        groups: the parameters, by group.
+        most: the largest number of elements in a bucket of several parameters; by default :data:`LARGEST`.
+        slices: the parameters to include, each with its rows; by default all.
+    """
     for index, group in enumerate(groups):
         kinds: dict[tuple[torch.dtype, torch.device], list[Tensor]] = {}
         for p in group:
-            if p.numel():
+            if p.numel() and (slices is None or p in slices):
                 kinds.setdefault((p.dtype, p.device), []).append(p)
         for parameters in kinds.values():
             taken: list[Tensor] = []
             size = 0
             for p in parameters:
-                if taken and size + p.numel() > (most or LARGEST):
-                    yield Bucket(taken, index)
+                numel = rows_of(p, slices[p] if slices else WHOLE).numel()
+                if taken and size + numel > (most or LARGEST):
+                    yield Bucket(taken, index, slices=slices)
                     taken, size = [], 0
                 taken.append(p)
-                size += p.numel()
-            yield Bucket(taken, index)
+                size += numel
+            yield Bucket(taken, index, slices=slices)
 
 
 def pipeline(transfers: Iterable[Callable[[], None]], depth: int = 2) -> None:
@@ -132,9 +180,18 @@ WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 """Integer dtypes by size in bytes."""
 
 
+def to_numbers(scalars: Sequence[Tensor]) -> list[Any]:
+    """Return the values of scalar tensors. The host waits for a GPU once per dtype, and not once per tensor."""
+    kinds: dict[tuple[torch.dtype, torch.device], list[Tensor]] = {}
+    for t in scalars:
+        kinds.setdefault((t.dtype, t.device), []).append(t)
+    values = {kind: iter(torch.stack(alike).tolist()) for kind, alike in kinds.items()}
+    return [next(values[t.dtype, t.device]) for t in scalars]
+
+
 def checksums(tensors: Iterable[Tensor]) -> Tensor:
     """Return a checksum of each tensor, which changes if a bit flips or elements are swapped."""
-    sums = torch.stack([torch.zeros((), dtype=torch.int64), *(_checksum(local_tensor(t)).cpu() for t in tensors)])[1:]
+    sums = torch.tensor(to_numbers([_checksum(local_tensor(t)) for t in tensors]), dtype=torch.int64)
     return (sums ^ sums >> 32) % 2**52  # exact in float64; the fold keeps the high bits
 
 
@@ -147,23 +204,23 @@ def _checksum(x: Tensor) -> Tensor:
     return 8190 * columns + rows  # each element's weight is odd, so no bit is lost
 
 
-def norms(tensors: Iterable[Tensor]) -> Tensor:
-    """Return the 1-norm of each tensor, a cheap test for non-finite values and for differences between workers."""
-    return launch_norms(tensors)()
+def norms(tensors: Iterable[Tensor], order: int = 1) -> Tensor:
+    """Return the norm of each tensor, a cheap test for non-finite values and for differences between workers."""
+    return launch_norms(tensors, order)()
 
 
-def launch_norms(tensors: Iterable[Tensor]) -> Callable[[], Tensor]:
+def launch_norms(tensors: Iterable[Tensor], order: int = 1) -> Callable[[], Tensor]:
     """Launch the computation of :func:`norms`, and return a function that waits for them."""
     found = [local_tensor(t.coalesce().values() if t.is_sparse else t) for t in tensors]
     found = [t if t.is_floating_point() else t.double() for t in found]
     parts = []
     for kind in {(t.dtype, t.device) for t in found}:
         alike = [index for index, t in enumerate(found) if (t.dtype, t.device) == kind]
-        some = torch._foreach_norm([found[index] for index in alike], 1, dtype=precise(kind[0]))
+        some = torch._foreach_norm([found[index] for index in alike], order, dtype=precise(kind[0]))
         parts.append((alike, fetched(torch.stack(some).double())))
 
     def result() -> Tensor:
-        numbers = torch.zeros(len(found)).double()
+        numbers = torch.zeros(len(found), dtype=torch.float64)
         for alike, read in parts:
             numbers[alike] = read()
         return numbers

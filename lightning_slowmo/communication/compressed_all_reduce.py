@@ -6,15 +6,20 @@ from bisect import bisect
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from inspect import signature
 from itertools import accumulate, pairwise
+from math import ceil, log2
 from typing import TYPE_CHECKING, Any, Literal
 
 import torch
 from torch import Tensor
+from torch.nn.functional import pad
 
 from lightning_slowmo.communication.buckets import Bucket
+from lightning_slowmo.communication.layout import WHOLE
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.compression import Compressor, Table, Uniform, seeded_generator, slice_segments
+from lightning_slowmo.compression import Compressor, Uniform, seeded_generator, slice_segments
+from lightning_slowmo.compression.table import tables
 
 if TYPE_CHECKING:
     from lightning_slowmo.algorithms.base import Running
@@ -26,7 +31,8 @@ FirstPhase = Callable[[], Callable[[], Callable[[], Tensor]]]
 """Launches a reduce-scatter. Calling its result launches the all-gather, and calling that one's waits for the mean."""
 
 ERRORS = "error", "error of means"
-"""State keys of the error-feedback residuals of the reduce-scatter and the all-gather phase."""
+"""State keys of a parameter's error-feedback residuals. That of the reduce-scatter has the parameter's shape. That of
+the all-gather is a dictionary of the ranges that this worker owns, by the index of their first element."""
 
 
 @dataclass(frozen=True)
@@ -40,7 +46,8 @@ class CompressedMean:
         error_feedback: whether the compression error is added to the next message; ``"two_shot"`` only.
         seed: seed of the compressor's randomness.
         reduce_fn: replaces the mean for matrices; ``"two_shot"`` only. It receives all workers' weighted differences
-            for the rows in a chunk, as [workers, rows, columns], and the weights ``Workers.shares``.
+            for the rows in a chunk, as [workers, rows, columns], and the weights ``Workers.shares``. If it takes
+            ``heights``, a GPU gives it the rows of several matrices at once, and the number of rows of each.
     """
 
     weighted = True  # by Workers.shares
@@ -60,7 +67,7 @@ class CompressedMean:
         if self.transport == "ring":
             mean = ring(chunks, y)
         else:
-            errors = residuals(runtime, bucket, y, chunks) if self.error_feedback else None
+            errors = residuals(runtime, bucket, chunks) if self.error_feedback else None
             reduce_fn = partial(self.reduce_fn, shares=runtime.workers.shares) if self.reduce_fn else None
             mean = self.launch(runtime, partial(two_shots, chunks, y, errors, reduce_fn))
         return lambda: x.add_to(mean()) if x else mean()
@@ -69,7 +76,7 @@ class CompressedMean:
         """Return the chunk layout and message format for ``y``, the vector that is sent for a bucket."""
         generator = seeded_generator(self.seed, runtime.workers.rank, runtime.syncs)
         batched = isinstance(self.compressor, Uniform) and self.compressor.bucket % 8 == 0
-        kind = Tables if batched and self.transport == "two_shot" else Chunks
+        kind = BatchedChunks if batched and self.transport == "two_shot" else Chunks
         return kind(runtime.workers, self.compressor, bucket.sizes, y.dtype, generator, self.rows(bucket), units)
 
     def launch(self, runtime: Running, first_phase: FirstPhase) -> Callable[[], Tensor]:
@@ -101,6 +108,9 @@ class Chunks:
         generator: source of the compressor's randomness.
         rows: row length of each tensor; a chunk never ends inside a row. Default: 1.
         units: for each tensor, a multiple of its row length that a chunk does not split. Default: ``rows``.
+
+    Attributes:
+        owned: for each tensor in this worker's chunk, by its index, the first of its elements there and their number.
     """
 
     def __init__(
@@ -123,9 +133,12 @@ class Chunks:
         self.segments = [slice_segments(segments, *bounds) for bounds in pairwise(ends)]
         self.bytes = [compressor.payload_bytes(own, dtype) for own in self.segments]
         first, last = ends[workers.rank : workers.rank + 2]
-        self.rows = [
-            row for row, (start, end) in zip(rows, pairwise(starts), strict=True) if start < last and end > first
-        ]
+        self.owned = {
+            index: (max(first - start, 0), min(end, last) - max(start, first))
+            for index, (start, end) in enumerate(pairwise(starts))
+            if min(end, last) > max(start, first)
+        }
+        self.rows = [rows[index] for index in self.owned]
 
     def of(self, x: Tensor) -> tuple[Tensor, ...]:
         """Split a vector into its chunks."""
@@ -137,6 +150,8 @@ class Chunks:
         if reduce_fn is None or not self.rows:
             return torch.cat([*pieces], dim=1).mean(0)
         pairs = zip(pieces, self.rows, strict=True)
+        if messages.is_cuda and "heights" in signature(reduce_fn).parameters:
+            return reduce_by_width([*pairs], reduce_fn)
         return torch.cat([reduce_fn(x.unflatten(1, (-1, row))).flatten() if row > 1 else x.mean(0) for x, row in pairs])
 
     def encode_all(self, x: Tensor, keep_residual: bool) -> Tensor:
@@ -165,23 +180,40 @@ class Chunks:
     def encode(self, chunk: Tensor, owner: int) -> Tensor:
         """Compress a chunk, and pad the payload to the common message size."""
         payload = self.compressor.compress(chunk, self.segments[owner], self.generator)
-        return torch.nn.functional.pad(payload, (0, max(self.bytes) - self.bytes[owner]))
+        return pad(payload, (0, max(self.bytes) - self.bytes[owner]))
 
     def decode(self, message: Tensor, owner: int) -> Tensor:
         """Decompress the message for a chunk."""
         return self.compressor.decompress(message[: self.bytes[owner]], self.segments[owner], self.dtype)
 
 
-class Tables(Chunks):
+def reduce_by_width(pieces: Sequence[tuple[Tensor, int]], reduce_fn: Callable[..., Tensor]) -> Tensor:
+    """Reduce [workers, elements] tensors, each given with its row length, in few calls: a GPU's cost is per kernel.
+
+    Matrices whose widths round up to the same power of 4 are padded with zeros to one width, and reduced together.
+    """
+    batches: dict[int, dict[int, Tensor]] = {}
+    for index, (x, width) in enumerate(pieces):
+        batches.setdefault(ceil(log2(width) / 2), {})[index] = x.unflatten(1, (-1, width))
+    results = {}
+    for batch in batches.values():
+        heights, widths = ([x.shape[dim] for x in batch.values()] for dim in (1, 2))
+        padded = [x if x.shape[2] == max(widths) else pad(x, (0, max(widths) - x.shape[2])) for x in batch.values()]
+        deltas = torch.cat(padded, 1) if padded[1:] else padded[0]
+        reduced = reduce_fn(deltas, heights=heights) if max(widths) > 1 else deltas.mean(0)
+        for index, rows, width in zip(batch, reduced.split(heights), widths, strict=True):
+            results[index] = rows[:, :width]
+    return torch.cat([results[index].flatten() for index in range(len(pieces))])
+
+
+class BatchedChunks(Chunks):
     """Encodes and decodes all chunks in one batch, so that the kernel count is independent of the worker count."""
 
     compressor: Uniform
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        rows = max(sum(-(-length // self.compressor.bucket) for length in own) for own in self.segments)
-        self.all = Table(self.compressor, self.segments, rows)
-        self.own = Table(self.compressor, [self.segments[self.workers.rank]], rows)
+        self.all, self.own = tables(self.compressor, tuple(self.segments), self.workers.rank)
 
     def encode_all(self, x: Tensor, keep_residual: bool) -> Tensor:
         """See :class:`Chunks`."""
@@ -200,24 +232,40 @@ class Tables(Chunks):
         return self.all.decode(messages, out)
 
 
-def residuals(runtime: Running, bucket: Bucket, x: Tensor, chunks: Chunks) -> tuple[Tensor, Tensor]:
-    """Return the error-feedback residuals of the whole vector and of this worker's reduced chunk."""
-    workers, entries = runtime.workers, runtime.state[bucket.parameters[0]]
-    whole, start = runtime.vector(bucket, ERRORS[0], x), sum(map(sum, chunks.segments[: workers.rank]))
-    old_start, old_size = entries.get("chunk", (start, workers.size))
-    entries["chunk"] = start, workers.size
-    if (old_start, old_size) != entries["chunk"] and ERRORS[1] in entries:
-        # Elastic workers own other chunks now: this worker sends the old chunk's residual with its next message.
-        residual = entries.pop(ERRORS[1])
-        if len(part := whole[old_start : old_start + len(residual)]) == len(residual):
-            part.add_(residual, alpha=workers.size)
-    return whole, runtime.vector(bucket, ERRORS[1], chunks.of(x)[workers.rank])
+def first_residual(runtime: Running, bucket: Bucket) -> Bucket:
+    """Return the error-feedback residual of what this worker sends of a bucket."""
+    return runtime.slow_bucket(bucket, ERRORS[0], lambda x: x.new_zeros(x.shape))
+
+
+def residuals(runtime: Running, bucket: Bucket, chunks: Chunks) -> tuple[Bucket, Tensor]:
+    """Return the error-feedback residuals of the whole bucket, and as a vector of this worker's reduced chunk.
+
+    If the layout or the workers have changed, the residual of rows that have another owner now joins the first one.
+    """
+    whole, owned = first_residual(runtime, bucket), []
+    for index, (p, x) in enumerate(zip(bucket.parameters, whole.tensors, strict=True)):
+        ranges, start = runtime.state[p].get(ERRORS[1], {}), bucket.slices.get(p, WHOLE).start
+        start = start * x[0].numel() if start else 0
+        offset, length = chunks.owned.get(index, (0, 0))
+        for at, residual in [*ranges.items()]:
+            if start - len(residual) < at < start + x.numel() and (at, len(residual)) != (start + offset, length):
+                elements = runtime.state[p][ERRORS[0]].view(-1)[at : at + len(residual)]
+                elements.add_(ranges.pop(at), alpha=runtime.workers.size)
+        if length:
+            owned.append((runtime.state[p].setdefault(ERRORS[1], ranges), start + offset, length))
+    like = whole.tensors[0]
+    chunk = torch.cat(
+        [like.new_empty(0), *(ranges[at] if at in ranges else like.new_zeros(n) for ranges, at, n in owned)]
+    )
+    for (ranges, at, _), piece in zip(owned, chunk.split([n for *_, n in owned]), strict=True):
+        ranges[at] = piece
+    return whole, chunk
 
 
 def two_shots(
     chunks: Chunks,
     x: Tensor,
-    errors: tuple[Tensor, Tensor] | None = None,
+    errors: tuple[Bucket, Tensor] | None = None,
     reduce_fn: Callable[[Tensor], Tensor] | None = None,
 ) -> Callable[[], Callable[[], Tensor]]:
     """Launch the reduce-scatter of a two-shot all-reduce, and return a function that launches its all-gather.
@@ -229,7 +277,9 @@ def two_shots(
         reduce_fn: reduction of matrix rows, see :class:`CompressedMean`.
     """
     workers = chunks.workers
-    incoming = workers.all_to_all(chunks.encode_all(errors[0].add_(x) if errors else x, keep_residual=bool(errors)))
+    incoming = workers.all_to_all(chunks.encode_all(errors[0].add_to(x) if errors else x, keep_residual=bool(errors)))
+    if errors:
+        errors[0].write(x)
 
     def reduce_and_gather() -> Callable[[], Tensor]:
         mean = chunks.reduce(incoming(), reduce_fn)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from lightning_slowmo.communication.period_tuner import Timing, choose
+from lightning_slowmo.communication.period_tuner import Timing, choose, sync_interval
 
 EXCHANGES: dict[str, Callable[[int], tuple[float, float]]] = {
     "all-reduce": lambda n: (2 * (n - 1), 2 * (n - 1) / n),
@@ -23,7 +23,7 @@ ROWS = {
     "diloco": (500, "all-reduce", 4.0, 2.0),
     "muloco": (30, "all-reduce", 4.0, 2.0),
     "iso_loco": (4, "all-reduce", 0.508, 2.25),
-    "lean": (24, "all-reduce", 0.383, 3.25),
+    "lean": (24, "all-reduce", 0.383, 2.58),
     "lean_auto": (2, "all-reduce", 0.383, 3.25),
     "noloco": (50, "one peer", 4.0, 2.0),
     "sparse_loco": (30, "all-gather", 0.0198, 2.0),
@@ -49,10 +49,10 @@ copies of the parameters (beyond weights, gradients and the inner optimizer's st
 TRAFFIC = {name: row[:3] for name, row in ROWS.items()}
 KEPT = {name: row[3] for name, row in ROWS.items()}
 
-HIDDEN = {"ddp": 0.6, "lean": 6.0, "lean_auto": 2.0, "osgp": 1.0, "slowmo_osgp": 1.0}
+HIDDEN = {"ddp": 0.6, "lean": 2.0, "lean_auto": 2.0, "osgp": 1.0, "slowmo_osgp": 1.0}
 """Steps of computation that overlap with communication; for DDP, the backward pass's fraction of a step."""
 
-PARTS = {"lean": 4}
+PARTS = {"lean": 12}
 """Number of fragments, for presets that sync one fragment at a time."""
 
 AT_FIRST = {"lean": (6, 1200)}
@@ -72,6 +72,7 @@ def seconds(
     workers: int,
     bandwidth: float,
     latency: float,
+    fragments: float | None = None,
 ) -> float:
     """Estimate the step time in seconds.
 
@@ -85,10 +86,12 @@ def seconds(
         workers: number of workers.
         bandwidth: bandwidth of each worker's link, in bits per second.
         latency: latency of a short message, in seconds.
+        fragments: the number of fragments of a streamed algorithm, which does not wait for control messages.
     """
-    waves = -(-params // 2**23)  # two buckets of 2**22 elements are in flight at a time
-    messages = waves * messages + (workers - 1) * (every > 1)  # a periodic sync adds a control all-gather
-    return step + max(0.0, 8 * sent / bandwidth + (messages * latency - hidden * step) / every)
+    waves = -(-params // (fragments or 1) // 2**23)  # two buckets of 2**22 elements are in flight at a time
+    messages = waves * messages + (workers - 1) * (every > 1 and not fragments)  # a control all-gather
+    sending = 8 * sent / bandwidth
+    return max(step + max(0.0, sending + (messages * latency - hidden * step) / every), sending)
 
 
 def plan(
@@ -119,8 +122,10 @@ def plan(
         between = max(1, default // PARTS[name]) if name in PARTS else every  # the same in all stages
         hidden = HIDDEN.get(name, 0)
         if name == "lean_auto":  # without the sync's own computation, which can lengthen the period
-            transfer = seconds(0, payloads * payload * params, messages, 1, 0, *link) + (workers - 1) * latency
-            every = between = hidden = choose([Timing(step, transfer, 0)], 0, 0)[0]
+            transfer = seconds(0, payloads * payload * params, messages, 1, 0, *link)
+            every, hidden = choose([Timing(step, transfer, 0, messages * latency)], 0, 0)
+            between = sync_interval(every, hidden)
         sent = (counted or {}).get(name, payloads * payload * params / every)
-        rows[name] = {"step": seconds(step, sent, messages, between, hidden, *link), "sent": sent}
+        fragments = every / between if name.startswith("lean") else None
+        rows[name] = {"step": seconds(step, sent, messages, between, hidden, *link, fragments), "sent": sent}
     return dict(sorted(rows.items(), key=lambda row: row[1]["step"]))

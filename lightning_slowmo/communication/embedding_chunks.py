@@ -69,7 +69,7 @@ class EmbeddingChunks(Chunks):
 
     def _encode(self, rows: Tensor, *headers: Tensor) -> tuple[Tensor, Callable[[], Tensor]]:
         """Quantize [chunks, height, width], which is overwritten; also return a function that dequantizes it."""
-        scales, codes = self.compressor.codes(rows, torch.tensor(self.width**0.5))
+        scales, codes = self.compressor.codes(rows, torch.tensor(self.width**0.5, dtype=torch.float32))
         header = torch.cat([scales, *headers], 1).to(HEADER)
         messages = torch.cat([header.view(torch.uint8), pack(codes.flatten(1), self.compressor.bits)], 1)
         return messages, lambda: self.compressor.values(header[:, : self.height].to(self.dtype), codes, out=rows)

@@ -46,19 +46,14 @@ class SideStreamTransfer:
 
         def result() -> Tensor:
             mean = self._run(all_gather())
-            self.wait()
+            torch.cuda.current_stream(self.device).wait_stream(self.stream)  # the host does not wait
+            self._inputs.remove(first_phase)
             return mean
 
         return result
 
     def start(self) -> None:
         """Do nothing: :meth:`add` has launched the reduce-scatters."""
-
-    def wait(self) -> None:
-        """Make the training stream wait for the kernels that were launched so far. The host does not wait."""
-        torch.cuda.current_stream(self.device).wait_stream(self.stream)
-        if not self.workers.deferred:
-            self._inputs.clear()
 
     def _run(self, phase: Callable[[], T]) -> T:
         self.stream.wait_stream(torch.cuda.current_stream(self.device))

@@ -18,7 +18,7 @@ class Transfer(Protocol):
     """The all-reduces of one sync, which run concurrently with training.
 
     Attributes:
-        seconds: time from :meth:`start` until the last result was decoded; None if that has not been observed.
+        seconds: time from the first launch until the last result was decoded; None if that has not been observed.
     """
 
     seconds: float | None
@@ -29,9 +29,6 @@ class Transfer(Protocol):
     def start(self) -> None:
         """Collective: launch the all-reduces that :meth:`add` has not launched."""
 
-    def wait(self) -> None:
-        """Wait until the training thread may access the error-feedback residuals."""
-
 
 def new_transfer(workers: Workers, devices: Collection[torch.device]) -> Transfer | None:
     """Return a transfer for parameters on these devices, or None if the training thread must run the all-reduces.
@@ -41,6 +38,6 @@ def new_transfer(workers: Workers, devices: Collection[torch.device]) -> Transfe
     if workers.group is None:  # a single worker, or simulated ones
         return None
     if all(device.type == "cpu" for device in devices):
-        return BackgroundTransfer(workers)
+        return BackgroundTransfer(workers) if workers.lanes else None
     device, *others = devices
     return SideStreamTransfer(workers, device) if device.type == "cuda" and not others else None

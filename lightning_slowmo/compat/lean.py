@@ -1,4 +1,4 @@
-"""Arguments and checkpoints of 0.4 and 0.5, in which the preset ``lean`` was a configuration of IsoLoCo."""
+"""Arguments and settings of ``lean`` in 0.6, and in 0.4 and 0.5, where it was a configuration of IsoLoCo."""
 
 from __future__ import annotations
 
@@ -39,13 +39,27 @@ for old, new in RENAMED.items():
     attribute(Lean, old, attrgetter(new), new)
 
 
+class LeanOf06(Lean):
+    """Lean as in 0.6: fragments are whole tensors, sent at the interval of the shortest period, one at a time."""
+
+    streamed = False
+
+
+LeanOf06.__name__ = "Lean"  # the name that checkpoints store
+
+
+def lean_of_0_6(lean: Lean) -> Lean:
+    """Return the configuration that the same arguments gave in 0.6."""
+    return LeanOf06(**{field.name: getattr(lean, field.name) for field in fields(Lean)}) if lean.streamed else lean
+
+
 def lean_of_0_5(lean: Lean) -> Algorithm:
     """Return the configuration that the same arguments gave in 0.5.
 
     Without overlap, as with elastic workers, Lean itself continues from the state of 0.5.
     """
     if lean.overlap == 0 or lean.sync_every == "auto":
-        return lean
+        return lean_of_0_6(lean)
     shared = {field.name: getattr(lean, field.name) for field in fields(DiLoCo)}
     shared["overlap"] = (
         lean.overlap if isinstance(lean.overlap, int) else min(2, shortest(lean.outer_loop().sync_every))

@@ -10,13 +10,14 @@ import torch
 from torch import Tensor
 
 from lightning_slowmo.checks import check, check_choice, check_range
+from lightning_slowmo.communication.buckets import on_device
 from lightning_slowmo.communication.packing import (
     pack,
     packed_bytes,
     unpack,
 )
 from lightning_slowmo.compression.base import Compressor, Layout, compute_dtype
-from lightning_slowmo.compression.segments import from_rows, row_counts, row_lengths, to_rows
+from lightning_slowmo.compression.segments import from_rows, row_counts, sqrt_row_lengths, to_rows
 
 WIDTHS = (1.596, 1.224, 0.6508, 0.3534, 0.1932, 0.1055, 0.0573, 0.0309)
 """Step sizes with the least squared error for a standard normal distribution, for 1 to 8 bits."""
@@ -137,8 +138,8 @@ class Uniform(Compressor):
         return [(compute_dtype(dtype), buckets), (torch.uint8, packed_bytes(sum(segments), self.bits))]
 
     def _encode(self, x: Tensor, segments: Sequence[int], seed: int | None) -> Sequence[Tensor]:
-        rows, lengths = to_rows(x, segments, self.bucket), row_lengths(tuple(segments), self.bucket).to(x.device)
-        w, codes = self.codes(rows, lengths.sqrt())
+        rows = to_rows(x, segments, self.bucket)
+        w, codes = self.codes(rows, sqrt_row_lengths((tuple(segments),), self.bucket, 0, x.device))
         return w, pack(from_rows(codes, segments), self.bits)
 
     def _decode(self, parts: Sequence[Tensor], segments: Sequence[int]) -> Tensor:
@@ -257,7 +258,7 @@ class Bins(Compressor):
         ]
 
     def _encode(self, x: Tensor, segments: Sequence[int], seed: int | None) -> Sequence[Tensor]:
-        b, x, d = 2**self.bits, x.double(), torch.tensor(segments, device=x.device)
+        b, x, d = 2**self.bits, x.double(), on_device(tuple(segments), x.device)
         segment_ids = torch.repeat_interleave(d, output_size=len(x))
         centred = x - (_sums(x, segment_ids, len(d)) / d)[segment_ids]
         sigma = (_sums(centred**2, segment_ids, len(d)) / (d - 1).clamp(min=1)).sqrt()
@@ -269,7 +270,7 @@ class Bins(Compressor):
 
     def _decode(self, parts: Sequence[Tensor], segments: Sequence[int]) -> Tensor:
         means, packed = parts
-        segment_ids = torch.repeat_interleave(torch.tensor(segments, device=means.device), output_size=sum(segments))
+        segment_ids = torch.repeat_interleave(on_device(tuple(segments), means.device), output_size=sum(segments))
         return means[(segment_ids << self.bits) + unpack(packed, sum(segments), self.bits)]
 
 

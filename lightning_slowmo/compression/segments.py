@@ -27,10 +27,23 @@ def row_counts(segments: Sequence[int], width: int) -> list[int]:
     return [-(-length // width) for length in segments]
 
 
-@lru_cache
-def row_lengths(segments: tuple[int, ...], width: int) -> Tensor:
-    """Return the number of elements in each row of :func:`to_rows`, without padding."""
-    return torch.tensor([min(width, length - start) for length in segments for start in range(0, length, width)])
+@lru_cache(maxsize=1024)
+def sqrt_row_lengths(parts: tuple[tuple[int, ...], ...], width: int, rows: int, device: torch.device) -> Tensor:
+    """Return the root of the number of elements in each row of :func:`to_rows`, without padding.
+
+    The result is cached, because a copy to a GPU makes the host wait for it.
+
+    Args:
+        parts: the segment lengths of one or more vectors.
+        width: the length of a row.
+        rows: the number of rows to which each vector is padded, with the value 1.
+        device: the device of the result.
+    """
+    lengths: list[int] = []
+    for segments in parts:
+        own = [min(width, length - start) for length in segments for start in range(0, length, width)]
+        lengths += own + [1] * (rows - len(own))
+    return torch.tensor(lengths, dtype=torch.float32).sqrt().to(device)
 
 
 def to_rows(x: Tensor, segments: Sequence[int], width: int, fill: float = 0) -> Tensor:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
 from itertools import accumulate, chain, pairwise
 
 import torch
@@ -11,7 +12,7 @@ from torch import Tensor
 
 from lightning_slowmo.communication.packing import pack, unpack
 from lightning_slowmo.compression.quantizers import Uniform
-from lightning_slowmo.compression.segments import row_counts, row_lengths
+from lightning_slowmo.compression.segments import row_counts, sqrt_row_lengths
 
 TILE = 2**17
 """The number of elements that a CPU processes at a time: they stay in its cache, and temporaries cause no page faults.
@@ -21,31 +22,39 @@ A GPU processes the whole table at once."""
 class Table:
     """Lays out the chunks of a vector as one [chunks, rows, bucket] tensor, so that each kernel covers all chunks.
 
-    Every segment starts a new row, and each row has its own step size.
+    Every segment starts a new row, and each row has its own step size. A message has no padding between segments.
 
     Args:
         compressor: the quantizer.
         parts: segment lengths of each chunk.
         rows: number of rows per chunk, at least as many as the longest chunk needs.
+        longest: number of codes per message; by default the length of the longest chunk.
 
     Attributes:
         bounds: positions in the flattened table at which a segment and its padding start, alternately, and its end.
     """
 
-    def __init__(self, compressor: Uniform, parts: Sequence[Sequence[int]], rows: int) -> None:
-        self.compressor, self.parts, self.shape = compressor, parts, (len(parts), rows, compressor.bucket)
+    def __init__(self, compressor: Uniform, parts: Sequence[Sequence[int]], rows: int, longest: int = 0) -> None:
+        self.compressor, self.parts, self.shape = (
+            compressor,
+            tuple(map(tuple, parts)),
+            (len(parts), rows, compressor.bucket),
+        )
+        self.longest = -(-max(longest, *map(sum, parts)) // 8) * 8
         runs: list[tuple[int, int]] = []  # the length of each segment, and of the padding that follows it
         for segments in parts:
             runs += [(length, -length % compressor.bucket) for length in segments]
             runs.append((0, (rows - sum(row_counts(segments, compressor.bucket))) * compressor.bucket))
         self.bounds, self.longest_padding = [*accumulate(chain(*runs), initial=0)], max(gap for _, gap in runs)
-        counts = [row_lengths(tuple(segments), compressor.bucket) for segments in parts]
-        padded = [torch.nn.functional.pad(own, (0, rows - len(own)), value=1) for own in counts]
-        self.sqrt_lengths = torch.cat(padded).sqrt()
+        self._runs = [*chain(*runs)]
+        self._message_runs = [
+            n for segments in parts for n in (*chain(*((n, 0) for n in segments)), 0, self.longest - sum(segments))
+        ]
 
     def encode(self, x: Tensor, keep_residual: bool) -> Tensor:
         """Return one message per chunk. With ``keep_residual``, also subtract their decoded values from ``x``."""
-        (chunks, height, width), sqrt_lengths = self.shape, self.sqrt_lengths.to(x.device)
+        chunks, height, width = self.shape
+        sqrt_lengths = sqrt_row_lengths(self.parts, width, height, x.device)
         w, codes = x.new_empty(chunks * height), x.new_empty(chunks * height, width, dtype=torch.uint8)
         zeros = x.new_zeros(self.longest_padding)
         for rows, pieces, lengths in self._tiles(x):
@@ -55,7 +64,8 @@ class Table:
             if keep_residual:
                 self.compressor.values(w[rows], codes[rows], out=tile.view(-1, width))
                 torch._foreach_sub_(pieces, tile.split(lengths)[::2])
-        return torch.cat([w.view(chunks, -1).view(torch.uint8), pack(codes.view(chunks, -1), self.compressor.bits)], 1)
+        codes = _repad(codes.view(1, -1), self._runs, self._message_runs).view(chunks, self.longest)
+        return torch.cat([w.view(chunks, -1).view(torch.uint8), pack(codes, self.compressor.bits)], 1)
 
     def decode(self, messages: Tensor, out: Tensor) -> Tensor:
         """Decode one message per chunk into the vector ``out``, and return it."""
@@ -78,9 +88,10 @@ class Table:
 
     def _unpack(self, messages: Tensor, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
         """Return the step sizes as [messages, rows], and the codes as [messages, rows, bucket]."""
-        _, rows, width = self.shape
-        w, packed = messages.split([rows * dtype.itemsize, rows * width * self.compressor.bits // 8], 1)
-        codes = unpack(packed, rows * width, self.compressor.bits).view(-1, rows, width)
+        chunks, rows, width = self.shape
+        w, packed = messages.split([rows * dtype.itemsize, self.longest * self.compressor.bits // 8], 1)
+        codes = unpack(packed, self.longest, self.compressor.bits).view(len(messages) // chunks, chunks * self.longest)
+        codes = _repad(codes, self._message_runs, self._runs).view(len(messages), rows, width)
         return w.clone(memory_format=torch.contiguous_format).view(dtype), codes
 
     def _tiles(self, x: Tensor) -> Iterator[tuple[slice, tuple[Tensor, ...], list[int]]]:
@@ -96,3 +107,20 @@ class Table:
             count = sum(lengths[::2])
             yield slice(start // width, end // width), x[consumed : consumed + count].split(lengths[::2]), lengths
             consumed += count
+
+
+def _repad(codes: Tensor, old: Sequence[int], new: Sequence[int]) -> Tensor:
+    """Change the padding in the last dimension; ``old`` and ``new`` are alternating lengths of segments and padding."""
+    padding = codes.new_zeros(len(codes), max(new[1::2]))
+    pairs = zip(codes.split(list(old), 1)[::2], new[1::2], strict=True)
+    return torch.cat(
+        [codes[:, :0], *(part for piece, gap in pairs for part in (piece, padding[:, :gap]) if part.shape[1])], 1
+    )
+
+
+@lru_cache(maxsize=1024)
+def tables(compressor: Uniform, parts: tuple[tuple[int, ...], ...], owner: int) -> tuple[Table, Table]:
+    """Return the table of all chunks, and that of one owner's chunk, whose messages have the same size."""
+    rows = max(sum(row_counts(segments, compressor.bucket)) for segments in parts)
+    whole = Table(compressor, parts, rows)
+    return whole, Table(compressor, [parts[owner]], rows, whole.longest)

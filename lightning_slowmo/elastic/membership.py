@@ -28,6 +28,7 @@ from torch import Tensor
 from lightning_slowmo.algorithms.base import Algorithm, Running
 from lightning_slowmo.algorithms.outer_loop import OuterLoop
 from lightning_slowmo.communication.buckets import local_tensor, norms
+from lightning_slowmo.communication.node_split import split_over_node
 from lightning_slowmo.communication.workers import SyncError, Workers
 from lightning_slowmo.elastic import status
 from lightning_slowmo.elastic.configuration import Elastic
@@ -41,7 +42,7 @@ from lightning_slowmo.engine.buffers import launch_buffer_sync, write_buffers
 from lightning_slowmo.engine.membership import EQUAL_BATCHES, Agreement, Membership, Trigger
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.report import SyncReport
-from lightning_slowmo.engine.state import outer_step
+from lightning_slowmo.engine.state import outer_step, shared_buffers
 
 log = logging.getLogger("lightning.pytorch")
 
@@ -78,6 +79,7 @@ class ElasticMembership(Membership):
         self.run_id, self.sync_id, self._previous_sync_id, self.names = "", "", "", list[str]()
         self._reply: dict[str, Any] = {}  # the server's description of the current sync
         self._quorum: Quorum | None = None
+        self._staged: list[tuple[Tensor, Tensor, Tensor]] = []  # each buffer, with its local and its synced values
         self._step_order: dict[int, None] = {}  # the optimizers in the order of their first steps
         self._step_started = time.monotonic()
         self._gradient_norm: float | None = 0.0  # of the period's first step; None once it has been compared
@@ -100,7 +102,8 @@ class ElasticMembership(Membership):
             )
         order = {id(p): position for position, p in enumerate(named_parameters(replica).values())}
         for runtime in replica.all_runtimes():
-            runtime.blocking_sync, runtime.order, runtime.steps = True, order, self.config.steps
+            runtime.blocking_sync, runtime.order = True, order
+            runtime.merge_progress(self.config.steps, runtime.pending, runtime.period)
         self.replica, self.weight, self.model = replica, weight, LastAverage(replica)
         self.joiner, self.schedules = Joiner(self.connection, replica), Schedules(replica.runtimes, self.config)
         self._adopt_step_counts()
@@ -181,7 +184,9 @@ class ElasticMembership(Membership):
         if not self.joined:
             self._adopt_step_counts()  # which a checkpoint may have set
         counts = zip(runtimes, self._steps, strict=True)
-        described = [status.describe_runtime(r) | {"steps": n, "progress": self._progress(r, n)} for r, n in counts]
+        described = [
+            status.describe_runtime(replica, r) | {"steps": n, "progress": self._progress(r, n)} for r, n in counts
+        ]
         pending = sum(runtime.pending for runtime in runtimes)
         return {
             "name": self.name,
@@ -219,8 +224,7 @@ class ElasticMembership(Membership):
         self._irregular = status.irregular_parameters(self.replica, members)
         statuses = [[member["runtimes"][index] for member in members] for index in range(len(runtimes))]
         finished = any(member["last"] for member in members)
-        modified = any(s["modified"] for column in statuses for s in column)
-        sync_all = finished or modified or bool(self._irregular) or not any(member["pending"] for member in members)
+        sync_all = finished or not any(member["pending"] for member in members)
         due = [i for i, column in enumerate(statuses) if any(status.is_due(s, sync_all) for s in column)]
         for index in due:  # an outer step may still be due; it belongs to the previous sync, and is not rolled back
             self.replica.apply_outer_step(runtimes[index])
@@ -238,30 +242,46 @@ class ElasticMembership(Membership):
         quorum, self._roll_back, self._complete = self._quorum, backup(replica), False
         self._unreached: list[str] = []
         self._probe_at, quorum.aborted = time.monotonic() + 0.5, self._aborted
+        self._node_failed, split = False, replica.workers is not self.workers
+        senders = split_over_node(quorum, self.workers.node, self._check_node) if split else quorum
         try:
             quorum.connect(f"{self._reply['sync']}/{self.connection.local_rank}")
             quorum.shares = status.shares(members, (member["pending"] for member in members))
-            updates = launch_buffer_sync(quorum, replica.module, [member["buffers"] for member in members])()
-            self._averaged = [*write_buffers(replica.module, updates), *self._irregular]
-            status.average_irregular(quorum, replica, members, self._irregular)
+            self._buffers = launch_buffer_sync(senders, replica.module, [member["buffers"] for member in members])()
+            status.average_irregular(senders, replica, members, self._irregular)
             for index in agreement.due:
                 runtime, statuses = replica.runtimes[index], [member["runtimes"][index] for member in members]
-                status.merge_runtime(runtime, statuses, steps=max(s["steps"] for s in statuses))
+                status.merge_runtime(replica, runtime, statuses, steps=max(s["steps"] for s in statuses))
                 quorum.shares = status.shares(members, (s["progress"] for s in statuses))
                 with ExitStack() as stack:
                     for part in runtime.with_bases():
                         excluded = {*part.excluded, *map(id, self._irregular)}
-                        stack.enter_context(overridden(part, workers=quorum, excluded=excluded))
+                        stack.enter_context(overridden(part, workers=senders, excluded=excluded))
                         if quorum.size == 1 and isinstance(part, OuterLoop):  # nothing is sent, so do not compress
                             stack.enter_context(overridden(part, average=None))
                     report += average_one(index)
+            self._check_node()
             self._complete = True
         except SyncError as error:
+            if not self._node_failed:  # the other processes of this worker are waiting in their next check
+                self.workers.gather_objects(False)
             log.info("Retrying the sync with the remaining workers. (%s)", str(error).partition("\n")[0][:200])
-        sent, received = quorum.traffic()
+        sent, received, payload = (self.workers.processes * n for n in (*quorum.traffic(), quorum.payload))
         self.workers.sent, self.workers.received = self.workers.sent + sent, self.workers.received + received
-        self.workers.payload, quorum.payload = self.workers.payload + quorum.payload, 0
+        self.workers.payload, quorum.payload = self.workers.payload + payload, 0
         return report
+
+    def _check_node(self) -> None:
+        """Collective: raise SyncError if the exchange has failed on another process of this worker."""
+        self._node_failed = not all(self.workers.gather_objects(True))
+        if self._node_failed:
+            raise SyncError("Another process of this worker has aborted the sync")
+
+    def sync_buffers(self) -> None:
+        """Write the buffers of the last sync, except those that a hook has changed since."""
+        while self._staged:
+            x, local, synced = self._staged.pop()
+            x.copy_(synced.where((x == local).all(), x))
 
     def _aborted(self) -> bool:
         """Return whether the server has aborted this sync, or a probe after half a second finds members unreachable."""
@@ -277,17 +297,23 @@ class ElasticMembership(Membership):
 
     def commit(self, agreement: Agreement) -> bool:
         """Report this worker's result to the server, and adopt the sync if all members have succeeded."""
-        complete = all(self.workers.gather_objects(self._complete))
+        complete = self._complete
         # Without the server, a member that has failed is found out at the next sync, and reloads the state.
         result = self.connection.request({"sync": self._reply["sync"], "ok": complete, "unreached": self._unreached})
         if not (result["ok"] if result else complete):
             self._quorum = None
             self._roll_back()
         else:
+            buffers = shared_buffers(self.replica.module).items()
+            local = [(x, x.clone()) for x in (local_tensor(t.data) for name, t in buffers if name in self._buffers)]
+            self.model.record([*write_buffers(self.replica.module, self._buffers), *self._irregular])
             self._adopt(agreement)
             if result and result["beside"] and self.names[0] == self.name:  # workers are waiting to join
                 extra = {"previous": self._previous_sync_id, "scheduler_offsets": self.schedules.target_offsets()}
                 self.connection.server.offer(self.sync_id, pack(self.model, self.config.state, extra))
+            self._staged = [(x, before, x.clone()) for x, before in local]
+            for x, before in local:  # the hooks after this step see the buffers that it has left
+                x.copy_(before)
         del self._roll_back  # frees the backup
         self._step_started = time.monotonic()
         return self.sync_id == self._reply["sync"]
@@ -295,12 +321,11 @@ class ElasticMembership(Membership):
     def _adopt(self, agreement: Agreement) -> None:
         """Record a committed sync, and align schedulers, samplers and stop requests with the quorum."""
         members = self._reply["members"]
-        self.model.record(self._averaged)
         for index, runtime in enumerate(self.replica.runtimes):
             for p in self._irregular:  # no outer step for these, on any member
                 for part in runtime.with_bases():
                     part.state.pop(p, None)
-            runtime.synced = runtime.trained_parameters()
+            runtime.set_synced(runtime.trained_parameters())
             if index in agreement.due:
                 self.model.record(averaged := runtime.averaged_parameters())
                 self._averaged_at |= dict.fromkeys(averaged, self._steps[index])
@@ -336,6 +361,7 @@ class ElasticMembership(Membership):
         runtimes, counts = self.replica.runtimes, zip(self.replica.runtimes, self._steps, strict=True)
         local = [(runtime.pending, self._progress(runtime, steps)) for runtime, steps in counts]
         updates = self.model.local_updates() if any(pending for pending, _ in local) else {}
+        self._staged = []
         content, own_steps = restore(self.model, self.config.state, state), self._steps_at_sync
         self._adopt_step_counts()
         if own_steps > self._steps_at_sync and reply["training"] != self.run_id and not self.connection.local_rank:
@@ -348,7 +374,7 @@ class ElasticMembership(Membership):
         if updates and content["previous"] == self.sync_id:
             for runtime, steps, (pending, progress) in zip(runtimes, self._steps, local, strict=True):
                 outer_step(runtime)
-                runtime.pending = pending
+                runtime.merge_progress(runtime.steps, pending, runtime.period)
                 self._averaged_at |= dict.fromkeys(runtime.synced, steps - progress)
             self.model.reapply(updates)
         self._enter_sync(reply["load"], reply, content["previous"])
@@ -361,5 +387,5 @@ class ElasticMembership(Membership):
         self._steps_at_sync = sum(self._steps)
         self._averaged_at: dict[Tensor, int] = {}  # this worker's step count when each parameter was last averaged
         for runtime in runtimes:
-            runtime.synced = runtime.trained_parameters()
+            runtime.set_synced(runtime.trained_parameters())
             self._averaged_at |= dict.fromkeys(runtime.synced, runtime.steps)

@@ -120,7 +120,6 @@ def pack(model: LastAverage, objects: Sequence[Any], extra: Mapping[str, Any]) -
     named = named_tensors(replica)
     content = {
         "runtimes": replica.state_dict(common=True),
-        "modified": [runtime.externally_modified for runtime in replica.runtimes],
         "tensors": {name: getattr(t, "_local_tensor", t) for name, t in named.items()},
         "latest": {name: model.latest[t] for name, t in named.items() if t in model.latest},  # mostly deduplicated
         "optimizers": [optimizer.state_dict() for optimizer in replica.optimizers],
@@ -169,6 +168,6 @@ def restore(model: LastAverage, objects: Sequence[Any], state: State) -> dict[st
             by_name = {name: saved["state"].get(position) for position, name in enumerate(peer_names)}
             saved["state"] = {position: by_name[name] for position, name in enumerate(names) if by_name.get(name)}
         runtime.optimizer.load_state_dict(saved)
-        runtime.externally_modified, runtime.synced = content["modified"][index], runtime.trained_parameters()
+        runtime.set_synced(runtime.trained_parameters())
         del runtime.rates[len(runtime.optimizer.param_groups) :]
     return content

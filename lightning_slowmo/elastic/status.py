@@ -9,8 +9,6 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
-from itertools import zip_longest
-from statistics import fmean
 from typing import Any
 from zlib import crc32
 
@@ -19,6 +17,7 @@ from torch import Tensor
 from lightning_slowmo.algorithms.base import Running, average
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.elastic.state import named_parameters
+from lightning_slowmo.engine.agreement import mean_rates
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.state import shift_weight_copies
 
@@ -44,35 +43,42 @@ def signature(replica: Replica) -> dict[str, Any]:
     }
 
 
-def describe_runtime(runtime: Running) -> dict[str, Any]:
-    """Return the status of one optimizer's runtime."""
-    counts = [[part.pending, part.period, part.epoch] for part in runtime.with_bases()]
-    flags = {"equal": runtime.equal, "modified": runtime.externally_modified}
-    return {"counts": counts, "rates": runtime.local_rates(), **flags}
+def describe_runtime(replica: Replica, runtime: Running) -> dict[str, Any]:
+    """Return the status of one optimizer's runtime. Parameters are given by their positions."""
+    parameters = [*enumerate(named_parameters(replica).values())]
+    return {
+        "counts": [[part.pending, part.period, part.epoch] for part in runtime.with_bases()],
+        "rates": runtime.local_rates(),
+        "equal": runtime.equal,
+        "overwritten": [position for position, p in parameters if p in runtime.overwritten],
+        "stepped": [position for position, p in parameters if id(p) in runtime.stepped],
+    }
 
 
 def is_due(runtime: Status, sync_all: bool) -> bool:
     """Return whether one member's runtime needs a sync. Without local steps, a sync would repeat the outer momentum."""
-    return runtime["modified"] or (not runtime["equal"] and (sync_all or runtime["counts"][-1][0] > 0))
+    return bool(runtime["overwritten"]) or (not runtime["equal"] and (sync_all or runtime["counts"][-1][0] > 0))
 
 
-def merge_runtime(runtime: Running, statuses: Sequence[Status], steps: int) -> None:
+def merge_runtime(replica: Replica, runtime: Running, statuses: Sequence[Status], steps: int) -> None:
     """Give a runtime the same counters on all members, such that it is due.
 
     Args:
+        replica: this worker's state.
         runtime: the runtime of one optimizer.
         statuses: that optimizer's status on each member.
         steps: the step count of the run.
     """
     for level, part in enumerate(runtime.with_bases()):
-        part.pending, part.period, part.epoch = map(max, zip(*(s["counts"][level] for s in statuses), strict=True))
-        part.steps = steps
+        pending, period, part.epoch = map(max, zip(*(s["counts"][level] for s in statuses), strict=True))
+        part.merge_progress(steps, pending, period)
     if not runtime.due():  # every member has arrived early, or the period of another optimizer has ended
-        runtime.pending = runtime.period
-    rates = zip_longest(*(status["rates"] for status in statuses))  # some members may have added groups
-    runtime.rates = [fmean(rate for rate in group if rate is not None) for group in rates]
-    del runtime.rates[len(runtime.optimizer.param_groups) :]
-    runtime.externally_modified = any(status["modified"] for status in statuses)
+        runtime.merge_progress(steps, runtime.period, runtime.period)
+    runtime.rates = mean_rates(status["rates"] for status in statuses)[: len(runtime.optimizer.param_groups)]
+    parameters = [*named_parameters(replica).values()]
+    stepped, overwritten = ([parameters[i] for s in statuses for i in s[key]] for key in ("stepped", "overwritten"))
+    runtime.merge_stepped(stepped, (p for p in runtime.held_parameters() if p.requires_grad))
+    runtime.mark_overwritten(overwritten, agreed=True)
 
 
 def shares(members: Sequence[Status], progress: Iterable[int]) -> list[float]:

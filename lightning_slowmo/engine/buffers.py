@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
-from lightning_slowmo.communication.buckets import Bucket, buckets, checksums, local_tensor
+from lightning_slowmo.communication.buckets import Bucket, buckets, checksums, local_tensor, to_numbers
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine.state import batch_norm_statistics, shared_buffers
 
@@ -30,20 +30,22 @@ def describe_buffers(module: Module) -> Description:
     if not (buffers := shared_buffers(module)):
         return {}
     statistics = batch_norm_statistics(module)
-    return {
-        name: [f"{list(t.shape)} {t.dtype}", None if t in statistics else _checksum(t)] for name, t in buffers.items()
-    }
+    scalars = {name: local_tensor(t) for name, t in buffers.items() if not local_tensor(t).dim()}  # mostly counters
+    others = {name: t for name, t in buffers.items() if t not in statistics and name not in scalars}
+    sums = dict(zip(scalars, map(digest, to_numbers([*scalars.values()])), strict=True))
+    sums |= zip(others, checksums(others.values()).tolist(), strict=True)
+    return {name: [f"{list(t.shape)} {t.dtype}", sums.get(name)] for name, t in buffers.items()}
+
+
+def describe_statistics(module: Module) -> Description:
+    """Return the description of the batch-norm statistics alone, for which the host does not wait for a GPU."""
+    statistics = batch_norm_statistics(module)
+    return {name: ["", None] for name, t in shared_buffers(module).items() if t in statistics}
 
 
 def digest(value: Any) -> int:
     """Return a number that stands for a small plain value, such as a description, in a control message."""
     return crc32(repr(value).encode())
-
-
-def _checksum(t: Tensor) -> int:
-    return (
-        int(checksums([t])) if t.dim() else digest(local_tensor(t).tolist())
-    )  # counters are common, and this is faster
 
 
 def launch_buffer_sync(
@@ -93,9 +95,16 @@ def launch_buffer_sync(
 def write_buffers(module: Module, updates: Updates) -> list[Tensor]:
     """Write the results of a buffer sync, possibly some steps after its launch, and return the buffers concerned."""
     buffers = shared_buffers(module) if updates else {}  # a forward pass may have assigned other tensors meanwhile
-    for name, vectors in updates.items():
-        # .data leaves the version counter alone: another optimizer's backward pass may still need the buffer.
-        if name in buffers and vectors and (x := local_tensor(buffers[name].data)).numel() == len(vectors[0]):
-            result, *sent = (vector.to(x.device).view(x.shape) for vector in vectors)
-            x.copy_(result + (x - sent[0]) if sent else result)
+    # .data leaves the version counter alone: another optimizer's backward pass may still need the buffer.
+    live = {name: local_tensor(buffers[name].data) for name, vectors in updates.items() if name in buffers and vectors}
+    names = {x: name for name, x in live.items() if x.numel() == len(updates[name][0])}
+    for x in (x for x, name in names.items() if len(updates[name]) == 1):
+        x.copy_(updates[names[x]][0].view(x.shape))
+    for variances in (False, True):
+        chosen = [x for x, name in names.items() if updates[name][1:] and name.endswith("running_var") == variances]
+        for bucket in buckets([chosen]):
+            now, columns = bucket.read(), zip(*(updates[names[x]] for x in bucket.parameters), strict=True)
+            mean, sent = (torch.cat(column).to(now.device) for column in columns)
+            result = mean + (now - sent)  # an outlier in ``sent`` may have decayed since: keep a variance positive
+            bucket.write(result.maximum(mean.minimum(now) / 2) if variances else result)
     return [buffers[name] for name in updates if name in buffers]

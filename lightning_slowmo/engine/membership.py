@@ -34,7 +34,7 @@ class Trigger:
         stepped: index of the optimizer that has just stepped; None outside a training step.
         due: whether that optimizer's period is complete.
         last_batch: whether this worker has run out of batches in this epoch.
-        non_blocking: whether to use the control messages of the previous step, so that no rank waits for a straggler.
+        non_blocking: whether to use the control messages of the previous sync, so that no rank waits for a straggler.
         barrier: whether this worker waits for all others to reach the same point.
         finished: whether this worker has ended training.
     """
@@ -122,6 +122,9 @@ class Membership(ABC):
         """Collective: return whether the exchange has succeeded on all workers; if not, roll it back."""
         return True
 
+    def sync_buffers(self) -> None:
+        """Collective: let the buffers follow the last syncs. As with DDP, they change only before a forward pass."""
+
     def clear_request(self, request: str) -> None:
         """Forget a request on which all workers have acted."""
         self.requests.discard(request)
@@ -129,6 +132,9 @@ class Membership(ABC):
 
     def drain(self) -> None:
         """Wait for control messages that are in flight, and discard them."""
+
+    def read_findings(self) -> None:
+        """Wait for control messages that are in flight, and record their findings in the runtimes."""
 
     def close(self) -> None:
         """Leave the run."""

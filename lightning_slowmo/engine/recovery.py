@@ -7,7 +7,7 @@ import warnings
 import torch
 from torch import Tensor
 
-from lightning_slowmo.algorithms.base import initial_state
+from lightning_slowmo.algorithms.base import reset_state
 from lightning_slowmo.communication.buckets import buckets
 from lightning_slowmo.communication.workers import SyncError
 from lightning_slowmo.engine.replica import Replica
@@ -41,8 +41,7 @@ def recover(replica: Replica, finite: Tensor, skip: bool) -> None:
             x = bucket.read() if ok else torch.zeros_like(bucket.read())
             bucket.write(workers.mean(x)() * (workers.size / sum(shares.values())))
         if not ok:
-            runtime.optimizer.state.clear()
-            runtime.optimizer.state.update(initial_state(runtime.optimizer))
+            reset_state(runtime.optimizer, runtime.held_parameters())
         runtime.restart()
     # Batch-norm statistics are NaN too: diverged workers copy all other tensors from the first finite worker.
     source = min(shares)

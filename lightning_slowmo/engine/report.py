@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from lightning_slowmo.algorithms.base import Running
-from lightning_slowmo.communication.buckets import local_tensor
+from lightning_slowmo.communication.buckets import local_tensor, precise
 
 
 class LazyFloat:
@@ -90,10 +90,15 @@ def relative_drift(local: Tensor, mean: Tensor) -> Any:
 def drift_sample(runtime: Running) -> Tensor:
     """Return a fixed sample of the elements of a runtime's parameters."""
     parameters = [p for p in runtime.trained_parameters() if p.numel()]
-    chosen = [torch.atleast_1d(local_tensor(p)) for p in parameters[:: len(parameters) // 32 + 1]]
-    rows = [x[:: len(x) // 8 + 1].flatten() for x in chosen]  # flattening all of x would copy channels_last tensors
-    device = chosen[0].device if chosen else None
-    return torch.cat([torch.zeros(1, device=device), *(row[:: row.numel() // 64 + 1].to(device) for row in rows)])
+    chosen = [local_tensor(p) for p in parameters[:: len(parameters) // 32 + 1]]
+    # Views of the memory: flattening would copy channels_last tensors. An odd stride crosses the columns of a matrix.
+    strides = (x.numel() // 64 | 1 for x in chosen)
+    views = [x.as_strided([-(-x.numel() // stride)], [stride]) for x, stride in zip(chosen, strides, strict=True)]
+    return (
+        torch.cat([view.to(chosen[0].device) for view in views]).to(precise(chosen[0].dtype))
+        if views
+        else torch.zeros(1)
+    )
 
 
 def short_drift_sample(runtime: Running) -> Tensor:

@@ -42,11 +42,12 @@ def everyones(workers, values):
 def left_out(workers, running):
     """What all messages together have left out of the means so far, in one vector."""
     kept = [entries for entries in running.state.values() if "error" in entries]
-    rows = workers.gather_objects([(entries["error"].numpy(), entries["error of means"].numpy()) for entries in kept])
-    buckets = zip(*rows, strict=True)
-    return np.concatenate(
-        [np.mean([a for a, _ in each], axis=0) + np.concatenate([b for _, b in each]) for each in buckets]
-    )
+    rows = []
+    for entries in kept:
+        rows.append(entries["error"].numpy().ravel() / workers.size)
+        for start, residual in entries.get("error of means", {}).items():
+            rows[-1][start : start + len(residual)] += residual.numpy()
+    return everyones(workers, np.concatenate(rows)).sum(0)
 
 
 # QPRSGD and compressed outer loops ------------------------------------------------------------------------------------

@@ -117,7 +117,7 @@ def test_auto_resets_momentum_alone_and_maintains_what_adapts_step_sizes(name):
     after = Run(name, SlowMo(sync_every=EVERY)).steps_to(EVERY).buffers()
     if name.split()[0] in ("SGD", "Muon"):
         assert before
-        assert not after
+        assert not any(value.any() for value in after.values())
     else:
         assert after.keys() == before.keys()
         assert all(torch.equal(value, before[key]) for key, value in after.items())

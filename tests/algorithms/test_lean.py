@@ -15,7 +15,13 @@ from lightning_slowmo.communication import buckets
 from tests.algorithms.training import CHANGING, MOMENTUM, Training, differ, goes_on_bit_exactly, same, train
 from tests.on_workers import on_workers, simulate, taking_turns
 
-VECTORS = replace(CHANGING, groups=(((6,), ()), ((7,), (3,))))
+VECTORS = replace(CHANGING, groups=(((6,), ()), ((14, 1), (3,))))
+FRAGMENTS = {
+    1: [[range(6), range(6, 7), range(7, 21), range(21, 24)]],
+    2: [[range(6), range(6, 7), range(7, 12)], [range(12, 21), range(21, 24)]],
+    3: [[range(6), range(6, 7), range(7, 8)], [range(8, 16)], [range(16, 21), range(21, 24)]],
+}
+"""The slices of the 24 elements of VECTORS, by the number of fragments. Only the column is cut."""
 MATRICES = replace(CHANGING, groups=(((8, 5), (), (6, 2, 2)), ((7,), (9, 6), (5, 1), (6, 4))))
 
 
@@ -23,50 +29,119 @@ def cosines(a, b):
     return (a * b).sum(1) / np.linalg.norm(a, axis=1) / np.linalg.norm(b, axis=1)
 
 
-def reference(problem, n, period, overlap, keep, damp):
+def reference(problem, n, period, fragments, overlap, keep, damp):
     """Return Lean's trajectory for vectors, without quantization, over SGD with a momentum of 0.9."""
-    history = []
-    for index, anchor in enumerate(problem.initial()):
-        anchor, rows, arrival = anchor.ravel(), [], None
-        x = np.tile(anchor, (n, 1))
-        momentum, rest, sent, delta = (np.zeros_like(x) for _ in range(4))
-        for step, rates in enumerate(problem.rates, 1):
-            shape = problem.shapes[index]
-            gradients = [problem.gradient(i, step - 1, index, x[i].reshape(shape)).ravel() for i in range(n)]
-            momentum = 0.9 * momentum + gradients
-            x = x - rates[problem.group_of[index]] * momentum
-            if step == arrival:
-                unsteady = cosines(x - sent, sent - anchor) < 0.5
-                anchor, rest = anchor + delta, (1 - keep) * (x - sent)
-                correction = anchor + keep * (x - sent) - x
-                x = x + correction
-                momentum *= 1 - (damp * unsteady * np.minimum(cosines(-momentum, correction), 0) ** 2)[:, None]
-            if step % period == 0:
-                sent, delta, arrival = x, (x - anchor + rest).mean(0), step + overlap
-            rows.append(x)
-        history.append(np.stack(rows, 1))
-    return np.concatenate(history, 2)
+    sizes = [value.size for value in problem.initial()]
+    anchor = np.concatenate([value.ravel() for value in problem.initial()])
+    x, history, in_flight, interval = np.tile(anchor, (n, 1)), [], [], period // fragments
+    momentum, rest = np.zeros_like(x), np.zeros_like(x)
+
+    def gradient(worker, step):
+        pieces = enumerate(zip(np.split(x[worker], np.cumsum(sizes)[:-1]), problem.shapes, strict=True))
+        return np.concatenate([problem.gradient(worker, step, i, t.reshape(shape)).ravel() for i, (t, shape) in pieces])
+
+    for step, rates in enumerate(problem.rates, 1):
+        momentum = 0.9 * momentum + [gradient(worker, step - 1) for worker in range(n)]
+        x = x - np.repeat([rates[group] for group in problem.group_of], sizes) * momentum
+        while in_flight and in_flight[0][0] == step:
+            _, s, sent, delta = in_flight.pop(0)
+            progress = x[:, s] - sent
+            unsteady = cosines(progress, sent - anchor[s]) < 0.5
+            anchor[s], rest[:, s] = anchor[s] + delta, (1 - keep) * progress
+            correction = anchor[s] + keep * progress - x[:, s]
+            x[:, s] += correction
+            momentum[:, s] *= 1 - (damp * unsteady * np.minimum(cosines(-momentum[:, s], correction), 0) ** 2)[:, None]
+        for s in FRAGMENTS[fragments][(step // interval - 1) % fragments] if step % interval == 0 else ():
+            in_flight.append((step + overlap, s, x[:, s], (x[:, s] - anchor[s] + rest[:, s]).mean(0)))
+        history.append(x)
+    return np.stack(history, 1)
 
 
-@taking_turns(3, each=[(4, 4, 0.5, True), (4, 2, 0.5, False), (3, 1, 1.0, True), (1, 1, 0.25, False)])
+SCHEDULES = [
+    (4, 1, 4, 0.5, True),
+    (4, 1, 2, 0.5, False),
+    (3, 1, 1, 1.0, True),
+    (1, 1, 1, 0.25, False),
+    (6, 3, 2, 0.5, True),
+    (4, 2, 1, 0.5, True),
+    (6, 3, 3, 0.5, True),  # two in flight
+    (3, 3, 3, 0.5, True),  # three
+]
+
+
+@taking_turns(3, each=SCHEDULES)
 def test_matches_the_reference(workers, case):
-    period, overlap, keep, damp = case
-    lean = Lean(period, compressor=None, overlap=overlap, keep_local=keep, damp_momentum=damp, sgd_lr_scale=1.0)
+    period, fragments, overlap, keep, damp = case
+    options = {"overlap": overlap, "fragments": fragments, "keep_local": keep, "damp_momentum": damp}
+    lean = Lean(period, compressor=None, sgd_lr_scale=1.0, **options)
     same(train(workers, lean, VECTORS, MOMENTUM), reference(VECTORS, workers.size, *case)[workers.rank])
+
+
+@pytest.mark.parametrize(
+    ("lean", "step", "stage"),
+    [
+        (Lean(), 0, (2, 3, 2)),
+        (Lean(), 400, (2, 6, 2)),
+        (Lean(), 1200, (2, 12, 2)),
+        (Lean(overlap=4), 1200, (2, 12, 4)),
+        (Lean(overlap=6), 0, (3, 2, 6)),
+        (Lean(overlap=0), 1200, (6, 4, 0)),
+        (Lean(fragments=4), 0, (6, 1, 6)),
+        (Lean(100), 0, (10, 10, 6)),
+        (Lean(7), 0, (7, 1, 6)),
+        (Lean(outer_optimizer=torch.optim.Adam), 400, (6, 2, 6)),
+    ],
+)
+def test_the_interval_the_fragments_and_the_overlap_follow_from_the_arguments(lean, step, stage):
+    assert lean.schedule().stage(step, epoch=0) == stage
+
+
+@taking_turns(2)
+def test_the_outer_momentum_of_a_tensor_that_is_cut_is_that_of_its_parts(workers):
+    def run(shapes):
+        parameters = [nn.Parameter(torch.zeros(shape, dtype=torch.float64)) for shape in shapes]
+        optimizer = torch.optim.SGD(parameters, 0.1)
+        engine = Engine(Lean(4, outer_lr=0.7, outer_momentum=0.5, compressor=None), [optimizer], workers)
+        for step in range(20):
+            gradients = (torch.arange(8.0) + step * workers.rank).sin().double().chunk(len(shapes))
+            for p, gradient in zip(parameters, gradients, strict=True):
+                p.grad = p.detach() + gradient[:, None]
+            engine.after_backward()
+            optimizer.step()
+            engine.after_step()
+        return torch.cat(parameters).detach()
+
+    assert torch.equal(run([(8, 1)]), run([(4, 1), (4, 1)]))
+
+
+@taking_turns(2, each=["stage", "frozen layer"])
+def test_residuals_survive_a_change_of_the_layout(workers, case):
+    """With a constant gradient that stops, the workers end where plain SGD does only if no residual is lost."""
+    first, second = (nn.Parameter(torch.zeros(12, 1, dtype=torch.float64)) for _ in range(2))
+    optimizer, gradient = torch.optim.SGD([first, second], 0.1), torch.linspace(1, 2, 12).double()[:, None]
+    lean = Lean(Stages({0: 4, 10: 6}) if case == "stage" else 4, sgd_lr_scale=1.0)
+    engine = Engine(lean, [optimizer], workers)
+    for step in range(200):
+        first.requires_grad_(case == "stage" or step < 9)
+        first.grad, second.grad = gradient * (step < 9), gradient * (step < 20) * (1 + 2 * workers.rank)
+        engine.after_backward()
+        optimizer.step()
+        engine.after_step()
+    torch.testing.assert_close(second.detach(), -0.1 * 20 * 2 * gradient)
 
 
 @taking_turns(3)
 def test_without_its_newer_rules_it_is_the_lean_of_0_5(workers):
     old = IsoLoCo(4, 1.0, 0.0, compressor=Uniform(3), overlap=2, as_far=True, sgd_share="auto")
     expected = train(workers, old, MATRICES, MOMENTUM)
-    plain = Lean(4, compressor=Uniform(3), overlap=2, keep_local=1.0, damp_momentum=False)
+    plain = Lean(4, compressor=Uniform(3), overlap=2, fragments=1, keep_local=1.0, damp_momentum=False)
     same(train(workers, plain, MATRICES, MOMENTUM), expected, 0)
     differ(train(workers, Lean(4, overlap=2), MATRICES, MOMENTUM), expected)
 
 
 @taking_turns(2)
 def test_the_overlap_ends_with_the_period(workers):
-    same(train(workers, Lean(3), MATRICES), train(workers, Lean(3, overlap=3), MATRICES), 0)
+    same(train(workers, Lean(3, overlap=5), MATRICES), train(workers, Lean(3, overlap=3), MATRICES), 0)
 
 
 @taking_turns(2)

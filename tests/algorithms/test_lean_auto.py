@@ -15,9 +15,9 @@ from tests.on_workers import on_workers, taking_turns
 
 
 def follow(timings, max_overlap=LONGEST):
-    """Return the period and overlap after each timing."""
+    """Return the period and overlap after each timing, once there is a whole window of them."""
     chosen = [(2, min(1, max_overlap))]
-    for count in range(1, len(timings) + 1):
+    for count in range(WINDOW, len(timings) + 1):
         chosen.append(choose(timings[:count][-WINDOW:], *chosen[-1], max_overlap))
     return chosen[1:]
 
@@ -26,21 +26,44 @@ def follow(timings, max_overlap=LONGEST):
     ("timing", "max_overlap", "expected"),
     [
         (Timing(1.0, 0.01, 0.001), LONGEST, (2, 1)),
-        (Timing(1.0, 8.0, 0.001), LONGEST, (10, 10)),
+        (Timing(1.0, 8.0, 0.001), LONGEST, (10, 2)),
+        (Timing(1.0, 9.0, 0.001, latency=1.0), LONGEST, (10, 3)),
+        (Timing(1.0, 10.0, 0.001, latency=10.0), LONGEST, (12, 12)),
         (Timing(1.0, 0.5, 0.39), LONGEST, (8, 1)),
         (Timing(0.001, 0.0001, 0.1), LONGEST, (24, 1)),
         (Timing(1.0, 0.74, 0.0), 0, (15, 0)),
         (Timing(0.001, 100.0, 0.0), LONGEST, (LONGEST, LONGEST)),
     ],
-    ids=["fast link", "slow link", "slow sync", "tiny steps", "no overlap", "unusable link"],
+    ids=[
+        "fast link",
+        "slow link",
+        "slow and far",
+        "fast and far",
+        "slow sync",
+        "tiny steps",
+        "no overlap",
+        "unusable link",
+    ],
 )
 def test_the_shortest_schedule_that_hides_the_sync_is_chosen(timing, max_overlap, expected):
     assert follow([timing] * 3, max_overlap)[-1] == expected
 
 
-def test_a_slower_link_is_followed_at_once_and_a_faster_one_after_a_few_syncs():
+def test_a_slower_or_faster_link_is_followed_once_a_window_of_syncs_agrees():
     fast, slow = Timing(1.0, 0.8, 0.0), Timing(1.0, 8.0, 0.0)
-    assert [period for period, _ in follow([fast, slow, fast, fast, fast])] == [2, 10, 10, 10, 2]
+    assert [period for period, _ in follow([fast] * 3 + [slow] * 3 + [fast] * 3)] == [2, 2, 2, 10, 10, 10, 2]
+
+
+@pytest.mark.parametrize("stalled", ["step", "transfer", "compute"])
+@pytest.mark.parametrize("syncs", [1, 2], ids=["one in flight", "two in flight"])
+def test_one_stall_does_not_change_the_schedule(stalled, syncs):
+    usual = Timing(1.0, 5.0, 0.1)
+    assert set(follow([usual] * 3 + [usual._replace(**{stalled: 500.0})] * syncs + [usual] * 3)) == {(6, 2)}
+
+
+def test_only_the_link_lengthens_the_period_beyond_that_of_lean():
+    assert choose([Timing(0.01, 0.001, 1.0)], 2, 1, longest_for_compute=6) == (6, 1)
+    assert choose([Timing(0.01, 0.1, 1.0)], 2, 1, longest_for_compute=6) == (12, 2)
 
 
 def test_noise_hardly_changes_the_schedule():

@@ -229,7 +229,7 @@ BAD = [
     *[(kind, {"sync_every": 6, "overlap": 7}, r"overlap must be at most the 6 steps.*got 7") for kind in FAMILIES],
     *[(kind, {"sync_every": 6, "overlap": 4, "fragments": 2}, "at most the 3 steps") for kind in FAMILIES],
     *[(kind, {"sync_every": 6, "fragments": 4}, "fragments must divide sync_every, which is 6") for kind in FAMILIES],
-    (DiLoCo, {"sync_every": Stages({0: 6, 9: 8}), "fragments": 2}, r"which is 8, and .* as \[4, 8\] do, got 2"),
+    (DiLoCo, {"sync_every": Stages({0: 6, 9: 8}), "fragments": 2}, r"which is 8, and .* Valid are \[4, 8\], got 2"),
     *[
         (SlowMo, arguments, "need plain local steps and an exact average")
         for arguments in (

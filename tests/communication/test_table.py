@@ -24,5 +24,5 @@ def test_tiles_do_not_change_values_or_residuals(tile, monkeypatch):
     assert torch.equal(residual, x - torch.cat(expected))
     assert torch.equal(whole.decode(messages, torch.empty_like(x)), torch.cat(expected))
     for message, part, chunk in zip(messages, PARTS, expected, strict=True):
-        segments = Table(quantizer, [part], rows=14).decode_segments(torch.stack([message] * 2), x.dtype)
+        segments = Table(quantizer, [part], 14, whole.longest).decode_segments(torch.stack([message] * 2), x.dtype)
         assert torch.equal(torch.cat([*segments], 1), torch.stack([chunk] * 2))

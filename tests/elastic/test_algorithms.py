@@ -316,7 +316,8 @@ def test_the_residual_of_a_chunk_is_sent_by_its_previous_owner_when_the_quorum_c
 
     def residuals_as(rank, size):
         runtime.workers = Workers.simulated(size)[rank]
-        return residuals(runtime, bucket, p, Chunks(runtime.workers, TopK(0.5), [30], p.dtype, torch.Generator()))
+        whole, chunk = residuals(runtime, bucket, Chunks(runtime.workers, TopK(0.5), [30], p.dtype, torch.Generator()))
+        return whole.tensors[0], chunk
 
     whole, chunk = residuals_as(rank=1, size=3)
     whole.fill_(1.0), chunk.copy_(torch.arange(10.0))

@@ -7,8 +7,7 @@ import pytest
 import torch
 from torch import nn
 
-from lightning_slowmo import AllReduce, Gossip, LocalSGD, SlowMo, local_steps
-from lightning_slowmo.engine import fixed_membership
+from lightning_slowmo import AllReduce, Gossip, Lean, LocalSGD, SlowMo, local_steps
 from lightning_slowmo.engine.guard import DivergenceWarning
 from lightning_slowmo.engine.overwrites import WeightOverwriteDetector
 from tests.algorithms.test_contract import ALL, configured, optimizer_for
@@ -50,9 +49,13 @@ def equal(workers, tensor):
 
 
 def steps_with_equal(workers, net, name, algorithm, steps):
+    """Return the steps after which a buffer is equal on all workers when the next forward pass begins."""
     found = []
 
-    def hook(step, _):
+    def hook(step, loop):
+        left = net.get_buffer(name).clone()
+        assert not equal(workers, left)  # hooks see what this worker's step has left
+        loop.engine.before_batch()
         found.extend([step] * equal(workers, net.get_buffer(name)))
 
     train(workers, net, algorithm, steps, hook)
@@ -84,6 +87,45 @@ def test_a_worker_that_ends_early_takes_part_in_the_broadcasts(workers):
 def test_batch_norm_statistics_are_averaged_at_each_sync(workers):
     net = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
     assert steps_with_equal(workers, net, "1.running_var", LocalSGD(3), 7) == [3, 6]
+
+
+@taking_turns(2, each=["slowmo", "lean", "allreduce", "sgp"])
+def test_counts_that_a_hook_reads_and_resets_after_each_step_are_this_workers_own(workers, case):
+    net, counts = nn.Linear(4, 4), []
+    net.register_buffer("tokens", torch.zeros(2))
+    net.register_forward_hook(lambda *_: net.tokens.add_(1 + workers.rank).mul(0).sum().tolist() or None)
+
+    def hook(*_):
+        counts.append(float(net.tokens[0]))
+        net.tokens.zero_()
+
+    train(workers, net, configured(case), 20, hook)
+    assert counts == [1 + workers.rank] * 20
+
+
+@taking_turns(2, each=[Lean(), LocalSGD(6, overlap=6)])
+def test_a_running_variance_stays_positive_when_an_outlier_decays_during_the_overlap(workers, case):
+    net, lowest = nn.Sequential(nn.BatchNorm1d(4, momentum=0.6), nn.Linear(4, 4)), []
+
+    def hook(step, _):
+        lowest.append(float(net[0].running_var.min()))
+        net[0].running_var.add_(1000 * workers.rank * (step in (2, 6, 8)))
+
+    train(workers, net, case, 16, hook)
+    assert min(lowest) > 0
+
+
+@taking_turns(2, each=["slowmo", "lean", "allreduce"])
+def test_without_broadcast_buffers_they_stay_local_also_in_the_averaged_model(workers, case):
+    net = nn.Sequential(Net(), nn.BatchNorm1d(4))
+    optimizer = torch.optim.SGD(net.parameters(), 0.05)
+    with local_steps(net, optimizer, configured(case), workers, broadcast_buffers=False):
+        for _ in range(9):
+            net(torch.rand(8, 4) + workers.rank).sum().backward()
+            left = [buffer.clone() for buffer in net.buffers()]
+            optimizer.step()
+    assert all(map(torch.equal, net.buffers(), left))
+    assert not equal(workers, net[1].running_mean)
 
 
 def test_a_large_buffer_is_sent_only_while_it_differs():
@@ -252,13 +294,27 @@ def test_the_guard_names_a_parameter_that_another_optimizer_trains():
     assert [text[:28] for text in guard_messages(run)] == ["layer.bias is never averaged"] * 2  # once on each worker
 
 
-def test_the_guard_names_a_buffer_if_buffers_are_not_synced(monkeypatch):
+def test_the_guard_names_a_buffer_that_cannot_be_synced():
     def run(workers):
-        train(workers, Net(), "slowmo", 12)
+        net = Net()
+        train(workers, net, "slowmo", 12, lambda *_: net.register_buffer("constant", torch.ones(1 + workers.rank)))
 
-    assert guard_messages(run) == []
-    monkeypatch.setattr(fixed_membership, "launch_buffer_sync", lambda *_: dict)
-    assert [text[:12] for text in guard_messages(run)] == ["seen differs"] * 2
+    assert [text[:16] for text in guard_messages(run)] == ["constant differs"] * 2
+
+
+@pytest.mark.parametrize("steps", [14, 20], ids=["at the end", "during training"])
+def test_the_guard_names_global_parameters_that_differ_between_workers(steps):
+    def run(workers):
+        net = Net()
+
+        def corrupt(step, loop):
+            loop.engine.runtimes[0].state[net.layer.bias]["anchor"].add_(0.01 * workers.rank * (step == 11))
+            if step == 19:
+                loop.engine.guard.check = lambda *_: None
+
+        train(workers, net, Lean(), steps, corrupt)
+
+    assert [text[:42] for text in guard_messages(run)] == ["layer.bias has different global parameters"] * 2
 
 
 def test_the_guard_names_a_parameter_if_overwrites_are_not_detected(monkeypatch):
@@ -274,7 +330,7 @@ def test_the_guard_names_a_parameter_if_overwrites_are_not_detected(monkeypatch)
 
     assert guard_messages(run) == []
     monkeypatch.setattr(WeightOverwriteDetector, "evaluate", lambda _: None)
-    assert [text[:18] for text in guard_messages(run)] == ["layer.bias differs"] * 2
+    assert {text[:10] for text in guard_messages(run)} == {"layer.bias"}
 
 
 def test_a_projection_that_undoes_the_outer_step_of_an_idle_parameter_is_not_reported():

@@ -6,13 +6,14 @@
     assert card.waits == 0
 
 It finds what a first run on a real GPU would: tensors on two devices, generators of the wrong one, a GPU's tensors in
-NumPy, and steps in which the host waits for the GPU. It says nothing of NCCL, speed, or other rounding;
-:mod:`tests.gpu.streams` adds streams.
+NumPy, and steps in which the host waits for the GPU. Matrix products round their inputs to TF32 if torch's precision
+setting allows that. It says nothing of NCCL, speed, or the order of summation; :mod:`tests.gpu.streams` adds streams.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 from unittest.mock import patch
 from weakref import WeakValueDictionary
@@ -21,6 +22,9 @@ import torch
 from lightning.pytorch.accelerators import CPUAccelerator
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
+
+from lightning_slowmo.communication.buckets import on_device
+from lightning_slowmo.compression.segments import sqrt_row_lengths
 
 CARD = torch.device("cuda", 0)
 """With its number: torch asks the driver which GPU plain "cuda" is."""
@@ -40,6 +44,25 @@ READ = {aten._local_scalar_dense, aten.equal, aten.nonzero, aten.masked_select, 
 
 UNSTEADY = {aten.bincount, aten.cumsum, aten.histc, aten.kthvalue, aten.median}
 """What refuses numbers with fractions on a GPU under ``torch.use_deterministic_algorithms(True)``."""
+
+PRODUCTS = {aten.mm: 0, aten.bmm: 0, aten.addmm: 1, aten.baddbmm: 1}
+"""Matrix products, and the position of the first of their two factors."""
+
+
+def to_tf32(x: Tensor) -> Tensor:
+    """Round a float32 tensor to the 10 mantissa bits of TF32, as tensor cores do with their inputs."""
+    return (x.view(torch.int32) + 0x1000).bitwise_and_(-0x2000).view(x.dtype) if x.dtype == torch.float32 else x
+
+
+@contextmanager
+def tf32(allowed: bool = True) -> Iterator[None]:
+    """Allow TF32 in this context, in the way that Lightning recommends at start-up."""
+    before = torch.get_float32_matmul_precision()
+    torch.set_float32_matmul_precision("high" if allowed else "highest")
+    try:
+        yield
+    finally:
+        torch.set_float32_matmul_precision(before)
 
 
 class OnCard(Tensor):
@@ -77,6 +100,9 @@ class OnCard(Tensor):
         return aten._to_copy(
             self, dtype=dtype, device=CARD if stays else device, non_blocking=non_blocking, memory_format=layout
         )
+
+    def data_ptr(self) -> int:
+        return self.inner.data_ptr()
 
     def numpy(self, *_: Any, **__: Any) -> None:
         raise TypeError("can't convert cuda:0 device type tensor to numpy. Use Tensor.cpu() first")
@@ -137,7 +163,11 @@ def compute(function: Any, args: tuple, kwargs: dict[str, Any]) -> tuple[Any, bo
     if kwargs.get("pin_memory"):
         placed["pin_memory"] = False
     inner = {name: mapped(bare, value) for name, value in placed.items()}
-    out = function(*mapped(bare, args), **inner)
+    arguments = [*mapped(bare, args)]
+    if cards and kind in PRODUCTS and torch.backends.cuda.matmul.fp32_precision == "tf32":
+        factors = slice(PRODUCTS[kind], PRODUCTS[kind] + 2)
+        arguments[factors] = map(to_tf32, arguments[factors])
+    out = function(*arguments, **inner)
     if kind is aten.copy_:
         return args[0], waits
     known = {id(t.inner): t for t in cards}
@@ -179,6 +209,7 @@ class Pretend(TorchDispatchMode):
 
     def __enter__(self) -> Pretend:
         self.given = self.waits = 0
+        on_device.cache_clear(), sqrt_row_lengths.cache_clear()  # they hold tensors of another pretend GPU
         card, make = self, torch.tensor
 
         class Event:

@@ -1,0 +1,71 @@
+"""The record of a sync whose outer step has not been applied yet."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from functools import cache, partial
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from lightning_slowmo.communication.buckets import Bucket
+from lightning_slowmo.communication.layout import Slices
+
+
+class InFlight(NamedTuple):
+    """An overlapped all-reduce: its bucket, the local values that were sent, and a function that waits for the mean."""
+
+    bucket: Bucket
+    sent: Tensor
+    result: Callable[[], Tensor]
+
+
+@dataclass(frozen=True)
+class PendingSync:
+    """Everything that an outer step needs, as it was at the sync: layers may be frozen or unfrozen in between.
+
+    Attributes:
+        slices: the rows that were averaged, to which the outer step applies.
+        in_flight: their all-reduces; none after a blocking sync, which has written the average to the parameters.
+        step: the optimizer step after which the sync took place.
+        apply_at: the optimizer step after which the outer step is applied.
+        restarted: further parameters, which the sync has averaged exactly and which take no outer step.
+    """
+
+    slices: Slices
+    in_flight: tuple[InFlight, ...]
+    step: int
+    apply_at: int
+    restarted: tuple[Tensor, ...] = ()
+
+    def located(self) -> PendingSync:
+        """Return the record with buckets of the parameters' current memory: a hook may have assigned ``p.data``."""
+        return replace(self, in_flight=tuple(each._replace(bucket=each.bucket.of()) for each in self.in_flight))
+
+    def overlaps(self, other: Slices) -> bool:
+        """Return whether some rows of ``other`` belong to this sync."""
+        pairs = ((rows, other[p]) for p, rows in self.slices.items() if p in other)
+        return any(a.stop is None or b.stop is None or (a.start < b.stop and b.start < a.stop) for a, b in pairs)
+
+    def state_dict(self, names: Mapping[Tensor, str]) -> dict[str, Any]:
+        """Wait for the all-reduces, and return the record for a checkpoint."""
+        return {
+            "slices": {names[p]: [rows.start, rows.stop] for p, rows in self.slices.items() if p in names},
+            "in_flight": [
+                ([names[p] for p in b.parameters], b.group, sent, mean()) for b, sent, mean in self.in_flight
+            ],
+            "step": self.step,
+            "apply_at": self.apply_at,
+        }
+
+    @classmethod
+    def from_state_dict(cls, saved: Mapping[str, Any], parameters: Mapping[str, Tensor]) -> PendingSync:
+        """Restore the result of :meth:`state_dict`, given the parameters by name."""
+        slices = {parameters[name]: slice(*rows) for name, rows in saved["slices"].items() if name in parameters}
+        in_flight = []
+        for members, group, sent, mean in saved["in_flight"]:
+            bucket = Bucket([parameters[name] for name in members], group, slices=slices)
+            device = bucket.tensors[0].device
+            in_flight.append(InFlight(bucket, sent.to(device, copy=True), cache(partial(mean.to, device, copy=True))))
+        return cls(slices, tuple(in_flight), saved["step"], saved["apply_at"])

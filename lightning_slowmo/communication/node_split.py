@@ -1,0 +1,98 @@
+"""Collectives between workers of several identical processes, each of which sends a part of every message."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, cast
+
+import torch
+from torch import Tensor
+
+from lightning_slowmo.communication.workers import Workers
+
+
+class NodeSplit:
+    """A view of :class:`Workers` in which each of a node's k processes sends 1/k of a message over the slow link.
+
+    An all-gather within the node joins the parts that arrive. The node thus sends one copy of the message, and every
+    algorithm gets the result that a single process would. The message is that of the node's first process: as under
+    DDP, buffers may differ between the processes, and so may the rounding of a GPU's kernels. All other attributes are
+    those of ``workers``.
+
+    Args:
+        workers: the collectives between this process and the corresponding process of every other node.
+        node: the process group of this node, whose processes hold the same model.
+        check: called before each collective within the node; raises if one of its processes has failed.
+    """
+
+    def __init__(self, workers: Workers, node: Any, check: Callable[[], object] = bool) -> None:
+        self._workers, self._node, self._check = workers, Workers(node, timeout=workers.timeout), check
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._workers, name)
+
+    @property
+    def shares(self) -> Sequence[float]:
+        """See :class:`Workers`."""
+        return self._workers.shares
+
+    @shares.setter
+    def shares(self, shares: Sequence[float]) -> None:
+        self._workers.shares = shares
+
+    def mean(self, x: Tensor) -> Callable[[], Tensor]:
+        """See :class:`Workers`."""
+        wait = self._launch(self._workers.mean, x.view(-1))
+        return lambda: x.copy_(wait().view_as(x))
+
+    def broadcast(self, x: Tensor) -> Callable[[], Tensor]:
+        """See :class:`Workers`."""
+        wait = self._launch(self._workers.broadcast, x.view(-1))
+        return lambda: x.copy_(wait().view_as(x))
+
+    def send(self, message: Tensor, to: Sequence[int], sources: Sequence[int]) -> Callable[[], list[Tensor]]:
+        """See :class:`Workers`."""
+
+        def launch(part: Tensor) -> Callable[[], Tensor]:
+            received = self._workers.send(part, to, sources)
+            return lambda: torch.stack(received() or [part])
+
+        wait = self._launch(launch, message.reshape(-1))
+        return lambda: [row.view_as(message).clone() for row in wait()[: len(sources)]]
+
+    def all_to_all(self, messages: Tensor) -> Callable[[], Tensor]:
+        """See :class:`Workers`."""
+        wait = self._launch(self._workers.all_to_all, messages.reshape(len(messages), -1))
+        return lambda: wait().view_as(messages)
+
+    def all_gather(self, message: Tensor) -> Callable[[], Tensor]:
+        """See :class:`Workers`."""
+        wait = self._launch(self._workers.all_gather, message.reshape(-1))
+        return lambda: wait().view(self._workers.size, *message.shape)
+
+    def gather_from_peers(self, value: Any) -> list[Any]:
+        """Gather an object from all processes, so that those of one node draw the same conclusions."""
+        return self._workers.gather_objects(value)
+
+    def _launch(self, collective: Callable[[Tensor], Callable[[], Tensor]], x: Tensor) -> Callable[[], Tensor]:
+        """Launch a collective on this process's part of the last dimension, and join the parts of its result."""
+        node, length = self._node, x.shape[-1]
+        if self._workers.size == 1 or not length:
+            return collective(x)
+        self._check()
+        node.broadcast((x := x.contiguous()).view(torch.uint8))()  # parts of different messages would not fit together
+        width = -(-length // node.size)
+        own = x[..., node.rank * width : (node.rank + 1) * width]
+        wait = collective(torch.cat([own, own.new_zeros(*own.shape[:-1], width - own.shape[-1])], -1))
+
+        def result() -> Tensor:
+            part = wait()
+            self._check()
+            return node.all_gather(part)().movedim(0, -2).flatten(-2)[..., :length].contiguous()
+
+        return result
+
+
+def split_over_node(workers: Workers, node: Any, check: Callable[[], object] = bool) -> Workers:
+    """Return a :class:`NodeSplit` of the workers, which takes their place."""
+    return cast(Workers, NodeSplit(workers, node, check))

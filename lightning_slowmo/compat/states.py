@@ -1,0 +1,135 @@
+"""Loads the engine states of earlier versions: restores their presets, and converts the states of 0.3 to 0.6."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from itertools import accumulate
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from lightning_slowmo.algorithms.apmsqueeze import SqueezedAdam
+from lightning_slowmo.algorithms.base import Algorithm, Running
+from lightning_slowmo.algorithms.iso_loco import IsoLoCo
+from lightning_slowmo.algorithms.lean import Lean
+from lightning_slowmo.algorithms.noloco import Pairs
+from lightning_slowmo.algorithms.outer_loop import OuterLoop
+from lightning_slowmo.algorithms.pending_sync import PendingSync
+from lightning_slowmo.algorithms.schedules import PostLocal, Stages
+from lightning_slowmo.communication.buckets import Bucket, buckets, precise
+from lightning_slowmo.communication.compressed_all_reduce import ERRORS, CompressedMean
+from lightning_slowmo.communication.layout import WHOLE
+from lightning_slowmo.compat.lean import lean_of_0_5, lean_of_0_6
+from lightning_slowmo.compression import QSGD, Uniform
+from lightning_slowmo.engine.replica import Replica
+from lightning_slowmo.engine.state import parameter_names, trained_as_agreed
+from lightning_slowmo.presets import PRESETS
+
+PRESETS_OF_0_4 = {
+    "lean": IsoLoCo(Stages({0: 6, 400: 12, 1200: 24}), compressor=Uniform(bits=3), overlap=1),
+    "iso_loco": IsoLoCo(4, compressor=QSGD(4, norm="max", bucket=512)),
+}
+"""The settings in 0.4 of presets that have changed since."""
+
+
+def guess_version(algorithm: Algorithm, state: Mapping[str, Any]) -> str:
+    """Return the version whose presets a state of before 0.7 has. Those do not store it, so their counters tell."""
+    counters = [unit["counters"] for unit in state["units"]]
+    first_phase = isinstance(getattr(algorithm, "sync_every", None), PostLocal) and "owed" not in counters[0]
+    if first_phase or all("requested_overlap" in each for each in counters):
+        return "0.6"
+    return "0.5" if all(each.get("as_far") for each in counters) else "0.4"
+
+
+def settings_of(version: str, algorithm: Algorithm) -> Algorithm:
+    """Return a preset with the settings that it had in a version; return other configurations unchanged."""
+    name = next((name for name in PRESETS_OF_0_4 if algorithm == PRESETS[name]), None)
+    if version == "0.4" and name:
+        return PRESETS_OF_0_4[name]
+    if isinstance(algorithm, Lean) and version in ("0.4", "0.5", "0.6"):
+        return lean_of_0_6(algorithm) if version == "0.6" else lean_of_0_5(algorithm)
+    return algorithm
+
+
+@contextmanager
+def loading(replica: Replica, state: Mapping[str, Any]) -> Iterator[None]:
+    """Give a replica the settings with which its run started, and convert an old state once it is loaded."""
+    old = "version" not in state and bool(state["units"])
+    if old:
+        replica.started_with = guess_version(replica.algorithm, state)
+    replica.rebind(settings_of(replica.started_with, replica.algorithm))
+    for runtime in replica.all_runtimes() if old else ():  # vectors of the shared state, which were converted before
+        for entries in runtime.state.values() if isinstance(runtime, Pairs | SqueezedAdam) else ():
+            for name in (*ERRORS, "m"):
+                entries.pop(name, None)
+    yield
+    parameters = {name: p for p, name in parameter_names(replica.module, replica.optimizers).items()}
+    for runtime, saved in zip(replica.runtimes, state["units"] if old else (), strict=False):
+        runtime.synced = runtime.synced or runtime.trained_parameters()
+        runtime.stepped, runtime.findings = {*map(id, runtime.synced)}, []
+        with trained_as_agreed(runtime):
+            for part in runtime.with_bases():
+                convert(part, saved, parameters)
+                saved = saved.get("base", {"counters": {}})
+        if runtime.externally_modified:
+            runtime.mark_overwritten(runtime.synced, agreed=True)
+        if isinstance(runtime, OuterLoop) and runtime.pending_syncs:
+            replica.buffers_due = runtime.pending_syncs[0].apply_at
+
+
+def convert(runtime: Running, saved: Mapping[str, Any], parameters: Mapping[str, Tensor]) -> None:
+    """Convert what a runtime has loaded of a state of before 0.7."""
+    if isinstance(runtime, OuterLoop):
+        layout = runtime.layout(runtime.trained_parameters(), runtime.fragments)
+        if saved["counters"].get("owed"):
+            queue_outer_step(runtime, saved, parameters)
+        for bucket in (bucket for fragment in layout for bucket in runtime._buckets(fragment)):
+            split_residuals(runtime, bucket, runtime.average)
+    elif isinstance(runtime, SqueezedAdam):
+        below, groups = runtime.config.uncompressed_below, runtime.trained_groups()
+        for bucket in buckets([[p for p in g if p.numel() >= below and "v" in runtime.state[p]] for g in groups]):
+            split_residuals(runtime, bucket, runtime.average)
+    elif isinstance(runtime, Pairs):
+        for bucket in buckets(runtime.trained_groups()):
+            split_vector(runtime, bucket, "m")
+
+
+def queue_outer_step(runtime: OuterLoop, saved: Mapping[str, Any], parameters: Mapping[str, Tensor]) -> None:
+    """Make a record of the outer step that was due. Without its results, which are per worker, it is dropped."""
+    in_flight, step = saved.get("on_their_way", ()), runtime.steps - runtime.pending
+    overlap = saved["counters"].get("requested_overlap", runtime.overlap) if in_flight else 0
+    slices = {name: [None, None] for members, *_ in in_flight for name in members}
+    record = {"slices": slices, "in_flight": in_flight, "step": step, "apply_at": step + overlap}
+    sync = PendingSync.from_state_dict(record, parameters)
+    if runtime.blocking_sync and not in_flight:
+        fragment = runtime.layout(runtime.trained_parameters(), runtime.fragments)[runtime.fragment_index]
+        sync = replace(sync, slices=dict.fromkeys(fragment, WHOLE))
+    if sync.slices:
+        runtime.pending_syncs, runtime.fragment_index = (sync,), (runtime.fragment_index + 1) % runtime.fragments
+
+
+def split_vector(runtime: Running, bucket: Bucket, name: str) -> None:
+    """Distribute a vector that was stored under a bucket's first parameter over all of its parameters."""
+    vector = runtime.state[bucket.parameters[0]].pop(name, None)
+    if vector is not None and vector.numel() == sum(bucket.sizes):
+        for p, piece in zip(bucket.parameters, bucket.pieces(vector.view(-1)), strict=True):
+            runtime.state[p][name] = piece.clone()
+
+
+def split_residuals(runtime: Running, bucket: Bucket, average: Any) -> None:
+    """Distribute a bucket's two error-feedback residuals over its parameters."""
+    entries, like = runtime.state[bucket.parameters[0]], bucket.tensors[0]
+    residual, (start, _) = entries.pop(ERRORS[1], None), entries.pop("chunk", (None, None))
+    split_vector(runtime, bucket, ERRORS[0])
+    if residual is None or ERRORS[0] not in entries or not isinstance(average, CompressedMean):
+        return
+    if start is None:
+        zeros = torch.zeros(sum(bucket.sizes), dtype=precise(like.dtype), device=like.device)
+        start = sum(map(sum, average.chunks(runtime, bucket, zeros).segments[: runtime.workers.rank]))
+    for p, first, size in zip(bucket.parameters, accumulate(bucket.sizes, initial=0), bucket.sizes, strict=False):
+        low, high = max(first, start), min(first + size, start + len(residual))
+        if low < high:
+            runtime.state[p][ERRORS[1]] = {low - first: residual[low - start : high - start].clone()}

@@ -1,0 +1,191 @@
+"""Each branch that only a GPU takes, in float32, TF32 and bfloat16, with degenerate inputs."""
+
+import re
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+import lightning_slowmo
+from lightning_slowmo import Uniform, Workers, local_steps, together
+from lightning_slowmo.algorithms.orthogonalize import orthogonal_factor
+from lightning_slowmo.algorithms.row_rules import norm_matched_mean, orthogonalized_mean
+from lightning_slowmo.communication.buckets import norms
+from lightning_slowmo.communication.compressed_all_reduce import reduce_by_width
+from lightning_slowmo.compression import Table, table
+from lightning_slowmo.engine.overwrites import WeightOverwriteDetector
+from lightning_slowmo.engine.report import relative_drift
+from tests.gpu.cases import CASES, train
+from tests.gpu.pretend import CARD, Pretend, tf32
+
+BRANCHES = {
+    "algorithms/orthogonalize.py": "test_newton_schulz_gives_singular_values_of_at_most_one",
+    "communication/compressed_all_reduce.py": "test_matrices_of_similar_widths_are_reduced_together_as_they_are_alone",
+    "compression/table.py": "test_a_table_in_one_tile_gives_the_bits_of_many_tiles",
+    "communication/buckets.py": "test_norms_and_drift_are_those_of_the_cpu",
+    "engine/report.py": "test_norms_and_drift_are_those_of_the_cpu",
+    "engine/overwrites.py": "test_an_overwrite_is_detected_and_a_step_is_not",
+    "strategies/simulated.py": "tests/strategies/test_simulated.py: it only swaps the random number generators",
+    "communication/transfer.py": "test_side_stream.py",
+    "communication/workers.py": "test_engine.py, on a real GPU: NCCL moves bytes, and computes only sums",
+}
+"""The modules that branch on the device, and where each branch is tested."""
+
+ARITHMETICS = {"float32": torch.float32, "TF32": torch.float32, "bfloat16": torch.bfloat16}
+
+
+def normal(*shape, seed=0):
+    return torch.randn(shape, generator=torch.Generator().manual_seed(seed))
+
+
+MATRICES = {
+    "random": normal(128, 768),
+    "square": normal(64, 64),
+    "tall": normal(100, 12),
+    "rank one": normal(16, 1) @ normal(1, 64),
+    "opposite rows": torch.cat([normal(1, 64), -normal(1, 64)]),  # the head of a binary classifier
+    "one row": normal(1, 64),
+    "one element": torch.eye(1, 64),
+    "zero rows": normal(32, 64) * (torch.arange(32) % 2)[:, None],
+    "zeros": torch.zeros(8, 64),
+    "huge": 1e15 * normal(16, 64),
+    "tiny": 1e-15 * normal(16, 64),
+}
+
+
+@contextmanager
+def gpu(arithmetic):
+    """Compute on the pretend GPU in this context, which yields the dtype."""
+    with Pretend(), tf32(arithmetic == "TF32"):
+        yield ARITHMETICS[arithmetic]
+
+
+every_arithmetic = pytest.mark.parametrize("arithmetic", ARITHMETICS)
+every_matrix = pytest.mark.parametrize("name", MATRICES)
+
+
+def test_every_module_that_branches_on_the_device_is_listed():
+    root, branch = Path(lightning_slowmo.__file__).parent, re.compile(r'\.is_cuda|\.is_cpu|\.type [!=]= "')
+    assert {f.relative_to(root).as_posix() for f in root.rglob("*.py") if branch.search(f.read_text())} == {*BRANCHES}
+
+
+def test_the_pretend_gpu_rounds_products_to_tf32_only_if_the_setting_allows_it():
+    x = torch.tensor([[1 + 2**-11 + 2**-20, 1 + 2**-12]])
+    for allowed, expected in ((False, x), (True, torch.tensor([[1 + 2**-10, 1.0]]))):
+        with Pretend(), tf32(allowed):
+            assert torch.equal((x.to(CARD) @ torch.eye(2).to(CARD)).cpu(), expected)
+            assert torch.equal(x @ torch.eye(2), x)
+
+
+@every_arithmetic
+@pytest.mark.parametrize("name", [*MATRICES, "largest", "smallest"])
+def test_newton_schulz_gives_singular_values_of_at_most_one(name, arithmetic):
+    matrix = MATRICES.get(name, normal(16, 64) * (1e37 if name == "largest" else 1e-35))
+    with gpu(arithmetic) as dtype:
+        found = orthogonal_factor(matrix.to(CARD, dtype)).cpu().double()
+    u, s, vt = torch.linalg.svd(matrix.to(dtype).double(), full_matrices=False)
+    significant = s > 0.01 * s[0]  # smaller ones drown in the rounding, which fills their directions with noise
+    error = {"float32": 1e-4, "TF32": 5e-3, "bfloat16": 5e-2}[arithmetic]
+    assert torch.linalg.svdvals(found).max() < 1 + error
+    assert ((u.mT @ found @ vt.mT).diagonal()[significant] > 1 - error).all()
+    assert not found[~matrix.any(1)].any()
+
+
+@pytest.mark.parametrize("arithmetic", ["float32", "TF32"])  # syncs compute in at least float32
+@pytest.mark.parametrize("rule", [norm_matched_mean, orthogonalized_mean])
+def test_matrices_of_similar_widths_are_reduced_together_as_they_are_alone(rule, arithmetic):
+    matrices = [*MATRICES.values(), normal(131, 64), normal(90, 20), normal(9, 1)]  # two blocks; padding; a vector
+    pieces = [(torch.stack([x, 0.9 * x]).flatten(1), x.shape[1]) for x in matrices]
+    pieces.append((torch.stack([normal(8, 64), torch.zeros(8, 64)]).flatten(1), 64))  # not dense
+    with gpu(arithmetic):
+        found = reduce_by_width([(x.to(CARD), width) for x, width in pieces], rule).cpu()
+    for (x, width), result in zip(pieces, found.split([x.shape[1] for x, _ in pieces]), strict=True):
+        mean = x.double().mean(0).view(-1, width)
+        expected = rule(x.double().unflatten(1, (-1, width))) if width > 1 else mean
+        if torch.linalg.matrix_rank(mean.float()) == min(int(mean.any(1).sum()), width):
+            assert (result - expected.flatten()).norm() <= 0.02 * expected.norm()
+        else:  # the CPU's eigendecomposition also amplifies rounding here: require the direction, and a bounded length
+            assert torch.cosine_similarity(result.double(), mean.flatten(), 0) > 0.2
+            assert result.norm() < 1.05 * mean.norm()
+
+
+@every_arithmetic
+@every_matrix
+def test_a_table_in_one_tile_gives_the_bits_of_many_tiles(name, arithmetic, monkeypatch):
+    monkeypatch.setattr(table, "TILE", 64)
+    x = MATRICES[name][:8].flatten().to(ARITHMETICS[arithmetic]).float()
+    whole = Table(Uniform(3, bucket=16, fit_range=True), [(7, len(x) - 7)], rows=len(x) // 16 + 2)
+
+    def round_trip(x):
+        messages = whole.encode(x, keep_residual=True)
+        return [t.cpu() for t in (messages, x, *whole.decode_segments(messages, x.dtype))]
+
+    with gpu(arithmetic):
+        found = round_trip(x.to(CARD, copy=True))
+    assert all(map(torch.equal, found, round_trip(x.clone())))
+    assert found[1].isfinite().all()
+
+
+@every_arithmetic
+@every_matrix
+def test_norms_and_drift_are_those_of_the_cpu(name, arithmetic):
+    def measure(x):
+        return norms([x]).tolist(), float(relative_drift(x.float().flatten(), 2 * x.float().flatten()))
+
+    with gpu(arithmetic) as dtype:
+        found = measure(MATRICES[name].to(CARD, dtype))
+    assert found == measure(MATRICES[name].to(dtype))
+
+
+@every_arithmetic
+@every_matrix
+def test_an_overwrite_is_detected_and_a_step_is_not(name, arithmetic):
+    with gpu(arithmetic) as dtype:
+        p, detector = nn.Parameter(MATRICES[name].to(CARD, dtype, copy=True)), WeightOverwriteDetector(nn.Module())
+        detector.reset([p])
+        for overwritten in (False, True):
+            p.data.add_(overwritten * (float(MATRICES[name].abs().max()) or 1.0))
+            detector.before_update()
+            p.data.mul_(0.98)
+            detector.after_update()
+            detector.evaluate()
+            assert bool(detector.overwritten) == overwritten
+
+
+@pytest.mark.parametrize("arithmetic", ["TF32", "bfloat16"])
+@pytest.mark.parametrize("name", CASES)
+def test_every_preset_ends_near_the_result_of_the_cpu(name, arithmetic):
+    def run(device):
+        work = partial(train, device=device, dtype=ARITHMETICS[arithmetic], steps=10)
+        return torch.cat([t.flatten() for t in together(Workers.simulated(2), lambda w: work(w, *CASES[name]))[0]])
+
+    with gpu(arithmetic):
+        found = run(CARD).float()
+    expected = run("cpu").float()
+    assert (found - expected).norm() < 0.05 * expected.norm()
+
+
+@pytest.mark.parametrize("arithmetic", ["float32", "TF32"])
+@pytest.mark.parametrize(("algorithm", "outputs"), [("lean", 1), ("lean", 2), ("iso_loco", 1)])
+def test_a_head_of_rank_one_trains_as_on_a_cpu(algorithm, outputs, arithmetic):
+    def final_loss(workers, device):
+        model = nn.Sequential(nn.Linear(16, 32), nn.ReLU(), nn.Linear(32, outputs))
+        for seed, p in enumerate(model.parameters()):
+            p.data = normal(*p.shape, seed=seed) / 4
+        optimizer = torch.optim.Adam(model.to(device).parameters(), 1e-2)
+        with local_steps(model, optimizer, algorithm, workers):
+            for step in range(30):
+                x = normal(32, 16, seed=2 * step + workers.rank).to(device)
+                out = model(x)
+                loss = ((out[:, 0] - out[:, 1:].sum(1)) - x[:, 0]).square().mean()
+                optimizer.zero_grad()
+                loss.backward()
+                optimizer.step()
+        return float(loss.detach())
+
+    with gpu(arithmetic):
+        found = together(Workers.simulated(2), partial(final_loss, device=CARD))[0]
+    assert found < 1.5 * together(Workers.simulated(2), partial(final_loss, device="cpu"))[0] < 0.5
