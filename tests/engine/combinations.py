@@ -1,0 +1,265 @@
+"""Random combinations of an algorithm with what users do during training, and a loop that runs one of them."""
+
+from __future__ import annotations
+
+import io
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from functools import partial
+from random import Random
+from typing import NamedTuple
+
+import torch
+from torch import nn
+
+from lightning_slowmo import (
+    BMUF,
+    DESLOC,
+    PRESETS,
+    QPRSGD,
+    AllReduce,
+    DiLoCo,
+    Engine,
+    Gossip,
+    IsoLoCo,
+    Lean,
+    LocalSGD,
+    NoLoCo,
+    PostLocal,
+    SlowMo,
+    SparseLoCo,
+    SQuARM,
+    Stages,
+    TopK,
+    Uniform,
+    Workers,
+    together,
+)
+from lightning_slowmo.engine import checkpoint as checkpoints
+from tests.gpu.pretend import CARD, Pretend, tf32
+
+STEPS = 26
+STAGES = Stages({0: 4, 8: 8, 16: 12})
+"""The schedule of ``lean``, scaled down: the number of fragments changes twice."""
+
+ALGORITHMS = {
+    "lean": Lean(STAGES),
+    "lean, short overlap": Lean(STAGES, overlap=1),
+    "lean, long overlap": Lean(STAGES, overlap=5),
+    "lean, outer momentum": Lean(STAGES, outer_lr=0.7, outer_momentum=0.5),
+    "lean, outer Adam": Lean(STAGES, outer_optimizer=partial(torch.optim.Adam, lr=0.01)),
+    "lean, post-local": Lean(PostLocal(9, 4)),
+    "lean, one fragment": Lean(3),
+    "lean_auto": PRESETS["lean_auto"],
+    "slowmo": SlowMo(sync_every=4),
+    "slowmo, streamed": SlowMo(sync_every=STAGES, overlap=2, fragments=3),
+    "diloco, streamed and compressed": DiLoCo(STAGES, 0.7, 0.5, compressor=Uniform(4), overlap=3, fragments=None),
+    "local_sgd, streamed": LocalSGD(6, overlap=1, fragments=3),
+    "bmuf": BMUF(4, overlap=4),
+    "iso_loco": PRESETS["iso_loco"],
+    "iso_loco, uncompressed": IsoLoCo(4),
+    "sparse_loco": SparseLoCo(4, compressor=TopK(0.3)),
+    "qprsgd": QPRSGD(3, TopK(0.5), "two_shot", error_feedback=True),
+    "des_loc": DESLOC(3),
+    "noloco": NoLoCo(4),
+    "squarm": SQuARM(sync_every=3, compressor=TopK(0.5)),
+    "slowmo_osgp": SlowMo(Gossip(overlap=1), sync_every=6),
+    "allreduce": AllReduce(),
+}
+
+EVERY_STEP = {"lean, post-local", "slowmo_osgp", "allreduce"}
+"""The algorithms that communicate at every step, and so need each change on all workers at once, as DDP does."""
+
+LAYERS = "table", "first", "second", "constant", "head"
+STILL = "constant.weight", "constant.bias", "unused"
+"""The parameters whose gradient is always zero, or None."""
+
+
+class Event(NamedTuple):
+    """What happens to a layer after a step, on one rank or by default on all."""
+
+    step: int
+    action: str
+    layer: str
+    rank: int | None = None
+
+
+@dataclass(frozen=True)
+class Draw:
+    """One combination."""
+
+    algorithm: str
+    workers: int
+    adam: bool
+    optimizers: int
+    batch_norm: bool
+    late: bool
+    gpu: bool
+    default_dtype: torch.dtype
+    frozen: tuple[str, ...]
+    events: tuple[Event, ...]
+    checkpoint: int
+
+
+def draw(seed: int) -> Draw:
+    """Return the combination of a seed. Half of them are variants of ``lean``."""
+    random = Random(seed)
+    name = random.choice([name for name in ALGORITHMS if name.startswith("lean") == bool(seed % 2)])
+    events = []
+    for _ in range(random.randint(1, 6)):
+        step, layer = random.randrange(STEPS), random.choice(LAYERS)
+        action = random.choice(["freeze", "unfreeze", "swap", "assign", "overwrite", "validate"])
+        if action == "swap":  # layer-wise training: one layer is frozen as another of equal size is unfrozen
+            events += [Event(step, "freeze", "second"), Event(step, "unfreeze", "constant")]
+        elif action == "overwrite":
+            rank = None if name in EVERY_STEP or random.random() < 0.7 else random.randrange(2)
+            events.append(Event(step, action, random.choice(["table", "first", "head"]), rank))
+        else:
+            events.append(Event(step, action, layer))
+    return Draw(
+        algorithm=name,
+        workers=random.choice([2, 2, 3]),
+        adam=name == "des_loc" or random.random() < 0.4,
+        optimizers=random.choice([1, 1, 2]),
+        batch_norm=random.random() < 0.5,
+        late=random.random() < 0.5,
+        gpu=random.random() < 0.08,
+        default_dtype=random.choice([torch.float32, torch.float64, torch.bfloat16]),
+        frozen=tuple(layer for layer in LAYERS[:4] if random.random() < (0.6 if layer == "constant" else 0.2)),
+        events=tuple(events),
+        checkpoint=random.randrange(1, STEPS),
+    )
+
+
+def normal(*shape: int, seed: int) -> torch.Tensor:
+    return torch.randn(shape, generator=torch.Generator().manual_seed(seed), dtype=torch.float32)
+
+
+class Net(nn.Module):
+    """A float32 network with an embedding table, layers of equal size, a head of rank one, and an unused parameter."""
+
+    def __init__(self, batch_norm: bool) -> None:
+        super().__init__()
+        self.table, self.unused = nn.Embedding(7, 4), nn.Parameter(torch.zeros(3, 2))
+        self.first, self.second, self.constant = (nn.Linear(4, 4) for _ in range(3))
+        self.head, self.norm = nn.Linear(4, 1), nn.BatchNorm1d(4) if batch_norm else nn.Identity()
+        self.float()
+        for seed, p in enumerate(self.parameters()):
+            p.data.copy_(normal(*p.shape, seed=seed) / 2)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        x = self.first(x.softmax(1) @ self.table.weight)
+        x = self.norm(x).tanh()
+        return self.head(self.second(x).tanh() + 0 * self.constant(x))
+
+
+class Files(dict):
+    """A CheckpointIO that keeps files in memory."""
+
+    def save_checkpoint(self, content, path):
+        torch.save(content, file := io.BytesIO())
+        self[path] = file.getvalue()
+
+    def load_checkpoint(self, path, **_):
+        return torch.load(io.BytesIO(self[path]), weights_only=True)
+
+
+@dataclass
+class History:
+    """One worker's tensors by step, as bytes or on the CPU.
+
+    Attributes:
+        parameters: the parameters before the step's forward pass, when the outer steps that were due are applied.
+        replicated: the state that the algorithm declares replicated, at the same moment.
+        final: the model's state after training.
+    """
+
+    parameters: dict[int, dict[str, torch.Tensor]] = field(default_factory=dict)
+    replicated: dict[int, dict[tuple[str, str], bytes]] = field(default_factory=dict)
+    final: dict[str, torch.Tensor] = field(default_factory=dict)
+
+
+def on_cpu(tensors):
+    return {name: t.detach().to("cpu", copy=True) for name, t in dict(tensors).items()}
+
+
+def replicated_state(engine: Engine, model: nn.Module) -> dict[tuple[str, str], bytes]:
+    found = {}
+    for runtime in engine.replica.all_runtimes():
+        for name, p in model.named_parameters():
+            entries = {key: value for key, value in runtime.state.get(p, {}).items() if key in runtime.common}
+            for key, value in (entries.pop("outer", {}) | entries).items():
+                found[name, key] = value.cpu().numpy().tobytes() if isinstance(value, torch.Tensor) else value
+    return found
+
+
+def happen(event: Event, model: nn.Module, engine: Engine) -> None:
+    """Apply an event on this worker."""
+    layer = getattr(model, event.layer)
+    if event.action in ("freeze", "unfreeze"):
+        layer.requires_grad_(event.action == "unfreeze")
+    elif event.action == "assign":
+        for p in model.parameters():
+            p.data = p.data.clone()
+    elif event.action == "overwrite" and event.rank in (None, engine.workers.rank):
+        layer.weight.data.copy_(3 * normal(*layer.weight.shape, seed=event.step))
+    elif event.action == "validate":
+        with engine.consensus():
+            pass
+
+
+def train(workers: Workers, case: Draw, files: Files, resume: bool) -> History:
+    """Train one worker, and save a checkpoint on the way; or resume from that checkpoint."""
+    device, history, start = CARD if case.gpu else "cpu", History(), case.checkpoint if resume else 0
+    model = Net(case.batch_norm).to(device)
+    parameters = [*model.parameters()]
+    make = partial(torch.optim.Adam, lr=0.01) if case.adam else partial(torch.optim.SGD, lr=0.02, momentum=0.9)
+    optimizers = [make(own) for own in ([parameters] if case.optimizers == 1 else [parameters[:4], parameters[4:]])]
+    for layer in case.frozen:
+        getattr(model, layer).requires_grad_(False)
+    engine = Engine(ALGORITHMS[case.algorithm], optimizers, workers, model, late=case.late)
+    if resume:
+        checkpoint = files.load_checkpoint("main")
+        model.load_state_dict(checkpoint["model"])
+        for optimizer, state in zip(optimizers, checkpoint["optimizers"], strict=True):
+            optimizer.load_state_dict(state)
+        checkpoints.load(engine, checkpoint, workers.rank, "memory://", files, optimizers)
+        for p, trained in zip(parameters, checkpoint["trained"], strict=True):
+            p.requires_grad_(trained)
+    for step in range(start, STEPS):
+        if step == case.checkpoint and not resume:
+            with engine.consensus():
+                checkpoint = {"model": on_cpu(model.state_dict()), "trained": [p.requires_grad for p in parameters]}
+                checkpoint["optimizers"] = [optimizer.state_dict() for optimizer in optimizers]
+                checkpoints.save(engine, checkpoint, "memory://", workers.rank, files, {})
+                files.save_checkpoint(checkpoint, "elsewhere" if workers.rank else "main")
+        engine.before_batch()
+        history.parameters[step] = on_cpu(model.named_parameters())
+        if not resume and case.checkpoint < STEPS:
+            history.replicated[step] = replicated_state(engine, model)
+        x = normal(6, 7, seed=100 * step + workers.rank).to(device)
+        model.zero_grad()
+        if (loss := (model(x) - x[:, :1]).square().mean()).requires_grad:
+            loss.backward()
+        for index, optimizer in enumerate(optimizers):
+            engine.after_backward(index=index)
+            engine.runtimes[index].before_step()
+            engine.replica.overwrites.before_update()
+            optimizer.step()
+            engine.after_step(index)
+        for event in case.events:
+            if event.step == step:
+                happen(event, model, engine)
+    engine.finish()
+    history.final = on_cpu(model.state_dict())
+    return history
+
+
+def run(case: Draw, files: Files, resume: bool = False) -> list[History]:
+    """Train all workers of a combination."""
+    with ExitStack() as stack:
+        stack.callback(torch.set_default_dtype, torch.get_default_dtype())
+        torch.set_default_dtype(case.default_dtype)
+        for context in (Pretend(), tf32()) if case.gpu else ():
+            stack.enter_context(context)
+        return together(Workers.simulated(case.workers), partial(train, case=case, files=files, resume=resume))

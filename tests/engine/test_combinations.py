@@ -1,0 +1,104 @@
+"""Workers agree after every outer step, whatever happens while an all-reduce is in flight.
+
+``python -m tests.engine.test_combinations --seed 1 --count 2000`` checks more draws than pytest does.
+"""
+
+import argparse
+import sys
+import warnings
+from dataclasses import replace
+
+import pytest
+import torch
+from tqdm import tqdm
+
+from lightning_slowmo.engine.guard import DivergenceWarning
+from tests.engine.combinations import STEPS, STILL, Files, draw, run
+
+SETTLED = 8
+"""Steps after which a sync has dealt with a change in all of these schedules."""
+
+
+def disagreements(case, histories):
+    """Yield the replicated state that is not bit-identical on all workers.
+
+    A tensor that was just overwritten is exempt: some workers may not know of that before the next syncs.
+    """
+    overwrites = [event for event in case.events if event.action == "overwrite"]
+    for step in range(STEPS):
+        exempt = {f"{event.layer}.weight" for event in overwrites if 0 < step - event.step <= SETTLED}
+        states = [history.replicated[step] for history in histories]
+        for name, key in sorted(set().union(*states)):
+            if name not in exempt and len({state.get((name, key)) for state in states}) > 1:
+                yield f"workers disagree: {key} of {name} before step {step}"
+    for name, value in histories[0].final.items():
+        if not all(torch.equal(value, history.final[name]) and value.isfinite().all() for history in histories):
+            yield f"workers disagree: the final {name}"
+
+
+def moves_without_gradient(case, history):
+    """Yield the parameters that have moved although they have had no gradient, ever or since the last syncs."""
+    frozen_at = dict.fromkeys(case.frozen, -SETTLED)
+    for step in range(1, STEPS):
+        for event in (event for event in case.events if event.step == step - 1):
+            if event.action == "unfreeze":
+                frozen_at.pop(event.layer, None)
+            elif event.action == "freeze" or (event.action == "overwrite" and event.layer in frozen_at):
+                frozen_at[event.layer] = step
+        for name, value in history.parameters[step].items():
+            still = name in STILL or step > frozen_at.get(name.partition(".")[0], STEPS) + SETTLED
+            if still and (value - history.parameters[step - 1][name]).abs().max() > 1e-6:  # the mean of three rounds
+                yield f"moved without a gradient: {name} in step {step - 1}"
+
+
+def differences(what, histories, others):
+    """Yield the tensors in which two runs are not bit-identical."""
+    for history, other in zip(histories, others, strict=True):
+        for step, tensors in [*other.parameters.items(), ("end", other.final)]:
+            expected = history.parameters.get(step, history.final)
+            yield from (f"{what} differs: {n} at {step}" for n in tensors if not torch.equal(tensors[n], expected[n]))
+
+
+def findings(seed):
+    """Return the first finding of each kind in a draw."""
+    case, files = draw(seed), Files()
+    # Neither a validation, nor new memory, nor the default dtype, nor the moment of the checkpoint may change a run.
+    events = tuple(event for event in case.events if event.action not in ("validate", "assign"))
+    repeated = replace(case, events=events, default_dtype=torch.float32, checkpoint=STEPS)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        histories = run(case, files)
+        kinds = [
+            disagreements(case, histories),
+            moves_without_gradient(case, histories[0]),
+            differences("the repeated run", histories, run(repeated, Files())),
+            differences("the resumed run", histories, run(case, files, resume=True)),
+            (str(w.message) for w in caught if w.category is DivergenceWarning or "esuming" in str(w.message)),
+        ]
+    return [finding for kind in kinds if (finding := next(kind, None))]
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_workers_agree_and_runs_repeat_in_a_random_combination(seed):
+    assert not findings(seed), draw(seed)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seed", type=int, default=1, help="the first seed")
+    parser.add_argument("--count", type=int, default=2000, help="the number of draws")
+    arguments, failed = parser.parse_args(), 0
+    for seed in tqdm(range(arguments.seed, arguments.seed + arguments.count), unit="draw", disable=None):
+        try:
+            found = findings(seed)
+        except Exception as error:
+            found = [f"{type(error).__name__}: {error}"]
+        if found:
+            failed += 1
+            tqdm.write(f"seed {seed}, {draw(seed).algorithm}: {'; '.join(found)}")
+    print(f"{failed} of {arguments.count} draws have a finding")
+    sys.exit(bool(failed))
+
+
+if __name__ == "__main__":
+    main()
