@@ -1,0 +1,211 @@
+"""Count the kernel launches, host waits and memory that a strategy adds on a GPU, without a GPU.
+
+    python -m benchmarks.launches [--models resnet50] [--strategies lean] [--details]
+
+An engine trains a model of the real size on the emulated GPU of ``tests/gpu``, as one of four workers. Tensors have
+shapes but no values, forward and backward passes are left out, and collectives send nothing. Launches are **estimated**
+from the dispatched operators. A *drain* makes the host wait for all kernels that it has launched; a *poll* waits only
+for an earlier copy or collective. Memory is the peak of the package's tensors, in float32 copies of the parameters,
+summed over the memory pools of the two streams.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import warnings
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+from weakref import finalize
+
+import torch
+from torch import Tensor, nn
+from torchvision.models import resnet50
+
+import lightning_slowmo
+from lightning_slowmo import PRESETS, Algorithm, Engine, Lean, Workers
+from lightning_slowmo.communication.side_stream import side_stream
+from tests.gpu.pretend import CARD, COPIES, READ, OnCard, aten, bare, leaves, mapped
+from tests.gpu.streams import PretendWithStreams
+
+WORKERS, STEPS = 4, 24
+PACKAGE = f"{Path(lightning_slowmo.__file__).parent}/"
+NO_KERNEL = {
+    aten.empty,
+    aten.empty_like,
+    aten.empty_strided,
+    aten.new_empty,
+    aten._unsafe_view,
+    aten._local_scalar_dense,
+}
+TENSORS_PER_KERNEL = 64
+
+
+def gpt2() -> nn.Module:
+    """Return the parameters of GPT-2 small, whose output layer is tied to its embedding table."""
+    sizes = (768, 2304), (768, 768), (768, 3072), (3072, 768)
+    blocks = [layer for _ in range(12) for layer in (*map(nn.LayerNorm, (768, 768)), *(nn.Linear(*s) for s in sizes))]
+    return nn.Sequential(nn.Linear(768, 50257, bias=False), nn.Embedding(1024, 768), *blocks, nn.LayerNorm(768))
+
+
+MODELS: dict[str, tuple[Callable[[], nn.Module], Callable[..., torch.optim.Optimizer]]] = {
+    "resnet50": (resnet50, partial(torch.optim.SGD, lr=0.1, momentum=0.9, foreach=True)),
+    "gpt2": (gpt2, partial(torch.optim.AdamW, foreach=True)),
+}
+STRATEGIES: dict[str, tuple[Algorithm, int]] = {
+    "slowmo": (PRESETS["slowmo"], 12),
+    "lean_at_first": (PRESETS["lean"], 6),
+    "lean": (Lean(24), 24),
+}
+"""Each strategy, and its period."""
+
+
+def kernels(function: Any, args: Sequence[Any]) -> int:
+    """Return the number of kernels that an operator launches."""
+    kind = function.overloadpacket
+    if function.is_view or kind in NO_KERNEL:
+        return 0
+    if kind.__name__.startswith("_foreach_") or kind in (aten.cat, aten.stack):
+        lists = [each for each in args if isinstance(each, list | tuple) and isinstance(each[0], Tensor)]
+        strides = [[[s for n, s in zip(t.shape, t.stride(), strict=True) if n > 1] for t in ts] for ts in lists]
+        fused = len({t.dtype for ts in lists for t in ts}) == 1 and all(each == strides[0] for each in strides)
+        return -(-len(lists[0]) // TENSORS_PER_KERNEL) if fused else len(lists[0])
+    return 2 if kind in (aten.baddbmm, aten.constant_pad_nd) else 1  # these first copy or fill their result
+
+
+def caller() -> str | None:
+    """Return the innermost function of the package on the stack."""
+    frame: Any = sys._getframe(1)
+    while frame and not frame.f_code.co_filename.startswith(PACKAGE):
+        frame = frame.f_back
+    return frame and f"{frame.f_code.co_filename.removeprefix(PACKAGE)}:{frame.f_code.co_name}"
+
+
+class CountingGPU(PretendWithStreams):
+    """An emulated GPU that computes only shapes, and counts what the package asks of it."""
+
+    def __enter__(self) -> CountingGPU:
+        super().__enter__()
+        side_stream.cache_clear()
+        self.counts, self.live, self.peak = Counter[tuple[str, str]](), Counter[Any](), Counter[Any]()
+        self.patches.insert(0, patch.object(torch.cuda.Event, "synchronize", lambda _: self.count("polls")))
+        self.patches[0].start()
+        return self
+
+    def count(self, what: str, number: int = 1) -> None:
+        if where := caller():
+            self.counts[what, where] += number
+
+    def __torch_dispatch__(self, function: Any, types: Any, args: tuple = (), kwargs: Any = None) -> Any:
+        kwargs, kind = kwargs or {}, function.overloadpacket
+        tensors = [t for t in leaves([args, [*kwargs.values()]]) if isinstance(t, Tensor)]
+        known, device = {id(t.inner): t for t in tensors if isinstance(t, OnCard)}, kwargs.get("device")
+        on_gpu = bool(known) if device is None else device.type != "cpu"
+        if not known and not on_gpu:
+            return function(*args, **kwargs)
+        self.count("launches", kernels(function, args))
+        crosses = kind in COPIES and (bool(known) != on_gpu or not all(isinstance(t, OnCard) for t in tensors))
+        self.count("drains", kind in READ or (crosses and not kwargs.get("non_blocking")))
+        out = without_values(function, mapped(bare, args), {k: mapped(bare, v) for k, v in kwargs.items()}, on_gpu)
+        if on_gpu and not function.is_view and not function._schema.is_mutable and caller():
+            mapped(self.allocate, out)
+        return mapped(lambda t: known[id(t)] if id(t) in known else OnCard(t), out) if on_gpu else out
+
+    def allocate(self, t: Tensor) -> None:
+        storage: Any = t.untyped_storage()
+        if not hasattr(storage, "freed"):
+            storage.freed = finalize(storage, self.live.subtract, {self.current: storage.nbytes()})
+            self.live[self.current] += storage.nbytes()
+            self.peak |= self.live
+
+
+def without_values(function: Any, args: Any, kwargs: dict[str, Any], on_gpu: bool) -> Any:
+    """Return an operator's result as a meta tensor, or zeros where the host reads it. Tiny tensors keep values."""
+    tensors = [t for t in leaves(args) if isinstance(t, Tensor)]
+    if meta := any(t.is_meta for t in tensors):
+        if function._schema.is_mutable:
+            return kwargs.get("out", args[0]) if function._schema.returns else None
+        if function.overloadpacket is aten._local_scalar_dense:
+            return 0
+    large = not tensors and isinstance(args[0], list) and torch.Size(args[0]).numel() > 4  # optimizer probes are tiny
+    device = torch.device("meta" if meta or large else "cpu")
+    out = function(
+        *mapped(lambda t: t.to(device) if t.dim() else t, args),
+        **kwargs | ({"device": device} if "device" in kwargs else {}),
+    )
+    return out if on_gpu or not meta else torch.zeros(out.shape, dtype=out.dtype)
+
+
+class SilentWorkers(Workers):
+    """One of several identical workers over NCCL, whose collectives send nothing."""
+
+    def __init__(self, gpu: CountingGPU, rank: int) -> None:
+        super().__init__()
+        self.gpu, self.group, self.rank, self.size, self.processes = gpu, object(), rank, WORKERS, WORKERS
+
+    peers = [*range(WORKERS)]  # noqa: RUF012
+
+    def gather_numbers(self, header: Tensor) -> Callable[[], Tensor]:
+        return lambda: header.expand(WORKERS, -1)
+
+    def gather_objects(self, value: Any) -> list[Any]:
+        return [value] * WORKERS
+
+    def _launch(
+        self, sent: int, received: int, operation: Any, result: Any, *tensors: Tensor, group: Any = None
+    ) -> Any:
+        self.gpu.count("launches")
+        return lambda: self.gpu.count("polls") or result()
+
+
+def measure(model: nn.Module, make_optimizer: Any, strategy: str, rank: int = 0) -> tuple[Counter[Any], float]:
+    """Return the counts of one period, by kind and function, and the peak memory in copies of a meta model."""
+    algorithm, period = STRATEGIES[strategy]
+    with CountingGPU() as gpu, warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # all workers are copies of this one
+        optimizer = make_optimizer(model.to(CARD).parameters())
+        engine, periods = Engine(algorithm, [optimizer], SilentWorkers(gpu, rank), model, late=True), []
+        engine.guard.check = lambda *_: None  # type: ignore[method-assign]  # it becomes ever rarer
+        for step in range(max(3 * period, STEPS)):
+            if step % period == 0:
+                periods.append(gpu.counts.copy())
+            engine.before_batch()
+            engine.maybe_launch_all_gather()
+            for p in model.parameters():
+                p.grad = torch.empty_like(p)
+            engine.after_backward()
+            engine.runtimes[0].before_step()
+            engine.replica.overwrites.before_update()
+            optimizer.step()
+            engine.after_step()
+        return gpu.counts - periods[-1], gpu.peak.total() / sum(4 * p.numel() for p in model.parameters())
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Print one row per model and strategy."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--models", nargs="+", choices=MODELS, default=MODELS)
+    parser.add_argument("--strategies", nargs="+", choices=STRATEGIES, default=STRATEGIES)
+    parser.add_argument("--rank", type=int, default=0, help="the worker; 0 owns the most matrices")
+    parser.add_argument("--details", action="store_true", help="list the functions that launch and wait")
+    given = parser.parse_args(arguments)
+    print(f"{'model':10}{'strategy':15}{'period':>7}{'launches':>10}{'drains':>8}{'polls':>7}{'copies':>8}")
+    for name in given.models:
+        for strategy in given.strategies:
+            with torch.device("meta"):
+                model = MODELS[name][0]()
+            counts, copies = measure(model, MODELS[name][1], strategy, given.rank)
+            launches, drains, polls = (
+                sum(n for key, n in counts.items() if kind in key) for kind in ("launches", "drains", "polls")
+            )
+            print(f"{name:10}{strategy:15}{STRATEGIES[strategy][1]:7}{launches:10}{drains:8}{polls:7}{copies:8.1f}")
+            for (kind, where), number in counts.most_common() if given.details else ():
+                print(f"{number:10} {kind:9}{where}")
+
+
+if __name__ == "__main__":
+    main()
