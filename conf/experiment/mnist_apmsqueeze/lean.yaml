@@ -5,4 +5,4 @@ defaults:
   - override /strategy: lean
 
 optimizer:
-  lr: 0.008
+  lr: 0.016  # Adam's: lean is meant to need no tuning of its own

@@ -5,4 +5,4 @@ defaults:
   - override /strategy: lean
 
 optimizer:
-  lr: 0.4
+  lr: 0.4  # all-reduce's: lean is meant to need no tuning of its own

@@ -5,4 +5,4 @@ defaults:
   - override /strategy: lean
 
 optimizer:
-  lr: 0.1
+  lr: 0.2  # SGP's: lean is meant to need no tuning of its own
