@@ -12,7 +12,10 @@ import lightning as L
 import torch
 from torch import Tensor, nn
 from torch.jit._script import script
+from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader
+
+from tests.strategies.models import traces
 
 Draw = dict[str, Any]
 
@@ -37,6 +40,8 @@ CONFLICTS = (
     ("swap", "resume"),  # the real weights would be missing from the checkpoint
     ("infinite", "momentum"),  # its weight decay makes NaN, also with DDP
     ("unused", "momentum"),  # see INTENDED_DIFFERENCES
+    ("local buffers", "resume"),  # likewise
+    ("pickled", "torchscript"),  # torch cannot pickle it
 )
 
 
@@ -72,6 +77,12 @@ def draw(seed: int) -> Draw:
         "accumulation": 2,
         "validation": True,
         "resume": True,
+        "moving average": edit(*MOMENTS),
+        "routing bias": edit(*MOMENTS),
+        "max_norm": True,
+        "local buffers": True,
+        "pickled": True,
+        "logger": rng.randint(1, 3),
     }
     chosen = {name: value for name, value in features.items() if rng.random() < 0.3}
     for pair in CONFLICTS:
@@ -82,6 +93,10 @@ def draw(seed: int) -> Draw:
             k: v for k, v in chosen.items() if not (k in ("buffer", "second buffer") and "from the batch" in v[2])
         }
     return chosen
+
+
+def moving_average(average: Tensor, current: Tensor, _: Any) -> Tensor:
+    return average.lerp(current, 0.2)
 
 
 class Model(L.LightningModule):
@@ -106,7 +121,17 @@ class Model(L.LightningModule):
         self.norm = nn.BatchNorm1d(WIDTH) if "batch norm" in features else nn.Identity()
         self.extra = nn.Linear(WIDTH, WIDTH) if "torchscript" in features else nn.Identity()
         self.spare = nn.Linear(WIDTH, WIDTH) if "unused" in features else None
+        self.table = nn.Embedding(24, WIDTH, max_norm=1.0) if "max_norm" in features else None
         self.double()
+        if "moving average" in features:  # it requires gradients, and so is in the optimizer, but never gets one
+            self.average = AveragedModel(self.body, avg_fn=moving_average)
+            self.average.n_averaged += 1
+        if "routing bias" in features:
+            self.routing_bias = nn.Parameter(torch.zeros(WIDTH, dtype=torch.float64))
+        self.expected: dict[str, Tensor] = {}  # this worker's own copies of those two, which nothing syncs
+        self.read: list[dict[str, Tensor]] = []  # the buffers, as hooks have seen them after each step
+        self.traces: set[Any] = set()
+        self.problems: set[str] = set()
         if "torchscript" in features:
             self.extra = script(self.extra)
         if "tied" in features:
@@ -160,6 +185,10 @@ class Model(L.LightningModule):
 
     def loss(self, batch: Tensor) -> Tensor:
         x = batch + sum(0.2 * buffer.double() for buffer in self.buffers(recurse=False))
+        if self.table is not None:  # the same rows on all ranks, or DDP's replicas would diverge
+            x = x + self.table(torch.arange(2) + 2 * min(self.step, 7))[self.rank]
+        if "routing bias" in self.features:
+            x = x + self.routing_bias.detach()
         x = self.extra(self.body(self.norm(self.stem(x)).tanh()))
         if self.features.get("unused") == "on rank 1" and self.rank == 0:
             x = x + self.spare(x)
@@ -169,9 +198,13 @@ class Model(L.LightningModule):
 
     def training_step(self, batch: Tensor, _: int) -> Tensor | None:
         self.batch = batch
+        if "batch norm" in self.features and self.norm.running_var.min() < 0:
+            self.problems.add("norm.running_var is negative")
         self.update_buffers(batch[0], "from the batch", "from the batch, by assignment")
         self.edit("training_step", "module")
         loss = self.loss(batch) * (not self.idle)
+        if "logger" in self.features:
+            self.log("loss", loss)
         if self.automatic_optimization:
             return loss
         self.zero_grad()
@@ -199,6 +232,12 @@ class Model(L.LightningModule):
         self.latest = self.tensors()
 
     def on_train_batch_end(self, *_: Any) -> None:
+        self.read.append({name: getattr(self, name).double().clone() for name in self.updates})
+        for name, buffer in (*self.norm.named_buffers("norm"), *self.read[-1].items()):
+            if not torch.equal(buffer.double(), self.latest[name]):
+                self.problems.add(f"{name} changes between the backward pass and the hooks after the step")
+        if "pickled" in self.features and self.step == self.steps:
+            self.traces |= traces(self)
         self.update_buffers(5 * self.stem.weight.detach()[0], "from the weights, after the step")
         self.edit("on_train_batch_end", "module")
 
@@ -217,12 +256,18 @@ class Model(L.LightningModule):
     def edit(self, *place: str) -> None:
         """Apply the draw's weight edits that belong to a hook of the module or of the callback."""
         features = self.features
-        # A projection after an outer step is local progress, so workers become equal only once projections have ended.
-        projects = self.idle_from is None or self.step < 2 * self.idle_from
-        if features.get("clamp") == place and projects:
+        # An edit after an outer step is local progress, so workers become equal only once recurring edits have ended.
+        recurs = self.idle_from is None or self.step < 2 * self.idle_from
+        if features.get("clamp") == place and recurs:
             self.stem.weight.data.clamp_(-0.4, 0.4)
-        if features.get("normalize") == place and projects:
+        if features.get("normalize") == place and recurs:
             self.body.weight.data = nn.functional.normalize(self.body.weight.data, dim=1)
+        if features.get("moving average") == place and recurs:
+            self.own_copy("average.module.weight").lerp_(self.body.weight.detach(), 0.2)
+            self.average.update_parameters(self.body)
+        if features.get("routing bias") == place and recurs:
+            for bias in (self.own_copy("routing_bias"), self.routing_bias.data):
+                bias += 1e-3 * (torch.arange(WIDTH) - self.step % WIDTH).sign()
         if features.get("reinitialize", ())[:2] == place:
             first = (self.idle_from or 0) + features["reinitialize"][2]
             if self.step == first or (place[0] == "on_train_epoch_end" and self.step - self.steps < first <= self.step):
@@ -232,6 +277,11 @@ class Model(L.LightningModule):
         if features.get("swap") == place and not ends_epoch:
             self.real = self.body.weight.detach().clone()
             self.body.weight.data.copy_(0.3 * self.real.sign())
+
+    def own_copy(self, name: str) -> Tensor:
+        if name not in self.expected:
+            self.expected[name] = self.get_parameter(name).detach().clone()
+        return self.expected[name]
 
     def tensors(self) -> dict[str, Tensor]:
         """Return copies of all parameters and buffers that DDP keeps equal."""
@@ -254,3 +304,18 @@ class Edits(L.Callback):
 
     def on_train_epoch_end(self, _: Any, model: Model) -> None:
         model.edit("on_train_epoch_end", "callback")
+
+
+class Recorder(L.pytorch.loggers.Logger):
+    """A logger that records the step and the metrics of each call."""
+
+    name, version = "recorder", 0
+
+    def __init__(self) -> None:
+        self.calls: list[tuple[int, dict[str, float]]] = []
+
+    def log_hyperparams(self, *_: Any, **__: Any) -> None:
+        pass
+
+    def log_metrics(self, metrics: dict[str, float], step: int) -> None:
+        self.calls.append((step, metrics))

@@ -2,7 +2,7 @@
 
 With SGD, ``LocalSGD(sync_every=1)`` is mathematically DDP, so any model must end with the same parameters and buffers.
 ``slowmo`` and ``lean`` train the same models and then idle, with zero gradients: their workers must converge, and
-reinitialized weights must stay in place. ``make faults`` runs thousands of draws::
+reinitialized weights must stay in place. ``make oracle`` runs hundreds of draws::
 
     python -m tests.oracle.test_against_ddp --seed 0 --count 2000
 """
@@ -11,10 +11,13 @@ from __future__ import annotations
 
 import argparse
 import logging
+import re
 import sys
 import tempfile
 import warnings
 from collections import Counter
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -24,11 +27,13 @@ from lightning.pytorch.strategies import DDPStrategy
 from torch import Tensor
 from tqdm import tqdm
 
+import lightning_slowmo
 from lightning_slowmo import LocalSGD, SlowMoStrategy
 from lightning_slowmo.engine.guard import DivergenceWarning
 from tests.harness import LIMIT, run_trainers
-from tests.oracle.draws import Draw, Edits, Model, draw
-from tests.strategies.models import trainer
+from tests.on_workers import timeout
+from tests.oracle.draws import Draw, Edits, Model, Recorder, draw
+from tests.strategies.models import traces, trainer
 
 INTENDED_DIFFERENCES = {
     "batch-norm statistics": "averaged, where DDP keeps rank 0's; not compared",
@@ -40,24 +45,30 @@ INTENDED_DIFFERENCES = {
     "buffers under manual optimization": (
         "are broadcast at each sync, but by Lightning's DDP only once; drawn without updates from the batch"
     ),
+    "buffers with broadcast_buffers=False after a resume": "are each worker's own, where DDP loads rank 0's; not drawn",
     "uneven loaders": "are truncated to the shortest, where DDP hangs; DDP gets the truncated ones",
 }
 """Every way in which ``LocalSGD(sync_every=1)`` over SGD is meant to differ from DDP, and how the test treats it."""
 
 BATCH_NORM_STATISTICS = ("norm.running_mean", "norm.running_var")
+PACKAGE = Path(lightning_slowmo.__file__).parent
+EXPECTED_WARNINGS = re.compile("The workers have .* training batches")
 PRESETS = ("slowmo", "lean")
 QUICK = 8
-"""Draws in ``make test``."""
+"""Draws in ``make test-integration``."""
 
 
 def fit(features: Draw, strategy: Any, folder: str, steps: int, idle_from: int | None = None) -> Model:
     """Train for two epochs; with the feature "resume", the second one in a new model and Trainer."""
-    checkpoint = None
+    checkpoint, expected = None, {}
     for epochs in (1, 2) if "resume" in features else (2,):
-        chosen = strategy()
+        chosen = strategy(**({"broadcast_buffers": False} if "local buffers" in features else {}))
         model = Model(features, dist.get_rank(), steps, not isinstance(chosen, SlowMoStrategy), idle_from)
         settings = {"accumulate_grad_batches": model.accumulation, "limit_val_batches": int("validation" in features)}
+        if "logger" in features:
+            settings |= {"logger": Recorder(), "log_every_n_steps": features["logger"]}
         fitting = trainer(2, chosen, max_epochs=epochs, callbacks=[Edits()], **settings)
+        model.expected = expected
         fitting.fit(model, ckpt_path=checkpoint)
         if epochs == 1:
             fitting.save_checkpoint(checkpoint := f"{folder}/model.ckpt")
@@ -74,36 +85,76 @@ def differing(first: dict[str, Tensor], second: dict[str, Tensor], tolerance: fl
     return [name for name, tensor in first.items() if not torch.allclose(tensor, second[name], 0, tolerance)]
 
 
+def replicated(features: Draw, model: Model, names: list[str]) -> list[str]:
+    """Return those of the names whose tensors all workers must agree on."""
+    local = dict(model.named_buffers()) if "local buffers" in features else {}
+    return [name for name in names if name not in local]
+
+
+def check_logs(features: Draw, model: Model) -> list[str]:
+    """Require that the syncs are logged only where the loss is and at the end, and that their sums are the totals."""
+    if "logger" not in features:
+        return []
+    calls, report = model.trainer.logger.calls, model.trainer.strategy.report
+    steps = [step for step, metrics in calls if "sync/count" in metrics][:-1]
+    allowed = Counter(step for step, metrics in calls if "loss" in metrics)
+    problems = [f"syncs are logged at steps {steps}, the loss at {[*allowed]}"] * bool(Counter(steps) - allowed)
+    sent = sum(metrics.get("sync/bytes_sent", 0) for _, metrics in calls)
+    return problems + [f"{sent} bytes are logged, and {report.bytes_sent} sent"] * (sent != report.bytes_sent)
+
+
 def compare_with_ddp(features: Draw, folder: str) -> list[str]:
-    ddp = fit(features, lambda: DDPStrategy(find_unused_parameters=True), folder, steps=2)
-    local = fit(features, lambda: SlowMoStrategy(LocalSGD(sync_every=1), timeout=20), folder, steps=2)
+    ddp = fit(features, partial(DDPStrategy, find_unused_parameters=True), folder, steps=2)
+    local = fit(features, partial(SlowMoStrategy, LocalSGD(sync_every=1), timeout=timeout()), folder, steps=2)
     (expected, first), (_, second) = gathered((ddp.tensors(), local.tensors()))
-    problems = [f"{name} ends differently on the workers" for name in differing(first, second, 0.0)]
-    names = [name for name in differing(expected, first, 1e-12) if name not in BATCH_NORM_STATISTICS]
-    return problems + [f"{name} differs from DDP's" for name in names]
+    apart = replicated(features, local, differing(first, second, 0.0))
+    problems = [f"{name} ends differently on the workers" for name in apart]
+    if "local buffers" in features:  # each rank has its own, batch-norm statistics included
+        names = differing(ddp.tensors(), local.tensors(), 1e-12)
+    else:
+        names = [name for name in differing(expected, first, 1e-12) if name not in BATCH_NORM_STATISTICS]
+    problems += [f"{name} differs from DDP's" for name in names]
+    problems += [f"with DDP, {problem}" for problem in ddp.problems]
+    for seen in zip(ddp.read, local.read, strict=True):
+        problems += [f"a hook reads another {name} than with DDP" for name in differing(*seen, 1e-12)]
+    if "pickled" in features:
+        extra = (local.traces - ddp.traces) | (traces(local) - traces(ddp))
+        problems += [f"the model has a trace: {trace}" for trace in extra]
+    return [*problems, *local.problems, *check_logs(features, local)]
 
 
 def check_convergence(features: Draw, folder: str, preset: str) -> list[str]:
-    model = fit(features, lambda: SlowMoStrategy(preset, sync_every=3, timeout=20), folder, steps=8, idle_from=4)
-    (idle, end), (other_idle, other_end) = gathered((model.latest, model.tensors()))
-    apart = [name for name in differing(idle, other_idle, 1e-9) if name not in BATCH_NORM_STATISTICS]
-    problems = [f"{name} stays apart by {(idle[name] - other_idle[name]).abs().max():.1e}" for name in apart]
-    problems += [f"{name} ends differently on the workers" for name in differing(end, other_end, 0.0)]
+    strategy = partial(SlowMoStrategy, preset, sync_every=3, timeout=timeout())
+    model = fit(features, strategy, folder, steps=8, idle_from=4)
+    (idle, end, own), (other_idle, other_end, other_own) = gathered((model.latest, model.tensors(), model.expected))
+    local = (*BATCH_NORM_STATISTICS, "average.")  # only the averaged model has their mean
+    apart = [name for name in differing(idle, other_idle, 1e-9) if not name.startswith(local)]
+    problems = [
+        f"{name} stays apart by {(idle[name] - other_idle[name]).abs().max():.1e}"
+        for name in replicated(features, model, apart)
+    ]
+    unequal = replicated(features, model, differing(end, other_end, 0.0))
+    problems += [f"{name} ends differently on the workers" for name in unequal]
+    means = {name: (own[name] + other_own[name]) / 2 for name in own}
+    problems += [f"{name} is not the mean of the workers' own copies" for name in differing(means, end, 1e-9)]
     if "reinitialize" in features and (end["head.weight"] - 3 * torch.eye(4)).abs().max() > 0.15:
         problems.append("head.weight does not stay where it was reinitialized")
-    return problems
+    return [*problems, *model.problems, *check_logs(features, model)]
 
 
 def problems_of(features: Draw, folder: str, preset: str | None) -> list[str]:
-    """Collective: run one check, and return what is wrong on any rank, including the guard's warnings."""
+    """Collective: run one check, and return what is wrong on any rank, including this package's warnings."""
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         try:
             found = check_convergence(features, folder, preset) if preset else compare_with_ddp(features, folder)
         except (RuntimeError, ValueError) as error:
             found = [f"{type(error).__name__}: {error}"]
-    warned = [str(warning.message) for warning in caught if warning.category is DivergenceWarning]
+    ours = (w for w in caught if w.category is DivergenceWarning or Path(w.filename).is_relative_to(PACKAGE))
+    warned = [str(warning.message) for warning in ours if not EXPECTED_WARNINGS.match(str(warning.message))]
     early_swap = features.get("swap", ("",))[0] == "on_train_batch_end"  # rightly reported: it precedes the outer step
+    if preset and "resume" in features:  # rightly reported: these workers resume equal, and have zero gradients
+        warned = [text for text in warned if not text.startswith("All workers have taken the same steps")]
     found += [text for text in warned if not (early_swap and text.startswith("body.weight was reset"))]
     return sorted(set().union(*gathered(found)))
 
