@@ -3,6 +3,7 @@
 import time
 import warnings
 from dataclasses import replace
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -75,6 +76,21 @@ def test_noise_hardly_changes_the_schedule():
 def test_simulated_workers_have_no_link_and_take_the_shortest_schedule(workers):
     same(train(workers, PRESETS["lean_auto"], CONSTANT), train(workers, Lean(2, overlap=1), CONSTANT), 0)
     goes_on_bit_exactly(lambda: Training(workers, PRESETS["lean_auto"], CONSTANT), 5)
+
+
+@on_workers(2)
+def test_a_validation_is_not_taken_for_link_time_where_no_thread_times_the_transfer(workers):
+    """As on a GPU, the training thread runs the phases. Steps take 0.1 s, the link no time, and one pause 30 s."""
+    workers.lanes, now = [], [0.0]
+    training = Training(workers, PRESETS["lean_auto"], CONSTANT)
+    with patch("time.perf_counter", lambda: now[0]):
+        for step in range(len(CONSTANT.rates)):
+            now[0] += 30.1 if step == 12 else 0.1
+            training.step()
+    training.engine.finish()
+    (runtime,) = training.engine.runtimes
+    assert len(runtime.timings) == WINDOW
+    assert runtime.stages == [[0, 2, 1]]
 
 
 @on_workers(2)

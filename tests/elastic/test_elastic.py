@@ -412,7 +412,7 @@ class Shards(L.LightningModule):
         return torch.optim.Adam(self.parameters(), lr=LR)
 
     def on_train_batch_end(self, outputs: Any, examples: Any, index: int) -> None:
-        if index == TAU // 2:  # between two syncs
+        if index == TAU // 2 and self.trainer.strategy.engine.runtimes[0].pending:  # another worker may call a sync
             with torch.no_grad():
                 own = self(examples[0])
                 with self.trainer.strategy.consensus():

@@ -29,7 +29,7 @@ from lightning_slowmo.elastic.rendezvous import (
 
 STATUS = {"min_workers": 2, "grace": 0.5, "due": True, "last": False, "pending": 9, "size": 9, "seconds": 0, "bytes": 0}
 STATUS |= {"name": "", "address": "", "training": "ours", "point": "start", "age": 0, "syncs": 0, "steps": 0}
-HELLO = b'{"worker": "me", "trained": true, "waited": 1, "version": 3}\n'
+HELLO = b'{"worker": "me", "trained": true, "waited": 1, "version": 4}\n'
 
 
 @contextmanager
@@ -136,7 +136,7 @@ def test_a_wrong_secret_is_rejected(capsys):
                 RendezvousClient(address, secret, expected=True)
         sent = b"".join(send_raw(address, HELLO + b'{"proof": "a guess"}\n' + json.dumps(STATUS).encode() + b"\n"))
         replies = {name: value for line in sent.splitlines() for name, value in json.loads(line).items()}
-        assert replies == {"number": ANY, "version": 3, "proof": ""}
+        assert replies == {"number": ANY, "version": 4, "proof": ""}
         assert sync(first, second) == [2, 2]
     output = capsys.readouterr().out
     assert output.count("127.0.0.1 failed authentication") == 1
@@ -151,7 +151,7 @@ def test_the_worker_authenticates_the_server():
             connection, _ = server.accept()
             with connection, connection.makefile("rwb") as lines:
                 lines.write(
-                    json.dumps({"number": json.loads(lines.readline())["worker"], "version": 3}).encode() + b"\n"
+                    json.dumps({"number": json.loads(lines.readline())["worker"], "version": 4}).encode() + b"\n"
                 )
                 lines.flush()
                 lines.write(lines.readline())
@@ -272,7 +272,7 @@ def test_a_worker_is_admitted_only_if_it_raises_throughput(others, megabits, per
 
 def test_a_version_mismatch_is_reported(capsys):
     with rendezvous() as address:
-        assert send_raw(address, HELLO.replace(b', "version": 3', b"")) == {b""}
+        assert send_raw(address, HELLO.replace(b', "version": 4', b"")) == {b""}
     assert "127.0.0.1 has another version of lightning-slowmo." in capsys.readouterr().out
     with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor(1) as pool:
 

@@ -50,9 +50,9 @@ def train(workers, device):
     return [p.detach().cpu() for p in model.parameters()]
 
 
-def train_on_both(rank):
-    expected = train(Workers.from_world(), "cpu")
-    workers = Workers.from_world()  # gloo
+def train_on_both(rank, per_node):
+    expected = train(Workers.from_world(per_node=per_node), "cpu")
+    workers = Workers.from_world(per_node=per_node)  # gloo
     side_stream.cache_clear()
     with PretendWithStreams() as card:
         found, side = train(workers, CARD), side_stream(CARD)
@@ -60,8 +60,9 @@ def train_on_both(rank):
 
 
 @pytest.mark.processes
-def test_the_side_stream_has_no_race_and_gives_the_results_of_the_cpu():
-    for difference, races, side_kernels in run(2, train_on_both):
+@pytest.mark.parametrize("per_node", [1, 2])
+def test_the_side_stream_has_no_race_and_gives_the_results_of_the_cpu(per_node):
+    for difference, races, side_kernels in run(2 * per_node, train_on_both, per_node):
         assert side_kernels > 500
         assert not races
         assert difference < 1e-6

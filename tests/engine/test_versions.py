@@ -1,0 +1,42 @@
+"""Checkpoints store the version that saved them, and the one whose presets their run keeps."""
+
+import json
+
+import lightning as L
+import pytest
+import torch
+
+import lightning_slowmo
+from tests.compat import runs
+from tests.compat.test_checkpoints import archive
+
+
+class SaveLater(L.Callback):
+    def __init__(self, path):
+        self.path = path
+
+    def on_train_batch_end(self, trainer, *_):
+        if trainer.global_step == runs.SAVED_AT + 3:
+            trainer.save_checkpoint(self.path)
+
+
+def versions(path):
+    state = torch.load(path, weights_only=True)["slowmo"]["state"]
+    return state["version"], state["started_with"]
+
+
+def test_a_new_run_stores_this_version(tmp_path):
+    runs.fit("lean", save=str(tmp_path / "new.ckpt"))
+    assert versions(tmp_path / "new.ckpt") == (lightning_slowmo.__version__,) * 2
+
+
+@pytest.mark.parametrize("version", ["0.4", "0.5", "0.6"])
+def test_an_old_run_keeps_its_settings_through_a_second_resume(version, tmp_path):
+    with archive(version) as files:
+        files.extractall(tmp_path, filter="data")
+    runs.fit("lean", resume=str(tmp_path / "lean.ckpt"), callbacks=[SaveLater(tmp_path / "again.ckpt")])
+    assert versions(tmp_path / "again.ckpt") == (lightning_slowmo.__version__, version)
+    losses = runs.fit("lean", resume=str(tmp_path / "again.ckpt"))["losses"]
+    before = json.loads((tmp_path / "lean.json").read_text())["losses"]
+    assert len(losses) == 2 * (runs.STEPS - runs.SAVED_AT - 3)
+    assert losses == pytest.approx({name: before[name] for name in losses}, rel=1e-9)
