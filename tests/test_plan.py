@@ -27,7 +27,8 @@ def test_the_cost_table_agrees_with_the_presets():
         assert EXCHANGES[TRAFFIC[name][1]](8) == algorithm.messages(8), name
         assert HIDDEN.get(name, 0) == algorithm.overlap_steps, name
         periods = getattr(algorithm, "sync_every", None)
-        assert PARTS.get(name, 1) == parts(periods, getattr(algorithm, "fragments", 1)), name
+        last = algorithm.schedule().stage(10**6, 0).fragments if name.startswith("lean") else None
+        assert PARTS.get(name, 1) == parts(periods, last or getattr(algorithm, "fragments", 1)), name
         if isinstance(periods, Stages):
             assert AT_FIRST[name] == (periods.shortest, max(periods.stages)), name
 
@@ -114,7 +115,7 @@ def test_a_text_that_is_no_configuration_is_refused(text, capsys):
 def test_the_plan_mentions_memory_only_if_it_is_large(capsys):
     main([*COMMAND, "--params", "7B", "--algorithm", "DiLoCo(24, overlap=1)"])
     printed = capsys.readouterr().out
-    assert "lean keeps 91 GB" in printed
+    assert "lean keeps 72 GB" in printed
     assert "DiLoCo(24, overlap=1)" in printed
 
 

@@ -89,7 +89,6 @@ class AveragedModel:
 
     def _save_local_values(self, tensors: Iterable[Tensor]) -> None:
         self.local_values = [(t, t.detach().clone()) for t in dict.fromkeys(tensors)]
-        self.replica.overwrites.swapped = [t for t, _ in self.local_values]
 
     def _load_average(self, exact: Sequence[bool]) -> None:
         """Apply the rules of :mod:`lightning_slowmo.engine.state`. Tensors whose shapes differ stay local."""
@@ -139,4 +138,4 @@ class AveragedModel:
 
     def keep(self) -> None:
         """Discard the saved local values, so that the module keeps its current ones."""
-        self.local_values, self.replica.overwrites.swapped = None, []
+        self.local_values = None

@@ -49,8 +49,6 @@ class WeightOverwriteDetector:
         reverted: the parameters among them of which an edit has undone an outer step.
     """
 
-    swapped: Sequence[Tensor] = ()
-
     def __init__(self, module: Module) -> None:
         convolutions = (part for part in module.modules() if isinstance(part, _ConvNd))
         self._of_convolutions = {p for part in convolutions for p in part.parameters(recurse=False)}

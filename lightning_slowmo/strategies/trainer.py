@@ -15,6 +15,7 @@ from lightning_utilities.core.rank_zero import rank_zero_warn
 from lightning_slowmo.algorithms.base import Algorithm
 from lightning_slowmo.algorithms.schedules import Schedule
 from lightning_slowmo.checks import check_integer
+from lightning_slowmo.communication.node_split import split_over_node
 from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings
 from lightning_slowmo.elastic.configuration import Elastic
 from lightning_slowmo.engine.averaged_model import require_equal
@@ -167,7 +168,8 @@ class SlowMoMixin(EngineStrategy):
         tensors = initial_tensors(self.lightning_module, self._ddp_kwargs)
         described = {name: f"{list(t.shape)} {t.dtype}" for name, t in tensors.items()}
         require_equal(self.workers, "The model", described, "Build the same model on all ranks.")
-        broadcast_if_different(self.workers, list(tensors.values()))
+        senders = split_over_node(self.workers, self.workers.node) if self.workers.node else self.workers
+        broadcast_if_different(senders, list(tensors.values()))
         if self.workers.node:
             self._patch(self, "_ddp_kwargs", {**self._ddp_kwargs, "process_group": self.workers.node})
             self.model = self._setup_model(self.model)

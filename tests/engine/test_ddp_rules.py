@@ -103,6 +103,19 @@ def test_counts_that_a_hook_reads_and_resets_after_each_step_are_this_workers_ow
     assert counts == [1 + workers.rank] * 20
 
 
+@taking_turns(2)
+def test_buffers_do_not_change_between_the_steps_of_two_optimizers(workers):
+    net = Net()
+    optimizers = [torch.optim.SGD([p], 0.05) for p in net.parameters()]
+    with local_steps(net, optimizers, SlowMo(sync_every=2), workers):
+        for _ in range(5):
+            net(torch.rand(8, 4) + workers.rank).sum().backward()
+            left = net.seen.clone()
+            for optimizer in optimizers:
+                optimizer.step()
+            assert torch.equal(net.seen, left)
+
+
 @taking_turns(2, each=[Lean(), LocalSGD(6, overlap=6)])
 def test_a_running_variance_stays_positive_when_an_outlier_decays_during_the_overlap(workers, case):
     net, lowest = nn.Sequential(nn.BatchNorm1d(4, momentum=0.6), nn.Linear(4, 4)), []

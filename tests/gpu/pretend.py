@@ -227,6 +227,7 @@ class Pretend(TorchDispatchMode):
             return made if device is None else made.to(device)  # C++ would not ask the mode
 
         changed = {"tensor": tensor, "Generator": Generator, "cuda._lazy_init": lambda: None, "cuda.Event": Event}
+        changed["cuda.get_device_capability"] = lambda device: (8, 0)
         changed["cuda.current_stream"] = lambda device: device
         self.patches = [patch(f"torch.{name}", value) for name, value in changed.items()]
         for each in self.patches:
