@@ -246,7 +246,7 @@ def _curve_plot(
         firsts = [points[0][0] for points in lines.values()]
         if log and min(firsts) > 0 and max(ends) > 8 * min(ends):
             axes.set_xscale("log")
-            axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
+            axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if max(ends) < 300 * min(firsts) else (1,)))
             axes.xaxis.set_major_formatter("{x:g}")
             axes.xaxis.set_minor_locator(NullLocator())
             axes.set_xlabel(f"{label} (log scale)")
