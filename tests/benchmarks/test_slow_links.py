@@ -12,7 +12,7 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks import network, trade_off
+from benchmarks import network, node_bytes, trade_off
 from benchmarks.contenders import LATE, rows
 from benchmarks.network import MTU, Link, Network, Unavailable, build_commands, check, interface_bytes, stale
 from benchmarks.slow_links import Mark, Outcome, curve, measure, table
@@ -182,3 +182,10 @@ def test_the_trade_off_plot_pairs_each_step_time_with_the_accuracy_of_its_schedu
     monkeypatch.setitem(trade_off.ROWS, "diloco", ("diloco", "green", "x"))
     with pytest.raises(SystemExit):  # a row that was not measured
         trade_off.main(arguments)
+
+
+@pytest.mark.faults
+@pytest.mark.processes
+def test_a_node_of_two_processes_sends_one_copy_and_reports_it(rights):
+    (alone, _), (sent, reported) = (node_bytes.measure(processes, ["lean"])[0] for processes in (1, 2))
+    assert reported < sent < 1.1 * min(alone, reported)
