@@ -95,7 +95,8 @@ class AveragedModel:
         module, runtimes = self.replica.module, self.replica.runtimes
         # Schedule-free optimizers switch their weights for evaluation, and back only with a rounding error.
         unequal = [runtime for runtime in runtimes if not runtime.equal or weight_copy_keys(runtime.optimizer)]
-        trained = {p for runtime in unequal for p in runtime.trained_parameters()}
+        synced = {r: r.with_bases()[-1].trained_parameters() for r in unequal}  # a base also mixes the idle parameters
+        trained = {p for parameters in synced.values() for p in parameters}
         others = same_shape_tensors(self.workers, module, exclude={*trained, *self.replica.local_tensors().values()})
         rows = self.workers.gather_numbers(checksums(others).double())()
         changed = [t for t, differs in zip(others, (rows != rows[0]).any(0).tolist(), strict=True) if differs]
@@ -103,7 +104,7 @@ class AveragedModel:
         self._train_modes = [(holder, holder["train_mode"]) for holder in train_mode_holders(unequal)]
         self._save_local_values((*trained, *changed, *self._optimizer_managed))
         for runtime in unequal:
-            if differing_tensors(self.workers, runtime.trained_parameters()):
+            if differing_tensors(self.workers, synced[runtime]):
                 runtime.mean() if exact[runtimes.index(runtime)] else runtime.load_eval_average()
             average_weight_copies(runtime)
         if self.workers.node:  # DDP uses the buffers of a worker's first process; shards differ by design

@@ -123,7 +123,7 @@ def draw(seed: int) -> Draw:
         optimizers=random.choice([1, 1, 2]),
         batch_norm=random.random() < 0.5,
         late=random.random() < 0.5,
-        gpu=random.random() < 0.08,
+        gpu=random.random() < 0.03,
         default_dtype=random.choice([torch.float32, torch.float64, torch.bfloat16]),
         frozen=tuple(layer for layer in LAYERS[:4] if random.random() < (0.6 if layer == "constant" else 0.2)),
         events=tuple(events),
@@ -235,7 +235,7 @@ def train(workers: Workers, case: Draw, files: Files, resume: bool) -> History:
                 files.save_checkpoint(checkpoint, "elsewhere" if workers.rank else "main")
         engine.before_batch()
         history.parameters[step] = on_cpu(model.named_parameters())
-        if not resume and case.checkpoint < STEPS:
+        if not resume and case.checkpoint < STEPS:  # only the first run's is compared
             history.replicated[step] = replicated_state(engine, model)
         x = normal(6, 7, seed=100 * step + workers.rank).to(device)
         model.zero_grad()

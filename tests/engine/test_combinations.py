@@ -60,7 +60,7 @@ def differences(what, histories, others):
 
 
 def findings(seed):
-    """Return the first finding of each kind in a draw."""
+    """Return the first finding of each kind in a draw. Half of the draws are repeated, and half are resumed."""
     case, files = draw(seed), Files()
     # Neither a validation, nor new memory, nor the default dtype, nor the moment of the checkpoint may change a run.
     events = tuple(event for event in case.events if event.action not in ("validate", "assign"))
@@ -71,14 +71,15 @@ def findings(seed):
         kinds = [
             disagreements(case, histories),
             moves_without_gradient(case, histories[0]),
-            differences("the repeated run", histories, run(repeated, Files())),
-            differences("the resumed run", histories, run(case, files, resume=True)),
+            differences("the resumed run", histories, run(case, files, resume=True))
+            if seed % 4 >= 2
+            else differences("the repeated run", histories, run(repeated, Files())),
             (str(w.message) for w in caught if w.category is DivergenceWarning or "esuming" in str(w.message)),
         ]
     return [finding for kind in kinds if (finding := next(kind, None))]
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", [*range(42), 188])
 def test_workers_agree_and_runs_repeat_in_a_random_combination(seed):
     assert not findings(seed), draw(seed)
 

@@ -204,8 +204,7 @@ def test_stochastic_weight_averaging_ends_with_the_mean_of_the_workers_averages(
         # For BatchNorm's statistics there is one epoch more, at whose end Lightning counts a step, the 33rd.
         assert ours["syncs"] == theirs["syncs"] == {"plain": 10, "BatchNorm": 11}[name]
         assert ours["end"] == theirs["end"]
-        # That step ends with a sync, which has already averaged the weights and the statistics.
-        assert (distance(ours["averages"], theirs["averages"]) > 1e-4) == (name == "plain")
+        assert distance(ours["averages"], theirs["averages"]) > 1e-4  # no forward pass has synced the statistics
         assert distance(ours["end"], mean(ours["averages"], theirs["averages"])) < 1e-6
 
 
