@@ -64,13 +64,15 @@ def test_64_steps_of_which_every_16th_syncs_cost_4_syncs_plus_start_and_end():
     for *ours, ddp in run_trainers(2, count_all):
         for counts, at_batches, left in ours:
             # At the start the workers compare buffers and parameters, and at the end they wait for one another and
-            # compare them again. Each sync is one header, and one mean as the model fits one bucket. The guard gathers
-            # twice at each of the first two syncs, and at the end. One barrier ends the start-up checks.
+            # compare them again. Each sync is one header, and one mean as the model fits one bucket. The first sync
+            # gathers two objects, and the guard one at syncs 1, 2 and 4 and at the end; an object takes two gathers.
+            # One barrier ends the start-up checks.
             # Nothing else: Lightning's broadcast of its SIGTERM flag before every batch would be 64 more.
-            assert counts == {"gather": 3 + 4 + 8 + 3 * 2, "allreduce": 4, "barrier": 1}, counts
+            assert counts == {"gather": 3 + 4 + 8 + 2 * (2 + 4), "allreduce": 4, "barrier": 1}, counts
             for step, so_far in enumerate(at_batches, start=1):
                 syncs = step // SYNC_EVERY
-                assert so_far == Counter(gather=3 + syncs + 2 * min(syncs, 2), allreduce=syncs, barrier=1), step
+                objects = 2 * (syncs > 0) + syncs.bit_length()
+                assert so_far == Counter(gather=3 + syncs + 2 * objects, allreduce=syncs, barrier=1), step
             assert len(at_batches) == STEPS
             assert not left
         # The same counting sees Lightning's broadcast before every batch of ddp.
