@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_slowmo.algorithms.base import Algorithm, Running
+from lightning_slowmo.algorithms.base import Algorithm, Running, average
 from lightning_slowmo.algorithms.gossip import to_peers
 from lightning_slowmo.algorithms.schedules import Schedule, check_sync_every
 from lightning_slowmo.checks import check, check_choice, check_integer, check_number
@@ -99,10 +99,13 @@ class CompressedGossip(Running):
         """Send the compressed change if the trigger fires, and move towards the neighbours' estimates."""
         groups, i, C = self.trained_groups(), self.workers.rank, self.config.compressor
         self.pending = 0
-        if self.externally_modified or any("h" not in self.state[p] for group in groups for p in group):
-            self.mean()  # compressed messages would need many rounds for so large a change
-            self.restart()
-            return
+        # Compressed messages would need many rounds for an overwritten or a new tensor: it restarts from its average.
+        restarted = [p for group in groups for p in group if p in self.overwritten or "h" not in self.state[p]]
+        if restarted:
+            average(self.workers, [restarted])
+            for p in restarted:
+                self.state.pop(p, None)
+            self.start()
         triggered = self._triggered(groups)
         w_ii, sends, receives = self.W.exchange(i, self.syncs)
         to, sources = [j for j, _ in sends if triggered[i]], {j: w_ij for j, w_ij in receives if triggered[j]}

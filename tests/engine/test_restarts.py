@@ -66,7 +66,7 @@ def test_an_optimizer_that_steps_without_gradients_is_synced(workers):
 
 
 @pytest.mark.parametrize("ranks", [(0, 1), (1,)], ids=["on all workers", "on one"])
-@pytest.mark.parametrize("name", [*ALGORITHMS][:-1])
+@pytest.mark.parametrize("name", ALGORITHMS)
 def test_an_overwrite_restarts_only_that_tensor(name, ranks):
     def run(workers, value):
         def overwrite(step, parameters):
