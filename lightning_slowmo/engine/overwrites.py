@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from math import gcd, inf
 from typing import Any
 
@@ -55,6 +55,11 @@ class WeightOverwriteDetector:
         tables = (part for part in module.modules() if isinstance(part, Embedding | EmbeddingBag))
         self._renormalized = {table.weight for table in tables if table.max_norm is not None}
         self.reset(())
+
+    @property
+    def watching(self) -> bool:
+        """Whether any parameter is watched."""
+        return bool(self._parameters)
 
     def reset(self, parameters: Iterable[Tensor]) -> None:
         """Watch these parameters, and accept their current values as the result of training."""
@@ -116,8 +121,7 @@ class WeightOverwriteDetector:
     def _judge_edits(self) -> None:
         if not self._edits.any():
             return
-        path, samples = self._previous_period
-        path = torch.fmax(self._path, path + self._stack(samples).diff(dim=0).abs_().sum(0))
+        path = torch.fmax(self._path, self._previous_path())
         edited = float(((self._edits > 0) & (path > 0)).sum() / (path > 0).sum())  # the fraction of trained elements
         loaded = edited > 0.9 and self._quiet_periods > 1
         self._quiet_periods *= edited < 0.1
@@ -129,6 +133,27 @@ class WeightOverwriteDetector:
             usual = 0.0 if loaded else inf if p in self._renormalized else 2 * moved + 1e-3 * size
             self.reverted.update([p] if outer and not new else [])
             self.overwritten.update([p] if (outer and not new) or edit > usual + other / 2 else [])
+
+    def _previous_path(self) -> Tensor:
+        path, samples = self._previous_period
+        return path + self._stack(samples).diff(dim=0).abs_().sum(0)
+
+    def state_dict(self, names: Mapping[Tensor, str]) -> dict[str, Any]:
+        """Return how far the watched elements have recently moved, so that a resumed run judges edits alike."""
+        if not self._parameters or not names.keys() >= set(self._parameters):
+            return {}
+        self._accumulate()
+        watched = [names[p] for p in self._parameters]
+        return {"watched": watched, "paths": [self._path, self._previous_path()], "quiet": self._quiet_periods}
+
+    def load_state_dict(self, names: Mapping[Tensor, str], saved: Mapping[str, Any]) -> None:
+        """Restore the result of :meth:`state_dict`, if the same parameters exist."""
+        parameters = {name: p for p, name in names.items()}
+        if saved and parameters.keys() >= set(saved["watched"]):
+            self._watch([parameters[name] for name in saved["watched"]])
+            if len(saved["paths"][0]) == len(self._path):  # the sample of a convolution depends on its memory format
+                self._path, previous = (path.to(self._path.device) for path in saved["paths"])
+                self._previous_period, self._quiet_periods = (previous, [self._after]), saved["quiet"]
 
     def next_period(self) -> None:
         """Start a period, after :meth:`evaluate` and an update. Changes before the previous one no longer count."""
