@@ -79,6 +79,7 @@ class BlockMomentum(OuterLoop):
             overlap=config.overlap,
             fragments=config.fragments,
             warmup_steps=config.warmup_steps,
+            shardable=True,
         )
         self.default_eta, self.n = config.block_momentum is None, workers.size
 

@@ -79,4 +79,5 @@ class DiLoCo(Algorithm):
             "overlap": self.overlap,
             "fragments": parts(self.sync_every, self.fragments),
             "momentum": None if self.outer_optimizer else ramp,
+            "shardable": self.outer_optimizer is None,
         }

@@ -103,10 +103,11 @@ class AutoLeanLoop(LeanLoop):
 
     def _tune(self) -> None:
         """Collective: combine the workers' timings, and update the schedule. Streamed syncs use the previous ones."""
-        gathering = cache(self.workers.gather_numbers(torch.tensor(self._measure() or [0.0] * 4, dtype=torch.float32)))
+        message = torch.tensor([self.workers.rank, *(self._measure() or [0.0] * 4)], dtype=torch.float32)
+        gathering = cache(self.workers.gather_numbers(message))
         if self.streamed:
             gathering, self._gathering = self._gathering, gathering  # type: ignore[assignment]
-        if gathering is None or not (rows := [Timing(*row) for row in gathering().tolist() if row[0]]):
+        if gathering is None or not (rows := slowest_of_each_worker(gathering())):
             return
         # The slowest worker sets the pace, and it alone does not also wait for stragglers in a transfer.
         step, transfer, compute, latency = (
@@ -147,6 +148,12 @@ class AutoLeanLoop(LeanLoop):
         return (
             f"To repeat this run with a fixed schedule: sync_every=Stages({periods}), overlap={overlap}, {fragments=}"
         )
+
+
+def slowest_of_each_worker(rows: Tensor) -> list[Timing]:
+    """Return one timing per worker that has any, given the rank of each process's worker and that process's timing."""
+    slowest = (rows[rows[:, 0] == rank, 1:].amax(0).tolist() for rank in rows[:, 0].unique())
+    return [Timing(*row) for row in slowest if row[0]]
 
 
 def _changes(values: Mapping[int, int]) -> dict[int, int]:

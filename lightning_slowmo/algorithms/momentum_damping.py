@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import torch
 from torch import Tensor
@@ -23,6 +23,12 @@ def cosines(a: Tensor, b: Tensor, lengths: Sequence[int]) -> Tensor:
     return dots.div_(norm_a).div_(norm_b).nan_to_num_(0.0, 0.0, 0.0).clamp_(-1, 1)
 
 
+def dense_momenta(optimizer: Optimizer, parameters: Iterable[Tensor]) -> dict[Tensor, Tensor]:
+    """Return the momentum buffers of those parameters that have a dense one."""
+    momenta = {p: optimizer.state.get(p, {}).get("momentum_buffer") for p in parameters}
+    return {p: m for p, m in momenta.items() if m is not None and fits(m, p) and not m.is_sparse}
+
+
 def prepare_damping(optimizer: Optimizer, bucket: Bucket, sent: Tensor, anchor: Bucket) -> Callable[[], None]:
     """Record a bucket before its outer step, and return the function that damps its momentum afterwards.
 
@@ -32,18 +38,11 @@ def prepare_damping(optimizer: Optimizer, bucket: Bucket, sent: Tensor, anchor: 
         sent: their values at the sync.
         anchor: their global parameters.
     """
-    momenta = [optimizer.state.get(p, {}).get("momentum_buffer") for p in bucket.parameters]
-    momenta = [
-        m if m is not None and fits(m, p) and not m.is_sparse else None
-        for m, p in zip(momenta, bucket.parameters, strict=True)
-    ]
-    if all(m is None for m in momenta):
+    if not (momenta := dense_momenta(optimizer, bucket.parameters)):
         return lambda: None
-    momentum = bucket.of(
-        torch.zeros_like(p) if m is None else m for m, p in zip(momenta, bucket.parameters, strict=True)
-    )
-    # Both updates are negated: the one before the sync, and the one since.
-    unsteady = cosines(anchor.read().to(sent).sub_(sent), bucket.read().neg_().add_(sent), bucket.sizes) < STEADY
+    momentum = bucket.of(momenta[p] if p in momenta else torch.zeros_like(p) for p in bucket.parameters)
+    # The update before the sync, negated, and the one since.
+    unsteady = cosines(anchor.read().to(sent).sub_(sent), bucket.read().sub_(sent), bucket.sizes) > -STEADY
     before = bucket.read()
 
     def damp() -> None:

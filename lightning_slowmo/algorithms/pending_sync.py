@@ -27,10 +27,11 @@ class PendingSync:
 
     Attributes:
         slices: the rows that were averaged, to which the outer step applies.
-        in_flight: their all-reduces; none after a blocking sync, which has written the average to the parameters.
+        in_flight: this process's all-reduces; none after a blocking sync, which has written the average.
         step: the optimizer step after which the sync took place.
         apply_at: the optimizer step after which the outer step is applied.
         restarted: further parameters, which the sync has averaged exactly and which take no outer step.
+        overlapped: whether all-reduces are in flight, in this or another process of the node.
     """
 
     slices: Slices
@@ -38,6 +39,7 @@ class PendingSync:
     step: int
     apply_at: int
     restarted: tuple[Tensor, ...] = ()
+    overlapped: bool = False
 
     def located(self) -> PendingSync:
         """Return the record with buckets of the parameters' current memory: a hook may have assigned ``p.data``."""
@@ -57,6 +59,7 @@ class PendingSync:
             ],
             "step": self.step,
             "apply_at": self.apply_at,
+            "overlapped": self.overlapped,
         }
 
     @classmethod
@@ -68,4 +71,5 @@ class PendingSync:
             bucket = Bucket([parameters[name] for name in members], group, slices=slices)
             device = bucket.tensors[0].device
             in_flight.append(InFlight(bucket, sent.to(device, copy=True), cache(partial(mean.to, device, copy=True))))
-        return cls(slices, tuple(in_flight), saved["step"], saved["apply_at"])
+        overlapped = saved.get("overlapped", bool(in_flight))
+        return cls(slices, tuple(in_flight), saved["step"], saved["apply_at"], overlapped=overlapped)

@@ -42,12 +42,12 @@ def norm_matched_mean(deltas: Tensor, shares: Sequence[float] = (), heights: Seq
     """Return the mean, orthogonalized if it is dense, with each row rescaled to the workers' norm for that row."""
     mean, (target, contributors) = deltas.mean(0), row_norms(deltas, shares)
     if heights:  # select on the device, so that the host does not wait for it
-        dense = segment_norms(contributors, heights, 1) / on_device(tuple(heights), mean.device) > DENSE * len(deltas)
+        least = on_device(tuple(DENSE * len(deltas) * height for height in heights), mean.device, mean.dtype)
+        dense = segment_norms(contributors, heights, 1) > least
         direction = torch.where(repeated(dense, heights)[:, None], in_blocks(orthogonal_factor, mean, heights), mean)
     else:
         direction = in_blocks(orthogonal_factor, mean) if contributors.mean() > DENSE * len(deltas) else mean.clone()
-    norms = torch.linalg.vector_norm(direction, dim=-1)
-    scale = torch.where(norms > 0, target / norms, 0)
+    scale = (target / torch.linalg.vector_norm(direction, dim=-1)).nan_to_num_(0.0, 0.0)  # 0 for a row of zeros
     return direction.mul_(scale[:, None]).mul_(mean.ne_(0))  # padding and masked weights stay unchanged
 
 

@@ -205,4 +205,5 @@ class SlowMo(Algorithm):
             fragments=self.fragments,
             momentum=ramp,
             alone=not self.average,
+            shardable=True,
         )

@@ -41,9 +41,9 @@ def fetched(x: Tensor) -> Callable[[], Tensor]:
 
 
 @lru_cache(maxsize=1024)
-def on_device(numbers: tuple[int, ...], device: torch.device) -> Tensor:
-    """Return integers as a cached tensor, which must not be changed: a copy to a GPU makes the host wait for it."""
-    return torch.tensor(numbers, dtype=torch.int64, device=device)
+def on_device(numbers: tuple[float, ...], device: torch.device, dtype: torch.dtype = torch.int64) -> Tensor:
+    """Return numbers as a cached tensor, which must not be changed: a copy to a GPU makes the host wait for it."""
+    return torch.tensor(numbers, dtype=dtype, device=device)
 
 
 def segment_norms(x: Tensor, lengths: Sequence[int], order: int = 2) -> Tensor:

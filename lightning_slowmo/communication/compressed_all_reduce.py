@@ -77,7 +77,7 @@ class CompressedMean:
         generator = seeded_generator(self.seed, runtime.workers.rank, runtime.syncs)
         batched = isinstance(self.compressor, Uniform) and self.compressor.bucket % 8 == 0
         kind = BatchedChunks if batched and self.transport == "two_shot" else Chunks
-        return kind(runtime.workers, self.compressor, bucket.sizes, y.dtype, generator, self.rows(bucket), units)
+        return kind(runtime.senders, self.compressor, bucket.sizes, y.dtype, generator, self.rows(bucket), units)
 
     def launch(self, runtime: Running, first_phase: FirstPhase) -> Callable[[], Tensor]:
         """Launch the reduce-scatter and defer the all-gather; return a function that waits for the average."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, cast
 
 import torch
@@ -23,38 +24,42 @@ class NodeSplit:
         workers: the collectives between this process and the corresponding process of every other node.
         node: the process group of this node, whose processes hold the same model.
         check: called before each collective within the node; raises if one of its processes has failed.
+        shard_syncs: whether outer loops also divide their computation and their slow state among the processes.
     """
 
-    def __init__(self, workers: Workers, node: Any, check: Callable[[], object] = bool) -> None:
-        self._workers, self._node, self._check = workers, Workers(node, timeout=workers.timeout), check
+    def __init__(
+        self, workers: Workers, node: Any, check: Callable[[], object] = bool, shard_syncs: bool = False
+    ) -> None:
+        self.between_nodes, self.within_node = workers, Workers(node, timeout=workers.timeout)
+        self._check, self.shard_syncs = check, shard_syncs
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._workers, name)
+        return getattr(self.between_nodes, name)
 
     @property
     def shares(self) -> Sequence[float]:
         """See :class:`Workers`."""
-        return self._workers.shares
+        return self.between_nodes.shares
 
     @shares.setter
     def shares(self, shares: Sequence[float]) -> None:
-        self._workers.shares = shares
+        self.between_nodes.shares = shares
 
     def mean(self, x: Tensor) -> Callable[[], Tensor]:
         """See :class:`Workers`."""
-        wait = self._launch(self._workers.mean, x.view(-1))
+        wait = self._launch(self.between_nodes.mean, x.view(-1))
         return lambda: x.copy_(wait().view_as(x))
 
-    def broadcast(self, x: Tensor) -> Callable[[], Tensor]:
+    def broadcast(self, x: Tensor, source: int = 0) -> Callable[[], Tensor]:
         """See :class:`Workers`."""
-        wait = self._launch(self._workers.broadcast, x.view(-1))
+        wait = self._launch(partial(self.between_nodes.broadcast, source=source), x.view(-1))
         return lambda: x.copy_(wait().view_as(x))
 
     def send(self, message: Tensor, to: Sequence[int], sources: Sequence[int]) -> Callable[[], list[Tensor]]:
         """See :class:`Workers`."""
 
         def launch(part: Tensor) -> Callable[[], Tensor]:
-            received = self._workers.send(part, to, sources)
+            received = self.between_nodes.send(part, to, sources)
             return lambda: torch.stack(received() or [part])
 
         wait = self._launch(launch, message.reshape(-1))
@@ -62,22 +67,22 @@ class NodeSplit:
 
     def all_to_all(self, messages: Tensor) -> Callable[[], Tensor]:
         """See :class:`Workers`."""
-        wait = self._launch(self._workers.all_to_all, messages.reshape(len(messages), -1))
+        wait = self._launch(self.between_nodes.all_to_all, messages.reshape(len(messages), -1))
         return lambda: wait().view_as(messages)
 
     def all_gather(self, message: Tensor) -> Callable[[], Tensor]:
         """See :class:`Workers`."""
-        wait = self._launch(self._workers.all_gather, message.reshape(-1))
-        return lambda: wait().view(self._workers.size, *message.shape)
+        wait = self._launch(self.between_nodes.all_gather, message.reshape(-1))
+        return lambda: wait().view(self.between_nodes.size, *message.shape)
 
     def gather_from_peers(self, value: Any) -> list[Any]:
         """Gather an object from all processes, so that those of one node draw the same conclusions."""
-        return self._workers.gather_objects(value)
+        return self.between_nodes.gather_objects(value)
 
     def _launch(self, collective: Callable[[Tensor], Callable[[], Tensor]], x: Tensor) -> Callable[[], Tensor]:
         """Launch a collective on this process's part of the last dimension, and join the parts of its result."""
-        node, length = self._node, x.shape[-1]
-        if self._workers.size == 1 or not length:
+        node, length = self.within_node, x.shape[-1]
+        if self.between_nodes.size == 1 or not length:
             return collective(x)
         self._check()
         node.broadcast((x := x.contiguous()).view(torch.uint8))()  # parts of different messages would not fit together
@@ -93,6 +98,8 @@ class NodeSplit:
         return result
 
 
-def split_over_node(workers: Workers, node: Any, check: Callable[[], object] = bool) -> Workers:
+def split_over_node(
+    workers: Workers, node: Any, check: Callable[[], object] = bool, shard_syncs: bool = False
+) -> Workers:
     """Return a :class:`NodeSplit` of the workers, which takes their place."""
-    return cast(Workers, NodeSplit(workers, node, check))
+    return cast(Workers, NodeSplit(workers, node, check, shard_syncs))

@@ -62,9 +62,9 @@ class Quorum(Workers):
         wait = super().mean(x.to("cpu", copy=True))
         return lambda: x.copy_(wait())
 
-    def broadcast(self, x: Tensor) -> Callable[[], Tensor]:
-        """Overwrite a contiguous tensor with worker 0's values."""
-        wait = super().broadcast(x.to("cpu", copy=True))
+    def broadcast(self, x: Tensor, source: int = 0) -> Callable[[], Tensor]:
+        """Overwrite a contiguous tensor with one worker's values."""
+        wait = super().broadcast(x.to("cpu", copy=True), source)
         return lambda: x.copy_(wait())
 
     def all_to_all(self, messages: Tensor) -> Callable[[], Tensor]:

@@ -67,7 +67,7 @@ class Constraints:
     def project_anchors(self, runtime: Running) -> None:
         """Project the global parameters after an outer step, so that the next period starts on the manifold."""
         for p in self._on_manifold:
-            if (anchor := runtime.state.get(p, {}).get("anchor")) is not None and not p.is_complex():
+            if (anchor := runtime.state.get(p, {}).get("anchor")) is not None and anchor.numel() and not p.is_complex():
                 anchor.copy_(p.manifold.projx(anchor))
 
     def share_rank_patterns(self, workers: Workers) -> None:

@@ -161,7 +161,7 @@ class SlowMoMixin(EngineStrategy):
             rank_zero_warn("sync_batchnorm=True is ignored: workers keep local statistics, which are averaged.")
         super().setup(trainer)
         self._layer_sync = layers if self.workers.node else None  # Lightning reverts the layers at teardown
-        self.make_engine(trainer, self.workers, broadcast_buffers=syncs_buffers(self._ddp_kwargs))
+        self.make_engine(trainer, self.workers, broadcast_buffers=syncs_buffers(self._ddp_kwargs), shard_syncs=True)
 
     def configure_ddp(self) -> None:
         """Broadcast rank 0's model. Wrap it in DDP only within a worker of several processes."""

@@ -99,6 +99,7 @@ class Training:
         optimizer: Callable[..., Optimizer] = PLAIN,
         dtype: torch.dtype = torch.float64,
         start: Array | None = None,
+        **options,
     ) -> None:
         self.workers = workers
         self.problem = problem
@@ -109,7 +110,7 @@ class Training:
         self.parameters = [Parameter(torch.tensor(value, dtype=dtype)) for value in initial]
         left = iter(self.parameters)
         self.optimizer = optimizer([{"params": [next(left) for _ in group]} for group in problem.groups])
-        self.engine = Engine(algorithm, [self.optimizer], workers)
+        self.engine = Engine(algorithm, [self.optimizer], workers, **options)
         self.steps = 0
 
     def step(self, last: bool = False) -> None:

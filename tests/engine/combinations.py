@@ -217,7 +217,7 @@ def train(workers: Workers, case: Draw, files: Files, resume: bool) -> History:
     optimizers = [make(own) for own in ([parameters] if case.optimizers == 1 else [parameters[:4], parameters[4:]])]
     for layer in case.frozen:
         getattr(model, layer).requires_grad_(False)
-    engine = Engine(ALGORITHMS[case.algorithm], optimizers, workers, model, late=case.late)
+    engine = Engine(ALGORITHMS[case.algorithm], optimizers, workers, model, late=case.late, shard_syncs=True)
     if resume:
         checkpoint = files.load_checkpoint("main")
         model.load_state_dict(checkpoint["model"])
