@@ -113,5 +113,6 @@ def rows(sync_every: int = 12, warmup: int = 2) -> dict[str, Row]:
         "ddp_powersgd_rank_4": Row(partial(powersgd, 4)),
         **{name: ours(algorithm, sync_every, warmup) for name, algorithm in PRESETS.items()},
         "lean_at_first": ours(in_phase(PRESETS["lean"], first=True), sync_every),
+        "lean_in_stages": Row(lambda: SlowMoStrategy("lean"), 24),
         "slowmo_overlap": ours(SlowMo(sync_every=sync_every, overlap=sync_every - 1), sync_every),
     }

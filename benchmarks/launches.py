@@ -168,7 +168,7 @@ def measure(model: nn.Module, make_optimizer: Any, strategy: str, rank: int = 0)
     with CountingGPU() as gpu, warnings.catch_warnings():
         warnings.simplefilter("ignore")  # all workers are copies of this one
         optimizer = make_optimizer(model.to(CARD).parameters())
-        engine, periods = Engine(algorithm, [optimizer], SilentWorkers(gpu, rank), model, late=True), []
+        engine, periods = Engine(algorithm, [optimizer], SilentWorkers(gpu, rank), model, defer_outer_step=True), []
         engine.guard.check = lambda *_: None  # type: ignore[method-assign]  # it becomes ever rarer
         for step in range(max(3 * period, STEPS)):
             if step % period == 0:

@@ -2,7 +2,8 @@
 
 A host is a network namespace with one interface, ``eth0``. A veth pair connects it to a bridge in a further namespace.
 The machine's own network is not touched, and deleting the namespaces removes everything. A token bucket (``tc tbf``)
-at each end of a link limits both directions to the rate.
+at each end of a link limits both directions to the rate. With a round-trip time, :mod:`benchmarks.delaying_switch`
+replaces the bridge.
 
 Needs Linux, root, and iproute2. A process joins a host with :func:`enter`; its traffic to other hosts then crosses the
 rate-limited links::
@@ -18,9 +19,11 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 PREFIX = "slowlinks"
 """Prefix of the namespace names: ``slowlinks-<process>-<host>``."""
@@ -150,6 +153,7 @@ class Network:
         hosts: number of hosts.
         rate: bandwidth of each link and direction, in bits per second.
         burst_seconds: size of the token buckets, see :class:`Link`.
+        round_trip: seconds that a message to another host and its reply take, besides their transfer.
 
     Raises:
         Unavailable: if a command fails; the message includes its error output.
@@ -158,10 +162,16 @@ class Network:
     hosts: int
     rate: float
     burst_seconds: float = 1e-3
+    round_trip: float = 0.0
     tag: str = field(init=False)
 
     def __post_init__(self) -> None:
         self.tag = f"{PREFIX}-{os.getpid()}"
+        self._switch: subprocess.Popen[bytes] | None = None
+
+    def __getstate__(self) -> dict[str, object]:
+        """Omit the switch's process: the hosts get a copy of the network, to change its rate."""
+        return vars(self) | {"_switch": None}
 
     def __enter__(self) -> Network:
         names = [path.name for path in NAMESPACES.iterdir()] if NAMESPACES.exists() else []
@@ -172,10 +182,22 @@ class Network:
         try:
             for command in build_commands(self.tag, self.hosts, Link(self.rate, self.burst_seconds)):
                 _run(command)
+            if self.round_trip:
+                self._start_switch()
         except BaseException:
             self._remove()
             raise
         return self
+
+    def _start_switch(self) -> None:
+        """Turn the bridge off, and forward the frames with a delay instead."""
+        switch, ports = f"{self.tag}-switch", [f"port{host}" for host in range(self.hosts)]
+        _run(["ip", "-n", switch, "link", "set", "bridge", "down"])
+        script = [sys.executable, str(Path(__file__).with_name("delaying_switch.py")), str(self.round_trip / 2)]
+        pipes: Any = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        self._switch = subprocess.Popen(["ip", "netns", "exec", switch, *script, *ports], **pipes)
+        if not self._switch.stdout or not self._switch.stdout.readline():
+            raise Unavailable("The switch that delays frames has not started: a round-trip time needs packet sockets.")
 
     def __exit__(self, *_: object) -> None:
         self._remove()
@@ -197,6 +219,10 @@ class Network:
                 _run(command)
 
     def _remove(self) -> None:
+        if self._switch:
+            self._switch.kill()
+            self._switch.communicate()
+            self._switch = None
         names = [*(self.name(host) for host in range(self.hosts)), f"{self.tag}-switch"]
         for command in cleanup_commands([name for name in names if (NAMESPACES / name).exists()]):
             with suppress(Unavailable):  # still delete the remaining namespaces

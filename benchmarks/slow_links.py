@@ -39,7 +39,8 @@ import sys
 import tempfile
 import time
 import warnings
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean, median
@@ -52,6 +53,7 @@ from benchmarks.contenders import row_of, rows
 from benchmarks.network import Network, Unavailable, check, enter, interface_bytes
 from benchmarks.processes import run_trainers, waited
 from benchmarks.sizes import MODELS, Nothing, Paused
+from lightning_slowmo.colours import COLOURS
 from lightning_slowmo.communication.cost_model import plan
 from lightning_slowmo.quantities import bandwidth, duration
 
@@ -182,7 +184,7 @@ def train(rank: int, hosts: list[str], folder: str, name: str, steps: int, every
     else:
         data = images.loader(images.Batches(path, rank, len(hosts), given.batch, given.seed))
         rate, schedule = (given.lr, steps) if every else (CALM, None)
-        module = images.Classifier(rate, schedule, given.seed, row.plain, given.medium_cnn)
+        module = images.Classifier(rate, schedule, given.seed, row.plain, given.medium_cnn, given.width)
     trainer.fit(module, data, images.loader(questions) if every else None)
     if engine := getattr(trainer.strategy, "engine", None):
         outcome.schedule, outcome.metrics = engine.runtimes[0].summary(), engine.runtimes[0].metrics()
@@ -262,7 +264,8 @@ def draw(curves: dict[str, Any], path: Path) -> None:
     figure = Figure(figsize=(5, 3.2), layout="constrained")
     axis = figure.subplots()
     for name, points in curves.items():
-        axis.plot([point[1] for point in points], [point[2] for point in points], "o-", markersize=3, label=name)
+        _, seconds, accuracies = zip(*points, strict=True)
+        axis.plot(seconds, accuracies, "o-", markersize=3, color=COLOURS.get(name), label=name)
     axis.set(xlabel="seconds of training", ylabel="test accuracy, %")
     axis.legend(fontsize=7)
     figure.savefig(path, dpi=130)
@@ -271,10 +274,35 @@ def draw(curves: dict[str, Any], path: Path) -> None:
 # Running the rows -----------------------------------------------------------------------------------------------------
 
 
+@contextmanager
+def hosts_and_data(given: argparse.Namespace) -> Iterator[tuple[Network, str]]:
+    """Create the network and a folder with the images, and remove both afterwards, also on a signal."""
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda number, _: sys.exit(128 + number))
+    os.environ |= {"TORCH_CPP_LOG_LEVEL": "ERROR", "OMP_NUM_THREADS": "1"}
+    network = Network(given.hosts, given.rate, round_trip=given.round_trip)
+    try:
+        check()
+        with tempfile.TemporaryDirectory() as folder, network:
+            images.save(given.data, Path(folder))
+            yield network, folder
+    except Unavailable as error:
+        sys.exit(f"error: {error}")
+
+
+def train_on(
+    network: Network, folder: str, name: str, steps: int, every: int, given: argparse.Namespace, seconds_per_step: float
+) -> list[Outcome]:
+    """Run :func:`train` on every host. ``seconds_per_step`` is an estimate, from which the timeout follows."""
+    hosts, given.network = [network.name(host) for host in range(network.hosts)], network
+    environment = {"MASTER_ADDR": network.address(0), "GLOO_SOCKET_IFNAME": "eth0", "OMP_NUM_THREADS": "1"}
+    network.set_rate(given.rate)
+    job = hosts, folder, name, steps, every, given
+    return run_trainers(len(hosts), train, *job, environment=environment, limit=10 * steps * seconds_per_step + 120)
+
+
 def run(network: Network, folder: str, given: argparse.Namespace) -> str:
     """Train all rows, updating the output files after each, and return the table."""
-    hosts = [network.name(host) for host in range(network.hosts)]
-    environment = {"MASTER_ADDR": network.address(0), "GLOO_SOCKET_IFNAME": "eth0", "OMP_NUM_THREADS": "1"}
     timings: dict[str, list[Mark]] = {}
     curves: dict[str, Any] = {}
     metrics: dict[str, dict[str, float]] = {}
@@ -282,12 +310,12 @@ def run(network: Network, folder: str, given: argparse.Namespace) -> str:
     periods = {name: row_of(name, given.sync_every).period for name in names}
     jobs = [(name, False) for _ in range(given.runs) for name in names]
     jobs += [(name, True) for name in names[1:] if given.seconds]
-    text, schedules, given.network = "", "", network
+    text, schedules = "", ""
     for name, tested in (bar := tqdm(jobs, dynamic_ncols=True)):
         bar.set_description(name)
         alone = timings["compute"][-1].seconds if timings else given.step or 0.15
         params = sum(math.prod(shape) for shape in MODELS[given.model]) if given.model else 2.2e6
-        estimates = plan(params, alone, len(hosts), given.rate, 1e-3, given.sync_every)
+        estimates = plan(params, alone, network.hosts, given.rate, max(1e-3, given.round_trip / 2), given.sync_every)
         takes = alone if name == "compute" else estimates.get(name.removesuffix("_overlap"), estimates["ddp"])["step"]
         period, every = periods[name], 0
         if tested:
@@ -296,15 +324,13 @@ def run(network: Network, folder: str, given: argparse.Namespace) -> str:
             steps = 10 * every
         else:
             steps = warmup_of(period) + period * max(2, min(60, round(given.budget / (period * takes))))
-        job = [hosts, folder, name, steps, every, given]
-        network.set_rate(given.rate)
-        outcomes = run_trainers(len(hosts), train, *job, environment=environment, limit=10 * steps * takes + 120)
+        outcomes = train_on(network, folder, name, steps, every, given, takes)
         if tested:
             curves[name] = curve(outcomes)
             draw(curves, given.out.with_suffix(".png"))
         else:
             timings.setdefault(name, []).append(measure(outcomes, period, name != "compute"))
-        text = f"{len(hosts)} hosts, {given.rate / 1e6:g} Mbit/s, sync_every={given.sync_every}\n\n"
+        text = f"{network.hosts} hosts, {given.rate / 1e6:g} Mbit/s, sync_every={given.sync_every}\n\n"
         schedules += f"\n`{name}`: {outcomes[0].schedule}\n" if outcomes[0].schedule else ""
         text += table(timings, curves, given.drop_to or given.rate) + "\n" + schedules
         metrics[name] = outcomes[0].metrics
@@ -314,11 +340,13 @@ def run(network: Network, folder: str, given: argparse.Namespace) -> str:
     return text
 
 
-def main() -> None:
+def parser() -> argparse.ArgumentParser:
+    """Return the parser of the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
     add("--rate", type=bandwidth, default=1e8, help="bandwidth of each link, such as 10mbit or 1gbit")
     add("--drop-to", type=bandwidth, help="bandwidth of each link after the warm-up")
+    add("--round-trip-ms", dest="round_trip", type=duration, default=0.0, help="round-trip time between two hosts")
     add("--hosts", type=int, default=4, help="number of hosts, with one worker each")
     add("--strategies", nargs="+", default=list(rows()), metavar="ROW", help="preset names or configurations")
     add("--sync-every", type=int, default=12, help="steps between syncs")
@@ -331,27 +359,24 @@ def main() -> None:
     add("--model", choices=list(MODELS), help="emulate a full-size model instead of the CNN; not with ddp")
     add("--step-ms", dest="step", type=duration, help="GPU step time of --model")
     add("--medium-cnn", action="store_true", help="train the recipes' medium_cnn (1.2 million parameters)")
+    add("--width", type=int, default=64, help="channels in the first stage of --medium-cnn")
     add("--lr", type=float, default=1e-3, help="peak learning rate with --seconds")
     add("--seed", type=int, default=0, help="seed of the initial weights and the sample order")
     add("--test-images", type=int, default=2000, help="number of images per evaluation")
     add("--out", type=Path, default=Path("slow_links"), help="output path, without a suffix")
-    given = parser.parse_args()
+    return parser
+
+
+def main() -> None:
+    given = (options := parser()).parse_args()
     if bool(given.model) != bool(given.step) or (
         given.model and any(name.startswith("ddp") for name in given.strategies)
     ):
-        parser.error("--model and --step-ms need each other, and --strategies without ddp, which needs real gradients")
+        options.error("--model and --step-ms need each other, and --strategies without ddp, which needs real gradients")
     if "torchft" in given.strategies and not torchft_peer.installed():
-        parser.error(torchft_peer.MISSING)
-    for number in (signal.SIGINT, signal.SIGTERM):  # so that the network is removed
-        signal.signal(number, lambda number, _: sys.exit(128 + number))
-    os.environ |= {"TORCH_CPP_LOG_LEVEL": "ERROR", "OMP_NUM_THREADS": "1"}
-    try:
-        check()
-        with tempfile.TemporaryDirectory() as folder, Network(given.hosts, given.rate) as network:
-            images.save(given.data, Path(folder))
-            print(run(network, folder, given))
-    except Unavailable as error:
-        sys.exit(f"error: {error}")
+        options.error(torchft_peer.MISSING)
+    with hosts_and_data(given) as (network, folder):
+        print(run(network, folder, given))
 
 
 if __name__ == "__main__":

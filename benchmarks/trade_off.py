@@ -1,105 +1,117 @@
-"""Plot accuracy against step time for DDP, PowerSGD, SlowMo and Lean, with one panel per link speed.
+"""Train one network with DDP, SlowMo and Lean over slow links, and measure step time, traffic and accuracy together.
 
-    python -m benchmarks.trade_off 10mbit.json 100mbit.json 1gbit.json --data cifar10.tar.xz --out trade_off.png
+    sudo python -m benchmarks.trade_off --data cifar10.tar.xz
 
-The step times are read from the results of :mod:`benchmarks.slow_links`, which must include the rows in :data:`ROWS`.
-The accuracies are estimates: they are those of the smaller network of the task ``images_sgd``, trained with the same
-schedule by :mod:`benchmarks.side_by_side`, whose finished runs are reused.
+All strategies take the same steps on the same samples, at the same learning rate, with the Trainer on the hosts of
+:mod:`benchmarks.network`. Times and bytes are those of the whole training after its first step, without evaluations.
+Writes a table (``.md``), the measurements (``.json``), and accuracy over wall-clock time (``.png``).
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-from dataclasses import replace
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from statistics import fmean, median
-from typing import Any, NamedTuple
+from statistics import fmean
+from typing import NamedTuple
 
 from matplotlib.figure import Figure
-from matplotlib.ticker import NullFormatter, ScalarFormatter
+from tqdm import tqdm
 
-from benchmarks.rows import TEN, Row
-from benchmarks.runs import Runs
-from lightning_slowmo import Lean
-from recipes.report.intervals import half_interval
+from benchmarks import slow_links
+from benchmarks.network import Network
+from lightning_slowmo.colours import COLOURS
+from lightning_slowmo.quantities import bandwidth
+from recipes.report.intervals import difference, half_interval
 
-TASK = "images_sgd"
+ROWS = {"ddp": "ddp", "slowmo": "slowmo", "lean": "lean_in_stages"}
+"""Each strategy, and its row in :mod:`benchmarks.contenders`."""
 
-ROWS = {
-    "ddp": ("ddp", "black", "s"),
-    "ddp_powersgd_rank_2": ("ddp, PowerSGD", "tab:gray", "D"),
-    "slowmo": ("slowmo", "tab:blue", "^"),
-    "lean_at_first": ("lean", "tab:orange", "o"),
-    "lean_auto": ("lean_auto", "tab:red", "v"),
-}
-"""For each row of ``slow_links``: its label, which is also its row in ``side_by_side``, its colour and its marker."""
+EVALUATIONS, WIDTH = 6, 32
 
 
-class Point(NamedTuple):
-    """A strategy on one link: the row of ``slow_links``, a note, the step time in ms, and the accuracy by seed."""
+class Run(NamedTuple):
+    """One training: ms and MB per step and worker, and the steps, seconds and accuracy in percent of each test."""
 
-    row: str
-    note: str
     ms: float
-    accuracies: list[float]
+    mb: float
+    curve: list[tuple[int, float, float]]
 
 
-def points(link: dict[str, Any], runs: Runs, seeds: list[int]) -> list[Point]:
-    """Return the points of one link, training the accuracy runs that are missing."""
-    found = []
-    for row, (name, _, _) in ROWS.items():
-        note = ""
-        if row == "lean_auto":  # simulated workers have no link, so fix the schedule that was chosen on this one
-            period, overlap = (int(link["metrics"][row][f"sync/{key}"]) for key in ("period", "overlap"))
-            name, fixed = f"lean, {period} and {overlap}", Lean(period, overlap=overlap)
-            note = f"period {period}, overlap {overlap}"
-            added = Row(lambda _, fixed=fixed: fixed, runs.table.rows["ddp"].inner)
-            runs = replace(runs, table=replace(runs.table, rows={**runs.table.rows, name: added}))
-        accuracies = [runs.run(name, runs.rate(name), seed).value for seed in seeds]
-        found.append(Point(row, note, step_ms(link, row), accuracies))
-    return found
+def train(network: Network, folder: str, row: str, steps: int, tests: int, given: argparse.Namespace) -> Run:
+    """Train one row on all hosts."""
+    outcomes = slow_links.train_on(network, folder, row, steps, tests and steps // tests, given, seconds_per_step=1.0)
+    used = [outcome.marks[-1].since(outcome.marks[0]) for outcome in outcomes]
+    seconds, sent = (fmean(mark[column] for mark in used) / (steps - 1) for column in (0, 1))
+    return Run(1e3 * seconds, sent / 1e6, slow_links.curve(outcomes))
 
 
-def step_ms(link: dict[str, Any], row: str) -> float:
-    """Return the median step time of a row of ``slow_links``."""
-    return 1e3 * median(seconds for seconds, *_ in link["timings"][row])
+def table(runs: Mapping[str, Sequence[Run]]) -> str:
+    """Return each strategy's means over the seeds, with 95 % intervals of the accuracy, as Markdown."""
+    accuracies = {name: dict(enumerate(run.curve[-1][2] for run in runs[name])) for name in ROWS}
+    lines = ["| strategy | ms per step | MB per step | accuracy, % | vs. `ddp` |", "|---|---:|---:|---:|---:|"]
+    lines.append(f"| no communication | {fmean(run.ms for run in runs['compute']):.0f} | | | |")
+    for name, values in accuracies.items():
+        accuracy, versus = _with_interval(fmean(values.values()), half_interval([*values.values()])), ""
+        if name != "ddp" and (paired := difference(values, accuracies["ddp"])):
+            versus = _with_interval(paired.mean, paired.half, "+")
+        ms, mb = fmean(run.ms for run in runs[name]), fmean(run.mb for run in runs[name])
+        lines.append(f"| `{name}` | {ms:.0f} | {mb:.3f} | {accuracy} | {versus} |")
+    return "\n".join(lines) + "\n"
 
 
-def draw(links: list[dict[str, Any]], panels: list[list[Point]], path: Path) -> None:
-    """Draw one panel per link."""
-    figure = Figure(figsize=(3 * len(links), 3.5), layout="constrained")
-    axes = figure.subplots(1, len(links), sharex=True, sharey=True, squeeze=False)[0]
-    baselines = [step_ms(link, "compute") for link in links]  # their range shows the noise between runs
-    for axis, link, panel in zip(axes, links, panels, strict=True):
-        axis.axvspan(min(baselines), max(baselines), color="gray", alpha=0.2, label="compute only")
-        for row, note, ms, accuracies in panel:
-            (label, colour, marker), accuracy = ROWS[row], fmean(accuracies)
-            axis.errorbar(ms, accuracy, half_interval(accuracies), color=colour, marker=marker, lw=1, label=label)
-            axis.text(0.97, 0.03, note, transform=axis.transAxes, ha="right", color=colour, fontsize=8)
-        axis.set(xscale="log", title=f"{link['rate'] / 1e6:,g} Mbit/s", xlabel="ms per step (measured)")
-        axis.xaxis.set(major_formatter=ScalarFormatter(), minor_formatter=NullFormatter())
-        axis.grid(alpha=0.2)
-    axes[0].set_ylabel("accuracy, % (estimated)")
-    figure.legend(*axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=6, frameon=False)
-    figure.savefig(path, dpi=130)
+def _with_interval(mean: float, half: float | None, sign: str = "") -> str:
+    return f"{mean:{sign}.1f}" + ("" if half is None else f" ± {half:.1f}")
 
 
-def main(arguments: list[str] | None = None) -> None:
-    """Read the step times, train what is missing, and write the picture."""
+def draw(runs: Mapping[str, Sequence[Run]], title: str, path: Path) -> None:
+    """Plot accuracy over training time: a faint line for each seed, and their mean."""
+    figure = Figure(figsize=(7, 3.6), layout="constrained")
+    axes = figure.subplots()
+    for name in ROWS:
+        curves = [[*zip(*run.curve, strict=True)][1:] for run in runs[name]]
+        for seconds, accuracies in curves:
+            axes.plot(seconds, accuracies, color=COLOURS[name], linewidth=0.7, alpha=0.3)
+        means = ([*map(fmean, zip(*column, strict=True))] for column in zip(*curves, strict=True))
+        axes.plot(*means, "o-", color=COLOURS[name], markersize=4, label=name)
+    axes.set(xlabel="seconds of training", ylabel="test accuracy, %", xlim=0)
+    axes.set_title(title, loc="left")
+    axes.grid(alpha=0.25)
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.legend(frameon=False, loc="lower right")
+    figure.savefig(path, dpi=150)
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Train every strategy with every seed, and update the output files after each seed."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("links", nargs="+", type=Path, help="the .json files of slow_links, one per link speed")
-    parser.add_argument("--data", required=True, help="CIFAR-10 as torchvision's files, a folder or a tar")
-    parser.add_argument("--seeds", default="1,2,3,4,5", help="comma-separated seeds of the accuracy runs")
-    parser.add_argument("--runs", type=Path, default=Path("outputs/side_by_side"), help="folder of the accuracy runs")
-    parser.add_argument("--out", type=Path, default=Path("trade_off.png"), help="path of the picture")
-    given = parser.parse_args(arguments)
-    links = [json.loads(path.read_text()) for path in given.links]
-    for path, link in zip(given.links, links, strict=True):
-        if missing := [row for row in ROWS if row not in link["timings"]]:
-            parser.error(f"{path} lacks {', '.join(missing)}. Run slow_links with --strategies {' '.join(ROWS)}.")
-    runs, seeds = Runs(TASK, TEN[TASK], given.data, given.runs, tuning=()), [*map(int, given.seeds.split(","))]
-    draw(links, [points(link, runs, seeds) for link in links], given.out)
+    add = parser.add_argument
+    add("--data", type=Path, help="a tar of JPEG files by class; synthetic images by default")
+    add("--rate", type=bandwidth, default=1e8, help="bandwidth of each link, such as 10mbit or 1gbit")
+    add("--hosts", type=int, default=4, help="number of hosts, with one worker each")
+    add("--steps", type=int, default=600, help=f"steps per run, a multiple of {EVALUATIONS}")
+    add("--batch", type=int, default=8, help="batch size per worker")
+    add("--lr", type=float, default=4e-3, help="peak learning rate of Adam")
+    add("--seeds", type=int, default=3, help="number of runs per strategy")
+    add("--test-images", type=int, default=4000, help="number of images per evaluation")
+    add("--out", type=Path, default=Path("trade_off"), help="output path, without a suffix")
+    others = slow_links.parser().parse_args(["--medium-cnn", "--width", str(WIDTH)])
+    given = argparse.Namespace(**vars(others) | vars(parser.parse_args(arguments)))
+    if given.steps <= 0 or given.steps % EVALUATIONS:
+        parser.error(f"--steps must be a positive multiple of {EVALUATIONS}, the number of evaluations.")
+    runs: dict[str, list[Run]] = {name: [] for name in ("compute", *ROWS)}
+    title = f"{given.hosts} workers on {given.rate / 1e6:g} Mbit/s links, the same {given.steps} steps"
+    with slow_links.hosts_and_data(given) as (network, folder):
+        for seed in tqdm(range(1, given.seeds + 1), unit="seed"):
+            given.seed = seed
+            runs["compute"].append(train(network, folder, "compute", given.steps // 3, 0, given))
+            for name, row in ROWS.items():
+                runs[name].append(train(network, folder, row, given.steps, EVALUATIONS, given))
+            given.out.with_suffix(".json").write_text(json.dumps(runs))
+            given.out.with_suffix(".md").write_text(table(runs))
+            draw(runs, title, given.out.with_suffix(".png"))
+    print(table(runs))
 
 
 if __name__ == "__main__":

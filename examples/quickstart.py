@@ -21,6 +21,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from tqdm import tqdm
 
 from lightning_slowmo import LocalSGD, SlowMo, SlowMoStrategy
+from lightning_slowmo.colours import COLOURS
 
 WORKERS, EPOCHS, BATCH = 4, 12, 15  # 15 images per worker and step: 24 steps per epoch
 
@@ -88,11 +89,10 @@ def load():
 
 def draw(records):
     """Plot accuracy against MB sent, with one labelled line per strategy."""
-    colours = {"ddp": "#555555", "local_sgd": "#0072B2", "slowmo": "#D55E00", "lean": "#009E73"}
     figure = Figure(figsize=(7, 4), layout="constrained")
     axes, taken = figure.subplots(), {}
     for record in sorted(records, key=lambda record: record.accuracies[-1]):
-        end, colour = record.megabytes[-1], colours[record.name]
+        end, colour = record.megabytes[-1], COLOURS[record.name]
         axes.plot(record.megabytes, record.accuracies, "o-", markersize=3.5, color=colour)
         taken[end] = max(record.accuracies[-1], taken.get(end, 0) + 0.55)  # names that would overlap move up
         axes.text(end * 1.08, taken[end], record.name, color=colour, va="center", weight="bold")

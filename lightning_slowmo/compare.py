@@ -21,6 +21,7 @@ from lightning_slowmo import quantities
 from lightning_slowmo.algorithms.all_reduce import AllReduce
 from lightning_slowmo.algorithms.base import Algorithm
 from lightning_slowmo.checks import check_integer
+from lightning_slowmo.colours import COLOURS
 from lightning_slowmo.communication.cost_model import HIDDEN, RECOMMENDED, seconds
 from lightning_slowmo.communication.workers import SyncError
 from lightning_slowmo.presets import configuration
@@ -129,7 +130,7 @@ class Comparison:
         axes = figure.subplots()
         for name, result in self.results.items():
             minutes = [step * result.minutes / max(result.curve) for step in result.curve]
-            axes.plot(minutes, [*result.curve.values()], label=name)
+            axes.plot(minutes, [*result.curve.values()], color=COLOURS.get(name), label=name)
         axes.set(xlabel="minutes on the link", ylabel=self.monitor, xscale="log")
         axes.legend()
         figure.savefig(path)

@@ -93,7 +93,7 @@ def test_counts_the_time_that_an_algorithm_computes_at_its_syncs(monkeypatch):
         ("min", [1.03, 1.04, 1.05], [1.03, 1.04, 1.05], "ddp", "Stay with ddp"),
     ],
 )
-def test_advises_the_fastest_that_is_as_good_as_ddp_and_says_what_is_open(mode, near, fast, best, advice):
+def test_the_advice_is_the_fastest_strategy_as_accurate_as_ddp_and_names_undecided_ones(mode, near, fast, best, advice):
     ends = {"ddp": (1.0, [1.0] * len(near)), "near": (0.5, near), "fast": (0.1, fast)}
     results = {name: Result({10: fmean(values)}, 1.0, minutes, values) for name, (minutes, values) in ends.items()}
     found = Comparison("val", mode, results)
@@ -167,7 +167,7 @@ def test_the_best_one_is_a_strategy_for_a_trainer_however_short_the_comparison()
         ({"data": make()[1][0]}, "must have a validation loader"),
     ],
 )
-def test_says_what_to_write(options, answer):
+def test_invalid_arguments_are_refused_with_the_fix(options, answer):
     module, data = make()
     given = {"module": module, "data": data, "steps": 10, "workers": 2, "seeds": 1, "enable_progress_bar": False}
     with pytest.raises(ValueError, match=answer):
@@ -189,7 +189,7 @@ def test_the_command_says_what_is_wrong_with_a_function(function, answer, capsys
     assert answer in capsys.readouterr().err
 
 
-def test_says_what_is_wrong_early():
+def test_mistakes_are_reported_before_training():
     module, data = make()
     with pytest.raises(ValueError, match="Did you mean 'slowmo'"):
         compare(module, data, ["slomo"])

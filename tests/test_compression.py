@@ -86,7 +86,7 @@ def decode(compressor, x, segments=None, seed=1):
     dtype=st.sampled_from(DTYPES),
     seed=st.integers(0, 99),
 )
-def test_size_type_and_determinism(compressor, segments, dtype, seed):
+def test_payloads_have_the_declared_size_and_dtype_and_are_deterministic(compressor, segments, dtype, seed):
     flat = vector(segments, dtype, seed)
     untouched, state = flat.clone(), torch.random.get_rng_state()
     payload = compressor.compress(flat, segments, seeded_generator(1))
@@ -113,7 +113,7 @@ def test_zeros_decode_to_exact_zeros():
 
 
 @every_compressor
-def test_a_large_vector_and_extreme_magnitudes(compressor):
+def test_large_vectors_and_extreme_magnitudes_are_compressed(compressor):
     assert decode(compressor, vector((1_000_003,))).isfinite().all()
     for scale in (1e-44, 1e-38, 1e-30, 1e-19, 1e18):
         assert not decode(compressor, torch.linspace(-1, 1, 101) * scale).isnan().any()
@@ -177,7 +177,7 @@ def test_unbiased_compressors_are_unbiased(compressor):
 
 
 @every_compressor
-def test_configurations_are_values(compressor):
+def test_configurations_are_immutable_and_compare_by_value(compressor):
     copy = pickle.loads(pickle.dumps(compressor))
     assert copy == compressor
     assert hash(copy) == hash(compressor)
@@ -206,7 +206,7 @@ def test_wrong_settings_are_refused(build, message):
         build()
 
 
-def test_built_from_a_class_path():
+def test_a_compressor_is_built_from_a_class_path():
     jsonargparse = pytest.importorskip("jsonargparse")
     parser = jsonargparse.ArgumentParser(exit_on_error=False)
     parser.add_argument("--compressor", type=Compressor)
@@ -217,7 +217,7 @@ def test_built_from_a_class_path():
     assert built == TopK(fraction=0.1, values=QSGD(bits=8, norm="max"))
 
 
-def test_built_by_hydra():
+def test_a_compressor_is_built_by_hydra():
     hydra = pytest.importorskip("hydra.utils")
     config = {"_target_": "lightning_slowmo.compression.SignTopK", "fraction": 0.1}
     assert hydra.instantiate(config) == SignTopK(fraction=0.1)
@@ -277,7 +277,7 @@ def test_qsgd_noise_is_independent_between_workers():
     assert torch.corrcoef(torch.stack([one, other]))[0, 1].abs() < 4.5 / 32
 
 
-def test_sizes():
+def test_payload_sizes_are_as_expected():
     assert QSGD(bits=4, bucket=512).payload_bytes([1024]) == 512 + 8
     assert QSGD(bits=4, bucket=512).payload_bytes([1024], torch.float64) == 512 + 16
     assert QSGD(levels=7).payload_bytes([1024]) == QSGD(bits=4).payload_bytes([1024])
@@ -299,7 +299,7 @@ def test_cast_rounds_to_nearest():
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_sign_error_formulas(seed):
+def test_the_error_of_sign_matches_its_formula(seed):
     x = torch.randn(501, generator=seeded_generator(seed), dtype=torch.float64)
     x[::3] = 0
     first, second = x.abs().sum(), x.norm()
@@ -329,7 +329,7 @@ def test_the_shifted_grid_is_unbiased_and_never_farther_than_half_a_step():
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])
-def test_constants_and_extremes_on_the_shifted_grid(dtype):
+def test_the_shifted_grid_handles_constants_and_extremes(dtype):
     x = torch.tensor([2.5] * 5 + [0.0] * 5 + [-1e30, 1e30, 0, 0, 0], dtype=dtype)
     out = decode(ShiftedGrid(bits=8, bucket=5), x)
     assert out[:10].equal(x[:10])
@@ -398,7 +398,7 @@ def test_chunked_top_k_keeps_the_largest_of_each_chunk():
 
 
 @pytest.mark.parametrize("k", [1, 5, 300])
-def test_sign_top_k_error_formula(k):
+def test_the_error_of_sign_top_k_matches_its_formula(k):
     x = torch.randn(300, generator=seeded_generator(k), dtype=torch.float64)
     decoded = decode(SignTopK(k=k), x)
     largest = x.abs().topk(k).values.sum()
@@ -423,7 +423,7 @@ def test_random_k_keeps_every_element_equally_often():
 
 
 @pytest.mark.parametrize("bits", [*range(1, 17), 25, 40])
-def test_packing_returns_what_it_was_given_and_wastes_no_bit(bits):
+def test_packing_round_trips_and_wastes_no_bit(bits):
     for count in (0, 1, 7, 8, 9, 1000, 100_001):
         codes = torch.randint(0, 2**bits, (count,), generator=seeded_generator(bits))
         packed = pack(codes - 2**bits, bits)  # the lowest bits are the same
@@ -441,7 +441,7 @@ def index_sets(draw):
 
 
 @given(index_sets())
-def test_index_sets_return(index_set):
+def test_index_sets_round_trip(index_set):
     length, indices = index_set
     code = encode_indices(indices, length)
     assert len(code) == index_bytes(length, len(indices))
@@ -475,7 +475,7 @@ def test_slices_of_segments_cover_the_vector(parts):
 
 
 @pytest.mark.parametrize(("bits", "lost"), [(1, 0.3634), (2, 0.1902), (3, 0.04686), (4, 0.01289)])
-def test_uniform_levels_lose_as_little_of_normal_numbers_as_any(bits, lost):
+def test_uniform_levels_minimize_the_error_on_normal_samples(bits, lost):
     """What is lost is Max's Table II; numpy finds that no other distance of the levels loses less."""
     x = vector((512 * 400,), torch.float64)
     assert (decode(Uniform(bits), x) - x).square().mean() == pytest.approx(lost, rel=0.02)

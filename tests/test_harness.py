@@ -31,11 +31,11 @@ def hang_on_one(rank: int) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_results_come_back_by_rank(size: int) -> None:
+def test_results_are_returned_by_rank(size: int) -> None:
     assert run(size, total, 0.5) == [sum(range(size)) + size * 0.5] * size
 
 
-def test_a_failure_is_told_with_its_rank() -> None:
+def test_a_failure_is_reported_with_its_rank() -> None:
     with pytest.raises(WorkerFailed, match=r"rank 1\nValueError: on purpose"):
         run(2, fail_on_one)
 

@@ -40,7 +40,7 @@ def test_the_same_quantity_is_read_from_all_its_spellings(read, value, texts):
         (duration, 1.2345, "1234,5|1.234,5|1,234.5 ms|1,2345s"),
     ],
 )
-def test_decimal_commas_and_thousands_separators(read, value, texts):
+def test_decimal_commas_and_thousands_separators_are_read(read, value, texts):
     assert [read(text) for text in texts.split("|")] == pytest.approx([value] * len(texts.split("|")), rel=1e-12)
 
 
@@ -49,7 +49,7 @@ def test_a_point_that_may_separate_thousands_is_a_decimal_point_with_a_warning()
         assert bandwidth("2.500 Mbit/s") == 2.5e6
 
 
-def test_what_tools_print_has_blanks():
+def test_quantities_may_have_spaces_as_tools_print_them():
     assert bandwidth("943 Mbits/sec") == 943e6  # iperf3
     assert latency(" 0.031 ms ") == pytest.approx(31e-6)  # ping
 
@@ -76,12 +76,12 @@ def test_what_tools_print_has_blanks():
         (count, "0", "above 0"),
     ],
 )
-def test_what_is_no_quantity_is_refused_in_words(read, text, wanted):
+def test_an_invalid_quantity_is_refused_with_a_clear_error(read, text, wanted):
     with pytest.raises(Unreadable, match=wanted):
         read(text)
 
 
-def test_addresses():
+def test_addresses_are_parsed():
     for host, texts in {"node0": "node0:29400 tcp://node0:29400 http://NODE0:29400/", "::1": "[::1]:29400"}.items():
         assert {address(text) for text in texts.split()} == {(host, 29400)}
     for text in (

@@ -74,7 +74,7 @@ def test_nodes_that_are_numbers_keep_their_order_and_others_are_numbered_in_that
     assert peers(make(nx.Graph([("c", "a"), ("a", "b")])).on(3), rank=0) == [1]
 
 
-def test_topologies_are_values():
+def test_topologies_compare_by_value():
     W = make("star").on(4).weights()
     for value in [make("ring", "metropolis"), make("random_matching", seed=1), make(nx.star_graph(3))]:
         assert value == make(value) == pickle.loads(pickle.dumps(value))
@@ -82,12 +82,12 @@ def test_topologies_are_values():
     assert make(nx.star_graph(3)) == make(W) == make([W]) == make(W.tolist())
 
 
-def test_weights_of_edges_are_not_used_without_a_word():
+def test_edge_weights_are_not_ignored_silently():
     with pytest.warns(UserWarning, match="weights of the graph's edges are not used"):
         assert make(nx.Graph([(0, 1, {"weight": 0.1})])).on(2).exchange(0).self_weight == 0.5
 
 
-def test_a_table_is_a_matrix():
+def test_a_data_frame_is_taken_as_a_mixing_matrix():
     class Table(dict):  # as in pandas, whose tables yield the names of their columns
         def __array__(self, dtype=None, copy=None):
             return np.array(list(self.values()), dtype=dtype)
@@ -96,10 +96,10 @@ def test_a_table_is_a_matrix():
     assert make(Table(enumerate(W))) == make(W)
 
 
-def test_a_thousand_workers_take_no_time():
+def test_a_topology_is_built_for_a_thousand_workers():
     start = time.process_time()
     assert peers(make(nx.cycle_graph(1024)).on(1024), rank=0) == [1, 1023]
-    assert time.process_time() - start < 10  # was 24 seconds
+    assert time.process_time() - start < 10
 
 
 def test_columns_of_float32_matrices_are_made_to_sum_to_one():

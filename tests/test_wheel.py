@@ -105,7 +105,7 @@ def test_the_recipes_and_their_configuration_are_in_the_wheel(installed: Path, t
     }
 
 
-def test_a_missing_extra_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     from lightning_slowmo import commands
 
     monkeypatch.setattr(commands, "find_spec", lambda name: None)

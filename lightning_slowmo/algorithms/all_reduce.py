@@ -67,7 +67,7 @@ class AllReduce(Algorithm):
 class GradientExchange(Running):
     """Base class of the runtimes whose :meth:`after_backward` starts with :func:`gather_gradient_summary`."""
 
-    coupled = equal = True
+    communicates_every_step = equal = True
 
 
 class AveragedGradients(GradientExchange):
@@ -100,7 +100,7 @@ class AveragedGradients(GradientExchange):
 
     def sync(self) -> None:
         """Start the next period; the parameters are already identical."""
-        self.pending = 0
+        self.steps_since_sync = 0
 
 
 def bind(

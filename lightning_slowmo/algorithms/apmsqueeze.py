@@ -80,14 +80,14 @@ class SqueezedAdam(GradientExchange):
     Parameters that are added later get their own warm-up, during which all gradients are averaged again.
 
     Attributes:
-        pending: steps of the current warm-up.
+        steps_since_sync: steps of the current warm-up.
         norm: L1 norm of the second moment at the last check of ``warmup_steps="auto"``.
         warming_up: parameters whose second moment is not frozen yet.
         compressed: buckets of frozen parameters with compressed momenta, each with its values x before the local step.
         exact: the same for parameters that are too small to compress.
     """
 
-    common = ("v",)
+    replicated_keys = ("v",)
     counters = (*Running.counters, "norm")
 
     def __init__(self, config: APMSqueeze, optimizer: Optimizer, workers: Workers) -> None:
@@ -118,7 +118,7 @@ class SqueezedAdam(GradientExchange):
             self._step(bucket, x, partial(self.average, self))
         self.syncs += 1
         if not self.warming_up or self._freeze():
-            self.pending, self.norm = 0, 0.0
+            self.steps_since_sync, self.norm = 0, 0.0
 
     def _step(self, bucket: Bucket, x: Tensor, average: Callable[[Bucket, Tensor], Callable[[], Tensor]]) -> None:
         """Step from x along the averaged momentum."""
@@ -137,7 +137,7 @@ class SqueezedAdam(GradientExchange):
         """Freeze the second moments if the warm-up is over, and return whether it is."""
         beta = {p: group["betas"][1] for group in self.optimizer.param_groups for p in group["params"]}
         adam, steps = self.optimizer.state, self.config.warmup_steps
-        if self.pending % (round(1 / (1 - beta[self.warming_up[0]])) if steps == "auto" else steps):
+        if self.steps_since_sync % (round(1 / (1 - beta[self.warming_up[0]])) if steps == "auto" else steps):
             return False
         stepped = [p for p in self.warming_up if adam.get(p)]
         v = {p: local_tensor(adam[p]["exp_avg_sq"]) / (1 - beta[p] ** float(adam[p]["step"])) for p in stepped}

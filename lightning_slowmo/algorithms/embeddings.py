@@ -6,7 +6,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lightning_slowmo.algorithms.optimizer_probes import fits
+from lightning_slowmo.algorithms.optimizer_probes import is_per_element_state
 from lightning_slowmo.communication.buckets import Bucket
 
 SECOND_MOMENTS = "exp_avg_sq", "sum", "square_avg"
@@ -36,7 +36,7 @@ def undo_elementwise_scaling(optimizer: Optimizer, bucket: Bucket, update: Tenso
     table, eps = bucket.parameters[0], optimizer.param_groups[bucket.group].get("eps")
     eps = max(eps, 1e-12) if isinstance(eps, float) else 1e-8
     state = optimizer.state.get(table, {})
-    v = next((state[key] for key in SECOND_MOMENTS if fits(state.get(key), table)), None)
+    v = next((state[key] for key in SECOND_MOMENTS if is_per_element_state(state.get(key), table)), None)
     if v is None or "acc_delta" in state:  # Adadelta's step is not divided by the root alone
         return update.new_full((len(update),), eps)
     v = bucket.of([v]).tensors[0].to(update.dtype)

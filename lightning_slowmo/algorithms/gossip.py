@@ -106,8 +106,8 @@ class PushSum(Running):
         bucket_numel: the bucket size. It is saved because the messages in flight are stored per bucket.
     """
 
-    coupled = needs_fixed_workers = True
-    anywhere = ("z",)
+    communicates_every_step = needs_fixed_workers = True
+    offloadable_keys = ("z",)
     counters = (*Running.counters, "bucket_numel")
 
     def __init__(self, config: Gossip, optimizer: Optimizer, workers: Workers, sync_every: int | Schedule = 1) -> None:
@@ -156,7 +156,7 @@ class PushSum(Running):
         pipeline(mix(bucket) for bucket in buckets(self.trained_groups(), self.bucket_numel))
         for total in incoming.values():  # of parameters that are no longer trained
             total()
-        self.w, self.syncs, self.pending = w, self.syncs + 1, 0
+        self.w, self.syncs, self.steps_since_sync = w, self.syncs + 1, 0
 
     def _adopt(self, bucket: Bucket, z: Tensor) -> None:
         """Write the result of a round to the parameters and to z."""
@@ -201,15 +201,15 @@ class PushSum(Running):
             for total in messages.values():
                 total()
         self.w, self.in_flight = np.ones(self.workers.size), deque()
-        self.syncs += min(self.pending, 1)  # an all-reduce that replaces a round counts as one
+        self.syncs += min(self.steps_since_sync, 1)  # an all-reduce that replaces a round counts as one
         super().restart()
 
     finish = restart
 
-    def state_dict(self, names: Mapping[Tensor, str], common: bool) -> dict[str, Any]:
+    def state_dict(self, names: Mapping[Tensor, str], replicated: bool) -> dict[str, Any]:
         """Return the checkpoint state. Without the per-worker part, any number of workers resumes at w = 1."""
-        saved = super().state_dict(names, common)
-        if not common:
+        saved = super().state_dict(names, replicated)
+        if not replicated:
             saved["w"] = self.w.tolist()
             saved["on_their_way"] = [
                 (w_increment.tolist(), [([names[p] for p in members], total()) for members, total in messages.items()])

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_slowmo.algorithms.optimizer_probes import fits
+from lightning_slowmo.algorithms.optimizer_probes import is_per_element_state
 from lightning_slowmo.communication.buckets import Bucket, repeated, segment_norms
 
 STEADY = 0.5
@@ -26,7 +26,7 @@ def cosines(a: Tensor, b: Tensor, lengths: Sequence[int]) -> Tensor:
 def dense_momenta(optimizer: Optimizer, parameters: Iterable[Tensor]) -> dict[Tensor, Tensor]:
     """Return the momentum buffers of those parameters that have a dense one."""
     momenta = {p: optimizer.state.get(p, {}).get("momentum_buffer") for p in parameters}
-    return {p: m for p, m in momenta.items() if m is not None and fits(m, p) and not m.is_sparse}
+    return {p: m for p, m in momenta.items() if m is not None and is_per_element_state(m, p) and not m.is_sparse}
 
 
 def prepare_damping(optimizer: Optimizer, bucket: Bucket, sent: Tensor, anchor: Bucket) -> Callable[[], None]:

@@ -69,7 +69,7 @@ class Pairs(PushSum):
     phi_j cancel out: only x_j is sent. Here ``z`` in :attr:`state` is phi_i.
     """
 
-    coupled = False
+    communicates_every_step = False
 
     def __init__(self, config: NoLoCo, optimizer: Optimizer, workers: Workers) -> None:
         pairs = Gossip(make("random_matching", seed=config.seed))

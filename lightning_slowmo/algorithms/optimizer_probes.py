@@ -16,7 +16,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 
-def fits(buffer: Any, p: Tensor) -> bool:
+def is_per_element_state(buffer: Any, p: Tensor) -> bool:
     """Return whether an optimizer state entry is a float tensor with its parameter's shape and device."""
     matches = isinstance(buffer, Tensor) and buffer.shape == p.shape and buffer.device == p.device
     return matches and (buffer.is_floating_point() or buffer.is_complex())
@@ -68,7 +68,7 @@ def _find_copies(optimizer: Any, parameters: list[Parameter]) -> tuple[str, ...]
         name
         for p in parameters
         for name, value in optimizer.state[p].items()
-        if fits(value, p) and torch.allclose(value.to(p.dtype), p, rtol=0.1)
+        if is_per_element_state(value, p) and torch.allclose(value.to(p.dtype), p, rtol=0.1)
     ]
     return tuple(dict.fromkeys(found))
 
@@ -99,7 +99,7 @@ def _last_step(optimizer: Any, parameters: list[Parameter], gradient: float) -> 
     return sum(float((p.detach() - old).abs().sum()) for p, old in zip(parameters, before, strict=True))
 
 
-def exchanges(optimizer: Optimizer) -> bool:
+def runs_collectives(optimizer: Optimizer) -> bool:
     """Return whether an optimizer's step runs collectives of its own, as sharded optimizers do."""
     try:
         with torch.random.fork_rng(devices=[]), _SideEffectGuard(optimizer):

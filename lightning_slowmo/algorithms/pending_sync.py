@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import cache, partial
+from itertools import zip_longest
 from typing import Any, NamedTuple
 
 from torch import Tensor
 
 from lightning_slowmo.communication.buckets import Bucket
-from lightning_slowmo.communication.layout import Slices
+from lightning_slowmo.communication.layout import WHOLE, Slices
 
 
 class InFlight(NamedTuple):
@@ -53,10 +54,12 @@ class PendingSync:
     def state_dict(self, names: Mapping[Tensor, str]) -> dict[str, Any]:
         """Wait for the all-reduces, and return the record for a checkpoint."""
         return {
-            "slices": {names[p]: [rows.start, rows.stop] for p, rows in self.slices.items() if p in names},
+            "slices": {names[p]: _bounds(rows) for p, rows in self.slices.items() if p in names},
             "in_flight": [
                 ([names[p] for p in b.parameters], b.group, sent, mean()) for b, sent, mean in self.in_flight
             ],
+            # The buckets of a matrix that is cut have only some of its rows.
+            "first_rows": [_bounds(b.slices.get(b.parameters[0], WHOLE)) for b, _, _ in self.in_flight],
             "step": self.step,
             "apply_at": self.apply_at,
             "overlapped": self.overlapped,
@@ -67,9 +70,14 @@ class PendingSync:
         """Restore the result of :meth:`state_dict`, given the parameters by name."""
         slices = {parameters[name]: slice(*rows) for name, rows in saved["slices"].items() if name in parameters}
         in_flight = []
-        for members, group, sent, mean in saved["in_flight"]:
-            bucket = Bucket([parameters[name] for name in members], group, slices=slices)
+        for (members, group, sent, mean), rows in zip_longest(saved["in_flight"], saved.get("first_rows", ())):
+            first = {parameters[members[0]]: slice(*rows)} if rows else {}
+            bucket = Bucket([parameters[name] for name in members], group, slices=slices | first)
             device = bucket.tensors[0].device
             in_flight.append(InFlight(bucket, sent.to(device, copy=True), cache(partial(mean.to, device, copy=True))))
         overlapped = saved.get("overlapped", bool(in_flight))
         return cls(slices, tuple(in_flight), saved["step"], saved["apply_at"], overlapped=overlapped)
+
+
+def _bounds(rows: slice) -> list[int | None]:
+    return [rows.start, rows.stop]

@@ -143,7 +143,7 @@ class SparseSGD(GradientExchange):
         """Commit the staged momentum and residual."""
         for buffer, x in self.staged:
             buffer.write(x)
-        self.staged, self.pending = [], 0
+        self.staged, self.steps_since_sync = [], 0
         self.syncs += 1
 
 

@@ -80,7 +80,7 @@ class SlowMoLoop(OuterLoop):
         """Count an optimizer step, and add its learning rates to the running means."""
         super().after_step()
         rates, means = learning_rates(self.optimizer), list(self.rate_means)
-        if self.pending == 1 or not means:
+        if self.steps_since_sync == 1 or not means:
             means, self.rate_count = [*means, rates][-self.fragments :], 0
         self.rate_count += 1
         self.rate_means = [*means[:-1], _running_mean(means[-1], rates, self.rate_count)]
@@ -204,6 +204,6 @@ class SlowMo(Algorithm):
             overlap=self.overlap,
             fragments=self.fragments,
             momentum=ramp,
-            alone=not self.average,
+            skip_average=not self.average,
             shardable=True,
         )

@@ -75,7 +75,7 @@ class CompressedGossip(Running):
             may vary over time if this is infinite.
     """
 
-    anywhere = ("h", "Wh")
+    offloadable_keys = ("h", "Wh")
 
     needs_fixed_workers = True
 
@@ -98,7 +98,7 @@ class CompressedGossip(Running):
     def sync(self) -> None:
         """Send the compressed change if the trigger fires, and move towards the neighbours' estimates."""
         groups, i, C = self.trained_groups(), self.workers.rank, self.config.compressor
-        self.pending = 0
+        self.steps_since_sync = 0
         # Compressed messages would need many rounds for an overwritten or a new tensor: it restarts from its average.
         restarted = [p for group in groups for p in group if p in self.overwritten or "h" not in self.state[p]]
         if restarted:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import lru_cache
+from itertools import pairwise
 from typing import Any
 
 import torch
@@ -163,6 +164,16 @@ def buckets(
                 taken.append(p)
                 size += numel
             yield Bucket(taken, index, slices=slices)
+
+
+def cut_rows(bucket: Bucket, most: int) -> list[Bucket]:
+    """Cut a bucket of one large matrix between rows, into buckets of about ``most`` elements at most."""
+    p, x = bucket.parameters[0], bucket.tensors[0]
+    if p.dim() < 2 or x.numel() <= most or x.dtype != precise(x.dtype):  # half precision keeps one mean per tensor
+        return [bucket]
+    count, first = min(len(x), -(-x.numel() // most)), bucket.slices.get(p, WHOLE).start or 0
+    bounds = [first + len(x) * index // count for index in range(count + 1)]
+    return [Bucket([p], bucket.group, slices={p: slice(*rows)}) for rows in pairwise(bounds)]
 
 
 def pipeline(transfers: Iterable[Callable[[], None]], depth: int = 2) -> None:

@@ -146,7 +146,7 @@ class Chunks:
 
     def reduce(self, messages: Tensor, reduce_fn: Callable[[Tensor], Tensor] | None = None) -> Tensor:
         """Decode every worker's message for this worker's chunk, and return their mean; for matrices, ``reduce_fn``."""
-        pieces = self.each(messages)
+        pieces = self.decode_segments(messages)
         if reduce_fn is None or not self.rows:
             return torch.cat([*pieces], dim=1).mean(0)
         pairs = zip(pieces, self.rows, strict=True)
@@ -168,7 +168,7 @@ class Chunks:
             x.sub_(self.decode(message, self.workers.rank))
         return message
 
-    def each(self, messages: Tensor) -> Iterable[Tensor]:
+    def decode_segments(self, messages: Tensor) -> Iterable[Tensor]:
         """Decode every worker's message for this worker's chunk, as one [workers, elements] tensor per segment."""
         decoded = torch.stack([self.decode(message, self.workers.rank) for message in messages])
         return decoded.split(self.segments[self.workers.rank] or [0], dim=1)
@@ -223,7 +223,7 @@ class BatchedChunks(Chunks):
         """See :class:`Chunks`."""
         return self.own.encode(x, keep_residual)[0]
 
-    def each(self, messages: Tensor) -> Iterable[Tensor]:
+    def decode_segments(self, messages: Tensor) -> Iterable[Tensor]:
         """See :class:`Chunks`."""
         return self.own.decode_segments(messages, self.dtype)
 

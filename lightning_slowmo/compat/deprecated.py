@@ -72,7 +72,7 @@ def renamed_argument(cls: Any, name: str, old: str, new: str) -> None:
     @functools.wraps(original)
     def call(*args: Any, **kwargs: Any) -> Any:
         if old in kwargs:
-            deprecated(f"{cls.__name__}.{name}({old}=...)", f"Use {new}=.")
+            deprecated(f"{cls.__name__}.{name}({old}=...)".replace(".__init__", ""), f"Use {new}=.")
             kwargs[new] = kwargs.pop(old)
         return original(*args, **kwargs)
 
@@ -130,13 +130,14 @@ def overridable(cls: Any, **names: str) -> None:
         for old, new in names.items():
             if old in own and new not in own:
                 deprecated(f"Defining {subclass.__name__}.{old}", f"Name it {new}.")
-                setattr(subclass, new, own[old] if inspect.isfunction(own[old]) else _forward(old))
+                setattr(subclass, new, own[old] if inspect.isfunction(own[old]) else Alias(old))
             elif new in own and old not in own:
                 if inspect.isfunction(own[new]):
                     method(subclass, old, own[new], f"{new}()")
+                elif isinstance(own[new], property):
+                    attribute(subclass, old, own[new].fget, new, own[new].fset)
                 else:
-                    member = own[new] if isinstance(own[new], property) else _forward(new)
-                    attribute(subclass, old, member.fget, new, member.fset)
+                    setattr(subclass, old, Alias(new, f"{subclass.__name__}.{old}"))
         for other in subclass.__subclasses__():
             link(other)
 
@@ -150,8 +151,24 @@ def overridable(cls: Any, **names: str) -> None:
     cls.__init_subclass__ = classmethod(init_subclass)
 
 
-def _forward(name: str) -> Any:
-    return property(attrgetter(name), lambda self, value: setattr(self, name, value))
+class Alias:
+    """Forwards to another attribute, also on the class: a subclass may extend its base's tuple of keys.
+
+    Args:
+        name: the other attribute.
+        old: the name to report as deprecated; none for a silent alias.
+    """
+
+    def __init__(self, name: str, old: str = "") -> None:
+        self.name, self.old = name, old
+
+    def __get__(self, instance: Any, cls: type) -> Any:
+        if instance is not None and self.old:  # tools read all members of a class
+            deprecated(self.old, f"Use {self.name}.")
+        return getattr(cls if instance is None else instance, self.name)
+
+    def __set__(self, instance: Any, value: Any) -> None:
+        setattr(instance, self.name, value)
 
 
 class Removed:

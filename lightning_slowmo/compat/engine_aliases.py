@@ -13,6 +13,8 @@ from torch import Tensor
 
 from lightning_slowmo import topology
 from lightning_slowmo.algorithms import base as algorithm
+from lightning_slowmo.algorithms import optimizer_probes
+from lightning_slowmo.algorithms.gossip import PushSum
 from lightning_slowmo.algorithms.outer_loop import OuterLoop
 from lightning_slowmo.communication import buckets, workers
 from lightning_slowmo.communication.buckets import trainable
@@ -25,9 +27,11 @@ from lightning_slowmo.compat.deprecated import (
     overridable,
     removed,
     renamed,
+    renamed_argument,
 )
 from lightning_slowmo.compat.strategy_aliases import NO_SHARDS
 from lightning_slowmo.elastic.configuration import Elastic
+from lightning_slowmo.elastic.progress import ElasticSampler
 from lightning_slowmo.engine import engine, membership
 from lightning_slowmo.engine.averaged_model import AveragedModel
 from lightning_slowmo.engine.state import broadcast_if_different, shared_tensors
@@ -48,7 +52,7 @@ def init_with_start_hook(self: Any, *args: Any, **kwargs: Any) -> None:
         if (alive := reference()) and not alive.runtimes[index].started:
             alive.after_backward()
 
-    for index, runtime in enumerate([] if self.late else self.runtimes):
+    for index, runtime in enumerate([] if self.defer_outer_step else self.runtimes):
         runtime.optimizer.register_step_pre_hook(partial(begin, index))
 
 
@@ -59,18 +63,19 @@ def rebind(self: Any, among: workers.Workers) -> None:
     state, optimizers = among.gather_objects(self.shared_state())[0], [runtime.optimizer for runtime in self.runtimes]
     broadcast_if_different(among, list(shared_tensors(self.module).values()) if self.module else [])
     broadcast_if_different(among, [p for optimizer in optimizers for group in trainable(optimizer) for p in group])
-    options = self.membership.on_nonfinite, "cpu" if self.replica.offload else None, self.late
+    options = self.membership.on_nonfinite, "cpu" if self.replica.offload else None, self.defer_outer_step
     self.__init__(self.algorithm, optimizers, among, self.module, *options)
     self.load_shared_state(state)
 
 
 Engine.__init__ = init_with_start_hook
 accept(Engine, shard_slow_state=NO_SHARDS)
+renamed_argument(Engine, "__init__", "late", "defer_outer_step")
 Engine.rebind = rebind
 renamed(Engine, begin="before_batch", enter="enter_consensus", leave="leave_consensus")
 Engine._running = lambda self: self.replica.all_runtimes()
 attribute(Engine, "optimizers", lambda each: each.replica.optimizers, "engine.replica.optimizers")
-moved(Engine, units="runtimes", meetings="membership", settled="final_checksums")
+moved(Engine, late="defer_outer_step", units="runtimes", meetings="membership", settled="final_checksums")
 attribute(Engine, "running", lambda each: each.runtimes[0], "engine.runtimes[0]")
 moved(membership.Membership, wishes="requests", told="agreed_requests", last="epoch_ended")
 renamed(membership.Membership, fulfil="clear_request")
@@ -161,11 +166,15 @@ for name in {*vars(Workers), *vars(Workers())} - {*dir(Elastic)}:
 removed(Elastic, **dict.fromkeys(("engine", "unite"), "Pass it to local_steps(workers=...) or to a strategy instead."))
 
 renamed(algorithm.Running, slow="slow_state", kept="slow_bucket", note="vector", moved="after_lone_step")
-moved(algorithm.Running, disturbed="externally_modified")
+moved(algorithm.Running, disturbed="externally_modified", pending="steps_since_sync")
 overridable(algorithm.Algorithm, hidden="overlap_steps")
 overridable(
     algorithm.Running,
     agree="average_as_base",
+    anywhere="offloadable_keys",
+    begin="apply_outer_step",
+    common="replicated_keys",
+    coupled="communicates_every_step",
     earlier="previous_phase",
     holds="blocking_sync",
     now="active_phase",
@@ -182,7 +191,13 @@ def outer_period(loop: Any) -> Any:
 
 
 attribute(OuterLoop, "every", outer_period, "outer_schedule")
-moved(OuterLoop, largest="bucket_numel", on_their_way="in_flight", turn="fragment_index")
+moved(OuterLoop, alone="skip_average", largest="bucket_numel", on_their_way="in_flight", turn="fragment_index")
+renamed_argument(OuterLoop, "__init__", "alone", "skip_average")
+for runtime in (algorithm.Running, OuterLoop, PushSum):
+    renamed_argument(runtime, "state_dict", "common", "replicated")
+moved(ElasticSampler, handed="consumed")
+method(ElasticSampler, "deal", lambda self, handed, names, own: self.reshard(handed, names, own), "reshard()")
 removed(OuterLoop, go_on_from="To supply the averages yourself, pass a function as OuterLoop(average=...).")
 renamed(buckets, trained="trainable", values="local_tensor")
+renamed(optimizer_probes, exchanges="runs_collectives", fits="is_per_element_state")
 renamed(topology, Schedule="Rounds")

@@ -77,4 +77,4 @@ class RunningOuterLoop(OuterLoop):
                 "The base of RunningOuterLoop must be local_steps(...). Use SlowMo(base=...) for another one."
             )
         rule = partial(Rule, loop=self)
-        super().__init__(optimizer, workers, sync_every, rule, inner_buffers=buffers, alone=not average)
+        super().__init__(optimizer, workers, sync_every, rule, inner_buffers=buffers, skip_average=not average)

@@ -99,7 +99,7 @@ def convert(runtime: Running, saved: Mapping[str, Any], parameters: Mapping[str,
 
 def queue_outer_step(runtime: OuterLoop, saved: Mapping[str, Any], parameters: Mapping[str, Tensor]) -> None:
     """Make a record of the outer step that was due. Without its results, which are per worker, it is dropped."""
-    in_flight, step = saved.get("on_their_way", ()), runtime.steps - runtime.pending
+    in_flight, step = saved.get("on_their_way", ()), runtime.steps - runtime.steps_since_sync
     overlap = saved["counters"].get("requested_overlap", runtime.overlap) if in_flight else 0
     slices = {name: [None, None] for members, *_ in in_flight for name in members}
     record = {"slices": slices, "in_flight": in_flight, "step": step, "apply_at": step + overlap}

@@ -67,6 +67,8 @@ DDP.strategy_name = "slowmo"
 for option in ("on_nonfinite", "offload_slow_state"):
     read = partial(lambda name, self: self.engine_options[name], option)
     attribute(strategy.EngineStrategy, option, read, f"engine_options[{option!r}]")
+moved(strategy.EngineStrategy, turn="active_worker")
+overridable(strategy.EngineStrategy, each="for_each_worker")
 attribute(strategy.EngineStrategy, "everyone", lambda self: self.workers, "workers")
 attribute(
     DDP, "workers_per_node", lambda self: None if (n := self.processes_per_worker) == 1 else n, "processes_per_worker"

@@ -94,7 +94,7 @@ class ElasticMembership(Membership):
 
     def attach(self, replica: Replica, weight: float) -> LastAverage:
         """Take charge of a replica. A diverged worker always leaves the run with an error, and the others continue."""
-        if any(runtime.coupled or runtime.needs_fixed_workers for runtime in replica.all_runtimes()):
+        if any(runtime.communicates_every_step or runtime.needs_fixed_workers for runtime in replica.all_runtimes()):
             raise ValueError(
                 f"{replica.algorithm!r} needs a fixed set of workers, because it gossips or communicates at every "
                 "step: with Elastic, use an algorithm that averages at its syncs, such as 'slowmo' or 'lean', and "
@@ -103,7 +103,7 @@ class ElasticMembership(Membership):
         order = {id(p): position for position, p in enumerate(named_parameters(replica).values())}
         for runtime in replica.all_runtimes():
             runtime.blocking_sync, runtime.order = True, order
-            runtime.merge_progress(self.config.steps, runtime.pending, runtime.period)
+            runtime.merge_progress(self.config.steps, runtime.steps_since_sync, runtime.period)
         self.replica, self.weight, self.model = replica, weight, LastAverage(replica)
         self.joiner, self.schedules = Joiner(self.connection, replica), Schedules(replica.runtimes, self.config)
         self._adopt_step_counts()
@@ -115,17 +115,19 @@ class ElasticMembership(Membership):
         """Sync when this worker's period is complete, or when the server announces that another worker's is."""
         runtimes, now = self.replica.runtimes, time.monotonic()
         self._steps[index] += 1
-        if runtimes[index].pending == 1 and self._gradient_norm is not None:
+        if runtimes[index].steps_since_sync == 1 and self._gradient_norm is not None:
             self._gradient_norm = float(norms(p.grad for p in self.replica.parameters() if p.grad is not None).sum())
         self.schedules.stepping = runtimes[index]
         self.requests |= {"stop"} if self.schedules.end_now() else set()
         # A sync changes the parameters of all optimizers, so it waits for the end of their round: before it, a pending
         # backward pass may still need them.
         self._step_order.setdefault(index)
-        end_of_round = index == [*self._step_order][-1] and sum(r.pending for r in runtimes) >= len(runtimes)
-        if not end_of_round and runtimes[index].pending < 2 * runtimes[index].period:
+        end_of_round = index == [*self._step_order][-1] and sum(r.steps_since_sync for r in runtimes) >= len(runtimes)
+        if not end_of_round and runtimes[index].steps_since_sync < 2 * runtimes[index].period:
             return None
-        left = min(0 if runtime.due() else runtime.period - runtime.pending for runtime in self.replica.all_runtimes())
+        left = min(
+            0 if runtime.due() else runtime.period - runtime.steps_since_sync for runtime in self.replica.all_runtimes()
+        )
         seconds, self._step_started = now - self._step_started, now
         return Trigger(index) if self.connection.call(lambda client: client.sync_due(seconds, left)) else None
 
@@ -187,16 +189,16 @@ class ElasticMembership(Membership):
         described = [
             status.describe_runtime(replica, r) | {"steps": n, "progress": self._progress(r, n)} for r, n in counts
         ]
-        pending = sum(runtime.pending for runtime in runtimes)
+        local_steps = sum(runtime.steps_since_sync for runtime in runtimes)
         return {
             "name": self.name,
-            "training": self.run_id,
-            "point": self.sync_id or self.name,
-            "age": self._steps_at_sync,
+            "run_id": self.run_id,
+            "sync_id": self.sync_id or self.name,
+            "steps_at_sync": self._steps_at_sync,
             "steps": sum(self._steps),
             "syncs": sum(r.syncs for r in runtimes),
-            "pending": pending,
-            "due": not pending or any(runtime.due() for runtime in runtimes),
+            "steps_since_sync": local_steps,
+            "due": not local_steps or any(runtime.due() for runtime in runtimes),
             "min_workers": self.config.min_workers,
             "grace": self.config.grace,
             "weight": self.weight,
@@ -211,7 +213,7 @@ class ElasticMembership(Membership):
             "layout": status.layout(replica),
             "buffers": replica.describe_buffers(),
             "scheduler_offsets": self.schedules.target_offsets(),
-            "samples": [getattr(each, "handed", 0) for each in self.config.state],
+            "samples": [getattr(each, "consumed", 0) for each in self.config.state],
         }
 
     def _progress(self, runtime: Running, steps: int) -> int:
@@ -224,7 +226,7 @@ class ElasticMembership(Membership):
         self._irregular = status.irregular_parameters(self.replica, members)
         statuses = [[member["runtimes"][index] for member in members] for index in range(len(runtimes))]
         finished = any(member["last"] for member in members)
-        sync_all = finished or not any(member["pending"] for member in members)
+        sync_all = finished or not any(member["steps_since_sync"] for member in members)
         due = [i for i, column in enumerate(statuses) if any(status.is_due(s, sync_all) for s in column)]
         for index in due:  # an outer step may still be due; it belongs to the previous sync, and is not rolled back
             self.replica.apply_outer_step(runtimes[index])
@@ -246,7 +248,7 @@ class ElasticMembership(Membership):
         senders = split_over_node(quorum, self.workers.node, self._check_node) if split else quorum
         try:
             quorum.connect(f"{self._reply['sync']}/{self.connection.local_rank}")
-            quorum.shares = status.shares(members, (member["pending"] for member in members))
+            quorum.shares = status.shares(members, (member["steps_since_sync"] for member in members))
             self._buffers = launch_buffer_sync(senders, replica.module, [member["buffers"] for member in members])()
             status.average_irregular(senders, replica, members, self._irregular)
             for index in agreement.due:
@@ -308,7 +310,7 @@ class ElasticMembership(Membership):
             local = [(x, x.clone()) for x in (local_tensor(t.data) for name, t in buffers if name in self._buffers)]
             self.model.record([*write_buffers(self.replica.module, self._buffers), *self._irregular])
             self._adopt(agreement)
-            if result and result["beside"] and self.names[0] == self.name:  # workers are waiting to join
+            if result and result["joining"] and self.names[0] == self.name:  # workers are waiting to join
                 extra = {"previous": self._previous_sync_id, "scheduler_offsets": self.schedules.target_offsets()}
                 self.connection.server.offer(self.sync_id, pack(self.model, self.config.state, extra))
             self._staged = [(x, before, x.clone()) for x, before in local]
@@ -336,8 +338,12 @@ class ElasticMembership(Membership):
         self.active = not all(member["last"] for member in members)
         for index, each in enumerate(self.config.state):
             if isinstance(each, ElasticSampler):
-                each.deal({member["name"]: member["samples"][index] for member in members}, self.names, self.name)
-        if self._gradient_norm is not None and len(members) > 1 and all(member["pending"] for member in members):
+                each.reshard({member["name"]: member["samples"][index] for member in members}, self.names, self.name)
+        if (
+            self._gradient_norm is not None
+            and len(members) > 1
+            and all(member["steps_since_sync"] for member in members)
+        ):
             if self._gradient_norm and all(member["gradient_norm"] == self._gradient_norm for member in members):
                 warnings.warn(EQUAL_BATCHES, stacklevel=2)
             self._gradient_norm = None
@@ -347,7 +353,7 @@ class ElasticMembership(Membership):
         names = [member["name"] for member in reply["members"]]
         if set(names) != set(self.names) and not self.connection.local_rank:
             log.info("Workers that train together: %d.", len({*names, self.name}))
-        self.sync_id, self._previous_sync_id, self.run_id = sync_id, previous_sync_id, reply["training"]
+        self.sync_id, self._previous_sync_id, self.run_id = sync_id, previous_sync_id, reply["run_id"]
         self.names, self.joined, self.connection.member, self.joiner.backoff = names, True, True, 1.0
 
     def _follow_schedules(self, offsets: list[int | None]) -> None:
@@ -359,12 +365,12 @@ class ElasticMembership(Membership):
     def _join(self, reply: dict[str, Any], state: State) -> None:
         """Load the state of the last sync. A worker that has missed only this sync reapplies its local update."""
         runtimes, counts = self.replica.runtimes, zip(self.replica.runtimes, self._steps, strict=True)
-        local = [(runtime.pending, self._progress(runtime, steps)) for runtime, steps in counts]
-        updates = self.model.local_updates() if any(pending for pending, _ in local) else {}
+        local = [(runtime.steps_since_sync, self._progress(runtime, steps)) for runtime, steps in counts]
+        updates = self.model.local_updates() if any(local_steps for local_steps, _ in local) else {}
         self._staged = []
         content, own_steps = restore(self.model, self.config.state, state), self._steps_at_sync
         self._adopt_step_counts()
-        if own_steps > self._steps_at_sync and reply["training"] != self.run_id and not self.connection.local_rank:
+        if own_steps > self._steps_at_sync and reply["run_id"] != self.run_id and not self.connection.local_rank:
             warnings.warn(
                 f"This worker gives up its state of {own_steps} steps to join the active run at step "
                 f"{self._steps_at_sync}. To resume from its checkpoint instead, copy the file before it is "
@@ -372,9 +378,9 @@ class ElasticMembership(Membership):
                 stacklevel=2,
             )
         if updates and content["previous"] == self.sync_id:
-            for runtime, steps, (pending, progress) in zip(runtimes, self._steps, local, strict=True):
+            for runtime, steps, (local_steps, progress) in zip(runtimes, self._steps, local, strict=True):
                 outer_step(runtime)
-                runtime.merge_progress(runtime.steps, pending, runtime.period)
+                runtime.merge_progress(runtime.steps, local_steps, runtime.period)
                 self._averaged_at |= dict.fromkeys(runtime.synced, steps - progress)
             self.model.reapply(updates)
         self._enter_sync(reply["load"], reply, content["previous"])

@@ -53,7 +53,7 @@ class ElasticSampler(Sampler[int]):
         self.examples = len(data)
         self.shuffle, self.seed, self.part, self.parts = shuffle, seed, part, parts
         self.names: list[str] = []  # IDs of the workers that have a shard
-        self.rank = self.handed = 0  # this worker's shard (-1 for none), and the samples consumed from it
+        self.rank = self.consumed = 0  # this worker's shard (-1 for none), and the samples consumed from it
         self.left: list[int] = []  # unconsumed positions of earlier shards
         self.next = 0  # first position that was never assigned
 
@@ -68,11 +68,11 @@ class ElasticSampler(Sampler[int]):
             if not self.names or self.rank < 0:
                 yield randbelow(self.examples)
                 continue
-            position = self.parts * self._position(self.rank + len(self.names) * self.handed)
+            position = self.parts * self._position(self.rank + len(self.names) * self.consumed)
             end = end or (max(position, self.parts * self.next) // self.examples + 1) * self.examples
             if position >= end:
                 return
-            self.handed += 1
+            self.consumed += 1
             epoch, example = divmod(position + self.part, self.examples)
             yield int(permutation(self.examples, self.seed + epoch)[example]) if self.shuffle else example
 
@@ -81,20 +81,20 @@ class ElasticSampler(Sampler[int]):
         if not self.names:
             self.next = epoch * self.examples // self.parts
 
-    def deal(self, handed: Mapping[str, int], names: Sequence[str], own: str) -> None:
+    def reshard(self, consumed: Mapping[str, int], names: Sequence[str], own_name: str) -> None:
         """Reshard the remaining samples across the members of a sync.
 
         Args:
-            handed: samples that each worker consumed since the last resharding. A lost worker's samples are reassigned.
+            consumed: each worker's samples since the last resharding. A lost worker's samples are reassigned.
             names: IDs of the members, in the same order on all workers.
-            own: ID of this worker.
+            own_name: ID of this worker.
         """
-        counts, size = [handed.get(name, 0) for name in self.names], len(self.names)
+        counts, size = [consumed.get(name, 0) for name in self.names], len(self.names)
         if counts:
-            dealt = range(size * min(counts), max(size * max(counts), len(self.left)))
-            left = [self._position(index) for index in dealt if index // size >= counts[index % size]]
-            self.next, self.left = self._position(max(dealt.stop, len(self.left))), left
-        self.names, self.rank, self.handed = list(names), names.index(own), 0
+            assigned = range(size * min(counts), max(size * max(counts), len(self.left)))
+            left = [self._position(index) for index in assigned if index // size >= counts[index % size]]
+            self.next, self.left = self._position(max(assigned.stop, len(self.left))), left
+        self.names, self.rank, self.consumed = list(names), names.index(own_name), 0
 
     def state_dict(self) -> dict[str, Any]:
         """Return the sharding state that a joining worker needs."""
@@ -102,7 +102,7 @@ class ElasticSampler(Sampler[int]):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a peer's sharding state."""
-        vars(self).update(state, rank=-1, handed=0)
+        vars(self).update(state, rank=-1, consumed=0)
 
 
 def chain_links(scheduler: LRScheduler) -> list[LRScheduler]:

@@ -141,7 +141,8 @@ def backup(replica: Replica) -> Callable[[], None]:
     for runtime in replica.all_runtimes():
         counters = {name: deepcopy(getattr(runtime, name)) for name in runtime.counters}
         dictionaries.append((vars(runtime), vars(runtime) | counters))
-        unchanged = runtime.common if isinstance(runtime, OuterLoop) else ()  # only the outer step changes these
+        # Only the outer step changes these.
+        unchanged = runtime.replicated_keys if isinstance(runtime, OuterLoop) else ()
         state = {p: {k: v if k in unchanged else deepcopy(v) for k, v in e.items()} for p, e in runtime.state.items()}
         slow_states.append((runtime.state, state))
 

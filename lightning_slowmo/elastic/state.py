@@ -119,7 +119,7 @@ def pack(model: LastAverage, objects: Sequence[Any], extra: Mapping[str, Any]) -
             serialized.append(f"{type(error).__name__}: {error}".encode())
     named = named_tensors(replica)
     content = {
-        "runtimes": replica.state_dict(common=True),
+        "runtimes": replica.state_dict(replicated=True),
         "tensors": {name: getattr(t, "_local_tensor", t) for name, t in named.items()},
         "latest": {name: model.latest[t] for name, t in named.items() if t in model.latest},  # mostly deduplicated
         "optimizers": [optimizer.state_dict() for optimizer in replica.optimizers],

@@ -76,7 +76,7 @@ class StateServer:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         self.listener = socket.create_server((address, 0), family=family, backlog=128)
         self.port = self.listener.getsockname()[1]
-        self.point, self.state = "", State(b"", [])
+        self.sync_id, self.state = "", State(b"", [])
         self.changed = Condition()
         Thread(target=self._listen, daemon=True).start()
 
@@ -86,10 +86,10 @@ class StateServer:
             self.listener.shutdown(socket.SHUT_RDWR)
         self.listener.close()
 
-    def offer(self, point: str, state: State) -> None:
-        """Serve the state of the sync ``point``, replacing the previous state."""
+    def offer(self, sync_id: str, state: State) -> None:
+        """Serve the state of the sync ``sync_id``, replacing the previous state."""
         with self.changed:
-            self.point, self.state = point, state
+            self.sync_id, self.state = sync_id, state
             self.changed.notify_all()
 
     def _listen(self) -> None:
@@ -106,8 +106,8 @@ class StateServer:
                 send_json(connection, can_connect((connection.getpeername()[0], request["reach"])))
                 return
             with self.changed:
-                self.changed.wait_for(lambda: self.point == request["load"], self.timeout)
-                state = self.state if self.point == request["load"] else None
+                self.changed.wait_for(lambda: self.sync_id == request["load"], self.timeout)
+                state = self.state if self.sync_id == request["load"] else None
             if state is not None:
                 self._send(connection, lines, state)
 
@@ -140,21 +140,21 @@ def open_request(peer: tuple[str, int], secret: str, timeout: float, request: An
     return connection, lines
 
 
-def load(peer: tuple[str, int], secret: str, timeout: float, point: str, own: Iterable[Tensor]) -> tuple[State, int]:
+def load(peer: tuple[str, int], secret: str, timeout: float, sync_id: str, own: Iterable[Tensor]) -> tuple[State, int]:
     """Load the state of a sync from a peer; return the state and the number of bytes received.
 
     Args:
         peer: address and port of the peer's state server.
         secret: shared secret.
         timeout: timeout of each chunk, in seconds.
-        point: ID of the sync.
+        sync_id: ID of the sync.
         own: this worker's tensors. Those that equal a tensor of the state are not transferred.
 
     Raises:
         OSError: if a chunk times out or the connection is lost.
         ValueError: if the peer sends malformed messages.
     """
-    connection, lines = open_request(peer, secret, timeout, {"load": point})
+    connection, lines = open_request(peer, secret, timeout, {"load": sync_id})
     with connection, lines:
         connection.settimeout(60 * timeout)  # the peer computes its checksums first
         header = json.loads(lines.readline() or b"null")

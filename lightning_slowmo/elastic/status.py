@@ -47,7 +47,7 @@ def describe_runtime(replica: Replica, runtime: Running) -> dict[str, Any]:
     """Return the status of one optimizer's runtime. Parameters are given by their positions."""
     parameters = [*enumerate(named_parameters(replica).values())]
     return {
-        "counts": [[part.pending, part.period, part.epoch] for part in runtime.with_bases()],
+        "counts": [[part.steps_since_sync, part.period, part.epoch] for part in runtime.with_bases()],
         "rates": runtime.local_rates(),
         "equal": runtime.equal,
         "overwritten": [position for position, p in parameters if p in runtime.overwritten],
@@ -70,8 +70,8 @@ def merge_runtime(replica: Replica, runtime: Running, statuses: Sequence[Status]
         steps: the step count of the run.
     """
     for level, part in enumerate(runtime.with_bases()):
-        pending, period, part.epoch = map(max, zip(*(s["counts"][level] for s in statuses), strict=True))
-        part.merge_progress(steps, pending, period)
+        steps_since_sync, period, part.epoch = map(max, zip(*(s["counts"][level] for s in statuses), strict=True))
+        part.merge_progress(steps, steps_since_sync, period)
     if not runtime.due():  # every member has arrived early, or the period of another optimizer has ended
         runtime.merge_progress(steps, runtime.period, runtime.period)
     runtime.rates = mean_rates(status["rates"] for status in statuses)[: len(runtime.optimizer.param_groups)]
@@ -116,5 +116,7 @@ def average_irregular(
         for runtime in replica.runtimes if irregular else ():
             stack.enter_context(shift_weight_copies(runtime))
         for trained in dict.fromkeys(irregular.values()):
-            quorum.shares = shares(members, (max(1, m["pending"]) * t for m, t in zip(members, trained, strict=True)))
+            quorum.shares = shares(
+                members, (max(1, m["steps_since_sync"]) * t for m, t in zip(members, trained, strict=True))
+            )
             average(quorum, [[p for p in irregular if irregular[p] == trained]])

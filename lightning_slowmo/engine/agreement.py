@@ -15,7 +15,7 @@ from lightning_slowmo.engine.state import parameter_names
 
 def has_changed(runtime: Running) -> bool:
     """Return whether parameters were frozen, unfrozen, stepped for the first time or overwritten on this worker."""
-    restarts = runtime.pending >= runtime.period or not runtime.coupled
+    restarts = runtime.steps_since_sync >= runtime.period or not runtime.communicates_every_step
     if restarts and (runtime.overwritten or runtime.externally_modified):
         return True
     return {*map(id, runtime.stepped_parameters())} != {*map(id, runtime.synced)}

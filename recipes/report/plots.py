@@ -17,6 +17,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator, NullLocator
 
+from lightning_slowmo.colours import COLOURS
 from recipes.record import SWEPT
 from recipes.report.intervals import half_interval
 from recipes.report.predicted import Network, is_simulated
@@ -299,25 +300,35 @@ def _references(problem: Problem, lines: dict[str, list[Group]]) -> Iterable[Gro
 
 
 def _looks(groups: Sequence[Group]) -> dict[Group, Look]:
-    """Give a base algorithm (dashed) and its SlowMo variant the same colour; further variants get their own."""
+    """Give a base algorithm (dashed) and its SlowMo variant the same colour; further variants get their own.
+
+    The first group of each strategy in ``COLOURS`` has that colour instead.
+    """
     nth: dict[Group, tuple[str, int]] = {}
     kinds: dict[tuple[str, bool], int] = {}
     for group in groups:
         kind = (group.base, bool(group.slow))
         nth[group] = group.base, kinds.get(kind, 0)
         kinds[kind] = kinds.get(kind, 0) + 1
-    coloured = list(dict.fromkeys(key for key in nth.values() if key[0] not in EVERY_STEP))
-    greys = ("#808080", "#404040", "#A8A8A8")
+    fixed = {group: COLOURS[name] for group, (_, index) in nth.items() if not index and (name := _name(group)) in COLOURS}
+    coloured = list(dict.fromkeys(key for group, key in nth.items() if key[0] not in EVERY_STEP and group not in fixed))
+    free = sorted((colour for colour in PALETTE if colour not in fixed.values()), key=[*COLOURS.values()].count)
+    greys = (COLOURS["ddp"], "#404040", "#A8A8A8")
     looks = {}
     for group, (base, index) in nth.items():
         if base in EVERY_STEP:
             looks[group] = Look(greys[index % len(greys)], "-" if group.slow else (0, (1, 1.5)), "s")
             continue
-        place = coloured.index((base, index))
+        colour = fixed.get(group) or free[coloured.index((base, index)) % len(free)]
         both = any(other.base == base and other.slow != group.slow for other in groups)
         dashes = "-" if group.slow or not both else (0, (5, 2))
-        looks[group] = Look(PALETTE[place % len(PALETTE)], dashes, "oD^vPXp*"[place % len(PALETTE)])
+        looks[group] = Look(colour, dashes, "oD^vPXp*"[PALETTE.index(colour)])
     return looks
+
+
+def _name(group: Group) -> str:
+    """Return the strategy's name; SlowMo without slow momentum is its base."""
+    return group.record.label if group.slow else group.base
 
 
 def _picture(name: str, caption: str, plot: Callable[[Axes], None]) -> Picture:

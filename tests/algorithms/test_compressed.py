@@ -62,7 +62,7 @@ def test_without_compression_qprsgd_is_local_sgd(workers, case):
 
 
 @taking_turns(1, 4)
-def test_without_compression_its_gossip_is_d_psgd(workers):
+def test_without_compression_qprsgd_by_gossip_is_d_psgd(workers):
     for message in ("difference", "model"):
         ours = train(workers, QPRSGD(1, Identity(), "gossip", message=message), CHANGING, MOMENTUM)
         same(ours, train(workers, Gossip("ring", push_sum=False), CHANGING, MOMENTUM))
@@ -71,14 +71,14 @@ def test_without_compression_its_gossip_is_d_psgd(workers):
 
 
 @taking_turns(1, 2, 4)
-def test_an_outer_loop_without_loss_is_the_exact_one(workers):
+def test_an_outer_loop_with_a_lossless_compressor_equals_the_uncompressed_one(workers):
     for exact in (SlowMo(sync_every=3), DiLoCo(3), DiLoCo(3, outer_optimizer=partial(torch.optim.Adam, lr=0.1))):
         ours = train(workers, replace(exact, compressor=Identity()), CHANGING, MOMENTUM)
         same(ours, train(workers, exact, CHANGING, MOMENTUM))
 
 
 @taking_turns(1, 2, 3, each=["ring", "two_shot"])
-def test_workers_are_equal_bit_for_bit_after_a_compressed_mean(workers, case):
+def test_workers_are_bit_identical_after_a_compressed_all_reduce(workers, case):
     for algorithm in (QPRSGD(4, THREE_BITS, case), SlowMo(QPRSGD(4, THREE_BITS, case), 4)):
         rows = Training(workers, algorithm, CHANGING, dtype=torch.float32).trajectory()
         assert np.ptp(everyones(workers, rows[11]), axis=0).max() == 0
@@ -86,7 +86,7 @@ def test_workers_are_equal_bit_for_bit_after_a_compressed_mean(workers, case):
 
 
 @taking_turns(2, 3)
-def test_slow_momentum_over_compressed_differences_loses_nothing(workers):
+def test_slow_momentum_is_applied_to_the_decoded_pseudo_gradients(workers):
     """Lines 6 to 8: common point and momentum follow from the means that were decoded."""
     beta, period = 0.5, 4
     training = Training(workers, SlowMo(sync_every=period, slow_momentum=beta, compressor=TopK(0.2)), CONSTANT)
@@ -165,7 +165,7 @@ def test_squarm_follows_the_papers_listing(workers, case):
 
 
 @taking_turns(1, 4)
-def test_without_compression_and_trigger_it_is_d_psgd_with_local_momentum(workers):
+def test_without_compression_and_trigger_squarm_is_d_psgd_with_local_momentum(workers):
     ours = train(workers, SQuARM("ring", 1, Identity(), 1.0), CHANGING, NESTEROV)
     same(ours, train(workers, Gossip("ring", push_sum=False), CHANGING, NESTEROV))
     ours = train(workers, SQuARM("complete", 3, Identity(), 1.0), CHANGING, MOMENTUM)
@@ -210,7 +210,7 @@ ANY = [
 
 
 @taking_turns(4, each=ANY)
-def test_gossip_preserves_the_mean_and_workers_know_what_they_were_told(workers, case):
+def test_gossip_preserves_the_mean_and_the_estimates_of_neighbours_match_their_messages(workers, case):
     """The mix that a worker keeps is that of everybody's estimates, which it has from messages alone."""
     squarm, qprsgd = SQuARM("ring", 1, case, 0.3, Threshold(50.0)), QPRSGD(1, RandomK(0.5, rescale=True), "gossip")
     weights = make("ring").on(workers.size).weights()
@@ -230,7 +230,7 @@ def test_gossip_preserves_the_mean_and_workers_know_what_they_were_told(workers,
             np.testing.assert_allclose(everyones(workers, training.values()).mean(0), expected, rtol=0, atol=1e-12)
 
 
-def test_the_threshold_grows_and_stops():
+def test_the_trigger_threshold_grows_up_to_its_limit():
     threshold = Threshold(2.0, 1.5, every=10, until=25)
     assert [threshold.at(sync) for sync in (0, 9, 10, 25, 1000)] == [2.0, 2.0, 3.5, 5.0, 5.0]
 
@@ -284,7 +284,7 @@ def distance_after(step, syncs, topology, compressor, workers, mixing, segments,
 
 @pytest.mark.parametrize("compressor", COMPRESSORS, ids=str)
 @pytest.mark.parametrize(("graph", "workers"), [("ring", 7), ("star", 4)])
-def test_the_suggested_step_brings_all_workers_together(graph, workers, compressor):
+def test_workers_reach_consensus_with_the_suggested_consensus_step(graph, workers, compressor):
     given = settings(graph, workers, compressor)
     step = suggest_consensus_step(**given)
     gap = 1 - np.sort(np.abs(np.linalg.eigvalsh(make(graph, given["mixing"]).on(workers).weights())))[-2]
@@ -295,7 +295,7 @@ def test_the_suggested_step_brings_all_workers_together(graph, workers, compress
 @pytest.mark.faults
 @pytest.mark.parametrize("compressor", COMPRESSORS, ids=str)
 @pytest.mark.parametrize(("graph", "workers", "far"), [("complete", 8, 10), ("ring", 7, 0.3)])
-def test_far_beyond_the_largest_step_they_never_come_together(graph, workers, far, compressor):
+def test_workers_diverge_far_beyond_the_largest_stable_consensus_step(graph, workers, far, compressor):
     """Where all modes of the graph are the steepest, three times the step drives them apart.
 
     On sparse graphs the largest elements bear more: there, four times the step may just leave them where they are.
@@ -333,7 +333,7 @@ def test_a_sparsifier_diverges_within_a_factor_of_two_of_the_warning(graph, work
     assert distance_after(2 * limit, 400, **given) > 1
 
 
-def test_the_longest_tensor_and_the_steepest_mode_decide():
+def test_the_consensus_step_follows_from_the_longest_tensor_and_the_extreme_eigenvalue():
     assert suggest_consensus_step("ring", Sign(), workers=1) == 1
     few = [largest_consensus_step("complete", TopK(k=5), 4, segments=lengths) for lengths in ((50,), (5, 500), (5000,))]
     np.testing.assert_allclose(few, [0.2, 0.02, 0.002], rtol=1e-3)  # 2 k / d
@@ -366,7 +366,7 @@ def distances(size, squarm, steps=60):
 
 @pytest.mark.parametrize("compressor", DECAYING, ids=str)
 @pytest.mark.parametrize("size", [4])
-def test_by_default_nobody_is_warned_and_all_come_together(size, compressor):
+def test_the_default_consensus_step_converges_without_a_warning(size, compressor):
     graph, mixing = ("ring", "uniform") if compressor == Sign("l1") else ("star", "metropolis")
     early, late, said = distances(size, SQuARM(graph, 1, compressor, mixing=mixing))
     assert not said
@@ -402,7 +402,7 @@ ALGORITHMS = [
 
 
 @taking_turns(3, each=[*ALGORITHMS, APMSqueeze(3), APMSqueeze(3, uncompressed_below=7)])
-def test_gradients_of_zero_move_nothing_by_a_bit(workers, case):
+def test_zero_gradients_leave_the_parameters_bit_identical(workers, case):
     optimizer = torch.optim.Adam if isinstance(case, APMSqueeze) else MOMENTUM
     training = Training(workers, case, replace(CONSTANT, scale=0.0), optimizer, torch.float32)
     start = training.values()
@@ -418,7 +418,7 @@ class Sick(Problem):
 
 
 @taking_turns(3, each=ALGORITHMS)
-def test_numbers_that_are_not_finite_end_training_or_are_left_out_but_never_spread(workers, case):
+def test_nonfinite_values_raise_or_are_skipped_but_never_reach_other_workers(workers, case):
     problem = Sick(**vars(CONSTANT))
     with pytest.raises(SyncError, match="parameters of rank 1 have become NaN or infinite"):
         train(workers, case, problem, MOMENTUM, torch.float32)
@@ -456,6 +456,6 @@ def test_numbers_that_are_not_finite_end_training_or_are_left_out_but_never_spre
         ),
     ],
 )
-def test_what_cannot_be_is_refused(make, message):
+def test_invalid_settings_are_refused(make, message):
     with pytest.raises(ValueError, match=message):
         make()

@@ -52,7 +52,7 @@ def test_bad_values_are_refused_by_name_and_value(kind, field, value):
 
 
 @pytest.mark.parametrize("algorithm", GOOD, ids=repr)
-def test_configurations_are_values(algorithm):
+def test_configurations_are_immutable_and_compare_by_value(algorithm):
     twin = pickle.loads(pickle.dumps(algorithm))
     assert twin == algorithm
     assert hash(twin) == hash(algorithm)

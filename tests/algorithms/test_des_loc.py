@@ -8,7 +8,7 @@ import torch
 
 from lightning_slowmo import DESLOC, QSR, LocalSGD, SlowMo, Workers
 from tests.algorithms import reference
-from tests.algorithms.training import CHANGING, Training, differ, goes_on_bit_exactly, same, train
+from tests.algorithms.training import CHANGING, Training, assert_resumes_bit_exactly, differ, same, train
 from tests.on_workers import taking_turns
 
 ADAM = partial(torch.optim.Adam, lr=0.1, betas=(0.9, 0.98))
@@ -52,7 +52,7 @@ def test_des_loc_follows_its_listing(workers):
 
 
 @taking_turns(2, 3)
-def test_at_the_ends_of_its_periods_it_is_local_adam(workers):
+def test_at_the_extremes_of_its_periods_des_loc_is_local_adam(workers):
     whole = SlowMo(sync_every=4, slow_momentum=0.0, inner_buffers="average")
     same(train(workers, DESLOC(4, 4, 4), CHANGING, ADAM), train(workers, whole, CHANGING, ADAM))
     same(train(workers, DESLOC(4, 10**6, 10**6), CHANGING, ADAM), train(workers, LocalSGD(4), CHANGING, ADAM))
@@ -60,8 +60,8 @@ def test_at_the_ends_of_its_periods_it_is_local_adam(workers):
 
 
 @taking_turns(2, each=[5, 7, 9])
-def test_it_goes_on_between_its_averages_to_the_bit(workers, case):
-    goes_on_bit_exactly(lambda: Training(workers, DESLOC(4, 3, 5), CHANGING, ADAM), case)
+def test_des_loc_resumes_bit_exactly_between_its_syncs(workers, case):
+    assert_resumes_bit_exactly(lambda: Training(workers, DESLOC(4, 3, 5), CHANGING, ADAM), case)
 
 
 def test_other_optimizers_and_periods_are_refused():

@@ -13,7 +13,7 @@ from torch.nn import Parameter
 from lightning_slowmo import PRESETS, Engine, Gossip, LocalSGD, SlowMo, Workers, topology
 from tests.algorithms import gossip_reference
 from tests.algorithms.reference import gradients, rates
-from tests.algorithms.training import CHANGING, MOMENTUM, Training, goes_on_bit_exactly, same, train
+from tests.algorithms.training import CHANGING, MOMENTUM, Training, assert_resumes_bit_exactly, same, train
 from tests.on_workers import simulate, taking_turns
 
 SHORT = replace(CHANGING, rates=CHANGING.rates[:7])
@@ -101,7 +101,7 @@ def test_a_step_sends_one_model_to_each_peer(workers):
 
 
 @taking_turns(4)
-def test_on_a_complete_graph_it_averages_parameters_at_every_step(workers):
+def test_gossip_on_a_complete_graph_averages_the_parameters_at_every_step(workers):
     same(train(workers, Gossip("complete"), CHANGING, MOMENTUM), train(workers, LocalSGD(1), CHANGING, MOMENTUM))
 
 
@@ -133,13 +133,13 @@ def test_slowmo_over_gossip_averages_all_mass_and_moves_by_lines_7_and_8(name):
 
 
 @taking_turns(3, each=["irregular, late", "no average, irregular, late"])
-def test_a_run_goes_on_bit_exactly_with_messages_on_their_way(workers, case):
+def test_a_run_resumes_bit_exactly_with_messages_in_flight(workers, case):
     for algorithm in (SLOW[case], SLOW[case].base):
-        goes_on_bit_exactly(lambda algorithm=algorithm: Training(workers, algorithm, SHORT, MOMENTUM), at=5)
+        assert_resumes_bit_exactly(lambda algorithm=algorithm: Training(workers, algorithm, SHORT, MOMENTUM), at=5)
 
 
 @taking_turns(3)
-def test_parameters_join_while_messages_are_on_their_way(workers):
+def test_parameters_join_while_messages_are_in_flight(workers):
     first, joining = (Parameter(torch.full((9,), 2.5, dtype=torch.float64)) for _ in range(2))
     joining.requires_grad_(False)
     optimizer = torch.optim.SGD([first, joining], lr=1.0)
@@ -176,7 +176,7 @@ def test_mass_is_kept_in_float32_though_models_are_rounded(workers):
 # Configuration --------------------------------------------------------------------------------------------------------
 
 
-def test_a_configuration_is_a_value():
+def test_a_configuration_is_immutable_and_compares_by_value():
     graph = nx.karate_club_graph()
     one, other = Gossip(graph, mixing="metropolis"), Gossip(graph.copy(), mixing="metropolis")
     assert one == other
@@ -200,7 +200,7 @@ def test_a_configuration_is_a_value():
         ({"push_sum": False, "overlap": 1}, "overlap needs push_sum=True"),
     ],
 )
-def test_what_cannot_be_configured_is_refused(arguments, message):
+def test_invalid_settings_are_refused(arguments, message):
     with pytest.raises(ValueError, match=message):
         Gossip(**arguments)
 

@@ -40,7 +40,7 @@ def test_slowmo_without_slow_momentum_is_local_sgd_at_any_learning_rate(workers)
 
 
 @taking_turns(2)
-def test_slow_momentum_does_not_go_on_where_a_schedule_restarts(workers):
+def test_slow_momentum_is_dropped_when_the_learning_rate_schedule_restarts(workers):
     """At the end of a cosine schedule it was divided by almost 0."""
     restarting = replace(CONSTANT, rates=((1e-5, 1e-5),) * 8 + ((0.1, 0.1),) * 8)
     slow, local = (train(workers, SlowMo(sync_every=4, slow_momentum=beta), restarting) for beta in (0.5, 0.0))
@@ -49,7 +49,7 @@ def test_slow_momentum_does_not_go_on_where_a_schedule_restarts(workers):
 
 
 @taking_turns(2)
-def test_local_sgd_keeps_nothing(workers):
+def test_local_sgd_has_no_slow_state(workers):
     training = Training(workers, LocalSGD(4), CHANGING)
     training.trajectory()
     assert not tree_leaves(training.engine.shared_state()["units"][0]["state"])
@@ -94,7 +94,7 @@ def test_bmuf_is_slowmo_at_a_constant_learning_rate(workers):
 
 
 @taking_turns(*SIZES)
-def test_bmuf_parts_from_slowmo_when_the_rate_changes_by_the_unscaled_momentum_alone(workers):
+def test_bmuf_differs_from_slowmo_only_by_not_rescaling_its_momentum_with_the_rate(workers):
     slowmo = train(workers, SlowMo(sync_every=4, slow_momentum=0.6), DECAYING)
     bmuf = BMUF(sync_every=4, block_momentum=0.6)
     plain = train(workers, bmuf, DECAYING)
@@ -110,7 +110,7 @@ def test_bmuf_parts_from_slowmo_when_the_rate_changes_by_the_unscaled_momentum_a
 
 
 @taking_turns(*SIZES)
-def test_bmuf_keeps_to_its_papers_two_models(workers):
+def test_bmuf_matches_the_papers_formulation_with_two_models(workers):
     for nesterov in (False, True):
         bmuf = BMUF(sync_every=4, block_momentum=0.6, block_lr=0.8, nesterov=nesterov)
         paper = reference.trajectory(CHANGING, workers.size, 4, reference.BMUF(0.6, 0.8, nesterov))
@@ -118,7 +118,7 @@ def test_bmuf_keeps_to_its_papers_two_models(workers):
 
 
 @taking_turns(*SIZES)
-def test_bmuf_by_default_has_the_papers_momentum_of_one_less_the_nth_part(workers):
+def test_the_default_block_momentum_is_one_minus_one_over_n(workers):
     explicit = BMUF(sync_every=4, block_momentum=1 - 1 / workers.size)
     same(train(workers, BMUF(sync_every=4), CHANGING), train(workers, explicit, CHANGING))
 
@@ -248,7 +248,7 @@ def test_the_papers_u_scales_as_the_gradients_do(workers):
 
 
 @taking_turns(1, 2, 3)
-def test_a_learning_rate_of_zero_moves_nothing_and_divides_nothing(workers):
+def test_a_learning_rate_of_zero_leaves_the_parameters_unchanged_and_finite(workers):
     warm = tuple((0.0, 0.0) for _ in range(6)) + CHANGING.rates[6:]
     slowmo = SlowMo(sync_every=4, slow_momentum=0.6)
     training = Training(workers, slowmo, replace(CHANGING, rates=warm))

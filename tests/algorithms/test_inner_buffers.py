@@ -68,7 +68,7 @@ def flat(tensors):
     return [float(x) for tensor in tensors for x in tensor.double().ravel()]
 
 
-def test_torchs_optimizers_are_all_here():
+def test_every_optimizer_of_torch_is_tested():
     named = {name.split()[0] for name in TORCHS}
     assert {"SGD", "Adam", "RMSprop", "Rprop", "ASGD", "Adafactor", "LBFGS", "Muon", "SparseAdam"} <= named
     assert {"SGD fused", "Adam fused", "Adam foreach", "SGD tensor lr"} <= set(TORCHS)
@@ -76,7 +76,7 @@ def test_torchs_optimizers_are_all_here():
 
 @pytest.mark.parametrize("treatment", ["auto", "reset", "maintain", "average"])
 @pytest.mark.parametrize("name", TORCHS)
-def test_every_optimizer_trains_under_slow_momentum_and_goes_on_bit_for_bit(name, treatment):
+def test_every_optimizer_trains_under_slow_momentum_and_resumes_bit_exactly(name, treatment):
     algorithm = SlowMo(sync_every=EVERY, inner_buffers=treatment)
     run = Run(name, algorithm)
     before = far(run)

@@ -14,7 +14,7 @@ from lightning_slowmo.algorithms.orthogonalize import in_blocks, newton_schulz, 
 from lightning_slowmo.algorithms.row_rules import norm_matched_mean
 from lightning_slowmo.compression import Identity, Uniform
 from tests.algorithms import optimizers, reference
-from tests.algorithms.training import CHANGING, MOMENTUM, Training, differ, goes_on_bit_exactly, same, train
+from tests.algorithms.training import CHANGING, MOMENTUM, Training, assert_resumes_bit_exactly, differ, same, train
 from tests.on_workers import simulate, taking_turns
 
 
@@ -60,7 +60,7 @@ class EqualizedByOwners(Equalized):
 
 
 @taking_turns(1, 3)
-def test_workers_equalize_what_they_average_if_nobody_has_to_hold_the_mean(workers):
+def test_the_sharded_outer_step_orthogonalizes_each_owners_rows(workers):
     problem = replace(CHANGING, groups=(((3, 5), (), (6, 2, 2)), ((7,), (4, 2, 3), (5, 1), (6, 4))))  # each a bucket
     for overlap in (0, 1, 2, 3):
         outer = EqualizedByOwners(problem, workers.size, 0.8, 0.6)
@@ -71,15 +71,15 @@ def test_workers_equalize_what_they_average_if_nobody_has_to_hold_the_mean(worke
 
 
 @taking_turns(3)
-def test_training_goes_on_bit_exactly_while_either_half_of_a_mean_travels(workers):
+def test_training_resumes_bit_exactly_with_either_phase_of_an_all_reduce_in_flight(workers):
     make = partial(Training, workers, IsoLoCo(6, compressor=Uniform(3), overlap=3), CHANGING, MOMENTUM)
     expected, before = make().trajectory(), make()
     for step in (7, 8, 9, 12):
-        goes_on_bit_exactly(make, step, before, expected)
+        assert_resumes_bit_exactly(make, step, before, expected)
 
 
 @taking_turns(1, 3)
-def test_matrices_move_as_much_in_all_directions_and_vectors_as_in_diloco(workers):
+def test_matrices_are_orthogonalized_and_vectors_move_as_in_diloco(workers):
     problem = replace(CHANGING, groups=(((3, 5), ()), ((7,), (4, 2, 3), (5, 1))))
     iso, diloco = IsoLoCo(4, 0.8, 0.6), DiLoCo(4, 0.8, 0.6)
     inner = partial(reference.SGD, 0.9)
@@ -92,7 +92,7 @@ def test_matrices_move_as_much_in_all_directions_and_vectors_as_in_diloco(worker
 
 
 @taking_turns(1, 3)
-def test_local_steps_of_sgd_take_their_share_of_the_learning_rate_and_those_of_adam_all_of_it(workers):
+def test_the_learning_rate_of_local_steps_is_scaled_for_sgd_and_not_for_adam(workers):
     slower = replace(CHANGING, rates=tuple((0.25 * a, 0.25 * b) for a, b in CHANGING.rates))
     shared, whole = IsoLoCo(4, 0.8, 0.6, sgd_share=0.25), IsoLoCo(4, 0.8, 0.6)
     same(train(workers, shared, CHANGING, MOMENTUM), train(workers, whole, slower, MOMENTUM))
@@ -102,14 +102,14 @@ def test_local_steps_of_sgd_take_their_share_of_the_learning_rate_and_those_of_a
     same(train(workers, shared, CHANGING, adam), train(workers, whole, CHANGING, adam))
 
 
-def test_what_makes_twice_the_step_of_twice_the_gradient():
+def test_optimizers_whose_step_is_proportional_to_the_gradient_are_recognized():
     found = {name for name, make in optimizers.ALL.items() if proportional(make(optimizers.parameters(name)))}
     assert {name.split()[0] for name in found} == {"SGD", "ASGD", "ScheduleFreeSGD", "SAM", "LBFGS"}
     assert proportional(torch.optim.SGD([torch.zeros(2, dtype=torch.bfloat16)], 1e-4, momentum=0.9))
 
 
 @pytest.mark.parametrize("shape", [(8, 40), (40, 8), (8, 10, 2, 2)], ids=str)
-def test_directions_in_which_nothing_moved_stay_small(shape):
+def test_orthogonalization_does_not_amplify_the_null_space(shape):
     generator = torch.Generator().manual_seed(0)
     left, right = torch.randn(shape[0], 3, generator=generator), torch.randn(3, 40 if shape[0] == 8 else 8)
     found = orthogonalized(left @ right)
@@ -119,13 +119,13 @@ def test_directions_in_which_nothing_moved_stay_small(shape):
     assert not orthogonalized(torch.zeros(shape).flatten(1)).any()
 
 
-def test_many_rows_are_equalized_in_parts_of_about_equal_length():
+def test_tall_matrices_are_orthogonalized_in_blocks_of_about_equal_height():
     rows = torch.randn(300, 150, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     expected = np.concatenate([svd(part) for part in np.split(rows.numpy(), 3)])
     torch.testing.assert_close(in_blocks(orthogonalized, rows), torch.tensor(expected))
 
 
-def test_rows_move_as_far_as_the_workers_that_moved_them():
+def test_each_row_is_rescaled_to_the_norm_of_the_workers_updates():
     """In the paper's direction if all workers move all rows alike, else in that of the mean."""
     rng = np.random.default_rng(0)
     everybody, alone = rng.normal(size=(3, 10, 20)), np.zeros((3, 10, 20))
@@ -140,7 +140,7 @@ def test_rows_move_as_far_as_the_workers_that_moved_them():
 
 
 @pytest.mark.parametrize("algorithm", [PRESETS["lean"], PRESETS["iso_loco"]], ids=["lean", "iso_loco"])
-def test_what_no_worker_changes_stays_as_it_is(algorithm):
+def test_weights_that_no_worker_updates_stay_unchanged(algorithm):
     """Rows of padding, frozen rows, and weights under a mask; and a single row that learns comes to its place."""
 
     def learn(workers):
@@ -153,7 +153,7 @@ def test_what_no_worker_changes_stays_as_it_is(algorithm):
         generator = torch.Generator().manual_seed(workers.rank)
         with local_steps(torch.nn.ModuleList([words, layer]), optimizer, algorithm, workers) as steps:
             for _ in range(200):
-                steps.engine.begin()
+                steps.engine.before_batch()
                 rows = torch.randint(0, 2, (8,), generator=generator) * 7  # padding, and the only word that learns
                 ((layer(words(rows)) - 1) * (rows > 0)[:, None]).square().mean().backward()
                 layer.weight.grad[mask] = 0
@@ -196,7 +196,7 @@ def test_a_complex_vector_is_averaged_like_a_real_one(workers, options):
 
 
 @pytest.mark.parametrize("shape", [(64, 64), (32, 300)], ids=str)
-def test_products_alone_give_the_same_direction(shape):
+def test_newton_schulz_matches_the_eigendecomposition(shape):
     """What a GPU uses."""
     matrix = torch.randn(shape, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     torch.testing.assert_close(newton_schulz(matrix), polar(matrix), rtol=0, atol=1e-9)

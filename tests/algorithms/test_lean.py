@@ -12,7 +12,7 @@ from torch import nn
 from lightning_slowmo import PRESETS, Engine, Identity, IsoLoCo, Lean, SlowMoStrategy, Stages, Uniform
 from lightning_slowmo.algorithms.embeddings import embedding_tables
 from lightning_slowmo.communication import buckets
-from tests.algorithms.training import CHANGING, MOMENTUM, Training, differ, goes_on_bit_exactly, same, train
+from tests.algorithms.training import CHANGING, MOMENTUM, Training, assert_resumes_bit_exactly, differ, same, train
 from tests.on_workers import on_workers, simulate, taking_turns
 
 VECTORS = replace(CHANGING, groups=(((6,), ()), ((14, 1), (3,))))
@@ -70,7 +70,7 @@ SCHEDULES = [
 
 
 @taking_turns(3, each=SCHEDULES)
-def test_matches_the_reference(workers, case):
+def test_lean_matches_the_numpy_reference(workers, case):
     period, fragments, overlap, keep, damp = case
     options = {"overlap": overlap, "fragments": fragments, "keep_local": keep, "damp_momentum": damp}
     lean = Lean(period, compressor=None, sgd_lr_scale=1.0, **options)
@@ -114,6 +114,27 @@ def test_the_outer_momentum_of_a_tensor_that_is_cut_is_that_of_its_parts(workers
     assert torch.equal(run([(8, 1)]), run([(4, 1), (4, 1)]))
 
 
+@taking_turns(2)
+def test_a_matrix_larger_than_a_bucket_syncs_as_its_parts_would_and_resumes_while_they_are_in_flight(workers):
+    def run(shapes):
+        parameters = [nn.Parameter(torch.zeros(shape, dtype=torch.float64)) for shape in shapes]
+        optimizer = torch.optim.SGD(parameters, 0.1, 0.9)
+        engine = Engine(Lean(4), [optimizer], workers)
+        for step in range(20):
+            gradients = (torch.arange(240.0).square() + step * workers.rank).sin().double().chunk(len(shapes))
+            for p, gradient in zip(parameters, gradients, strict=True):
+                p.grad = p.detach() + gradient.view_as(p)
+            engine.after_backward()
+            optimizer.step()
+            engine.after_step()
+        assert len(engine.runtimes[0].in_flight) == 2  # buckets of 60 elements
+        return torch.cat(parameters).detach()
+
+    assert torch.equal(run([(40, 6)]), run([(10, 6)] * 4))
+    problem = replace(CHANGING, groups=(((40, 6), (3,)), ((5, 2),)))
+    assert_resumes_bit_exactly(partial(Training, workers, Lean(4), problem, MOMENTUM), at=9)
+
+
 @taking_turns(2, each=["stage", "frozen layer"])
 def test_residuals_survive_a_change_of_the_layout(workers, case):
     """With a constant gradient that stops, the workers end where plain SGD does only if no residual is lost."""
@@ -131,7 +152,7 @@ def test_residuals_survive_a_change_of_the_layout(workers, case):
 
 
 @taking_turns(3)
-def test_without_its_newer_rules_it_is_the_lean_of_0_5(workers):
+def test_lean_without_its_newer_rules_equals_the_lean_of_0_5(workers):
     old = IsoLoCo(4, 1.0, 0.0, compressor=Uniform(3), overlap=2, as_far=True, sgd_share="auto")
     expected = train(workers, old, MATRICES, MOMENTUM)
     plain = Lean(4, compressor=Uniform(3), overlap=2, fragments=1, keep_local=1.0, damp_momentum=False)
@@ -187,7 +208,7 @@ def test_the_background_thread_gives_the_bits_of_the_training_thread(workers):
     try:
         ours = steps_with_a_validation(workers)
         for step in (4, 5, 8):
-            goes_on_bit_exactly(partial(Training, workers, Lean(4), MATRICES, MOMENTUM), step)
+            assert_resumes_bit_exactly(partial(Training, workers, Lean(4), MATRICES, MOMENTUM), step)
     finally:
         buckets.LARGEST = usual
     same(ours, simulate(2, steps_with_a_validation)[workers.rank], 0)

@@ -11,7 +11,7 @@ import pytest
 from lightning_slowmo import PRESETS, Lean
 from lightning_slowmo.communication.period_tuner import LONGEST, WINDOW, Timing, choose
 from lightning_slowmo.plan import written
-from tests.algorithms.training import CONSTANT, MOMENTUM, Training, goes_on_bit_exactly, same, train
+from tests.algorithms.training import CONSTANT, MOMENTUM, Training, assert_resumes_bit_exactly, same, train
 from tests.on_workers import on_workers, taking_turns
 
 
@@ -75,7 +75,7 @@ def test_noise_hardly_changes_the_schedule():
 @taking_turns(2)
 def test_simulated_workers_have_no_link_and_take_the_shortest_schedule(workers):
     same(train(workers, PRESETS["lean_auto"], CONSTANT), train(workers, Lean(2, overlap=1), CONSTANT), 0)
-    goes_on_bit_exactly(lambda: Training(workers, PRESETS["lean_auto"], CONSTANT), 5)
+    assert_resumes_bit_exactly(lambda: Training(workers, PRESETS["lean_auto"], CONSTANT), 5)
 
 
 @on_workers(2)

@@ -78,7 +78,7 @@ def test_muloco_is_diloco_over_muon_and_adamw(workers):
 
 
 @taking_turns(2)
-def test_two_bits_with_error_feedback_stay_near(workers):
+def test_two_bits_with_error_feedback_stay_near_the_uncompressed_run(workers):
     preset = PRESETS["muloco"]
     compressed = trained(workers, DiLoCo(EVERY, preset.outer_lr, preset.outer_momentum, compressor=Bins(2)))
     exact = listing(2, preset.outer_lr, preset.outer_momentum)[workers.rank]
@@ -87,6 +87,6 @@ def test_two_bits_with_error_feedback_stay_near(workers):
     assert 1e-6 < error < 0.5
 
 
-def test_muon_takes_matrices_alone():
+def test_muon_trains_only_matrices():
     with pytest.raises(ValueError, match="2D"):
         torch.optim.Muon([torch.nn.Parameter(torch.ones(3))])

@@ -48,7 +48,7 @@ def test_noloco_follows_the_authors_listing(workers):
 
 
 @taking_turns(2)
-def test_of_two_workers_it_is_slowmo_at_a_constant_learning_rate(workers):
+def test_noloco_on_two_workers_is_slowmo_at_a_constant_learning_rate(workers):
     """Both are heavy-ball momentum on the mean of all; the slow learning rate scales what comes in."""
     slowmo = SlowMo(sync_every=4, slow_momentum=0.5, slow_lr=0.7, inner_buffers="maintain")
     same(train(workers, NoLoCo(4, 0.7, 0.5), CONSTANT, MOMENTUM), train(workers, slowmo, CONSTANT, MOMENTUM))
@@ -56,18 +56,18 @@ def test_of_two_workers_it_is_slowmo_at_a_constant_learning_rate(workers):
 
 
 @taking_turns(4)
-def test_without_momentum_at_rate_one_it_is_gossip_of_pairs_after_local_steps(workers):
+def test_noloco_without_momentum_at_rate_one_is_pairwise_gossip_after_local_steps(workers):
     gossip = Gossip(make("random_matching", seed=3), push_sum=False)
     same(train(workers, NoLoCo(1, 1.0, 0.0, seed=3), CHANGING), train(workers, gossip, CHANGING))
 
 
 @taking_turns(4)
-def test_schedules_apply(workers):
+def test_noloco_follows_a_schedule_of_periods(workers):
     ours = train(workers, NoLoCo(Stages({0: 2, 8: 4}), 0.7, 0.5), CHANGING, MOMENTUM)
     same(ours[:8], listing(CHANGING, workers.size, 2, 0.7, 0.5)[:8, workers.rank])
     differ(ours, listing(CHANGING, workers.size, 2, 0.7, 0.5)[:, workers.rank])
 
 
-def test_alone_it_is_the_heavy_ball_outer_loop():
+def test_noloco_on_one_worker_is_a_heavy_ball_outer_loop():
     slowmo = reference.trajectory(CONSTANT, 1, 4, reference.SlowMo(0.5, 0.7), partial(reference.SGD, 0.9))
     same(train(Workers(), NoLoCo(4, 0.7, 0.5), CONSTANT, MOMENTUM), slowmo[0])

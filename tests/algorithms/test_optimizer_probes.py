@@ -6,7 +6,7 @@ import torch.distributed as dist
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
 from lightning_slowmo import SlowMo, local_steps
-from lightning_slowmo.algorithms.optimizer_probes import exchanges
+from lightning_slowmo.algorithms.optimizer_probes import runs_collectives
 
 
 class Averaging(torch.optim.SGD):
@@ -40,7 +40,7 @@ def alone(tmp_path):
     dist.destroy_process_group()
 
 
-def test_optimizers_that_exchange_by_themselves_are_noticed_by_what_they_do(alone):
+def test_optimizers_that_run_collectives_are_detected(alone):
     net = torch.nn.Linear(3, 5)
     parameters, before = list(net.parameters()), [p.detach().clone() for p in net.parameters()]
     scheduled = torch.optim.SGD(parameters, lr=0.1, momentum=0.9)
@@ -54,9 +54,9 @@ def test_optimizers_that_exchange_by_themselves_are_noticed_by_what_they_do(alon
     assert not torch.equal(before[0], after[0])
     shared = Shared([{"params": parameters, "matrices": True}])
     zero = ZeroRedundancyOptimizer(parameters, torch.optim.Adam, lr=0.1)
-    assert [exchanges(each) for each in (Averaging(parameters, 0.1), shared, zero)] == [True] * 3
+    assert [runs_collectives(each) for each in (Averaging(parameters, 0.1), shared, zero)] == [True] * 3
     alone = torch.optim.AdamW(parameters), torch.optim.LBFGS(parameters), torch.optim.Muon([net.weight]), scheduled
-    assert [exchanges(each) for each in alone] == [False] * 4
+    assert [runs_collectives(each) for each in alone] == [False] * 4
     assert all(map(torch.equal, after, parameters))
     assert torch.equal(momentum, scheduled.state[parameters[0]]["momentum_buffer"])
     assert not shared.state

@@ -10,14 +10,23 @@ import torch
 
 from lightning_slowmo import AllReduce, DiLoCo, PostLocal, Ramp, SlowMo, Workers
 from tests.algorithms import reference
-from tests.algorithms.training import CHANGING, CONSTANT, MOMENTUM, Training, differ, goes_on_bit_exactly, same, train
+from tests.algorithms.training import (
+    CHANGING,
+    CONSTANT,
+    MOMENTUM,
+    Training,
+    assert_resumes_bit_exactly,
+    differ,
+    same,
+    train,
+)
 from tests.on_workers import taking_turns
 
 RAMP = Ramp({4: 0.1, 12: 0.9, 16: 0.9, 20: 0.3})
 AT = {0: 0.1, 4: 0.1, 8: 0.5, 12: 0.9, 14: 0.9, 16: 0.9, 18: 0.6, 20: 0.3, 10**6: 0.3}
 
 
-def test_a_ramp_is_straight_between_its_points():
+def test_a_ramp_interpolates_linearly():
     assert {step: pytest.approx(RAMP.at(step)) for step in AT} == AT
     twin = pickle.loads(pickle.dumps(RAMP))
     assert (twin, hash(twin), eval(repr(twin), {"Ramp": Ramp})) == (RAMP, hash(RAMP), RAMP)
@@ -66,11 +75,11 @@ def test_a_flat_ramp_is_its_constant_and_a_resume_keeps_its_place(workers):
     flat = train(workers, DiLoCo(3, outer_momentum=Ramp({7: 0.8})), CHANGING)
     np.testing.assert_array_equal(flat, train(workers, DiLoCo(3, outer_momentum=0.8), CHANGING))
     for algorithm in (DiLoCo(3, outer_momentum=RAMP), SlowMo(sync_every=5, slow_momentum=RAMP)):
-        goes_on_bit_exactly(lambda algorithm=algorithm: Training(workers, algorithm, CHANGING, MOMENTUM), 8)
+        assert_resumes_bit_exactly(lambda algorithm=algorithm: Training(workers, algorithm, CHANGING, MOMENTUM), 8)
 
 
 @taking_turns(2)
-def test_after_averaged_gradients_a_ramp_is_where_training_is(workers):
+def test_a_ramp_counts_the_steps_of_the_all_reduce_phase_too(workers):
     """Pier's start: synchronous steps, then outer steps whose momentum has its own course."""
     ours = train(workers, DiLoCo(PostLocal(8, 4), outer_momentum=RAMP), CHANGING, MOMENTUM)
     parts = Training(workers, AllReduce(), CHANGING, MOMENTUM)
@@ -108,7 +117,7 @@ def test_snoo_is_diloco_with_one_worker():
         same(train(alone, DiLoCo(k, lr, mu), CHANGING, MOMENTUM), snoo(CHANGING, k, lr, mu))
 
 
-def test_snoo_at_every_step_is_nesterov_and_at_rate_one_without_momentum_nothing():
+def test_snoo_is_nesterov_at_every_step_and_the_inner_optimizer_without_momentum():
     alone = Workers()
     nesterov = partial(torch.optim.SGD, lr=0.1, momentum=0.6, nesterov=True)
     scaled = replace(CONSTANT, rates=tuple(tuple(0.7 * rate for rate in rates) for rates in CONSTANT.rates))
@@ -116,7 +125,7 @@ def test_snoo_at_every_step_is_nesterov_and_at_rate_one_without_momentum_nothing
     same(train(alone, DiLoCo(4, 1.0, 0.0), CHANGING, MOMENTUM), train(alone, AllReduce(), CHANGING, MOMENTUM))
 
 
-def test_left_out_momenta_grow_where_an_optimizer_keeps_its_own():
+def test_the_default_outer_momentum_warms_up_if_the_inner_momentum_is_kept():
     """Over SGD, whose momentum SlowMo resets, the slow one is there from the first sync."""
     parameters = [torch.nn.Parameter(torch.ones(2))]
     sgd, adam = torch.optim.SGD(parameters, lr=0.1), torch.optim.AdamW(parameters)

@@ -11,7 +11,7 @@ from lightning_slowmo import SensedSGD, SketchedSGD, Workers
 from lightning_slowmo.algorithms.sensed_sgd import Sensing
 from lightning_slowmo.algorithms.sketched_sgd import CountSketch
 from lightning_slowmo.compression import index_bytes, seeded_generator, top_indices
-from tests.algorithms.training import CHANGING, STEPS, Training, differ, goes_on_bit_exactly, same, train
+from tests.algorithms.training import CHANGING, STEPS, Training, assert_resumes_bit_exactly, differ, same, train
 from tests.on_workers import taking_turns
 
 PROBLEM = replace(CHANGING, groups=(((3, 2), (), (17, 3)), ((7,), (0,), (2, 1, 3), (40,))))
@@ -118,7 +118,7 @@ def test_sensed_sgd_is_the_listing(workers, case):
 
 
 @taking_turns(2)
-def test_every_switch_makes_a_difference(workers):
+def test_every_option_changes_the_trajectory(workers):
     ours = train(workers, SKETCHED, PROBLEM)
     for change in ({"k": 0.2}, {"momentum": 0.0}, {"momentum_masking": False}, {"seed": 5}, {"uncompressed_below": 0}):
         differ(ours, train(workers, replace(SKETCHED, **change), PROBLEM))
@@ -128,7 +128,7 @@ def test_every_switch_makes_a_difference(workers):
 
 
 @taking_turns(1, 2, 3)
-def test_when_all_elements_move_it_is_sgd(workers):
+def test_without_sparsification_the_sketched_algorithms_equal_sgd(workers):
     """With masking no momentum survives a step; tensors that are averaged exactly keep theirs, so there are none."""
     for momentum in MOMENTA:
         all_move = replace(SKETCHED, k=1.0, uncompressed_below=0, momentum=momentum)
@@ -141,13 +141,13 @@ def test_when_all_elements_move_it_is_sgd(workers):
 @taking_turns(2, 3, each=[SKETCHED, SENSED])
 def test_workers_are_equal_and_a_resumed_run_is_bit_for_bit_the_same(workers, case):
     training = Training(workers, case, PROBLEM)
-    goes_on_bit_exactly(partial(Training, workers, case, PROBLEM), at=9, whole=training)
+    assert_resumes_bit_exactly(partial(Training, workers, case, PROBLEM), at=9, whole=training)
     rows = workers.gather_numbers(torch.as_tensor(training.values()))()
     assert (rows == rows[0]).all()
 
 
 @taking_turns(2, 3, 4, each=[SKETCHED, SENSED])
-def test_bytes(workers, case):
+def test_the_bytes_sent_are_those_of_the_sketches(workers, case):
     big = replace(PROBLEM, groups=(((30, 20), (5,)), ((1000,),)), rates=PROBLEM.rates[:6])
     training, n = Training(workers, case, big, dtype=torch.float32), workers.size
     sent = []
@@ -173,7 +173,7 @@ def give(training, gradient):
 
 
 @taking_turns(2, each=[SKETCHED, SENSED])
-def test_gradients_that_are_not_finite_or_not_used_leave_no_trace(workers, case):
+def test_nonfinite_or_unused_gradients_do_not_change_the_state(workers, case):
     """One worker's gradients overflow, so all gradient scalers skip the step; others are dropped without a step."""
     training, twin = Training(workers, case, PROBLEM), Training(workers, case, PROBLEM)
     for _ in range(5):
@@ -189,7 +189,7 @@ def test_gradients_that_are_not_finite_or_not_used_leave_no_trace(workers, case)
 
 
 @taking_turns(2, each=[SKETCHED, SENSED])
-def test_a_scale_that_changes_makes_no_difference(workers, case):
+def test_a_changing_loss_scale_does_not_change_the_result(workers, case):
     """Powers of two: bit for bit."""
     plain, scaled = Training(workers, case, PROBLEM), Training(workers, case, PROBLEM)
     after_backward = scaled.engine.after_backward
@@ -207,7 +207,7 @@ def test_a_scale_that_changes_makes_no_difference(workers, case):
 
 
 @taking_turns(3, each=[SKETCHED, SENSED])
-def test_missing_sparse_and_new_gradients(workers, case):
+def test_missing_sparse_and_new_gradients_are_supported(workers, case):
     """Without gradients anywhere nothing is exchanged; used by one worker only, they count as 0 for the others."""
     training = Training(workers, replace(case, uncompressed_below=0), PROBLEM)
     training.step()
@@ -258,7 +258,7 @@ def vectors(count, length, seed=0, dtype=torch.float64):
 
 
 @pytest.mark.parametrize("length", [1, 99, 100, 101, 5000])
-def test_sketches_add_up(length):
+def test_the_sum_of_sketches_is_the_sketch_of_the_sum(length):
     sketch, parts = CountSketch(5, 100, length, seeded_generator(3)), vectors(4, length)
     torch.testing.assert_close(sketch.of(parts.sum(0)), sum(map(sketch.of, parts)), rtol=1e-10, atol=1e-10)
 
@@ -317,7 +317,7 @@ def test_a_sparse_vector_is_recovered_exactly(height, places, rows):
 
 @pytest.mark.parametrize("iterations", [0, 1, 5])
 @pytest.mark.parametrize("kept", [1, 8, 30])
-def test_what_is_not_explained_is_never_more_than_there_was(kept, iterations):
+def test_the_recovery_residual_is_no_larger_than_the_measurements(kept, iterations):
     for seed in range(3):
         x = vectors(64, 16, seed, torch.float32)
         sensing = Sensing(64, 26, seeded_generator(7), x)

@@ -6,11 +6,13 @@ import torch
 from lightning_slowmo import Engine, SlowMo, Workers
 
 
-def position(rates, late=True, **options):
+def position(rates, defer_outer_step=True, **options):
     """Return x before the last step, for one worker with a gradient of 1."""
     x = torch.nn.Parameter(torch.zeros(1, dtype=torch.float64))
     optimizer = torch.optim.SGD([x], lr=1.0)
-    engine = Engine(SlowMo(sync_every=4, slow_momentum=0.5, **options), [optimizer], Workers(), late=late)
+    engine = Engine(
+        SlowMo(sync_every=4, slow_momentum=0.5, **options), [optimizer], Workers(), defer_outer_step=defer_outer_step
+    )
     for rate in rates:
         optimizer.param_groups[0]["lr"] = rate
         engine.before_batch()
@@ -27,5 +29,5 @@ def test_a_rate_that_dips_at_a_sync_counts_with_its_mean():
 
 
 @pytest.mark.parametrize(("overlap", "late"), [(3, True), (4, False), (4, True)])
-def test_an_overlapped_outer_step_uses_the_rate_of_its_own_period(overlap, late):
-    assert position([1.0] * 4 + [0.1] * 9, late, overlap=overlap) == pytest.approx(-4 - 0.1 * 6 - 0.4)
+def test_an_overlapped_outer_step_uses_the_rate_of_its_own_period(overlap, defer_outer_step):
+    assert position([1.0] * 4 + [0.1] * 9, defer_outer_step, overlap=overlap) == pytest.approx(-4 - 0.1 * 6 - 0.4)

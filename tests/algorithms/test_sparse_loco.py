@@ -73,7 +73,7 @@ def test_sparse_loco_follows_its_equations(workers):
 
 
 @taking_turns(1, 3)
-def test_without_loss_it_is_diloco_without_momentum_and_at_rate_one_local_sgd(workers):
+def test_lossless_sparse_loco_is_diloco_without_momentum_and_at_rate_one_local_sgd(workers):
     for beta in (0.0, 0.95):
         exact = SparseLoCo(4, 0.8, beta, Identity())
         same(train(workers, exact, CHANGING, MOMENTUM), train(workers, DiLoCo(4, 0.8, 0.0), CHANGING, MOMENTUM))

@@ -11,7 +11,7 @@ import torch
 from lightning_slowmo import AllReduce, APMSqueeze, Engine, Workers
 from lightning_slowmo.compression import Identity, Sign, TopK
 from tests.algorithms.test_compressed import everyones, left_out
-from tests.algorithms.training import CHANGING, STEPS, Training, goes_on_bit_exactly, same, train
+from tests.algorithms.training import CHANGING, STEPS, Training, assert_resumes_bit_exactly, same, train
 from tests.on_workers import taking_turns
 
 B1, B2, EPS, DECAY = 0.9, 0.98, 1e-8, 0.1
@@ -47,13 +47,13 @@ def listing(workers, warmup, kind):
 
 
 @taking_turns(3, each=list(OPTIMIZERS))
-def test_without_loss_it_is_adam_whose_second_moment_stops(workers, case):
+def test_lossless_apmsqueeze_is_adam_with_a_frozen_second_moment(workers, case):
     ours = train(workers, APMSqueeze(9, Identity(), floor=0.0), CHANGING, OPTIMIZERS[case])
     same(ours, listing(workers.size, 9, case))
 
 
 @taking_turns(1, 3)
-def test_if_all_tensors_are_small_it_is_adam_whose_second_moment_stops(workers):
+def test_apmsqueeze_on_small_tensors_is_adam_with_a_frozen_second_moment(workers):
     for algorithm in (APMSqueeze(9, Sign("l2"), uncompressed_below=10**6), APMSqueeze(9, Identity(), 7, floor=0.0)):
         same(train(workers, algorithm, CHANGING, OPTIMIZERS["adamw"]), listing(workers.size, 9, "adamw"))
 
@@ -65,7 +65,7 @@ def test_a_warm_up_without_end_is_adam(workers):
 
 
 @taking_turns(3, each=[Sign("l2"), TopK(0.2)])
-def test_workers_are_equal_and_what_is_left_out_is_sent_later(workers, case):
+def test_workers_are_equal_and_the_error_feedback_residual_is_sent_later(workers, case):
     """Of tensors with fewer than 7 elements, nothing is left out."""
     for below in (0, 7):
         training = Training(workers, APMSqueeze(6, case, below), CHANGING, OPTIMIZERS["adam"])
@@ -96,7 +96,7 @@ def test_workers_are_equal_and_what_is_left_out_is_sent_later(workers, case):
 
 
 @taking_turns(2, 4)
-def test_after_the_warm_up_it_sends_96_percent_less(workers):
+def test_apmsqueeze_sends_96_percent_less_after_the_warm_up(workers):
     big = replace(CHANGING, groups=(((300, 200), (200,)), ((100, 100),)), rates=CHANGING.rates[:6])
     sent = []
     for algorithm in (AllReduce(), APMSqueeze(2)):
@@ -110,7 +110,7 @@ def test_after_the_warm_up_it_sends_96_percent_less(workers):
 
 
 @taking_turns(2)
-def test_what_never_had_a_gradient_stays_and_a_step_that_a_scaler_skips_is_skipped_by_all(workers):
+def test_unused_parameters_stay_unchanged_and_all_workers_skip_a_step_that_a_scaler_skips(workers):
     training = Training(workers, APMSqueeze(4), CHANGING, OPTIMIZERS["adam"])
     matrix = training.parameters[0]
     row = matrix.detach()[1].clone()
@@ -137,7 +137,7 @@ def test_what_never_had_a_gradient_stays_and_a_step_that_a_scaler_skips_is_skipp
 def test_a_resumed_run_is_bit_for_bit_the_same_before_and_after_the_freeze(workers):
     for cut, below in ((3, 0), (10, 7)):
         algorithm = APMSqueeze(6, uncompressed_below=below)
-        goes_on_bit_exactly(partial(Training, workers, algorithm, CHANGING, OPTIMIZERS["adamw"]), at=cut)
+        assert_resumes_bit_exactly(partial(Training, workers, algorithm, CHANGING, OPTIMIZERS["adamw"]), at=cut)
 
 
 @taking_turns(2)
@@ -171,7 +171,7 @@ def test_other_optimizers_and_amsgrad_are_refused():
 
 
 @taking_turns(2)
-def test_an_element_almost_without_gradients_in_the_warm_up_is_not_thrown_far(workers):
+def test_an_element_with_a_tiny_second_moment_takes_bounded_steps(workers):
     """What made training diverge: all momenta of a tensor get one magnitude, and one is divided by next to 0."""
     rate, farthest = 0.01, {}
     for floor in (0.0, 0.1):

@@ -13,7 +13,7 @@ from lightning_slowmo.compression import Identity, Uniform
 from tests.algorithms import reference
 from tests.algorithms.test_trajectories import INNER
 from tests.algorithms.training import CHANGING as FEW
-from tests.algorithms.training import MOMENTUM, Problem, Training, goes_on_bit_exactly, same, train
+from tests.algorithms.training import MOMENTUM, Problem, Training, assert_resumes_bit_exactly, same, train
 from tests.on_workers import taking_turns
 
 EVERY = 6
@@ -52,7 +52,7 @@ STAGES, PARTS = Stages({0: 2, 6: 4, 12: 8}), [1, 1, 2, 2, 2, 4, 4, 4, 4, 4, 4, 4
 
 
 @taking_turns(3, each=[0, 1, 2])
-def test_fragments_go_with_periods_that_change(workers, case):
+def test_fragments_follow_a_schedule_of_periods(workers, case):
     algorithm = DiLoCo(STAGES, outer_momentum=0.9, overlap=case, fragments=4)
     expected = reference.trajectory(
         CHANGING, workers.size, [2] * 12, reference.DiLoCo(), partial(reference.SGD, 0.9), overlap=case, fragments=PARTS
@@ -61,17 +61,17 @@ def test_fragments_go_with_periods_that_change(workers, case):
 
 
 @taking_turns(2)
-def test_training_goes_on_bit_exactly_in_every_phase(workers):
+def test_training_resumes_bit_exactly_in_every_phase(workers):
     for compressor in (None, Uniform(3)):
         algorithm = IsoLoCo(STAGES, compressor=compressor, overlap=2, fragments=4)
         make = partial(Training, workers, algorithm, CHANGING, MOMENTUM)
         expected, before = make().trajectory(), make()
         for step in (5, 6, 7, 12, 15):
-            goes_on_bit_exactly(make, step, before, expected)
+            assert_resumes_bit_exactly(make, step, before, expected)
 
 
 @taking_turns(2, each=["reset", "average"])
-def test_the_optimizers_buffers_are_treated_when_parameters_are_sent(workers, case):
+def test_inner_buffers_are_reset_or_averaged_when_their_parameters_are_sent(workers, case):
     for name in ("nesterov", "adam"):
         optimizer, inner = INNER[name]
         for overlap, fragments in SETTINGS:
@@ -97,7 +97,7 @@ def test_the_learning_rate_of_an_outer_step_is_that_of_the_send(workers):
 
 
 @taking_turns(2)
-def test_a_look_at_the_consensus_changes_nothing(workers):
+def test_loading_the_averaged_model_does_not_change_training(workers):
     for kind in FAMILIES:
         for overlap, fragments in ((2, 1), (1, 2)):
             algorithm = kind(sync_every=EVERY, overlap=overlap, fragments=fragments)
@@ -111,7 +111,7 @@ def test_a_look_at_the_consensus_changes_nothing(workers):
 
 
 @taking_turns(1, 2)
-def test_half_precision_parameters_follow(workers):
+def test_half_precision_parameters_follow_the_float_trajectory(workers):
     parameter = Parameter(torch.ones(50, dtype=torch.bfloat16))
     optimizer = torch.optim.SGD([parameter], lr=2.0**-7)
     engine = Engine(SlowMo(sync_every=2, slow_momentum=0.0, overlap=1), [optimizer], workers)
@@ -126,17 +126,17 @@ def test_half_precision_parameters_follow(workers):
 
 
 @taking_turns(2, each=FAMILIES)
-def test_training_goes_on_bit_exactly_from_any_step_of_a_period(workers, case):
+def test_training_resumes_bit_exactly_from_any_step_of_a_period(workers, case):
     for overlap, fragments in ((2, 1), (1, 3)):
         algorithm = case(sync_every=EVERY, overlap=overlap, fragments=fragments)
         make = partial(Training, workers, algorithm, CHANGING, MOMENTUM)
         expected, before = make().trajectory(), make()
         for step in (EVERY + 1, EVERY + 3, 2 * EVERY):
-            goes_on_bit_exactly(make, step, before, expected)
+            assert_resumes_bit_exactly(make, step, before, expected)
 
 
 @taking_turns(2, each=FAMILIES)
-def test_parameters_that_join_while_an_average_is_on_its_way(workers, case):
+def test_parameters_may_be_added_while_an_all_reduce_is_in_flight(workers, case):
     for overlap, fragments in ((2, 1), (1, 2)):
         first, other, late = (Parameter(torch.full((size,), 1.0, dtype=torch.float64)) for size in (2, 3, 4))
         optimizer = torch.optim.SGD([first, other], lr=0.1)
@@ -157,7 +157,7 @@ def test_parameters_that_join_while_an_average_is_on_its_way(workers, case):
 
 
 @taking_turns(2)
-def test_each_of_two_optimizers_has_its_own_average_on_its_way(workers):
+def test_each_of_two_optimizers_has_its_own_all_reduce_in_flight(workers):
     def rows(periods):
         parameters = [Parameter(torch.zeros(3, dtype=torch.float64)) for _ in periods]
         optimizers = [torch.optim.SGD([parameter], lr=0.1) for parameter in parameters]
@@ -193,7 +193,7 @@ def test_each_sync_sends_one_fragment(workers, case):
 
 
 @taking_turns(3)
-def test_drift_is_known_although_nobody_holds_the_mean(workers):
+def test_drift_is_reported_for_overlapped_syncs(workers):
     drifts = []
     for algorithm in (DiLoCo(4), DiLoCo(4, overlap=1), IsoLoCo(4, compressor=Identity(), divided=True)):
         training = Training(workers, algorithm, replace(FEW, groups=(((3, 2), (5,)),) * 2))
@@ -243,6 +243,6 @@ BAD = [
 
 
 @pytest.mark.parametrize(("kind", "arguments", "message"), BAD, ids=str)
-def test_what_cannot_be_is_refused(kind, arguments, message):
+def test_invalid_settings_are_refused(kind, arguments, message):
     with pytest.raises(ValueError, match=message):
         kind(**arguments)

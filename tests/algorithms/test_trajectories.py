@@ -70,7 +70,7 @@ def test_no_size_of_buckets_changes_the_result(largest):
 
 
 @taking_turns(1, 2, 3, each=["sgd", "momentum", "adam"])
-def test_float32_follows_to_five_digits(workers, case):
+def test_float32_matches_the_reference_to_five_digits(workers, case):
     optimizer, inner = INNER[case]
     for seed in SEEDS:
         problem, (period, beta, alpha) = random_problem(seed), cases(seed)

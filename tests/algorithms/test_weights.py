@@ -43,10 +43,10 @@ def reference(beta):
     return last if beta else point  # at the end of training, workers hold the mean
 
 
-def train(workers, algorithm, weight, late=True):
+def train(workers, algorithm, weight, defer_outer_step=True):
     x = torch.nn.Parameter(torch.zeros(5, dtype=torch.float64))
     optimizer = torch.optim.SGD([x], RATE)
-    engine = Engine(algorithm, [optimizer], workers, late=late, weight=weight)
+    engine = Engine(algorithm, [optimizer], workers, defer_outer_step=defer_outer_step, weight=weight)
     for _ in range(STEPS):
         engine.before_batch()
         x.grad = torch.tensor(gradient(workers.rank, x.detach().numpy()))
@@ -65,7 +65,7 @@ def test_means_are_weighted_as_in_plain_numpy(algorithm):
 
 
 @taking_turns(3)
-def test_gradients_and_compressed_differences_are_weighted_too(workers):
+def test_gradients_and_compressed_pseudo_gradients_are_weighted_too(workers):
     heavy = train(workers, AllReduce(), WEIGHTS[workers.rank])
     x = np.zeros(5)
     for _ in range(STEPS):
@@ -92,7 +92,7 @@ def test_equal_weights_change_nothing_and_impossible_ones_are_refused(workers):
 
 
 @taking_turns(2)
-def test_nobody_goes_on_from_workers_that_do_not_count(workers):
+def test_training_does_not_recover_from_workers_of_weight_0(workers):
     x = torch.nn.Parameter(torch.zeros(2))
     optimizer = torch.optim.SGD([x], RATE)
     engine = Engine(LocalSGD(1), [optimizer], workers, on_nonfinite="skip", weight=1 - workers.rank)
@@ -114,7 +114,7 @@ def test_drift_is_the_distance_from_the_weighted_mean_also_if_that_comes_later(w
 
 
 @pytest.mark.parametrize("weights", [(1, 1, 1), WEIGHTS, (0, 2, 1)], ids=repr)
-def test_workers_that_agree_move_rows_as_far_whatever_they_count(weights):
+def test_equal_updates_keep_their_row_norms_whatever_the_weights(weights):
     """So does a worker that moves a row alone."""
 
     def step(workers):

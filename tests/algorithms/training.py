@@ -150,7 +150,7 @@ def train(
     return Training(workers, algorithm, problem, optimizer, dtype).trajectory()
 
 
-def goes_on_bit_exactly(
+def assert_resumes_bit_exactly(
     make: Callable[[], Training], at: int, whole: Training | None = None, expected: Array | None = None
 ) -> None:
     """Fail unless a run from state that was saved after some steps is the run itself, to the last bit.

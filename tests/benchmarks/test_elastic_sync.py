@@ -6,7 +6,7 @@ from benchmarks.elastic_sync import main
 
 
 @pytest.mark.processes
-def test_what_the_rendezvous_hears_and_says_is_counted(monkeypatch, capsys):
+def test_the_traffic_of_the_rendezvous_server_is_counted(monkeypatch, capsys):
     monkeypatch.setattr("sys.argv", ["elastic_sync", "--workers", "3", "--syncs", "3"])
     main()
     _, line = capsys.readouterr().out.splitlines()

@@ -2,30 +2,30 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
-from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
 from benchmarks import network, node_bytes, trade_off
 from benchmarks.contenders import LATE, rows
+from benchmarks.images import Classifier
 from benchmarks.network import MTU, Link, Network, Unavailable, build_commands, check, interface_bytes, stale
 from benchmarks.slow_links import Mark, Outcome, curve, measure, table
-from benchmarks.stacked import Training
-from lightning_slowmo import PRESETS, Lean
-from recipes.record import Record
-from tests.benchmarks.test_side_by_side import FewImages
+from lightning_slowmo import PRESETS
 from tests.harness import WorkerFailed, run_trainers
 
 # Without rights -------------------------------------------------------------------------------------------------------
 
 
-def test_every_host_gets_a_cable_that_is_shaped_at_both_ends():
+def test_every_host_gets_a_link_that_is_rate_limited_at_both_ends():
     assert [Link(rate).burst for rate in (1e7, 1e8, 1e9)] == [MTU + 100, 12_500, 125_000]
     assert all(Link(rate).largest <= Link(rate).burst for rate in (1e7, 1e8, 1e9, 1e11))
     lines = [" ".join(command) for command in build_commands("slowlinks-7", 3, Link(1e8))]
@@ -42,7 +42,7 @@ def test_only_namespaces_of_dead_runs_are_stale():
     assert stale(names, alive={8}) == ["slowlinks-7-0", "slowlinks-7-switch"]
 
 
-def test_what_is_missing_is_named(monkeypatch):
+def test_missing_tools_rights_and_kernel_modules_are_named(monkeypatch):
     monkeypatch.setattr(network.shutil, "which", lambda tool: None)
     with pytest.raises(Unavailable, match="ip and tc cannot be found: install iproute2"):
         check()
@@ -109,7 +109,7 @@ def crash(rank: int, namespaces: list[str]) -> None:
     raise RuntimeError("a crash")
 
 
-def test_the_network_goes_when_a_worker_crashes_and_takes_leftovers_along(rights):
+def test_the_network_and_stale_namespaces_are_removed_when_a_worker_crashes(rights):
     gone = subprocess.Popen(["true"])
     gone.wait()
     subprocess.run(["ip", "netns", "add", f"{network.PREFIX}-{gone.pid}-0"], check=True)
@@ -122,13 +122,36 @@ def test_the_network_goes_when_a_worker_crashes_and_takes_leftovers_along(rights
     assert not alive(os.getpid())
 
 
+def ping(rank: int, namespaces: list[str], listening: Path) -> float:
+    """Return the seconds until the server has answered a megabyte with its hash; 0 on the server."""
+    network.enter(namespaces[rank])
+    if rank == 0:
+        with socket.create_server((network.address(0), 29400)) as server:
+            listening.touch()
+            with server.accept()[0] as connection:
+                connection.sendall(hashlib.sha256(connection.makefile("rb").read(10**6)).digest())
+        return 0.0
+    while not listening.exists():
+        time.sleep(0.01)
+    with socket.create_connection((network.address(0), 29400), timeout=30) as connection:
+        start, request = time.monotonic(), os.urandom(10**6)
+        connection.sendall(request)
+        assert connection.recv(32) == hashlib.sha256(request).digest()
+        return time.monotonic() - start
+
+
+def test_a_round_trip_time_delays_messages_and_leaves_them_intact(rights, tmp_path):
+    with Network(2, 1e9, round_trip=0.1) as made:
+        assert run_trainers(2, ping, [made.name(0), made.name(1)], tmp_path / "listening", limit=30)[1] > 0.1
+
+
 SMALL = ["--hosts", "2", "--runs", "1", "--budget", "1", "--sync-every", "4", "--batch", "2", "--test-images", "40"]
 SMALL_RUN = [sys.executable, "-m", "benchmarks.slow_links", *SMALL, "--rate", "1gbit"]
 
 
 @pytest.mark.faults
 @pytest.mark.processes
-def test_two_hosts_send_what_theory_says_and_the_network_goes_when_they_are_stopped(rights, tmp_path):
+def test_two_hosts_send_the_predicted_bytes_and_sigterm_removes_the_network(rights, tmp_path):
     command = [*SMALL_RUN, "--out", str(tmp_path / "out"), "--strategies", "ddp", "slowmo", "--seconds"]
     done = subprocess.run([*command, "2"], capture_output=True, text=True, timeout=500)
     assert done.returncode == 0, done.stderr[-3000:]
@@ -157,31 +180,36 @@ def test_two_hosts_send_what_theory_says_and_the_network_goes_when_they_are_stop
 
 @pytest.mark.faults
 @pytest.mark.processes
-def test_the_trade_off_plot_pairs_each_step_time_with_the_accuracy_of_its_schedule(rights, tmp_path, monkeypatch):
-    command = [*SMALL_RUN, "--out", str(tmp_path / "link")]
-    done = subprocess.run([*command, "--strategies", *trade_off.ROWS], capture_output=True, text=True, timeout=500)
+def test_the_trade_off_has_time_bytes_and_accuracy_of_the_same_runs(rights, tmp_path):
+    options = [
+        "--hosts",
+        "2",
+        "--steps",
+        "24",
+        "--batch",
+        "2",
+        "--seeds",
+        "2",
+        "--test-images",
+        "40",
+        "--rate",
+        "1gbit",
+        "--out",
+    ]
+    command = [sys.executable, "-m", "benchmarks.trade_off", *options, str(tmp_path / "out")]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=500)
     assert done.returncode == 0, done.stderr[-3000:]
-    link = json.loads((tmp_path / "link.json").read_text())
-    task = replace(trade_off.TEN[trade_off.TASK], problem=FewImages, training=Training(2, 4, 14, 2))
-    monkeypatch.setitem(trade_off.TEN, trade_off.TASK, task)
-    draw, drawn = trade_off.draw, []
-    monkeypatch.setattr(trade_off, "draw", lambda *arguments: (drawn.extend(arguments[1]), draw(*arguments)))
-    arguments = [str(tmp_path / "link.json"), "--data", "", "--seeds", "1,2", "--runs", str(tmp_path / "accuracy")]
-    trade_off.main([*arguments, "--out", str(tmp_path / "plot.png")])
-
-    assert (tmp_path / "plot.png").read_bytes().startswith(b"\x89PNG")
-    (points,) = drawn
-    assert {point.row: point.ms for point in points} == {
-        row: 1e3 * link["timings"][row][0][0] for row in trade_off.ROWS
-    }
-    period, overlap = (int(link["metrics"]["lean_auto"][f"sync/{key}"]) for key in ("period", "overlap"))
-    records = [Record.read(path.parent) for path in sorted((tmp_path / "accuracy").rglob("result.json"))]
-    fixed = [record.value for record in records if record.algorithm == repr(Lean(period, overlap=overlap))]
-    assert (points[-1].note, points[-1].accuracies) == (f"period {period}, overlap {overlap}", fixed)
-
-    monkeypatch.setitem(trade_off.ROWS, "diloco", ("diloco", "green", "x"))
-    with pytest.raises(SystemExit):  # a row that was not measured
-        trade_off.main(arguments)
+    saved = json.loads((tmp_path / "out.json").read_text())
+    runs = {name: [trade_off.Run(*run) for run in each] for name, each in saved.items()}
+    assert (tmp_path / "out.png").read_bytes().startswith(b"\x89PNG")
+    assert (tmp_path / "out.md").read_text() == trade_off.table(runs)
+    network_bytes = sum(p.nbytes for p in Classifier(medium_cnn=True, width=trade_off.WIDTH).parameters())
+    assert runs["ddp"][0].mb == pytest.approx(network_bytes / 1e6, rel=0.05)
+    assert runs["lean"][0].mb < runs["slowmo"][0].mb < runs["ddp"][0].mb / 10
+    for run in (run for name in trade_off.ROWS for run in runs[name]):
+        steps, seconds, _ = zip(*run.curve, strict=True)
+        assert steps == (4, 8, 12, 16, 20, 24)
+        assert 23 * run.ms / 1e3 < seconds[-1]  # which includes the first step
 
 
 @pytest.mark.faults

@@ -17,7 +17,7 @@ def interfaces(monkeypatch):
     return [(name, address) for name, address in own if address and not address.startswith("127.")]
 
 
-def test_the_interface_that_leads_to_the_first_machine(interfaces, monkeypatch):
+def test_the_interface_with_the_route_to_the_first_node_is_chosen(interfaces, monkeypatch):
     if not interfaces:
         pytest.skip("this machine has no network")
     name, address = interfaces[0]
@@ -29,7 +29,7 @@ def test_the_interface_that_leads_to_the_first_machine(interfaces, monkeypatch):
     assert os.environ[INTERFACE] == "mine"
 
 
-def test_one_machine_and_names_that_lead_to_others_need_none(interfaces, monkeypatch):
+def test_no_interface_is_chosen_on_one_node_or_for_a_routable_host_name(interfaces, monkeypatch):
     name_interface("127.0.0.1")
     monkeypatch.setattr(socket, "gethostbyname", lambda _: "10.0.0.7")
     for _, address in interfaces:
@@ -37,6 +37,6 @@ def test_one_machine_and_names_that_lead_to_others_need_none(interfaces, monkeyp
     assert INTERFACE not in os.environ
 
 
-def test_addresses():
+def test_an_interface_has_its_address_and_an_unknown_one_has_none():
     assert address_of("lo") in ("127.0.0.1", None)
     assert address_of("no-such-one") is None

@@ -31,7 +31,7 @@ def usual(monkeypatch):
     monkeypatch.setattr(dist, "all_reduce", dist.all_reduce)
 
 
-def test_after_the_timeout_no_gpu_waits_any_longer():
+def test_a_timeout_aborts_the_nccl_groups():
     workers = over_nccl(Workers(), timedelta(seconds=0.05))
     workers.group, workers.node, workers.size = Mock(), Mock(), 2
     mean = workers.mean(torch.ones(1))
@@ -56,7 +56,7 @@ def wait_for_the_dead(rank):
 
 
 @pytest.mark.processes
-def test_a_meeting_tells_at_once_that_a_worker_is_dead_for_which_nccl_waits():
+def test_a_failed_control_all_gather_ends_the_wait_for_nccl():
     first, died, third = run(3, wait_for_the_dead, expect_failure=True)
     assert died == f"died with exit code {-signal.SIGKILL}"
     for text, seconds in (first, third):
@@ -66,7 +66,7 @@ def test_a_meeting_tells_at_once_that_a_worker_is_dead_for_which_nccl_waits():
 
 
 @pytest.mark.parametrize("own", [None, "1"])
-def test_the_first_group_of_a_trainer_reads_that_no_traces_are_wanted(monkeypatch, own):
+def test_nccl_timeout_dumps_are_off_when_a_trainer_creates_its_first_group(monkeypatch, own):
     name, seen = "TORCH_NCCL_DUMP_ON_TIMEOUT", []
     monkeypatch.setattr(
         L.pytorch.strategies.DDPStrategy, "setup_environment", lambda self: seen.append(os.environ.get(name))
@@ -81,7 +81,7 @@ def test_the_first_group_of_a_trainer_reads_that_no_traces_are_wanted(monkeypatc
     assert os.environ.get(name) == own
 
 
-def test_processes_of_a_worker_meet_after_the_same_step_however_slow_the_one_that_calls(monkeypatch):
+def test_processes_of_a_worker_join_a_requested_sync_after_the_same_step(monkeypatch):
     """They wait for one another within each step, and look at the clock at different moments."""
     now, store = 0.0, {}
     monkeypatch.setattr("lightning_slowmo.engine.fixed_membership.time.monotonic", lambda: now)
@@ -98,9 +98,9 @@ def test_processes_of_a_worker_meet_after_the_same_step_however_slow_the_one_tha
         now += 0.004
         if step % 20 == 0:
             slow.requests |= {"stop"} if step == 500 else set()
-            slow.called(step // 20, last=False)
+            slow.poll_sync_request(step // 20, last=False)
         for place, own in enumerate((first, second)):
-            if own.called(step, last=False):
+            if own.poll_sync_request(step, last=False):
                 met.setdefault(place, step)
     assert met[0] == met[1] > 500
 
@@ -130,7 +130,7 @@ def test_all_ranks_poll_less_often_if_one_has_a_slow_round_trip(round_trip, poll
         assert sum(step >= 40 for step in steps) == pytest.approx(polls, abs=1.5)
 
 
-def test_simulated_workers_average_a_parameter_that_takes_turns_in_one_module():
+def test_simulated_workers_average_a_parameter_whose_storage_is_swapped_in_one_module():
     shared = torch.nn.Parameter(torch.zeros(2))
 
     class Own:

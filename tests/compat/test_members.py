@@ -11,6 +11,7 @@ import torch
 
 from lightning_slowmo import PRESETS, Algorithm, Elastic, Engine, Lean, SlowMo, Uniform, Workers, together
 from lightning_slowmo.algorithms.base import Running
+from lightning_slowmo.algorithms.outer_loop import OuterLoop
 from lightning_slowmo.compat.deprecated import Removed
 from lightning_slowmo.compat.deprecated import _warned as already_warned
 from tests.compat.interface import find, member_names, parameters
@@ -22,7 +23,11 @@ FROZEN = sorted(Path(__file__).parent.glob("members_of_*.txt"))
 WITHOUT_REPLACEMENT = {"Engine.placed", "outer.OuterLoop.go_on_from", "Elastic.engine", "Elastic.unite"}
 """The members that may raise, besides those that Elastic inherited from Workers."""
 
-RENAMED = {("Uniform", "codes", "root"): "sqrt_lengths"}
+RENAMED = {
+    ("Uniform", "codes", "root"): "sqrt_lengths",
+    ("algorithm.Running", "state_dict", "common"): "replicated",
+    ("outer.OuterLoop", "state_dict", "common"): "replicated",
+}
 """Arguments whose earlier name is an alias that the signature does not show."""
 
 
@@ -137,6 +142,32 @@ def test_the_methods_of_workers_forward_and_name_their_replacement():
 def test_a_renamed_argument_is_accepted_under_its_earlier_name():
     rows, roots = torch.arange(8.0).view(2, 4), torch.full((2,), 2.0)
     torch.testing.assert_close(Uniform().codes(rows.clone(), root=roots), Uniform().codes(rows.clone(), roots))
+
+
+def test_a_subclass_of_0_6_extends_the_keys_of_its_base_and_overrides_begin():
+    class Counting(OuterLoop):
+        common = (*OuterLoop.common, "outer steps")
+        anywhere = (*OuterLoop.anywhere, "outer steps")
+
+        def begin(self):
+            for p in self.trained_parameters() if self.outer_step_due and not self.pending else ():
+                self.state[p]["outer steps"] = self.state[p].get("outer steps", 0) + 1
+            super().begin()
+
+        def state_dict(self, names, common):
+            return super().state_dict(names, common=common)
+
+    class Custom(Algorithm):
+        def bind(self, optimizer, workers):
+            return Counting(optimizer, workers, 2, alone=False)
+
+    engine = new_engine(Custom(), Workers(), late=True)
+    for _ in range(5):
+        step(engine)
+    (saved,) = engine.shared_state()["units"]
+    assert (saved["state"]["weight"], saved["counters"]["pending"]) == ({"outer steps": 2}, 1)
+    assert engine.defer_outer_step
+    assert engine.runtimes[0].offloadable_keys == ("anchor", "outer", "mean", "outer steps")
 
 
 def test_overrides_under_the_names_of_0_5_take_effect():

@@ -236,6 +236,9 @@ def test_names_have_the_arguments_and_defaults_that_they_had(interface):
         if "processes_per_worker=" in arguments:
             arguments = arguments.replace("; workers_per_node=None", "")
         arguments = arguments.replace("workers_per_node=", "processes_per_worker=")  # same position, same default
+        arguments = arguments.replace("; late=", "; defer_outer_step=").replace(
+            "; alone=", "; skip_average="
+        )  # aliased
         before = [argument for argument in (bracket + arguments)[1:-1].split("; ") if argument[:1] != "*"]
         now = parameters(find(name)).replace("; workers_per_node=None", "")  # the alias is keyword-only
         now = now[1:-1].split("; ")[: len(before)]
@@ -361,7 +364,7 @@ def test_lightning_cli_files_of_earlier_versions_load(version):
         "--params 1k --step-ms 5 --workers 2 --bandwidth 1gbit --latency 50us --sync-every 24 --json",
     ],
 )
-def test_the_plan_takes_its_flags(capsys, flags):
+def test_slowmo_plan_accepts_its_earlier_flags(capsys, flags):
     plan.main(flags.split())
     assert "slowmo" in capsys.readouterr().out
 

@@ -99,7 +99,7 @@ def test_scripts_run(block: Block, tmp_path: Path):
     shell(block.wishes["script"], tmp_path)
 
 
-def test_a_wrong_claim_would_be_seen(tmp_path: Path):
+def test_a_wrong_claim_in_a_python_block_fails(tmp_path: Path):
     page = tmp_path / "page.md"
     page.write_text("```python\nx = 2\nx + 1    # 3: right\n0.123    # 0.12\nx    # the number of dogs\n```\n")
     run_python(blocks_of(page)[0], {})
@@ -162,7 +162,7 @@ def test_commands_run_and_print_what_is_shown(block: Block, session: dict[Path, 
             assert same(expected, printed), f"$ {command}\nprinted\n{printed}\nand not\n{expected}"
 
 
-def test_a_wrong_output_would_be_seen():
+def test_a_wrong_output_of_a_command_fails():
     printed = "a   1   2.0\nb   3   4.5\nthe end"
     assert same("a   1   2.0\n...\nthe end", printed)
     assert not same("a   1   2.1", printed)
@@ -195,5 +195,5 @@ def test_options_that_pages_name_exist(module: str, given: set[str], tmp_path: P
 
 
 @pytest.mark.parametrize("block", all_blocks("yaml"), ids=str)
-def test_yaml_is_yaml(block: Block):
+def test_yaml_blocks_parse(block: Block):
     assert yaml.safe_load(block.body)

@@ -46,7 +46,7 @@ def anchors(page: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_commands_name_what_there_is(page: Path):
+def test_commands_name_existing_files_and_targets(page: Path):
     commands = commands_in_prose(page)
     for block in blocks_of(page):
         if block.language in {"bash", "console"}:
@@ -55,7 +55,7 @@ def test_commands_name_what_there_is(page: Path):
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_links_lead_somewhere(page: Path):
+def test_links_have_existing_targets(page: Path):
     broken = []
     for path, anchor in LINK.findall(prose(page)):
         target = (page.parent / path) if path else page
@@ -109,7 +109,7 @@ OF_OTHERS = {
 """Messages of Lightning and Python that the page on trouble explains."""
 
 
-def test_messages_that_the_page_on_trouble_quotes_are_those_of_the_code():
+def test_the_troubleshooting_page_quotes_messages_of_the_code():
     page = (ROOT / "docs" / "troubleshooting.md").read_text()
     quoted = set(re.findall(r"^\*\*`([^`]+)`", page, flags=re.M)) - OF_OTHERS
     known = messages()
@@ -140,7 +140,7 @@ def test_every_preset_is_among_the_algorithms():
     assert {name for cell in cells for name in re.findall(r"\w+", cell)} == set(lightning_slowmo.PRESETS)
 
 
-def test_code_beside_equations_is_there():
+def test_code_snippets_beside_equations_exist():
     shown = [re.findall(r"<!-- source: (\S+)\.py (\S+) -->", page.read_text()) for page in PAGES]
     for path, name in itertools.chain(*shown):
         assert callable(reduce(getattr, name.split("."), import_module(path.replace("/", "."))))
@@ -154,7 +154,7 @@ def test_every_public_name_is_in_the_reference():
     assert not [name for name in names if not re.search(rf"\b{name}\b", reference)]
 
 
-def test_members_in_the_reference_are_there():
+def test_members_in_the_reference_exist():
     reference = (ROOT / "docs" / "reference.md").read_text()
     entries = re.findall(r"^::: (\S+)\n    options: (\{.*?\})$", reference, flags=re.M | re.S)
     members = {name: yaml.safe_load(options).get("members", []) for name, options in entries}
@@ -164,7 +164,7 @@ def test_members_in_the_reference_are_there():
     ]
 
 
-def test_what_is_not_there_would_be_seen():
+def test_a_mention_of_a_missing_name_fails():
     assert missing("make nothing-of-this-name") == "no target ['nothing-of-this-name']"
     assert missing("sudo python -m benchmarks.nothing --fast") == "no module benchmarks.nothing"
     assert missing("OMP_NUM_THREADS=1 python examples/nothing.py") == "no file examples/nothing.py"
@@ -181,7 +181,7 @@ def test_a_comment_above_a_block_is_understood(tmp_path: Path):
     assert Block(page, 1, "console", '$ a "b\nc"\nd\n').commands() == [('a "b\nc"', "d\n")]
 
 
-def test_continuous_integration_runs_targets_that_there_are():
+def test_continuous_integration_runs_existing_targets():
     workflow = yaml.safe_load((ROOT / ".github" / "workflows" / "ci.yml").read_text())
     steps = [step for job in workflow["jobs"].values() for step in job["steps"]]
     commands = [step["run"] for step in steps if step.get("run", "").startswith("make ")]

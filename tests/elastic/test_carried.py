@@ -110,7 +110,7 @@ def test_workers_may_unfreeze_layers_at_any_time(pool, in_optimizer):
 
 
 @pytest.mark.parametrize(("restored", "fresh"), [({}, {}), ({"steps": 100}, {"steps": 10})])
-def test_who_has_trained_gives_its_weights(pool, restored, fresh):
+def test_a_worker_that_has_trained_provides_the_weights_for_new_ones(pool, restored, fresh):
     """The first that comes, or else who says that it has more steps behind it."""
     begun: list[float] = []
 
@@ -208,7 +208,7 @@ class Table:
         self.state = state
 
 
-def test_state_may_have_numbers_of_numpy_in_it(pool):
+def test_transferred_state_may_contain_numpy_scalars(pool):
     with rendezvous() as address:
         note, wait = await_steps(10)
         first = pool.submit(train, address, note, state=[Table(0.5)], count=10**5)  # until the other one ends
@@ -220,7 +220,7 @@ def test_state_may_have_numbers_of_numpy_in_it(pool):
     assert late.state["table"].tolist() == [0, 1, 2]
 
 
-def test_lean_workers_come_and_go(pool):
+def test_lean_survives_workers_that_join_and_leave(pool):
     """They end with the same model, as good as that of fixed workers, and have sent few bits."""
     lean = replace(PRESETS["lean"], sync_every=Stages({0: 5, 60: 10}))
     reports: list[Any] = []
@@ -259,7 +259,7 @@ def test_state_that_cannot_be_sent_is_named(pool):
         first.result(60)
 
 
-def test_another_training_at_the_same_rendezvous_has_a_name(pool):
+def test_a_second_run_at_one_rendezvous_needs_its_own_name(pool):
     def worker(run: str | None, rate: float, note: Any = lambda *_: None, count: int = 150) -> list[float]:
         net = Net()
         return train(

@@ -78,7 +78,7 @@ class Log:
     """Writes down each step of a worker before it is made, and each sync."""
 
     def __init__(self, folder: str, seed: int) -> None:
-        self.file, self.point, self.steps = Path(folder, f"{seed}.log"), "", 0
+        self.file, self.sync_id, self.steps = Path(folder, f"{seed}.log"), "", 0
 
     def write(self, **line: Any) -> None:
         with self.file.open("a") as file:
@@ -90,9 +90,9 @@ class Log:
 
     def sync(self, engine: Any) -> None:
         membership = engine.membership
-        if membership.sync_id != self.point:
-            self.point, (x,) = membership.sync_id, engine.averaged_model.latest.values()
-            self.write(sync=self.point, name=membership.name, names=membership.names, x=x.flatten().tolist())
+        if membership.sync_id != self.sync_id:
+            self.sync_id, (x,) = membership.sync_id, engine.averaged_model.latest.values()
+            self.write(sync=self.sync_id, name=membership.name, names=membership.names, x=x.flatten().tolist())
 
 
 def train_plainly(elastic: Elastic, algorithm: Algorithm, seed: int, log: Log, stop: Path) -> torch.nn.Module:
@@ -192,14 +192,14 @@ class Member:
         self.steps = [(line["time"], line["step"]) for line in lines if "step" in line]
         self.syncs = [line for line in lines if "sync" in line]
         self.name = self.syncs[0]["name"] if self.syncs else file.stem
-        self.x, self.momentum, self.pending, self.point = np.zeros(5), np.zeros(5), 0, ""
+        self.x, self.momentum, self.steps_since_sync, self.sync_id = np.zeros(5), np.zeros(5), 0, ""
 
     def go_on(self, until: float) -> None:
         """Take the steps up to a sync. One that was killed in it has done so, too."""
         while self.steps and self.steps[0][0] < until:
             self.momentum = MOMENTUM * self.momentum + gradient(self.x, self.seed, self.steps.pop(0)[1])
             self.x = self.x - LR * self.momentum
-            self.pending += 1
+            self.steps_since_sync += 1
 
 
 def largest_error(preset: str, members: dict[str, Member]) -> float:
@@ -214,12 +214,12 @@ def largest_error(preset: str, members: dict[str, Member]) -> float:
             present = [members[name] for name in line["names"] if name in members]  # others were killed before a step
             for member in present:
                 member.go_on(line["time"])
-            parent = present[0].point if present else ""
+            parent = present[0].sync_id if present else ""
             if not parent:
                 x0, u, number = means[line["sync"]], np.zeros(5), 1
             else:
                 x0, u, number = state[parent][0], state[parent][1], state[parent][2] + 1
-                weights = [member.pending for member in present]
+                weights = [member.steps_since_sync for member in present]
                 mean = means[parent]  # which is kept if nobody has trained since then
                 if any(weights):
                     mean = np.average([member.x for member in present], axis=0, weights=weights)
@@ -228,16 +228,16 @@ def largest_error(preset: str, members: dict[str, Member]) -> float:
             state[line["sync"]] = x0, u, number
             for member in present:
                 member.momentum = np.zeros(5) if preset in ("slowmo", "bmuf") else member.momentum
-                member.x, member.pending, member.point = x0, 0, line["sync"]
+                member.x, member.steps_since_sync, member.sync_id = x0, 0, line["sync"]
             handed[line["sync"]] = present[0].momentum if present else np.zeros(5)
         member = members[line["name"]]
-        if member.point != line["sync"]:  # it was not there, and has loaded the state
+        if member.sync_id != line["sync"]:  # it was not there, and has loaded the state
             member.go_on(line["time"])
             x0, _, number = state[line["sync"]]
-            late = member.point != "" and state[member.point][2] == number - 1  # it missed this sync alone
-            member.x = x0 + (member.x - state[member.point][0] if late else 0)
-            member.momentum, member.pending = handed[line["sync"]], member.pending if late else 0
-            member.point = line["sync"]
+            late = member.sync_id != "" and state[member.sync_id][2] == number - 1  # it missed this sync alone
+            member.x = x0 + (member.x - state[member.sync_id][0] if late else 0)
+            member.momentum, member.steps_since_sync = handed[line["sync"]], member.steps_since_sync if late else 0
+            member.sync_id = line["sync"]
     return error
 
 
@@ -353,7 +353,7 @@ def play(seed: str, events: int, size: int | None = None) -> tuple[list[str], st
 
 @pytest.mark.processes
 @pytest.mark.parametrize(("seed", "events"), [("1/22", 3), ("1/28", 2)])
-def test_the_others_train_on_as_the_reference_does(seed, events):
+def test_the_remaining_workers_follow_the_reference_under_random_faults(seed, events):
     found, _ = play(seed, events)
     assert not found
 
@@ -412,7 +412,9 @@ class Shards(L.LightningModule):
         return torch.optim.Adam(self.parameters(), lr=LR)
 
     def on_train_batch_end(self, outputs: Any, examples: Any, index: int) -> None:
-        if index == TAU // 2 and self.trainer.strategy.engine.runtimes[0].pending:  # another worker may call a sync
+        if (
+            index == TAU // 2 and self.trainer.strategy.engine.runtimes[0].steps_since_sync
+        ):  # another worker may call a sync
             with torch.no_grad():
                 own = self(examples[0])
                 with self.trainer.strategy.consensus():
@@ -444,7 +446,7 @@ def train_in_pairs(way: Callable, port: int, part: int, store: int, folder: str,
 
 @pytest.mark.processes
 @pytest.mark.parametrize("way", [train_with_ddp, train_with_fsdp])
-def test_processes_of_a_worker_come_and_go_together(way, tmp_path):
+def test_processes_of_a_worker_join_and_leave_together(way, tmp_path):
     def await_files(*names: str) -> None:
         limit = time.monotonic() + 60 * busy()
         while not all((tmp_path / name).exists() for name in names):
@@ -504,7 +506,7 @@ def count_steps(port: int, pause: float, rates: Any) -> None:
 
 @pytest.mark.faults
 @pytest.mark.processes
-def test_nobody_waits_for_a_worker_of_half_the_speed():
+def test_workers_do_not_wait_for_a_straggler_of_half_the_speed():
     speeds = []
     for slowest in (0.03, 0.06):
         port, rates = free_port(), _context.Queue()
@@ -549,7 +551,7 @@ def learn(seed: int, number: int, place: int, elastic: bool, results: Any) -> No
 
 @pytest.mark.faults
 @pytest.mark.processes
-def test_lean_learns_as_well_with_workers_that_come_and_go():
+def test_lean_learns_as_well_with_elastic_workers():
     """One comes late, and another one is killed and comes back."""
     right: dict[bool, list[float]] = {False: [], True: []}
     for seed, elastic in product(range(5), (False, True)):
@@ -572,7 +574,7 @@ def test_lean_learns_as_well_with_workers_that_come_and_go():
     assert means[1] > means[0] - interval - 0.002
 
 
-def test_examples_are_dealt_exactly_once():
+def test_every_sample_is_assigned_exactly_once():
     """Workers of two processes train at any speed, and one more joins."""
     draw, seen, epochs = random.Random(0), Counter(), Counter()
     samplers: dict[str, tuple[ElasticSampler, ...]] = {}
@@ -586,10 +588,10 @@ def test_examples_are_dealt_exactly_once():
                 if present:
                     for sampler, donor in zip(samplers[name], samplers[present[0]], strict=True):
                         sampler.load_state_dict(donor.state_dict())
-        handed = {name: samplers[name][0].handed for name in present}
+        handed = {name: samplers[name][0].consumed for name in present}
         for name, pair in samplers.items():
             for sampler in pair:
-                sampler.deal(handed, sorted(samplers), name)
+                sampler.reshard(handed, sorted(samplers), name)
             for _ in range(draw.randint(0, 6)):
                 examples = [next(share, None) for share in shares[name]]
                 if None in examples:
@@ -622,7 +624,7 @@ def test_a_step_is_timed_without_the_sync_before_it(monkeypatch):
 
 
 @pytest.mark.processes
-def test_a_worker_that_diverges_ends():
+def test_a_diverged_worker_leaves_with_an_error():
     port = free_port()
     server = _context.Process(target=serve, args=(port,), daemon=True)
     server.start()
@@ -652,7 +654,7 @@ class Scheduled(Regression):
 
 
 @pytest.mark.processes
-def test_epochs_end_and_state_is_carried_if_the_loaders_were_made_early():
+def test_epochs_end_and_state_is_transferred_if_the_loaders_were_created_early():
     port, own = free_port(), torch.optim.lr_scheduler.LambdaLR(torch.optim.SGD([torch.zeros(1)]), float)
     server = _context.Process(target=serve, args=(port,), daemon=True)
     server.start()
@@ -693,7 +695,7 @@ def go_on(port: int, folder: Path, number: int, checkpoint: Path | None, steps: 
 
 
 @pytest.mark.processes
-def test_a_restored_trainer_gives_its_state_to_one_that_has_begun_anew(tmp_path):
+def test_a_resumed_trainer_provides_its_state_to_a_fresh_one(tmp_path):
     ports = [free_port(), free_port()]
     servers = [start(serve, port) for port in ports]
     start(go_on, ports[0], tmp_path, 7, None, 300).join(100 * busy())

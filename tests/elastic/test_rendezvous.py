@@ -27,8 +27,17 @@ from lightning_slowmo.elastic.rendezvous import (
     WrongSecret,
 )
 
-STATUS = {"min_workers": 2, "grace": 0.5, "due": True, "last": False, "pending": 9, "size": 9, "seconds": 0, "bytes": 0}
-STATUS |= {"name": "", "address": "", "training": "ours", "point": "start", "age": 0, "syncs": 0, "steps": 0}
+STATUS = {
+    "min_workers": 2,
+    "grace": 0.5,
+    "due": True,
+    "last": False,
+    "steps_since_sync": 9,
+    "size": 9,
+    "seconds": 0,
+    "bytes": 0,
+}
+STATUS |= {"name": "", "address": "", "run_id": "ours", "sync_id": "start", "steps_at_sync": 0, "syncs": 0, "steps": 0}
 HELLO = b'{"worker": "me", "trained": true, "waited": 1, "version": 4}\n'
 
 
@@ -55,13 +64,15 @@ def rendezvous(secret: str = "") -> Iterator[tuple[str, int]]:
 def join_sync(client: RendezvousClient, **more: Any) -> tuple[str, int, bool]:
     """Take part in a sync, loading the state first if needed; return its ID, size, and whether it was committed."""
     while True:
-        reply = client.request(STATUS | {"name": str(id(client)), "point": getattr(client, "point", "start")} | more)
+        reply = client.request(
+            STATUS | {"name": str(id(client)), "sync_id": getattr(client, "sync_id", "start")} | more
+        )
         if "sync" in reply:
             ok = client.request({"sync": reply["sync"], "ok": True, "unreached": []})["ok"]
-            client.point = reply["sync"] if ok else getattr(client, "point", "start")
+            client.sync_id = reply["sync"] if ok else getattr(client, "sync_id", "start")
             return reply["sync"], len(reply["members"]), ok
         if client.request({"loaded": reply["load"], "unreached": [], "seconds": 0, "bytes": 0})["ok"]:
-            client.point = reply["load"]
+            client.sync_id = reply["load"]
 
 
 def sync(*clients: RendezvousClient, **more: Any) -> list[int]:
@@ -237,7 +248,7 @@ def test_the_largest_connected_group_continues():
         asked = pool.submit(clients[3].request, sent[3])
         results = [{"sync": replies[0]["sync"], "ok": True, "unreached": []}] * 3
         assert all(
-            reply == {"ok": True, "beside": 1} for reply in pool.map(RendezvousClient.request, clients[:3], results)
+            reply == {"ok": True, "joining": 1} for reply in pool.map(RendezvousClient.request, clients[:3], results)
         )
         assert asked.result(10)["load"] == replies[0]["sync"]
 
@@ -245,9 +256,9 @@ def test_the_largest_connected_group_continues():
 def test_a_worker_of_a_finished_run_is_refused():
     with rendezvous() as address:
         first, late = RendezvousClient(address), RendezvousClient(address)
-        assert sync(first, min_workers=1, last=True, training="ours") == [1]
+        assert sync(first, min_workers=1, last=True, run_id="ours") == [1]
         assert late.request(STATUS) == {"refused": "ended"}
-        assert sync(RendezvousClient(address), min_workers=1, training="", point="new") == [1]
+        assert sync(RendezvousClient(address), min_workers=1, run_id="", sync_id="new") == [1]
 
 
 def test_runs_with_different_names_are_isolated():

@@ -33,13 +33,13 @@ class Worker:
 
     def __init__(self, name: str, arrived: float, steps: int) -> None:
         self.name, self.arrived, self.history = name, arrived, (name,)
-        self.training, self.point, self.steps, self.age, self.syncs = "", name, steps, steps, steps // PERIOD
+        self.run_id, self.sync_id, self.steps, self.steps_at_sync, self.syncs = "", name, steps, steps, steps // PERIOD
         self.connection: Any = None
         self.blocked = False  # waiting for a reply
         self.request: dict[str, Any] = {}  # the sync or load in progress
 
     def status(self) -> dict[str, Any]:
-        own = {key: getattr(self, key) for key in ("name", "training", "point", "steps", "age", "syncs")}
+        own = {key: getattr(self, key) for key in ("name", "run_id", "sync_id", "steps", "steps_at_sync", "syncs")}
         return STATUS | own | {"min_workers": 1, "grace": 600}
 
 
@@ -70,7 +70,7 @@ class Cluster:
     def connect(self, worker: Worker) -> Worker:
         if worker.connection is None:
             worker.connection = Connection()
-            if worker.training:
+            if worker.run_id:
                 self.coordinator.expected.add(worker.connection)
         return worker
 
@@ -99,9 +99,9 @@ class Cluster:
             worker.request = reply
             self.send(worker, {"loaded": reply["load"], "unreached": [], "seconds": 0, "bytes": 0})
         elif reply["ok"]:
-            worker.point = worker.request.get("sync") or worker.request["load"]
-            worker.history, worker.steps, worker.syncs = self.committed[worker.point]
-            worker.age, worker.training, worker.blocked = worker.steps, worker.request["training"], False
+            worker.sync_id = worker.request.get("sync") or worker.request["load"]
+            worker.history, worker.steps, worker.syncs = self.committed[worker.sync_id]
+            worker.steps_at_sync, worker.run_id, worker.blocked = worker.steps, worker.request["run_id"], False
         else:
             self.send(worker, worker.status())
 
@@ -109,7 +109,7 @@ class Cluster:
         """Let every worker that can train do so, then sync. Stop after some deliveries, in the middle of the sync."""
         for worker in self.draw.sample(self.workers, len(self.workers)):
             if not worker.blocked:
-                worker.steps += steps if worker.training else 0
+                worker.steps += steps if worker.run_id else 0
                 if worker.connection:
                     self.send(worker, worker.status())
         while deliveries > 0:

@@ -93,7 +93,7 @@ class Draw:
     adam: bool
     optimizers: int
     batch_norm: bool
-    late: bool
+    defer_outer_step: bool
     gpu: bool
     default_dtype: torch.dtype
     frozen: tuple[str, ...]
@@ -122,7 +122,7 @@ def draw(seed: int) -> Draw:
         adam=name == "des_loc" or random.random() < 0.4,
         optimizers=random.choice([1, 1, 2]),
         batch_norm=random.random() < 0.5,
-        late=random.random() < 0.5,
+        defer_outer_step=random.random() < 0.5,
         gpu=random.random() < 0.03,
         default_dtype=random.choice([torch.float32, torch.float64, torch.bfloat16]),
         frozen=tuple(layer for layer in LAYERS[:4] if random.random() < (0.6 if layer == "constant" else 0.2)),
@@ -187,7 +187,7 @@ def replicated_state(engine: Engine, model: nn.Module) -> dict[tuple[str, str], 
     found = {}
     for runtime in engine.replica.all_runtimes():
         for name, p in model.named_parameters():
-            entries = {key: value for key, value in runtime.state.get(p, {}).items() if key in runtime.common}
+            entries = {key: value for key, value in runtime.state.get(p, {}).items() if key in runtime.replicated_keys}
             for key, value in (entries.pop("outer", {}) | entries).items():
                 found[name, key] = value.cpu().numpy().tobytes() if isinstance(value, torch.Tensor) else value
     return found
@@ -217,7 +217,9 @@ def train(workers: Workers, case: Draw, files: Files, resume: bool) -> History:
     optimizers = [make(own) for own in ([parameters] if case.optimizers == 1 else [parameters[:4], parameters[4:]])]
     for layer in case.frozen:
         getattr(model, layer).requires_grad_(False)
-    engine = Engine(ALGORITHMS[case.algorithm], optimizers, workers, model, late=case.late, shard_syncs=True)
+    engine = Engine(
+        ALGORITHMS[case.algorithm], optimizers, workers, model, defer_outer_step=case.defer_outer_step, shard_syncs=True
+    )
     if resume:
         checkpoint = files.load_checkpoint("main")
         model.load_state_dict(checkpoint["model"])

@@ -23,7 +23,7 @@ COMPRESSED = [
 
 
 @taking_turns(3, each=COMPRESSED)
-def test_a_look_between_syncs_takes_few_bits_and_training_does_not_notice(workers, case):
+def test_a_validation_between_syncs_is_quantized_and_does_not_change_training(workers, case):
     training, rows = Training(workers, case, PROBLEM), []
     common = training.values()
     for _ in PROBLEM.rates:
@@ -40,7 +40,7 @@ def test_a_look_between_syncs_takes_few_bits_and_training_does_not_notice(worker
 
 
 @taking_turns(3, each=[DiLoCo(4, overlap=1), DiLoCo(4, compressor=Uniform(3), overlap=1), LocalSGD(4, overlap=2)])
-def test_what_a_sync_has_just_found_is_not_sent_again(workers, case):
+def test_a_validation_reuses_the_average_of_a_sync_at_the_same_step(workers, case):
     training = Training(workers, case, PROBLEM)
     for _ in range(4):
         training.step()
@@ -51,11 +51,11 @@ def test_what_a_sync_has_just_found_is_not_sent_again(workers, case):
 
 
 @taking_turns(2)
-def test_weights_that_were_set_are_shown_to_the_last_digit(workers):
+def test_overwritten_weights_are_validated_without_quantization(workers):
     training = Training(workers, COMPRESSED[0], PROBLEM)
-    training.engine.late = True  # hooks may change weights between two batches
+    training.engine.defer_outer_step = True  # hooks may change weights between two batches
     for _ in range(10):
-        training.engine.begin()
+        training.engine.before_batch()
         training.step()
     with torch.no_grad():
         for p in training.parameters:
@@ -79,7 +79,7 @@ def test_only_weights_that_differ_are_sent(workers):
     assert workers.sent - before < 1000
 
 
-def test_a_sum_of_bits_tells_order_and_layout():
+def test_a_checksum_depends_on_the_order_of_elements_and_not_on_the_memory_layout():
     tensors = [torch.randperm(100, generator=torch.Generator().manual_seed(seed)) for seed in range(5)]
     tensors += [tensors[0].view(10, 10), tensors[0].view(10, 10).T, torch.tensor(1.0), torch.tensor(True)]
     assert len(set(checksums(tensors).tolist())) == len(tensors)
@@ -88,7 +88,7 @@ def test_a_sum_of_bits_tells_order_and_layout():
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.bfloat16, torch.int64, torch.int32])
-def test_round_numbers_are_told_apart(dtype):
+def test_checksums_distinguish_round_numbers(dtype):
     """Their last bits are all 0, as those of a count that a buffer holds."""
     counts = [torch.tensor(float(count)).to(dtype) for count in (0, 1, 2, 3, 4, 8, 16, 64, 100, 128, 160, 200)]
     assert len(set(checksums(counts).tolist())) == len(counts)

@@ -118,7 +118,7 @@ def test_copies_of_the_weights_are_averaged_with_them(workers, case):
 
 
 @pytest.mark.parametrize("algorithm", [LocalSGD(5), SlowMo(sync_every=5)])
-def test_an_optimizer_that_switches_its_weights_for_an_evaluation_trains_on_as_if_there_was_none(algorithm):
+def test_an_evaluation_does_not_change_training_with_a_schedule_free_optimizer(algorithm):
     def train(workers, evaluates):
         torch.manual_seed(0)
         net = torch.nn.Linear(6, 1)
@@ -142,7 +142,7 @@ def test_an_optimizer_that_switches_its_weights_for_an_evaluation_trains_on_as_i
 
 
 @pytest.mark.parametrize("missing", [None, "name", "file"])
-def test_a_training_goes_on_exactly_if_all_workers_find_what_was_saved_while_weights_were_switched(tmp_path, missing):
+def test_a_checkpoint_in_an_optimizers_evaluation_mode_resumes_exactly(tmp_path, missing):
     file, io = tmp_path / "model.ckpt", TorchCheckpointIO()
 
     def train(workers, resumes):
@@ -182,7 +182,7 @@ def test_a_training_goes_on_exactly_if_all_workers_find_what_was_saved_while_wei
 
 
 @taking_turns(2)
-def test_lbfgs_learns_from_steps_on_one_batch_alone(workers):
+def test_lbfgs_estimates_curvature_only_within_a_batch(workers):
     def draw(*size, seed):
         return torch.randn(*size, generator=torch.Generator().manual_seed(seed))
 
@@ -222,7 +222,7 @@ def test_an_optimizer_may_keep_numbers_that_belong_to_no_parameter(workers):
 
 
 @taking_turns(3)
-def test_unit_vectors_are_worker_0s_where_the_mean_is_shown_and_each_worker_trains_on_with_its_own(workers):
+def test_the_averaged_model_has_worker_0s_unit_vectors_and_training_continues_with_local_ones(workers):
     torch.manual_seed(0)
     net = torch.nn.Sequential(spectral_norm(torch.nn.Linear(6, 5)), torch.nn.BatchNorm1d(5), torch.nn.Linear(5, 1))
     optimizer = torch.optim.SGD(net.parameters(), 0.05)
@@ -268,7 +268,7 @@ def not_negative(net):
 
 
 @taking_turns(2, each=[clamp, unit_norm, not_negative])
-def test_weights_that_are_changed_a_little_at_every_step_are_part_of_the_training(workers, case):
+def test_small_edits_at_every_step_count_as_training(workers, case):
     torch.manual_seed(0)
     net = torch.nn.Linear(6, 1)
     case(net)  # the first projection would be a jump
@@ -292,7 +292,7 @@ def copy_by_hand(net, good):
 
 
 @taking_turns(2, each=[(load_good, 5), (load_good, 7), (load_good, 8), (copy_by_hand, 5), (copy_by_hand, 7)])
-def test_weights_that_are_set_are_a_new_start(workers, case):
+def test_overwritten_weights_reset_the_outer_optimizer(workers, case):
     change, at = case  # syncs follow the steps 3, 7 and 11
     torch.manual_seed(0)
     net = torch.nn.Linear(6, 1)
@@ -320,7 +320,7 @@ def one_element(net):
 
 
 @pytest.mark.parametrize("change", [turned, one_element])
-def test_whatever_a_validation_changes_stays(change):
+def test_edits_during_a_validation_are_kept(change):
     net = torch.nn.Embedding(1_000_000, 16)
     with local_steps(net, torch.optim.SGD(net.parameters(), lr=0.1), LocalSGD(1000)) as steps:
         net(torch.tensor([1, 2])).square().mean().backward()
@@ -349,7 +349,7 @@ def test_loaded_weights_are_not_compressed_where_workers_also_average_between_sl
 
 
 @taking_turns(2)
-def test_a_worker_that_is_left_out_takes_over_what_the_others_know_beside_weights(workers):
+def test_a_skipped_worker_also_copies_the_buffers_of_the_others(workers):
     torch.manual_seed(0)
     net = torch.nn.Sequential(torch.nn.Linear(6, 6), torch.nn.BatchNorm1d(6), torch.nn.Linear(6, 1))
     optimizer = torch.optim.SGD(net.parameters(), 0.01)
@@ -385,7 +385,7 @@ def test_a_layer_without_parameters_is_refused_before_training():
         pass
 
 
-def test_weights_that_get_another_layout_in_memory_are_not_taken_for_new_ones():
+def test_a_change_of_the_memory_format_is_no_overwrite():
     """Weights that are drawn anew are taken for new ones."""
     net = torch.nn.Sequential(torch.nn.Conv2d(8, 16, 3), torch.nn.BatchNorm2d(16), torch.nn.Conv2d(16, 8, 3))
     detector = WeightOverwriteDetector(net)
@@ -440,7 +440,7 @@ def test_a_layer_that_is_frozen_between_two_syncs_is_averaged_at_the_next(worker
 
 
 @taking_turns(2)
-def test_a_training_that_became_nan_goes_on_from_an_earlier_state(workers):
+def test_a_diverged_run_resumes_from_an_earlier_state(workers):
     net, optimizer, engine = small(workers, AllReduce())
     trained(workers, net, optimizer, engine, 3)
     weights, state = copy.deepcopy(net.state_dict()), engine.shared_state()

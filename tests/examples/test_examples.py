@@ -43,7 +43,7 @@ def test_every_example_is_tested():
     assert not [file.name for file in EXAMPLES.iterdir() if file.is_file() and f'"{file.name}"' not in here]
 
 
-def test_the_quickstart_sends_a_twelfth_and_draws(tmp_path: Path):
+def test_the_quickstart_sends_a_twelfth_of_ddps_bytes_and_saves_its_plot(tmp_path: Path):
     printed = run(tmp_path, "quickstart.py")
     sent = {row.split()[0]: float(row.split()[4]) for row in printed.splitlines() if " % " in row}
     assert set(sent) == {"ddp", "local_sgd", "slowmo", "lean"}
@@ -132,7 +132,7 @@ def test_the_command_line_takes_the_file_and_overrides(tmp_path: Path):
     assert more[1] < syncs
 
 
-def test_ones_own_algorithm_is_local_sgd_where_it_should_be(tmp_path: Path):
+def test_the_custom_algorithm_reduces_to_local_sgd(tmp_path: Path):
     printed = run(tmp_path, "own_algorithm.py")
     assert "it is Local SGD: True" in printed
     assert numbers(printed.splitlines()[0])[-1] > 0

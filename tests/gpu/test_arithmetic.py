@@ -72,7 +72,7 @@ def test_every_module_that_branches_on_the_device_is_listed():
     assert {f.relative_to(root).as_posix() for f in root.rglob("*.py") if branch.search(f.read_text())} == {*BRANCHES}
 
 
-def test_the_pretend_gpu_rounds_products_to_tf32_only_if_the_setting_allows_it():
+def test_the_emulated_gpu_rounds_products_to_tf32_only_if_the_setting_allows_it():
     x = torch.tensor([[1 + 2**-11 + 2**-20, 1 + 2**-12]])
     for allowed, expected in ((False, x), (True, torch.tensor([[1 + 2**-10, 1.0]]))):
         with Pretend(), tf32(allowed):

@@ -42,7 +42,7 @@ def compare(rank: int) -> dict[str, list[float]]:
 
 
 @pytest.mark.parametrize("size", [2, 3])
-def test_every_preset_is_what_it_is_on_a_cpu(size):
+def test_every_preset_matches_its_result_on_a_cpu(size):
     for rank, differences in enumerate(run(size, compare)):
         assert set(differences) == set(CASES)
         exact = {name: both for name, both in differences.items() if name not in DRAWS}
@@ -63,7 +63,7 @@ def half_precision(rank: int) -> list[bool]:
     return near
 
 
-def test_other_precisions():
+def test_other_precisions_train_on_a_gpu():
     for near in run(2, half_precision):
         assert near == [True] * 9
 

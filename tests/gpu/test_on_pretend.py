@@ -54,12 +54,12 @@ def deterministic():
         (lambda gpu, cpu: torch.bincount(gpu.long(), gpu), RuntimeError),
     ],
 )
-def test_the_pretend_gpu_refuses_what_a_real_one_does(mistake, error, deterministic):
+def test_the_emulated_gpu_refuses_what_a_real_one_does(mistake, error, deterministic):
     with Pretend(), pytest.raises(error):
         mistake(torch.ones(2, device=CARD), torch.ones(2))
 
 
-def test_the_pretend_gpu_counts_how_often_the_host_waits():
+def test_the_emulated_gpu_counts_how_often_the_host_waits():
     with Pretend() as card:
         cpu, gpu = torch.ones(2), torch.ones(2, device=CARD)
         for action, waits in [
@@ -91,7 +91,7 @@ def test_the_pretend_gpu_counts_how_often_the_host_waits():
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_every_preset_is_what_it_is_on_a_cpu(name, deterministic):
+def test_every_preset_matches_its_result_on_a_cpu(name, deterministic):
     algorithm, placement = CASES[name]
 
     def run(device):
@@ -104,7 +104,7 @@ def test_every_preset_is_what_it_is_on_a_cpu(name, deterministic):
         assert all(torch.allclose(a, b, rtol=0, atol=TOLERANCE) for a, b in zip(one, other, strict=True))
 
 
-def test_an_outer_adam_whose_steps_are_counted_on_the_gpu_goes_on_after_a_resume():
+def test_an_outer_adam_whose_steps_are_counted_on_the_gpu_continues_after_a_resume():
     def run(device, **options):
         algorithm = DiLoCo(sync_every=4, outer_optimizer=partial(torch.optim.Adam, lr=0.01, **options))
         return together(Workers.simulated(2), lambda own: train(own, algorithm, {}, device, steps=12))
@@ -117,7 +117,7 @@ def test_an_outer_adam_whose_steps_are_counted_on_the_gpu_goes_on_after_a_resume
 
 
 @pytest.mark.parametrize("compressor", COMPRESSORS, ids=str)
-def test_every_compressor_is_what_it_is_on_a_cpu(compressor):
+def test_every_compressor_matches_its_result_on_a_cpu(compressor):
     segments = (300, 0, 1, 64, 7, 512)
     x = vector(segments, torch.float64)
     with Pretend():
@@ -135,7 +135,7 @@ def on_both(fit):
 
 
 @pytest.mark.parametrize("case", ["slowmo_sgp", "clipping", "manual", "validation in between"])
-def test_simulated_workers_of_a_trainer_are_what_they_are_on_a_cpu(case):
+def test_simulated_workers_of_a_trainer_match_their_result_on_a_cpu(case):
     (model, seen, counts), (other, other_seen, other_counts) = on_both(
         lambda accelerator: simulated.fit(
             case, lambda algorithm: SimulatedStrategy(algorithm, 2), 1, range(2), accelerator=accelerator, max_epochs=1

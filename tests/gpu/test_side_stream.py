@@ -29,12 +29,14 @@ def test_the_race_detector_finds_a_missing_wait(mistake):
     assert [race.split(" ", 1)[1] for race in card.races] == [f"{mistake} too early"] * bool(mistake)
 
 
-def train(workers, device):
+def train(workers, device, shard_syncs):
     """Train through a change of fragments, a validation, a checkpoint's state and an overwrite of the weights."""
     torch.manual_seed(0)
     model = nn.ModuleList([nn.Embedding(9, 4), nn.Linear(4, 20), nn.Linear(20, 3)]).double().to(device)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
-    with local_steps(model, optimizer, Lean(sync_every=Stages({0: 4, 16: 8})), workers) as loop:
+    with local_steps(
+        model, optimizer, Lean(sync_every=Stages({0: 4, 16: 8})), workers, shard_syncs=shard_syncs
+    ) as loop:
         for step in range(30):
             loop.engine.before_batch()
             if step == 5:
@@ -50,19 +52,19 @@ def train(workers, device):
     return [p.detach().cpu() for p in model.parameters()]
 
 
-def train_on_both(rank, per_node):
-    expected = train(Workers.from_world(per_node=per_node), "cpu")
+def train_on_both(rank, per_node, shard_syncs):
+    expected = train(Workers.from_world(per_node=per_node), "cpu", shard_syncs)
     workers = Workers.from_world(per_node=per_node)  # gloo
     side_stream.cache_clear()
     with PretendWithStreams() as card:
-        found, side = train(workers, CARD), side_stream(CARD)
+        found, side = train(workers, CARD, shard_syncs), side_stream(CARD)
     return max(float((a - b).abs().max()) for a, b in zip(found, expected, strict=True)), card.races, side.clock[side]
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("per_node", [1, 2])
-def test_the_side_stream_has_no_race_and_gives_the_results_of_the_cpu(per_node):
-    for difference, races, side_kernels in run(2 * per_node, train_on_both, per_node):
+@pytest.mark.parametrize(("per_node", "shard_syncs"), [(1, False), (2, False), (2, True)])
+def test_the_side_stream_has_no_race_and_gives_the_results_of_the_cpu(per_node, shard_syncs):
+    for difference, races, side_kernels in run(2 * per_node, train_on_both, per_node, shard_syncs):
         assert side_kernels > 500
         assert not races
         assert difference < 1e-6

@@ -106,13 +106,13 @@ def skip_a_step(rank: int, precision: str) -> torch.Tensor:
     return values(model)
 
 
-def test_a_scaler_that_skips_on_one_rank():
+def test_a_scaler_may_skip_a_step_on_one_rank():
     first, second = run(2, skip_a_step, "16-mixed")
     assert first.isfinite().all()
     assert torch.equal(first, second)
 
 
-def test_bfloat16():
+def test_bfloat16_trains_on_a_gpu():
     model = run(2, train_in_bfloat16)
     assert model[0].isfinite().all()
     assert torch.equal(*model)

@@ -155,7 +155,11 @@ def problems_of(features: Draw, folder: str, preset: str | None) -> list[str]:
     early_swap = features.get("swap", ("",))[0] == "on_train_batch_end"  # rightly reported: it precedes the outer step
     if preset and "resume" in features:  # rightly reported: these workers resume equal, and have zero gradients
         warned = [text for text in warned if not text.startswith("All workers have taken the same steps")]
-    found += [text for text in warned if not (early_swap and text.startswith("body.weight was reset"))]
+    found += [
+        text
+        for text in warned
+        if not (early_swap and re.match("body.weight (was reset|keeps being overwritten)", text))
+    ]
     return sorted(set().union(*gathered(found)))
 
 

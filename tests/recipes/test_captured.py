@@ -97,7 +97,7 @@ def fit(capture, strategy, tmp_path, **options):
     [{}, {"accumulate_grad_batches": 2, "gradient_clip_val": 0.5}],
     ids=["plain", "accumulated and clipped"],
 )
-def test_a_replayed_step_trains_as_one_that_is_not(recorded, workers, options, tmp_path):
+def test_a_replayed_step_trains_as_an_eager_one(recorded, workers, options, tmp_path):
     def strategy():
         return "auto" if workers == 1 else SimulatedStrategy(LocalSGD(3), workers)
 
@@ -109,7 +109,7 @@ def test_a_replayed_step_trains_as_one_that_is_not(recorded, workers, options, t
     assert float(other_loss) == pytest.approx(float(loss), abs=1e-5)
 
 
-def test_a_capture_is_made_anew_for_other_shapes_and_for_what_is_frozen_not_for_other_places(recorded):
+def test_a_step_is_recaptured_for_new_shapes_and_frozen_layers_but_not_for_new_addresses(recorded):
     module = network()
     objective = CapturedObjective(lambda images, labels: nn.functional.cross_entropy(module(images), labels), module)
 
@@ -146,7 +146,7 @@ def test_warming_up_leaves_buffers_as_they_are(recorded):
     assert module[2].num_batches_tracked.item() == 1
 
 
-def test_gradients_that_are_still_wanted_are_kept_when_the_next_are_computed(recorded):
+def test_accumulated_gradients_survive_the_next_replay(recorded):
     module = network()
     objective = CapturedObjective(lambda images, labels: nn.functional.cross_entropy(module(images), labels), module)
     batches = [(torch.randn(4, 1, 8, 8), torch.randint(10, (4,))) for _ in range(2)]
@@ -163,7 +163,7 @@ def test_gradients_that_are_still_wanted_are_kept_when_the_next_are_computed(rec
     torch.testing.assert_close([parameter.grad for parameter in module.parameters()], both)
 
 
-def test_gradients_lie_as_their_parameters_do(recorded):
+def test_gradients_have_the_memory_layout_of_their_parameters(recorded):
     module = nn.Linear(4, 6, bias=False)
     module.weight = nn.Parameter(torch.randn(4, 6).t())
 

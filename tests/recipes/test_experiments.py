@@ -38,7 +38,7 @@ def folder_of(experiment: str) -> str:
     return experiment.partition("/")[0]
 
 
-def test_all_rows_of_slowmos_table_are_there():
+def test_every_row_of_the_slowmo_papers_table_has_an_experiment():
     for data, bases in TABLE_1.items():
         there = {name.partition("/")[2] for name in EXPERIMENTS if folder_of(name) == data}
         with_slowmo = {f"slowmo_{base}" for base in bases if data != "wmt16" or base != "ar_adam"}
@@ -46,7 +46,7 @@ def test_all_rows_of_slowmos_table_are_there():
 
 
 @pytest.mark.parametrize("experiment", EXPERIMENTS)
-def test_it_composes_and_fits_what_it_configures(experiment, tmp_path):
+def test_every_experiment_composes_and_matches_the_signatures_of_its_targets(experiment, tmp_path):
     if folder_of(experiment) in ("multi30k", "wmt16") and find_spec("fairseq") is None:
         pytest.skip("fairseq is not installed: pip install 'lightning-slowmo[translation]'")
     composed = configured(tmp_path, [f"experiment={experiment}"])
@@ -64,7 +64,7 @@ def test_it_composes_and_fits_what_it_configures(experiment, tmp_path):
 
 
 @pytest.mark.parametrize("experiment", {folder_of(name): name for name in EXPERIMENTS}.values())
-def test_trainer_cpu_puts_it_on_this_machines_processor(experiment, tmp_path):
+def test_trainer_cpu_runs_any_experiment_on_the_local_cpu(experiment, tmp_path):
     trainer = configuration(tmp_path, [f"experiment={experiment}", "trainer=cpu"]).trainer
     assert (trainer.accelerator, trainer.num_nodes, trainer.precision) == ("cpu", 1, "32-true")
     assert trainer.devices in (2, 4, 8, 16)
@@ -116,7 +116,7 @@ def test_workers_per_node_overrides_processes_per_worker(tmp_path, capsys, value
     assert "strategy.workers_per_node is deprecated" in capsys.readouterr().err
 
 
-def test_machines_of_ones_own_are_workers_as_they_are(tmp_path):
+def test_without_as_in_paper_the_given_devices_are_the_workers(tmp_path):
     own = configuration(tmp_path, ["experiment=imagenet/sgp", "trainer=cpu"])
     assert (own.trainer.devices, own.strategy.processes_per_worker, own.data.batch_size) == (2, None, 32)
     own = configuration(tmp_path, ["experiment=cifar10/sgp", "trainer.num_nodes=2", "trainer.as_in_paper=false"])

@@ -193,7 +193,7 @@ def spelled_otherwise(root):
 
 @pytest.mark.filterwarnings("ignore:Skipping 1 files that are not images. train/cat/Thumbs.db")
 @pytest.mark.parametrize("change", [hidden, linked, deeper, spelled_otherwise])
-def test_trees_as_people_save_them_are_read_as_the_clean_one(change, tmp_path):
+def test_image_folders_with_stray_files_are_read_as_the_clean_one(change, tmp_path):
     write_tree(tmp_path / "data", train=2, held_out=1, size=8)
     clean = files.read_tree(tmp_path / "data"), ImageNet(str(tmp_path / "data")).found()
     change(tmp_path / "data")
@@ -221,7 +221,7 @@ def test_links_in_a_tar_are_followed(tmp_path):
     assert files.read_tree(tmp_path / "data.tar")["train_labels"].tolist() == [0, 0, 1, 1, 2, 2, 3, 3, 3]
 
 
-def test_sixteen_bits_of_grey_are_not_cut_off_and_photographs_stand_upright(tmp_path):
+def test_sixteen_bit_images_are_not_clipped_and_exif_rotation_is_applied(tmp_path):
     Image.fromarray(np.full((2, 3), 30_000, np.uint16)).save(tmp_path / "grey.png")
     assert files.decoded("grey", str(tmp_path / "grey.png")).getpixel((0, 0)) == (116, 116, 116)
     turned = Image.Exif()
@@ -326,7 +326,7 @@ def test_trees_that_do_not_fit_are_refused(tmp_path, fault):
         files.read_tree(tmp_path / "tree")
 
 
-def test_digits_are_all_there():
+def test_the_digits_dataset_is_complete():
     images = Digits().read()
     assert len(images["train_images"]) + len(images["test_images"]) == 1797
     assert images["train_images"].shape[1:] == (1, 8, 8)
@@ -338,7 +338,7 @@ def test_digits_are_all_there():
 
 
 @pytest.mark.parametrize(("examples", "size", "workers"), [(100, 8, 1), (100, 8, 3), (101, 25, 4), (7, 2, 3)])
-def test_training_deals_examples_out_without_overlap_and_equally_many(examples, size, workers):
+def test_training_shards_are_disjoint_and_equally_large(examples, size, workers):
     epochs = []
     for epoch in range(2):
         all_batches = []
@@ -441,7 +441,7 @@ def test_half_of_the_images_are_mirrored():
     assert 150 < mirrored.sum() < 250
 
 
-def test_what_is_cropped_can_be_mirrored():
+def test_cropped_images_can_be_mirrored():
     image = torch.arange(6 * 7, dtype=torch.uint8).view(1, 1, 6, 7)
     augmented = CropAndFlip(2, True, torch.Generator().manual_seed(0))(image.repeat(600, 1, 1, 1))
     padded = np.pad(image[0, 0].numpy(), 2, mode="reflect")
@@ -476,7 +476,7 @@ def test_a_shortcut_that_changes_shape_subsamples_and_pads():
     assert not y[:, 16:].any()
 
 
-def test_small_networks_and_bad_depth():
+def test_small_networks_are_built_and_an_invalid_depth_is_refused():
     assert small_cnn(classes=3).eval()(torch.zeros(2, 3, 32, 32)).shape == (2, 3)
     assert small_cnn(stages=4, activation="GELU", scale=0.0).eval()(torch.rand(2, 3, 32, 32)).abs().max() == 0
     assert mlp().eval()(torch.zeros(2, 1, 8, 8)).shape == (2, 10)
@@ -561,7 +561,7 @@ def test_a_captured_step_needs_a_gpu_and_no_other_capture(tmp_path):
 
 
 @pytest.mark.faults
-def test_a_compiled_objective_trains_as_it_is(tmp_path):
+def test_a_compiled_objective_trains_as_an_eager_one(tmp_path):
     fitted = []
     for mode in (None, "default"):
         torch.manual_seed(0)
@@ -614,7 +614,7 @@ def test_photographs_that_are_held_out_are_not_trained_on(tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore:.*test/ has none of the training classes")
-def test_tiny_imagenet_as_it_comes_is_named(tmp_path):
+def test_the_original_layout_of_tiny_imagenet_is_named_in_the_error(tmp_path):
     write_images(tmp_path, ["train/n01/images/n01_0.png", "val/images/val_0.png", "test/images/test_0.png"])
     (tmp_path / "val/val_annotations.txt").write_text("val_0.png\tn01\t0\t0\t7\t7\n")
     for read in (lambda: files.read_tree(tmp_path), ImageNet(str(tmp_path)).found):

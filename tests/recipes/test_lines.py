@@ -70,7 +70,7 @@ def test_only_line_ends_end_a_line(tmp_path):
         (gzip.compress(b"text" * 99, mtime=0)[:-9], "cannot be unpacked: .*Copy or download it again"),
     ],
 )
-def test_what_is_no_text_is_refused_in_words(content, message, tmp_path):
+def test_a_binary_file_is_refused_with_a_clear_error(content, message, tmp_path):
     (tmp_path / "text").write_bytes(content)
     with pytest.raises(ValueError, match=f"text {message}"):
         read_text(tmp_path / "text")

@@ -122,7 +122,7 @@ def own(tmp_path):
 
 
 @pytest.mark.processes
-def test_ones_own_data_are_sharded_once_and_an_unsynced_metric_is_averaged(own, tmp_path):
+def test_custom_data_are_sharded_once_and_an_unsynced_metric_is_averaged(own, tmp_path):
     runs = {}
     for strategy in ("ddp", "slowmo"):
         config = own(Plain, f"strategy={strategy}", "metric=rank", "trainer.enable_progress_bar=false")

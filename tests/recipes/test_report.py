@@ -150,7 +150,7 @@ class Resources(HTMLParser):
 
 
 @pytest.mark.processes
-def test_the_page_needs_nothing_but_itself(outputs, tmp_path):
+def test_the_report_page_is_self_contained(outputs, tmp_path):
     main([str(outputs), "--out", str(tmp_path), "--title", "A <title>"])
     page = (tmp_path / "index.html").read_text()
     parser = Resources()
@@ -185,7 +185,7 @@ def test_metrics_that_a_spreadsheet_has_saved_are_the_same(saved, tmp_path):
 
 
 @pytest.mark.parametrize("row", ["12,019;-1,234.5", "12.019;-1.234,5", "12\u202f019;\u22121 234,5", "12'019;-1'234.5"])
-def test_metrics_with_thousands_separators(row, tmp_path):
+def test_metrics_with_thousands_separators_are_read(row, tmp_path):
     (tmp_path / "csv").mkdir()
     (tmp_path / "csv/metrics.csv").write_text(f"step;reward\n{row}\n", encoding="utf-8")
     assert read_history(tmp_path) == {12019: {"reward": -1234.5}}
@@ -201,7 +201,7 @@ def test_metrics_with_thousands_separators(row, tmp_path):
         ("My runs\n9\n", "no column 'step'"),
     ],
 )
-def test_what_may_mean_another_number_is_refused(saved, message, tmp_path):
+def test_an_ambiguous_number_is_refused(saved, message, tmp_path):
     (tmp_path / "csv").mkdir()
     (tmp_path / "csv/metrics.csv").write_text(saved)
     with pytest.raises(ValueError, match=f"csv/metrics.csv is damaged: .*{message}"):
@@ -295,7 +295,7 @@ def runs(tmp_path, **records):
     return [Run(tmp_path / name, each, {}) for name, each in records.items()]
 
 
-def test_runs_are_what_they_did_and_not_how_they_were_called(tmp_path):
+def test_runs_are_grouped_by_their_settings_and_not_by_their_command_line(tmp_path):
     called = {"label": "mine", "overrides": ["strategy=mine", "trainer.max_epochs=3"], "options": ["--config-dir=c"]}
     rates = {"a": 0.7, "b": 0.05, "c": 0.7}
     made = {
@@ -312,7 +312,7 @@ def test_runs_are_what_they_did_and_not_how_they_were_called(tmp_path):
     )
 
 
-def test_older_records_are_told_apart_by_what_they_have(tmp_path):
+def test_older_records_are_grouped_by_the_fields_that_they_have(tmp_path):
     older = {"label": "mine", "overrides": ["strategy=mine"], "sync_every": 24, "slow_momentum": None}
     made = {
         f"run_{seed}": record(**older, seed=seed, algorithm=f"DiLoCo(sync_every=24, outer_lr={rate})")
@@ -376,7 +376,7 @@ def test_an_unwritable_output_folder_names_its_option(tmp_path):
         main([str(tmp_path)])
 
 
-def test_seeds_of_different_code_are_remarked_upon(tmp_path):
+def test_seeds_from_different_commits_cause_a_note(tmp_path):
     versions = ({"code": "a"}, {"code": "a with edits"})
     _, remarks = group(runs(tmp_path, **{f"run_{i}": record(seed=i, versions=each) for i, each in enumerate(versions)}))
     assert remarks == ["slowmo: its seeds ran with different versions (see Versions)."]
@@ -404,7 +404,7 @@ def test_the_curves_follow_another_metric(outputs, tmp_path):
         main([str(outputs), "--out", str(tmp_path), "--metric", "val/lost"])
 
 
-def test_where_there_is_nothing_that_is_said(tmp_path):
+def test_a_folder_without_runs_gives_a_clear_error(tmp_path):
     with pytest.raises(SystemExit, match="No finished run in"):
         main([str(tmp_path)])
     with pytest.raises(SystemExit, match="There is no folder"):

@@ -241,7 +241,7 @@ def test_a_run_that_fails_is_named(tmp_path, capfd):
     assert capfd.readouterr().err.count("Could not override 'trainer.max_epoch'") == 1
 
 
-def test_a_row_that_is_not_there(capsys):
+def test_an_unknown_row_is_refused(capsys):
     with pytest.raises(SystemExit):
         main(["digits", "--rows", "adam"])
     assert "the rows are digits_ddp, digits_local_sgd, digits_slowmo" in capsys.readouterr().err

@@ -38,7 +38,7 @@ def test_a_paper_s_row_has_the_paper_s_number_of_workers():
     )
 
 
-def test_ddp_is_simulated_by_what_it_does():
+def test_simulated_ddp_uses_the_allreduce_algorithm():
     config = configured("experiment=digits/ddp", "trainer=simulated")
     assert config.strategy.algorithm._target_ == "lightning_slowmo.AllReduce"
 
@@ -81,7 +81,7 @@ def test_images_that_are_held_out_are_validated_and_not_trained_on():
     assert len(tenth["val_images"]) == round(0.1 * len(every.images["train_images"]))
 
 
-def test_a_row_is_tried_with_what_its_configuration_has(tmp_path):
+def test_a_row_is_tuned_over_the_keys_of_its_configuration(tmp_path):
     rows = {row.name: row for row in chosen(TABLES["digits"], "digits_(ddp|slowmo)$")}
     grid = ("optimizer.lr=0.1,0.2", "strategy.algorithm.slow_momentum=0.3,0.5,0.7")
     found = {name: tune.trials(row, grid, [1, 2], tmp_path, ()) for name, row in rows.items()}
@@ -106,7 +106,7 @@ def test_the_best_mean_over_the_seeds_is_chosen_and_failures_never_are(tmp_path)
     assert len(best["scores"]) == 4
 
 
-def test_the_search_goes_on_until_the_best_learning_rate_has_others_on_both_sides(tmp_path, monkeypatch):
+def test_the_search_extends_its_grid_until_the_best_learning_rate_is_inside(tmp_path, monkeypatch):
     scores = {0.1: 70.0, 0.2: 80.0, 0.4: 82.0, 0.8: 83.0, 1.6: 60.0}
 
     def train_all(jobs, _):
@@ -163,7 +163,7 @@ def test_slower_links_take_longer_and_a_simulated_step_is_that_of_one_worker(tmp
     ("overrides", "seconds"),
     [(["trainer=simulated"], "seconds of all workers in one process"), ([], "seconds of training")],
 )
-def test_a_plot_says_whose_seconds_it_shows(overrides, seconds, tmp_path):
+def test_a_plot_says_whether_its_seconds_are_measured_or_estimated(overrides, seconds, tmp_path):
     history = {step: {"val/accuracy": 90.0 + step, "progress/seconds": step / 10} for step in (4, 9)}
     group = Group((Run(tmp_path, record(overrides=overrides), history),))
     captions = [picture.caption for picture in draw(Problem((group,)), "val/accuracy")]

@@ -16,7 +16,7 @@ from tests.recipes.small_runs import run_all
 TEXT = "the cat sat on the mat, the bat thought thrice — naïve\n" * 3
 
 
-def test_characters_come_back():
+def test_the_character_tokenizer_round_trips():
     tokens = Characters(TEXT, 64)
     assert tokens.decode(tokens.encode(TEXT)) == TEXT
     assert int(tokens.encode(TEXT).max()) < len(set(TEXT))
@@ -24,7 +24,7 @@ def test_characters_come_back():
         Characters(TEXT, 5)
 
 
-def test_byte_pairs_merge_the_most_frequent_pair_first_and_come_back():
+def test_byte_pair_encoding_merges_the_most_frequent_pair_first_and_round_trips():
     tokens = BytePairs(TEXT, 262)
     assert list(tokens.merges.values()) == [256, 257, 258, 259, 260, 261]
     assert next(iter(tokens.merges)) == (ord("t"), ord("h"))  # of the, thought, thrice
@@ -117,7 +117,7 @@ def test_a_text_is_kept_in_memory_if_the_cache_is_not_writable(small_chunks, tmp
 
 @pytest.mark.faults
 @pytest.mark.processes
-def test_the_gpt_trains_whole_and_in_shards(tmp_path):
+def test_the_gpt_trains_with_and_without_fsdp(tmp_path):
     text = tmp_path / "text.txt"
     text.write_text("".join(f"{number} times {number} is {number**2}.\n" for number in range(2000)))
     short = ["trainer.devices=2", "trainer.max_epochs=2", "trainer.limit_train_batches=12", "data.batch_size=8"]

@@ -66,7 +66,7 @@ def test_a_compressor_can_be_put_into_a_strategy(name):
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in (CONF / "trainer").glob("*.yaml")))
-def test_trainers_fit_lightnings(name, tmp_path):
+def test_trainer_configurations_match_lightnings_arguments(name, tmp_path):
     machines = ["machines={num_nodes: 2, devices: 4, precision: 32-true}"] if name == "paper" else []
     config = simulated(configuration(tmp_path, [f"trainer={name}", *machines]))
     configuration_check.check(config, groups=["trainer"])
@@ -130,7 +130,7 @@ def test_multi_node_training_needs_torchrun_or_srun(tmp_path):
 @pytest.mark.parametrize(
     ("devices", "accelerator", "expected"), [(3, "cpu", 3), ([0, 2], "gpu", 2), ("auto", "cpu", 1)]
 )
-def test_as_many_processes_as_devices(devices, accelerator, expected):
+def test_the_number_of_processes_must_equal_the_devices(devices, accelerator, expected):
     trainer = OmegaConf.create({"num_nodes": 1, "devices": devices, "accelerator": accelerator})
     assert train.processes_of(trainer) == expected
 
@@ -327,7 +327,7 @@ def test_milestones_rise_and_fall_where_they_should():
         rates(schedules.milestones, 1, drops=[0.5, 0.2])
 
 
-def test_constant_and_cosine():
+def test_constant_and_cosine_schedules_have_the_expected_rates():
     assert rates(schedules.constant, 5) == [2.0] * 5
     found = rates(schedules.cosine, 100, warmup_epochs=2, final=0.1)
     assert found[20] == pytest.approx(2.0)

@@ -271,7 +271,7 @@ def test_one_command_makes_the_data_that_an_error_asks_for(folder, capsys):
         assert re.search(message, capsys.readouterr().err)
 
 
-def test_training_batches_are_dealt_out_without_overlap_and_equally_many(workers):
+def test_training_batches_are_sharded_without_overlap_and_equally_many(workers):
     orders = []
     for mine, other in zip(epochs(workers[0]["ids"]), epochs(workers[1]["ids"]), strict=True):
         assert len(mine) == len(other) == workers[0]["batches"] // 2
@@ -340,7 +340,7 @@ def test_translating_does_not_change_what_is_trained(workers):
         assert before == after
 
 
-def test_lightnings_ddp_trains_it_as_allreduce_does(workers):
+def test_lightnings_ddp_trains_translation_as_allreduce_does(workers):
     ddp, allreduce = (torch.tensor(workers[0][name]) for name in ("ddp", "allreduce"))
     torch.testing.assert_close(ddp, allreduce, rtol=1e-4, atol=1e-5)
     assert workers[0]["without bleu"] == ["train/loss", "val/loss", "val/nll", "val/perplexity"]

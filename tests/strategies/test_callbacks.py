@@ -307,7 +307,7 @@ def _tensors(values, module):
 
 
 @pytest.mark.processes
-def test_fit_twice_and_validate_test_and_predict_before_and_after():
+def test_fit_may_run_twice_with_validate_test_and_predict_before_and_after():
     first, second = run_trainers(2, use_other_entry_points)
     assert first == second
     (before, *_), (after, *_), (again, *_) = first["before"], first["after"], first["again"]

@@ -242,7 +242,7 @@ def save_in_many_ways(rank, folder):
 
 
 @pytest.mark.processes
-def test_links_top_k_weights_only_and_saves_after_fit(tmp_path):
+def test_symlinks_top_k_weights_only_and_saves_after_fit_are_supported(tmp_path):
     (whole, longer, resumed, started), second = run_trainers(2, save_in_many_ways, str(tmp_path))
     beside = [f"step={step}.ckpt" for step in (16, 24, 8)]
     folders = [f"{name}.slowmo" for name in beside]

@@ -30,7 +30,7 @@ class Edited(Regression):
         optimizer, weight = self.trainer.optimizers[0], self.net[0].weight
         steps = optimizer.state[weight]["step"].item() if optimizer.state.get(weight) else 0
         facts = optimizer.param_groups[0]["lr"], steps, self.net[2].weight.detach().clone(), weight.detach().clone()
-        self.seen.setdefault(self.trainer.strategy.turn, facts)
+        self.seen.setdefault(self.trainer.strategy.active_worker, facts)
         return super().training_step(batch, batch_idx)
 
 

@@ -319,7 +319,7 @@ def watch(rank, folder):
     return watches.seen, numbers(plain), numbers(swapping)
 
 
-def test_hooks_around_a_validation_and_a_save_see_the_mean(tmp_path):
+def test_hooks_around_a_validation_and_a_save_see_the_averaged_model(tmp_path):
     (first, *_), (second, *_) = run_trainers(2, watch, str(tmp_path))
     assert len(first) == 3
     assert first == second

@@ -7,7 +7,7 @@ from pathlib import Path
 import lightning
 import pytest
 from lightning.fabric.strategies import DDPStrategy as FabricDDPStrategy
-from lightning.pytorch.callbacks import WeightAveraging
+from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint, WeightAveraging
 from lightning.pytorch.plugins import AsyncCheckpointIO
 from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
 
@@ -16,6 +16,7 @@ from lightning_slowmo.strategies.lightning_patches import LIGHTNING_INTERNALS, m
 from tests.strategies.models import Regression, data, trainer
 
 KINDS = {
+    "ModelCheckpoint": ModelCheckpoint,
     "WeightAveraging": WeightAveraging,
     "AsyncCheckpointIO": AsyncCheckpointIO,
     "DDPStrategy": DDPStrategy,
@@ -36,6 +37,13 @@ def test_the_installed_lightning_has_every_private_attribute_that_is_used():
     assert missing("Trainer", ready()) == []
     for kind, each in KINDS.items():
         assert missing(kind, each()) == [], kind
+
+
+@pytest.mark.filterwarnings("error:This version of Lightning has no")
+def test_another_kind_of_checkpoint_callback_gives_no_warning(tmp_path):
+    fitting = trainer(1, "slowmo", max_epochs=1, callbacks=[OnExceptionCheckpoint(tmp_path)], enable_checkpointing=True)
+    fitting.fit(Regression(), data(0))
+    assert isinstance(fitting.checkpoint_callback, OnExceptionCheckpoint)
 
 
 def test_a_missing_private_attribute_of_lightning_gives_a_warning(monkeypatch):

@@ -77,7 +77,7 @@ def test_syncs_between_two_logging_steps_are_added_up(tmp_path, every, steps, ac
 
 
 @pytest.mark.processes
-def test_log_syncs_false_logs_nothing_and_counts_all_the_same(logged):
+def test_log_syncs_false_logs_nothing_and_still_counts(logged):
     folder, _, report, silent = logged
     assert "sync/" not in "".join(path.read_text() for path in folder.glob("silent/*.csv"))
     assert (silent["count"], silent["bytes_sent"]) == (report["count"], report["bytes_sent"])

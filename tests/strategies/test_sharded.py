@@ -132,7 +132,7 @@ def on_whole_models(algorithm=SLOWMO, optimizer=SGD, sizes=(2, 2, 1), **_):
     def one(workers):
         module = Module(optimizer, workers.rank)
         steps = module.configure_optimizers()
-        engine = Engine(algorithm, [steps], workers, module, late=True)
+        engine = Engine(algorithm, [steps], workers, module, defer_outer_step=True)
         for step in range(2 * BATCHES):
             engine.before_batch()
             module.on_train_batch_start()

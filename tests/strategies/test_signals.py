@@ -30,7 +30,7 @@ class Disturbed(Regression):
     def requeue(self, *_):
         """What Lightning does on SLURM's signal, but without SLURM."""
         self.saves.append(self.trainer.global_step)
-        self.trainer.strategy.each(lambda: self.trainer.strategy.engine.enter_consensus())
+        self.trainer.strategy.for_each_worker(lambda: self.trainer.strategy.engine.enter_consensus())
 
     def training_step(self, batch, index):
         if (index, self.global_rank) == (4, 0):

@@ -178,7 +178,7 @@ def test_another_device_count_stops_all_nodes(tmp_path, fabric):
         assert "raised SyncError: The nodes expect different numbers of processes" in output
 
 
-def test_conflicts_in_the_roll_call():
+def test_conflicts_in_the_roll_call_are_named():
     first, second = Arrival(0, 2, "a", "1.0"), Arrival(1, 2, "b", "1.0")
     assert find_conflict([first, second]) is None
     assert "1.0 on a, 1.1 on b" in find_conflict([first, second._replace(version="1.1")])

@@ -115,7 +115,7 @@ def test_all_ranks_validate_and_end_with_one_model_with_its_batch_norm_statistic
 
 
 @pytest.mark.processes
-def test_a_resume_with_two_levels_is_bit_exact(trained):
+def test_a_hierarchical_resume_is_bit_exact(trained):
     for results in trained:
         assert results["resumed"] == results["two nodes"]["end"]
 
