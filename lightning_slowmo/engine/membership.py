@@ -55,7 +55,7 @@ class Agreement:
         due: indices of the optimizers whose parameters are averaged.
         sync_all: whether all their parameters are averaged without compression, whatever the algorithm has scheduled.
         drifts: this worker's drift, for the optimizers whose drift the control messages have already revealed.
-        provisional: whether too few workers are present to train, so that another sync follows at once.
+        provisional: whether another sync follows at once, because too few workers are present, or others need it.
     """
 
     due: Sequence[int]

@@ -13,8 +13,8 @@ from tests.engine.test_ddp_rules import equal, train
 from tests.on_workers import on_workers, taking_turns, timeout
 
 
-@taking_turns(2)
-def test_control_messages_are_read_one_sync_late(workers):
+@taking_turns(2, each=["a known length", "a stream"])
+def test_control_messages_are_read_one_sync_late(workers, case):
     net, gather_numbers, gather_objects = nn.Linear(4, 4), workers.gather_numbers, workers.gather_objects
     step, ages, blocking, sizes = [0], [], [], []
 
@@ -28,7 +28,12 @@ def test_control_messages_are_read_one_sync_late(workers):
         return gather_objects(value)
 
     workers.gather_numbers, workers.gather_objects = record_numbers, record_objects
-    train(workers, net, "lean", 30, lambda *_: step.append(step.pop() + 1))
+
+    def count(_, loop):
+        loop.engine.membership.equal_lengths = case == "a known length"
+        step[0] += 1
+
+    train(workers, net, "lean", 30, count)
     assert ages == [2] * 6
     assert not blocking
     assert sum(sizes) / 2 == 3 * 8 * 8 + 24 * 8  # per period: three messages of 8 numbers, and one drift sample

@@ -94,6 +94,41 @@ def fit_all(rank):
     return found
 
 
+class Reducing(Validated):
+    """Runs a collective of its own at the end of each epoch, and records the epochs' lengths."""
+
+    lengths = ()
+
+    def on_train_batch_end(self, outputs, batch, batch_idx):
+        self.batches = batch_idx + 1
+
+    def on_train_epoch_end(self):
+        torch.distributed.all_reduce(torch.ones(1))
+        self.lengths += (self.batches,)
+
+
+STREAMS = [(5, 20, 20), (6, 20, 20), (5, 6, 20), (6, 7, 20), (6, 8, 8), (7, 7, 7)]
+
+
+def fit_streams(rank):
+    found = []
+    for index, lengths in enumerate(STREAMS):
+        module, batches = Reducing(batch_norm=True), list(data(rank, examples=4 * lengths[rank]))
+        fitting = trainer(3, SlowMoStrategy("lean", timeout=60), max_epochs=3, limit_val_batches=index % 2)
+        fitting.fit(module, DataLoader(Stream(batches), batch_size=None), data(9))
+        found.append((module.lengths, numbers(module)))
+    return found
+
+
+@pytest.mark.processes
+def test_with_streamed_syncs_an_epoch_ends_within_two_syncs_of_the_shortest_stream():
+    for lengths, results in zip(STREAMS, zip(*run_trainers(3, fit_streams), strict=True), strict=True):
+        epochs, models = zip(*results, strict=True)
+        assert models[0] == models[1] == models[2]
+        assert epochs[0] == (lengths[0],) * 3
+        assert all(len(own) == 3 and lengths[0] <= min(own) <= max(own) <= lengths[0] + 3 for own in epochs), epochs
+
+
 @pytest.mark.processes
 def test_workers_with_uneven_data_take_equal_steps_and_stop_together():
     first, second = run_trainers(2, fit_all)
