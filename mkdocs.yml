@@ -81,7 +81,7 @@ nav:
       - Gossip: algorithms/gossip.md
   - Results:
       - Accuracy and step time: results.md
-      - Recipes' results: recipes/results/README.md
+      - The papers' figures: recipes/results/README.md
   - Reference: reference.md
   - Contributing:
       - CONTRIBUTING.md

@@ -126,7 +126,7 @@ def train(rank: int, hosts: list[str], folder: str, name: str, steps: int, every
     import torch
 
     warnings.filterwarnings("ignore")
-    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
+    logging.disable(logging.INFO)
     outcome, path = Outcome(), Path(folder)
     questions = images.TestShare(path, rank, len(hosts), given.test_images)
 

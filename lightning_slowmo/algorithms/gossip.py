@@ -178,11 +178,11 @@ class PushSum(Running):
 
     def mean(self) -> None:
         """Set the parameters to the exact average of x, including the messages in flight."""
-        without_z = [p for p in self.trained_parameters() if "z" not in self.state[p]]  # unfrozen since the last round
+        unfrozen = [p for p in self.trained_parameters() if self.keeps_z and "z" not in self.state[p]]
         for bucket in buckets(self.trained_groups(), self.bucket_numel):
             x, d = self._split(bucket)
             bucket.write(sum((self._received(*delayed, bucket) for delayed in self.in_flight), x.add_(d)))
-        for p in without_z:  # a validation must not change the run
+        for p in unfrozen:  # their next round initializes z: a validation must not change the run
             self.state[p].pop("z", None)
         super().mean()
 

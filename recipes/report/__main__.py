@@ -2,7 +2,7 @@
 
     python -m recipes.report outputs/cifar10_small
     python -m recipes.report outputs/simulated --bandwidth 100mbit --latency 1ms --step-ms 20 --target 95
-    python -m recipes.report multirun outputs/2025-01-31 --out recipes/results/digits --title "Digits" --metric val/loss
+    python -m recipes.report multirun outputs/2025-01-31 --out report --title "Digits" --metric val/loss
 
 Reads every ``result.json`` and ``csv/metrics.csv`` below the folders, and groups runs that differ only in their seed.
 Writes ``table.md``, ``table.csv``, ``table.tex``, plots as PNG and PDF, and ``index.html``, which contains everything.

@@ -310,7 +310,8 @@ def _looks(groups: Sequence[Group]) -> dict[Group, Look]:
         kind = (group.base, bool(group.slow))
         nth[group] = group.base, kinds.get(kind, 0)
         kinds[kind] = kinds.get(kind, 0) + 1
-    fixed = {group: COLOURS[name] for group, (_, index) in nth.items() if not index and (name := _name(group)) in COLOURS}
+    firsts = [group for group, (_, index) in nth.items() if not index]
+    fixed = {group: COLOURS[_name(group)] for group in firsts if _name(group) in COLOURS}
     coloured = list(dict.fromkeys(key for group, key in nth.items() if key[0] not in EVERY_STEP and group not in fixed))
     free = sorted((colour for colour in PALETTE if colour not in fixed.values()), key=[*COLOURS.values()].count)
     greys = (COLOURS["ddp"], "#404040", "#A8A8A8")

@@ -28,6 +28,6 @@ def test_a_rate_that_dips_at_a_sync_counts_with_its_mean():
     assert position(swinging) == pytest.approx(position([0.5] * 9)) == -5.0  # u is 4, then 6
 
 
-@pytest.mark.parametrize(("overlap", "late"), [(3, True), (4, False), (4, True)])
+@pytest.mark.parametrize(("overlap", "defer_outer_step"), [(3, True), (4, False), (4, True)])
 def test_an_overlapped_outer_step_uses_the_rate_of_its_own_period(overlap, defer_outer_step):
     assert position([1.0] * 4 + [0.1] * 9, defer_outer_step, overlap=overlap) == pytest.approx(-4 - 0.1 * 6 - 0.4)

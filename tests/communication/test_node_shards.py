@@ -109,6 +109,10 @@ def train_in_nodes(rank):
     single = Workers.from_world(timeout())
     train(single, Lean(4), files=(alone := Files())).finish()
     results["into nodes"], results["out of nodes"] = resume_in(workers, alone), resume_in(single, in_nodes)
+    local = alone.load_checkpoint(path := checkpoints.worker_file("memory://", 0))
+    del local["worker"]  # which earlier versions did not save
+    alone.save_checkpoint(local, path)
+    results["into nodes, from an older file"] = resume_in(workers, alone)
 
     engine = train(workers, SlowMo(sync_every=4))
     engine.finish()
@@ -165,9 +169,9 @@ def test_each_process_reports_the_bytes_of_its_node_although_the_shards_differ_i
     assert reported == also_reported == first + second == 5 * 4 * sum(map(np.prod, SHAPES))
 
 
-@pytest.mark.parametrize("change", ["into nodes", "out of nodes"])
+@pytest.mark.parametrize("change", ["into nodes", "out of nodes", "into nodes, from an older file"])
 def test_another_number_of_processes_per_worker_resumes_from_the_averaged_model(processes, change):
     warned, parameters, global_parameters = zip(*(results[change] for results in processes), strict=True)
     assert "saved with another processes_per_worker" in warned[0][0]
     assert all(each == global_parameters[0] for each in global_parameters)
-    assert (parameters[0] == parameters[1]) is (change == "into nodes")
+    assert (parameters[0] == parameters[1]) is change.startswith("into nodes")

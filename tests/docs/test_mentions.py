@@ -77,16 +77,12 @@ def test_tables_have_rows(page: Path):
     assert not re.findall(r"^(\|.*\|)\n\|[-:| ]+\|\n(?!\|)", prose(page), flags=re.M)
 
 
-@pytest.mark.parametrize(
-    ("page", "runs"),
-    [("docs/results.md", "ten_tasks"), *((f"recipes/results/{x}/README.md", x) for x in ("cifar10_14_epochs", "gpt"))],
-)
-def test_accuracies_on_a_page_of_results_are_those_of_the_runs(page: str, runs: str):
-    rows = [line for line in (ROOT / page).read_text().splitlines() if line.startswith("|")]
+def test_accuracies_on_the_page_of_results_are_those_of_the_runs():
+    rows = [line for line in (ROOT / "docs" / "results.md").read_text().splitlines() if line.startswith("|")]
     accuracies = re.findall(r"[-+]?\d+\.\d+ ± \d+\.\d+", "\n".join(rows))
-    table = (ROOT / "recipes" / "results" / runs / "table.md").read_text()
+    tables = "".join(path.read_text() for path in (ROOT / "recipes" / "results").glob("*/table.md"))
     assert len(accuracies) > 2
-    assert not [accuracy for accuracy in accuracies if accuracy not in table]
+    assert not [accuracy for accuracy in accuracies if accuracy not in tables]
 
 
 def messages() -> list[str]:

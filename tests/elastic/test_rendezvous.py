@@ -38,7 +38,7 @@ STATUS = {
     "bytes": 0,
 }
 STATUS |= {"name": "", "address": "", "run_id": "ours", "sync_id": "start", "steps_at_sync": 0, "syncs": 0, "steps": 0}
-HELLO = b'{"worker": "me", "trained": true, "waited": 1, "version": 4}\n'
+HELLO = b'{"worker": "me", "trained": true, "waited": 1, "version": 5}\n'
 
 
 @contextmanager
@@ -147,7 +147,7 @@ def test_a_wrong_secret_is_rejected(capsys):
                 RendezvousClient(address, secret, expected=True)
         sent = b"".join(send_raw(address, HELLO + b'{"proof": "a guess"}\n' + json.dumps(STATUS).encode() + b"\n"))
         replies = {name: value for line in sent.splitlines() for name, value in json.loads(line).items()}
-        assert replies == {"number": ANY, "version": 4, "proof": ""}
+        assert replies == {"number": ANY, "version": 5, "proof": ""}
         assert sync(first, second) == [2, 2]
     output = capsys.readouterr().out
     assert output.count("127.0.0.1 failed authentication") == 1
@@ -160,9 +160,10 @@ def test_the_worker_authenticates_the_server():
 
         def echo() -> None:
             connection, _ = server.accept()
+            connection.settimeout(60)
             with connection, connection.makefile("rwb") as lines:
                 lines.write(
-                    json.dumps({"number": json.loads(lines.readline())["worker"], "version": 4}).encode() + b"\n"
+                    json.dumps({"number": json.loads(lines.readline())["worker"], "version": 5}).encode() + b"\n"
                 )
                 lines.flush()
                 lines.write(lines.readline())
@@ -283,12 +284,13 @@ def test_a_worker_is_admitted_only_if_it_raises_throughput(others, megabits, per
 
 def test_a_version_mismatch_is_reported(capsys):
     with rendezvous() as address:
-        assert send_raw(address, HELLO.replace(b', "version": 4', b"")) == {b""}
+        assert send_raw(address, HELLO.replace(b', "version": 5', b"")) == {b""}
     assert "127.0.0.1 has another version of lightning-slowmo." in capsys.readouterr().out
     with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor(1) as pool:
 
         def serve() -> None:
             connection, _ = server.accept()
+            connection.settimeout(60)
             with connection:
                 connection.sendall(b'{"number": "1"}\n')
 
