@@ -1,13 +1,16 @@
 """Two levels: processes of a node share every gradient, and nodes meet now and then."""
 
 import os
+import signal
 import subprocess
 import sys
 import warnings
 
 import pytest
+import torch
 import torch.distributed as dist
 from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.utilities.exceptions import SIGTERMException
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 
 from lightning_slowmo import LocalSGD, SlowMo, SlowMoStrategy
@@ -39,6 +42,14 @@ class Watched(Regression):
         self.validated.append(numbers(self))
 
 
+class Terminated(Watched):
+    """Gets SIGTERM after its fourth step."""
+
+    def on_train_batch_end(self, *_):
+        if self.global_step == 4:
+            signal.raise_signal(signal.SIGTERM)
+
+
 def fit(rank, strategy, batch_norm=False, resume=None, callbacks=None, **arguments):
     module = Watched(batch_norm=batch_norm, momentum=0.5)
     saving = {"callbacks": callbacks, "enable_checkpointing": callbacks is not None}
@@ -64,6 +75,12 @@ def train(rank, folder):
         "workers": module.workers,
     }
     results["resumed"] = numbers(fit(rank, strategy(), True, f"{folder}/step=8.ckpt")[0])
+    fitting = trainer(SIZE, strategy())
+    with pytest.raises(SIGTERMException):
+        fitting.fit(Terminated(), data(rank))
+    fitting.save_checkpoint(path := f"{folder}/terminated.ckpt")
+    (saved,) = torch.load(path, weights_only=True)["slowmo"]["state"]["units"]
+    results["saved after SIGTERM"] = [entries["anchor"].shape for entries in saved["state"].values()]
     options = {"accumulate_grad_batches": 3, "gradient_clip_val": 0.5}
     results["with options"] = numbers(fit(rank, strategy(ddp_kwargs={"find_unused_parameters": True}), **options)[0])
     sizes = []
@@ -118,6 +135,11 @@ def test_all_ranks_validate_and_end_with_one_model_with_its_batch_norm_statistic
 def test_a_hierarchical_resume_is_bit_exact(trained):
     for results in trained:
         assert results["resumed"] == results["two nodes"]["end"]
+
+
+@pytest.mark.processes
+def test_a_checkpoint_after_sigterm_has_the_global_parameters_of_all_shards(trained):
+    assert sorted(trained[0]["saved after SIGTERM"]) == sorted(p.shape for p in Regression().parameters())
 
 
 @pytest.mark.processes
