@@ -85,7 +85,8 @@ class NodeSplit:
         if self.between_nodes.size == 1 or not length:
             return collective(x)
         self._check()
-        node.broadcast((x := x.contiguous()).view(torch.uint8))()  # parts of different messages would not fit together
+        flat = (x := x.contiguous()).as_strided([x.numel()], [1])  # a dimension of size 1 may have any stride
+        node.broadcast(flat.view(torch.uint8))()  # parts of different messages would not fit together
         width = -(-length // node.size)
         own = x[..., node.rank * width : (node.rank + 1) * width]
         wait = collective(torch.cat([own, own.new_zeros(*own.shape[:-1], width - own.shape[-1])], -1))

@@ -175,3 +175,17 @@ def test_another_number_of_processes_per_worker_resumes_from_the_averaged_model(
     assert "saved with another processes_per_worker" in warned[0][0]
     assert all(each == global_parameters[0] for each in global_parameters)
     assert (parameters[0] == parameters[1]) is change.startswith("into nodes")
+
+
+def train_lean_auto(rank):
+    engine = train(Workers.from_world(timeout(), per_node=2), Lean("auto"))
+    local, stages = values(engine), engine.runtimes[0].stages
+    engine.finish()
+    return local, stages, values(engine)
+
+
+def test_lean_auto_measures_the_link_between_nodes_and_all_processes_agree():
+    local, stages, final = zip(*run(4, train_lean_auto), strict=True)
+    assert local[0] == local[1] != local[2] == local[3]
+    assert all(own == stages[0] for own in stages)
+    assert all(own == final[0] for own in final)
