@@ -216,6 +216,23 @@ def test_the_background_thread_gives_the_bits_of_the_training_thread(workers):
     assert [name for name, on_main_thread in launched if not on_main_thread][: len(pipeline)] == pipeline
 
 
+@on_workers(2)
+def test_a_background_transfer_is_counted_when_it_is_joined_however_early_it_ends(workers):
+    ended, before = threading.Event(), workers.payload
+
+    def transfer():
+        workers.all_gather(torch.zeros(5, dtype=torch.uint8))()
+        ended.set()
+
+    join = workers.run_in_background(transfer)
+    assert ended.wait(60)
+    assert workers.payload == before
+    with workers.overhead():  # a validation may be the first to need the result
+        join()
+        join()
+    assert workers.payload == before + 5
+
+
 def test_a_failure_in_the_background_is_raised_on_the_training_thread():
     def fail():
         raise OSError("the link is down")
