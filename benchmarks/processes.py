@@ -150,12 +150,16 @@ def _run(
     expect_failure: bool,
     meanwhile: Callable[[list], None] | None = None,
 ) -> list[Any]:
+    def variables(rank: int) -> dict[str, str]:
+        ranks = {"RANK": str(rank), "LOCAL_RANK": str(rank)} if environment else {}
+        return {**os.environ, **environment, **ranks}
+
     with tempfile.TemporaryDirectory() as folder:
         pipes = [_context.Pipe(duplex=False) for _ in range(size)]
         processes = [
             _context.Process(
                 target=_worker,
-                args=(call, function, rank, size, arguments, dict(environment), folder, limit, pipes[rank][1]),
+                args=(call, function, rank, size, arguments, variables(rank), folder, limit, pipes[rank][1]),
                 daemon=True,
             )
             for rank in range(size)
@@ -215,8 +219,8 @@ def _worker(
     with open(Path(folder, str(rank)), "w") as stacks:
         faulthandler.register(signal.SIGUSR2, stacks, all_threads=True)
         signal.alarm(30 * int(limit))  # the last resort, should the parent die
-        if environment:
-            os.environ.update(environment, RANK=str(rank), LOCAL_RANK=str(rank))
+        os.environ.clear()  # the fork server has kept the variables of its first caller, such as Lightning's seed
+        os.environ.update(environment)
         import torch
 
         torch.set_num_threads(1)

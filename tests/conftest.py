@@ -8,13 +8,17 @@ from collections.abc import Iterator
 import pytest
 
 
-@pytest.fixture(autouse=True)
-def environment() -> Iterator[None]:
+def restore_environment() -> Iterator[None]:
     """Put back what Lightning changes in the environment: seeds and ports, which later tests would take over."""
     before = dict(os.environ)
     yield
     os.environ.clear()
     os.environ.update(before)
+
+
+environment = pytest.fixture(restore_environment, autouse=True, name="environment")
+# A fixture of a module runs before the one above has saved the environment.
+module_environment = pytest.fixture(restore_environment, autouse=True, scope="module", name="module_environment")
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

@@ -1,5 +1,6 @@
 """The harness itself: results come back, failures are told, and nothing outlives its limit."""
 
+import os
 import subprocess
 import threading
 import time
@@ -25,6 +26,10 @@ def fail_on_one(rank: int) -> str:
     return "fine"
 
 
+def seed_variable(rank: int) -> str | None:
+    return os.environ.get("PL_GLOBAL_SEED")
+
+
 def hang_on_one(rank: int) -> None:
     if rank == 1:
         time.sleep(600)
@@ -33,6 +38,14 @@ def hang_on_one(rank: int) -> None:
 @pytest.mark.parametrize("size", [1, 3])
 def test_results_are_returned_by_rank(size: int) -> None:
     assert run(size, total, 0.5) == [sum(range(size)) + size * 0.5] * size
+
+
+def test_workers_have_the_callers_environment_and_not_the_fork_servers(monkeypatch: pytest.MonkeyPatch) -> None:
+    for seed in ("1", "2"):
+        monkeypatch.setenv("PL_GLOBAL_SEED", seed)
+        assert run(1, seed_variable) == [seed]
+    monkeypatch.delenv("PL_GLOBAL_SEED")
+    assert run(1, seed_variable) == [None]
 
 
 def test_a_failure_is_reported_with_its_rank() -> None:
