@@ -89,10 +89,8 @@ class Sweep(Callback):
         summary = (str(error).strip() or type(error).__name__).splitlines()[0]
         path = self._failed / str(hydra.job.num)
         path.parent.mkdir(parents=True, exist_ok=True)
-        with (
-            suppress(FileExistsError),
-            path.open("x", encoding="utf-8") as file,
-        ):  # the first rank to fail has the cause
+        # The first rank to fail has the cause.
+        with suppress(FileExistsError), path.open("x", encoding="utf-8") as file:
             file.write(f"#{hydra.job.num} {' '.join(swept)}\n    {summary}\n    Log: {log}\n")
 
 

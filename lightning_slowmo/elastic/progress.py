@@ -147,9 +147,8 @@ class Schedules:
         """Return the offset that each scheduler should keep; None for schedulers that step once per epoch."""
         now = self.ahead()
         self.offsets, self.before = self.offsets or now, self.before or now
-        if (
-            sum(runtime.steps for runtime in self.runtimes) != self.synced
-        ):  # without a step, their interval cannot be inferred
+        # Without a step, their interval cannot be inferred.
+        if sum(runtime.steps for runtime in self.runtimes) != self.synced:
             self.moves = [then == own for then, own in zip(self.before, now, strict=True)]
         return [offset if moves else None for offset, moves in zip(self.offsets, self.moves, strict=True)]
 
