@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from collections import OrderedDict, defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
 from copy import copy
 from inspect import signature
+from threading import RLock
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -23,6 +26,17 @@ def is_per_element_state(buffer: Any, p: Tensor) -> bool:
 
 
 _copies: WeakKeyDictionary[Any, tuple[str, ...]] = WeakKeyDictionary()
+_lock = RLock()
+
+
+@contextmanager
+def _probing() -> Iterator[None]:
+    """Restore the random generator after a probe, and run one probe at a time.
+
+    The generator and the flags of dispatch modes are global, so probes in two threads would restore each other's.
+    """
+    with _lock, torch.random.fork_rng(devices=[]):
+        yield
 
 
 def weight_copy_keys(optimizer: Optimizer) -> tuple[str, ...]:
@@ -32,7 +46,7 @@ def weight_copy_keys(optimizer: Optimizer) -> tuple[str, ...]:
     """
     if optimizer not in _copies:
         try:
-            with torch.random.fork_rng(devices=[]), torch.enable_grad():
+            with _probing(), torch.enable_grad():
                 _copies[optimizer] = _find_copies(*_fresh_probe(optimizer))
         except Exception:  # it needs other constructor arguments, as SAM does, or has another step signature
             _copies[optimizer] = ()
@@ -80,7 +94,7 @@ def proportional(optimizer: Any) -> bool:
     """Return whether the step is proportional to the gradient, as for SGD but not for Adam."""
     if optimizer not in _proportional:
         try:
-            with torch.random.fork_rng(devices=[]), torch.enable_grad():
+            with _probing(), torch.enable_grad():
                 once, twice = (_last_step(*_fresh_probe(optimizer, lr=1.0, weight_decay=0.0), g) for g in (1.0, 2.0))
             _proportional[optimizer] = bool(once) and abs(twice / once - 2) < 0.1
         except Exception:  # it cannot be probed: use the wrapped optimizer, if any
@@ -102,7 +116,7 @@ def _last_step(optimizer: Any, parameters: list[Parameter], gradient: float) -> 
 def runs_collectives(optimizer: Optimizer) -> bool:
     """Return whether an optimizer's step runs collectives of its own, as sharded optimizers do."""
     try:
-        with torch.random.fork_rng(devices=[]), _SideEffectGuard(optimizer):
+        with _probing(), _SideEffectGuard(optimizer):
             type(optimizer).step(_copied_probe(optimizer))  # LR schedulers patch the instance with the original's step
     except _CollectiveError:
         return True

@@ -1,9 +1,13 @@
 """What an optimizer does is found without a change to its parameters and its state."""
 
+from concurrent.futures import ThreadPoolExecutor
+from threading import Event
+
 import pytest
 import torch
 import torch.distributed as dist
 from torch.distributed.optim import ZeroRedundancyOptimizer
+from torch.utils._python_dispatch import is_in_torch_dispatch_mode
 
 from lightning_slowmo import SlowMo, local_steps
 from lightning_slowmo.algorithms.optimizer_probes import runs_collectives
@@ -62,3 +66,23 @@ def test_optimizers_that_run_collectives_are_detected(alone):
     assert not shared.state
     with pytest.raises(ValueError, match="Shared steps for all processes at once"), local_steps(net, shared, SlowMo()):
         pass
+
+
+def test_probes_in_two_threads_leave_no_dispatch_mode_that_would_disable_torch_compile():
+    first_started, second_started, first_ended = Event(), Event(), Event()
+
+    def probe(started, awaited):
+        class Waiting(torch.optim.SGD):
+            def step(self, closure=None):
+                started.set()
+                awaited.wait(0.5)  # if both run at once, the first to start is also the first to end
+
+        return runs_collectives(Waiting(torch.nn.Linear(1, 1).parameters()))
+
+    with ThreadPoolExecutor() as pool:
+        first = pool.submit(probe, first_started, second_started)
+        assert first_started.wait(60)
+        pool.submit(probe, second_started, first_ended)
+        assert not first.result()
+        first_ended.set()
+    assert not is_in_torch_dispatch_mode()
