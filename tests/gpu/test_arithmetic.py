@@ -121,7 +121,8 @@ def test_a_table_in_one_tile_gives_the_bits_of_many_tiles(name, arithmetic, monk
 
     def round_trip(x):
         messages = whole.encode(x, keep_residual=True)
-        return [t.cpu() for t in (messages, x, *whole.decode_segments(messages, x.dtype))]
+        step_sizes, codes = whole._unpack(messages, x.dtype)  # a row of zeros may have the step size 0 or -0
+        return [t.cpu() for t in (step_sizes, x, codes, *whole.decode_segments(messages, x.dtype))]
 
     with gpu(arithmetic):
         found = round_trip(x.to(CARD, copy=True))
