@@ -7,8 +7,9 @@ r"""Tunes the learning rate, slow momentum and treatment of inner buffers for ea
 Each row is trained with every applicable combination of the grid and scored on held-out training data, or for
 translation on the validation set. Test data are not used. If the best learning rate is at the edge of the grid, the
 search continues with half or twice that rate. tuned.json lists each row's best overrides, all scores, the cost and the
-command; `recipes.reproduce --tuned` trains the rows with it. An interrupted search skips its finished runs. Further
-arguments are config overrides for every run.
+command; `recipes.reproduce --tuned` trains the rows with it. An interrupted search skips its finished runs, and a
+search of some --rows keeps the results of the others, so each row can have its own grid. Further arguments are
+config overrides for every run.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from typing import Any
 from hydra.errors import HydraException
 from omegaconf import OmegaConf
 
+from recipes.lines import read_json
 from recipes.overrides import quote_paths, repeatable
 from recipes.record import Record, validation_counterpart
 from recipes.reproduce.jobs import Job, composed, settings_of
@@ -177,6 +179,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--folder", type=Path, default=Path("outputs/tune"), help="parent folder of the runs")
     a = parser.parse_intermixed_args(arguments)
     folder = a.folder / a.table
+    file = folder / "tuned.json"
     common = (
         "trainer=simulated",
         f"trainer.workers={a.workers}",
@@ -185,6 +188,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     )
     try:
         wanted = chosen(table_named(a.table, a.config_dir), a.rows)
+        earlier = read_json(file) if file.exists() else {}
     except (ValueError, HydraException) as error:
         parser.error(str(error))
     if not wanted:
@@ -218,7 +222,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         command = shlex.join(["python", "-m", "recipes.tune", *repeatable(words)])
         best_of = {name: {**best, "command": command} for name, best in summary(found).items()}
         folder.mkdir(parents=True, exist_ok=True)
-        (folder / "tuned.json").write_text(json.dumps(best_of, indent=2) + "\n")
+        file.write_text(json.dumps(earlier | best_of, indent=2) + "\n")
         for name, best in best_of.items():
             print(f"{name:32} {best['score']:7.2f}  {' '.join(best['overrides'])}  ({best['runs']} runs)")
     if any(best["score"] == float("-inf") for best in best_of.values()):

@@ -10,11 +10,13 @@ import torch
 from lightning_slowmo import SlowMo
 from recipes import tune
 from recipes.images import Digits
+from recipes.logs import IN_TABLE
 from recipes.record import Record
 from recipes.report.__main__ import main as report
 from recipes.report.plots import draw
 from recipes.report.predicted import Network
 from recipes.report.runs import Group, Problem, Run
+from recipes.reproduce import pool
 from recipes.reproduce.__main__ import main as reproduce
 from recipes.reproduce.jobs import Job, composed
 from recipes.reproduce.pool import _train
@@ -123,6 +125,19 @@ def test_the_search_extends_its_grid_until_the_best_learning_rate_is_inside(tmp_
         tuned = json.loads((tmp_path / "digits" / "tuned.json").read_text())["digits_slowmo"]
         assert tuned["overrides"] == [f"optimizer.lr={best}", "strategy.algorithm.slow_momentum=0.7"]
         assert tuned["runs"] == runs
+
+
+def test_a_search_of_some_rows_keeps_the_results_of_the_others(tmp_path, monkeypatch):
+    monkeypatch.setattr(tune, "train_all", lambda jobs, _: [pool._train(job) for job in jobs])  # in this process
+    monkeypatch.setenv(IN_TABLE, "1")
+    short = ["--workers", "2", "--beyond", "0", "--folder", str(tmp_path), "trainer.max_steps=2"]
+    tune.main(["digits", "--rows", "ddp", "--grid", "optimizer.lr=0.1", *short])
+    tune.main(["digits", "--rows", "local", "--grid", "optimizer.lr=0.2", *short])
+    tuned = json.loads((tmp_path / "digits" / "tuned.json").read_text())
+    assert {name: row["overrides"] for name, row in tuned.items()} == {
+        "digits_ddp": ["optimizer.lr=0.1"],
+        "digits_local_sgd": ["optimizer.lr=0.2"],
+    }
 
 
 def record(**changed):
