@@ -8,6 +8,7 @@ from statistics import fmean
 from typing import Any
 
 import lightning as L
+import torch
 import torch.distributed as dist
 from lightning.pytorch.callbacks import TQDMProgressBar
 from lightning.pytorch.callbacks.progress.tqdm_progress import Tqdm
@@ -18,7 +19,7 @@ COUNTING_STRATEGIES = (SlowMoStrategy, SimulatedStrategy, SlowMoModelParallelStr
 """Strategies that count their workers and the bytes that each worker sends."""
 
 EPOCH_LOSS = "train/epoch_loss"
-"""The metric that :class:`EpochLoss` logs, for modules that log none of their own."""
+"""The metric that :class:`EpochLoss` logs in every run."""
 
 
 def from_all_ranks(value: Any) -> list[Any]:
@@ -134,13 +135,44 @@ class Progress(L.Callback):
 
 
 class EpochLoss(L.Callback):
-    """Logs an epoch's mean of the losses that ``training_step`` returns; of simulated workers, the first one's."""
+    """Logs the loss that ``training_step`` returns, averaged over the workers and over the epoch."""
+
+    def __init__(self) -> None:
+        self._total: Any = 0.0  # stays on the device, so that no step waits for a GPU
+        self._batches = 0
 
     def on_train_batch_end(self, trainer: L.Trainer, pl_module: L.LightningModule, outputs: Any, *_: Any) -> None:
-        """Add a batch's loss."""
-        if outputs and "loss" in outputs:
-            loss = outputs["loss"] * trainer.accumulate_grad_batches  # Lightning has divided it
-            pl_module.log(EPOCH_LOSS, loss, on_step=False, on_epoch=True, sync_dist=True, batch_size=1)
+        """Add the batch's loss on each worker of this process."""
+        of_workers = getattr(trainer.strategy, "step_outputs", [outputs])
+        losses = [each["loss"] for each in of_workers if each and torch.is_tensor(each.get("loss"))]
+        if losses:
+            mean = torch.stack(losses).detach().float().mean()
+            self._total = self._total + mean * trainer.accumulate_grad_batches  # Lightning has divided it
+            self._batches += 1
+
+    def on_train_epoch_end(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:
+        """Collective: log the mean."""
+        totals, batches = zip(*from_all_ranks((float(self._total), self._batches)), strict=True)
+        self._total, self._batches = 0.0, 0
+        if sum(batches):
+            pl_module.log(EPOCH_LOSS, sum(totals) / sum(batches), sync_dist=True)  # equal on all ranks
+
+
+class NativeConvolutions(L.Callback):
+    """Turns oneDNN off during training steps: on batches of a few small images, torch's own kernels are faster."""
+
+    def __init__(self) -> None:
+        self._was_enabled = torch.backends.mkldnn.enabled
+
+    def on_train_batch_start(self, *_: Any) -> None:
+        """Turn it off."""
+        torch.backends.mkldnn.enabled = False  # type: ignore[assignment]
+
+    def on_train_batch_end(self, *_: Any) -> None:
+        """Restore the setting."""
+        torch.backends.mkldnn.enabled = self._was_enabled
+
+    on_exception = on_train_batch_end
 
 
 class Watch(L.Callback):

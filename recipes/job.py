@@ -17,7 +17,7 @@ from typing import Any
 import lightning as L
 import torch
 from hydra.utils import get_object, instantiate
-from lightning.pytorch.callbacks import Checkpoint, ProgressBar
+from lightning.pytorch.callbacks import Checkpoint, LearningRateMonitor, ProgressBar
 from lightning.pytorch.loggers.logger import DummyLogger
 from omegaconf import DictConfig, OmegaConf
 
@@ -210,7 +210,7 @@ def make_trainer(config: DictConfig, start: run_folder.Plan | None = None, *more
         more: callbacks besides those of the configuration.
     """
     start = start or run_folder.Plan(config.ckpt_path)
-    callbacks = [*_instantiated(config.callbacks), *more, *([EpochLoss()] if config.metric == EPOCH_LOSS else [])]
+    callbacks = [*_instantiated(config.callbacks), *more, EpochLoss()]
     options = slurm.trainer_arguments(config)
     if in_table() and not any(isinstance(callback, ProgressBar) for callback in callbacks):
         options["enable_progress_bar"] = shown = config.trainer.enable_progress_bar and sys.stdout.isatty()
@@ -220,6 +220,8 @@ def make_trainer(config: DictConfig, start: run_folder.Plan | None = None, *more
         instantiate(each, **(for_wandb if each._target_.endswith(".WandbLogger") else {}), _convert_="all")
         for each in (config.logger or {}).values()
     ]
+    if loggers and not any(isinstance(callback, LearningRateMonitor) for callback in callbacks):
+        callbacks.append(LearningRateMonitor("step"))
     return _trainer(
         config,
         callbacks=[CheckResume(config.run.folder, resumes=bool(start.ckpt_path)), *callbacks],

@@ -30,7 +30,7 @@ def scheduled(trainer: Any, optimizer: Optimizer, make: Callable[..., LambdaLR])
         raise ValueError("The schedule needs an end: set trainer.max_epochs or trainer.max_steps.")
     per_epoch = trainer.num_training_batches / trainer.accumulate_grad_batches
     schedule = make(optimizer, total_steps=int(total), steps_per_epoch=per_epoch)
-    return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "interval": "step"}}
+    return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "interval": "step", "name": "train/lr"}}
 
 
 def constant(optimizer: Optimizer, *, total_steps: int, steps_per_epoch: float) -> LambdaLR:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from itertools import pairwise
+
 import torch
 from torch import Tensor, nn
 from torchvision.models import resnet18
@@ -156,6 +159,23 @@ def small_cnn(
         layers += [*convolution(before, after, pool=True), Residual(*convolution(after, after))]
         before = after
     return nn.Sequential(*layers, nn.AdaptiveMaxPool2d(1), nn.Flatten(), ScaledLinear(before, classes, scale))
+
+
+def strided_cnn(classes: int = 10, widths: Sequence[int] = (16, 32, 64)) -> nn.Module:
+    """Build a CNN with batch normalization for 32 x 32 pixels that is cheap enough to simulate dozens of workers.
+
+    Args:
+        classes: number of classes.
+        widths: channels of up to four convolutions. The first reads patches of 4 x 4 pixels, and each further one is
+            3 x 3 and halves the resolution.
+    """
+    convolutions = [nn.Conv2d(3, widths[0], 4, stride=4, bias=False)]
+    convolutions += [nn.Conv2d(before, after, 3, stride=2, padding=1, bias=False) for before, after in pairwise(widths)]
+    layers: list[nn.Module] = []
+    for convolution in convolutions:
+        layers += [convolution, nn.BatchNorm2d(convolution.out_channels), nn.ReLU(inplace=True)]
+    side = 16 >> len(widths)
+    return nn.Sequential(*layers, nn.Flatten(), nn.Linear(widths[-1] * side**2, classes))
 
 
 def mlp(inputs: int = 64, hidden: int = 64, classes: int = 10) -> nn.Module:

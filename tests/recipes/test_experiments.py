@@ -20,7 +20,7 @@ from tests.recipes.small_runs import CONF, configuration, configured, run_all
 
 FOLDER = CONF / "experiment"
 EXPERIMENTS = sorted(str(path.relative_to(FOLDER).with_suffix("")) for path in FOLDER.rglob("[!_]*.yaml"))
-OWN = {"cifar10_small", "digits", "multi30k", "text"}
+OWN = {"cifar10_small", "cifar10_scaled", "digits", "multi30k", "multi30k_scaled", "text"}
 OWN |= {f"mnist_{paper}" for paper in ("slowmo", "squarm", "qprsgd", "apmsqueeze")}
 """Folders of experiments that are no paper's."""
 
@@ -47,7 +47,7 @@ def test_every_row_of_the_slowmo_papers_table_has_an_experiment():
 
 @pytest.mark.parametrize("experiment", EXPERIMENTS)
 def test_every_experiment_composes_and_matches_the_signatures_of_its_targets(experiment, tmp_path):
-    if folder_of(experiment) in ("multi30k", "wmt16") and find_spec("fairseq") is None:
+    if folder_of(experiment) in ("multi30k", "multi30k_scaled", "wmt16") and find_spec("fairseq") is None:
         pytest.skip("fairseq is not installed: pip install 'lightning-slowmo[translation]'")
     composed = configured(tmp_path, [f"experiment={experiment}"])
     configuration_check.check_names(composed)
@@ -67,7 +67,7 @@ def test_every_experiment_composes_and_matches_the_signatures_of_its_targets(exp
 def test_trainer_cpu_runs_any_experiment_on_the_local_cpu(experiment, tmp_path):
     trainer = configuration(tmp_path, [f"experiment={experiment}", "trainer=cpu"]).trainer
     assert (trainer.accelerator, trainer.num_nodes, trainer.precision) == ("cpu", 1, "32-true")
-    assert trainer.devices in (2, 4, 8, 16)
+    assert trainer.devices in (2, 4, 8, 16, 32)
 
 
 PAPERS = {
@@ -154,7 +154,7 @@ def test_image_experiments_train(tmp_path, every):
     runs: dict[Path, list[str]] = {}
     folders: set[str] = set()
     for experiment in EXPERIMENTS if every else ("cifar10/slowmo_sgp", "imagenet/slowmo_local_sgd"):
-        if folder_of(experiment) in ("multi30k", "wmt16", "text"):
+        if folder_of(experiment) in ("multi30k", "multi30k_scaled", "wmt16", "text"):
             continue  # in test_translation.py and test_text.py
         overrides = [f"experiment={experiment}", "trainer=cpu", "trainer.devices=2", "callbacks=default"]
         overrides += ["trainer.max_epochs=1", "trainer.limit_train_batches=2", "data.batch_size=2"]

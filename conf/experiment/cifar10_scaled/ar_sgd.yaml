@@ -1,0 +1,8 @@
+# @package _global_
+# AR-SGD: gradients are all-reduced at every step.
+defaults:
+  - cifar10_scaled/_base
+  - override /strategy: allreduce
+
+optimizer:
+  lr: 0.1

@@ -1,0 +1,12 @@
+# @package _global_
+# SGP with SlowMo.
+defaults:
+  - cifar10_scaled/_base
+  - override /strategy: slowmo_sgp
+
+optimizer:
+  lr: 0.05
+strategy:
+  algorithm:
+    sync_every: 12
+    slow_momentum: 0.7

@@ -1,0 +1,8 @@
+# @package _global_
+# AR-Adam: gradients are all-reduced at every step.
+defaults:
+  - multi30k_scaled/_base
+  - override /strategy: allreduce
+
+optimizer:
+  lr: 0.01

@@ -1,0 +1,8 @@
+title: "SlowMo, Table 1 at small scale: Multi30k En-De"
+seeds: [1, 2, 3]
+rows:
+  - multi30k_scaled/local_adam
+  - multi30k_scaled/slowmo_local_adam
+  - multi30k_scaled/ar_adam
+  - multi30k_scaled/lean
+report: --also train/epoch_loss --also val/nll --paper wmt16
