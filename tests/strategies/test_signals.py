@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 import torch
 from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.loggers.logger import DummyLogger
 from lightning.pytorch.plugins.environments import SLURMEnvironment
 
-from lightning_slowmo import AllReduce, LocalSGD, SlowMoStrategy, Workers
+from lightning_slowmo import AllReduce, LocalSGD, SimulatedStrategy, SlowMoStrategy, Workers
 from tests.harness import busy, free_port, run, run_trainers
 from tests.strategies.models import Regression, data, numbers, trainer
 
@@ -140,6 +141,36 @@ def test_slurms_signal_saves_at_once_in_a_validation(tmp_path):
     assert (tmp_path / "asked").read_text().split() == ["requeue", "4711"] * 2
     for when in ("in a validation", "before it"):
         assert (tmp_path / when / "hpc_ckpt_1.ckpt.slowmo" / "rank1.ckpt").exists()
+
+
+@pytest.mark.parametrize("batch", range(5, 9))
+@pytest.mark.parametrize(
+    "options", [{}, {"accumulate_grad_batches": 2}, {"check_val_every_n_epoch": None, "val_check_interval": 5}], ids=str
+)
+def test_a_run_that_was_saved_for_a_requeue_validates_and_logs_at_the_steps_of_an_uninterrupted_one(
+    tmp_path, batch, options
+):
+    class Signalled(Regression):
+        def on_train_batch_end(self, *_):
+            if self.trainer.ckpt_path is None and self.trainer.fit_loop.total_batch_idx == batch:
+                self.trainer.strategy._requeue = lambda *_: self.trainer.save_checkpoint(tmp_path / "requeue.ckpt")
+                self.trainer._signal_connector._slurm_sigusr_handler_fn(signal.SIGUSR1, None)
+
+    def last_validations(checkpoint):
+        logger, steps = DummyLogger(), []
+        fitting = trainer(1, SimulatedStrategy(LocalSGD(1), 2), max_epochs=4, logger=logger, **options)
+
+        def log_metrics(metrics, step):
+            if "val_loss" in metrics:
+                steps.append((step, fitting.global_step))
+
+        logger.log_metrics = log_metrics
+        fitting.fit(Signalled(), data(0, examples=64), data(9, examples=4), ckpt_path=checkpoint)
+        return steps[-2:]
+
+    uninterrupted = last_validations(None)
+    assert len(uninterrupted) == 2
+    assert last_validations(tmp_path / "requeue.ckpt") == uninterrupted
 
 
 def come(rank):
