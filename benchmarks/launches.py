@@ -4,9 +4,10 @@
 
 An engine trains a model of the real size on the emulated GPU of ``tests/gpu``, as one of four workers. Tensors have
 shapes but no values, forward and backward passes are left out, and collectives send nothing. Launches are **estimated**
-from the dispatched operators. A *drain* makes the host wait for all kernels that it has launched; a *poll* waits only
-for an earlier copy or collective. Memory is the peak of the package's tensors, in float32 copies of the parameters,
-summed over the memory pools of the two streams.
+from the dispatched operators. Launches and waits are those of the training thread; *background* counts the launches of
+the transfers' threads. A *drain* makes the host wait for all kernels that it has launched; a *poll* waits only for a
+collective, or for a copy that no drain has followed. Memory is the peak of the package's tensors, in float32 copies of
+the parameters, summed over the memory pools of the two streams.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
+from threading import current_thread
 from typing import Any
 from unittest.mock import patch
 from weakref import finalize
@@ -28,7 +30,7 @@ from torchvision.models import resnet50
 
 import lightning_slowmo
 from lightning_slowmo import PRESETS, Algorithm, Engine, Lean, Workers
-from lightning_slowmo.communication.side_stream import side_stream
+from lightning_slowmo.communication.transfer import BackgroundThread
 from tests.gpu.pretend import CARD, COPIES, READ, OnCard, aten, bare, leaves, mapped
 from tests.gpu.streams import PretendWithStreams
 
@@ -90,13 +92,21 @@ class CountingGPU(PretendWithStreams):
 
     def __enter__(self) -> CountingGPU:
         super().__enter__()
-        side_stream.cache_clear()
         self.counts, self.live, self.peak = Counter[tuple[str, str]](), Counter[Any](), Counter[Any]()
-        self.patches.insert(0, patch.object(torch.cuda.Event, "synchronize", lambda _: self.count("polls")))
+        self.unfinished: set[Any] = set()  # the events since the last drain
+        events = {
+            "record": lambda event, _: self.unfinished.add(event),
+            "synchronize": lambda event: self.count("polls", event in self.unfinished),
+        }
+        self.patches.insert(0, patch.multiple(torch.cuda.Event, **events))
         self.patches[0].start()
         return self
 
     def count(self, what: str, number: int = 1) -> None:
+        if isinstance(current_thread(), BackgroundThread):
+            what = "background" if what == "launches" else "background waits"
+        if what == "drains" and number:
+            self.unfinished.clear()
         if where := caller():
             self.counts[what, where] += number
 
@@ -135,7 +145,7 @@ def without_values(function: Any, args: Any, kwargs: dict[str, Any], on_gpu: boo
     device = torch.device("meta" if meta or large else "cpu")
     out = function(
         *mapped(lambda t: t.to(device) if t.dim() else t, args),
-        **kwargs | ({"device": device} if "device" in kwargs else {}),
+        **kwargs | {name: value for name, value in {"device": device, "pin_memory": False}.items() if name in kwargs},
     )
     return out if on_gpu or not meta else torch.zeros(out.shape, dtype=out.dtype)
 
@@ -146,6 +156,7 @@ class SilentWorkers(Workers):
     def __init__(self, gpu: CountingGPU, rank: int) -> None:
         super().__init__()
         self.gpu, self.group, self.rank, self.size, self.processes = gpu, object(), rank, WORKERS, WORKERS
+        self.lanes = [{self.group: object()}]
 
     peers = [*range(WORKERS)]  # noqa: RUF012
 
@@ -155,11 +166,17 @@ class SilentWorkers(Workers):
     def gather_objects(self, value: Any) -> list[Any]:
         return [value] * WORKERS
 
-    def _launch(
-        self, sent: int, received: int, operation: Any, result: Any, *tensors: Tensor, group: Any = None
-    ) -> Any:
-        self.gpu.count("launches")
-        return lambda: self.gpu.count("polls") or result()
+    def run_in_background(self, function: Callable[[], None]) -> Callable[[], None]:
+        join = super().run_in_background(function)
+        join()  # so that no count depends on timing
+        return join
+
+    def close(self) -> None:
+        """Do nothing: there are no process groups."""
+
+    def _start(self, operation: Any, group: Any, tensors: Sequence[Tensor]) -> Callable[[], None]:
+        self.gpu.count("launches", group is self.group)
+        return lambda: self.gpu.count("polls")
 
 
 def measure(model: nn.Module, make_optimizer: Any, strategy: str, rank: int = 0) -> tuple[Counter[Any], float]:
@@ -174,7 +191,6 @@ def measure(model: nn.Module, make_optimizer: Any, strategy: str, rank: int = 0)
             if step % period == 0:
                 periods.append(gpu.counts.copy())
             engine.before_batch()
-            engine.maybe_launch_all_gather()
             for p in model.parameters():
                 p.grad = torch.empty_like(p)
             engine.after_backward()
@@ -193,18 +209,20 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--rank", type=int, default=0, help="the worker; 0 owns the most matrices")
     parser.add_argument("--details", action="store_true", help="list the functions that launch and wait")
     given = parser.parse_args(arguments)
-    print(f"{'model':10}{'strategy':15}{'period':>7}{'launches':>10}{'drains':>8}{'polls':>7}{'copies':>8}")
+    print("model     strategy        period  launches  drains  polls  background  copies")
     for name in given.models:
         for strategy in given.strategies:
             with torch.device("meta"):
                 model = MODELS[name][0]()
             counts, copies = measure(model, MODELS[name][1], strategy, given.rank)
-            launches, drains, polls = (
-                sum(n for key, n in counts.items() if kind in key) for kind in ("launches", "drains", "polls")
+            launches, drains, polls, background = (
+                sum(n for key, n in counts.items() if kind in key)
+                for kind in ("launches", "drains", "polls", "background")
             )
-            print(f"{name:10}{strategy:15}{STRATEGIES[strategy][1]:7}{launches:10}{drains:8}{polls:7}{copies:8.1f}")
+            period = STRATEGIES[strategy][1]
+            print(f"{name:10}{strategy:15}{period:7}{launches:10}{drains:8}{polls:7}{background:12}{copies:8.1f}")
             for (kind, where), number in counts.most_common() if given.details else ():
-                print(f"{number:10} {kind:9}{where}")
+                print(f"{number:10} {kind:17}{where}")
 
 
 if __name__ == "__main__":

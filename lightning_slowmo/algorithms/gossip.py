@@ -12,7 +12,7 @@ Overlap-SGP applies a message several steps after it was sent. D-PSGD has doubly
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cache, partial
 from typing import Any, Literal, get_args
@@ -153,7 +153,11 @@ class PushSum(Running):
 
             return end
 
-        pipeline(mix(bucket) for bucket in buckets(self.trained_groups(), self.bucket_numel))
+        sends: Iterable[Callable[[], None]] = map(mix, buckets(self.trained_groups(), self.bucket_numel))
+        if self.overlap:
+            with self.workers.in_background():
+                sends = list(sends)
+        pipeline(sends)
         for total in incoming.values():  # of parameters that are no longer trained
             total()
         self.w, self.syncs, self.steps_since_sync = w, self.syncs + 1, 0

@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 from lightning_slowmo.algorithms.lean_loop import LeanConfiguration, LeanLoop
 from lightning_slowmo.algorithms.lean_schedule import PERIODS, Stage
 from lightning_slowmo.communication import period_tuner
-from lightning_slowmo.communication.period_tuner import BUDGET, PROBE, SHORTEST, WINDOW, Timing
+from lightning_slowmo.communication.period_tuner import SHORTEST, WINDOW, Timing
 from lightning_slowmo.communication.transfer import Transfer
 from lightning_slowmo.communication.workers import Workers
 
@@ -56,7 +56,7 @@ class AutoLeanLoop(LeanLoop):
             self._tune()
         with self._timed():
             super().sync()
-        self._launched.append((self.steps, self.transfer, self.stage()))
+        self._launched.append((self.steps, self._transfer, self.stage()))
 
     def _apply_oldest(self) -> None:
         while self._launched and self._launched[0][0] <= self.pending_syncs[0].step:
@@ -79,7 +79,7 @@ class AutoLeanLoop(LeanLoop):
     def _latency(self) -> float:
         """Collective: the seconds that the two phases of an all-reduce take for one number, at best."""
         x, durations = self.trained_parameters()[0].new_zeros(self.workers.size, 1), []
-        with self.workers.overhead():
+        with self.workers.overhead(), self.workers.in_background(self.max_overlap > 0):
             for _ in range(3):
                 start = time.perf_counter()
                 self.workers.all_gather(self.workers.all_to_all(x)()[0])().cpu()
@@ -94,11 +94,8 @@ class AutoLeanLoop(LeanLoop):
         if last is None or self._applied is None:
             return None
         step = (self._last_sync[0] - last[0] - busy) / max(self.steps - last[1], 1)
-        transfer, (_, fragments, overlap) = self._applied
-        if transfer and transfer.seconds is not None:
-            seconds = transfer.seconds
-        else:  # without a thread, the end of a transfer is observed only if a step waits for it; otherwise probe lower
-            seconds = overlap * step + waited if waited > BUDGET * overlap * step else PROBE * overlap * step
+        transfer, (_, fragments, _) = self._applied
+        seconds = waited if transfer is None or transfer.seconds is None else transfer.seconds
         return Timing(step, latency + fragments * max(seconds - latency, 0.0), fragments * (busy - waited), latency)
 
     def _tune(self) -> None:

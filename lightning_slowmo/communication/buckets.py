@@ -191,19 +191,35 @@ WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 """Integer dtypes by size in bytes."""
 
 
-def to_numbers(scalars: Sequence[Tensor]) -> list[Any]:
-    """Return the values of scalar tensors. The host waits for a GPU once per dtype, and not once per tensor."""
+def launch_numbers(scalars: Sequence[Tensor]) -> Callable[[], list[Any]]:
+    """Copy scalar tensors to the CPU, once per dtype, and return a function that waits for their values."""
     kinds: dict[tuple[torch.dtype, torch.device], list[Tensor]] = {}
     for t in scalars:
         kinds.setdefault((t.dtype, t.device), []).append(t)
-    values = {kind: iter(torch.stack(alike).tolist()) for kind, alike in kinds.items()}
-    return [next(values[t.dtype, t.device]) for t in scalars]
+    copies = {kind: fetched(torch.stack(alike)) for kind, alike in kinds.items()}
+
+    def result() -> list[Any]:
+        values = {kind: iter(wait().tolist()) for kind, wait in copies.items()}
+        return [next(values[t.dtype, t.device]) for t in scalars]
+
+    return result
 
 
 def checksums(tensors: Iterable[Tensor]) -> Tensor:
     """Return a checksum of each tensor, which changes if a bit flips or elements are swapped."""
-    sums = torch.tensor(to_numbers([_checksum(local_tensor(t)) for t in tensors]), dtype=torch.int64)
-    return (sums ^ sums >> 32) % 2**52  # exact in float64; the fold keeps the high bits
+    wait = launch_checksums(tensors)
+    return wait()
+
+
+def launch_checksums(tensors: Iterable[Tensor]) -> Callable[[], Tensor]:
+    """Launch the computation of :func:`checksums`, and return a function that waits for them."""
+    wait = launch_numbers([_checksum(local_tensor(t)) for t in tensors])
+
+    def result() -> Tensor:
+        sums = torch.tensor(wait(), dtype=torch.int64)
+        return (sums ^ sums >> 32) % 2**52  # exact in float64; the fold keeps the high bits
+
+    return result
 
 
 def _checksum(x: Tensor) -> Tensor:

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from lightning_slowmo.communication.buckets import Bucket
+from lightning_slowmo.communication.buckets import Bucket, precise
 from lightning_slowmo.communication.layout import WHOLE
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, Uniform, seeded_generator, slice_segments
@@ -26,9 +26,6 @@ if TYPE_CHECKING:
 
 Message = Literal["difference", "model"]
 """What is compressed: the difference from the global parameters, or the parameters themselves."""
-
-FirstPhase = Callable[[], Callable[[], Callable[[], Tensor]]]
-"""Launches a reduce-scatter. Calling its result launches the all-gather, and calling that one's waits for the mean."""
 
 ERRORS = "error", "error of means"
 """State keys of a parameter's error-feedback residuals. That of the reduce-scatter has the parameter's shape. That of
@@ -69,7 +66,7 @@ class CompressedMean:
         else:
             errors = residuals(runtime, bucket, chunks) if self.error_feedback else None
             reduce_fn = partial(self.reduce_fn, shares=runtime.workers.shares) if self.reduce_fn else None
-            mean = self.launch(runtime, partial(two_shots, chunks, y, errors, reduce_fn))
+            mean = runtime.workers.launch_two_phases(partial(two_shots, chunks, y, errors, reduce_fn), y.device)
         return lambda: x.add_to(mean()) if x else mean()
 
     def chunks(self, runtime: Running, bucket: Bucket, y: Tensor, units: Sequence[int] = ()) -> Chunks:
@@ -79,10 +76,10 @@ class CompressedMean:
         kind = BatchedChunks if batched and self.transport == "two_shot" else Chunks
         return kind(runtime.senders, self.compressor, bucket.sizes, y.dtype, generator, self.rows(bucket), units)
 
-    def launch(self, runtime: Running, first_phase: FirstPhase) -> Callable[[], Tensor]:
-        """Launch the reduce-scatter and defer the all-gather; return a function that waits for the average."""
-        all_gather = runtime.workers.defer(first_phase())
-        return lambda: all_gather()()
+    def bytes_sent(self, runtime: Running, bucket: Bucket) -> int:
+        """Return the bytes that a worker sends for a bucket, which follow from its layout."""
+        like = torch.empty(0, dtype=precise(bucket.tensors[0].dtype))
+        return 2 * (runtime.workers.size - 1) * self.chunks(runtime, bucket, like).message_bytes
 
     def rows(self, bucket: Bucket) -> list[int]:
         """Return each tensor's row length, at whose multiples chunks may end; 1 if they may end anywhere."""
@@ -140,6 +137,11 @@ class Chunks:
         }
         self.rows = [rows[index] for index in self.owned]
 
+    @property
+    def message_bytes(self) -> int:
+        """The size of each message."""
+        return max(self.bytes)
+
     def of(self, x: Tensor) -> tuple[Tensor, ...]:
         """Split a vector into its chunks."""
         return x.split([sum(own) for own in self.segments])
@@ -180,7 +182,7 @@ class Chunks:
     def encode(self, chunk: Tensor, owner: int) -> Tensor:
         """Compress a chunk, and pad the payload to the common message size."""
         payload = self.compressor.compress(chunk, self.segments[owner], self.generator)
-        return pad(payload, (0, max(self.bytes) - self.bytes[owner]))
+        return pad(payload, (0, self.message_bytes - self.bytes[owner]))
 
     def decode(self, message: Tensor, owner: int) -> Tensor:
         """Decompress the message for a chunk."""
@@ -214,6 +216,11 @@ class BatchedChunks(Chunks):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.all, self.own = tables(self.compressor, tuple(self.segments), self.workers.rank)
+
+    @property
+    def message_bytes(self) -> int:
+        """See :class:`Chunks`."""
+        return sum(self.all.message_layout(self.dtype))
 
     def encode_all(self, x: Tensor, keep_residual: bool) -> Tensor:
         """See :class:`Chunks`."""

@@ -10,12 +10,18 @@ from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 
 from lightning_slowmo.communication.compressed_all_reduce import Chunks
-from lightning_slowmo.communication.packing import pack, unpack
+from lightning_slowmo.communication.packing import pack, packed_bytes, unpack
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Uniform
 
 HEADER = torch.bfloat16
 """The dtype of the per-row numbers."""
+
+
+def embedding_bytes(workers: int, compressor: Uniform, rows: int, width: int) -> int:
+    """Return the bytes that a worker sends for a table, in both phases together."""
+    height = -(-rows // workers)
+    return (workers - 1) * (3 * height * HEADER.itemsize + 2 * packed_bytes(height * width, compressor.bits))
 
 
 class EmbeddingChunks(Chunks):

@@ -27,9 +27,6 @@ WINDOW = 3
 HYSTERESIS = 0.8
 """A period or overlap is shortened only to this fraction or less, so that noise does not change the schedule."""
 
-PROBE = 0.65
-"""If a transfer is only known to have ended within the overlap, it is assumed to have taken this fraction of it."""
-
 INACCURATE = 12
 """Period from which accuracy was measurably below DDP's, when it was used from the first step."""
 

@@ -27,12 +27,7 @@ class SyncError(RuntimeError):
 
 @contextmanager
 def nccl_settings(*names: str) -> Iterator[None]:
-    """Set the named :data:`NCCL_SETTINGS`, or all, while process groups are created. The user's own values stay.
-
-    An overlapped all-reduce runs beside DDP's, on another communicator, which can deadlock unless NCCL orders their
-    kernels by their launches. NCCL reads that setting when it first needs it, so it stays set.
-    """
-    os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")
+    """Set the named :data:`NCCL_SETTINGS`, or all, while process groups are created. The user's own values stay."""
     before = {name: os.environ.get(name) for name in names or NCCL_SETTINGS}
     defaults = TORCHRUN_DEFAULTS if "TORCHELASTIC_RUN_ID" in os.environ else {}
     replaced = {name: value for name, value in before.items() if value in (None, defaults.get(name))}

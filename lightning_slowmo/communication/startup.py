@@ -274,7 +274,7 @@ class FailureChannel:
                         return
                     time.sleep(0.02)
 
-            _best_effort(linger)
+            best_effort(linger)
 
     def _exchange(self, own: str) -> str:
         """Publish an error unless it is empty or not the first; return the first one, or "" if there is none."""
@@ -287,10 +287,10 @@ class FailureChannel:
             self.store.add("readers", 1)
             return first
 
-        return _best_effort(exchange) or ""
+        return best_effort(exchange) or ""
 
 
-def _best_effort(function: Callable[[], Any]) -> Any:
+def best_effort(function: Callable[[], Any]) -> Any:
     """Call a function that uses the store; return None if the store's host has exited or does not reply in time."""
     results = [None]
 
@@ -299,6 +299,10 @@ def _best_effort(function: Callable[[], Any]) -> Any:
             results[0] = function()
 
     thread = Thread(target=call, daemon=True)
-    thread.start()
-    thread.join(LINGER + 1)
+    try:
+        thread.start()
+    except RuntimeError:  # Python 3.12 starts no thread while it exits
+        call()
+    else:
+        thread.join(LINGER + 1)
     return results[0]

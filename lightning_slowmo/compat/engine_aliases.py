@@ -122,7 +122,9 @@ def meet(self: Any, due: int | None = None, last: bool = False, patient: bool = 
 
 method(Engine, "meet", meet, "sync(Trigger(...))")
 method(Engine, "gather", lambda self: self.barrier(), "barrier()")
-method(Engine, "halfway", lambda self, more=0.5: self.maybe_launch_all_gather(more), "maybe_launch_all_gather()")
+IN_BACKGROUND = "no replacement: a background thread launches the all-gather"
+method(Engine, "halfway", lambda self, more=0.5: self._launch_deferred(), IN_BACKGROUND)
+method(Engine, "maybe_launch_all_gather", lambda self, extra_steps=0.5: self._launch_deferred(), IN_BACKGROUND)
 method(Engine, "settle", lambda self: self.expose_final_average(), "expose_final_average()")
 method(Engine, "rest", lambda self: self.replica.offload_slow_state(True), "replica.offload_slow_state(True)")
 moved(Engine, agreed="averaged_model")
@@ -156,6 +158,8 @@ method(Workers, "go_on", lambda self: self.launch_deferred(), "launch_deferred()
 method(Workers, "call", lambda self, meeting, step: self.propose(meeting, step), "propose()")
 method(Workers, "called", lambda self, meeting: self.proposed(meeting), "proposed()")
 method(Workers, "all_come", lambda self, place, seconds: self.timed_barrier(place, seconds), "timed_barrier()")
+attribute(Workers, "own_counts", lambda each: (each.sent, each.payload), "sent and payload")
+method(Workers, "correct_counts", lambda self, rows: None, "no replacement: the counts are those of the whole node")
 moved(Workers, look_seconds="poll_seconds")
 
 # Up to 0.5, Elastic was a subclass of Workers.

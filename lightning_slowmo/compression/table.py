@@ -86,10 +86,14 @@ class Table:
             tables = iter(self.compressor.values(w, codes).split(counts, 1))
         return (table.flatten(1)[:, :length] for length, table in zip(lengths, tables, strict=False))
 
+    def message_layout(self, dtype: torch.dtype) -> list[int]:
+        """Return the bytes of a message's step sizes, and of its codes."""
+        return [self.shape[1] * dtype.itemsize, self.longest * self.compressor.bits // 8]
+
     def _unpack(self, messages: Tensor, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
         """Return the step sizes as [messages, rows], and the codes as [messages, rows, bucket]."""
         chunks, rows, width = self.shape
-        w, packed = messages.split([rows * dtype.itemsize, self.longest * self.compressor.bits // 8], 1)
+        w, packed = messages.split(self.message_layout(dtype), 1)
         codes = unpack(packed, self.longest, self.compressor.bits).view(len(messages) // chunks, chunks * self.longest)
         codes = _repad(codes, self._message_runs, self._runs).view(len(messages), rows, width)
         return w.clone(memory_format=torch.contiguous_format).view(dtype), codes

@@ -29,6 +29,7 @@ from lightning_slowmo.algorithms.base import Algorithm, Running
 from lightning_slowmo.algorithms.outer_loop import OuterLoop
 from lightning_slowmo.communication.buckets import local_tensor, norms
 from lightning_slowmo.communication.node_split import split_over_node
+from lightning_slowmo.communication.watchdog import nccl_groups
 from lightning_slowmo.communication.workers import SyncError, Workers
 from lightning_slowmo.elastic import status
 from lightning_slowmo.elastic.configuration import Elastic
@@ -53,6 +54,8 @@ def processes_as_one_worker() -> Workers:
     if dist.is_initialized() and dist.get_world_size() > 1:
         workers.node, workers.processes = dist.new_group(), dist.get_world_size()
         workers.control = dist.new_group(backend="gloo", timeout=timedelta(days=7))  # rank 0 may wait for a quorum
+        if workers.node in nccl_groups():
+            workers.watch_nccl()
     return workers
 
 

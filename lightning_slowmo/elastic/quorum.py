@@ -84,10 +84,12 @@ class Quorum(Workers):
         rows = self.all_gather(torch.nn.functional.pad(message, (0, max(lengths) - len(message))))()
         return [from_bytes(row[:length].numpy().tobytes()) for row, length in zip(rows, lengths, strict=True)]
 
-    def _launch_sends(self, outgoing: list[tuple[Tensor, int]], incoming: list[tuple[Tensor, int]]) -> list[Any]:
+    def _launch_sends(
+        self, outgoing: list[tuple[Tensor, int]], incoming: list[tuple[Tensor, int]], group: Any
+    ) -> list[Any]:
         """Launch point-to-point transfers on the group itself, which ``torch.distributed`` has not registered."""
-        sends = [self.group.send([x], peer, 0) for x, peer in outgoing]
-        return sends + [self.group.recv([x], peer, 0) for x, peer in incoming]
+        sends = [group.send([x], peer, 0) for x, peer in outgoing]
+        return sends + [group.recv([x], peer, 0) for x, peer in incoming]
 
     def _wait(self, work: Any) -> None:
         self._in_thread(work.wait)

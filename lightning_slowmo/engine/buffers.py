@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
-from lightning_slowmo.communication.buckets import Bucket, buckets, checksums, local_tensor, to_numbers
+from lightning_slowmo.communication.buckets import Bucket, buckets, launch_checksums, launch_numbers, local_tensor
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine.state import batch_norm_statistics, shared_buffers
 
@@ -27,14 +27,25 @@ changes are kept; or worker 0's values; or none on worker 0 itself, which may ha
 
 def describe_buffers(module: Module) -> Description:
     """Return the description of this worker's buffers."""
+    wait = launch_description(module)
+    return wait()
+
+
+def launch_description(module: Module) -> Callable[[], Description]:
+    """Launch the computation of :func:`describe_buffers`, and return a function that waits for it."""
     if not (buffers := shared_buffers(module)):
-        return {}
+        return dict
     statistics = batch_norm_statistics(module)
     scalars = {name: local_tensor(t) for name, t in buffers.items() if not local_tensor(t).dim()}  # mostly counters
     others = {name: t for name, t in buffers.items() if t not in statistics and name not in scalars}
-    sums = dict(zip(scalars, map(digest, to_numbers([*scalars.values()])), strict=True))
-    sums |= zip(others, checksums(others.values()).tolist(), strict=True)
-    return {name: [f"{list(t.shape)} {t.dtype}", sums.get(name)] for name, t in buffers.items()}
+    values, checksums = launch_numbers([*scalars.values()]), launch_checksums(others.values())
+
+    def result() -> Description:
+        sums = dict(zip(scalars, map(digest, values()), strict=True))
+        sums |= zip(others, checksums().tolist(), strict=True)
+        return {name: [f"{list(t.shape)} {t.dtype}", sums.get(name)] for name, t in buffers.items()}
+
+    return result
 
 
 def describe_statistics(module: Module) -> Description:

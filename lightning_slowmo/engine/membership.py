@@ -110,6 +110,9 @@ class Membership(ABC):
     def after_step(self, index: int, last_batch: bool) -> Trigger | None:
         """Return the reason to sync after this step of optimizer ``index``, or None to continue training."""
 
+    def prefetch(self, trigger: Trigger) -> None:
+        """Launch the copies from a GPU that :meth:`agree` reads, so that the sync waits for the GPU only once."""
+
     @abstractmethod
     def agree(self, trigger: Trigger) -> Agreement | None:
         """Collective: exchange control messages and return what is averaged; None if no sync takes place."""

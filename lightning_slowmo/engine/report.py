@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import reduce
 from typing import Any
@@ -10,7 +11,7 @@ import torch
 from torch import Tensor
 
 from lightning_slowmo.algorithms.base import Running
-from lightning_slowmo.communication.buckets import local_tensor, precise
+from lightning_slowmo.communication.buckets import fetched, local_tensor, precise
 
 
 class LazyFloat:
@@ -36,7 +37,7 @@ class SyncReport:
     Attributes:
         bytes_sent: bytes that this worker has sent.
         bytes_received: bytes that this worker has received.
-        seconds: time spent in the sync, including waiting for other workers.
+        seconds: time spent in the sync, including waiting for other workers, but not for queued training kernels.
         drift: distance of this worker from the average before the sync, relative to the average's norm, estimated on a
             sample of the parameters.
         skipped: number of messages that an event trigger has suppressed.
@@ -101,8 +102,14 @@ def drift_sample(runtime: Running) -> Tensor:
     )
 
 
-def short_drift_sample(runtime: Running) -> Tensor:
-    """Return 24 elements of the drift sample, on the CPU, for a control message."""
-    sample = drift_sample(runtime).double().cpu()
-    sample = sample[:: len(sample) // 24 + 1]
-    return torch.nn.functional.pad(sample, (0, 24 - len(sample)))
+def launch_short_drift_sample(runtime: Running) -> Callable[[], Tensor]:
+    """Copy 24 elements of the drift sample to the CPU, for a control message; return a function that waits for them."""
+    wait = fetched(drift_sample(runtime))
+
+    def result() -> Tensor:
+        sample = wait().double()
+        sample = sample[:: len(sample) // 24 + 1]
+        sample = sample.where(~sample.isinf(), 0.0)  # some weights are infinite by design
+        return torch.nn.functional.pad(sample, (0, 24 - len(sample)))
+
+    return result

@@ -79,8 +79,8 @@ def test_simulated_workers_have_no_link_and_take_the_shortest_schedule(workers):
 
 
 @on_workers(2)
-def test_a_validation_is_not_taken_for_link_time_where_no_thread_times_the_transfer(workers):
-    """As on a GPU, the training thread runs the phases. Steps take 0.1 s, the link no time, and one pause 30 s."""
+def test_a_validation_is_not_taken_for_link_time(workers):
+    """Without lanes, no thread times the transfer. Steps take 0.1 s, the link no time, and one pause 30 s."""
     workers.lanes, now = [], [0.0]
     training = Training(workers, PRESETS["lean_auto"], CONSTANT)
     with patch("time.perf_counter", lambda: now[0]):

@@ -24,9 +24,11 @@ def total(found, kind):
 def test_the_launches_and_waits_of_a_sync_hardly_grow_with_the_number_of_tensors(strategy):
     few, many = counts(strategy, 5), counts(strategy, 15)
     assert 0 < total(few, "launches") <= total(many, "launches") < 1.2 * total(few, "launches")
+    assert total(many, "background") <= 1.2 * total(few, "background")
     assert total(many, "drains") == total(few, "drains")
 
 
-def test_the_host_does_not_wait_for_the_kernels_of_the_side_stream():
-    drains = {where.partition(":")[0] for kind, where in counts("lean_at_first", 5) if kind == "drains"}
-    assert drains == {"engine/overwrites.py", "engine/report.py", "communication/buckets.py"}  # the last reads buffers
+def test_the_training_thread_waits_for_the_gpu_once_per_sync_and_does_not_encode():
+    found = counts("lean_at_first", 5)
+    assert (total(found, "drains"), total(found, "polls")) == (3, 0)
+    assert {kind for kind, where in found if where.startswith("compression/")} == {"background"}

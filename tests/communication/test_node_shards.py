@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from lightning_slowmo import Engine, Lean, SlowMo, Workers
+from lightning_slowmo import Engine, Lean, SlowMo, Uniform, Workers
 from lightning_slowmo.engine import checkpoint as checkpoints
 from lightning_slowmo.engine.guard import DivergenceWarning
 from tests.engine import combinations
@@ -175,6 +175,42 @@ def test_another_number_of_processes_per_worker_resumes_from_the_averaged_model(
     assert "saved with another processes_per_worker" in warned[0][0]
     assert all(each == global_parameters[0] for each in global_parameters)
     assert (parameters[0] == parameters[1]) is change.startswith("into nodes")
+
+
+def count_bytes(rank):
+    """Return the bytes that this process has handed to gloo, and those that its node has counted from the layout."""
+    workers, results = Workers.from_world(timeout(), per_node=2), []
+    count, handed = workers._count, []
+
+    def recording(sent, received, control):
+        handed.append(0 if control else sent)
+        control_bytes.append(sent if control else 0)
+        count(sent, received, control)
+
+    workers._count, control_bytes = recording, []
+    for algorithm in (Lean(4), Lean(4, overlap=0), Lean(4, compressor=None), Lean(4, compressor=Uniform(bucket=12))):
+        torch.manual_seed(0)
+        model = nn.ModuleList([nn.Embedding(9, 5), nn.Linear(40, 24), nn.Linear(3, 7)])
+        engine = Engine(
+            algorithm, [optimizer := torch.optim.Adam(model.parameters())], workers, model, shard_syncs=True
+        )
+        for step in range(9):
+            for p in model.parameters():
+                p.grad = normal(*p.shape, seed=100 * step + workers.rank)
+            engine.after_backward()
+            optimizer.step()
+            engine.after_step()
+        engine.enter_consensus()
+        engine.finish()
+        results.append((sum(handed), workers.sent - sum(control_bytes)))
+    return results
+
+
+def test_the_bytes_that_follow_from_the_layout_are_those_that_the_processes_send():
+    first, second, *_ = run(4, count_bytes)
+    for (handed, counted), (also_handed, also_counted) in zip(first, second, strict=True):
+        assert handed != also_handed
+        assert counted == also_counted == handed + also_handed
 
 
 def train_lean_auto(rank):

@@ -12,11 +12,12 @@ import torch
 import torch.distributed as dist
 from lightning.pytorch.plugins.environments import LightningEnvironment
 
-from lightning_slowmo import Engine, LocalSGD, SlowMoStrategy, SyncError, Workers, together
+from lightning_slowmo import Engine, Lean, LocalSGD, SlowMoStrategy, SyncError, Workers, together
 from lightning_slowmo.communication.simulated import take_turns
 from lightning_slowmo.communication.workers import SimulatedWorkers
 from lightning_slowmo.engine.fixed_membership import FixedMembership
 from tests.harness import run
+from tests.on_workers import timeout as limit
 
 
 def over_nccl(workers, timeout):
@@ -63,6 +64,31 @@ def test_a_failed_control_all_gather_ends_the_wait_for_nccl():
         assert "lost the connection" in text
         assert "no answer within" not in text
         assert seconds < 50
+
+
+def close_during_lean(rank, steps):
+    """Rank 1 closes its workers and stays alive, with control messages and transfers that it has not read."""
+    workers = Workers.from_world(limit())
+    optimizer = torch.optim.SGD([p := torch.nn.Parameter(torch.zeros(8, 8))], lr=0.1)
+    engine, p.grad, error = Engine(Lean(), [optimizer], workers), torch.ones(8, 8) * rank, ""
+    try:
+        for _ in range(steps if rank else 30):
+            engine.after_backward()
+            optimizer.step()
+            engine.after_step()
+    except SyncError as lost:
+        error = str(lost)
+    workers.close()
+    dist.barrier()
+    return error
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("steps", [10, 13])
+def test_closing_wakes_the_other_workers_although_messages_are_in_flight(steps):
+    error, _ = run(2, close_during_lean, steps)
+    assert "lost the connection" in error
+    assert "timed out" not in error.lower()
 
 
 @pytest.mark.parametrize("own", [None, "1"])

@@ -108,7 +108,7 @@ def test_a_loop_with_the_method_names_of_0_5_trains_as_with_the_current_ones():
         return engine.halfway, engine.gather, engine.settle, engine.rest
 
     def new(engine):
-        return engine.maybe_launch_all_gather, engine.barrier, engine.expose_final_average, lambda: None
+        return lambda _: None, engine.barrier, engine.expose_final_average, lambda: None
 
     first, second = together(Workers.simulated(2), lambda workers: train(workers, old))
     assert first == second == together(Workers.simulated(2), lambda workers: train(workers, new))[0]

@@ -1,14 +1,11 @@
 """A regular sync of ``lean`` waits neither for control messages nor for another optimizer's transfer."""
 
-import os
 import threading
 
-import pytest
 import torch
 from torch import nn
 
 from lightning_slowmo import Engine, Lean
-from lightning_slowmo.communication.process_groups import nccl_settings
 from tests.engine.test_ddp_rules import equal, train
 from tests.on_workers import on_workers, taking_turns, timeout
 
@@ -82,12 +79,3 @@ def test_two_optimizers_with_batch_norm_train_while_both_transfers_are_held_back
     released.set()
     engine.finish()
     assert in_time == [True, True]
-
-
-@pytest.mark.parametrize(("given", "expected"), [(None, "1"), ("0", "0")])
-def test_nccl_orders_the_kernels_of_its_communicators_unless_the_user_says_otherwise(given, expected):
-    os.environ.pop("NCCL_LAUNCH_ORDER_IMPLICIT", None)
-    os.environ.update({"NCCL_LAUNCH_ORDER_IMPLICIT": given} if given else {})
-    with nccl_settings("TORCH_NCCL_DUMP_ON_TIMEOUT"):
-        pass
-    assert os.environ["NCCL_LAUNCH_ORDER_IMPLICIT"] == expected

@@ -21,9 +21,10 @@ from weakref import WeakValueDictionary
 import torch
 from lightning.pytorch.accelerators import CPUAccelerator
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._python_dispatch import TorchDispatchMode, _pop_mode, _push_mode
 
 from lightning_slowmo.communication.buckets import on_device
+from lightning_slowmo.communication.transfer import BackgroundThread
 from lightning_slowmo.compression.segments import sqrt_row_lengths
 
 CARD = torch.device("cuda", 0)
@@ -230,6 +231,16 @@ class Pretend(TorchDispatchMode):
         changed["cuda.get_device_capability"] = lambda device: (8, 0)
         changed["cuda.current_stream"] = lambda device: device
         self.patches = [patch(f"torch.{name}", value) for name, value in changed.items()]
+        run = BackgroundThread.run
+
+        def run_on_this_gpu(thread: BackgroundThread) -> None:  # a dispatch mode belongs to one thread
+            _push_mode(card)
+            try:
+                run(thread)
+            finally:
+                _pop_mode()
+
+        self.patches.append(patch.object(BackgroundThread, "run", run_on_this_gpu))
         for each in self.patches:
             each.start()
         return super().__enter__()

@@ -2,7 +2,8 @@
 
 Kernels still run at once and in order. Each stream has a vector clock, and an access is a race unless the stream has
 waited for the conflicting accesses of other streams. Like CUDA's caching allocator, a stream reuses the memory of the
-tensors that it has allocated as soon as they are freed.
+tensors that it has allocated as soon as they are freed. A thread's kernels also follow all that it has waited for on
+the host, itself or by joining another thread.
 """
 
 from __future__ import annotations
@@ -10,11 +11,20 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from threading import RLock, current_thread
 from typing import Any
 from unittest.mock import patch
 from weakref import finalize
 
+from lightning_slowmo.communication.transfer import BackgroundThread, side_stream
 from tests.gpu.pretend import CARD, OnCard, Pretend, leaves
+
+LOCK = RLock()
+
+
+def finished(thread: Any) -> Counter[Stream]:
+    """Return for each stream the number of its kernels that a thread knows to have ended."""
+    return vars(thread).setdefault("finished_kernels", Counter())
 
 
 class Stream:
@@ -31,43 +41,70 @@ class Stream:
         self.clock, self.freed = Counter[Stream](), Counter[Stream]()
 
     def wait_stream(self, other: Stream) -> None:
-        self.clock |= other.clock
+        with LOCK:
+            self.clock |= other.clock
+
+    def synchronize(self) -> None:
+        with LOCK:
+            known = finished(current_thread())
+            known |= self.clock
 
     def free(self, accesses: Counter[Stream]) -> None:
-        self.freed |= accesses
+        with LOCK:
+            known = finished(current_thread())
+            self.freed = self.freed | Counter({stream: n for stream, n in accesses.items() if n > known[stream]})
 
 
 class PretendWithStreams(Pretend):
     """A pretend GPU that records data races between streams.
 
     Attributes:
-        current: the current stream.
         races: a description of each race.
     """
 
     def __enter__(self) -> PretendWithStreams:
         super().__enter__()
-        self.current, self.races = Stream(), []
+        side_stream.cache_clear()
+        self._default, self._chosen, self.races = Stream(), {}, []
         replaced = {"Stream": Stream, "stream": self.use, "current_stream": lambda device: self.current}
         for name, value in replaced.items():
             self.patches.insert(0, patch(f"torch.cuda.{name}", value))
             self.patches[0].start()
+        wait = BackgroundThread.wait
+
+        def join(thread: BackgroundThread) -> None:
+            wait(thread)
+            known = finished(current_thread())
+            known |= finished(thread)
+
+        self.patches.insert(0, patch.object(BackgroundThread, "wait", join))
+        self.patches[0].start()
         return self
+
+    @property
+    def current(self) -> Stream:
+        """The current stream of the calling thread."""
+        return self._chosen.get(current_thread(), self._default)
 
     @contextmanager
     def use(self, stream: Stream) -> Iterator[None]:
-        previous, self.current = self.current, stream
+        previous, self._chosen[current_thread()] = self.current, stream
         try:
             yield
         finally:
-            self.current = previous
+            self._chosen[current_thread()] = previous
 
     def __torch_dispatch__(self, function: Any, types: Any, args: tuple = (), kwargs: Any = None) -> Any:
         out = super().__torch_dispatch__(function, types, args, kwargs)
-        if not function.is_view:
+        if function.is_view:
+            return out
+        with LOCK:
+            self.current.clock |= finished(current_thread())
             self.current.clock[self.current] += 1
             parameters = function._schema.arguments
             values = dict(zip((parameter.name for parameter in parameters), args, strict=False)) | (kwargs or {})
+            if function.overloadpacket.__name__.startswith("new_"):  # these read only the dtype and the device
+                values.clear()
             for parameter in parameters:
                 writes = parameter.alias_info is not None and parameter.alias_info.is_write
                 self._access(values.get(parameter.name), writes, function)
@@ -76,12 +113,22 @@ class PretendWithStreams(Pretend):
 
     def _access(self, tensors: Any, writes: bool, function: Any) -> None:
         stream = self.current
-        for storage in (t.inner.untyped_storage() for t in leaves([tensors]) if isinstance(t, OnCard)):
+        for x in (t.inner for t in leaves([tensors]) if isinstance(t, OnCard)):
+            storage, (start, end) = x.untyped_storage(), extent(x)
             if new := not hasattr(storage, "accesses"):
-                storage.accesses, storage.writes = Counter(), Counter()
+                storage.accesses, storage.by_extent = Counter(), {}
                 finalize(storage, stream.free, storage.accesses)
-            if (stream.freed if new else storage.accesses if writes else storage.writes) - stream.clock:
+            conflicts = [
+                (other, kernel)
+                for (other, low, high, wrote), kernel in storage.by_extent.items()
+                if (writes or wrote) and low < end and start < high
+            ]
+            if any(kernel > stream.clock[other] for other, kernel in (stream.freed.items() if new else conflicts)):
                 self.races.append(f"{function} {'reuses memory' if new else 'writes' if writes else 'reads'} too early")
-            storage.accesses[stream] = stream.clock[stream]
-            if writes or new:
-                storage.writes[stream] = stream.clock[stream]
+            storage.accesses[stream] = storage.by_extent[stream, start, end, writes or new] = stream.clock[stream]
+
+
+def extent(x: Any) -> tuple[int, int]:
+    """Return the range of its storage's bytes that a tensor spans: two transfers may hold other rows of one tensor."""
+    last = sum((size - 1) * stride for size, stride in zip(x.shape, x.stride(), strict=True))
+    return x.storage_offset() * x.itemsize, (x.storage_offset() + last + 1) * x.itemsize

@@ -27,6 +27,7 @@ BRANCHES = {
     "compression/table.py": "test_a_table_in_one_tile_gives_the_bits_of_many_tiles",
     "communication/buckets.py": "test_norms_and_drift_are_those_of_the_cpu",
     "engine/report.py": "test_norms_and_drift_are_those_of_the_cpu",
+    "engine/engine.py": "test_nodes.py: it only waits",
     "engine/overwrites.py": "test_an_overwrite_is_detected_and_a_step_is_not",
     "strategies/simulated.py": "tests/strategies/test_simulated.py: it only swaps the random number generators",
     "communication/transfer.py": "test_side_stream.py",

@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from lightning_slowmo import Lean, Stages, Workers, local_steps
-from lightning_slowmo.communication.side_stream import side_stream
+from lightning_slowmo.communication.transfer import side_stream
 from tests.gpu.pretend import CARD
 from tests.gpu.streams import PretendWithStreams, Stream
 from tests.harness import run
@@ -55,7 +55,6 @@ def train(workers, device, shard_syncs):
 def train_on_both(rank, per_node, shard_syncs):
     expected = train(Workers.from_world(per_node=per_node), "cpu", shard_syncs)
     workers = Workers.from_world(per_node=per_node)  # gloo
-    side_stream.cache_clear()
     with PretendWithStreams() as card:
         found, side = train(workers, CARD, shard_syncs), side_stream(CARD)
     return max(float((a - b).abs().max()) for a, b in zip(found, expected, strict=True)), card.races, side.clock[side]

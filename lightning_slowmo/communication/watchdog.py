@@ -1,0 +1,81 @@
+"""Ends the waits in NCCL when another rank has failed. NCCL does not notice that, and would wait until its timeout."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterable
+from threading import Event, Thread
+from typing import Any
+
+import torch.distributed as dist
+
+from lightning_slowmo.communication.startup import best_effort
+
+log = logging.getLogger("lightning.pytorch")
+
+POLL_SECONDS = 2.0
+"""The interval at which a rank asks the store whether another one has failed."""
+
+GRACE_SECONDS = 3.0
+"""How long a rank then has to fail by itself. If all do, the default group stays usable for another attempt."""
+
+ABORT_SECONDS = 10.0
+"""How long :func:`abort_groups` waits."""
+
+
+def nccl_groups() -> list[Any]:
+    """Return all process groups of this process that use NCCL, such as the default group and those of FSDP."""
+    return [group for group in [*dist.distributed_c10d._world.pg_map] if "nccl" in dist.get_backend_config(group)]
+
+
+def abort_groups(groups: Iterable[Any]) -> None:
+    """Abort NCCL groups. Unlike destroying them, this needs no other rank, and ends their kernels."""
+    aborts = [Thread(target=group.abort, daemon=True) for group in set(groups) - {None}]
+    for abort in aborts:  # concurrently: aborting one group may wait for another group's kernels
+        try:
+            abort.start()
+        except RuntimeError:  # Python 3.12 starts no thread while it exits
+            abort.run()
+    deadline = time.monotonic() + ABORT_SECONDS
+    for abort in filter(Thread.is_alive, aborts):
+        abort.join(max(0.0, deadline - time.monotonic()))
+
+
+class Watchdog:
+    """A thread that polls the store for the failure of any rank.
+
+    Args:
+        store: a store that all ranks share, and in which no earlier run has left keys.
+        abort: ends this rank's waits.
+
+    Attributes:
+        cause: the failure for which ``abort`` was called; empty before.
+    """
+
+    def __init__(self, store: Any, abort: Callable[[], None]) -> None:
+        self.cause = ""
+        self._store, self._abort, self._stopped = store, abort, Event()
+        self._thread = Thread(target=self._watch, name="slowmo-watchdog", daemon=True)
+        self._thread.start()
+
+    def report_failure(self, cause: str) -> None:
+        """Publish this rank's failure, unless another rank has failed first."""
+        best_effort(lambda: self._store.compare_set("cause", "", cause))
+
+    def stop(self) -> None:
+        """End the thread."""
+        self._stopped.set()
+        self._thread.join(ABORT_SECONDS)
+
+    def _watch(self) -> None:
+        cause = ""
+        while not cause and not self._stopped.wait(POLL_SECONDS):
+            try:
+                cause = self._store.get("cause").decode() if self._store.check(["cause"]) else ""
+            except RuntimeError:
+                cause = "Rank 0 has exited or cannot be reached"
+        if not self._stopped.wait(GRACE_SECONDS):
+            self.cause = cause
+            log.error("%s, so this rank aborts its NCCL groups. Look for the first error in its output.", cause)
+            self._abort()
