@@ -194,8 +194,6 @@ def measure(model: nn.Module, make_optimizer: Any, strategy: str, rank: int = 0)
             for p in model.parameters():
                 p.grad = torch.empty_like(p)
             engine.after_backward()
-            engine.runtimes[0].before_step()
-            engine.replica.overwrites.before_update()
             optimizer.step()
             engine.after_step()
         return gpu.counts - periods[-1], gpu.peak.total() / sum(4 * p.numel() for p in model.parameters())

@@ -7,6 +7,14 @@ from collections.abc import Iterator
 
 import pytest
 
+DEPRECATED_NAME = r"(lightning_slowmo\.\S+|\w+\.\w+|[\w.]+\(\w+=\.+\)) is deprecated\. "
+"""The warnings of this package's compatibility layer. They are errors, so that the core cannot come to depend on it."""
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Let only the compatibility tests use deprecated names without expecting a warning."""
+    config.addinivalue_line("filterwarnings", f"error:{DEPRECATED_NAME}:DeprecationWarning:(?!tests.compat)")
+
 
 def restore_environment() -> Iterator[None]:
     """Put back what Lightning changes in the environment: seeds and ports, which later tests would take over."""

@@ -91,7 +91,7 @@ class AveragedGradients(GradientExchange):
         if self.next_phase is None or self.steps < self.until:
             return self
         self.next_phase.steps, self.next_phase.previous_phase = self.steps, self
-        self.next_phase.optimizer, self.next_phase.synced = self.optimizer, self.synced
+        self.next_phase.synced = self.synced
         return self.next_phase
 
     def after_backward(self) -> None:
@@ -120,9 +120,7 @@ def bind(
         module: the model.
     """
     runtime, schedule = algorithm.bind(optimizer, workers), getattr(algorithm, "sync_every", None)
-    phases = [runtime]
     if isinstance(schedule, PostLocal):
-        phases.insert(0, AveragedGradients(optimizer, workers, runtime, schedule.start))
-    for part in (part for phase in phases for part in phase.with_bases()):
-        part.excluded, part.module = excluded, module
-    return phases[0].active_phase()
+        runtime = AveragedGradients(optimizer, workers, runtime, schedule.start)
+    runtime.set_in_all_parts(excluded=excluded, module=module)
+    return runtime.active_phase()

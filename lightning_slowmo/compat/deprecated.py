@@ -22,11 +22,11 @@ def deprecated(old: str, new: str) -> None:
     """
     if old in _warned:
         return
-    _warned.add(old)
     level, frame = 1, sys._getframe()
     while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in ("lightning_slowmo", "importlib"):
         level, frame = level + 1, frame.f_back
     warnings.warn(f"{old} is deprecated. {new}", DeprecationWarning, stacklevel=level)
+    _warned.add(old)  # not if a filter has made the warning an error
 
 
 def accept(

@@ -245,8 +245,6 @@ def train(workers: Workers, case: Draw, files: Files, resume: bool) -> History:
             loss.backward()
         for index, optimizer in enumerate(optimizers):
             engine.after_backward(index=index)
-            engine.runtimes[index].before_step()
-            engine.replica.overwrites.before_update()
             optimizer.step()
             engine.after_step(index)
         for event in case.events:
