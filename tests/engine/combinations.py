@@ -99,6 +99,7 @@ class Draw:
     frozen: tuple[str, ...]
     events: tuple[Event, ...]
     checkpoint: int
+    overflows: tuple[tuple[int, int], ...]  # the step and the worker of each float16 overflow
 
 
 def draw(seed: int) -> Draw:
@@ -116,6 +117,7 @@ def draw(seed: int) -> Draw:
             events.append(Event(step, action, random.choice(["table", "first", "head"]), rank))
         else:
             events.append(Event(step, action, layer))
+    overflows = Random(f"overflows {seed}")
     return Draw(
         algorithm=name,
         workers=random.choice([2, 2, 3]),
@@ -128,6 +130,7 @@ def draw(seed: int) -> Draw:
         frozen=tuple(layer for layer in LAYERS[:4] if random.random() < (0.6 if layer == "constant" else 0.2)),
         events=tuple(events),
         checkpoint=random.randrange(1, STEPS),
+        overflows=tuple((overflows.randrange(STEPS), overflows.randrange(2)) for _ in range(overflows.randrange(3))),
     )
 
 
@@ -241,11 +244,13 @@ def train(workers: Workers, case: Draw, files: Files, resume: bool) -> History:
             history.replicated[step] = replicated_state(engine, model)
         x = normal(6, 7, seed=100 * step + workers.rank).to(device)
         model.zero_grad()
+        scaler = torch.amp.GradScaler("cpu", init_scale=1.0, enabled=step in dict(case.overflows))
         if (loss := (model(x) - x[:, :1]).square().mean()).requires_grad:
-            loss.backward()
+            scaler.scale(loss.half().float() * 2**17 if (step, workers.rank) in case.overflows else loss).backward()
         for index, optimizer in enumerate(optimizers):
             engine.after_backward(index=index)
-            optimizer.step()
+            if any(p.grad is not None for p in optimizer.param_groups[0]["params"]):  # the scaler needs a gradient
+                scaler.step(optimizer)
             engine.after_step(index)
         for event in case.events:
             if event.step == step:
