@@ -33,7 +33,8 @@ from lightning_slowmo.compression import Compressor, Uniform
 class Lean(DiLoCo):
     """Local steps, and a quantized all-reduce of the pseudo-gradients that overlaps with the following steps.
 
-    It is meant to be used at DDP's learning rate. The defaults are the preset ``"lean"``.
+    It is meant to be used at DDP's learning rate. The defaults are the preset ``"lean"``. A single worker trains
+    exactly as with DDP, unless the outer optimizer's settings or ``sgd_lr_scale`` are changed.
 
     Args:
         sync_every: optimizer steps between two syncs of a parameter, or a schedule. ``"auto"`` measures the link while

@@ -52,7 +52,12 @@ class AutoLeanLoop(LeanLoop):
 
     def sync(self) -> None:
         """Collective: choose the next period and overlap, and launch the all-reduce."""
-        if self.workers.group is not None:  # a single worker and simulated ones have no link to measure
+        if self.passive:
+            super().sync()
+            return
+        if (
+            self.workers.group is not None and self.workers.size > 1
+        ):  # a single worker and simulated ones have no link to measure
             self._tune()
         with self._timed():
             super().sync()

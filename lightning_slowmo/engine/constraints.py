@@ -59,7 +59,7 @@ class Constraints:
             if p in hidden:
                 local_tensor(target).add_(hidden[p])
         for runtime in self.runtimes if self._on_manifold else ():
-            if not runtime.in_lockstep:  # otherwise only the optimizer has moved them
+            if not (runtime.in_lockstep or runtime.passive):  # otherwise only the optimizer has moved them
                 for p in set(self._on_manifold).intersection(runtime.trained_parameters()):
                     p.data.copy_(p.manifold.projx(p.data))
 

@@ -6,6 +6,7 @@ import warnings
 import pytest
 import torch
 
+from lightning_slowmo import SlowMoStrategy
 from lightning_slowmo.presets import PRESETS
 from tests.harness import run_trainers
 from tests.strategies.models import TAKE_ADAM, Regression, all_finite, data, distance, numbers, trainer
@@ -65,9 +66,33 @@ def train_plainly(rank, strategy):
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("name", ["local_sgd", "dpsgd", "sgp"])
+@pytest.mark.parametrize("name", ["local_sgd", "dpsgd", "sgp", "lean", "lean_auto"])
 def test_one_worker_that_only_averages_trains_as_without_a_strategy(name):
     assert run_trainers(1, train_plainly, name) == run_trainers(1, train_plainly, "ddp")
+
+
+def train_on_one_node(rank, adam):
+    results = {}
+    for name in ("ddp", "lean", "lean_auto", "slowmo"):
+        strategy = name if name == "ddp" else SlowMoStrategy(name, processes_per_worker="all")
+        module = Regression(momentum=0.9, adam=adam, batch_norm=True)
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            trainer(2, strategy).fit(module, data(rank), data(9))
+        results[name] = numbers(module), "".join(str(w.message) for w in caught if "one worker" in str(w.message))
+    return results
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("adam", [False, True])
+def test_lean_on_one_node_is_ddp_and_slowmo_says_that_it_is_not(adam):
+    results = run_trainers(2, train_on_one_node, adam)[0]
+    for name in ("lean", "lean_auto"):
+        assert results[name][0] == results["ddp"][0]
+        assert "exactly as DDP" in results[name][1]
+    assert results["slowmo"][0] != results["ddp"][0]
+    assert "keeps its outer step" in results["slowmo"][1]
+    assert "devices=2" not in results["slowmo"][1]
 
 
 def train_alone_then_with_another(rank):
