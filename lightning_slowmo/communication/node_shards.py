@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import permutations
 from typing import Any
 
-import torch.distributed as dist
 from torch import Tensor
-from torch.utils._pytree import tree_map_only
 
 from lightning_slowmo.communication.buckets import Bucket, bucket_numel, buckets, pipeline, precise
 from lightning_slowmo.communication.layout import Slices
 from lightning_slowmo.communication.node_split import NodeSplit
+from lightning_slowmo.communication.node_state import request_state, serve_state
 from lightning_slowmo.communication.workers import Workers
 
 
@@ -29,7 +29,8 @@ class NodeShards:
 
     def __init__(self, workers: Workers, allowed: bool) -> None:
         self._workers, self.node = workers, workers.within_node if isinstance(workers, NodeSplit) else Workers()
-        sharded = allowed and isinstance(workers, NodeSplit) and workers.shard_syncs
+        self._shardable = allowed and self.node.size > 1
+        sharded = self._shardable and isinstance(workers, NodeSplit) and workers.shard_syncs
         self.owners: dict[Tensor, int] | None = {} if sharded else None
 
     def assign(self, parameters: Iterable[Tensor]) -> None:
@@ -67,15 +68,18 @@ class NodeShards:
         received = self.node.broadcast(like.new_empty(sum(bucket.sizes), dtype=precise(like.dtype)), owner)
         return lambda: bucket.write(received())
 
-    def gather(self, states: Mapping[Tensor, Any]) -> dict[Tensor, Any]:
-        """Collective in the node: return the states of the parameters that other processes own, on the CPU."""
+    def gather(self, states: Mapping[Tensor, Any], wanted: bool) -> dict[Tensor, Any]:
+        """Collective in the node: if ``wanted``, return the states of other processes' parameters, on the CPU."""
         gathered: dict[Tensor, Any] = {}
         if self.owners is None or self._workers.node is None:  # after training, whose end has gathered them
             return gathered
-        for rank, shard in enumerate(self.split([p for p in states if p in self.owners])):
-            message = [tree_map_only(Tensor, Tensor.cpu, [states[p] for p in shard]) if rank == self.node.rank else []]
-            dist.broadcast_object_list(message, group=self.node.group, group_src=rank)
-            gathered |= zip(shard, message[0], strict=True) if rank != self.node.rank else {}
+        shards = self.split([p for p in states if p in self.owners])
+        own = [states[p] for p in shards[self.node.rank]]
+        for target, source in permutations(range(self.node.size), 2):
+            if source == self.node.rank:
+                serve_state(self._workers, target, lambda wanted_there: own if wanted_there else [])
+            elif target == self.node.rank:
+                gathered |= zip(shards[source], request_state(self._workers, source, wanted), strict=wanted)
         return gathered
 
     def state_dict(self, names: Mapping[Tensor, str]) -> dict[str, Any]:
@@ -85,6 +89,6 @@ class NodeShards:
 
     def load_state_dict(self, names: Mapping[Tensor, str], saved: Mapping[str, Any]) -> None:
         """Continue with the saved owners, or unsharded if the run was, unless the node has another size now."""
-        if saved.get("size", self.node.size) == self.node.size:
+        if self._shardable and saved.get("size", self.node.size) == self.node.size:
             owners = saved.get("owners")
             self.owners = None if owners is None else {p: owners[name] for p, name in names.items() if name in owners}

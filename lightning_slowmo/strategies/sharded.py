@@ -63,7 +63,7 @@ class ShardedEngine(Engine):
         if qsdp:  # noise that workers shared would not average out
             self.noise = replace(qsdp, seed=qsdp.seed + (self.membership.worker_id << 32)).apply(self.module)
 
-    def shared_state(self) -> dict[str, Any]:
+    def shared_state(self, whole: bool = True) -> dict[str, Any]:
         """Return an empty state: no process holds all of it."""
         return {"units": []}
 

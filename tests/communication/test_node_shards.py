@@ -112,6 +112,9 @@ def train_in_nodes(rank):
     local = alone.load_checkpoint(path := checkpoints.worker_file("memory://", 0))
     del local["worker"]  # which earlier versions did not save
     alone.save_checkpoint(local, path)
+    main = alone.load_checkpoint("main")
+    del main["slowmo"]["processes_per_worker"]
+    alone.save_checkpoint(main, "main")
     results["into nodes, from an older file"] = resume_in(workers, alone)
 
     engine = train(workers, SlowMo(sync_every=4))
@@ -156,11 +159,12 @@ def test_each_process_keeps_the_slow_state_of_its_own_parameters_only(processes)
         assert results["kept"] == [(np.prod(shape) * own, own) for shape, own in zip(SHAPES, owned, strict=True)]
 
 
-def test_the_shared_state_is_whole_also_after_the_process_groups_are_closed(processes):
+def test_the_shared_state_is_whole_and_stays_so_on_rank_0_after_the_process_groups_are_closed(processes):
     slowmo = partial(train, algorithm=SlowMo(sync_every=4))
     expected = simulate(2, lambda workers: anchors(slowmo(workers).shared_state()))[0]
     for results in processes:
-        assert results["gathered"] == results["after closing"] == expected
+        assert results["gathered"] == expected
+    assert [results["after closing"] == expected for results in processes] == [True, False, False, False]
 
 
 def test_each_process_reports_the_bytes_of_its_node_although_the_shards_differ_in_size(processes):

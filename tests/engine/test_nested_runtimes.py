@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from lightning_slowmo import Engine, Gossip, Lean, PostLocal, SketchedSGD, SlowMo, SQuARM, TopK, Trigger, Workers
+from lightning_slowmo import Engine, Gossip, Lean, PostLocal, SketchedSGD, SlowMo, SQuARM, Threshold, TopK, Workers
 from tests.engine.combinations import normal
 from tests.on_workers import taking_turns
 
@@ -57,7 +57,7 @@ def test_a_changing_loss_scale_does_not_change_a_sketched_base(workers):
 def test_the_event_trigger_of_a_base_follows_the_learning_rate(workers):
     def train(initial_rate):
         optimizer = torch.optim.SGD(model := new_model(), initial_rate)
-        base = SQuARM(sync_every=2, compressor=TopK(0.5), trigger=Trigger(1.0))
+        base = SQuARM(sync_every=2, compressor=TopK(0.5), trigger=Threshold(1.0))
         engine = Engine(SlowMo(base, 8), [optimizer], workers, model)
         optimizer.param_groups[0]["lr"] = 0.1
         for step in range(6):

@@ -55,7 +55,7 @@ def test_every_preset_trains_alone_then_with_three_workers_then_alone_again(tmp_
             assert weights(folder / f"{name}.ckpt") == end, name
             if before:
                 assert start == weights(before / f"{name}.ckpt"), name
-                assert any("workers" in text for text in texts), name
+                assert any("is resumed by" in text for text in texts), name
         before = folder
 
 
