@@ -27,6 +27,7 @@ from recipes.report.plots import Picture, draw
 from recipes.report.predicted import Network
 from recipes.report.runs import Problem, Run, find, group
 from recipes.report.target import Target, choose_target
+from recipes.reproduce.tables import compose_train, rows, table_named
 
 
 def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> None:
@@ -46,9 +47,10 @@ def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> 
     add("folders", nargs="+", type=Path, help="folders that are searched recursively for runs")
     add("--out", type=Path, help="output folder (default: report/ in the first folder)")
     add("--title", help="heading of the report (default: the runs' experiment)")
-    add("--metric", help="metric of the training curves (default: val/NAME if the runs report test/NAME)")
+    add("--metric", help="metric of the training curves (default: val/NAME for test/NAME, else val/nll or val/loss)")
     add("--target", type=float, help="value that this metric must reach (default: the best that all runs reach)")
     add("--also", action="append", default=[], metavar="METRIC", help="a column for another final metric; repeatable")
+    add("--paper", metavar="TABLE", help="show SlowMo's gains next to those of a paper's rows of the same names")
     add("--bandwidth", type=bandwidth, help="bandwidth of each worker's link (default: 100mbit)")
     add("--latency", type=latency, default=2e-4, help="latency of a message (default: 0.2ms)")
     add("--step-ms", type=duration, help="step time of a single worker (default: as measured in simulated runs)")
@@ -57,7 +59,8 @@ def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> 
     network = link if a.bandwidth else None
     try:
         runs, unread = find(a.folders)
-    except FileNotFoundError as error:
+        paper = paper_figures(a.paper) if a.paper else {}
+    except (FileNotFoundError, ValueError) as error:
         sys.exit(str(error))
     problems, replaced = group(runs)
     remarks = [*unread, *replaced]
@@ -68,7 +71,7 @@ def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> 
     final = sorted({name for run in runs for name in run.record.metrics})
     if unknown := [name for name in a.also if name not in final]:
         sys.exit(f"--also {unknown[0]}: no run has its final value. They have: {', '.join(final) or 'none'}.")
-    problems = [replace(problem, also=tuple(a.also)) for problem in problems]
+    problems = [replace(problem, also=tuple(a.also), paper=paper) for problem in problems]
     targets = [choose_target(problem, a.metric or curve_metric(problem), a.target, link) for problem in problems]
     if a.target is not None and not any(targets):
         sys.exit("--target needs the curve of a metric that the runs logged during training: name one with --metric.")
@@ -88,8 +91,26 @@ def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> 
 
 
 def curve_metric(problem: Problem) -> str:
-    """Return the default metric of the training curves: the validation counterpart of the final metric."""
-    return validation_counterpart(problem.record.metric)
+    """Return the default metric of the training curves: the validation counterpart of the final metric, or a loss."""
+    logged = {name for group in problem.groups for run in group.runs for row in run.history.values() for name in row}
+    counterpart = validation_counterpart(problem.record.metric)
+    return next((name for name in (counterpart, "val/nll", "val/loss") if name in logged), counterpart)
+
+
+def paper_figures(table: str) -> dict[str, float]:
+    """Return the published figures of a table in ``conf/table``, by the last part of each experiment's name.
+
+    Raises:
+        ValueError: if there is no such table, or it has no figures.
+    """
+    figures = {}
+    for row in rows(table_named(table)):
+        config = compose_train(row.overrides)
+        if config.paper and config.paper.value is not None:
+            figures[config.hydra.runtime.choices.experiment.rpartition("/")[2]] = config.paper.value
+    if not figures:
+        raise ValueError(f"--paper {table}: this table has no published figures. Choose cifar10, imagenet or wmt16.")
+    return figures
 
 
 def default_title(runs: Sequence[Run]) -> str:
@@ -133,7 +154,10 @@ def write(
         common = [f"All with {', '.join(problem.common)}."] if problem.common else []
         heading = f"## {record.model} on {record.data}, {record.parameters:,} parameters"
         note = [f"{summary.NOTE}."] if any(group.half is not None for group in problem.groups) else []
-        sections.append("\n\n".join([heading, *common, summary.markdown(problem, network), *note, *_bullets(lines)]))
+        sections.append("\n\n".join([heading, *common, summary.markdown(problem, network), *note]))
+        if by_base := summary.slowmo_table(problem):
+            sections.append(summary.as_markdown(by_base))
+        sections += _bullets(lines)
         if target is not None:
             sections += [
                 summary.as_markdown(summary.target_table(problem, target)),

@@ -68,6 +68,8 @@ def page(
         about += [summary.NOTE, "bands around curves are 95 % intervals too"]
         parts.append(f'<p class="soft">{escape("; ".join(about))}.</p>')
         parts.append(_table([summary.head(problem, network), *summary.rows(problem, network)]))
+        if by_base := summary.slowmo_table(problem):
+            parts.append(_table(by_base))
         parts.append(_list(summary.order_lines(problem)))
         pairs = summary.slowmo_lines(problem)
         parts.append(_list(pairs) if len(pairs) <= MOST_LINES else _folded("With and without SlowMo", _list(pairs)))

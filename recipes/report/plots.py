@@ -126,6 +126,11 @@ def draw(problem: Problem, metric: str, network: Network | None = None) -> list[
         if predicted:
             plot = _curve_plot(problem, predicted, looks, metric, label, log=True)
             pictures.append(_picture("over_predicted_seconds", f"{metric} over {label}{best}", plot))
+    for name in problem.also:
+        curves = {group: points for group in shown if len(points := curve(group, name, "steps")) > 1}
+        if curves and name != metric:
+            plot = _curve_plot(problem, curves, looks, name, AXES["steps"], log=False)
+            pictures.append(_picture(name.replace("/", "_"), f"{name} over {AXES['steps']}{best}", plot))
     for name, label in _SWEEPS.items():
         if lines := sweeps(problem, name):
             caption = f"{problem.record.metric} over {label.partition(' ')[0]}"

@@ -6,8 +6,8 @@ import json
 import os
 import re
 import statistics
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -139,10 +139,12 @@ class Problem:
     Attributes:
         groups: the groups, in table order.
         also: further metrics whose final values the table shows.
+        paper: by row name, the figures of a paper's table of which these runs are a smaller version.
     """
 
     groups: tuple[Group, ...]
     also: tuple[str, ...] = ()
+    paper: Mapping[str, float] = field(default_factory=dict, compare=False)
 
     @property
     def record(self) -> Record:

@@ -6,7 +6,7 @@ import csv
 import io
 import json
 import shlex
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import combinations, zip_longest
 from statistics import fmean
 from typing import Any
@@ -166,19 +166,65 @@ def as_csv(problems: Sequence[Problem], targets: Sequence[Target | None] = ()) -
     return file.getvalue()
 
 
-def slowmo_lines(problem: Problem) -> list[str]:
-    """Compare each strategy with SlowMo to its base: the difference, and whether it is significant."""
-    lines = []
+def slowmo_pairs(problem: Problem) -> list[tuple[Group, Group]]:
+    """Return each base together with a group that adds SlowMo to it."""
+    pairs = []
     for slow in problem.groups:
         if not slow.slow:
             continue
         names = EVERY_STEP if slow.base in EVERY_STEP else (slow.base,)
         bases = [group for group in problem.groups if group.record.label in names and _comparable(group, slow)]
         bases = [base for base in bases if _of(base, "optimizer.") == _of(slow, "optimizer.")] or bases
-        for base in bases:
-            more = [(name, difference(slow.values_of(name), base.values_of(name))) for name in problem.also]
-            also = "".join(f" In {name}: {_signed(d, fmean(base.values_of(name).values()))}." for name, d in more if d)
-            lines.append(f"{problem.name(slow)} vs. {problem.name(base)}: {_verdict(base, slow)}{also}")
+        pairs += [(base, slow) for base in bases]
+    return pairs
+
+
+def slowmo_table(problem: Problem) -> list[list[str]]:
+    """Return the header and the rows of base → with SlowMo, as in the paper's Table 1.
+
+    The table is empty unless each base has one row with SlowMo: a sweep has its plot.
+    """
+    pairs = slowmo_pairs(problem)
+    if not pairs or len({base for base, _ in pairs}) < len(pairs):
+        return []
+    papers = [_change_in_paper(problem, base, slow) for base, slow in pairs]
+    lines = [["base → with SlowMo", with_unit(problem.record.metric, problem), "difference", "in the paper"]]
+    for name in problem.also:
+        lines[0] += [with_unit(name, problem), "difference"]
+    for (base, slow), paper in zip(pairs, papers, strict=True):
+        lines.append([problem.name(base), *_change(base.values, slow.values), paper])
+        for name in problem.also:
+            lines[-1] += _change(base.values_of(name), slow.values_of(name))
+    if set(papers) == {MISSING}:
+        return [[*line[:3], *line[4:]] for line in lines]
+    return lines
+
+
+def _change(base: Mapping[int, float], slow: Mapping[int, float]) -> list[str]:
+    """Format two means over the seeds that both have, and their paired difference."""
+    if (paired := difference(slow, base)) is None:
+        return [MISSING, MISSING]
+    before = fmean(base[seed] for seed in base if seed in slow)
+    like = before / 10  # the differences between losses need more than two decimals
+    return [f"{number(before, like)} → {number(before + paired.mean, like)}", _signed(paired, like)]
+
+
+def _change_in_paper(problem: Problem, base: Group, slow: Group) -> str:
+    """Format the paper's figures for a base and for SlowMo over it, and their difference."""
+    before, after = (
+        problem.paper.get((group.record.experiment or "").rpartition("/")[2], paper_value(group))
+        for group in (base, slow)
+    )
+    return MISSING if before is None or after is None else f"{after - before:+.2f} ({before:.2f} → {after:.2f})"
+
+
+def slowmo_lines(problem: Problem) -> list[str]:
+    """Compare each strategy with SlowMo to its base: the difference, and whether it is significant."""
+    lines = []
+    for base, slow in slowmo_pairs(problem):
+        more = [(name, difference(slow.values_of(name), base.values_of(name))) for name in problem.also]
+        also = "".join(f" In {name}: {_signed(d, fmean(base.values_of(name).values()))}." for name, d in more if d)
+        lines.append(f"{problem.name(slow)} vs. {problem.name(base)}: {_verdict(base, slow)}{also}")
     return lines
 
 
