@@ -119,8 +119,8 @@ class InMemoryImages(L.LightningDataModule):
         assert self.trainer is not None
         images, device = self.images or self._split(self.read()), self.trainer.strategy.root_device
         self.images = {name: tensor.to(device) for name, tensor in images.items()} if device.type == "cuda" else images
-        generator = torch.Generator().manual_seed(self.seed * 1_000_003 + self.trainer.global_rank)
-        self.augment = CropAndFlip(self.crop, self.flip, generator)
+        self.generator = torch.Generator().manual_seed(self.seed * 1_000_003 + self.trainer.global_rank)
+        self.augment = CropAndFlip(self.crop, self.flip, self.generator)
 
     def _split(self, images: Images) -> Images:
         """Add the validation split."""
@@ -364,17 +364,21 @@ class ImageNet(L.LightningDataModule):
         self.test_transform = v2.Compose([image, v2.Resize(resize, antialias=True), v2.CenterCrop(size), *last])
 
     def prepare_data(self) -> None:
-        """Check that the images exist."""
+        """Check that the images exist. In a Trainer :meth:`setup` does, as the other ranks would wait here."""
+        if self.trainer is None:
+            self.found()
+
+    def setup(self, stage: str) -> None:
+        """List the images."""
         self.found()
 
     def found(self) -> dict[str, list[tuple[str, int]]]:
         """Return the paths and class indices of ``train`` and ``val``, and of ``test`` if that is a third split."""
         if not self._found:
-            images: dict[str, list[files.Found]] = {}
-            names = files.listed(self.root) if self.root.is_dir() else []
-            for image, _ in sorted(files.images_among(((name, None) for name in names), names)):
-                images.setdefault(image.split, []).append(image)
-            labels = {folder: [image.label for image in images[folder]] for folder in images}
+            images = files.images_by_class(files.listed(self.root) if self.root.is_dir() else [])
+            labels: dict[str, list[str]] = {}
+            for folder, label in sorted(images):
+                labels.setdefault(folder, []).append(label)
             folders = files.assign_splits(self.root, labels)
             if "val" not in folders and "test" in folders:
                 folders["val"] = folders.pop("test")
@@ -386,11 +390,12 @@ class ImageNet(L.LightningDataModule):
                         "https://image-net.org/download after registration; its validation images have to be sorted "
                         "into folders by class."
                     )
-            found = {}
+            found: dict[str, list[tuple[str, int]]] = {split: [] for split in folders}
+            prefix = os.path.join(self.root, "")
             for split, folder in folders.items():
-                paths = [os.path.join(self.root, image.name) for image in images[folder]]
                 numbers = files.numbered(labels[folder], labels[folders["train"]], f"{self.root}/{folder}")
-                found[split] = list(zip(paths, numbers, strict=True))
+                for label, number in zip(labels[folder], numbers, strict=True):
+                    found[split] += [(prefix + name, number) for name in sorted(images[folder, label])]
             self._found = found
         return self._found
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import IO
 
 import numpy as np
@@ -13,7 +14,7 @@ WHITE_16_BIT = 2**16 - 1
 
 
 def load(name: str, file: IO[bytes] | str) -> Image.Image:
-    """Decode an image in its own mode and apply its EXIF orientation.
+    """Decode an image in its own mode and apply its EXIF orientation, if that is readable.
 
     Raises:
         ValueError: if the image cannot be decoded; the message names the file.
@@ -21,7 +22,8 @@ def load(name: str, file: IO[bytes] | str) -> Image.Image:
     try:
         image = Image.open(file)
         image.load()
-        ImageOps.exif_transpose(image, in_place=True)
+        with suppress(Exception):  # damaged metadata raise many types, and the pixels are intact
+            ImageOps.exif_transpose(image, in_place=True)
         return image if is_high_depth(image) else image.convert("RGB")
     except Image.DecompressionBombError as error:
         raise ValueError(f"{name} is too large: {error} Scale it down, or remove it.") from None

@@ -14,6 +14,7 @@ import tarfile
 import tempfile
 import unicodedata
 import zlib
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path, PurePath
@@ -76,42 +77,69 @@ def listed(root: Path) -> list[str]:
     def fail(error: OSError) -> NoReturn:
         raise error
 
-    folders = os.walk(root, onerror=fail, followlinks=True)
-    return sorted(os.path.relpath(os.path.join(folder, name), root) for folder, _, names in folders for name in names)
+    found: list[str] = []
+    for folder, _, names in os.walk(root, onerror=fail, followlinks=True):
+        relative = os.path.relpath(folder, root)
+        prefix = "" if relative == os.curdir else f"{PurePath(relative).as_posix()}/"
+        found += [prefix + name for name in names]
+    return sorted(found)
 
 
 def images_among(files: Iterable[tuple[str, Content]], names: Iterable[str]) -> Iterator[tuple[Found, Content]]:
-    """Yield the files that are images in or below ``<split>/<class>/``, at any depth of the tree.
-
-    A class may be named like a split: the split folders are the first that have another split as a sibling. Hidden
-    files and ``__MACOSX`` are skipped silently; other files in split folders are skipped with a warning.
+    """Yield the files that :func:`images_by_class` selects.
 
     Args:
         files: pairs of a file's path and any value, which is passed through.
         names: the paths of all files.
     """
-    siblings: dict[tuple[str, ...], set[str]] = {}
-    for name in names:
-        for depth, part in enumerate((parts := PurePath(name).parts)[:-2]):
-            if part.lower() in SPLITS:
-                siblings.setdefault(parts[:depth], set()).add(SPLITS[part.lower()])
-    not_images, unlabelled, parents = [], [], set()
+    places = {name: place for place, images in images_by_class(names).items() for name in images}
     for name, content in files:
-        parts = PurePath(unicodedata.normalize("NFC", name)).parts  # macOS decomposes accents
-        original, is_image = PurePath(name).parts, PurePath(name).suffix.lower() in SUFFIXES
-        depths = [depth for depth, part in enumerate(parts[:-1]) if part.lower() in SPLITS]
+        if name in places:
+            yield Found(*places[name], name), content
+
+
+def images_by_class(names: Iterable[str]) -> dict[tuple[str, str], list[str]]:
+    """Select the images in or below ``<split>/<class>/``, at any depth of the tree.
+
+    A class may be named like a split: the split folders are the first that have another split as a sibling. Hidden
+    files and ``__MACOSX`` are skipped silently; other files in split folders are skipped with a warning. Paths are
+    parsed once per folder, because ImageNet has 1.3 million files.
+
+    Args:
+        names: the paths of all files.
+
+    Returns:
+        The images' paths, by the lower-case name of their split folder and their class.
+    """
+    folders: dict[str, list[str]] = defaultdict(list)
+    for name in names:
+        folder, _, file = name.rpartition("/")
+        if file[:1] != ".":
+            folders[folder].append(name)
+    siblings: dict[tuple[str, ...], set[str]] = defaultdict(set)
+    for parts in map(_parts, folders):
+        for depth, part in enumerate(parts[:-1]):
+            if part.lower() in SPLITS:
+                siblings[parts[:depth]].add(SPLITS[part.lower()])
+    found: dict[tuple[str, str], list[str]] = {}
+    not_images, unlabelled, parents, suffixes = [], [], set(), tuple(SUFFIXES)
+    for folder, files in folders.items():
+        parts = _parts(folder)
+        depths = [depth for depth, part in enumerate(parts) if part.lower() in SPLITS]
         if not depths:
             continue
-        depth = next((depth for depth in depths if len(siblings.get(original[:depth], ())) > 1), depths[0])
+        depth = next((depth for depth in depths if len(siblings[parts[:depth]]) > 1), depths[0])
         if "__MACOSX" in parts or any(part.startswith(".") for part in parts[depth:]):
             continue
-        if depth == len(parts) - 2:
-            unlabelled += [name] if is_image else []
-        elif is_image:
+        images = [name for name in files if name.lower().endswith(suffixes)]
+        if depth == len(parts) - 1:
+            unlabelled += images
+            continue
+        if len(images) < len(files):
+            not_images += sorted(set(files).difference(images))
+        if images:
             parents.add(PurePath(*parts[:depth]))
-            yield Found(parts[depth].lower(), parts[depth + 1], name), content
-        else:
-            not_images.append(name)
+            found.setdefault((parts[depth].lower(), parts[depth + 1]), []).extend(images)
     for skipped, kind in ((not_images, "files that are not images"), (unlabelled, "images without a class folder")):
         if skipped:
             rank_zero_warn(f"Skipping {len(skipped)} {kind}: {', '.join(skipped[:5])}")
@@ -120,6 +148,11 @@ def images_among(files: Iterable[tuple[str, Content]], names: Iterable[str]) -> 
             f"Merging the splits found in {', '.join(f'{parent}/' for parent in sorted(parents)[:5])}. If these are "
             "copies or different data sets, keep only one below data.root."
         )
+    return found
+
+
+def _parts(folder: str) -> tuple[str, ...]:
+    return PurePath(unicodedata.normalize("NFC", folder)).parts  # macOS decomposes accents
 
 
 def assign_splits(root: Path, classes: Mapping[str, Collection[str]]) -> dict[str, str]:
@@ -289,7 +322,7 @@ def _names(root: Path) -> list[str]:
     if root.is_dir():
         return listed(root)
     with _open_tar(root) as archive:
-        return archive.getnames()
+        return [member.name for member in archive if not member.isdir()]
 
 
 def _files(root: Path) -> Iterator[tuple[str, IO[bytes]]]:

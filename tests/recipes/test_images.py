@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import cProfile
 import io
 import os
+import pstats
 import shutil
 import subprocess
 
@@ -623,3 +625,24 @@ def test_the_original_layout_of_tiny_imagenet_is_named_in_the_error(tmp_path):
     sort = str(error.value).split("`")[1]
     subprocess.run(["bash", "-ec", sort], cwd=tmp_path / "val", check=True)
     assert ImageNet(str(tmp_path)).found()["val"] == [(str(tmp_path / "val/n01/val_0.png"), 0)]
+
+
+def test_an_image_with_damaged_exif_data_is_read(tmp_path):
+    Image.new("RGB", (5, 3)).save(tmp_path / "a.jpg", dpi=(96, 96), exif=b"Exif\0\0not a TIFF header")
+    with pytest.raises(SyntaxError):
+        Image.open(tmp_path / "a.jpg").getexif()
+    assert files.decoded("a.jpg", str(tmp_path / "a.jpg")).size == (5, 3)
+
+
+def test_listing_images_takes_fewer_function_calls_than_image_folder(tmp_path):
+    for folder in ("train/a", "train/b", "val/a"):
+        (tmp_path / folder).mkdir(parents=True)
+        for number in range(300):
+            (tmp_path / folder / f"{number}.JPEG").touch()
+    data = ImageNet(str(tmp_path))
+    with cProfile.Profile() as ours:
+        found = data.found()
+    with cProfile.Profile() as theirs:
+        expected = {split: torchvision.datasets.ImageFolder(tmp_path / split).samples for split in ("train", "val")}
+    assert found == expected
+    assert pstats.Stats(ours).total_calls < pstats.Stats(theirs).total_calls
