@@ -6,7 +6,8 @@ r"""Preprocess parallel text for ``data=wmt16_en_de``.
 
 The first command reads raw text (``train.en``, ``train.de``, ``valid.en`` and so on, optionally ``.gz``), tokenizes it,
 learns a joint byte-pair encoding (BPE) and binarizes it with fairseq. The second reads the WMT'16 text of fairseq's
-``examples/scaling_nmt``, which is already tokenized and BPE-encoded.
+``examples/scaling_nmt``, which is already tokenized and BPE-encoded. BLEU is scored against the raw references beside
+it, here ``newstest2013.de`` and ``newstest2014.de``.
 """
 
 from __future__ import annotations
@@ -48,6 +49,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
         text.write(a.text.expanduser(), a.source, a.target, folder, a.processes)
     except (OSError, ValueError) as error:
         parser.error(str(error))
+    if not (references := folder / f"test.{a.target}").exists():
+        print(
+            "No raw references were found, so BLEU will use detokenized ones and differ from published scores. Copy "
+            f"the raw test references to {references}."
+        )
     languages = "" if (a.source, a.target) == ("en", "de") else f" data.source={a.source} data.target={a.target}"
     print(f"Written. To train with it: python -m recipes.reproduce wmt16 data.root={folder}{languages}")
 

@@ -58,6 +58,10 @@ class Batches:
             return len(self.iterator)
         return len(self.iterator.frozen_batches) // self.iterator.num_shards
 
+    def seek(self, batches: int) -> None:
+        """Make the next iteration skip a number of batches."""
+        self.start = batches
+
     def __iter__(self) -> Iterator[dict[str, Any]]:
         start, self.start = self.start, 0
         shuffle = self.epoch is not None
@@ -205,7 +209,8 @@ class TranslationData(L.LightningDataModule):
         """Return the number of batches consumed in this epoch, which is the same on all workers."""
         # Lightning also saves a loader's state, but restores it too late if a schedule needs the total step count.
         done = self._train.position if self._train is not None else 0
-        return {"position": done if done < self._fit.num_training_batches else 0}
+        simulated = getattr(self._fit.strategy, "num_workers", 1)  # each step takes one batch per simulated worker
+        return {"position": done if done < self._fit.num_training_batches * simulated else 0}
 
     def load_state_dict(self, state: dict[str, int]) -> None:
         """Resume in the middle of an epoch."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
+import re
 import tempfile
 from dataclasses import dataclass
 from io import StringIO
@@ -83,10 +84,23 @@ class RawText:
             )
         return found
 
+    def raw_references(self, root: str | Path, target: str) -> dict[str, Path]:
+        """Return the raw references beside encoded text, by split: ``news.de`` for ``news.tok.bpe.32000.de``."""
+        found: dict[str, Path] = {}
+        if self.merges is not None:
+            return found
+        for split in ("valid", "test"):
+            name, is_encoded = re.subn(r"\.(tok|bpe).*", "", getattr(self, split))
+            for path in (Path(root, f"{name}.{target}"), Path(root, f"{name}.{target}.gz")):
+                if is_encoded and path.is_file():
+                    found[split] = path
+        return found
+
     def folder(self, root: str | Path, source: str, target: str) -> Path:
         """Return the cache folder for this text and these settings; it may not exist yet."""
         digest = hashlib.sha256(json.dumps([FORMAT, source, target, self.merges]).encode())
-        for name, path in sorted(self.files(root, source, target).items()):
+        files = self.files(root, source, target) | self.raw_references(root, target)
+        for name, path in sorted(files.items()):
             digest.update(name.encode() + hashlib.sha256(path.read_bytes()).digest())
         return Path(self.cache).expanduser().absolute() / f"{source}-{target}-{digest.hexdigest()[:16]}"
 
@@ -125,9 +139,16 @@ class RawText:
             folder: the output folder, which is created atomically.
             processes: the number of processes for ``fairseq-preprocess``.
         """
+        files = self.files(root, source, target)
+        references = {
+            f"{split}.{target}": _aligned(path, files[f"{split}.{source}"], files[f"{split}.{target}"])
+            for split, path in self.raw_references(root, target).items()
+        }
         folder.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=folder.parent, prefix=".unfinished-") as unfinished:
-            made = self._make(self.files(root, source, target), Path(unfinished), source, target, processes)
+            made = self._make(files, Path(unfinished), source, target, processes)
+            for name, lines in references.items():
+                _write(made / name, lines)
             try:
                 made.rename(folder)
             except OSError:
@@ -162,6 +183,21 @@ class RawText:
             *("--testpref", str(folder / "test"), "--workers", str(processes)),
         )
         return made
+
+
+def _aligned(references: Path, source: Path, target: Path) -> list[str]:
+    """Return the raw references of the encoded sentence pairs that have no blank side.
+
+    Raises:
+        ValueError: if the references have another number of lines than the encoded target.
+    """
+    raw, sources, targets = (read_text(path).rstrip().split("\n") for path in (references, source, target))
+    if len(raw) != len(targets):
+        raise ValueError(
+            f"{references} has {len(raw)} lines and {target} has {len(targets)}, so it cannot hold their raw "
+            "references. Replace it, or move it away."
+        )
+    return [line for line, *pair in zip(raw, sources, targets, strict=False) if all(map(str.strip, pair))]
 
 
 def _write(path: Path, lines: list[str]) -> None:

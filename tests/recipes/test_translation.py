@@ -258,7 +258,7 @@ def test_one_command_makes_the_data_that_an_error_asks_for(folder, capsys):
 
     made = folder / "made"
     main([str(folder), str(made), "--encoded", "--processes", "1"])
-    assert f"data.root={made}" in capsys.readouterr().out
+    assert re.search(f"No raw references .*\n.*data.root={made}", capsys.readouterr().out)
     names = [path.name for path in (folder / "binarized").glob("*.*") if path.suffix != ".log"]
     assert len(names) == 14
     assert all((made / name).read_bytes() == (folder / "binarized" / name).read_bytes() for name in names)
@@ -589,3 +589,13 @@ def test_where_fairseq_cannot_be_imported_one_sentence_says_so(fairseq, message,
     assert command.startswith("Error executing job with overrides")
     assert re.match(f"Translation needs fairseq.*{message}", sentence)
     assert "Traceback" not in written
+
+
+@pytest.mark.filterwarnings("ignore:1 pairs of")
+def test_encoded_text_is_scored_against_the_raw_references_beside_it(tmp_path, capsys):
+    (tmp_path / "news.tok.bpe.8.en").write_text("a house\n\na dog\n")
+    (tmp_path / "news.tok.bpe.8.de").write_text("ein &quot; Ha@@ us &quot;\nleer\nein Hund\n")
+    (tmp_path / "news.de").write_text("ein „Haus“\nleer\nein Hund\n", encoding="utf-8")
+    data = preprocess(tmp_path, {"en": ["a dog"], "de": ["ein Hund"]}, "--encoded", "--test", "news.tok.bpe.8")
+    assert data.references("test") == ["ein „Haus“", "ein Hund"]
+    assert "No raw references" not in capsys.readouterr().out
