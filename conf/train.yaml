@@ -28,6 +28,10 @@ run:  # filled in from Hydra; do not override
   overrides: ${hydra:overrides.task}
 
 hydra:
+  run:  # named after the date and time; in a SLURM job after the job, so that all ranks and all starts share it
+    dir: outputs/${oc.env:LIGHTNING_SLOWMO_FOLDER,${now:%Y-%m-%d}/${now:%H-%M-%S}}
+  sweep:
+    dir: multirun/${oc.env:LIGHTNING_SLOWMO_FOLDER,${now:%Y-%m-%d}/${now:%H-%M-%S}}
   callbacks:
     sweep:  # sets a search's direction, groups a sweep's W&B runs, and lists failed jobs
       _target_: recipes.sweeps.Sweep

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
 from statistics import fmean
 from typing import Any
 
@@ -36,7 +38,7 @@ class Progress(L.Callback):
     All counters continue when a run is resumed.
 
     Attributes:
-        seconds: training time without validation, up to the last time the timer was stopped.
+        seconds: training time without validation and checkpoint writes, up to the last time the timer was stopped.
         workers: number of workers.
     """
 
@@ -46,6 +48,7 @@ class Progress(L.Callback):
         self._earlier_megabytes = 0.0
         self._first_step = 0
         self._saved_megabytes: float | None = None
+        self._frozen_overhead: float | None = None
         self._sent = 0
         self._earlier_payload = self._payload = 0.0
 
@@ -53,6 +56,23 @@ class Progress(L.Callback):
         """Count the workers, even if no steps are left to train."""
         strategy: Any = trainer.strategy
         self.workers = strategy.engine.workers.size if isinstance(strategy, COUNTING_STRATEGIES) else trainer.world_size
+        trainer.save_checkpoint = partial(self._untimed, trainer.save_checkpoint)  # type: ignore[method-assign]
+
+    def _untimed(self, save: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Save a checkpoint with the timer stopped. Lightning has no hook that follows the write."""
+        was_running = self._since is not None
+        self._stop()
+        save(*args, **kwargs)
+        if was_running:
+            self._since = time.perf_counter()
+
+    @contextmanager
+    def excluding_overhead(self, trainer: L.Trainer) -> Iterator[None]:
+        """Count only payload in this context: a checkpoint completes the messages that are in flight."""
+        sent = self.megabytes(trainer) if self._saved_megabytes is None else self._saved_megabytes
+        self._frozen_overhead = sent - _launched_payload(trainer)
+        yield
+        self._saved_megabytes, self._frozen_overhead = self.megabytes(trainer), None
 
     def on_train_start(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:
         """Start the timer."""
@@ -105,6 +125,8 @@ class Progress(L.Callback):
 
         This package's strategies count them. For DDP, this is the volume of one ring all-reduce per step.
         """
+        if self._frozen_overhead is not None:
+            return self._frozen_overhead + _launched_payload(trainer)
         strategy: Any = trainer.strategy
         if isinstance(strategy, COUNTING_STRATEGIES):
             if strategy.engine is not None:
@@ -134,6 +156,12 @@ class Progress(L.Callback):
             self._since = None
 
 
+def _launched_payload(trainer: L.Trainer) -> float:
+    """Return the megabytes of payload that this process's worker has launched; 0 if the strategy counts none."""
+    strategy: Any = trainer.strategy
+    return strategy.engine.workers.payload / 1e6 if isinstance(strategy, COUNTING_STRATEGIES) else 0.0
+
+
 class EpochLoss(L.Callback):
     """Logs the loss that ``training_step`` returns, averaged over the workers and over the epoch."""
 
@@ -157,6 +185,16 @@ class EpochLoss(L.Callback):
         if sum(batches):
             pl_module.log(EPOCH_LOSS, sum(totals) / sum(batches), sync_dist=True)  # equal on all ranks
 
+    def on_save_checkpoint(self, trainer: L.Trainer, pl_module: L.LightningModule, checkpoint: dict[str, Any]) -> None:
+        """Collective: save every rank's sum over the current epoch."""
+        if not trainer.interrupted:  # else the other ranks may not be saving
+            checkpoint["epoch_loss"] = from_all_ranks((float(self._total), self._batches))
+
+    def on_load_checkpoint(self, trainer: L.Trainer, pl_module: L.LightningModule, checkpoint: dict[str, Any]) -> None:
+        """Continue this rank's sum."""
+        if len(checkpoint.get("epoch_loss", ())) == trainer.world_size:
+            self._total, self._batches = checkpoint["epoch_loss"][trainer.global_rank]
+
 
 class NativeConvolutions(L.Callback):
     """Turns oneDNN off during training steps: on batches of a few small images, torch's own kernels are faster."""
@@ -172,7 +210,9 @@ class NativeConvolutions(L.Callback):
         """Restore the setting."""
         torch.backends.mkldnn.enabled = self._was_enabled
 
-    on_exception = on_train_batch_end
+    def on_exception(self, *_: Any) -> None:
+        """Restore the setting."""
+        self.on_train_batch_end()
 
 
 class Watch(L.Callback):

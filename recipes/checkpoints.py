@@ -1,21 +1,58 @@
-"""Reads and averages checkpoints, and names the file if one is damaged."""
+"""Writes, reads and averages checkpoints, and names the file if one is damaged."""
 
 from __future__ import annotations
 
+import io
 import pickle
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
+from lightning.fabric.plugins import TorchCheckpointIO
 from lightning.fabric.utilities.load import _load_distributed_checkpoint
 from torch.distributed.checkpoint import CheckpointException
+
+from recipes.cache import atomic_write
 
 AVERAGED = "averaged_steps"
 """Key under which an averaged checkpoint lists the steps of its sources."""
 
-TRAINING_STATE = ("optimizer_states", "lr_schedulers", "callbacks", "loops", "slowmo", "progress")
+TRAINING_STATE = (
+    "optimizer_states",
+    "lr_schedulers",
+    "callbacks",
+    "loops",
+    "slowmo",
+    "progress",
+    "epoch_loss",
+    "random_states",
+)
 """Checkpoint keys that only resuming needs."""
+
+
+class AtomicCheckpointIO(TorchCheckpointIO):
+    """Writes a checkpoint beside its destination and renames it, so that a kill leaves the previous one intact.
+
+    Lightning writes to ``TMPDIR``, and copies over the destination if that is on another disk.
+    """
+
+    def save_checkpoint(self, checkpoint: dict[str, Any], path: Any, storage_options: Any = None) -> None:
+        """Write a checkpoint; URLs are left to Lightning."""
+        if "://" in str(path) or storage_options is not None:
+            super().save_checkpoint(checkpoint, path, storage_options)
+            return
+        content = io.BytesIO()  # torch would report a full disk as a RuntimeError
+        torch.save(checkpoint, content)
+        with atomic_write(Path(path), Path(f"{path}.part")) as file:
+            file.write(content.getbuffer())
+
+
+def write_atomically(strategy: Any) -> None:
+    """Replace a strategy's default checkpoint plugin, also inside an asynchronous one. A custom plugin stays."""
+    owner = strategy.checkpoint_io if hasattr(strategy.checkpoint_io, "checkpoint_io") else strategy
+    if type(owner.checkpoint_io).__name__ == TorchCheckpointIO.__name__:
+        owner._checkpoint_io = AtomicCheckpointIO()  # a wrapper's public setter keeps the plugin that it has
 
 
 def load(path: Path, tensors: bool = True) -> dict[str, Any]:

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import warnings
 from collections.abc import Mapping
+from contextlib import nullcontext
 from pathlib import Path
 from statistics import mean
 from typing import Any
@@ -25,8 +26,13 @@ import lightning_slowmo
 from lightning_slowmo.progress_bar import LIGHTNING_LOGGERS
 from recipes import arguments, probe, run_folder, slurm, wandb_runs
 from recipes.callbacks import EPOCH_LOSS, CheckResume, EpochLoss, Progress, TransientProgressBar, Watch, from_all_ranks
+from recipes.checkpoints import write_atomically
+from recipes.lock import holding
 from recipes.logs import in_table, logged, note
+from recipes.processes import is_first_process
 from recipes.record import Record, settings
+from recipes.requeue import Requeue
+from recipes.resume import ExactResume
 
 
 def run(config: DictConfig) -> Record | None:
@@ -40,11 +46,15 @@ def run(config: DictConfig) -> Record | None:
 
     Raises:
         ValueError: if the model lacks the metric or ignores a setting, or the checkpoint to resume from is unusable.
+        recipes.lock.FolderInUse: on rank 0, if another run is training in the folder.
     """
     silence_libraries()
-    with logged(config.run.folder):
+    lock = holding(config.run.folder) if is_first_process() else nullcontext()
+    with lock, logged(config.run.folder):
         plain: Any = OmegaConf.to_container(config, resolve=True)
         start = run_folder.plan(plain)
+        if start.finished and (in_table() or slurm.is_requeued()):
+            return Record.read(config.run.folder) if is_first_process() else None
         plain["versions"] = versions()  # now, as the code may be edited while this run trains
         model, data, factories = _checked(config)
         watch = Watch(lambda: arguments.check_read(config, [name for name, each in factories.items() if each.called]))
@@ -55,7 +65,6 @@ def run(config: DictConfig) -> Record | None:
             for logger in trainer.loggers:
                 logger.log_hyperparams({k: v for k, v in plain.items() if k in factories or k not in arguments.GROUPS})
             trainer.fit(model, datamodule=data, ckpt_path=start.ckpt_path)
-            slurm.hide_requeue_checkpoints(config)
             measured = measure(trainer)
             metrics = final_metrics(config.metric, trainer, model, data, watch.validated)
             return _conclude(config, plain, trainer, model, measured, metrics) if trainer.is_global_zero else None
@@ -175,6 +184,7 @@ def _conclude(
         **measured,
     )
     record.write(about.folder)
+    run_folder.remove_job_checkpoint(Path(about.folder))
     note(summary(record, metrics, about.folder), about.folder)
     return record
 
@@ -210,8 +220,13 @@ def make_trainer(config: DictConfig, start: run_folder.Plan | None = None, *more
         more: callbacks besides those of the configuration.
     """
     start = start or run_folder.Plan(config.ckpt_path)
-    callbacks = [*_instantiated(config.callbacks), *more, EpochLoss()]
-    options = slurm.trainer_arguments(config)
+    callbacks = [*_instantiated(config.callbacks), *more, EpochLoss(), ExactResume()]
+    options: dict[str, Any] = {}
+    if slurm.in_job():
+        progress = next((each for each in callbacks if isinstance(each, Progress)), Progress())
+        callbacks.append(Requeue(config.run.folder, progress))
+        if any(Path(config.run.folder).glob("hpc_ckpt_*")):  # saved before 0.6; Lightning would load it for the test
+            options["default_root_dir"] = str(Path(config.run.folder, run_folder.CHECKPOINTS))
     if in_table() and not any(isinstance(callback, ProgressBar) for callback in callbacks):
         options["enable_progress_bar"] = shown = config.trainer.enable_progress_bar and sys.stdout.isatty()
         callbacks += [TransientProgressBar()] if shown else []
@@ -222,13 +237,15 @@ def make_trainer(config: DictConfig, start: run_folder.Plan | None = None, *more
     ]
     if loggers and not any(isinstance(callback, LearningRateMonitor) for callback in callbacks):
         callbacks.append(LearningRateMonitor("step"))
-    return _trainer(
+    trainer = _trainer(
         config,
         callbacks=[CheckResume(config.run.folder, resumes=bool(start.ckpt_path)), *callbacks],
         logger=loggers or False,
         enable_checkpointing=any(isinstance(callback, Checkpoint) for callback in callbacks),
         **options,
     )
+    write_atomically(trainer.strategy)
+    return trainer
 
 
 def _instantiated(group: DictConfig | None) -> list[Any]:

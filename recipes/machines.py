@@ -6,7 +6,7 @@ An experiment sets both as ``machines.workers`` and ``machines.batch``. If its d
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, MutableSequence
 from typing import Any
 
 SHARED = ("batch_size", "max_tokens")
@@ -44,6 +44,21 @@ def share_out(config: dict[str, Any]) -> None:
                 )
 
 
+def resources(config: Any) -> dict[str, int | None]:
+    """Return what a resolved configuration needs from SLURM, under submitit's names.
+
+    Raises:
+        ValueError: if the number of devices depends on the machine.
+    """
+    devices = number_of(config.trainer.devices)
+    return {
+        "nodes": config.trainer.num_nodes,
+        "tasks_per_node": devices,
+        "gpus_per_node": devices if uses_gpus(config.trainer) else None,
+        "cpus_per_task": cpus_per_task(config.data),
+    }
+
+
 def cpus_per_task(data: Mapping[str, Any]) -> int:
     """Return the CPUs to request from SLURM for each process: one, and one per DataLoader worker; at least four."""
     return max(4, 1 + (data.get("num_workers") or 0))
@@ -60,7 +75,7 @@ def number_of(devices: Any) -> int:
     Raises:
         ValueError: if that depends on the machine.
     """
-    if isinstance(devices, list):
+    if isinstance(devices, MutableSequence):
         return len(devices)
     if not isinstance(devices, int) or devices < 1:
         raise ValueError(f"trainer.devices={devices} does not determine the number of workers: give a number.")

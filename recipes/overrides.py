@@ -7,8 +7,9 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
+from hydra.conf import HydraConf
 from hydra.core.override_parser.overrides_parser import OverridesParser
-from hydra.core.override_parser.types import Quote, QuotedString
+from hydra.core.override_parser.types import Override, Quote, QuotedString
 from hydra.errors import HydraException
 
 from recipes.record import IRRELEVANT
@@ -42,6 +43,20 @@ def quote_paths(arguments: Iterable[str]) -> list[str]:
         is_path = equals and key.lstrip("+") in PATH_KEYS
         result.append(override(key, value) if is_path and not _parses(argument) else argument)
     return result
+
+
+def options(hydra: HydraConf) -> list[str]:
+    """Return the command-line options, such as ``--config-dir``, that determine where the configuration came from."""
+    folders = [source.path for source in hydra.runtime.config_sources if source.provider == "command-line"]
+    found = [f"--config-dir={os.path.relpath(folder, hydra.runtime.cwd)}" for folder in folders]
+    return found + ([f"--config-name={hydra.job.config_name}"] if hydra.job.config_name != "train" else [])
+
+
+def task_overrides(hydra: HydraConf) -> dict[str, Override]:
+    """Return the parsed overrides of ``hydra.sweeper.params`` and of the command line, the last for each key."""
+    params = [f"{key}={value}" for key, value in (hydra.sweeper.get("params") or {}).items()]
+    overrides = OverridesParser.create().parse_overrides([*params, *hydra.overrides.task])
+    return {each.get_key_element().lstrip("+~"): each for each in overrides}
 
 
 def repeatable(overrides: Iterable[str]) -> list[str]:

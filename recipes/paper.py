@@ -8,6 +8,7 @@ from typing import Any
 from hydra.errors import MissingConfigException
 
 from recipes.record import default_of
+from recipes.replaced import DDP
 from recipes.reproduce.jobs import settings_of
 
 EXECUTION_KEYS = {
@@ -43,6 +44,7 @@ def departures(
         theirs = settings_of([*options, f"experiment={experiment}"])
     except MissingConfigException:  # a custom experiment whose file is not on this machine
         return []
+    settings, theirs = _with_algorithm(settings), _with_algorithm(theirs)
     found = []
     if workers != (number := workers_of(theirs)) and theirs.get("strategy.algorithm._target_") != EVERY_STEP:
         found.append(f"{workers:,} workers instead of {number:,}")
@@ -56,6 +58,13 @@ def departures(
         if ours != paper and matters and (key in settings or default_of(theirs, key) is None):  # else a newer option
             found.append(f"{key}={ours} instead of {paper}")
     return found[:MAX_LISTED] + ([f"{len(found) - MAX_LISTED} more"] if len(found) > MAX_LISTED else [])
+
+
+def _with_algorithm(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return settings in which DDP names the algorithm that it is equivalent to."""
+    if settings.get("strategy._target_") == DDP:
+        return {**settings, "strategy.algorithm._target_": EVERY_STEP}
+    return dict(settings)
 
 
 def workers_of(settings: Mapping[str, Any]) -> int:

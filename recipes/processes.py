@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 from omegaconf import DictConfig, OmegaConf
 
+from recipes import slurm
 from recipes.logs import LOG
 
 if TYPE_CHECKING:
@@ -29,18 +30,25 @@ def started_outside(config: DictConfig | None = None) -> bool:
     """Return whether torchrun, srun or a similar launcher started this process as one of the workers.
 
     Args:
-        config: the resolved configuration. With it, the only task of a submitit job counts as the worker of a
+        config: the resolved configuration. With it, the only task of an srun step counts as the worker of a
             single-process run, so that it receives SLURM's time-out signal itself.
     """
     from lightning.fabric.plugins.environments import LightningEnvironment, TorchElasticEnvironment
-
-    from recipes import slurm
 
     if TorchElasticEnvironment.detect() or LightningEnvironment().creates_processes_externally:
         return True
     tasks = slurm.srun_tasks()
     single = config is not None and (config.trainer.num_nodes, config.trainer.devices) == (1, 1)
-    return tasks > 1 or (tasks == 1 and single and slurm.is_submitit_task())
+    return tasks > 1 or (tasks == 1 and single)
+
+
+def is_first_process() -> bool:
+    """Return whether this process will have global rank 0, before there is a Trainer to ask."""
+    if "RANK" in os.environ:
+        return os.environ["RANK"] == "0"
+    if slurm.srun_tasks() > 1:
+        return os.environ["SLURM_PROCID"] == "0"
+    return all(os.environ.get(name, "0") == "0" for name in ("LOCAL_RANK", "NODE_RANK", "GROUP_RANK"))
 
 
 def processes_of(trainer: DictConfig) -> int:

@@ -8,6 +8,7 @@ them last.
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -27,11 +28,14 @@ HPARAMS = METRICS.with_name("hparams.yaml")
 
 CHECKPOINTS = "checkpoints"
 
+RESUME = f"{CHECKPOINTS}/resume"
+"""The folder of the checkpoint that a SLURM job keeps until its run has finished."""
+
 OUTPUTS = (CHECKPOINTS, "hpc_ckpt_*", FILE, "csv", "tensorboard", "wandb", CONFIG)
 """Patterns of the files that belong to one run, in the order in which they are moved."""
 
 CANDIDATES = (f"{CHECKPOINTS}/*.ckpt", f"{CHECKPOINTS}/slurm_*/*.ckpt", "hpc_ckpt_*.ckpt")
-"""Patterns of the checkpoints that a run can resume from. Runs before 0.6 saved on SLURM's signal under the last."""
+"""Patterns of the checkpoints that a run can resume from. Up to 0.7, SLURM's signal saved under the last two."""
 
 
 @dataclass(frozen=True)
@@ -81,6 +85,9 @@ def prepare(config: Mapping[str, Any], start: Plan) -> None:
     """
     folder = Path(config["run"]["folder"])
     folder.mkdir(parents=True, exist_ok=True)
+    saved = saved_config(folder)
+    if saved and not differing(settings(saved), settings(config)):
+        config = {**config, "started_by": started_by(saved)}
     old = [path for pattern in ((FILE,) if start.continues else OUTPUTS) for path in folder.glob(pattern)]
     if old:
         target = next(path for number in count(1) if not (path := folder / SUPERSEDED / str(number)).exists())
@@ -95,6 +102,23 @@ def prepare(config: Mapping[str, Any], start: Plan) -> None:
     partial = folder / f"{CONFIG}.part"
     partial.write_text(yaml.safe_dump(dict(config), sort_keys=False, allow_unicode=True), encoding="utf-8")
     partial.replace(folder / CONFIG)
+
+
+def started_by(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the ``version`` and the ``overrides`` that first started the run of a saved configuration."""
+    version = config.get("versions", {}).get("lightning_slowmo")
+    return config.get("started_by") or {"version": version, "overrides": config["run"]["overrides"]}
+
+
+def remove_job_checkpoint(folder: Path) -> None:
+    """Remove the checkpoint that a SLURM job has kept for resuming, after the run has finished. Rank 0 only."""
+    shutil.rmtree(folder / RESUME, ignore_errors=True)
+
+
+def has_checkpoint(folder: Path) -> bool:
+    """Return whether a run has saved a checkpoint for resuming, judging by the names of its files."""
+    patterns = (f"{CHECKPOINTS}/last.ckpt", f"{RESUME}/*.ckpt", *CANDIDATES[1:])
+    return any(any(folder.glob(pattern)) for pattern in patterns)
 
 
 class _Loader(yaml.SafeLoader):
@@ -130,12 +154,14 @@ def newest_resumable(folder: Path) -> Path | None:
     """
     steps = {}
     with suppress(FileNotFoundError):  # rank 0 found none to resume from, and is moving them away
-        for path in [path for pattern in CANDIDATES for path in folder.glob(pattern)]:
+        # A job removes its previous checkpoint once all ranks have written the next: of two, the older is complete.
+        of_job = sorted(folder.glob(f"{RESUME}/step_*.ckpt"), key=lambda path: int(path.stem.removeprefix("step_")))
+        for path in [*of_job[:1], *sorted(path for pattern in CANDIDATES for path in folder.glob(pattern))]:
             from recipes import checkpoints  # imports torch
 
             if checkpoints.is_resumable(path, checkpoint := checkpoints.load(path, tensors=False)):
                 steps[path] = checkpoint["global_step"]
-    return max(sorted(steps), key=steps.__getitem__, default=None)
+    return max(steps, key=steps.__getitem__, default=None)
 
 
 def _check_resumable(path: Path) -> None:

@@ -10,7 +10,7 @@ from omegaconf import DictConfig, OmegaConf
 from recipes.arguments import unread
 from recipes.earlier import rename_deprecated
 from recipes.machines import number_of, share_out
-from recipes.replaced import with_replaced_strategy
+from recipes.replaced import use_ddp_for_baseline, with_replaced_strategy
 
 SUPPORTED = ("algorithm", "on_nonfinite", "offload_slow_state", "log_syncs")
 """Strategy options that carry over to ``SimulatedStrategy``."""
@@ -66,4 +66,5 @@ def resolved(config: DictConfig) -> DictConfig:
     plain["run"]["unread"] = unread(config)
     rename_deprecated(plain["strategy"])
     share_out(plain)
+    use_ddp_for_baseline(plain)
     return simulated(DictConfig(plain))

@@ -1,20 +1,38 @@
-"""Detects SLURM job steps, and makes Lightning save and requeue on the signal that submitit requests."""
+"""What a process knows of the SLURM job that it runs in. Only the standard library is imported, so it loads at once."""
 
 from __future__ import annotations
 
+import hashlib
 import os
 import signal
-from contextlib import suppress
-from pathlib import Path
-from typing import Any
-
-from lightning.fabric.plugins.environments import SLURMEnvironment
-from omegaconf import DictConfig
-
-from recipes.run_folder import CHECKPOINTS
+import threading
+from collections.abc import Sequence
 
 FIRST_SPECIAL_STEP = 0xFFFFFFF0
 """SLURM numbers its batch, extern and interactive steps from here on."""
+
+FOLDER_NAME = "LIGHTNING_SLOWMO_FOLDER"
+"""Environment variable that replaces the date and time in the default output folders of ``conf/train.yaml``."""
+
+received: set[int] = set()
+"""The signals that have arrived since :func:`record_signals`."""
+
+
+def in_job() -> bool:
+    """Return whether this process is part of a SLURM job that is not interactive, by Lightning's convention."""
+    return "SLURM_JOB_ID" in os.environ and os.environ.get("SLURM_JOB_NAME") not in ("bash", "interactive")
+
+
+def is_requeued() -> bool:
+    """Return whether SLURM has started this job before."""
+    return os.environ.get("SLURM_RESTART_COUNT", "0") != "0"
+
+
+def job_id() -> str:
+    """Return the job's id for ``scontrol``. The plain id of an array's last task would address the whole array."""
+    if "SLURM_ARRAY_JOB_ID" in os.environ:
+        return f"{os.environ['SLURM_ARRAY_JOB_ID']}_{os.environ['SLURM_ARRAY_TASK_ID']}"
+    return os.environ["SLURM_JOB_ID"]
 
 
 def srun_tasks() -> int:
@@ -24,45 +42,25 @@ def srun_tasks() -> int:
     """
     step = os.environ.get("SLURM_STEP_ID", os.environ.get("SLURM_STEPID", ""))
     in_step = step.isdigit() and int(step) < FIRST_SPECIAL_STEP
-    return int(os.environ["SLURM_NTASKS"]) if in_step and SLURMEnvironment.detect() else 0
+    return int(os.environ.get("SLURM_NTASKS", 0)) if in_step and in_job() else 0
 
 
-def is_submitit_task() -> bool:
-    """Return whether this process is a task of a SLURM job that submitit queued, and not a child of such a task."""
-    return os.environ.get("SUBMITIT_EXECUTOR") == "slurm" and "TORCHELASTIC_RUN_ID" not in os.environ
+def record_signals(*more: int) -> None:
+    """In a job, record the time-limit signals in :data:`received`; by default they would end the process.
 
+    They are SIGUSR1 by Lightning's convention, and SIGUSR2 by submitit's, whose own handler would not save.
 
-def trainer_arguments(config: DictConfig) -> dict[str, Any]:
-    """Return the Trainer's additional arguments under SLURM; an empty dict elsewhere.
-
-    Under SLURM, Lightning loads any ``hpc_ckpt_*`` in ``default_root_dir`` whenever ``ckpt_path`` is None, even in
-    ``test()`` after training has finished. Each start of a job therefore gets its own directory for these files.
-
-    submitit requests SIGUSR2 before the time limit and requeues without saving, while Lightning waits for SIGUSR1.
-    This function hands submitit's signal over to Lightning, which saves on all ranks and then requeues.
+    Args:
+        more: other signals to record.
     """
-    if not SLURMEnvironment.detect():
-        return {}
-    arguments: dict[str, Any] = {}
-    if config.trainer.get("default_root_dir") == config.run.folder:
-        arguments["default_root_dir"] = str(_requeue_folder(config))
-    if is_submitit_task() and not config.trainer.get("plugins"):
-        from submitit import JobEnvironment
-
-        requested = signal.Signals[f"SIG{JobEnvironment.USR_SIG}"]
-        signal.signal(requested, signal.SIG_DFL)  # Lightning does not replace an existing handler
-        arguments["plugins"] = [SLURMEnvironment(requeue_signal=requested)]
-    return arguments
+    if in_job() and threading.current_thread() is threading.main_thread():
+        of_submitit = signal.Signals["SIG" + os.environ.get("SUBMITIT_PREEMPT_SIGNAL", "USR2")]
+        for number in (signal.SIGUSR1, of_submitit, *more):
+            signal.signal(number, lambda number, _: received.add(number))
 
 
-def hide_requeue_checkpoints(config: DictConfig) -> None:
-    """Keep ``test()`` from loading a checkpoint that was saved on the time-out signal shortly before the last step."""
-    if SLURMEnvironment.detect():
-        folder = _requeue_folder(config)
-        with suppress(FileNotFoundError):  # there was no signal, or another rank was faster
-            folder.rename(folder.with_name(f"{folder.name}_finished"))
-
-
-def _requeue_folder(config: DictConfig) -> Path:
-    start = (os.environ.get(name, "0") for name in ("SLURM_JOB_ID", "SLURM_RESTART_COUNT", "SLURM_STEP_ID"))
-    return Path(config.run.folder, CHECKPOINTS, "_".join(["slurm", *start]))
+def name_default_folder(arguments: Sequence[str]) -> None:
+    """In a job, name the default output folder after the job and the command, so that it survives a requeue."""
+    if in_job():
+        digest = hashlib.sha256(repr(list(arguments)).encode()).hexdigest()
+        os.environ[FOLDER_NAME] = f"slurm_{job_id()}/{digest[:8]}"

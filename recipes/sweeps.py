@@ -13,15 +13,16 @@ from pathlib import Path
 from typing import Any
 
 from hydra.conf import HydraConf
-from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.core.utils import JobReturn, JobStatus
 from hydra.experimental.callback import Callback
 from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf, read_write
 
 from recipes.logs import LOG, append
-from recipes.machines import cpus_per_task, uses_gpus
+from recipes.overrides import task_overrides
+from recipes.preflight import ERRORS
 from recipes.record import mode_of, validation_counterpart
+from recipes.slurm_sweeps import check_slurm_sweep
 
 DIRECTIONS: dict[str, dict[str, Any]] = {
     "direction": {"max": "maximize", "min": "minimize"},  # Optuna
@@ -59,16 +60,14 @@ class Sweep(Callback):
         given = {each.lstrip("+").partition("=")[0] for each in hydra.overrides.hydra}
         if hydra.sweeper.get("max_failure_rate") == 0 and "hydra.sweeper.max_failure_rate" not in given:
             _override(config, "sweeper.max_failure_rate", 1.0)  # a diverging trial must not end the study
-        if hydra.runtime.choices["hydra/launcher"] == "slurm":
-            if hydra.launcher.cpus_per_task is None:
-                _override(config, "launcher.cpus_per_task", cpus_per_task(config.data))
-            if "hydra.launcher.gpus_per_node" not in given and not uses_gpus(config.trainer):
-                _override(config, "launcher.gpus_per_node", None)
         try:
             check_launcher(hydra)
             if not {"experiment", "data", "data.held_out", "metric", "mode"} & set(self.swept):
                 check_choice(config, hydra)  # each job checks again, with its own values
-        except ValueError as error:
+            if hydra.launcher._target_.endswith("submitit_launcher.SlurmLauncher"):
+                for key, value in check_slurm_sweep(hydra).items():
+                    _override(config, f"launcher.{key}", value)
+        except ERRORS as error:
             sys.exit(str(error))
         folder = Path(hydra.sweep.dir).absolute()
         os.environ.setdefault("WANDB_RUN_GROUP", f"{folder.parent.name}_{folder.name}")
@@ -103,10 +102,7 @@ def _override(config: DictConfig, key: str, value: Any) -> None:
 
 def swept_keys(hydra: HydraConf) -> list[str]:
     """Return the keys that the command line or ``hydra.sweeper.params`` sweeps over."""
-    params = [f"{key}={value}" for key, value in (hydra.sweeper.get("params") or {}).items()]
-    overrides = OverridesParser.create().parse_overrides([*params, *hydra.overrides.task])
-    last = {each.get_key_element().lstrip("+~"): each for each in overrides}
-    return [key for key, each in last.items() if each.is_sweep_override()]
+    return [key for key, each in task_overrides(hydra).items() if each.is_sweep_override()]
 
 
 def is_search(hydra: HydraConf) -> bool:

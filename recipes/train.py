@@ -12,15 +12,20 @@ or srun are themselves the workers.
 
 from __future__ import annotations
 
+from recipes import slurm
+
+if __name__ == "__main__":
+    slurm.record_signals()  # before the imports, which can take minutes on a cluster's file system
+
 import math
 import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import hydra
-from hydra.conf import HydraConf
 from hydra.core.hydra_config import HydraConfig
 from hydra.errors import CompactHydraException
 from hydra.types import RunMode
@@ -31,11 +36,13 @@ from recipes import config as configuration
 from recipes import run_folder
 from recipes.arguments import check_read
 from recipes.earlier import ignoring_removed_options
+from recipes.lock import holding
 from recipes.logs import in_table, logged
-from recipes.overrides import quote_paths
+from recipes.overrides import options, quote_paths
 from recipes.paper import departures
 from recipes.processes import processes_of, start_workers, started_outside
-from recipes.record import Record, settings
+from recipes.record import FILE, Record, settings
+from recipes.reproduce.jobs import with_legacy_settings
 from recipes.simulated import is_simulated, resolved
 from recipes.sweeps import check_choice, is_search
 
@@ -54,6 +61,7 @@ def main(config: DictConfig) -> float | None:
         CompactHydraException: if the configuration is invalid, a package or data are missing, or a worker failed.
             Hydra prints its message without a traceback.
     """
+    slurm.record_signals()  # submitit calls this function without running the module
     context = HydraConfig.get()
     with_report = is_simulated(config) and context.mode == RunMode.RUN and not in_table()
     with without_traceback():
@@ -61,6 +69,8 @@ def main(config: DictConfig) -> float | None:
         configuration.check_names(config)
         with open_dict(config):
             config.run.options = options(context)
+        if context.mode == RunMode.MULTIRUN or not Path(config.run.folder, FILE).exists():
+            config = with_legacy_settings(config)
         hierarchical, config = config.strategy.get("workers_per_node"), resolved(config)  # set under either name
         config.run.swept = list(OmegaConf.select(context.callbacks, "sweep.swept", default=[]))  # type: ignore[arg-type]
         configuration.check(config)
@@ -82,10 +92,10 @@ def main(config: DictConfig) -> float | None:
     else:
         with without_traceback():
             record = check_and_start(config)
-        if with_report:
-            from recipes.report.__main__ import main as report
+    if with_report and "LOCAL_RANK" not in os.environ:
+        from recipes.report.__main__ import main as report
 
-            report([config.run.folder])
+        report([config.run.folder])
     if record is not None and is_search(context) and not math.isfinite(record.value):
         raise CompactHydraException(f"The trial diverged: {record.metric} is {record.value}.")
     return record.value if record is not None else None
@@ -93,7 +103,7 @@ def main(config: DictConfig) -> float | None:
 
 def check_and_start(config: DictConfig) -> Record:
     """Check the strategy and the data once, in this process, and then run the workers."""
-    with logged(config.run.folder):
+    with holding(config.run.folder), logged(config.run.folder):
         processes = processes_of(config.trainer)
         workers = config.strategy.get("workers") or processes // (config.strategy.get("processes_per_worker") or 1)
         plain: Any = OmegaConf.to_container(config)
@@ -114,14 +124,8 @@ def without_traceback() -> Iterator[None]:
         raise CompactHydraException(str(error)) from error
 
 
-def options(hydra: HydraConf) -> list[str]:
-    """Return the command-line options, such as ``--config-dir``, that determine where the configuration came from."""
-    folders = [source.path for source in hydra.runtime.config_sources if source.provider == "command-line"]
-    found = [f"--config-dir={os.path.relpath(folder, hydra.runtime.cwd)}" for folder in folders]
-    return found + ([f"--config-name={hydra.job.config_name}"] if hydra.job.config_name != "train" else [])
-
-
 if __name__ == "__main__":
     sys.argv[1:] = quote_paths(sys.argv[1:])
     configuration.check_files(sys.argv[1:])
+    slurm.name_default_folder(sys.argv[1:])
     main()

@@ -89,3 +89,14 @@ jobs:
       - uses: actions/setup-python@v5
         with: {python-version: "3.11"}
       - run: make faults FAULTS=${{ matrix.target }} SEED=${{ github.run_number }} DRAWS=2000
+
+  slurm:
+    name: Tables and sweeps under SLURM
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    container: {image: "python:3.11-bookworm", options: --init}  # Debian 12 has SLURM 22.05
+    steps:
+      - uses: actions/checkout@v4
+      - run: apt-get update && apt-get install --yes slurmctld slurmd slurm-client munge
+      - run: make slurm

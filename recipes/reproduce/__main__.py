@@ -1,4 +1,4 @@
-"""Trains every row of a table with every seed, skipping the runs that have finished.
+"""Trains every row of a table with every seed, skipping the runs that have finished, are queued or are running.
 
     python -m recipes.reproduce --list
     python -m recipes.reproduce cifar10_small data.root=data/cifar10
@@ -11,9 +11,9 @@ A table is a file in conf/table, or in table/ of the folder that --config-dir na
 
 --launch local trains the runs one after another on this machine and reports at the end. --launch simulated runs all
 workers of a run in one process on one device. With --launch torchrun, start the same command on every node at about the
-same time, in a shared folder. --launch slurm queues one job per run; repeat the command after they have ended to queue
-the failed ones again, or to get the report. On a cluster other than the paper's, give --nodes and --processes. Further
-arguments are config overrides for recipes.train.
+same time, in a shared folder. --launch slurm checks all rows and queues one job per run, which requeues itself at its
+time limit; repeat the command to see each run's state, queue the failed ones again, or get the report. On a cluster
+other than the paper's, give --nodes and --processes. Further arguments are config overrides for recipes.train.
 """
 
 from __future__ import annotations
@@ -30,22 +30,17 @@ from hydra.errors import HydraException
 from recipes.lines import read_json
 from recipes.logs import IN_TABLE
 from recipes.overrides import quote_paths, repeatable
+from recipes.preflight import ERRORS
 from recipes.record import FILE
+from recipes.reproduce import start
 from recipes.reproduce.jobs import Job, legacy_overrides, settings_of
-from recipes.reproduce.launchers import Launcher, Local, Simulated, Slurm, Torchrun, launch
+from recipes.reproduce.launchers import Launcher, Local, Simulated, Slurm, Torchrun
 from recipes.reproduce.pool import train_all
 from recipes.reproduce.tables import Row, Table, chosen, rows, table_named, tables
 
 
-def main(arguments: Sequence[str] | None = None) -> None:
-    """Start the unfinished runs, and write the report once all have finished.
-
-    Args:
-        arguments: command-line arguments.
-
-    Raises:
-        SystemExit: with 1 if a run failed.
-    """
+def make_parser() -> argparse.ArgumentParser:
+    """Return the parser of the command line."""
     parser = argparse.ArgumentParser(
         prog="python -m recipes.reproduce", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -57,16 +52,29 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--nodes", type=int, help="nodes per run (default: the experiment's)")
     parser.add_argument("--processes", type=int, help="processes per node (default: the experiment's)")
     parser.add_argument("--workers", default="auto", help="simulated workers per run (default: the experiment's)")
-    parser.add_argument("--parallel", type=int, default=1, metavar="RUNS", help="number of simulated runs in parallel")
+    parser.add_argument("--parallel", type=int, metavar="RUNS", help="simulated runs at a time (default: one per GPU)")
     parser.add_argument("--tuned", type=Path, help="tuned.json from recipes.tune, with each row's hyperparameters")
     parser.add_argument("--rendezvous", default="", help="HOST:PORT of one node, for torchrun")
     parser.add_argument(
         "--sbatch", action="append", default=[], metavar="OPTION", help="an option for sbatch, repeatable"
     )
-    parser.add_argument("--rows", help="only rows that match one of these comma-separated regular expressions")
+    parser.add_argument("--rows", help="comma-separated names of rows, or regular expressions")
     parser.add_argument("--seeds", help="comma-separated seeds (default: the table's)")
     parser.add_argument("--folder", type=Path, default=Path("outputs/reproduce"), help="parent folder of the runs")
-    parser.add_argument("--dry-run", action="store_true", help="only print the commands of unfinished runs")
+    parser.add_argument("--dry-run", action="store_true", help="only print each run's state and command")
+    return parser
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Start the unfinished runs, and write the report once all have finished.
+
+    Args:
+        arguments: command-line arguments.
+
+    Raises:
+        SystemExit: with 1 if a run failed.
+    """
+    parser = make_parser()
     a = parser.parse_intermixed_args(arguments)
     try:
         if a.list or a.table is None:
@@ -90,48 +98,29 @@ def main(arguments: Sequence[str] | None = None) -> None:
     missing = [row.name for row in wanted if a.tuned and row.name not in tuned]
     if missing:
         parser.error(f"{a.tuned} has no choice for {', '.join(missing)}. Tune them too, or exclude them with --rows.")
-    launchers = {row.name: launcher(a, row) for row in wanted}
-    jobs = []
+    jobs: dict[Job, Launcher] = {}
     for row in wanted:
-        also = (*tuned.get(row.name, ()), *quote_paths(a.overrides), *launchers[row.name].overrides)
-        if row.workers is not None:
-            try:
-                settings_of((*row.overrides, *also))
-            except ValueError as error:
-                sys.exit(f"{row.name}: {error}")
-        kept = legacy_overrides(folder / row.name, (*row.overrides, *also))
-        if kept:
-            print(f"# {row.name} keeps the settings of the older version that started it: {' '.join(kept)}")
-        for seed in seeds:
-            overrides = (*row.overrides, f"seed={seed}", *also, *kept)
-            job = Job(f"{row.name}_seed_{seed}", folder / row.name / f"seed_{seed}", overrides)
-            jobs.append((row, job.resuming()))
+        own = launcher(a, row)
+        also = (*tuned.get(row.name, ()), *quote_paths(a.overrides), *own.overrides)
+        jobs |= dict.fromkeys(jobs_of(row, seeds, folder, also), own)
     os.environ.setdefault("WANDB_RUN_GROUP", a.table)  # W&B's own variable: with logger=wandb, a table is a group
     os.environ[IN_TABLE] = "1"
-    failed, finished_before = [], sum(each.done for _, each in jobs)
-    if finished_before:
+    if finished_before := sum(job.done for job in jobs):
         print(f"# {finished_before} of {len(jobs)} runs have already finished", flush=True)
     own_trainer = any(word.startswith("trainer=") for word in a.overrides)
     simulated = a.launch == "simulated" or (
         a.launch == "local" and not own_trainer and all(r.simulated for r in wanted)
     )
-    if simulated and not a.dry_run:
-        failed = train_all([each for _, each in jobs], a.parallel)
+    if a.dry_run:
+        start.print_commands(jobs)
+        return
+    if a.launch == "slurm":
+        start.queue(jobs, folder)
     else:
-        for number, (row, each) in enumerate([job for job in jobs if not job[1].done], start=finished_before + 1):
-            label, waits = f"# {number}/{len(jobs)} {each.name}", not a.dry_run and a.launch != "slurm"
-            if not waits:
-                print(label, flush=True)
-            if not launch(each, launchers[row.name], a.dry_run):
-                failed.append(each.name)
-            if waits:  # under torchrun, another node may still be writing the record
-                print(
-                    f"{label}: {each.outcome if each.done else 'failed' if each.name in failed else 'ended'}",
-                    flush=True,
-                )
-    if failed:
-        sys.exit(f"Failed: {', '.join(failed)}. See train.log in their folders; the same command retries them.")
-    if all(each.done for _, each in jobs) and not a.dry_run:
+        failed = train_all(start.idle(jobs), a.parallel) if simulated else start.one_by_one(jobs)
+        if failed:
+            sys.exit(f"Failed: {', '.join(failed)}. See train.log in their folders; the same command retries them.")
+    if all(job.done for job in jobs):
         if a.launch == "torchrun":  # every node reaches this point, and one report is enough
             options = ["--title", table.title, *shlex.split(table.report)]
             print(f"All have finished: python -m recipes.report {shlex.join([str(folder), *options])}")
@@ -142,6 +131,32 @@ def main(arguments: Sequence[str] | None = None) -> None:
             command = made_by(table, finished, sys.argv[1:] if arguments is None else arguments)
             options = ["--out", str(folder / "report"), "--title", table.title, *shlex.split(table.report)]
             report([*map(str, finished), *options], command)
+
+
+def jobs_of(row: Row, seeds: Sequence[int], folder: Path, overrides: Sequence[str]) -> list[Job]:
+    """Return a row's runs, one per seed.
+
+    Args:
+        row: the row.
+        seeds: its seeds.
+        folder: the table's folder.
+        overrides: config overrides besides the row's own.
+
+    Raises:
+        SystemExit: if the row cannot be composed, or its folder has an interrupted run with other settings.
+    """
+    try:
+        settings_of((*row.overrides, *overrides))
+        kept = legacy_overrides(folder / row.name, (*row.overrides, *overrides))
+    except ERRORS as error:
+        sys.exit(f"{row.name}: {error}")
+    if kept:
+        print(f"# {row.name} keeps the settings of the older version that started it: {' '.join(kept)}")
+    jobs = []
+    for seed in seeds:
+        words = (*row.overrides, f"seed={seed}", *overrides, *kept)
+        jobs.append(Job(f"{row.name}_seed_{seed}", folder / row.name / f"seed_{seed}", words).resuming())
+    return jobs
 
 
 def made_by(table: Table, finished: Sequence[Path], words: Sequence[str]) -> str | None:

@@ -8,8 +8,13 @@ import subprocess
 import sys
 from dataclasses import dataclass
 
-from recipes.machines import cpus_per_task, uses_gpus
+from recipes.machines import resources
 from recipes.reproduce.jobs import Job, composed
+from recipes.reproduce.states import JOB_ID, SLURM_TIMEOUT
+from recipes.simulated import resolved
+
+REQUEUE = ("--signal=USR1@120", "--requeue", "--open-mode=append")
+"""Options of sbatch with which a run saves two minutes before its time limit, and continues. Later options win."""
 
 
 @dataclass(frozen=True)
@@ -94,19 +99,21 @@ class Slurm:
 
     def command(self, job: Job) -> list[str]:
         """Return the sbatch command, whose script starts every worker with srun."""
-        size = [f"--nodes={self.nodes}", f"--ntasks-per-node={self.processes}"]
         log = ["--output", str(job.folder).replace("%", "%%") + "/slurm-%j.log", "--job-name", job.name]
         # In some SLURM versions from 22.05 on, srun does not inherit --cpus-per-task from sbatch.
         cpus = "${SLURM_CPUS_PER_TASK:+--cpus-per-task=$SLURM_CPUS_PER_TASK}"
-        workers = f"srun {cpus} {shlex.join([sys.executable, *job.train()])}"
-        return ["sbatch", "--parsable", *size, *self._resources(job), *log, *self.options, "--wrap", workers]
+        workers = f"srun --kill-on-bad-exit=1 {cpus} {shlex.join([sys.executable, *job.train()])}"
+        return ["sbatch", "--parsable", *self._resources(job), *REQUEUE, *log, *self.options, "--wrap", workers]
 
     def _resources(self, job: Job) -> list[str]:
-        """Return the requests for GPUs and CPUs that :attr:`options` lack. SLURM's default is one CPU and no GPU."""
-        config, given = composed(job), " " + " ".join(self.options)
-        gpus = uses_gpus(config.trainer) and not re.search(r" (--gpus|-G|--gres[= ]\S*gpu)", given)
-        cpus = not re.search(r" (--cpus-per-|-c)", given)
-        return [f"--gpus-per-node={self.processes}"] * gpus + [f"--cpus-per-task={cpus_per_task(config.data)}"] * cpus
+        """Return the job's size, and the GPUs and CPUs that :attr:`options` lack. SLURM grants one CPU and no GPU."""
+        needed, given = resources(resolved(composed(job))), " " + " ".join(self.options)
+        options = [f"--nodes={needed['nodes']}", f"--ntasks-per-node={needed['tasks_per_node']}"]
+        if needed["gpus_per_node"] and not re.search(r" (--gpus|-G|--gres[= ]\S*gpu)", given):
+            options.append(f"--gpus-per-node={needed['gpus_per_node']}")
+        if not re.search(r" (--cpus-per-|-c)", given):
+            options.append(f"--cpus-per-task={needed['cpus_per_task']}")
+        return options
 
 
 Launcher = Local | Simulated | Torchrun | Slurm
@@ -126,9 +133,28 @@ def launch(job: Job, launcher: Launcher, dry_run: bool = False) -> bool:
     if job.done:
         return True
     command = launcher.command(job)
-    if dry_run or isinstance(launcher, Slurm):
-        print(shlex.join(command), flush=True)
     if dry_run:
+        print(shlex.join(command), flush=True)
         return True
     job.folder.mkdir(parents=True, exist_ok=True)  # SLURM does not create its log's folder
+    if isinstance(launcher, Slurm):
+        return _submit(job, command)
     return subprocess.run(command, check=False).returncode == 0
+
+
+def _submit(job: Job, command: list[str]) -> bool:
+    """Run sbatch, keep the job's id in the run's folder, and return whether the job was queued."""
+    waits = "--wait" in command or "-W" in command  # then the job's time limit bounds the wait
+    try:
+        done = subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=None if waits else SLURM_TIMEOUT)
+    except FileNotFoundError:
+        sys.exit(
+            "sbatch is not installed here. Run the command on the cluster's login node, or choose another --launch."
+        )
+    except subprocess.TimeoutExpired:
+        sys.exit(f"sbatch did not answer in {SLURM_TIMEOUT} s. Cancel {job.name} if squeue lists it, and try again.")
+    if done.returncode == 0 and done.stdout.split():  # --test-only prints no id
+        job_id = done.stdout.split()[-1]
+        (job.folder / JOB_ID).write_text(f"{job_id}\n")
+        print(f"# {job.name}: queued as job {job_id}", flush=True)
+    return done.returncode == 0

@@ -10,28 +10,34 @@ import threading
 import time
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
+from multiprocessing.sharedctypes import Synchronized
 
 from tqdm import tqdm
 
 from recipes.logs import IN_TABLE
+from recipes.machines import uses_gpus
+from recipes.preflight import checked
 from recipes.reproduce.jobs import Job, composed
 
 
-def train_all(jobs: Sequence[Job], processes: int) -> list[str]:
+def train_all(jobs: Sequence[Job], processes: int | None = None) -> list[str]:
     """Train the unfinished jobs with simulated workers, and print one line for each.
 
     Args:
         jobs: the runs; each must simulate its workers.
-        processes: number of runs in parallel.
+        processes: number of runs in parallel, which are spread over the GPUs; None for one per GPU.
 
     Returns:
         Names of the failed jobs, whose tracebacks are in their logs.
     """
     wanted = [job for job in jobs if not job.done]
     failed = []
-    with ProcessPoolExecutor(
-        processes, multiprocessing.get_context("spawn"), _exit_with_parent, (os.getpid(),)
-    ) as pool:
+    gpus = visible_gpus() if wanted else []
+    if gpus and not any(uses_gpus(composed(job).trainer) for job in wanted):
+        gpus = []
+    processes = processes or max(1, min(len(gpus), len(wanted)))
+    context = multiprocessing.get_context("spawn")
+    with ProcessPoolExecutor(processes, context, _start_process, (os.getpid(), gpus, context.Value("i"))) as pool:
         futures = {pool.submit(_train, job, alone=processes == 1): job for job in wanted}
         try:
             finished = as_completed(futures)  # a single run at a time shows its own bar
@@ -45,6 +51,23 @@ def train_all(jobs: Sequence[Job], processes: int) -> list[str]:
             pool.shutdown(wait=False, cancel_futures=True)
             raise
     return failed
+
+
+def visible_gpus() -> list[str]:
+    """Return the entry in ``CUDA_VISIBLE_DEVICES`` of each GPU that this process may use."""
+    import torch
+
+    count, listed = torch.cuda.device_count(), os.environ.get("CUDA_VISIBLE_DEVICES")
+    return listed.split(",")[:count] if listed else [str(index) for index in range(count)]
+
+
+def _start_process(parent: int, gpus: Sequence[str], started: Synchronized[int]) -> None:
+    """Give a new process of the pool the next GPU, before it initializes CUDA."""
+    _exit_with_parent(parent)
+    if gpus:
+        with started.get_lock():
+            os.environ["CUDA_VISIBLE_DEVICES"] = gpus[started.value % len(gpus)]
+            started.value += 1
 
 
 def _exit_with_parent(parent: int) -> None:
@@ -67,21 +90,15 @@ def _train(job: Job, alone: bool = False) -> str:
     """
     import torch
 
-    from recipes import config as configuration
-    from recipes.arguments import check_read
     from recipes.job import run
-    from recipes.simulated import resolved
 
     os.environ[IN_TABLE] = "1"
     if not alone:
         torch.set_num_threads(1)
     try:
-        config = composed(job)
-        configuration.check_names(config)
-        config.trainer.enable_progress_bar &= alone
-        config = resolved(config)
-        configuration.check(config)
-        check_read(config)
+        config = checked(composed(job))
+        if not alone:
+            config.trainer.enable_progress_bar = False
         run(config)
     except Exception as error:  # a failed run must not stop the others
         return f"{type(error).__name__}: {error}"

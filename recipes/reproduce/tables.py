@@ -126,6 +126,12 @@ class Row:
     workers: int | None = None
     simulated: bool = False
 
+    @property
+    def short_name(self) -> str:
+        """The name without the experiment's folder, as reports show it."""
+        experiment = next(word for word in self.overrides if word.startswith("experiment="))
+        return self.name[experiment.removeprefix("experiment=").rfind("/") + 1 :]
+
 
 @cache
 def rows(table: Table) -> list[Row]:
@@ -155,11 +161,24 @@ def rows(table: Table) -> list[Row]:
 
 
 def chosen(table: Table, patterns: str | None) -> list[Row]:
-    """Return the rows whose names match one of the comma-separated regular expressions; None selects all."""
+    """Return the rows that comma-separated names or regular expressions select; None selects all.
+
+    A row's name, with or without its experiment's folder (``imagenet_sgp`` or ``sgp``), selects that row alone.
+
+    Raises:
+        ValueError: if a pattern is not a regular expression.
+    """
     every = rows(table)
     if patterns is None:
         return every
-    return [row for row in every if any(re.search(pattern, row.name) for pattern in patterns.split(","))]
+    selected = []
+    for pattern in patterns.split(","):
+        named = [row for row in every if row.name == pattern] or [row for row in every if row.short_name == pattern]
+        try:
+            selected += named or [row for row in every if re.search(pattern, row.name)]
+        except re.error as error:
+            raise ValueError(f"--rows {pattern} is neither a row's name nor a regular expression: {error}.") from None
+    return [row for row in every if row in selected]
 
 
 def composed(experiment: str) -> DictConfig:

@@ -5,12 +5,21 @@ from __future__ import annotations
 import pickle
 import struct
 import tarfile
+import tempfile
 from pathlib import Path
 
 import numpy as np
 from PIL import Image
 
 CLASSES = ("airplane", "automobile", "bird", "cat")
+
+TINY_TRANSFORMER = (
+    "model.architecture=transformer_tiny",
+    "+model.generation.max_len_b=6",
+    "schedule.warmup_steps=5",
+    "data.num_workers=0",
+)
+"""Overrides that shrink the WMT'16 experiments for the data of :func:`write_sentences`."""
 
 
 def write_cifar10(root: Path, per_batch: int = 20, test: int = 10) -> dict[str, np.ndarray]:
@@ -55,3 +64,16 @@ def write_mnist(root: Path) -> None:
         for name, values in (("images-idx3", images), ("labels-idx1", labels)):
             header = struct.pack(f">{1 + values.ndim}i", 0x800 + values.ndim, *values.shape)
             (raw / f"{split}-{name}-ubyte").write_bytes(header + values.astype(np.uint8).tobytes())
+
+
+def write_sentences(root: Path) -> None:
+    """Binarize a small corpus whose translations reverse sequences of digits."""
+    from recipes.translation.text import RawText
+
+    draw = np.random.default_rng(0)
+    with tempfile.TemporaryDirectory() as text:
+        for split, count in (("train", 160), ("valid", 16), ("test", 16)):
+            digits = draw.integers(10, size=(count, 4))
+            np.savetxt(f"{text}/{split}.en", digits, fmt="%d")
+            np.savetxt(f"{text}/{split}.de", digits[:, ::-1], fmt="%d")
+        RawText(merges=None).write(text, "en", "de", root.absolute())

@@ -73,7 +73,7 @@ def test_trainer_cpu_runs_any_experiment_on_the_local_cpu(experiment, tmp_path):
 PAPERS = {
     "cifar10": ((32, 1, "32-true"), 32, 4096),
     "imagenet": ((32, 8, "32-true"), 32, 8192),
-    "wmt16": ((8, 8, "16-mixed"), 8, 200_000),
+    "wmt16": ((8, 8, "16-mixed"), 8, 64 * 3584),
     "choco": ((1, 8, "32-true"), 8, 1024),
     "squarm": ((1, 8, "32-true"), 8, 256),
     "qprsgd": ((1, 8, "32-true"), 8, 256),
@@ -97,8 +97,8 @@ def test_a_papers_table_has_its_workers_and_its_batch_on_any_machines(table, tmp
                 continue
             found = resolved(config)
             of_one = {None: 1, "all": trainer.devices}
-            each = found.strategy.processes_per_worker
-            if row.name != "wmt16_ar_adam":  # at the paper's own 64 GPUs, each is a worker
+            each = found.strategy.get("processes_per_worker")
+            if found.run.strategy != "ddp":  # where each process is a worker
                 assert processes // of_one.get(each, each) == workers
             assert processes * (found.data.get("batch_size") or found.data.max_tokens) == batch
         config.trainer.workers = "auto"  # as trainer=simulated has it
@@ -189,6 +189,6 @@ def test_image_experiments_train(tmp_path, every):
         assert (folder / "csv" / "metrics.csv").is_file()
     for problem in group(find([tmp_path / "runs"])[0])[0]:
         assert "paper" not in summary.head(problem)  # no paper trained these
-        only_all_reduce = all(each.record.algorithm == "AllReduce()" for each in problem.groups)  # any worker count
+        only_all_reduce = all(each.record.label == "ddp" for each in problem.groups)  # any worker count
         deviation = "global batch size 4 instead of " if only_all_reduce else "2 workers instead of "
         assert problem.record.paper is None or deviation in " ".join(summary.paper_lines(problem))

@@ -91,6 +91,7 @@ def test_wandb_has_every_number_of_the_csv_file(logged, records):
         assert all(math.isclose(mine[name], other[name], rel_tol=1e-9, abs_tol=1e-12) for name in mine)
     names = {name for _, row in ours for name in row}
     assert {"sync/bytes_sent", "sync/drift", "train/loss", "val/accuracy", "test/accuracy", "progress/mb_sent"} <= names
+    assert {"train/epoch_loss", "train/lr"} <= names
 
 
 @pytest.mark.processes

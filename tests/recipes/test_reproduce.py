@@ -235,10 +235,15 @@ def test_a_damaged_record_is_named(tmp_path, capsys):
         commands(capsys, "digits", "--rows", "ddp", "--folder", str(tmp_path))
 
 
+def test_a_misspelt_key_is_named_with_its_row(tmp_path):
+    with pytest.raises(SystemExit, match=r"digits_ddp: Could not override 'trainer\.max_epoch'"):
+        main(["digits", "--rows", "dp", "--seeds", "1", "--folder", str(tmp_path), "trainer.max_epoch=1"])
+
+
 def test_a_run_that_fails_is_named(tmp_path, capfd):
     with pytest.raises(SystemExit, match=r"Failed: digits_ddp_seed_1\. See train\.log"):
-        main(["digits", "--rows", "dp", "--seeds", "1", "--folder", str(tmp_path), "trainer.max_epoch=1"])
-    assert capfd.readouterr().err.count("Could not override 'trainer.max_epoch'") == 1
+        main(["digits", "--rows", "dp", "--seeds", "1", "--folder", str(tmp_path), "+sead=1"])
+    assert capfd.readouterr().err.count("sead is not known") == 1
 
 
 def test_an_unknown_row_is_refused(capsys):

@@ -20,14 +20,12 @@ from hydra.core.hydra_config import HydraConfig
 from omegaconf import open_dict
 
 from recipes import sweeps
-from recipes.callbacks import Progress
 from recipes.images import Digits
 from recipes.lines import read_numbers
 from recipes.processes import started_outside
 from recipes.record import Record
-from recipes.report.runs import read_history
 from tests.recipes import fake_slurm
-from tests.recipes.small_runs import CONF, TINY, command, finish, train_here, wait_until
+from tests.recipes.small_runs import CONF, TINY, command, finish, wait_until
 from tests.recipes.test_loggers import read_wandb
 
 pytestmark = pytest.mark.skipif(not (find_spec("optuna") and find_spec("submitit")), reason="needs the sweeps extra")
@@ -222,65 +220,6 @@ def test_a_launcher_runs_jobs_of_two_workers_and_reports_their_failures(launcher
     assert "44 steps on 2 workers" in (tmp_path / "runs/0/train.log").read_text()
 
 
-@pytest.mark.faults
-@pytest.mark.processes
-def test_a_slurm_job_saves_on_submitits_signal_and_resumes_after_the_requeue(tmp_path):
-    state, run = tmp_path / "slurm", tmp_path / "runs/0"
-    launcher = ["hydra/launcher=slurm", "hydra.launcher.cpus_per_task=3"]
-    words = ["--multirun", *TWO_PROCESSES, *launcher, "trainer.max_epochs=20", "hydra.sweep.dir=runs"]
-    sweep = command("train", tmp_path, *words, **fake_slurm.install(state))
-    try:
-        wait_until(lambda: (run / "csv/metrics.csv").exists() or (state / "ended").exists() or sweep.poll() is not None)
-        (name,) = re.findall(r"#SBATCH --signal=(\w+)@120", (state / "script").read_text())
-        fake_slurm.signal_tasks(state, signal.Signals[f"SIG{name}"])
-        code, output = finish(sweep)
-    finally:
-        sweep.kill()
-        fake_slurm.signal_tasks(state, signal.SIGKILL)
-    assert code == 0, output
-    (saved,) = run.glob("checkpoints/slurm_*/*.ckpt")
-    assert 0 < torch.load(saved)["global_step"] < 20 * 44
-    assert f"Resuming from {saved}" in (run / "train.log").read_text()
-    record, history = Record.read(run), read_history(run)
-    assert (record.workers, record.steps) == (2, 20 * 44)
-    # Digits validates on its test set: the test used the final weights, not the checkpoint saved on the signal.
-    last = {name: value for _, row in sorted(history.items()) for name, value in row.items()}
-    assert last["test/loss"] == pytest.approx(last["val/loss"], rel=0.02)
-    assert (state / "cpus_per_task").read_text() == "3"
-
-
-@pytest.mark.faults
-@pytest.mark.processes
-def test_a_table_runs_under_slurm_with_the_cpus_that_sbatch_requested(tmp_path):
-    state = tmp_path / "slurm"
-    words = ["digits", "--rows", "ddp", "--seeds", "1", "--folder", "Läufe (2)", "trainer.max_epochs=1"]
-    slurm = ["--launch", "slurm", "--processes", "2", "--sbatch=--cpus-per-task=3"]
-    try:
-        code, output = finish(command("reproduce", tmp_path, *words, *slurm, **fake_slurm.install(state)))
-        assert code == 0, output
-        wait_until((state / "ended").exists)
-    finally:
-        fake_slurm.signal_tasks(state, signal.SIGKILL)
-    assert Record.read(tmp_path / "Läufe (2)/digits/digits_ddp/seed_1").workers == 2
-    assert (state / "cpus_per_task").read_text() == "3"
-
-
-@pytest.mark.parametrize(
-    ("overrides", "gpus", "cpus"),
-    [
-        (["experiment=imagenet/sgp"], 8, 9),
-        (["experiment=digits/sgp"], None, 4),
-        (["experiment=imagenet/sgp", "hydra.launcher.cpus_per_task=2"], 8, 2),
-    ],
-)
-def test_a_sweep_requests_the_gpus_and_cpus_of_its_configuration_from_slurm(overrides, gpus, cpus, tmp_path):
-    with initialize_config_dir(str(CONF), version_base="1.3"):
-        words = ["hydra/launcher=slurm", f"hydra.sweep.dir={tmp_path}", *overrides]
-        config = compose("train", words, return_hydra_config=True)
-    sweeps.Sweep().on_multirun_start(config)
-    assert (config.hydra.launcher.gpus_per_node, config.hydra.launcher.cpus_per_task) == (gpus, cpus)
-
-
 class Killed(Digits):
     """Kills the second job of a sweep, as SLURM does when a job exceeds its memory."""
 
@@ -310,16 +249,3 @@ def test_only_a_task_of_srun_is_a_worker(step, is_task, monkeypatch):
     for name, value in (fake_slurm.batch_environment(4) | ({"SLURM_STEP_ID": step} if step else {})).items():
         monkeypatch.setenv(name, value)
     assert started_outside() == is_task
-
-
-def test_the_final_weights_are_tested_although_slurms_signal_saved_earlier_ones(tmp_path, monkeypatch):
-    expected = train_here(tmp_path / "plain", "trainer.max_epochs=2", "metric=test/loss").value
-    for name, value in fake_slurm.batch_environment(1).items():
-        monkeypatch.setenv(name, value)
-
-    def save_as_on_the_signal(self, trainer, module):
-        if trainer.current_epoch == 0:
-            trainer.save_checkpoint(Path(trainer.default_root_dir, "hpc_ckpt_1.ckpt"))
-
-    monkeypatch.setattr(Progress, "on_train_epoch_end", save_as_on_the_signal)
-    assert train_here(tmp_path / "slurm", "trainer.max_epochs=2", "metric=test/loss").value == expected

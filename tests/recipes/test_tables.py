@@ -10,13 +10,15 @@ from hydra.utils import instantiate
 from omegaconf import OmegaConf
 from torchvision import datasets
 
-from lightning_slowmo import PRESETS
+from lightning_slowmo import PRESETS, __version__
 from recipes import config as configuration
 from recipes.images import MNIST
+from recipes.paper import departures
 from recipes.reproduce.__main__ import main
-from recipes.reproduce.jobs import legacy_overrides, settings_of
-from recipes.reproduce.tables import TABLES, read_table
+from recipes.reproduce.jobs import Job, composed, legacy_overrides, settings_of, with_legacy_settings
+from recipes.reproduce.tables import CONF, TABLES, read_table
 from recipes.run_folder import Plan, prepare
+from recipes.simulated import resolved
 from tests.recipes.data import write_mnist
 from tests.recipes.small_runs import configuration as configured
 from tests.recipes.small_runs import train_here
@@ -169,3 +171,36 @@ def test_mnist_is_downloaded_once_and_the_training_set_is_tested_too(tmp_path, m
     assert len(downloads) == 1
     assert [path.name for path in (tmp_path / "data").iterdir()] == ["MNIST"]
     assert record.metrics["train_set/loss"] != record.metrics["test/loss"] == record.metrics["val/loss"]
+
+
+def test_every_all_reduce_row_uses_ddp_on_processes():
+    files = [path for path in (CONF / "experiment").rglob("*.yaml") if "/strategy: allreduce" in path.read_text()]
+    files = [path for path in files if not path.parent.name.endswith("_scaled")]  # only meant to be simulated
+    assert len(files) >= 8
+    for path in files:
+        row = f"experiment={path.parent.name}/{path.stem}"
+        assert settings_of([row, "trainer=cpu"])["strategy._target_"].endswith(".DDPStrategy"), row
+
+
+@pytest.mark.parametrize("choice", ["strategy=allreduce", "strategy.use_ddp=false", "trainer=simulated"])
+def test_an_all_reduce_row_without_ddp_is_still_the_papers(choice):
+    settings = settings_of(["experiment=imagenet/ar_sgd", choice])
+    assert settings["strategy.algorithm._target_"] == "lightning_slowmo.AllReduce"
+    assert departures("imagenet/ar_sgd", settings, 32) == []
+
+
+def test_wmt16_has_fairseqs_large_batch_settings():
+    settings = settings_of(["experiment=wmt16/ar_adam"])
+    assert (settings["data.max_tokens"], settings["optimizer.lr"]) == (3584, 1e-3)
+
+
+def test_a_wmt16_run_of_an_older_version_keeps_its_settings_at_every_restart(tmp_path):
+    row, run = ("experiment=wmt16/ar_adam",), tmp_path / "seed_1"
+    old = ("++strategy.use_ddp=false", "data.max_tokens=3125", "optimizer.lr=0.0005")
+    saved = OmegaConf.to_container(configured(run, [*row, *old]))
+    saved["run"]["overrides"] = list(row)
+    for version in ("0.6.0", __version__):
+        prepare(saved | {"versions": {"lightning_slowmo": version}}, Plan(None, continues=True))
+        assert legacy_overrides(tmp_path, row) == old
+        config = resolved(with_legacy_settings(composed(Job("", run, row))))
+        assert (config.optimizer.lr, config.data.max_tokens, config.run.strategy) == (5e-4, 3125, "allreduce")

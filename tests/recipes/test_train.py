@@ -156,6 +156,7 @@ def test_each_run_of_a_sweep_has_its_folder_and_nothing_else(sweep):
     for folder in ("0", "1"):
         assert {path.name for path in (sweep / folder).iterdir()} == {
             ".hydra",
+            ".lock",
             "csv",
             "resolved_config.yaml",
             "result.json",

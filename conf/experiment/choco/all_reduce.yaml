@@ -4,6 +4,8 @@ defaults:
   - choco/_base
   - override /strategy: allreduce
 
+strategy:
+  use_ddp: true  # on real processes, use Lightning's DDP, which overlaps with the backward pass
 paper:
   row: all-reduce
   value: 92.64

@@ -4,6 +4,8 @@ defaults:
   - cifar10/_base
   - override /strategy: allreduce
 
+strategy:
+  use_ddp: true  # on real processes, use Lightning's DDP, which overlaps with the backward pass
 paper:
   row: CIFAR-10, AR-SGD
   value: 92.66

@@ -6,7 +6,7 @@ defaults:
   - override /model: resnet50
   - override /schedule: milestones
   - override /trainer: paper
-  - override /callbacks: weights  # or checkpoint, so that an interrupted run can resume
+  - override /callbacks: weights  # or checkpoint, so that a run can resume outside SLURM too
 
 data:
   batch_size: auto  # this process's share of machines.batch

@@ -4,6 +4,8 @@ defaults:
   - imagenet/_base
   - override /strategy: allreduce
 
+strategy:
+  use_ddp: true  # on real processes, use Lightning's DDP, which overlaps with the backward pass
 paper:
   row: ImageNet, AR-SGD
   value: 76.00

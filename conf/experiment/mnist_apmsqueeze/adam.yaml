@@ -4,5 +4,7 @@ defaults:
   - mnist_apmsqueeze/_base
   - override /strategy: allreduce
 
+strategy:
+  use_ddp: true  # on real processes, use Lightning's DDP, which overlaps with the backward pass
 optimizer:
   lr: 0.016

@@ -3,3 +3,6 @@
 defaults:
   - multi30k/_base
   - override /strategy: allreduce
+
+strategy:
+  use_ddp: true  # on real processes, use Lightning's DDP, which overlaps with the backward pass

@@ -7,18 +7,18 @@ defaults:
   - override /optimizer: adam
   - override /schedule: inverse_sqrt
   - override /trainer: paper
-  - override /callbacks: weights  # or checkpoint, so that an interrupted run can resume
+  - override /callbacks: weights  # or checkpoint, so that a run can resume outside SLURM too
 
 data:
   max_tokens: auto  # this process's share of machines.batch
 optimizer:
-  lr: 5.0e-4
+  lr: 1.0e-3
   betas: [0.9, 0.98]
 schedule:
   warmup_steps: 4000
 machines:  # the paper's setup; other clusters keep its workers and global batch, see recipes/README.md
   workers: 8
-  batch: 200000  # global batch size, in tokens
+  batch: 229376  # 64 x 3,584 tokens including padding, which is an eighth: about 200,000 real tokens
   num_nodes: 8
   devices: 8
   precision: 16-mixed
@@ -32,7 +32,7 @@ paper:
   table: Table 1
   unit: BLEU
   unstated:
-    - peak learning rate (5e-4 is fairseq's for this model; Ott et al. also use 1e-3 with larger batches)
+    - peak learning rate (here 1e-3, which fairseq's scaling_nmt example uses for large batches)
     - slow momentum (tuned for each row, from 0.4 to 0.8; here 0.5, fairscale's for 8 nodes)
     - which sentences BLEU is of, and how it counts words (here newstest in data.root, by sacreBLEU)
     - beam and length penalty (here fairseq's 4 and 0.6)

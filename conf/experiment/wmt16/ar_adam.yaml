@@ -4,6 +4,8 @@ defaults:
   - wmt16/_base
   - override /strategy: allreduce
 
+strategy:
+  use_ddp: true  # on real processes, use Lightning's DDP, which overlaps with the backward pass
 paper:
   row: WMT'16 En-De, AR-Adam
   value: 27.17
