@@ -21,7 +21,7 @@ from recipes.report.__main__ import main
 from recipes.report.intervals import difference, half_interval
 from recipes.report.plots import INK, curve, sweeps
 from recipes.report.runs import Run, find, group, read_history
-from tests.recipes.small_runs import run_all
+from tests.recipes.small_runs import run_all, train_here
 from tests.recipes.test_simulated import record
 
 COMMON = ["trainer.max_epochs=2", "trainer.limit_train_batches=12"]
@@ -95,6 +95,30 @@ def test_the_table_says_what_the_records_say(outputs, tmp_path, capsys):
     assert float(rows["sgp"]["mean"]) == pytest.approx(statistics.mean(values))
     assert float(rows["sgp"]["difference"]) == pytest.approx(statistics.mean(above))
     assert (rows["slowmo_sgp"]["sync_every"], rows["slowmo_sgp"]["paper"]) == ("48", "")
+
+
+def test_a_base_and_slowmo_over_it_stand_next_to_the_papers_difference(tmp_path):
+    base, slow = (
+        [train_here(tmp_path / f"{row}{seed}", f"experiment=digits/{row}", f"seed={seed}", *short) for seed in (1, 2)]
+        for row, short in {"sgp": COMMON, "slowmo_sgp": [*COMMON, "strategy.algorithm.sync_every=4"]}.items()
+    )
+    main([str(tmp_path), "--paper", "cifar10", "--also", "train/epoch_loss"])
+    before, after = (statistics.mean(run.value for run in runs) for runs in (base, slow))
+    losses = [statistics.mean(run.metrics["train/epoch_loss"] for run in runs) for runs in (base, slow)]
+    for name in ("table.md", "index.html"):
+        text = (tmp_path / "report" / name).read_text()
+        assert f"{before:.2f} → {after:.2f}" in text
+        assert f"{losses[0]:.4f} → {losses[1]:.4f}" in text
+        assert "+0.42 (93.90 → 94.32)" in text
+    assert (tmp_path / "report" / "train_epoch_loss.png").is_file()
+    with pytest.raises(SystemExit, match="has no published figures"):
+        main([str(tmp_path), "--paper", "digits"])
+
+
+def test_curves_show_the_validation_loss_if_the_metric_has_no_validation_counterpart(tmp_path):
+    replace(train_here(tmp_path, "trainer.max_epochs=2"), metric="test/bleu").write(tmp_path)
+    main([str(tmp_path)])
+    assert "val/loss over optimizer steps" in (tmp_path / "report" / "index.html").read_text()
 
 
 @pytest.mark.faults

@@ -6,3 +6,5 @@ defaults:
 
 optimizer:
   lr: 0.1
+strategy:
+  use_ddp: true

@@ -6,3 +6,5 @@ defaults:
 
 optimizer:
   lr: 0.01
+strategy:
+  use_ddp: true
