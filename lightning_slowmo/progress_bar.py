@@ -67,6 +67,7 @@ def quiet_lightning() -> Iterator[None]:
     try:
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", ".*does not have many workers.*|.*LeafSpec.*is deprecated.*")
+            warnings.filterwarnings("ignore", "The `srun` command is available")  # simulated workers need none
             yield
     finally:
         for logger, level in levels.items():

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-DEPRECATED_NAME = r"(lightning_slowmo\.\S+|\w+\.\w+|[\w.]+\(\w+=\.+\)) is deprecated\. "
-"""The warnings of this package's compatibility layer. They are errors, so that the core cannot come to depend on it."""
+DEPRECATED_NAME = r"(\w+\.\w+|[\w.]+\(\w+=\.+\)) is deprecated\. "
+"""The warnings about deprecated members and arguments. They are errors, so that the core cannot come to use them."""
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -192,7 +192,8 @@ def count_bytes(rank):
         count(sent, received, control)
 
     workers._count, control_bytes = recording, []
-    for algorithm in (Lean(4), Lean(4, overlap=0), Lean(4, compressor=None), Lean(4, compressor=Uniform(bucket=12))):
+    sharded = Lean(4), Lean(4, overlap=0), Lean(4, compressor=None), Lean(4, compressor=Uniform(bucket=12))
+    for algorithm in (*sharded, Lean(4, outer_optimizer=torch.optim.Adam)):
         torch.manual_seed(0)
         model = nn.ModuleList([nn.Embedding(9, 5), nn.Linear(40, 24), nn.Linear(3, 7)])
         engine = Engine(

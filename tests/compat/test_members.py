@@ -47,7 +47,8 @@ def test_members_exist_and_methods_take_their_earlier_arguments(path):
     names, problems = cache(member_names), []
     for name, member, before in frozen(path):
         now = getattr(cls := find(name), member, None)
-        if member not in names(cls) or (isinstance(now, Removed) and not may_raise(name, member)):
+        exists = member in names(cls) or now is not None  # a hook may be inherited from Lightning now
+        if not exists or (isinstance(now, Removed) and not may_raise(name, member)):
             problems.append(f"{name}.{member} is missing")
         elif before and not isinstance(now, Removed):
             current = parameters(now)[1:-1].split("; ") if callable(now) else ["not a method"]

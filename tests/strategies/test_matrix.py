@@ -51,7 +51,8 @@ FAMILIES = {
 }
 """One preset of every family, with a period that ends often in these short runs."""
 
-LOSSLESS_LEAN = replace(FAMILIES["lean"], compressor=None, sgd_lr_scale=1.0)
+# With the default outer_lr, a single worker would skip the syncs.
+LOSSLESS_LEAN = replace(FAMILIES["lean"], compressor=None, sgd_lr_scale=1.0, outer_lr=0.9)
 """Lean without what depends on the number of workers, if rows are also orthogonalized one by one."""
 
 ROUNDED = ("qprsgd", "choco_sgd", "apmsqueeze", "sketched_sgd")

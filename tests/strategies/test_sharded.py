@@ -271,7 +271,7 @@ def test_another_number_of_workers_resumes_from_the_averaged_model(trained):
     mean = [saved[name].double().flatten().tolist() for name in Module().state_dict()]
     for *_, started in (each["other sizes"] for each in found):
         assert started == mean
-    assert any("Resuming from the averaged model" in text for text in found[0]["other sizes"][3])
+    assert any("saved by 2 workers and is resumed by 1" in text for text in found[0]["other sizes"][3])
 
 
 @pytest.mark.processes
