@@ -15,6 +15,7 @@ seed: 1
 metric: test/accuracy  # any logged metric; recorded in result.json and returned to sweepers
 mode: max  # min if lower is better; also the direction of an Optuna search
 ckpt_path: null  # checkpoint to resume from; an interrupted run in the same folder resumes without it
+weights_only: true  # false loads checkpoints with pickle, which can run code: only for files that you trust
 sweep_name: null  # W&B group of a sweep's runs; null: named after the sweep's folder
 machines: null  # an experiment's cluster: workers, global batch, num_nodes, devices and precision
 paper: null  # the paper and table row that an experiment reproduces

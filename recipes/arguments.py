@@ -56,11 +56,11 @@ def unread(config: DictConfig) -> list[str]:
     """
     others = OmegaConf.to_yaml(OmegaConf.masked_copy(config, [str(key) for key in config if key not in GROUPS]))
     read = re.findall(r"\$\{\.*([\w.]+)\}", others)
-    keys = [key for key in _set_by_user(config.run) if key.partition(".")[0] in GROUPS]
+    keys = [key for key in set_by_user(config.run) if key.partition(".")[0] in GROUPS]
     return [key for key in keys if not any(f"{a}.".startswith(f"{b}.") for r in read for a, b in ((key, r), (r, key)))]
 
 
-def _set_by_user(run: DictConfig) -> Iterator[str]:
+def set_by_user(run: DictConfig) -> Iterator[str]:
     """Yield the keys that the command line or the user's own experiment file sets."""
     yield from (word.lstrip("+").partition("=")[0] for word in run.get("overrides", ()))
     folders = [word.removeprefix(CONFIG_DIR) for word in run.get("options", ()) if word.startswith(CONFIG_DIR)]

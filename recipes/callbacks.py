@@ -15,9 +15,9 @@ import torch.distributed as dist
 from lightning.pytorch.callbacks import TQDMProgressBar
 from lightning.pytorch.callbacks.progress.tqdm_progress import Tqdm
 
-from lightning_slowmo import SimulatedStrategy, SlowMoModelParallelStrategy, SlowMoStrategy
+from lightning_slowmo.strategies.base import EngineStrategy
 
-COUNTING_STRATEGIES = (SlowMoStrategy, SimulatedStrategy, SlowMoModelParallelStrategy)
+COUNTING_STRATEGIES = (EngineStrategy,)
 """Strategies that count their workers and the bytes that each worker sends."""
 
 EPOCH_LOSS = "train/epoch_loss"

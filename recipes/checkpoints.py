@@ -1,19 +1,18 @@
-"""Writes, reads and averages checkpoints, and names the file if one is damaged."""
+"""Reads and averages checkpoints, and names the file if one is damaged."""
 
 from __future__ import annotations
 
-import io
 import pickle
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
-from lightning.fabric.plugins import TorchCheckpointIO
 from lightning.fabric.utilities.load import _load_distributed_checkpoint
 from torch.distributed.checkpoint import CheckpointException
 
-from recipes.cache import atomic_write
+from recipes.safe_loading import load_safely
 
 AVERAGED = "averaged_steps"
 """Key under which an averaged checkpoint lists the steps of its sources."""
@@ -27,40 +26,18 @@ TRAINING_STATE = (
     "progress",
     "epoch_loss",
     "random_states",
+    "run_folder",
 )
 """Checkpoint keys that only resuming needs."""
 
 
-class AtomicCheckpointIO(TorchCheckpointIO):
-    """Writes a checkpoint beside its destination and renames it, so that a kill leaves the previous one intact.
-
-    Lightning writes to ``TMPDIR``, and copies over the destination if that is on another disk.
-    """
-
-    def save_checkpoint(self, checkpoint: dict[str, Any], path: Any, storage_options: Any = None) -> None:
-        """Write a checkpoint; URLs are left to Lightning."""
-        if "://" in str(path) or storage_options is not None:
-            super().save_checkpoint(checkpoint, path, storage_options)
-            return
-        content = io.BytesIO()  # torch would report a full disk as a RuntimeError
-        torch.save(checkpoint, content)
-        with atomic_write(Path(path), Path(f"{path}.part")) as file:
-            file.write(content.getbuffer())
-
-
-def write_atomically(strategy: Any) -> None:
-    """Replace a strategy's default checkpoint plugin, also inside an asynchronous one. A custom plugin stays."""
-    owner = strategy.checkpoint_io if hasattr(strategy.checkpoint_io, "checkpoint_io") else strategy
-    if type(owner.checkpoint_io).__name__ == TorchCheckpointIO.__name__:
-        owner._checkpoint_io = AtomicCheckpointIO()  # a wrapper's public setter keeps the plugin that it has
-
-
-def load(path: Path, tensors: bool = True) -> dict[str, Any]:
+def load(path: Path, tensors: bool = True, weights_only: bool = True) -> dict[str, Any]:
     """Load a checkpoint on the CPU. A file is memory-mapped, so its tensors are read only when they are used.
 
     Args:
         path: checkpoint file, or the directory of a sharded checkpoint.
         tensors: whether to consolidate the shards of a directory; False returns its metadata only.
+        weights_only: False unpickles any object, which can run code.
 
     Raises:
         FileNotFoundError: if the path does not exist.
@@ -70,12 +47,16 @@ def load(path: Path, tensors: bool = True) -> dict[str, Any]:
         raise FileNotFoundError(f"The checkpoint {path} does not exist.")
     try:
         if not path.is_dir():
-            return torch.load(path, map_location="cpu", mmap=True, weights_only=True)
+            read: Any = load_safely if weights_only else partial(torch.load, weights_only=False)
+            return read(path, map_location="cpu", mmap=True)
         if tensors:
             return _load_distributed_checkpoint(path)
-        return torch.load(path / "meta.pt", map_location="cpu", weights_only=True)
+        return torch.load(path / "meta.pt", map_location="cpu", weights_only=weights_only)
     except pickle.UnpicklingError as error:
-        raise ValueError(f"{path} cannot be loaded with weights_only=True: {error}") from error
+        raise ValueError(
+            f"{path} cannot be loaded with weights_only=True: {error}. If you trust the file, add weights_only=false "
+            "to the command."
+        ) from error
     except PermissionError:
         raise
     except (RuntimeError, OSError, EOFError, CheckpointException) as error:
@@ -92,18 +73,19 @@ def is_resumable(path: Path, checkpoint: dict[str, Any]) -> bool:
     return ("lr_schedulers" if path.is_dir() else "optimizer_states") in checkpoint
 
 
-def average(paths: Sequence[Path]) -> dict[str, Any]:
+def average(paths: Sequence[Path], weights_only: bool = True) -> dict[str, Any]:
     """Return a weights-only checkpoint with the element-wise mean of several checkpoints' weights.
 
     Floating-point tensors are summed in float64. Integer buffers and all metadata are the last checkpoint's.
 
     Args:
         paths: checkpoints of one model, oldest first.
+        weights_only: as for :func:`load`.
 
     Raises:
         ValueError: if a file is not a Lightning checkpoint, or the tensors' names or shapes differ.
     """
-    last = load(paths[-1])
+    last = load(paths[-1], weights_only=weights_only)
     if not isinstance(last, dict) or "state_dict" not in last:
         raise ValueError(f"{paths[-1]} is not a Lightning checkpoint: it has no state_dict.")
     result = {key: value for key, value in last.items() if key not in TRAINING_STATE}
@@ -117,7 +99,7 @@ def average(paths: Sequence[Path]) -> dict[str, Any]:
     }
     steps = []
     for path in paths[:-1]:
-        checkpoint = load(path)
+        checkpoint = load(path, weights_only=weights_only)
         if _shapes(checkpoint["state_dict"]) != _shapes(weights):
             raise ValueError(
                 f"{path} and {paths[-1]} cannot be averaged: their tensors have different names or shapes."

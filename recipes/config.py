@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import difflib
 import inspect
 import os
@@ -16,16 +15,18 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from hydra.utils import get_object
+from hydra.utils import get_object, instantiate
 from omegaconf import DictConfig, OmegaConf
 from yaml import YAMLError
+
+from recipes.search_path import config_options
 
 SPECIAL = {"_target_", "_partial_", "_args_", "_convert_", "_recursive_"}
 
 DERIVED = ("trainer.use_distributed_sampler", None)
 """A null that the recipes replace before they build the Trainer."""
 
-OWN = {"seed": int, "metric": str, "mode": typing.Literal["max", "min"], "ckpt_path": str | None}
+OWN = {"seed": int, "metric": str, "mode": typing.Literal["max", "min"], "ckpt_path": str | None, "weights_only": bool}
 """Types of the top-level values of ``conf/train.yaml``."""
 
 GROUPS = ("data", "model", "strategy", "optimizer", "schedule", "trainer", "logger", "callbacks")
@@ -36,6 +37,8 @@ NAMES = {
 }
 """Allowed keys of the sections of ``conf/train.yaml`` that have no ``_target_``."""
 
+KNOWN = (*GROUPS, *OWN, "sweep_name", *NAMES, "run")
+"""The top-level keys of ``conf/train.yaml``."""
 
 HEADER = re.compile(r"\s*#\s*@package\s+_global_\s*$", re.M)
 
@@ -43,6 +46,11 @@ WITHOUT_HEADER = (
     "{} would change nothing: it lacks the line `# @package _global_`, which must be its first, without other "
     "comments, `---` or a byte-order mark before it."
 )
+
+
+def instantiated(node: DictConfig, **overrides: Any) -> Any:
+    """Build a ``_target_``. It gets plain lists and dicts, unless the node sets its own ``_convert_``."""
+    return instantiate(node, _convert_=node.get("_convert_", "all"), **overrides)
 
 
 def check_files(arguments: Sequence[str]) -> None:
@@ -54,11 +62,11 @@ def check_files(arguments: Sequence[str]) -> None:
     Raises:
         SystemExit: with the file's name and the problem.
     """
-    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
-    parser.add_argument("--config-dir", "-cd")
-    given, overrides = parser.parse_known_args(arguments)
-    for group, _, choice in (override.partition("=") for override in overrides if given.config_dir):
-        path = os.path.join(given.config_dir, group, f"{choice}.yaml")
+    folder, _ = config_options(arguments)
+    if folder is None:
+        return
+    for group, _, choice in (argument.partition("=") for argument in arguments):
+        path = os.path.join(folder, group, f"{choice}.yaml")
         try:
             if os.path.isfile(path):
                 OmegaConf.load(path)
@@ -81,17 +89,26 @@ def check_names(config: DictConfig) -> None:
     for name in ("data", "model"):
         if "_target_" not in (config.get(name) or ()):
             raise ValueError(f"{name}._target_ is missing: name a class there, or select a file with {name}=NAME.")
-    own = set(re.findall(r"\$\{\.*(\w+)", OmegaConf.to_yaml(config)))
-    known = [*GROUPS, *OWN, "sweep_name", *NAMES, "run"]
+    own = {*_interpolated(config), *config.run.get("project_keys", ())}
     for name in map(str, config):
         if name == "experiment":
             raise ValueError(WITHOUT_HEADER.format(f"experiment={config.run.experiment}"))
-        if name not in known and name not in own:
-            raise ValueError(f"{name} is not known: there are {', '.join(known)}.{_suggestion(name, known)}")
+        if name not in KNOWN and name not in own:
+            raise ValueError(f"{name} is not known: there are {', '.join(KNOWN)}.{_suggestion(name, KNOWN)}")
         section = config[name] if name in NAMES else None
         for key in section or ():
             if key not in NAMES[name]:
                 raise ValueError(f"{name}.{key} is not known: there are {', '.join(NAMES[name])}.")
+
+
+def script_keys(config: DictConfig) -> list[str]:
+    """Return the keys of a project's own primary config that only its own script reads."""
+    read = {*KNOWN, *_interpolated(config), "train", "test", "optimized_metric"}
+    return [str(key) for key in config if key not in read]
+
+
+def _interpolated(config: DictConfig) -> set[str]:
+    return set(re.findall(r"\$\{\.*(\w+)", OmegaConf.to_yaml(config)))
 
 
 def _suggestion(name: str, known: Sequence[str]) -> str:
@@ -114,7 +131,8 @@ def check(config: DictConfig, groups: Sequence[str] | None = None) -> None:
     if groups is None:
         values = OmegaConf.to_container(config, resolve=True)
         for name, hint in OWN.items():
-            check_value(name, values[name], hint)
+            if name in values:
+                check_value(name, values[name], hint)
     else:
         values = {name: OmegaConf.to_container(config[name], resolve=True) for name in groups}
     _check(values, "")
@@ -156,7 +174,11 @@ def _parameters(target: str) -> tuple[dict[str, Any], bool]:
         known = {}
     named = {n: p for n, p in signature.parameters.items() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)}
     open_ended = any(p.kind == p.VAR_KEYWORD for p in signature.parameters.values())
-    return {name: known.get(name, Any) for name in named}, open_ended
+    hints = {name: known.get(name, Any) for name in named}
+    for name, parameter in named.items():
+        if parameter.default is None:  # as in `path: str = None`
+            hints[name] = typing.Optional[hints[name]]  # noqa: UP045  (not every annotation supports |)
+    return hints, open_ended
 
 
 def check_value(key: str, value: Any, hint: Any) -> None:

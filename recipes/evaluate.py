@@ -7,7 +7,8 @@
 
 The model and the data are built from the configuration in the run's folder. Overrides change it as in recipes.train;
 data=NAME replaces the whole data set. A checkpoint outside its run's folder needs experiment=NAME, or model=NAME and
-data=NAME. callbacks=average makes a training run keep the checkpoints for --average.
+data=NAME. callbacks=average makes a training run keep the checkpoints for --average. weights_only=false loads a
+trusted checkpoint that contains Python objects.
 """
 
 from __future__ import annotations
@@ -25,27 +26,29 @@ import torch
 from hydra import compose, initialize
 from hydra.core.config_store import ConfigStore
 from hydra.errors import HydraException
-from lightning.fabric.plugins.environments import LightningEnvironment
 from omegaconf import DictConfig, OmegaConf
 
 from recipes import checkpoints, job
 from recipes.config import check
+from recipes.loggers import scratch_loggers
 from recipes.overrides import quote_paths
+from recipes.packages import local_environment, package_of
 from recipes.reproduce.jobs import Job, composed
-from recipes.run_folder import CHECKPOINTS, saved_config
+from recipes.run_folder import CHECKPOINTS, saved_config, saved_elsewhere
 from recipes.simulated import resolved
 
 GROUPS = ("data", "model", "optimizer", "schedule")
 """Config groups that an evaluation builds. The modules take an optimizer and a schedule, but do not use them here."""
 
 
-def select_checkpoints(path: Path, last: int) -> list[Path]:
+def select_checkpoints(path: Path, last: int, weights_only: bool = True) -> list[Path]:
     """Return the checkpoints to evaluate, oldest first.
 
     Args:
         path: a run's folder, its ``checkpoints`` folder, or one checkpoint.
         last: number of checkpoints, counted back from the newest one or from the one that ``path`` names. Files of
             the same step count once, and saved averages do not count.
+        weights_only: as for :func:`recipes.checkpoints.load`.
 
     Raises:
         FileNotFoundError: if the path does not exist.
@@ -58,8 +61,8 @@ def select_checkpoints(path: Path, last: int) -> list[Path]:
         return [path]
     folder = path.parent if named else path / CHECKPOINTS if (path / CHECKPOINTS).is_dir() else path
     by_step = {}
-    for file in [*sorted(folder.glob("*.ckpt")), *([path] if named else [])]:
-        checkpoint = checkpoints.load(file, tensors=False)
+    for file in [*sorted(folder.glob("*.ckpt")), *([path] if named else saved_elsewhere(path, weights_only))]:
+        checkpoint = checkpoints.load(file, tensors=False, weights_only=weights_only)
         if "global_step" in checkpoint and checkpoints.AVERAGED not in checkpoint:
             by_step[checkpoint["global_step"]] = file
     found = [by_step[step] for step in sorted(by_step)]
@@ -97,7 +100,12 @@ def configuration(checkpoint: Path, overrides: Sequence[str]) -> DictConfig:
         config |= {group: replacement[group] for group in chosen}
     trainer = {"accelerator": "auto", "precision": config["trainer"].get("precision"), "enable_progress_bar": True}
     trainer |= {"limit_val_batches": None, "limit_test_batches": None}
-    node = {group: config[group] for group in GROUPS} | {"seed": config["seed"], "trainer": trainer}
+    trainer["inference_mode"] = config["trainer"].get("inference_mode", True)
+    node = {group: config[group] for group in GROUPS} | {
+        "seed": config["seed"],
+        "trainer": trainer,
+        "logger": config.get("logger"),
+    }
     ConfigStore.instance().store("evaluated_run", node)
     with initialize(config_path=None, version_base="1.3"):
         result = compose("evaluated_run", [each for each in overrides if each not in choices])
@@ -106,8 +114,8 @@ def configuration(checkpoint: Path, overrides: Sequence[str]) -> DictConfig:
 
 
 def _run_config(checkpoint: Path) -> dict[str, Any] | None:
-    """Return the configuration in the nearest run folder above a checkpoint."""
-    for folder in list(checkpoint.resolve().parents)[:3]:
+    """Return the configuration of a run's folder, or of the nearest one above a checkpoint."""
+    for folder in (checkpoint.resolve(), *checkpoint.resolve().parents)[:7]:
         if config := saved_config(folder):
             return config
         if (path := folder / ".hydra" / "config.yaml").is_file():  # a run before 0.6 with logger=none
@@ -121,21 +129,23 @@ def _composed(overrides: Sequence[str]) -> Any:
     return OmegaConf.to_container(resolved(composed(Job("", Path(), tuple(overrides)))))
 
 
-def evaluate(config: DictConfig, weights: Path, split: str) -> dict[str, float]:
+def evaluate(config: DictConfig, weights: Path, split: str, weights_only: bool = True) -> dict[str, float]:
     """Return the metrics of a weights-only checkpoint on the ``"test"`` or ``"val"`` data."""
     job.silence_libraries()
     L.seed_everything(config.seed, workers=True, verbose=False)
     model, data = job.build(config)
-    trainer = L.Trainer(
-        **config.trainer,
-        devices=1,
-        logger=False,
-        enable_checkpointing=False,
-        use_distributed_sampler=False,
-        plugins=[LightningEnvironment()],  # one process, even inside a SLURM allocation for several
-    )
-    run = trainer.test if split == "test" else trainer.validate
-    run(model, datamodule=data, ckpt_path=weights, verbose=False)
+    package = package_of(model)
+    with scratch_loggers(config, package) as logging:
+        trainer = package.Trainer(
+            **config.trainer,
+            **logging,
+            devices=1,
+            enable_checkpointing=False,
+            use_distributed_sampler=False,
+            plugins=[local_environment(package)],  # one process, even in a SLURM allocation
+        )
+        run = trainer.test if split == "test" else trainer.validate
+        run(model, datamodule=data, ckpt_path=weights, verbose=False, weights_only=weights_only)
     return {name: float(value) for name, value in sorted(trainer.callback_metrics.items())}
 
 
@@ -162,10 +172,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
         parser.error(f"--average must be at least 1, got {args.average}.")
     if args.save and args.save.exists():
         parser.error(f"--save {args.save} exists already. Remove it, or choose another name.")
+    loading = [word for word in args.overrides if word.startswith("weights_only=")]  # never from the run's own files
+    weights_only = OmegaConf.from_dotlist(loading).get("weights_only") is not False
     try:
-        paths = select_checkpoints(args.path, args.average)
-        config = configuration(paths[-1], quote_paths(args.overrides))
-        checkpoint = checkpoints.average(paths)
+        paths = select_checkpoints(args.path, args.average, weights_only)
+        config = configuration(args.path, quote_paths(word for word in args.overrides if word not in loading))
+        checkpoint = checkpoints.average(paths, weights_only)
         steps = checkpoint.get(checkpoints.AVERAGED, [checkpoint.get("global_step")])
         sources = f"average of steps {', '.join(map(str, steps))}" if len(steps) > 1 else f"step {steps[0]}"
         print(f"Evaluating {paths[-1] if len(paths) == 1 else paths[-1].parent} ({sources}).", flush=True)
@@ -174,7 +186,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         with tempfile.TemporaryDirectory() as scratch:
             weights = args.save or Path(scratch, "weights.ckpt")
             torch.save(checkpoint, weights)
-            metrics = evaluate(config, weights, args.split)
+            metrics = evaluate(config, weights, args.split, weights_only)
         for name, value in metrics.items():
             print(f"{name} {value:.4g}")
         if args.out:

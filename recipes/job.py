@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import hashlib
 import logging
 import os
@@ -11,28 +12,27 @@ import sys
 import warnings
 from collections.abc import Mapping
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from statistics import mean
 from typing import Any
 
 import lightning as L
 import torch
-from hydra.utils import get_object, instantiate
-from lightning.pytorch.callbacks import Checkpoint, LearningRateMonitor, ProgressBar
-from lightning.pytorch.loggers.logger import DummyLogger
 from omegaconf import DictConfig, OmegaConf
 
 import lightning_slowmo
 from lightning_slowmo.progress_bar import LIGHTNING_LOGGERS
 from recipes import arguments, probe, run_folder, slurm, wandb_runs
-from recipes.callbacks import EPOCH_LOSS, CheckResume, EpochLoss, Progress, TransientProgressBar, Watch, from_all_ranks
-from recipes.checkpoints import write_atomically
+from recipes.callbacks import EPOCH_LOSS, Progress, Watch, from_all_ranks
+from recipes.config import instantiated
 from recipes.lock import holding
 from recipes.logs import in_table, logged, note
+from recipes.packages import check_same_package, package_of
 from recipes.processes import is_first_process
 from recipes.record import Record, settings
-from recipes.requeue import Requeue
-from recipes.resume import ExactResume
+from recipes.trainer import make_trainer
+from recipes.world_size import simulate_world_size
 
 
 def run(config: DictConfig) -> Record | None:
@@ -58,36 +58,43 @@ def run(config: DictConfig) -> Record | None:
         plain["versions"] = versions()  # now, as the code may be edited while this run trains
         model, data, factories = _checked(config)
         watch = Watch(lambda: arguments.check_read(config, [name for name, each in factories.items() if each.called]))
-        trainer = make_trainer(config, start, watch)
+        trainer = make_trainer(config, start, watch, package=package_of(model))
         if trainer.is_global_zero:
             run_folder.prepare(plain, start)
         with wandb_runs.closing(trainer.loggers):
+            if trainer.is_global_zero:
+                wandb_runs.save_id(trainer.loggers, config.run.folder)
             for logger in trainer.loggers:
                 logger.log_hyperparams({k: v for k, v in plain.items() if k in factories or k not in arguments.GROUPS})
-            trainer.fit(model, datamodule=data, ckpt_path=start.ckpt_path)
+            trainer.fit(
+                model, datamodule=data, ckpt_path=start.ckpt_path, weights_only=config.get("weights_only", True)
+            )
             measured = measure(trainer)
-            metrics = final_metrics(config.metric, trainer, model, data, watch.validated)
+            metrics = final_metrics(config.metric, trainer, model, data, watch.validated, config.get("test") is True)
             return _conclude(config, plain, trainer, model, measured, metrics) if trainer.is_global_zero else None
 
 
 def _checked(config: DictConfig) -> tuple[L.LightningModule, L.LightningDataModule, dict[str, arguments.Factory]]:
-    """Collective: return the seeded model, data and factories, after checking that the model logs the metric."""
+    """Return the seeded model, data and factories, after checking that the model logs the metric."""
 
     def seeded() -> tuple[L.LightningModule, L.LightningDataModule, dict[str, arguments.Factory]]:
         L.seed_everything(config.seed, workers=True, verbose=False)
         factories = make_factories(config)
-        return *build(config, factories), factories
+        model, data = build(config, factories)
+        if workers := config.strategy.get("workers"):
+            simulate_world_size(model, data, workers, partial(instantiated, config.data))
+        return model, data, factories
 
     model, data, factories = seeded()
     declared = getattr(model, "logged_metrics", ())
-    if config.metric in (*declared, EPOCH_LOSS):
+    if type(model).__module__.startswith("recipes."):  # these declare all their metrics
+        probe.check_logged(config.metric, declared, model, data)
+    if config.metric in (*declared, EPOCH_LOSS) or not probe.is_possible(config):
         return model, data, factories
-    if not type(model).__module__.startswith("recipes."):  # these declare all their metrics
-        callbacks = [each for each in _instantiated(config.callbacks) if not isinstance(each, Checkpoint | ProgressBar)]
-        options = probe.TRAINER | {"callbacks": [*callbacks, probe.OneBatch()], "logger": DummyLogger()}
-        declared = {*declared, *probe.probe(_trainer(config, **options), model, data, config.metric)}
-    probe.check_logged(config.metric, declared, model, data)
+    if (logged := probe.logged_names(config, model, data)) is not None:
+        probe.check_logged(config.metric, {*declared, *logged}, model, data)
     del model, data  # before the second copy is built
+    gc.collect()
     return seeded()
 
 
@@ -101,13 +108,14 @@ def silence_libraries() -> None:
         warnings.filterwarnings("ignore", ".*does not have many workers.*|.*LeafSpec.*is deprecated.*")
         warnings.filterwarnings("ignore", "Experiment logs directory .* exists")  # the old metrics have been renamed
         warnings.filterwarnings("ignore", "Detected an existing checkpoint")  # last.ckpt is meant to be replaced
+        warnings.filterwarnings("ignore", "The `srun` command is available")  # the recipes start their own workers
         for category in (DeprecationWarning, FutureWarning):
             warnings.filterwarnings("ignore", category=category)
 
 
 def make_factories(config: DictConfig) -> dict[str, arguments.Factory]:
     """Return the functions that build the optimizer and the schedule, if the model asks for them."""
-    made = {name: instantiate(config[name], _convert_="all") for name in arguments.requested(config.model)}
+    made = {name: instantiated(config[name]) for name in arguments.requested(config.model) if config[name]}
     return {name: arguments.Factory(each) for name, each in made.items() if each is not None}
 
 
@@ -115,17 +123,25 @@ def build(
     config: DictConfig, factories: Mapping[str, Any] | None = None
 ) -> tuple[L.LightningModule, L.LightningDataModule]:
     """Return the model and the data module of a configuration; ``factories`` default to :func:`make_factories`."""
-    data = instantiate(config.data, _convert_="all")
+    data = instantiated(config.data)
     given = dict.fromkeys(arguments.requested(config.model)) | dict(factories or make_factories(config))
-    return instantiate(config.model, _partial_=True, _convert_="all")(**given), data
+    make_model = instantiated(config.model, _partial_=True)
+    model = make_model(**given)
+    check_same_package(model, data)
+    return model, data
 
 
 def final_metrics(
-    metric: str, trainer: L.Trainer, model: L.LightningModule, data: L.LightningDataModule, validated: int | None
+    metric: str,
+    trainer: L.Trainer,
+    model: L.LightningModule,
+    data: L.LightningDataModule,
+    validated: int | None,
+    test: bool = False,
 ) -> dict[str, float]:
     """Collective: return the metrics of the trained model, each as the mean over the ranks that have logged it.
 
-    The test runs only if training and validation do not log the metric: a search must not see the test data.
+    By default the test runs only if training and validation do not log the metric: a search must not see the test data.
 
     Args:
         metric: the run's metric.
@@ -133,6 +149,7 @@ def final_metrics(
         model: the trained model.
         data: the data module.
         validated: the number of steps before the fit's last validation; None if there was none.
+        test: whether to test in any case, as a project's ``test: true`` asks.
     """
 
     def logged() -> dict[str, float]:
@@ -143,7 +160,7 @@ def final_metrics(
     if validated != trainer.global_step and not metric.startswith("test") and probe.can_run("val", model, data):
         trainer.validate(model, datamodule=data, verbose=False)
         metrics |= logged()
-    if metric not in metrics and probe.can_run("test", model, data):
+    if (test or metric not in metrics) and probe.can_run("test", model, data):
         trainer.test(model, datamodule=data, verbose=False)
         metrics |= logged()
     if metric not in metrics:
@@ -211,60 +228,11 @@ def summary(record: Record, metrics: Mapping[str, float], folder: str) -> str:
     )
 
 
-def make_trainer(config: DictConfig, start: run_folder.Plan | None = None, *more: L.Callback) -> L.Trainer:
-    """Return the Trainer with its strategy, callbacks and loggers. It saves checkpoints only if a callback does.
-
-    Args:
-        config: the resolved configuration.
-        start: how the run starts in its folder; None for a new run.
-        more: callbacks besides those of the configuration.
-    """
-    start = start or run_folder.Plan(config.ckpt_path)
-    callbacks = [*_instantiated(config.callbacks), *more, EpochLoss(), ExactResume()]
-    options: dict[str, Any] = {}
-    if slurm.in_job():
-        progress = next((each for each in callbacks if isinstance(each, Progress)), Progress())
-        callbacks.append(Requeue(config.run.folder, progress))
-        if any(Path(config.run.folder).glob("hpc_ckpt_*")):  # saved before 0.6; Lightning would load it for the test
-            options["default_root_dir"] = str(Path(config.run.folder, run_folder.CHECKPOINTS))
-    if in_table() and not any(isinstance(callback, ProgressBar) for callback in callbacks):
-        options["enable_progress_bar"] = shown = config.trainer.enable_progress_bar and sys.stdout.isatty()
-        callbacks += [TransientProgressBar()] if shown else []
-    for_wandb = wandb_runs.logger_arguments(config, start.continues)
-    loggers = [
-        instantiate(each, **(for_wandb if each._target_.endswith(".WandbLogger") else {}), _convert_="all")
-        for each in (config.logger or {}).values()
-    ]
-    if loggers and not any(isinstance(callback, LearningRateMonitor) for callback in callbacks):
-        callbacks.append(LearningRateMonitor("step"))
-    trainer = _trainer(
-        config,
-        callbacks=[CheckResume(config.run.folder, resumes=bool(start.ckpt_path)), *callbacks],
-        logger=loggers or False,
-        enable_checkpointing=any(isinstance(callback, Checkpoint) for callback in callbacks),
-        **options,
-    )
-    write_atomically(trainer.strategy)
-    return trainer
-
-
-def _instantiated(group: DictConfig | None) -> list[Any]:
-    return [instantiate(each, _convert_="all") for each in (group or {}).values()]
-
-
-def _trainer(config: DictConfig, **options: Any) -> L.Trainer:
-    """Return a Trainer with a new strategy. By default it shards the data, unless the data module ``shards_itself``."""
-    if config.trainer.get("use_distributed_sampler") is None:
-        options["use_distributed_sampler"] = not getattr(get_object(config.data._target_), "shards_itself", False)
-    strategy = instantiate(config.strategy, _convert_="all")
-    return instantiate(config.trainer, _partial_=True, _convert_="all")(strategy=strategy, **options)
-
-
 def measure(trainer: L.Trainer) -> dict[str, Any]:
     """Return the cost of a fit as fields of the record. Collective: the bytes sent are averaged over the ranks."""
     strategy: Any = trainer.strategy
     callbacks: list[Any] = trainer.callbacks  # type: ignore[attr-defined]
-    progress = next((each for each in callbacks if isinstance(each, Progress)), Progress())
+    progress = next(each for each in callbacks if isinstance(each, Progress))
     own = torch.tensor([progress.megabytes(trainer), progress.payload(trainer)], device=strategy.root_device)
     sent, payload = strategy.reduce(own, reduce_op="mean").tolist()
     return {

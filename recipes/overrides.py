@@ -47,7 +47,7 @@ def quote_paths(arguments: Iterable[str]) -> list[str]:
 
 def options(hydra: HydraConf) -> list[str]:
     """Return the command-line options, such as ``--config-dir``, that determine where the configuration came from."""
-    folders = [source.path for source in hydra.runtime.config_sources if source.provider == "command-line"]
+    folders = [source.path for source in hydra.runtime.config_sources if source.provider == "project"]
     found = [f"--config-dir={os.path.relpath(folder, hydra.runtime.cwd)}" for folder in folders]
     return found + ([f"--config-name={hydra.job.config_name}"] if hydra.job.config_name != "train" else [])
 

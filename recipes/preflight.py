@@ -11,7 +11,7 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from recipes.arguments import check_read
-from recipes.config import check, check_names
+from recipes.config import check, check_names, instantiated
 from recipes.record import PLACES
 from recipes.simulated import resolved
 
@@ -51,7 +51,12 @@ def check_values(config: DictConfig) -> None:
 def prepare_data(configs: Iterable[DictConfig]) -> None:
     """Run each distinct data module's ``prepare_data()``, which checks that its data exist and fills its cache."""
     for data in {OmegaConf.to_yaml(config.data): config.data for config in configs}.values():
-        instantiate(data, _convert_="all").prepare_data()
+        module = instantiated(data)
+        try:
+            module.prepare_data()
+        except AttributeError as error:
+            if error.obj is not None:  # else it needs self.trainer, with which Lightning calls it again
+                raise
 
 
 def missing_data(config: DictConfig) -> list[str]:

@@ -14,12 +14,14 @@ import sys
 import tempfile
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING
 
+from hydra.core.hydra_config import HydraConfig
 from omegaconf import DictConfig, OmegaConf
 
 from recipes import slurm
+from recipes.hydra_context import hydra_job
 from recipes.logs import LOG
 
 if TYPE_CHECKING:
@@ -116,7 +118,7 @@ def start_workers(config: DictConfig, processes: int) -> Record:
             logs_specs=DefaultLogsSpecs(log_dir=error_files),
         )
         try:
-            return elastic_launch(launch, job.run)(config)[0]
+            return elastic_launch(launch, _run_worker)(config, HydraConfig.instance().cfg)[0]
         except SignalException as received:
             print(f"Stopped by {received.sigval.name}.", file=sys.stderr)
             sys.exit(128 + received.sigval)
@@ -127,6 +129,13 @@ def start_workers(config: DictConfig, processes: int) -> Record:
                 f"Worker {rank} of {processes} failed with exit code {failure.exitcode}. {message}\n"
                 f"The workers' output and tracebacks are in {os.path.join(config.run.folder, LOG)}."
             ) from None
+
+
+def _run_worker(config: DictConfig, hydra: DictConfig | None) -> Record | None:
+    from recipes import job
+
+    with hydra_job(hydra) if hydra is not None else nullcontext():
+        return job.run(config)
 
 
 @contextmanager

@@ -31,7 +31,13 @@ CHECKPOINTS = "checkpoints"
 RESUME = f"{CHECKPOINTS}/resume"
 """The folder of the checkpoint that a SLURM job keeps until its run has finished."""
 
-OUTPUTS = (CHECKPOINTS, "hpc_ckpt_*", FILE, "csv", "tensorboard", "wandb", CONFIG)
+ELSEWHERE = "checkpoint_paths.txt"
+"""The list of the checkpoints that a run's callbacks have saved outside ``checkpoints/``, one path per line."""
+
+OWNER = "run_folder"
+"""Checkpoint key of the folder of the run that saved it."""
+
+OUTPUTS = (ELSEWHERE, CHECKPOINTS, "hpc_ckpt_*", FILE, "csv", "tensorboard", "wandb", CONFIG)
 """Patterns of the files that belong to one run, in the order in which they are moved."""
 
 CANDIDATES = (f"{CHECKPOINTS}/*.ckpt", f"{CHECKPOINTS}/slurm_*/*.ckpt", "hpc_ckpt_*.ckpt")
@@ -63,8 +69,9 @@ def plan(config: Mapping[str, Any]) -> Plan:
         ValueError: if the checkpoint to resume from is damaged or has weights only.
     """
     folder, given = Path(config["run"]["folder"]), config["ckpt_path"]
+    weights_only = config.get("weights_only", True)
     if given and os.path.exists(given):  # Lightning handles URLs, keywords and missing files
-        _check_resumable(Path(given))
+        _check_resumable(Path(given), weights_only)
     if _is_inside(given, folder):
         return Plan(given, continues=True)
     finished, saved = (folder / FILE).is_file(), saved_config(folder)
@@ -72,7 +79,7 @@ def plan(config: Mapping[str, Any]) -> Plan:
         return Plan(given)
     if finished:
         return Plan(given, finished=True)
-    newest = newest_resumable(folder)
+    newest = newest_resumable(folder, weights_only)
     return Plan(str(newest), continues=True) if newest else Plan(given)
 
 
@@ -117,7 +124,7 @@ def remove_job_checkpoint(folder: Path) -> None:
 
 def has_checkpoint(folder: Path) -> bool:
     """Return whether a run has saved a checkpoint for resuming, judging by the names of its files."""
-    patterns = (f"{CHECKPOINTS}/last.ckpt", f"{RESUME}/*.ckpt", *CANDIDATES[1:])
+    patterns = (f"{CHECKPOINTS}/last.ckpt", f"{RESUME}/*.ckpt", *CANDIDATES[1:], ELSEWHERE)
     return any(any(folder.glob(pattern)) for pattern in patterns)
 
 
@@ -146,7 +153,29 @@ def saved_config(folder: Path) -> dict[str, Any] | None:
     return None
 
 
-def newest_resumable(folder: Path) -> Path | None:
+def note_checkpoint(folder: Path, path: Path) -> None:
+    """Add a checkpoint to the run's list, unless it is in a place that is searched anyway. Rank 0 only."""
+    path = path.parent.resolve() / path.name
+    if path.parent not in (folder / CHECKPOINTS, folder / RESUME) or path.suffix != ".ckpt":
+        with (folder / ELSEWHERE).open("a", encoding="utf-8") as file:
+            file.write(f"{path.relative_to(folder) if path.is_relative_to(folder) else path}\n")
+
+
+def saved_elsewhere(folder: Path, weights_only: bool = True) -> list[Path]:
+    """Return the checkpoints on a run's list that still exist, and that no other run has overwritten."""
+    if not (folder / ELSEWHERE).is_file():
+        return []
+    from recipes import checkpoints  # imports torch
+
+    def is_own(path: Path) -> bool:
+        own = str(folder.resolve())
+        return not path.is_absolute() or checkpoints.load(path, False, weights_only).get(OWNER, own) == own
+
+    listed = map(Path, dict.fromkeys((folder / ELSEWHERE).read_text(encoding="utf-8").splitlines()))
+    return [folder / path for path in listed if (folder / path).exists() and is_own(path)]
+
+
+def newest_resumable(folder: Path, weights_only: bool = True) -> Path | None:
     """Return the run's resumable checkpoint with the most steps, including those saved on SLURM's time-out signal.
 
     Raises:
@@ -156,18 +185,19 @@ def newest_resumable(folder: Path) -> Path | None:
     with suppress(FileNotFoundError):  # rank 0 found none to resume from, and is moving them away
         # A job removes its previous checkpoint once all ranks have written the next: of two, the older is complete.
         of_job = sorted(folder.glob(f"{RESUME}/step_*.ckpt"), key=lambda path: int(path.stem.removeprefix("step_")))
-        for path in [*of_job[:1], *sorted(path for pattern in CANDIDATES for path in folder.glob(pattern))]:
+        others = sorted(path for pattern in CANDIDATES for path in folder.glob(pattern))
+        for path in [*of_job[:1], *others, *saved_elsewhere(folder, weights_only)]:
             from recipes import checkpoints  # imports torch
 
-            if checkpoints.is_resumable(path, checkpoint := checkpoints.load(path, tensors=False)):
+            if checkpoints.is_resumable(path, checkpoint := checkpoints.load(path, False, weights_only)):
                 steps[path] = checkpoint["global_step"]
     return max(steps, key=steps.__getitem__, default=None)
 
 
-def _check_resumable(path: Path) -> None:
+def _check_resumable(path: Path, weights_only: bool) -> None:
     from recipes import checkpoints
 
-    if not checkpoints.is_resumable(path, checkpoints.load(path, tensors=False)):
+    if not checkpoints.is_resumable(path, checkpoints.load(path, False, weights_only)):
         raise ValueError(
             f"ckpt_path={path} has weights but no optimizer state, so training cannot resume from it. Score it with "
             "`python -m recipes.evaluate` (slowmo-evaluate); callbacks=checkpoint saves resumable checkpoints."

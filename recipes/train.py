@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Any
 
 import hydra
+from hydra.conf import HydraConf
 from hydra.core.hydra_config import HydraConfig
 from hydra.errors import CompactHydraException
 from hydra.types import RunMode
@@ -37,12 +38,14 @@ from recipes import run_folder
 from recipes.arguments import check_read
 from recipes.earlier import ignoring_removed_options
 from recipes.lock import holding
-from recipes.logs import in_table, logged
+from recipes.logs import in_table, logged, note
 from recipes.overrides import options, quote_paths
 from recipes.paper import departures
-from recipes.processes import processes_of, start_workers, started_outside
+from recipes.preflight import prepare_data
+from recipes.processes import is_first_process, processes_of, start_workers, started_outside
 from recipes.record import FILE, Record, settings
 from recipes.reproduce.jobs import with_legacy_settings
+from recipes.search_path import project_first, replacement_notice
 from recipes.simulated import is_simulated, resolved
 from recipes.sweeps import check_choice, is_search
 
@@ -67,11 +70,15 @@ def main(config: DictConfig) -> float | None:
     with without_traceback():
         check_choice(config, context)
         configuration.check_names(config)
+        print_notices(config, context)
         with open_dict(config):
             config.run.options = options(context)
         if context.mode == RunMode.MULTIRUN or not Path(config.run.folder, FILE).exists():
             config = with_legacy_settings(config)
-        hierarchical, config = config.strategy.get("workers_per_node"), resolved(config)  # set under either name
+        hierarchical, config = (
+            OmegaConf.select(config, "strategy.workers_per_node"),
+            resolved(config),
+        )  # set under either name
         config.run.swept = list(OmegaConf.select(context.callbacks, "sweep.swept", default=[]))  # type: ignore[arg-type]
         configuration.check(config)
         check_read(config)
@@ -101,6 +108,21 @@ def main(config: DictConfig) -> float | None:
     return record.value if record is not None else None
 
 
+def print_notices(config: DictConfig, context: HydraConf) -> None:
+    """Print and log how a project's own files are used, on rank 0."""
+    if not is_first_process():
+        return
+    lines = [replacement_notice(each.path) for each in context.runtime.config_sources if each.provider == "project"]
+    if keys := configuration.script_keys(config):
+        lines.append(f"The recipes do not read these keys of {context.job.config_name}.yaml: {', '.join(keys)}.")
+    folder = OmegaConf.to_yaml(context.run)
+    if slurm.in_job() and context.mode == RunMode.RUN and "${now:" in folder and slurm.FOLDER_NAME not in folder:
+        lines.append("hydra.run.dir contains the time, so a requeued job would start at step 0. Set a fixed folder.")
+    with logged(config.run.folder):
+        for line in filter(None, lines):
+            note(line, config.run.folder)
+
+
 def check_and_start(config: DictConfig) -> Record:
     """Check the strategy and the data once, in this process, and then run the workers."""
     with holding(config.run.folder), logged(config.run.folder):
@@ -111,7 +133,7 @@ def check_and_start(config: DictConfig) -> Record:
             whose = "paper" if config.paper.get("table") else "experiment"  # without a table, the settings are ours
             print(f"This run differs from the {whose}'s: {', '.join(other)}. It may need another learning rate.")
         instantiate(config.strategy, _convert_="all")
-        instantiate(config.data, _convert_="all").prepare_data()
+        prepare_data([config])
     return start_workers(config, processes)
 
 
@@ -128,4 +150,5 @@ if __name__ == "__main__":
     sys.argv[1:] = quote_paths(sys.argv[1:])
     configuration.check_files(sys.argv[1:])
     slurm.name_default_folder(sys.argv[1:])
-    main()
+    with project_first(sys.argv[1:]):
+        main()

@@ -33,8 +33,9 @@ from recipes.lines import read_json
 from recipes.overrides import quote_paths, repeatable
 from recipes.record import Record, validation_counterpart
 from recipes.reproduce.jobs import Job, composed, settings_of
+from recipes.reproduce.launchers import Simulated, fitted
 from recipes.reproduce.pool import train_all
-from recipes.reproduce.tables import Row, chosen, table_named
+from recipes.reproduce.tables import Row, chosen, compose_train, table_named
 
 GRID = (
     "optimizer.lr=x0.5,x1,x2,x4",
@@ -44,6 +45,9 @@ GRID = (
 """The default of ``--grid``; ``x2`` means twice the experiment's value."""
 
 RATE = "optimizer.lr="
+
+SAVING = ("weights", "checkpoint", "average")
+"""The files of ``conf/callbacks`` that only add checkpoints, which trials do not need."""
 
 
 def beyond(scores: Mapping[float, float]) -> float | None:
@@ -180,12 +184,6 @@ def main(arguments: Sequence[str] | None = None) -> None:
     a = parser.parse_intermixed_args(arguments)
     folder = a.folder / a.table
     file = folder / "tuned.json"
-    common = (
-        "trainer=simulated",
-        f"trainer.workers={a.workers}",
-        f"data.held_out={a.held_out}",
-        "callbacks=default",
-    )
     try:
         wanted = chosen(table_named(a.table, a.config_dir), a.rows)
         earlier = read_json(file) if file.exists() else {}
@@ -196,7 +194,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     seeds = [int(seed) for seed in a.seeds.split(",")]
 
     def tried(row: Row, grid: Sequence[str]) -> list[Trial]:
-        return trials(row, grid, seeds, folder, (*common, *rating(row), *quote_paths(a.overrides)))
+        given = quote_paths(a.overrides)
+        common = [*fitted(Simulated(a.workers).overrides, (*row.overrides, *given), folder / row.name)]
+        common.append(f"data.held_out={a.held_out}")
+        if compose_train(row.overrides).hydra.runtime.choices.callbacks in SAVING:
+            common.append("callbacks=default")
+        return trials(row, grid, seeds, folder, (*common, *rating(row), *given))
 
     choices = {row.name: tried(row, a.grid or GRID) for row in wanted}
     for name, (first, *_) in choices.items():

@@ -8,24 +8,29 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from lightning.pytorch.loggers import WandbLogger
 from omegaconf import DictConfig
 
 from recipes.overrides import rounded
 
+ID_FILE = "wandb/run_id"
+"""The file in a run's folder with its W&B id, for loggers whose ``save_dir`` is elsewhere."""
 
-def logger_arguments(config: DictConfig, continues: bool) -> dict[str, str]:
+
+def logger_arguments(config: DictConfig, continues: bool, given: DictConfig | None = None) -> dict[str, str]:
     """Return the ``name`` and ``id`` for a ``WandbLogger``, except those that the configuration sets.
 
     Args:
         config: the resolved configuration.
         continues: whether the run continues the one in its folder, and therefore reuses its W&B id.
+        given: the logger's configuration; None for ``logger.wandb``.
     """
     arguments = {"name": run_name(config)}
     parts = Path(config.run.folder, "wandb").glob("*run-*-*")  # such as offline-run-20250131_120000-1a2b3c4d
     if continues and (started := sorted(path.name.partition("run-")[2] for path in parts)):
         arguments["id"] = started[-1].partition("-")[2]
-    given = (config.logger or {}).get("wandb") or {}
+    elif continues and (file := Path(config.run.folder, ID_FILE)).is_file():
+        arguments["id"] = file.read_text()
+    given = given or (config.logger or {}).get("wandb") or DictConfig({})
     return {key: value for key, value in arguments.items() if given.get(key) is None}
 
 
@@ -44,6 +49,18 @@ def run_name(config: DictConfig) -> str:
     return "_".join([*parts, f"seed_{config.seed}"])
 
 
+def _of_wandb(loggers: Sequence[Any]) -> list[Any]:
+    """Return the W&B loggers of either Lightning package."""
+    return [logger for logger in loggers if any(base.__name__ == "WandbLogger" for base in type(logger).__mro__)]
+
+
+def save_id(loggers: Sequence[Any], folder: str) -> None:
+    """Keep the id of a started W&B run in the run's folder. Rank 0 only."""
+    for logger in _of_wandb(loggers):
+        Path(folder, ID_FILE).parent.mkdir(exist_ok=True)
+        Path(folder, ID_FILE).write_text(logger.experiment.id)
+
+
 @contextmanager
 def closing(loggers: Sequence[Any]) -> Iterator[None]:
     """Finish the W&B runs among a Trainer's loggers on exit, as failed if there is an exception.
@@ -51,7 +68,7 @@ def closing(loggers: Sequence[Any]) -> Iterator[None]:
     Lightning leaves them open, and worker processes exit without running W&B's ``atexit`` hook.
     """
     exit_code = 1
-    own = [logger for logger in loggers if isinstance(logger, WandbLogger)]
+    own = _of_wandb(loggers)
     for options in (getattr(logger, "_wandb_init", {}) for logger in own):
         if options.get("anonymous") is None:  # Lightning always passes it, and W&B warns of it in every run
             options.pop("anonymous", None)

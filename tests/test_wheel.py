@@ -6,6 +6,7 @@ does the same with all dependencies installed anew, trains the quickstart, and c
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
@@ -16,6 +17,10 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+import torch
+
+from recipes import checkpoints
+from tests.docs.pages import blocks_of
 
 pytestmark = pytest.mark.faults
 
@@ -53,14 +58,14 @@ if __name__ == "__main__":
 """
 
 
-def run(*command: str | Path, folder: Path) -> subprocess.CompletedProcess[str]:
+def run(*command: str | Path, folder: Path, code: int = 0) -> subprocess.CompletedProcess[str]:
     """Run a command outside of the repository, and nothing in the environment points there."""
     clean = {key: value for key, value in os.environ.items() if key not in ("PYTHONPATH", "VIRTUAL_ENV")}
     done = subprocess.run(
         list(map(str, command)), cwd=folder, env=clean | {"OMP_NUM_THREADS": "1"}, capture_output=True, text=True,
         timeout=900,
     )  # fmt: skip
-    assert done.returncode == 0, done.stdout[-2000:] + done.stderr[-4000:]
+    assert done.returncode == code, done.stdout[-2000:] + done.stderr[-4000:]
     return done
 
 
@@ -144,3 +149,46 @@ def test_lightnings_demo_classes_are_swept_with_one_file_and_two_commands(instal
     assert report.startswith("# demo\n\n## DemoModel on BoringDataModule")
     assert len(re.findall(r"^\| demo, learning_rate=.* \| 64 \| 2 \| 1 \|$", report, re.MULTILINE)) == 2  # sharded
     assert len(list(tmp_path.glob("multirun/*/*/*/wandb/offline-run-*"))) == 2
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Path:
+    """A project in the layout of lightning-hydra-template."""
+    return shutil.copytree(ROOT / "tests/recipes/template_project", tmp_path / "project")
+
+
+@pytest.mark.processes
+def test_an_existing_project_is_swept_resumed_evaluated_and_reported(installed: Path, project: Path) -> None:
+    run(installed / "python", "-m", "src.train", "experiment=example", folder=project)
+    sweep = [installed / "slowmo-train", "--config-dir", "configs", "--multirun", "experiment=example", "logger=wandb"]
+    sweep.append("strategy=ddp,slowmo,lean")
+    (project / "kill").touch()
+    killed = run(*sweep, folder=project, code=1)
+    assert "1 job failed:\n#0 strategy=ddp" in killed.stderr
+    assert "one-batch check" not in killed.stderr
+    assert "built-in ones: callbacks/default, data/mnist, logger/wandb, model/mlp, train." in killed.stdout
+    resumed = run(*sweep, folder=project).stdout
+    assert (resumed.count("Resuming from"), resumed.count("Skipping")) == (1, 2)
+
+    logs = project / "logs/blobs"
+    plain, ours = (checkpoints.load(logs / name / "checkpoints/last.ckpt") for name in ("run", "sweep/0"))
+    assert plain["global_step"] == ours["global_step"] == 32
+    torch.testing.assert_close(ours["state_dict"], plain["state_dict"], rtol=0, atol=0)
+    wandb_files = sorted(logs.glob("sweep/*/wandb/offline-run-*/*.wandb"))
+    assert (len(wandb_files), len({file.name for file in wandb_files})) == (4, 3)
+    assert all(b"first_layer_norm" in file.read_bytes() for file in wandb_files[1:])
+
+    value = json.loads((logs / "sweep/0/result.json").read_text())["value"]
+    scores = run(installed / "slowmo-evaluate", logs / "sweep/0", "--split", "val", folder=project).stdout
+    assert f"val/acc {value:.4g}\n" in scores
+    report = run(installed / "slowmo-report", logs / "sweep", folder=project).stdout
+    assert re.findall(r"^\| (\w+) .* \| 32 \| 2 \| 1 \|$", report, re.MULTILINE) == ["ddp", "slowmo", "lean"]
+    assert (logs / "sweep/report/over_mb.png").is_file()
+
+
+@pytest.mark.processes
+def test_the_trainer_file_of_the_docs_works_in_a_projects_own_script(installed: Path, project: Path) -> None:
+    [text] = [block.body for block in blocks_of(ROOT / "recipes/README.md") if "trainer/lean.yaml" in block.body]
+    (project / "configs/trainer/lean.yaml").write_text(text)
+    done = run(installed / "python", "-m", "src.train", "trainer=lean", "seed=1", folder=project)
+    assert "MB sent per worker" in done.stdout + done.stderr

@@ -1,5 +1,6 @@
 # TensorBoard's event files: `tensorboard --logdir outputs`.
 defaults:
+  - _self_  # first, so that it is the module's self.logger
   - csv
 
 tensorboard:

@@ -1,6 +1,7 @@
 # Weights & Biases. Offline, no account is needed: wandb/ in the run's folder is complete, and `wandb sync` uploads it.
 # Online: logger.wandb.offline=false.
 defaults:
+  - _self_  # first, so that it is the module's self.logger
   - csv
 
 wandb:

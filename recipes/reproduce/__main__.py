@@ -34,9 +34,10 @@ from recipes.preflight import ERRORS
 from recipes.record import FILE
 from recipes.reproduce import start
 from recipes.reproduce.jobs import Job, legacy_overrides, settings_of
-from recipes.reproduce.launchers import Launcher, Local, Simulated, Slurm, Torchrun
+from recipes.reproduce.launchers import Launcher, Local, Simulated, Slurm, Torchrun, fitted
 from recipes.reproduce.pool import train_all
 from recipes.reproduce.tables import Row, Table, chosen, rows, table_named, tables
+from recipes.search_path import replacement_notice
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -98,11 +99,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
     missing = [row.name for row in wanted if a.tuned and row.name not in tuned]
     if missing:
         parser.error(f"{a.tuned} has no choice for {', '.join(missing)}. Tune them too, or exclude them with --rows.")
+    if a.config_dir and (notice := replacement_notice(a.config_dir)):
+        print(f"# {notice}")
     jobs: dict[Job, Launcher] = {}
     for row in wanted:
         own = launcher(a, row)
-        also = (*tuned.get(row.name, ()), *quote_paths(a.overrides), *own.overrides)
-        jobs |= dict.fromkeys(jobs_of(row, seeds, folder, also), own)
+        also = (*tuned.get(row.name, ()), *quote_paths(a.overrides))
+        jobs |= dict.fromkeys(jobs_of(row, seeds, folder, also, own), own)
     os.environ.setdefault("WANDB_RUN_GROUP", a.table)  # W&B's own variable: with logger=wandb, a table is a group
     os.environ[IN_TABLE] = "1"
     if finished_before := sum(job.done for job in jobs):
@@ -133,7 +136,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             report([*map(str, finished), *options], command)
 
 
-def jobs_of(row: Row, seeds: Sequence[int], folder: Path, overrides: Sequence[str]) -> list[Job]:
+def jobs_of(row: Row, seeds: Sequence[int], folder: Path, overrides: Sequence[str], launcher: Launcher) -> list[Job]:
     """Return a row's runs, one per seed.
 
     Args:
@@ -141,11 +144,13 @@ def jobs_of(row: Row, seeds: Sequence[int], folder: Path, overrides: Sequence[st
         seeds: its seeds.
         folder: the table's folder.
         overrides: config overrides besides the row's own.
+        launcher: the launcher of the runs.
 
     Raises:
         SystemExit: if the row cannot be composed, or its folder has an interrupted run with other settings.
     """
     try:
+        overrides = (*overrides, *fitted(launcher.overrides, (*row.overrides, *overrides), folder / row.name))
         settings_of((*row.overrides, *overrides))
         kept = legacy_overrides(folder / row.name, (*row.overrides, *overrides))
     except ERRORS as error:

@@ -6,12 +6,19 @@ import re
 import shlex
 import subprocess
 import sys
+from collections.abc import Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 from recipes.machines import resources
 from recipes.reproduce.jobs import Job, composed
 from recipes.reproduce.states import JOB_ID, SLURM_TIMEOUT
+from recipes.reproduce.tables import compose_train
+from recipes.run_folder import saved_config
+from recipes.search_path import config_options
 from recipes.simulated import resolved
+
+SIMULATED = "trainer=simulated"
 
 REQUEUE = ("--signal=USR1@120", "--requeue", "--open-mode=append")
 """Options of sbatch with which a run saves two minutes before its time limit, and continues. Later options win."""
@@ -45,7 +52,7 @@ class Simulated:
     @property
     def overrides(self) -> tuple[str, ...]:
         """Config overrides that make a run simulated."""
-        return ("trainer=simulated", f"trainer.workers={self.workers}")
+        return (SIMULATED, f"trainer.workers={self.workers}")
 
     def command(self, job: Job) -> list[str]:
         """Return the command for a job."""
@@ -117,6 +124,29 @@ class Slurm:
 
 
 Launcher = Local | Simulated | Torchrun | Slurm
+
+
+def fitted(overrides: Sequence[str], given: Sequence[str], folder: Path) -> tuple[str, ...]:
+    """Adapt a launcher's overrides to a row, so that a trainer file of the user's choice keeps its settings.
+
+    Args:
+        overrides: the launcher's overrides, which assume a built-in trainer file.
+        given: the overrides of the row and of the command line.
+        folder: the row's folder. Runs that an older version simulated there keep its overrides.
+    """
+    own, _ = config_options(given)
+    config = compose_train([word for word in given if not word.startswith("trainer.")])  # which may need SIMULATED
+    choice = config.hydra.runtime.choices.trainer
+    is_own = own is not None and any(Path(own, "trainer", f"{name}.yaml").is_file() for name in (choice, "cpu"))
+    is_chosen = choice not in ("cpu", "paper") or any(word.startswith("trainer=") for word in given)
+    if SIMULATED in overrides:
+        if choice == "simulated" or not (is_own or is_chosen):
+            return tuple(overrides)
+        started = filter(None, map(saved_config, folder.rglob("seed_*")))
+        if any(SIMULATED in saved["run"]["overrides"] for saved in started):
+            return tuple(overrides)
+    existing = tuple(f"trainer.{key}=" for key in config.trainer)
+    return tuple(word if word.startswith(existing) else f"++{word}" for word in overrides if word != SIMULATED)
 
 
 def launch(job: Job, launcher: Launcher, dry_run: bool = False) -> bool:

@@ -14,10 +14,11 @@ from multiprocessing.sharedctypes import Synchronized
 
 from tqdm import tqdm
 
+from recipes.hydra_context import hydra_job
 from recipes.logs import IN_TABLE
 from recipes.machines import uses_gpus
 from recipes.preflight import checked
-from recipes.reproduce.jobs import Job, composed
+from recipes.reproduce.jobs import Job, composed, with_hydra_section
 
 
 def train_all(jobs: Sequence[Job], processes: int | None = None) -> list[str]:
@@ -99,7 +100,8 @@ def _train(job: Job, alone: bool = False) -> str:
         config = checked(composed(job))
         if not alone:
             config.trainer.enable_progress_bar = False
-        run(config)
+        with hydra_job(with_hydra_section(job)):
+            run(config)
     except Exception as error:  # a failed run must not stop the others
         return f"{type(error).__name__}: {error}"
     finally:

@@ -18,9 +18,7 @@ from omegaconf import DictConfig, OmegaConf
 from yaml import YAMLError
 
 from recipes.config import check_value
-from recipes.overrides import quoted
-
-CONF = Path(__file__).parents[2] / "conf"
+from recipes.search_path import CONF, config_options, project_first
 
 CONFIG_DIR = "--config-dir="
 """Hydra's option for a custom config folder. It precedes the overrides of a row from such a folder."""
@@ -145,7 +143,8 @@ def rows(table: Table) -> list[Row]:
     for experiment, *own in map(shlex.split, table.experiments):
         given = (*([CONFIG_DIR + table.config_dir] if table.config_dir else []), f"experiment={experiment}", *own)
         config = compose_train(given)
-        processes = config.trainer.devices if isinstance(config.trainer.devices, int) else None
+        nodes, devices = config.trainer.get("num_nodes", 1), config.trainer.get("devices")
+        processes = devices if isinstance(devices, int) else None
         params = dict(config.hydra.sweeper.params) if config.hydra.mode else {}
         choices = [[f"{name}={value}" for value in str(values).split(",")] for name, values in params.items()]
         for chosen in product(*choices):
@@ -156,7 +155,7 @@ def rows(table: Table) -> list[Row]:
             name = re.sub(r"[^\w.+-]", "_", "_".join(parts))
             if name in (row.name for row in found):
                 raise ValueError(f"Two rows of the table are named {name}: make one of them an experiment of its own.")
-            found.append(Row(name, (*given, *chosen, *alone), config.trainer.num_nodes, processes, workers, simulated))
+            found.append(Row(name, (*given, *chosen, *alone), nodes, processes, workers, simulated))
     return found
 
 
@@ -188,13 +187,12 @@ def composed(experiment: str) -> DictConfig:
 
 def compose_train(overrides: Sequence[str]) -> DictConfig:
     """Compose as ``recipes.train`` would, including the ``hydra`` section. Safe to call while that command runs."""
-    own = [Path(word.removeprefix(CONFIG_DIR)).absolute() for word in overrides if word.startswith(CONFIG_DIR)]
-    words = [word for word in overrides if not word.startswith("--")]
-    words += [f"hydra.searchpath=[{','.join(quoted(f'file://{folder}') for folder in own)}]"] if own else []
+    options = [word for word in overrides if word.startswith("--")]
+    words = [word for word in overrides if word not in options]
     running = GlobalHydra.instance().hydra
     GlobalHydra.instance().clear()
     try:
-        with initialize_config_dir(str(CONF), version_base="1.3"):
-            return compose("train", words, return_hydra_config=True)
+        with project_first(options), initialize_config_dir(str(CONF), "train", version_base="1.3"):
+            return compose(config_options(options)[1], words, return_hydra_config=True)
     finally:
         GlobalHydra.instance().hydra = running

@@ -126,7 +126,7 @@ def test_a_resumed_run_is_the_same_run_of_wandb_and_a_table_is_a_group(tmp_path,
 
 
 @pytest.mark.parametrize(
-    ("choice", "expected"), [("csv", [CSVLogger]), ("wandb", [CSVLogger, WandbLogger]), ("none", [])]
+    ("choice", "expected"), [("csv", [CSVLogger]), ("wandb", [WandbLogger, CSVLogger]), ("none", [])]
 )
 def test_each_choice_is_a_dict_of_loggers(tmp_path, choice, expected):
     config = configuration(tmp_path, [f"logger={choice}"])

@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from recipes import callbacks, requeue, slurm
-from recipes.checkpoints import AtomicCheckpointIO
+from recipes.checkpoint_io import AtomicCheckpointIO
 from recipes.record import Record
 from recipes.report.runs import read_history
 from tests.harness import run_trainers

@@ -1,0 +1,32 @@
+"""Gives a process that Hydra did not start what a project's code expects of a Hydra job."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from hydra.core.hydra_config import HydraConfig
+from hydra.core.utils import env_override, setup_globals
+from omegaconf import DictConfig
+
+
+@contextmanager
+def hydra_job(config: DictConfig) -> Iterator[None]:
+    """Provide ``HydraConfig.get()``, and apply ``hydra.job.env_set`` and ``hydra.job.chdir``.
+
+    Args:
+        config: a configuration with the job's ``hydra`` section.
+    """
+    setup_globals()
+    hydra, previous, cwd = config.hydra, HydraConfig.instance().cfg, os.getcwd()
+    HydraConfig.instance().cfg = config  # type: ignore[assignment]
+    try:
+        if hydra.job.chdir:
+            os.makedirs(hydra.runtime.output_dir, exist_ok=True)
+            os.chdir(hydra.runtime.output_dir)
+        with env_override(hydra.job.env_set):
+            yield
+    finally:
+        HydraConfig.instance().cfg = previous
+        os.chdir(cwd)

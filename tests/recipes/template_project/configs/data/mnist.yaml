@@ -1,0 +1,3 @@
+_target_: src.modules.Blobs
+batch_size: 32  # global
+cache: null

@@ -1,0 +1,6 @@
+# @package _global_
+defaults:
+  - override /trainer: ddp
+
+seed: 7
+optimized_metric: val/acc
