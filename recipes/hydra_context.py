@@ -5,10 +5,22 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 from hydra.core.hydra_config import HydraConfig
 from hydra.core.utils import env_override, setup_globals
-from omegaconf import DictConfig
+from omegaconf import DictConfig, OmegaConf
+
+
+def with_current_hydra(config: DictConfig) -> DictConfig | None:
+    """Return a configuration with the running job's ``hydra`` section, for another process; None outside a job.
+
+    The section is copied as plain values: launchers reload their plugins, whose classes then cannot be pickled.
+    """
+    if not HydraConfig.initialized():
+        return None
+    section: Any = OmegaConf.to_container(HydraConfig.get(), enum_to_str=True)
+    return DictConfig({**config, "hydra": section | {"mode": HydraConfig.get().mode}})
 
 
 @contextmanager

@@ -17,11 +17,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING
 
-from hydra.core.hydra_config import HydraConfig
 from omegaconf import DictConfig, OmegaConf
 
 from recipes import slurm
-from recipes.hydra_context import hydra_job
+from recipes.hydra_context import hydra_job, with_current_hydra
 from recipes.logs import LOG
 
 if TYPE_CHECKING:
@@ -118,7 +117,7 @@ def start_workers(config: DictConfig, processes: int) -> Record:
             logs_specs=DefaultLogsSpecs(log_dir=error_files),
         )
         try:
-            return elastic_launch(launch, _run_worker)(config, HydraConfig.instance().cfg)[0]
+            return elastic_launch(launch, _run_worker)(config, with_current_hydra(config))[0]
         except SignalException as received:
             print(f"Stopped by {received.sigval.name}.", file=sys.stderr)
             sys.exit(128 + received.sigval)
