@@ -145,6 +145,26 @@ def test_all_ranks_save_the_same_step_when_one_has_the_signal(strategy, tmp_path
     assert losses(tmp_path / "pieces") == losses(tmp_path / "whole")
 
 
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    "workers",
+    [
+        ("trainer.devices=4", "strategy.processes_per_worker=2", DROPOUT),
+        ("experiment=text/slowmo_fsdp", "data.length=8"),
+    ],
+    ids=["hierarchical", "sharded"],
+)
+def test_workers_of_several_processes_are_requeued_exactly(workers, tmp_path):
+    words = [*RUN, *workers, "strategy.algorithm.sync_every=3", "trainer.limit_train_batches=4"]
+    words += ["trainer.limit_val_batches=1", "trainer.limit_test_batches=1"]
+    runs = [composed({tmp_path / name: words}) for name in ("whole", "pieces")]
+    codes = run_trainers(4, _whole_and_in_pieces, *runs, str(tmp_path))
+    assert codes == 4 * [codes[0]]
+    assert set(codes[0]) == {0}
+    assert losses(tmp_path / "pieces") == losses(tmp_path / "whole")
+
+
 def test_sigterm_saves_without_requeueing(tmp_path, monkeypatch):
     monkeypatch.setattr(Signal, "number", signal.SIGTERM)
     enter_job(tmp_path)

@@ -175,7 +175,6 @@ def test_mnist_is_downloaded_once_and_the_training_set_is_tested_too(tmp_path, m
 
 def test_every_all_reduce_row_uses_ddp_on_processes():
     files = [path for path in (CONF / "experiment").rglob("*.yaml") if "/strategy: allreduce" in path.read_text()]
-    files = [path for path in files if not path.parent.name.endswith("_scaled")]  # only meant to be simulated
     assert len(files) >= 8
     for path in files:
         row = f"experiment={path.parent.name}/{path.stem}"
