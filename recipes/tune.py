@@ -186,7 +186,6 @@ def main(arguments: Sequence[str] | None = None) -> None:
     file = folder / "tuned.json"
     try:
         wanted = chosen(table_named(a.table, a.config_dir), a.rows)
-        earlier = read_json(file) if file.exists() else {}
     except (ValueError, HydraException) as error:
         parser.error(str(error))
     if not wanted:
@@ -225,6 +224,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         command = shlex.join(["python", "-m", "recipes.tune", *repeatable(words)])
         best_of = {name: {**best, "command": command} for name, best in summary(found).items()}
         folder.mkdir(parents=True, exist_ok=True)
+        earlier = read_json(file) if file.exists() else {}  # only now: another search may have ended meanwhile
         file.write_text(json.dumps(earlier | best_of, indent=2) + "\n")
         for name, best in best_of.items():
             print(f"{name:32} {best['score']:7.2f}  {' '.join(best['overrides'])}  ({best['runs']} runs)")

@@ -23,7 +23,7 @@ NAMED = 3
 """Number of unfinished runs that are listed by name."""
 
 NOT_SETTINGS = (
-    *("seed", "experiment", "strategy", "data", "model", "metric", "mode", "sweep_name", "ckpt_path"),
+    *("seed", "experiment", "strategy", "data", "model", "metric", "mode", "sweep_name", "ckpt_path", "weights_only"),
     *("data.root", "data.cache", "data.text.cache", "data.num_workers"),
     *("trainer.enable_progress_bar", "trainer.enable_model_summary"),
 )
