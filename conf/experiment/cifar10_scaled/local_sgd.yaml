@@ -5,7 +5,7 @@ defaults:
   - override /strategy: local_sgd
 
 optimizer:
-  lr: 0.05
+  lr: 0.32
 strategy:
   algorithm:
     sync_every: 12
