@@ -44,6 +44,13 @@ class Runs:
         """The task's data and model."""
         return self.table.problem(self.data)
 
+    def with_workers(self, workers: int) -> Runs:
+        """Return the runs of the same task with this many workers, each with the same batch size."""
+        if workers == self.table.training.workers:
+            return self
+        table = replace(self.table, training=replace(self.table.training, workers=workers))
+        return replace(self, task=f"{self.task}, {workers} workers", table=table)
+
     def run(self, name: str, rate: float, seed: int, held_out: bool = False) -> Record:
         """Return the record of a run; train it unless a result with the same settings is cached."""
         row, training, measure = self.table.rows[name], self.table.training, self.problem.measure

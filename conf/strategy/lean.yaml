@@ -14,11 +14,12 @@ algorithm:
   outer_optimizer: null
   overlap: null  # steps that overlap with an all-reduce; null is 2
   fragments: null  # one fragment every 2 steps: a third of the model at first, later a sixth, then a twelfth
-  keep_local: 0.5  # fraction of the progress during the overlap that stays in the local parameters
+  keep_local: auto  # of the progress during the overlap: all over SGD with momentum, otherwise half
   match_row_norms: true
   embedding_step: true
-  sgd_lr_scale: auto  # local SGD steps take 1/sqrt(workers) of the learning rate, and at least half
-  damp_momentum: true
+  sgd_lr_scale: auto  # local SGD steps take half of the rate; without momentum 1/sqrt(workers), if that is more
+  damp_momentum: null  # off
+  match_progress: true  # longer outer steps during a steady descent, up to DDP's progress
   as_far: null  # deprecated name of match_row_norms
   sgd_share: null  # deprecated name of sgd_lr_scale
   divided: null  # deprecated, and without effect

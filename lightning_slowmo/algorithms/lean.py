@@ -3,10 +3,11 @@
 With x the global parameters, x_i those of worker i, Q the quantizer, and e_i and e' error-feedback residuals::
 
     e_i += x - x_i;    q_i = Q(e_i);    e_i -= q_i                  each worker, then the reduce-scatter
-    e' += R(q_1, ..., q_n);    D = Q(e');    e' -= D                each row's owner, then the all-gather
+    e' += g R(q_1, ..., q_n);    D = Q(e');    e' -= D              each block's owner, then the all-gather
     x -= D;    x_i = x + k s_i;    e_i -= (1 - k) s_i               after the overlap, with local progress s_i
 
-R is a rule of :mod:`~lightning_slowmo.algorithms.row_rules`, and k is ``keep_local``.
+R is a rule of :mod:`~lightning_slowmo.algorithms.row_rules`, g the gain of
+:mod:`~lightning_slowmo.algorithms.lean_progress`, and k is ``keep_local``.
 """
 
 from __future__ import annotations
@@ -49,17 +50,22 @@ class Lean(DiLoCo):
         fragments: number of equal parts of the model that sync in turn, in the longest period. None sends one every 2
             steps; less often if that gives more than 12 fragments, or more than two all-reduces in flight.
         keep_local: fraction of the progress made during the overlap that a worker keeps in its parameters when the
-            result arrives, in (0, 1]. The rest is added to its next pseudo-gradient.
+            result arrives, in (0, 1]. The rest is added to its next pseudo-gradient. ``"auto"`` is 1 over SGD with
+            momentum, and otherwise 0.5.
         match_row_norms: whether each matrix row is rescaled to the norm of the workers' updates of that row, and only
             dense updates are orthogonalized. False orthogonalizes every matrix, as :class:`IsoLoCo` does.
         embedding_step: whether the weights of ``nn.Embedding`` and ``nn.EmbeddingBag`` take the step that DDP's
             optimizer would take. Applies with a :class:`Uniform` compressor, and not to weights that are tied to
             another kind of layer.
         sgd_lr_scale: learning-rate multiplier for inner optimizers whose step is proportional to the gradient, such as
-            SGD. A worker's gradient has √n times the noise of DDP's, so ``"auto"`` is 1/√n, and at least 0.5.
+            SGD. A worker's gradient has √n times the noise of DDP's, so ``"auto"`` is 1/√n, and at least 0.5; with
+            momentum it is 0.5 from two workers on.
         damp_momentum: whether the momentum buffer of such an optimizer is reduced when an overlapped result moves the
-            parameters against it, unless the worker is descending steadily. Otherwise the delayed correction can
-            resonate near the largest stable rate.
+            parameters against it, unless the worker is descending steadily. None is False, except in a run that 0.7
+            or an earlier version has started.
+        match_progress: whether a block's outer step is lengthened, up to DDP's progress, while its successive mean
+            pseudo-gradients point the same way, as they do at small learning rates. It does not apply with an outer
+            momentum or ``outer_optimizer``.
 
     Raises:
         ValueError: if an argument is out of its range.
@@ -78,11 +84,12 @@ class Lean(DiLoCo):
     compressor: Compressor | None = Uniform(bits=3, fit_range=True)  # noqa: RUF009
     overlap: int | Stages | None = None  # type: ignore[assignment]
     fragments: int | None = None
-    keep_local: float = 0.5
+    keep_local: float | Literal["auto"] = "auto"
     match_row_norms: bool = True
     embedding_step: bool = True
     sgd_lr_scale: float | Literal["auto"] = "auto"
-    damp_momentum: bool = True
+    damp_momentum: bool | None = None
+    match_progress: bool = True
 
     def __post_init__(self) -> None:
         self.outer_loop()
@@ -90,9 +97,10 @@ class Lean(DiLoCo):
             check("fragments", self.fragments, self.fragments in (None, 1), 'None or 1 with sync_every="auto"')
         if self.overlap is not None and (self.sync_every == "auto" or not isinstance(self.overlap, Stages)):
             check_integer("overlap", self.overlap, least=0)
-        check_fraction("keep_local", self.keep_local)
-        for name in ("match_row_norms", "embedding_step", "damp_momentum"):
+        check_fraction("keep_local", 1.0 if self.keep_local == "auto" else self.keep_local)
+        for name in ("match_row_norms", "embedding_step", "match_progress"):
             check(name, getattr(self, name), isinstance(getattr(self, name), bool), "True or False")
+        check("damp_momentum", self.damp_momentum, isinstance(self.damp_momentum, bool | None), "True or False")
         check_rate("sgd_lr_scale", 1.0 if self.sgd_lr_scale == "auto" else self.sgd_lr_scale)
 
     def outer_loop(self) -> DiLoCo:

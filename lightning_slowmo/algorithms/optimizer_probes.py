@@ -103,6 +103,11 @@ def proportional(optimizer: Any) -> bool:
     return _proportional[optimizer]
 
 
+def has_sgd_momentum(optimizer: Optimizer) -> bool:
+    """Return whether the step is proportional to the gradient, and has momentum."""
+    return any(group.get("momentum") for group in optimizer.param_groups) and proportional(optimizer)
+
+
 def _last_step(optimizer: Any, parameters: list[Parameter], gradient: float) -> float:
     """Return the L1 length of the tenth step; RAdam's first steps are SGD steps."""
     for _ in range(10):

@@ -52,6 +52,15 @@ def segment_norms(x: Tensor, lengths: Sequence[int], order: int = 2) -> Tensor:
     return torch.stack(torch._foreach_norm(x.split(list(lengths)), order))
 
 
+def segment_dots(a: Tensor, b: Tensor, lengths: Sequence[int]) -> Tensor:
+    """Return the dot product of each pair of segments of two vectors."""
+    if a.is_cpu:
+        return torch.stack([*map(torch.dot, a.split(list(lengths)), b.split(list(lengths)))])
+    products = a * b
+    magnitudes = segment_norms(products, lengths, 1)
+    return segment_norms(products.clamp_(min=0), lengths, 1).mul_(2).sub_(magnitudes)  # torch has no foreach sum
+
+
 def repeated(values: Tensor, lengths: Sequence[int]) -> Tensor:
     """Return ``values.repeat_interleave(lengths)``, without its index tensors and its wait for a GPU."""
     return torch.cat([value.expand(length) for value, length in zip(values, lengths, strict=True)])
@@ -130,7 +139,8 @@ class Bucket:
 
     def pieces(self, x: Tensor) -> list[Tensor]:
         """Return views of a vector in the shapes of the tensors."""
-        return [piece.view(t.shape) for piece, t in zip(x.split(self.sizes), self.tensors, strict=True)]
+        pairs = zip(x.split_with_sizes(self.sizes), self.tensors, strict=True)
+        return [piece if t.dim() == 1 else piece.view_as(t) for piece, t in pairs]
 
 
 def bucket_numel(groups: Iterable[Sequence[Tensor]]) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from inspect import signature
@@ -244,22 +244,31 @@ def first_residual(runtime: Running, bucket: Bucket) -> Bucket:
     return runtime.slow_bucket(bucket, ERRORS[0], lambda x: x.new_zeros(x.shape))
 
 
-def residuals(runtime: Running, bucket: Bucket, chunks: Chunks) -> tuple[Bucket, Tensor]:
-    """Return the error-feedback residuals of the whole bucket, and as a vector of this worker's reduced chunk.
+def hand_over_residuals(runtime: Running, p: Tensor, elements: range, owned: Mapping[int, int]) -> None:
+    """Add the all-gather's residuals of rows that have another owner now to those of the reduce-scatter.
 
-    If the layout or the workers have changed, the residual of rows that have another owner now joins the first one.
+    Args:
+        runtime: the runtime, whose layout or workers may have changed.
+        p: a parameter.
+        elements: those of its elements that are about to be sent.
+        owned: the length of each range of them that this worker owns, by its first element.
     """
+    ranges = runtime.state[p].get(ERRORS[1], {})
+    for at, residual in [*ranges.items()]:
+        if elements.start - len(residual) < at < elements.stop and owned.get(at) != len(residual):
+            first = runtime.state[p][ERRORS[0]].view(-1)[at : at + len(residual)]
+            first.add_(ranges.pop(at), alpha=runtime.workers.size)
+
+
+def residuals(runtime: Running, bucket: Bucket, chunks: Chunks) -> tuple[Bucket, Tensor]:
+    """Return the error-feedback residuals of the whole bucket, and as a vector of this worker's reduced chunk."""
     whole, owned = first_residual(runtime, bucket), []
     for index, (p, x) in enumerate(zip(bucket.parameters, whole.tensors, strict=True)):
-        ranges, start = runtime.state[p].get(ERRORS[1], {}), bucket.slices.get(p, WHOLE).start
-        start = start * x[0].numel() if start else 0
+        start = (bucket.slices.get(p, WHOLE).start or 0) * (x[0].numel() if x.dim() else 1)
         offset, length = chunks.owned.get(index, (0, 0))
-        for at, residual in [*ranges.items()]:
-            if start - len(residual) < at < start + x.numel() and (at, len(residual)) != (start + offset, length):
-                elements = runtime.state[p][ERRORS[0]].view(-1)[at : at + len(residual)]
-                elements.add_(ranges.pop(at), alpha=runtime.workers.size)
+        hand_over_residuals(runtime, p, range(start, start + x.numel()), {start + offset: length})
         if length:
-            owned.append((runtime.state[p].setdefault(ERRORS[1], ranges), start + offset, length))
+            owned.append((runtime.state[p].setdefault(ERRORS[1], {}), start + offset, length))
     like = whole.tensors[0]
     chunk = torch.cat(
         [like.new_empty(0), *(ranges[at] if at in ranges else like.new_zeros(n) for ranges, at, n in owned)]

@@ -75,28 +75,61 @@ class NodeSplit:
         wait = self._launch(self.between_nodes.all_gather, message.reshape(-1))
         return lambda: wait().view(self.between_nodes.size, *message.shape)
 
+    def send_to_owners(self, messages: Tensor, sizes: Sequence[int]) -> Callable[[], Tensor]:
+        """See :class:`Workers`."""
+        parts = torch.cat([self._own_part(x) for x in self._of_first_process(messages).split(list(sizes))])
+        wait = self.between_nodes.send_to_owners(parts, [*map(self._width, sizes)])
+        return lambda: _joined(self._gather_parts(wait()), sizes[self.between_nodes.rank])
+
+    def gather_from_owners(self, message: Tensor, sizes: Sequence[int]) -> Callable[[], Tensor]:
+        """See :class:`Workers`."""
+        widths = [*map(self._width, sizes)]
+        wait = self.between_nodes.gather_from_owners(self._own_part(self._of_first_process(message)), widths)
+        return lambda: torch.cat([*map(_joined, self._gather_parts(wait()).split(widths, 1), sizes)])
+
     def gather_from_peers(self, value: Any) -> list[Any]:
         """Gather an object from all processes, so that those of one node draw the same conclusions."""
         return self.between_nodes.gather_objects(value)
 
     def _launch(self, collective: Callable[[Tensor], Callable[[], Tensor]], x: Tensor) -> Callable[[], Tensor]:
         """Launch a collective on this process's part of the last dimension, and join the parts of its result."""
-        node, length = self.within_node, x.shape[-1]
+        length = x.shape[-1]
         if self.between_nodes.size == 1 or not length:
             return collective(x)
+        wait = collective(self._own_part(self._of_first_process(x)))
+        return lambda: _joined(self._gather_parts(wait()), length)
+
+    def _of_first_process(self, x: Tensor) -> Tensor:
+        """Return the first process's message: parts of different messages would not fit together."""
         self._check()
-        flat = (x := x.contiguous()).as_strided([x.numel()], [1])  # a dimension of size 1 may have any stride
-        node.broadcast(flat.view(torch.uint8))()  # parts of different messages would not fit together
-        width = -(-length // node.size)
-        own = x[..., node.rank * width : (node.rank + 1) * width]
-        wait = collective(torch.cat([own, own.new_zeros(*own.shape[:-1], width - own.shape[-1])], -1))
+        x = x.contiguous()
+        if x.numel():
+            flat = x.as_strided([x.numel()], [1])  # a dimension of size 1 may have any stride
+            wait = self.within_node.broadcast(flat.view(torch.uint8))
+            wait()
+        return x
 
-        def result() -> Tensor:
-            part = wait()
-            self._check()
-            return node.all_gather(part)().movedim(0, -2).flatten(-2)[..., :length].contiguous()
+    def _width(self, length: int) -> int:
+        return -(-length // self.within_node.size)
 
-        return result
+    def _own_part(self, x: Tensor) -> Tensor:
+        """Return this process's part of the last dimension, padded to the length of the others' parts."""
+        width, rank = self._width(x.shape[-1]), self.within_node.rank
+        own = x[..., rank * width : (rank + 1) * width]
+        return torch.cat([own, own.new_zeros(*own.shape[:-1], width - own.shape[-1])], -1)
+
+    def _gather_parts(self, part: Tensor) -> Tensor:
+        """Return the parts of a result that the node's processes have received, stacked."""
+        self._check()
+        if not part.numel():
+            return part[None]
+        wait = self.within_node.all_gather(part)
+        return wait()
+
+
+def _joined(parts: Tensor, length: int) -> Tensor:
+    """Concatenate stacked parts along their last dimension, and drop the padding."""
+    return parts.movedim(0, -2).flatten(-2)[..., :length].contiguous()
 
 
 def split_over_node(

@@ -1,17 +1,27 @@
-"""Arguments and settings of ``lean`` in 0.6, and in 0.4 and 0.5, where it was a configuration of IsoLoCo."""
+"""Arguments and settings of ``lean`` in 0.7 and 0.6, and in 0.4 and 0.5, where it was a configuration of IsoLoCo."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
 from operator import attrgetter
 from typing import Any, Literal
 
-from lightning_slowmo.algorithms.base import Algorithm
+from torch import Tensor
+from torch.optim import Optimizer
+
+from lightning_slowmo.algorithms.base import Algorithm, Running
 from lightning_slowmo.algorithms.diloco import DiLoCo
 from lightning_slowmo.algorithms.iso_loco import IsoLoCo
 from lightning_slowmo.algorithms.lean import Lean
+from lightning_slowmo.algorithms.lean_all_reduce import TableMean
+from lightning_slowmo.algorithms.lean_auto import AutoLeanLoop
+from lightning_slowmo.algorithms.lean_loop import LeanLoop
+from lightning_slowmo.algorithms.outer_loop import OuterLoop
 from lightning_slowmo.algorithms.schedules import shortest
+from lightning_slowmo.communication.buckets import Bucket, cut_rows
+from lightning_slowmo.communication.compressed_all_reduce import Chunks
+from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compat.deprecated import accept, attribute, deprecated
 from lightning_slowmo.compression import Uniform
 from lightning_slowmo.engine.checkpoint import KEY
@@ -39,18 +49,69 @@ for old, new in RENAMED.items():
     attribute(Lean, old, attrgetter(new), new)
 
 
-class LeanOf06(Lean):
+UNSPLIT_ROWS = 16
+"""In a model with embedding tables, a matrix of at most this many rows had a single owner."""
+
+
+class LeanMean(TableMean):
+    """The all-reduce of 0.6 and 0.7, in which each worker owns an equal share of a bucket's rows."""
+
+    def chunks(self, runtime: Any, bucket: Bucket, y: Tensor, units: Sequence[int] = ()) -> Chunks:
+        """See :class:`TableMean`."""
+        if runtime.tables:
+            pairs = zip(bucket.sizes, self.rows(bucket), strict=True)
+            units = [size if size <= UNSPLIT_ROWS * row else row for size, row in pairs]
+        return super().chunks(runtime, bucket, y, units)
+
+
+class _LoopOf07(LeanLoop):
+    _mean_class = LeanMean
+    _row_fragments = OuterLoop._row_fragments
+    _takes_outer_step = OuterLoop._takes_outer_step
+
+    def _automatic_lr_scale(self) -> float:
+        return max(0.5, self.workers.size**-0.5)
+
+    def _automatic_keep_local(self) -> float:
+        return 0.5
+
+    def _cut(self, bucket: Bucket) -> list[Bucket]:
+        return cut_rows(bucket, self.bucket_numel)
+
+
+class _AutoLoopOf07(_LoopOf07, AutoLeanLoop):
+    pass
+
+
+class LeanOf07(Lean):
+    """Lean as in 0.7: without blocks and ``match_progress``, and with the same defaults over every optimizer."""
+
+    def __repr__(self) -> str:
+        return repr(with_rules_of(Lean, self))  # elastic workers compare it before a new one has loaded the run
+
+    def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
+        """Create the runtime for one optimizer."""
+        loop = _AutoLoopOf07 if self.sync_every == "auto" else _LoopOf07
+        return loop(replace(self, damp_momentum=self.damp_momentum is not False), optimizer, workers)
+
+
+class LeanOf06(LeanOf07):
     """Lean as in 0.6: fragments are whole tensors, sent at the interval of the shortest period, one at a time."""
 
     streamed = False
 
 
-LeanOf06.__name__ = "Lean"  # the name that checkpoints store
+LeanOf06.__name__ = LeanOf07.__name__ = "Lean"  # the name that checkpoints store
+
+
+def with_rules_of(version: type[Lean], lean: Lean) -> Lean:
+    """Return the same arguments as a configuration of one version's class."""
+    return version(**{field.name: getattr(lean, field.name) for field in fields(Lean)})
 
 
 def lean_of_0_6(lean: Lean) -> Lean:
     """Return the configuration that the same arguments gave in 0.6."""
-    return LeanOf06(**{field.name: getattr(lean, field.name) for field in fields(Lean)}) if lean.streamed else lean
+    return with_rules_of(LeanOf06, lean)
 
 
 def lean_of_0_5(lean: Lean) -> Algorithm:

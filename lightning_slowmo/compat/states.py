@@ -22,7 +22,7 @@ from lightning_slowmo.algorithms.schedules import PostLocal, Stages
 from lightning_slowmo.communication.buckets import Bucket, buckets, precise
 from lightning_slowmo.communication.compressed_all_reduce import ERRORS, CompressedMean
 from lightning_slowmo.communication.layout import WHOLE
-from lightning_slowmo.compat.lean import lean_of_0_5, lean_of_0_6
+from lightning_slowmo.compat.lean import LeanOf07, lean_of_0_5, lean_of_0_6, with_rules_of
 from lightning_slowmo.compression import QSGD, Uniform
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.state import parameter_names, trained_as_agreed
@@ -51,6 +51,10 @@ def settings_of(version: str, algorithm: Algorithm) -> Algorithm:
         return PRESETS_OF_0_4[name]
     if isinstance(algorithm, Lean) and version in ("0.4", "0.5", "0.6"):
         return lean_of_0_6(algorithm) if version == "0.6" else lean_of_0_5(algorithm)
+    if isinstance(algorithm, Lean) and version.startswith(("0.7", "0.8.0.dev0")):
+        return with_rules_of(LeanOf07, algorithm)
+    if isinstance(algorithm, LeanOf07):  # a newer run replaces the one that was loaded before
+        return with_rules_of(Lean, algorithm)
     return algorithm
 
 

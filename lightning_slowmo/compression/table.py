@@ -53,6 +53,13 @@ class Table:
 
     def encode(self, x: Tensor, keep_residual: bool) -> Tensor:
         """Return one message per chunk. With ``keep_residual``, also subtract their decoded values from ``x``."""
+        chunks = self.shape[0]
+        w, codes = self.quantize(x, keep_residual)
+        codes = _repad(codes.view(1, -1), self._runs, self._message_runs).view(chunks, self.longest)
+        return torch.cat([w.view(chunks, -1).view(torch.uint8), pack(codes, self.compressor.bits)], 1)
+
+    def quantize(self, x: Tensor, keep_residual: bool) -> tuple[Tensor, Tensor]:
+        """Return the step size and the codes of each row; ``keep_residual`` is as for :meth:`encode`."""
         chunks, height, width = self.shape
         sqrt_lengths = sqrt_row_lengths(self.parts, width, height, x.device)
         w, codes = x.new_empty(chunks * height), x.new_empty(chunks * height, width, dtype=torch.uint8)
@@ -64,23 +71,30 @@ class Table:
             if keep_residual:
                 self.compressor.values(w[rows], codes[rows], out=tile.view(-1, width))
                 torch._foreach_sub_(pieces, tile.split(lengths)[::2])
-        codes = _repad(codes.view(1, -1), self._runs, self._message_runs).view(chunks, self.longest)
-        return torch.cat([w.view(chunks, -1).view(torch.uint8), pack(codes, self.compressor.bits)], 1)
+        return w, codes
 
     def decode(self, messages: Tensor, out: Tensor) -> Tensor:
         """Decode one message per chunk into the vector ``out``, and return it."""
         w, codes = (part.flatten(0, 1) for part in self._unpack(messages, out.dtype))
+        return self.dequantize(w, codes, out)
+
+    def dequantize(self, w: Tensor, codes: Tensor, out: Tensor) -> Tensor:
+        """Write the values of the result of :meth:`quantize` into the vector ``out``, and return it."""
         for rows, pieces, lengths in self._tiles(out):
             torch._foreach_copy_(pieces, self.compressor.values(w[rows], codes[rows]).view(-1).split(lengths)[::2])
         return out
 
     def decode_segments(self, messages: Tensor, dtype: torch.dtype) -> Iterator[Tensor]:
         """Decode several messages for a table of one chunk, as one [messages, elements] tensor per segment."""
-        (w, codes), lengths = self._unpack(messages, dtype), self.parts[0] or [0]
+        return self.dequantize_segments(*self._unpack(messages, dtype))
+
+    def dequantize_segments(self, w: Tensor, codes: Tensor) -> Iterator[Tensor]:
+        """Return the values of stacked results of :meth:`quantize`, as :meth:`decode_segments` does."""
+        lengths = self.parts[0] or [0]
         counts = row_counts(lengths, self.shape[2])
         counts.append(self.shape[1] - sum(counts))
         tables: Iterator[Tensor]
-        if messages.is_cpu:  # lazily, so that the caller finds each segment in the cache
+        if codes.is_cpu:  # lazily, so that the caller finds each segment in the cache
             tables = map(self.compressor.values, w.split(counts, 1), codes.split(counts, 1))
         else:
             tables = iter(self.compressor.values(w, codes).split(counts, 1))

@@ -20,7 +20,7 @@ from typing import Any
 HANDSHAKE_TIMEOUT = 5.0
 """Timeout of each handshake message, in seconds."""
 
-VERSION = 5
+VERSION = 6
 """Version of the protocol between the workers and the rendezvous server."""
 
 

@@ -104,9 +104,8 @@ class ElasticMembership(Membership):
                 "Stages({0: 1, ...}) instead of PostLocal."
             )
         order = {id(p): position for position, p in enumerate(named_parameters(replica).values())}
+        replica.expect_changing_workers(order)
         for runtime in replica.all_runtimes():
-            runtime.blocking_sync, runtime.order = True, order
-            runtime.passive = False  # it was bound to a single worker, but others may join
             runtime.merge_progress(self.config.steps, runtime.steps_since_sync, runtime.period)
         self.replica, self.weight, self.model = replica, weight, LastAverage(replica)
         self.joiner, self.schedules = Joiner(self.connection, replica), Schedules(replica.runtimes, self.config)

@@ -77,6 +77,12 @@ class Quorum(Workers):
         wait = super().all_gather(message.cpu())
         return lambda: wait().to(message.device)
 
+    def _uneven_all_to_all(
+        self, messages: Tensor, sent: Sequence[int], received: Sequence[int], total: int
+    ) -> Callable[[], Tensor]:
+        wait = super()._uneven_all_to_all(messages.cpu(), sent, received, total)
+        return lambda: wait().to(messages.device)
+
     def gather_objects(self, value: Any) -> list[Any]:
         """Gather a small object from each worker, in a format that cannot execute code."""
         message = torch.frombuffer(bytearray(to_bytes(value)), dtype=torch.uint8)

@@ -10,8 +10,10 @@ import torch
 from torch import nn
 
 from lightning_slowmo import PRESETS, Engine, Identity, IsoLoCo, Lean, SlowMoStrategy, Stages, Uniform
+from lightning_slowmo.algorithms import lean_blocks
 from lightning_slowmo.algorithms.embeddings import embedding_tables
 from lightning_slowmo.communication import buckets
+from lightning_slowmo.compat.lean import LeanOf07
 from tests.algorithms.training import CHANGING, MOMENTUM, Training, assert_resumes_bit_exactly, differ, same, train
 from tests.on_workers import on_workers, simulate, taking_turns
 
@@ -23,6 +25,14 @@ FRAGMENTS = {
 }
 """The slices of the 24 elements of VECTORS, by the number of fragments. Only the column is cut."""
 MATRICES = replace(CHANGING, groups=(((8, 5), (), (6, 2, 2)), ((7,), (9, 6), (5, 1), (6, 4))))
+
+
+@pytest.fixture
+def blocks_of_one_row(monkeypatch):
+    """Let fragments end after any row of a column, so that a tiny one is cut."""
+    usual = lean_blocks.block_rows
+    single = {(rows, 1): tuple(range(row, row + 1) for row in range(rows)) for rows in (4, 8, 14)}
+    monkeypatch.setattr(lean_blocks, "block_rows", lambda *shape: single.get(shape) or usual(*shape))
 
 
 def cosines(a, b):
@@ -69,11 +79,12 @@ SCHEDULES = [
 ]
 
 
+@pytest.mark.usefixtures("blocks_of_one_row")
 @taking_turns(3, each=SCHEDULES)
 def test_lean_matches_the_numpy_reference(workers, case):
     period, fragments, overlap, keep, damp = case
     options = {"overlap": overlap, "fragments": fragments, "keep_local": keep, "damp_momentum": damp}
-    lean = Lean(period, compressor=None, sgd_lr_scale=1.0, **options)
+    lean = Lean(period, compressor=None, sgd_lr_scale=1.0, match_progress=False, **options)
     same(train(workers, lean, VECTORS, MOMENTUM), reference(VECTORS, workers.size, *case)[workers.rank])
 
 
@@ -96,6 +107,7 @@ def test_the_interval_the_fragments_and_the_overlap_follow_from_the_arguments(le
     assert lean.schedule().stage(step, epoch=0) == stage
 
 
+@pytest.mark.usefixtures("blocks_of_one_row")
 @taking_turns(2)
 def test_the_outer_momentum_of_a_tensor_that_is_cut_is_that_of_its_parts(workers):
     def run(shapes):
@@ -121,17 +133,17 @@ def test_a_matrix_larger_than_a_bucket_syncs_as_its_parts_would_and_resumes_whil
         optimizer = torch.optim.SGD(parameters, 0.1, 0.9)
         engine = Engine(Lean(4), [optimizer], workers)
         for step in range(20):
-            gradients = (torch.arange(240.0).square() + step * workers.rank).sin().double().chunk(len(shapes))
+            gradients = (torch.arange(512 * 32.0).square() + step * workers.rank).sin().double().chunk(len(shapes))
             for p, gradient in zip(parameters, gradients, strict=True):
                 p.grad = p.detach() + gradient.view_as(p)
             engine.after_backward()
             optimizer.step()
             engine.after_step()
-        assert len(engine.runtimes[0].in_flight) == 2  # buckets of 60 elements
+        assert len(engine.runtimes[0].in_flight) == 2  # a bucket for each block
         return torch.cat(parameters).detach()
 
-    assert torch.equal(run([(40, 6)]), run([(10, 6)] * 4))
-    problem = replace(CHANGING, groups=(((40, 6), (3,)), ((5, 2),)))
+    assert torch.equal(run([(512, 32)]), run([(128, 32)] * 4))
+    problem = replace(CHANGING, groups=(((512, 32), (3,)), ((5, 2),)))
     assert_resumes_bit_exactly(partial(Training, workers, Lean(4), problem, MOMENTUM), at=9)
 
 
@@ -140,7 +152,7 @@ def test_residuals_survive_a_change_of_the_layout(workers, case):
     """With a constant gradient that stops, the workers end where plain SGD does only if no residual is lost."""
     first, second = (nn.Parameter(torch.zeros(12, 1, dtype=torch.float64)) for _ in range(2))
     optimizer, gradient = torch.optim.SGD([first, second], 0.1), torch.linspace(1, 2, 12).double()[:, None]
-    lean = Lean(Stages({0: 4, 10: 6}) if case == "stage" else 4, sgd_lr_scale=1.0)
+    lean = Lean(Stages({0: 4, 10: 6}) if case == "stage" else 4, sgd_lr_scale=1.0, match_progress=False)
     engine = Engine(lean, [optimizer], workers)
     for step in range(200):
         first.requires_grad_(case == "stage" or step < 9)
@@ -152,10 +164,10 @@ def test_residuals_survive_a_change_of_the_layout(workers, case):
 
 
 @taking_turns(3)
-def test_lean_without_its_newer_rules_equals_the_lean_of_0_5(workers):
+def test_the_lean_of_0_7_without_its_newer_rules_equals_the_lean_of_0_5(workers):
     old = IsoLoCo(4, 1.0, 0.0, compressor=Uniform(3), overlap=2, as_far=True, sgd_share="auto")
     expected = train(workers, old, MATRICES, MOMENTUM)
-    plain = Lean(4, compressor=Uniform(3), overlap=2, fragments=1, keep_local=1.0, damp_momentum=False)
+    plain = LeanOf07(4, compressor=Uniform(3), overlap=2, fragments=1, keep_local=1.0, damp_momentum=False)
     same(train(workers, plain, MATRICES, MOMENTUM), expected, 0)
     differ(train(workers, Lean(4, overlap=2), MATRICES, MOMENTUM), expected)
 
@@ -197,11 +209,11 @@ def steps_with_a_validation(workers):
 @on_workers(2)
 def test_the_background_thread_gives_the_bits_of_the_training_thread(workers):
     launched = []
-    for name in ("all_to_all", "all_gather"):
+    for name in ("send_to_owners", "gather_from_owners"):
 
-        def record(message, name=name, launch=getattr(workers, name)):  # noqa: B008
+        def record(*arguments, name=name, launch=getattr(workers, name)):  # noqa: B008
             launched.append((name, threading.current_thread() is threading.main_thread()))
-            return launch(message)
+            return launch(*arguments)
 
         setattr(workers, name, record)
     usual, buckets.LARGEST = buckets.LARGEST, 60
@@ -212,7 +224,7 @@ def test_the_background_thread_gives_the_bits_of_the_training_thread(workers):
     finally:
         buckets.LARGEST = usual
     same(ours, simulate(2, steps_with_a_validation)[workers.rank], 0)
-    pipeline = ["all_to_all", *["all_to_all", "all_gather"] * 4, "all_gather"]
+    pipeline = ["send_to_owners", *["send_to_owners", "gather_from_owners"] * 4, "gather_from_owners"]
     assert [name for name, on_main_thread in launched if not on_main_thread][: len(pipeline)] == pipeline
 
 

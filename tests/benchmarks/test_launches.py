@@ -12,7 +12,8 @@ from benchmarks.launches import MODELS, measure
 @cache
 def counts(strategy, layers):
     with torch.device("meta"):
-        model = nn.Sequential(*(part for _ in range(layers) for part in (nn.Conv2d(32, 32, 3), nn.BatchNorm2d(32))))
+        # Three blocks per layer, so that each worker owns one of every fragment.
+        model = nn.Sequential(*(part for _ in range(layers) for part in (nn.Conv2d(32, 384, 3), nn.BatchNorm2d(384))))
     return measure(model, MODELS["resnet50"][1], strategy)[0]
 
 

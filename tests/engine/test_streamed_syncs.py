@@ -57,19 +57,19 @@ def test_two_optimizers_with_batch_norm_train_while_both_transfers_are_held_back
     torch.manual_seed(0)
     nets = nn.ModuleList(nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4)) for _ in range(2))
     optimizers = [torch.optim.Adam(net.parameters()) for net in nets]
-    engine, released, all_to_all = (
+    engine, released, send_to_owners = (
         Engine(Lean(6, fragments=1), optimizers, workers, nets),
         threading.Event(),
-        workers.all_to_all,
+        workers.send_to_owners,
     )
     in_time = []
 
-    def held_back(messages):
+    def held_back(*arguments):
         if threading.current_thread() is not threading.main_thread():
             in_time.append(released.wait(timeout().total_seconds() / 4))
-        return all_to_all(messages)
+        return send_to_owners(*arguments)
 
-    workers.all_to_all = held_back
+    workers.send_to_owners = held_back
     for _ in range(11):  # the results are due after step 12
         for index, (net, optimizer) in enumerate(zip(nets, optimizers, strict=True)):
             net(torch.randn(8, 4) + workers.rank).sin().mean().backward()

@@ -30,12 +30,12 @@ def test_a_new_run_stores_this_version(tmp_path):
     assert versions(tmp_path / "new.ckpt") == (__version__,) * 2
 
 
-@pytest.mark.parametrize("version", ["0.4", "0.5", "0.6"])
+@pytest.mark.parametrize("version", ["0.4", "0.5", "0.6", "0.7"])
 def test_an_old_run_keeps_its_settings_through_a_second_resume(version, tmp_path):
     with archive(version) as files:
         files.extractall(tmp_path, filter="data")
     runs.fit("lean", resume=str(tmp_path / "lean.ckpt"), callbacks=[SaveLater(tmp_path / "again.ckpt")])
-    assert versions(tmp_path / "again.ckpt") == (__version__, version)
+    assert versions(tmp_path / "again.ckpt") == (__version__, "0.7.0" if version == "0.7" else version)
     losses = runs.fit("lean", resume=str(tmp_path / "again.ckpt"))["losses"]
     before = json.loads((tmp_path / "lean.json").read_text())["losses"]
     assert len(losses) == 2 * (runs.STEPS - runs.SAVED_AT - 3)

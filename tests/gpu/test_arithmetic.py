@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import lightning_slowmo
-from lightning_slowmo import Uniform, Workers, local_steps, together
+from lightning_slowmo import Lean, Uniform, Workers, local_steps, together
 from lightning_slowmo.algorithms.orthogonalize import orthogonal_factor
 from lightning_slowmo.algorithms.row_rules import norm_matched_mean, orthogonalized_mean
 from lightning_slowmo.communication.buckets import norms
@@ -22,6 +22,7 @@ from tests.gpu.cases import CASES, train
 from tests.gpu.pretend import CARD, Pretend, tf32
 
 BRANCHES = {
+    "algorithms/lean_all_reduce.py": "test_blocks_that_are_reduced_together_take_the_outer_steps_of_the_cpu",
     "algorithms/orthogonalize.py": "test_newton_schulz_gives_singular_values_of_at_most_one",
     "communication/compressed_all_reduce.py": "test_matrices_of_similar_widths_are_reduced_together_as_they_are_alone",
     "compression/table.py": "test_a_table_in_one_tile_gives_the_bits_of_many_tiles",
@@ -191,3 +192,23 @@ def test_a_head_of_rank_one_trains_as_on_a_cpu(algorithm, outputs, arithmetic):
     with gpu(arithmetic):
         found = together(Workers.simulated(2), partial(final_loss, device=CARD))[0]
     assert found < 1.5 * together(Workers.simulated(2), partial(final_loss, device="cpu"))[0] < 0.5
+
+
+def test_blocks_that_are_reduced_together_take_the_outer_steps_of_the_cpu():
+    def descend(workers, device, **options):
+        model = nn.ParameterList(torch.zeros(shape).to(device) for shape in [(200, 40), (9,), (6, 20), (5, 30)])
+        optimizer = torch.optim.Adam(model.parameters(), 0.01, eps=1.0)  # steps of one size could cancel exactly
+        with local_steps(model, optimizer, Lean(2, compressor=None, **options), workers):
+            for _ in range(12):
+                for p in model:
+                    p.grad = (normal(*p.shape) + normal(*p.shape, seed=1 + workers.rank)).to(device)
+                optimizer.step()
+        return torch.cat([p.detach().flatten() for p in model]).cpu()
+
+    def run(device, **options):
+        return together(Workers.simulated(2), partial(descend, device=device, **options))[0]
+
+    with gpu("float32"):
+        found = run(CARD)
+    torch.testing.assert_close(found, run("cpu"), rtol=0, atol=1e-4)
+    assert found.norm() > 1.1 * run("cpu", match_progress=False).norm()

@@ -75,16 +75,16 @@ class Interrupted(Regression):
 
 def prolong_transfers(interrupted):
     """Keep the background thread computing until after the interruption."""
-    all_to_all, x = Workers.all_to_all, torch.ones(200, 200)
+    send_to_owners, x = Workers.send_to_owners, torch.ones(200, 200)
 
     def prolonged(*arguments):
         end = time.monotonic() + 5
         while threading.current_thread() is not threading.main_thread() and time.monotonic() < end:
             end = min(end, time.monotonic() + 0.5) if interrupted.is_set() else end
             x @ x
-        return all_to_all(*arguments)
+        return send_to_owners(*arguments)
 
-    Workers.all_to_all = prolonged
+    Workers.send_to_owners = prolonged
 
 
 def loop(module, model, optimizer, batches, backward, consensus):

@@ -1,0 +1,43 @@
+"""Messages of unequal sizes: their wire format, and their collectives."""
+
+import pytest
+import torch
+
+from lightning_slowmo import Identity, Uniform
+from lightning_slowmo.compression import TopK
+from lightning_slowmo.compression.owner_messages import owner_messages
+from tests.on_workers import on_workers, simulate
+
+LENGTHS, OWNERS = (700, 1, 64, 1031, 9), (3, 0, 3, 1, 0)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize("compressor", [*map(Uniform, range(1, 9)), Uniform(3, 7), Identity(), TopK(0.3)], ids=repr)
+def test_each_owner_decodes_what_the_compressor_makes_of_its_blocks_and_the_rest_is_the_residual(compressor, dtype):
+    x = torch.randn(sum(LENGTHS), dtype=dtype, generator=torch.Generator().manual_seed(0))
+    expected = compressor.decompress(compressor.compress(x, LENGTHS), LENGTHS, dtype)
+    wire, residual = owner_messages(compressor, LENGTHS, OWNERS, 4, dtype), x.clone()
+    messages = wire.encode(residual, None)
+    assert torch.equal(wire.decode(messages, torch.empty_like(x)), expected)
+    assert torch.equal(residual, x - expected)
+    assert wire.sizes[2] == 0
+    for rank, own in wire.blocks.items():
+        message = messages.split(wire.sizes)[rank]
+        assert len(message) < compressor.payload_bytes([LENGTHS[index] for index in own], dtype) + 64
+        for index, block in zip(own, wire.of_owner(rank).decode_blocks(message.repeat(2, 1)), strict=True):
+            assert torch.equal(block, expected.split(LENGTHS)[index].repeat(2, 1))
+
+
+def exchange(workers):
+    sizes, before = [4, 0, 2], workers.sent
+    sent = torch.arange(18, dtype=torch.uint8).view(3, 6)
+    received = workers.send_to_owners(sent[workers.rank], sizes)()
+    assert torch.equal(received, sent.split(sizes, 1)[workers.rank])
+    assert torch.equal(workers.gather_from_owners(received[1], sizes)(), sent[1])
+    assert workers.sent - before == 8
+
+
+@on_workers(3)
+def test_processes_and_simulated_workers_exchange_unequal_and_empty_messages(workers):
+    exchange(workers)
+    simulate(3, exchange)
