@@ -8,7 +8,7 @@ block's mean pseudo-gradients of this sync and of the previous one, and d its ou
     d *= 1 + steadiness(cos(m, m')) (gain - 1)      with the gain limited to [1, MAX_GAIN]
 
 An oscillation also looks steady, from rest and between its turning points, and a gain would feed it. So the rule pauses
-at the start, and after a negative cosine.
+at the start, and after a negative cosine. It also pauses during a warm-up, where it costs accuracy with many workers.
 """
 
 from __future__ import annotations
@@ -62,12 +62,14 @@ class ProgressRule:
         beta: the inner momentum.
         shares: each worker's weight, with a mean of 1.
         lr_scale: the factor on the learning rate of an optimizer like SGD; None for one that normalizes, like Adam.
+        rising: whether the learning rate has risen within the last period.
     """
 
     period: int
     beta: float
     shares: Sequence[float]
     lr_scale: float | None
+    rising: bool
 
     @property
     def first_pause(self) -> int:
@@ -93,6 +95,8 @@ class ProgressRule:
         floor = noise_cosine(self.period, self.beta)
         steadiness = ((cosine - floor) / (STEADY * (1 - floor))).clamp_(0, 1) * (pause == 0)
         pause.sub_(1).clamp_(min=0).masked_fill_(cosine < 0, PAUSE)
+        if self.rising:
+            return torch.ones_like(cosine)
         gain = self.ddp_ratio(norms / mean_norms) * agreement / segment_dots(step, previous, lengths)
         return (steadiness * (gain.clamp_(1, MAX_GAIN) - 1)).nan_to_num_(0.0) + 1  # NaN if m or m' is 0
 

@@ -1,5 +1,6 @@
 """Lean's blocks and its progress rule: against a numpy reference, against DDP, and in the balance of the owners."""
 
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -62,6 +63,14 @@ def test_a_resume_keeps_the_gains_whose_state_only_the_owners_store(workers):
     differ(training.trajectory(), train(workers, Lean(match_progress=False), SMALL_RATE, ADAM))
     (state,) = training.engine.local_state()["units"][0]["state"].values()
     assert workers.gather_objects(sum(map(len, state.get("previous mean", {}).values()))) == [3000, 3000, 0]
+
+
+@taking_turns(2)
+def test_the_gain_starts_a_period_after_the_warm_up(workers):
+    warming = replace(SMALL_RATE, rates=tuple((0.0001 * min(step, 20),) for step in range(1, 31)))
+    with_gain, without = (train(workers, Lean(match_progress=on), warming, ADAM) for on in (True, False))
+    same(with_gain[:26], without[:26], 0)
+    differ(with_gain, without)
 
 
 def descend(size, algorithm, gradient, steps):
