@@ -24,7 +24,8 @@ from lightning_slowmo.compat.deprecated import deprecated, renamed_argument
 from lightning_slowmo.compat.outer_loop import RunningOuterLoop, add, multiply, subtract
 from lightning_slowmo.elastic import rendezvous
 from lightning_slowmo.engine import engine, overwrites
-from lightning_slowmo.strategies import loops, qsdp, sharded
+from lightning_slowmo.strategies import plain_loop as loops
+from lightning_slowmo.strategies import qsdp, sharded
 from lightning_slowmo.strategies import simulated as simulated_strategy
 from lightning_slowmo.strategies import trainer as strategy
 
@@ -58,7 +59,7 @@ FLAT = {
     "sharded": "strategies.sharded",
     "qsdp": "strategies.qsdp",
     "simulated_strategy": "strategies.simulated",
-    "loops": "strategies.loops",
+    "loops": "strategies.plain_loop strategies.hugging_face strategies.fabric",
 }
 """The top-level modules of 0.3 and 0.4, and the modules that now define their names."""
 
@@ -79,6 +80,7 @@ RENAMED = {
     "earlier.compressors": "compat.compressors",
     "earlier.topologies": "compat.topologies",
     "strategies.hooks": "strategies.base",
+    "strategies.loops": "strategies.plain_loop",
 }
 """Modules of 0.5 that programs, pickles or deprecation warnings refer to, and their current names."""
 

@@ -12,7 +12,7 @@ from typing import Any, Literal
 from lightning_slowmo import presets
 from lightning_slowmo.compat.callbacks import callbacks
 from lightning_slowmo.compat.deprecated import accept, attribute, deprecated, moved, overridable
-from lightning_slowmo.strategies import loops, sharded
+from lightning_slowmo.strategies import fabric, plain_loop, sharded
 from lightning_slowmo.strategies import simulated as simulated_strategy
 from lightning_slowmo.strategies import trainer as strategy
 from lightning_slowmo.strategies.simulated import SimulatedMixin
@@ -99,8 +99,8 @@ def training(self: Any) -> Iterator[None]:
 
 
 NO_OFFLOAD = (str | None, None, "It has no effect with Fabric.")
-overridable(loops.LocalSteps, show_mean="load_averaged_model", silence="disable_ddp_sync")
-Fabric: Any = loops.SlowMoFabricStrategy
+overridable(plain_loop.LocalSteps, show_mean="load_averaged_model", silence="disable_ddp_sync")
+Fabric: Any = fabric.SlowMoFabricStrategy
 accept(Fabric, upgrade_fabric_arguments, **BOTH, offload_slow_state=NO_OFFLOAD)
 moved(Fabric, per_node="processes_per_worker")
 Fabric.training, Fabric.start_epoch = training, Fabric.set_epoch

@@ -195,7 +195,7 @@ class ShardedMixin(EngineStrategy):
         self._find_workers(device=shards, per_node=self.device_mesh.size())
         broadcast_if_different(self.workers, list(shared_tensors(module).values()))
         self.make_engine(trainer, self.workers, kind=ShardedEngine)
-        self._patch(plugin, "clip_grad_by_norm", lambda o, norm: clip_by_norm(plugin.main_params(o), norm))
+        self._patches.set(plugin, "clip_grad_by_norm", lambda o, norm: clip_by_norm(plugin.main_params(o), norm))
 
     # Checkpoints ------------------------------------------------------------------------------------------------------
 

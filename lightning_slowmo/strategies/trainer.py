@@ -116,7 +116,7 @@ class SlowMoMixin(EngineStrategy):
 
     def __getstate__(self) -> dict[str, Any]:
         """Omit the state of a fit: process groups cannot be pickled."""
-        omitted = "workers", "engines", "_undo", "_failures"
+        omitted = "workers", "engines", "_patches", "_stopping", "_sync_log", "_failures"
         return {k: v for k, v in super().__getstate__().items() if k not in omitted}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -171,7 +171,7 @@ class SlowMoMixin(EngineStrategy):
         senders = split_over_node(self.workers, self.workers.node) if self.workers.node else self.workers
         broadcast_if_different(senders, list(tensors.values()))
         if self.workers.node:
-            self._patch(self, "_ddp_kwargs", {**self._ddp_kwargs, "process_group": self.workers.node})
+            self._patches.set(self, "_ddp_kwargs", {**self._ddp_kwargs, "process_group": self.workers.node})
             self.model = self._setup_model(self.model)
             self._register_hook(self._ddp_comm_state, self._ddp_comm_hook, self._ddp_comm_wrapper)
 

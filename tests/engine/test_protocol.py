@@ -1,6 +1,7 @@
 """The sync protocol with custom algorithms and uneven workers, and the layering of the package."""
 
 import ast
+import re
 from dataclasses import dataclass
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -83,3 +84,15 @@ def test_imports_have_no_cycles_and_the_core_does_not_import_the_compatibility_l
     TopologicalSorter(graph).prepare()
     importers = {module for module, imported in graph.items() if any(".compat" in name for name in imported)}
     assert importers == {"lightning_slowmo", "lightning_slowmo.plan"}  # the entry points, which install it
+
+
+def test_strategies_change_an_engine_only_through_its_methods():
+    part = re.compile(r"\b(engines?|membership|replica\.overwrites|runtimes?|averaged_model|guard)(\[.*\])?\.")
+    mutators, changed = {"add", "update", "discard", "clear", "append", "pop"}, []
+    for file in Path(lightning_slowmo.__file__).with_name("strategies").glob("*.py"):
+        for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
+            if isinstance(node, ast.Attribute | ast.Subscript):
+                changes = not isinstance(node.ctx, ast.Load) or getattr(node, "attr", None) in mutators
+                if changes and part.search(ast.unparse(node).replace("._engine", ".engine")):
+                    changed.append(f"{file.name}: {ast.unparse(node)}")
+    assert not changed

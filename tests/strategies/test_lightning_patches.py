@@ -9,13 +9,14 @@ import pytest
 from lightning.fabric.strategies import DDPStrategy as FabricDDPStrategy
 from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint, WeightAveraging
 from lightning.pytorch.plugins import AsyncCheckpointIO
-from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
+from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy, StrategyRegistry
 
 import lightning_slowmo
 from lightning_slowmo.strategies.lightning_patches import LIGHTNING_INTERNALS, missing
 from tests.strategies.models import Regression, data, trainer
 
 KINDS = {
+    "StrategyRegistry": lambda: StrategyRegistry,
     "ModelCheckpoint": ModelCheckpoint,
     "WeightAveraging": WeightAveraging,
     "AsyncCheckpointIO": AsyncCheckpointIO,
@@ -62,7 +63,7 @@ def test_the_table_lists_every_private_attribute_that_is_used():
     )
     theirs = set(re.findall(r"(?:def |self\.)(_[a-z]\w*)\b(?= *[(:=])", source))
     inherited = {file: {*dir(DDPStrategy()), *dir(ModelParallelStrategy())} for file in ("trainer", "base", "sharded")}
-    inherited["loops"] = {*dir(FabricDDPStrategy())}
+    inherited["fabric"] = {*dir(FabricDDPStrategy())}
     listed = {name for rows in LIGHTNING_INTERNALS.values() for where, *_ in rows for name in where.split(".")}
     used = set()
     for file in Path(lightning_slowmo.__file__).with_name("strategies").glob("*.py"):

@@ -26,7 +26,7 @@ class Disturbed(Regression):
         self.what, self.waits, self.saves = what, waits, []
 
     def on_train_start(self):
-        self.trainer.strategy._requeue = self.requeue
+        self.trainer.strategy._stopping.requeue = self.requeue
 
     def requeue(self, *_):
         """What Lightning does on SLURM's signal, but without SLURM."""
@@ -153,7 +153,9 @@ def test_a_run_that_was_saved_for_a_requeue_validates_and_logs_at_the_steps_of_a
     class Signalled(Regression):
         def on_train_batch_end(self, *_):
             if self.trainer.ckpt_path is None and self.trainer.fit_loop.total_batch_idx == batch:
-                self.trainer.strategy._requeue = lambda *_: self.trainer.save_checkpoint(tmp_path / "requeue.ckpt")
+                self.trainer.strategy._stopping.requeue = lambda *_: self.trainer.save_checkpoint(
+                    tmp_path / "requeue.ckpt"
+                )
                 self.trainer._signal_connector._slurm_sigusr_handler_fn(signal.SIGUSR1, None)
 
     def last_validations(checkpoint):

@@ -1,0 +1,150 @@
+"""Runs the algorithms in a loop with Lightning Fabric."""
+
+from __future__ import annotations
+
+import atexit
+from typing import Any, Literal
+
+from lightning.fabric.strategies import STRATEGY_REGISTRY, DDPStrategy
+from lightning_utilities.core.rank_zero import rank_zero_warn
+from torch.nn import Module
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from lightning_slowmo.algorithms.base import Algorithm
+from lightning_slowmo.communication.interfaces import name_interface
+from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings
+from lightning_slowmo.communication.startup import roll_call
+from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.engine import checkpoint as checkpoints
+from lightning_slowmo.engine.engine import check_options
+from lightning_slowmo.presets import fork_in_notebooks, register, with_settings
+from lightning_slowmo.strategies.ddp_options import check_ddp_options, syncs_buffers
+from lightning_slowmo.strategies.plain_loop import LocalSteps
+
+
+class SlowMoFabricStrategy(LocalSteps, DDPStrategy):
+    """Local steps in a loop with Fabric.
+
+    ``fabric.save`` writes the averaged model, which stays loaded until the next training step.
+
+    Args:
+        algorithm: a configuration, or the name of a preset.
+        processes_per_worker: how many processes of a machine form one worker, with DDP between them: a number, or
+            ``"all"``. ``workers_per_node`` is its deprecated name.
+        on_nonfinite: what to do when a worker's parameters are NaN or infinite, as for
+            :class:`~lightning_slowmo.SlowMoStrategy`.
+        options: settings of the algorithm, such as ``sync_every=6``, and options of Fabric's DDPStrategy.
+
+    Example::
+
+        fabric = Fabric(strategy=SlowMoFabricStrategy(SlowMo(sync_every=24)), devices=2)
+        fabric.launch()
+        model, optimizer = fabric.setup(model, optimizer)
+        ...
+        with fabric.strategy.consensus():
+            validate(model)
+        fabric.save(path, {"model": model, "optimizer": optimizer})
+        fabric.strategy.finish()
+    """
+
+    def __init__(
+        self,
+        algorithm: Algorithm | str = "slowmo",
+        processes_per_worker: int | Literal["all"] = 1,
+        on_nonfinite: Literal["raise", "skip"] = "raise",
+        **options: Any,
+    ) -> None:
+        takers = SlowMoFabricStrategy, DDPStrategy, DistributedDataParallel
+        self.algorithm = with_settings(type(self).__name__, algorithm, options, *takers)
+        check_options(on_nonfinite)
+        check_ddp_options(options, hierarchical=processes_per_worker != 1)
+        self.processes_per_worker, self.on_nonfinite = processes_per_worker, on_nonfinite
+        LocalSteps.__init__(self)
+        DDPStrategy.__init__(self, **options)
+        self._models: list[Module] = []
+        self._optimizers: list[Optimizer] = []
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Omit the state of training: Fabric's wrapper refers to its strategy, and so do its pickles and copies."""
+        return vars(self) | vars(LocalSteps()) | {"engine": None, "_workers": None, "_models": [], "_optimizers": []}
+
+    def _configure_launcher(self) -> None:
+        """Fork in a notebook."""
+        fork_in_notebooks(self)
+        super()._configure_launcher()
+
+    @nccl_settings("TORCH_NCCL_DUMP_ON_TIMEOUT")
+    def setup_environment(self) -> None:
+        """Join the process group, and group the processes into workers."""
+        name_interface(getattr(self.cluster_environment, "main_address", None))
+        self._set_world_ranks()
+        with roll_call(self.cluster_environment, self._timeout or TIMEOUT):
+            super().setup_environment()
+        self._workers = Workers.from_world(
+            self._timeout or TIMEOUT, self.root_device, per_node=self.processes_per_worker, machine=self.node_rank
+        )
+        if self._workers.node:
+            self._ddp_kwargs["process_group"] = self._workers.node
+        atexit.register(self._warn_if_unfinished)
+
+    def setup_module(self, module: Module) -> DistributedDataParallel:
+        """Wrap a model in DDP, so that its training methods are called as under ``ddp``."""
+        self._models.append(model := super().setup_module(module))
+        model.require_forward_param_sync = False  # no buffer broadcast in each forward pass
+        return model
+
+    def setup_optimizer(self, optimizer: Optimizer) -> Optimizer:
+        """Add an optimizer to the algorithm. If training has begun, finish it first and drop other models'."""
+        if self.engine and any(runtime.steps for runtime in self.engine.runtimes):
+            self.finish()
+            trained = {p for group in optimizer.param_groups for p in group["params"]}
+            of_model = {p for model in self._models if trained & set(model.parameters()) for p in model.parameters()}
+            self._optimizers = [o for o in self._optimizers if of_model.issuperset(o.param_groups[0]["params"])]
+        self._optimizers.append(optimizer)
+        options = {"on_nonfinite": self.on_nonfinite, "broadcast_buffers": syncs_buffers(self._ddp_kwargs)}
+        self.attach(self._models, self._optimizers, self.algorithm, self._workers, shard_syncs=True, **options)
+        self._take_over_scaling(False)
+        return optimizer
+
+    def optimizer_step(self, optimizer: Any, **kwargs: Any) -> Any:
+        """Step an optimizer. The step counts even if Fabric's gradient scaler skips it."""
+        self._take_over_scaling(True)
+        try:
+            return super().optimizer_step(optimizer, **kwargs)
+        finally:
+            self._take_over_scaling(False)
+
+    def _take_over_scaling(self, enabled: bool) -> None:
+        """Unscale in the optimizers' hooks. Only during a step: Fabric refuses to clip for such an optimizer."""
+        for scaled_steps in self._scaled_steps:
+            scaled_steps.enable(enabled)
+
+    def save_checkpoint(self, path: Any, state: dict[str, Any], *args: Any, **kwargs: Any) -> None:
+        """Write the averaged model and, if the state has an optimizer, the per-worker state."""
+        self.load_averaged_model()
+        if any(isinstance(entry, Optimizer) for entry in state.values()):
+            state = dict(state)
+            checkpoints.save(self.engine, state, path, self.global_rank, self.checkpoint_io, {})
+        super().save_checkpoint(path, state, *args, **kwargs)
+
+    def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> dict[str, Any]:
+        """Restore the state: exactly if it has an optimizer; otherwise the algorithm restarts from the weights."""
+        remainder = super().load_checkpoint(path, state, *args, **kwargs)
+        if self.engine and isinstance(state, dict) and any(isinstance(entry, Optimizer) for entry in state.values()):
+            files, weights_only = (path, self.checkpoint_io), kwargs.get("weights_only")
+            options = {} if weights_only is None else {"weights_only": weights_only}
+            checkpoints.load(self.engine, remainder, self.global_rank, *files, self._optimizers, **options)
+            remainder.pop(checkpoints.KEY, None)
+        return remainder
+
+    def _warn_if_unfinished(self) -> None:
+        """Warn if the process exits while the workers' models differ."""
+        if self._hooks and not self.engine.holds_average and any(r.steps and not r.equal for r in self.engine.runtimes):
+            rank_zero_warn(
+                "The workers' models differ at the end of this process. Call fabric.strategy.finish() or fabric.save() "
+                "after training, before you use the weights: both load the averaged model."
+            )
+
+
+register(STRATEGY_REGISTRY, SlowMoFabricStrategy)

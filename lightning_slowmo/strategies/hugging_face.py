@@ -1,0 +1,153 @@
+"""Runs the algorithms in the Trainer of Hugging Face's transformers."""
+
+from __future__ import annotations
+
+import json
+import signal
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+from lightning.fabric.plugins import TorchCheckpointIO
+from lightning_utilities.core.rank_zero import rank_zero_warn
+
+from lightning_slowmo.algorithms.base import Algorithm
+from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.engine import checkpoint as checkpoints
+from lightning_slowmo.engine.engine import Engine, check_options
+from lightning_slowmo.presets import with_settings
+from lightning_slowmo.strategies.plain_loop import LocalSteps
+
+
+class SlowMoCallback(LocalSteps):
+    """Local steps in the Trainer of Hugging Face's transformers and its subclasses, such as trl's.
+
+    Start the script with torchrun. Evaluation, checkpoints and the model after training use the averaged model, and
+    ``resume_from_checkpoint`` resumes exactly from a folder in ``output_dir``. List callbacks that request an
+    evaluation or a checkpoint before this one.
+
+    Args:
+        algorithm: a configuration, or the name of a preset.
+        options: settings of the algorithm, such as ``sync_every=6``, and options of :class:`~lightning_slowmo.Engine`.
+
+    Example::
+
+        transformers.Trainer(model, arguments, train_dataset=data, callbacks=[SlowMoCallback(LocalSGD(sync_every=12))])
+    """
+
+    def __init__(self, algorithm: Algorithm | str = "slowmo", **options: Any) -> None:
+        super().__init__()
+        self.algorithm, self.options = with_settings("SlowMoCallback", algorithm, options, Engine), options
+        check_options(**options)
+        self._collectives, self._blocking_steps, self._warned_of_blocking = 0, 0, False
+
+    def __getattr__(self, name: str) -> Callable[..., None]:
+        """Ignore all other events. transformers is not imported, so this class cannot inherit its defaults."""
+        if name.startswith("on_"):
+            return lambda *_, **__: None
+        raise AttributeError(name)
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, model: Any, optimizer: Any, **more: Any) -> None:
+        """Attach the algorithm, and restore its state when resuming.
+
+        Raises:
+            ValueError: with DeepSpeed or FSDP.
+        """
+        kind = str(optimizer.accelerator_state.distributed_type.value)
+        if kind not in ("NO", "MULTI_CPU", "MULTI_GPU"):
+            raise ValueError(f"SlowMoCallback needs a whole model in each process, so it does not support {kind}.")
+        args.average_tokens_across_devices = False  # or workers would wait for one another at every step
+        workers = Workers.from_world(args.ddp_timeout_delta, args.device)
+        if workers.size > 1 and type(more.get("train_dataloader")).__name__ == "DataLoaderDispatcher":
+            rank_zero_warn(
+                "Rank 0 reads the stream for all workers and broadcasts each batch, so they wait for each other at "
+                'every step. Set TrainingArguments(accelerator_config={"dispatch_batches": False}).'
+            )
+        options = {"broadcast_buffers": args.ddp_broadcast_buffers is not False} | self.options
+        self.attach([model], [optimizer.optimizer], self.algorithm, workers, **options)
+        if state.global_step:  # resumed
+            file, io = self._file(args, state), TorchCheckpointIO()
+            shared = io.load_checkpoint(file) if _belongs_to(file, state) else {}
+            shared = shared if shared and checkpoints.matches_weights(self.engine, shared) else {}
+            checkpoints.load(self.engine, shared, args.process_index, file, io, [optimizer.optimizer])
+        handler: Any = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)  # with enable_jit_checkpoint
+        if hasattr(handler, "is_checkpoint_requested"):  # otherwise this rank would save and stop alone
+            handler._enable_checkpoint = lambda: self.engine.request("save", "stop")
+
+    def on_step_begin(self, *_: Any, **__: Any) -> None:
+        """Restore the worker's local weights, even if the step begins by generating text without gradients."""
+        self.engine.before_batch()
+        self._collectives = _count_collectives()
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Stop only when all workers do, and load the averaged model for an evaluation or checkpoint that is due."""
+        self.set_epoch(int(state.epoch or 0))  # over a stream, it is the new epoch's only after its first step
+        if control.should_training_stop and state.global_step < state.max_steps:
+            self.engine.request("stop")
+            control.should_training_stop = False
+        control.should_training_stop |= self.engine.has_agreed("stop")
+        if self.engine.has_agreed("save"):
+            control.should_save = True
+            self.engine.clear_request("save")
+        if control.should_training_stop and self.engine.final_checksums is None:
+            self.engine.expose_final_average()  # for callbacks that save or replace the final weights
+        if control.should_evaluate or control.should_save:
+            self.load_averaged_model()
+
+    def on_epoch_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Set the epoch, and remember the step count, to recognize an epoch without batches."""
+        self.set_epoch(int(state.epoch or 0))
+        self._epoch_start = state.global_step
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Act as after a step. An exhausted stream ends training at once: no sync would follow to agree on it."""
+        if control.should_training_stop and state.global_step == self._epoch_start:
+            self.engine.request("stop", unanimous=True)
+        self.on_step_end(args, state, control)
+
+    def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:
+        """Warn once if a whole period of steps has run collectives, which make workers wait for one another."""
+        period = self.engine.runtimes[0].period
+        self._blocking_steps = self._blocking_steps + 1 if _count_collectives() > self._collectives else 0
+        if period > 1 and self._blocking_steps == max(period, 4) and not self._warned_of_blocking:
+            self._warned_of_blocking = True
+            rank_zero_warn(
+                f"In {self._blocking_steps} steps in a row, workers waited for one another in a collective of the "
+                "Trainer, such as trl's gather of metrics. To keep those local, let "
+                "trainer.accelerator.gather_for_metrics return its argument while trainer.model.training is True."
+            )
+
+    def on_evaluate(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Stop all workers if any of them is about to stop."""
+        if self.engine:  # there is none in an evaluate() before train()
+            control.should_training_stop = any(self.engine.workers.gather_objects(control.should_training_stop))
+
+    def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Add the replicated and the per-worker state to the checkpoint's folder."""
+        if not (args.save_only_model or state.is_hyper_param_search):  # trials save to other folders
+            file, io = self._file(args, state), TorchCheckpointIO()
+            shared: dict[str, Any] = {}
+            checkpoints.save(self.engine, shared, file, args.process_index, io, {})
+            if args.should_save:  # on each machine, with save_on_each_node
+                io.save_checkpoint(shared, file)
+
+    def on_train_end(self, *_: Any, **__: Any) -> None:
+        """Leave the averaged model on all workers."""
+        self.finish()
+        self.engine.workers.close()
+
+    def _file(self, args: Any, state: Any) -> str:
+        return f"{args.output_dir}/checkpoint-{state.global_step}/slowmo.ckpt"
+
+
+def _count_collectives() -> int:
+    """Return the number of collectives so far on the default process group, which the engine does not use."""
+    world: Any = dist.group.WORLD
+    return world._get_sequence_number_for_group() if world is not None and world.size() > 1 else 0
+
+
+def _belongs_to(file: str, state: Any) -> bool:
+    """Whether a file is in the checkpoint from which the Trainer resumed; callbacks are not given its path."""
+    trainer_state = Path(file).with_name("trainer_state.json")
+    return Path(file).exists() and json.loads(trainer_state.read_text())["log_history"] == state.log_history

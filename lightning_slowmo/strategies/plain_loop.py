@@ -1,0 +1,286 @@
+"""Runs the algorithms in any PyTorch loop, through hooks on a model and its optimizers."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import fields, is_dataclass
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from lightning_utilities.core.rank_zero import rank_zero_warn
+from torch.distributed.tensor import DTensor
+from torch.jit import ScriptModule
+from torch.nn import Module, ModuleList
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from lightning_slowmo.algorithms.base import Algorithm, average_state
+from lightning_slowmo.algorithms.schedules import Stages
+from lightning_slowmo.communication.buckets import trainable
+from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.elastic.configuration import Elastic
+from lightning_slowmo.elastic.membership import ElasticMembership, processes_as_one_worker
+from lightning_slowmo.engine.engine import Engine, SyncReport
+from lightning_slowmo.engine.state import broadcast_if_different
+from lightning_slowmo.presets import configuration, with_settings
+from lightning_slowmo.strategies.ddp_options import check_ddp_options, initial_tensors, options_of, syncs_buffers
+from lightning_slowmo.strategies.loss_scaling import ScaledSteps
+from lightning_slowmo.strategies.sharded import for_shards
+
+FIRST_BACKWARD_DONE = "_static_graph_delay_allreduce_enqueued"
+"""The attribute in which DDP records the first backward pass of a static graph."""
+
+
+def hook_forward(model: Module, hook: Callable[[Module, Any], None]) -> ExitStack:
+    """Register a forward pre-hook that pickles and deep copies of the module omit, until the result is closed."""
+    hooks, removal = model._forward_pre_hooks, ExitStack()
+    removal.enter_context(model.register_forward_pre_hook(hook, prepend=True))
+    vars(hooks)["__reduce_ex__"] = lambda _: (type(hooks), ([item for item in hooks.items() if item[1] is not hook],))
+    removal.callback(vars(hooks).clear)
+    return removal
+
+
+def counts_epochs(setting: Any) -> bool:
+    """Return whether a configuration contains a schedule by epoch."""
+    if isinstance(setting, Stages):
+        return setting.by == "epoch"
+    return is_dataclass(type(setting)) and any(counts_epochs(getattr(setting, f.name)) for f in fields(setting))
+
+
+class LocalSteps:
+    """Runs an algorithm in an unmodified training loop, through forward and optimizer hooks."""
+
+    engine: Engine = None  # type: ignore[assignment]
+    """The engine that runs the algorithm; None before training."""
+
+    def __init__(self) -> None:
+        self._hooks: list[Any] = []
+        self._scaled_steps: list[ScaledSteps] = []  # of each optimizer
+        self._forward_hooks: dict[Module, ExitStack] = {}
+        self._wrappers: dict[DistributedDataParallel, Any] = {}  # each with its original FIRST_BACKWARD_DONE
+        self._epoch: int | None = None
+        self._sees_forward = False  # a loop may call parts of the model only
+
+    def attach(
+        self,
+        models: Sequence[Module],
+        optimizers: Sequence[Optimizer],
+        algorithm: Algorithm | str,
+        workers: Workers | ElasticMembership,
+        **options: Any,
+    ) -> None:
+        """Collective: broadcast worker 0's models, and register the hooks.
+
+        Args:
+            models: the models, which may be wrapped in DDP.
+            optimizers: the optimizers of their parameters.
+            algorithm: a configuration, or the name of a preset.
+            workers: the workers that train together.
+            options: options of :class:`~lightning_slowmo.Engine`.
+        """
+        self.detach()
+        inner = [model.module if isinstance(model, DistributedDataParallel) else model for model in models]
+        module = inner[0] if len(inner) == 1 else ModuleList(inner)
+        tensors = list(initial_tensors(module, options).values())
+        in_shards = any(isinstance(p, DTensor) for p in module.parameters())
+        chosen = for_shards(algorithm) if in_shards else configuration(algorithm)
+        self.engine = Engine(chosen, optimizers, workers, module, defer_outer_step=True, **options)
+        broadcast_if_different(self.engine.replica.workers, tensors)
+        self._hook_forward(model for model in models if not isinstance(model, ScriptModule))
+        self._exchanges_gradients = any(runtime.in_lockstep for runtime in self.engine.replica.all_runtimes())
+        self._needs_epoch = counts_epochs(chosen)
+        self._scaled_steps = [ScaledSteps(optimizer, self._exchanges_gradients) for optimizer in optimizers]
+        self._hooks += self._scaled_steps
+        for index, optimizer in enumerate(optimizers):
+            self._hooks.append(optimizer.register_step_pre_hook(partial(self._before_step, index)))
+            self._hooks.append(optimizer.register_step_post_hook(partial(self._after_step, index)))
+
+    def set_epoch(self, epoch: int) -> None:
+        """Set the index of the current epoch, for ``Stages(by="epoch")``. Call this before each epoch on all ranks."""
+        self._epoch = epoch
+
+    def _pass_on_epoch(self) -> None:
+        if self._epoch is not None:
+            self.engine.set_epoch(self._epoch)
+        elif self._needs_epoch:
+            self._needs_epoch = False
+            rank_zero_warn(
+                'Stages(by="epoch") stays in its first stage, because this loop does not know the epoch. Call '
+                'steps.set_epoch(epoch) or fabric.strategy.set_epoch(epoch) before each epoch, or use by="step".'
+            )
+
+    def _hook_forward(self, models: Iterable[Module]) -> list[Module]:
+        """Move the forward hooks to these modules, and return the modules that had them."""
+        models, hooked = [*models], [*self._forward_hooks]
+        while self._forward_hooks:
+            self._forward_hooks.popitem()[1].close()
+        self._forward_hooks = {model: hook_forward(model, self._before_forward) for model in models}
+        return hooked
+
+    @torch.compiler.disable
+    def _before_forward(self, model: Module, _: Any) -> None:
+        if not torch.is_grad_enabled():
+            return
+        wrapper = (
+            model if isinstance(model, DistributedDataParallel) else DistributedDataParallel._get_active_ddp_module()
+        )
+        self.disable_ddp_sync(wrapper)
+        if wrapper is not None and wrapper.module is model:  # the model itself need not have the hook any longer
+            self._hook_forward(wrapper if other is model else other for other in self._forward_hooks)
+        if (model.module if isinstance(model, DistributedDataParallel) else model).training:
+            self._sees_forward = True
+            self.engine.before_batch()
+
+    def disable_ddp_sync(self, wrapper: DistributedDataParallel | None) -> None:
+        """Disable DDP's gradient all-reduce between workers, as its ``no_sync()`` does, until :meth:`detach`."""
+        if wrapper is not None and self.engine.workers.node is None:
+            wrapper.require_backward_grad_sync = False
+            self._wrappers.setdefault(wrapper, getattr(wrapper, FIRST_BACKWARD_DONE, None))
+            if wrapper.static_graph:  # or its first backward pass would wait for an exchange
+                setattr(wrapper, FIRST_BACKWARD_DONE, True)
+
+    def _before_step(self, index: int, optimizer: Any, arguments: Any, options: Any) -> Any:
+        self._pass_on_epoch()
+        self.engine.before_batch(sync_buffers=not self._sees_forward)
+        closure = next((value for value in (*arguments[1:], *options.values()) if callable(value)), None)
+        if closure is None or not self._exchanges_gradients:
+            return self._after_backward(index)
+        self.engine.before_update()  # the optimizer may move the weights before it calls the closure
+
+        def exchanging() -> Any:
+            loss = closure()
+            self._after_backward(index)
+            return loss
+
+        def instead(value: Any) -> Any:
+            return exchanging if value is closure else value
+
+        return tuple(map(instead, arguments)), {name: instead(value) for name, value in options.items()}
+
+    def _after_backward(self, index: int) -> None:
+        self.engine.after_backward(index=index)
+        self._scaled_steps[index].skip_if_overflowed()
+
+    def _after_step(self, index: int, *_: Any) -> None:
+        self.engine.after_step(index)
+
+    def detach(self) -> None:
+        """Remove the hooks, and enable DDP's gradient all-reduce again."""
+        self._hook_forward(())
+        self._scaled_steps = []
+        while self._hooks:
+            self._hooks.pop().remove()
+        while self._wrappers:
+            wrapper, done = self._wrappers.popitem()
+            wrapper.require_backward_grad_sync = True
+            if done is False and wrapper.process_group is dist.group.WORLD:
+                setattr(wrapper, FIRST_BACKWARD_DONE, False)
+                wrapper.__setstate__(wrapper.__getstate__())  # it has counted backward passes of a static graph
+            elif done is False:
+                rank_zero_warn("Wrap the model in DDP again: its static graph cannot be reset in a subgroup.")
+
+    def load_averaged_model(self) -> None:
+        """Collective: load the averaged model until the next training step."""
+        if self.engine:
+            self.engine.enter_consensus()
+
+    @contextmanager
+    def consensus(self) -> Iterator[None]:
+        """Collective: load the averaged model for the duration of this context, in which it has no hook of ours."""
+        hooked = self._hook_forward(m for m in self._forward_hooks if isinstance(m, DistributedDataParallel))
+        try:
+            with self.engine.consensus() if self.engine else nullcontext():
+                yield
+        finally:
+            self._hook_forward(hooked if self._hooks else ())
+
+    def finish(self) -> None:
+        """Collective: end training, leaving the averaged model on every worker."""
+        if self.engine:
+            self.engine.finish()
+            self.engine.replica.offload_slow_state(everything=True)
+            self.detach()
+
+    @property
+    def report(self) -> SyncReport:
+        """Totals of all syncs."""
+        return self.engine.total
+
+
+@contextmanager
+def local_steps(
+    model: Module,
+    optimizer: Optimizer | Sequence[Optimizer],
+    algorithm: Algorithm | str = "slowmo",
+    workers: Workers | Elastic | None = None,
+    **options: Any,
+) -> Iterator[LocalSteps]:
+    """Train with local steps in this context; afterwards all workers have the averaged model.
+
+    Initialize ``torch.distributed`` before, and let all workers take the same number of steps. Gradients that an
+    algorithm exchanges are exchanged when the optimizer steps, after they were clipped.
+
+    Args:
+        model: the model, which may be wrapped in DDP.
+        optimizer: one optimizer or several.
+        algorithm: a configuration, or the name of a preset.
+        workers: the workers that train together; None makes every process a worker.
+        options: settings of the algorithm, such as ``sync_every=6``, and options of :class:`~lightning_slowmo.Engine`.
+
+    Raises:
+        RuntimeError: if ``torch.distributed`` is not initialized although there are several processes.
+        ValueError: if DDP's wrapper has an option that is not supported.
+
+    Example::
+
+        with local_steps(model, optimizer, SlowMo(sync_every=12)) as steps:
+            for batch in loader:
+                loss(model, batch).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+            with steps.consensus():
+                validate(model)
+    """
+    # Kubeflow sets WORLD_SIZE in every pod, but an elastic worker consists of local processes only.
+    sizes = ("WORLD_SIZE", "LOCAL_WORLD_SIZE") if isinstance(workers, Elastic) else ("WORLD_SIZE",)
+    if not dist.is_initialized() and all(int(os.environ.get(name, 1)) > 1 for name in sizes):
+        raise RuntimeError("Call torch.distributed.init_process_group() first, or the processes train alone.")
+    algorithm = with_settings("local_steps", algorithm, options, Engine)
+    if not isinstance(workers, Workers | Elastic | None):
+        raise TypeError(
+            f"workers must be a Workers, such as Workers.from_world(), an Elastic, or None, got {workers!r}."
+        )
+    model = getattr(model, "_orig_mod", model)  # of torch.compile
+    wrapper = model if isinstance(model, DistributedDataParallel) else None
+    if wrapper:
+        options = {"broadcast_buffers": syncs_buffers(given := options_of(wrapper, workers is None))} | options
+        check_ddp_options(given, hierarchical=isinstance(workers, Elastic) or bool(workers and workers.node))
+    optimizers = [optimizer] if isinstance(optimizer, Optimizer) else optimizer
+    optimizers = [vars(o)["optimizer"] if hasattr(o, "accelerator_state") else o for o in optimizers]  # Accelerate's
+    if isinstance(workers, Elastic):
+        participants = processes_as_one_worker()
+    else:
+        participants = workers or Workers.from_world(device=next(model.parameters()).device)
+    membership = ElasticMembership(workers, participants) if isinstance(workers, Elastic) else participants
+    steps = LocalSteps()
+    try:
+        steps.attach([model], optimizers, algorithm, membership, **options)
+        steps.disable_ddp_sync(wrapper)  # before its first forward pass, which DDP counts
+        yield steps
+        steps.finish()
+        for each in optimizers:  # so that workers stay equal if the loop continues with DDP
+            average_state(participants, each, trainable(each))
+    except BaseException as error:
+        if participants is not workers:
+            participants.abort(error)
+        raise
+    finally:
+        steps.detach()
+        if isinstance(membership, ElasticMembership):
+            membership.close()
+        if participants is not workers:
+            participants.close()

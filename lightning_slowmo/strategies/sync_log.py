@@ -1,0 +1,123 @@
+"""What a fit tells the user about its syncs: metrics, a closing line, and warnings about the set-up."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from lightning_utilities.core.rank_zero import rank_zero_warn
+
+from lightning_slowmo.algorithms.base import Running
+from lightning_slowmo.algorithms.schedules import shortest
+from lightning_slowmo.engine.engine import Engine, SyncReport
+
+
+class SyncLog:
+    """Logs the syncs of one fit, as the first worker in this process sees them.
+
+    Args:
+        strategy: the strategy, whose engines exist.
+        trainer: its Trainer.
+
+    Attributes:
+        blocking_steps: the steps since the last sync that ran a blocking collective.
+    """
+
+    def __init__(self, strategy: Any, trainer: Any) -> None:
+        self._strategy, self._trainer = strategy, trainer
+        self._engine: Engine = strategy.engine
+        self._logged, self._warned = self._engine.total, False
+        self.blocking_steps: set[int] = set()
+
+    def warn_if_nothing_syncs(self) -> None:
+        """Warn if there is only one worker, or the run is too short for a sync."""
+        trainer, period = self._trainer, shortest(getattr(self._strategy.algorithm, "sync_every", 1))
+        steps = trainer.estimated_stepping_batches
+        if trainer.fast_dev_run:
+            return
+        if self._engine.workers.size == 1 and not self._strategy.elastic:
+            self._warn_of_single_worker()
+        elif 0 < steps < period:
+            rank_zero_warn(
+                f"This fit has {steps} steps and sync_every is {period}: the workers average their models once, at the "
+                "end. Train for longer, or with a smaller sync_every."
+            )
+
+    def _warn_of_single_worker(self) -> None:
+        parts = [part for runtime in self._engine.runtimes for part in runtime.all_parts()]
+        name, sentences = type(self._strategy.algorithm).__name__, ["This fit has one worker, so nothing is averaged."]
+        if any(part.passive and part.sgd_share == 1 for part in parts):
+            sentences.append(f"{name} then trains exactly as DDP does.")
+        elif any(getattr(part, "outer", None) and not part.passive for part in parts):
+            sentences.append(f"{name} keeps its outer step, so the result is not DDP's.")
+        if self._strategy.workers.node is None:
+            sentences.append(
+                "Trainer(devices=2) starts two on a machine, and Trainer(num_nodes=2) is for two machines."
+            )
+        else:
+            sentences.append("All processes form this worker: for more, add a machine with Trainer(num_nodes=2).")
+        rank_zero_warn(" ".join(sentences))
+
+    def log_syncs(self, final: bool) -> None:
+        """Log the sums since the last entry: after every ``log_every_n_steps`` steps with a sync, and after the fit."""
+        trainer, total, logged = self._trainer, self._engine.total, self._logged
+        step, every = trainer.fit_loop.epoch_loop._batches_that_stepped - final, trainer.log_every_n_steps
+        due = every and (step + 1) % every == 0 and not trainer.fit_loop._should_accumulate()
+        news = step >= 0 and total != logged if final else due and total.count > logged.count
+        if self._strategy.log_syncs and every and news:
+            sums = {name: value - logged.metrics()[name] for name, value in total.metrics().items()}
+            own = {name: value for runtime in self._engine.runtimes for name, value in runtime.metrics().items()}
+            self._logged, latest = total, {"sync/count": float(total.count), "sync/drift": total.drift}
+            for logger in trainer.loggers:
+                logger.log_metrics(metrics=sums | own | latest, step=step)
+
+    def log_summary(self, steps: list[int], seconds: float) -> None:
+        """Log the communication volume and time of a fit, given the step counts at its start and its duration."""
+        if not self._strategy.log_syncs or self._strategy.workers.size == 1 or not self._strategy.is_global_zero:
+            return
+        ddp = 0.0
+        for runtime, before in zip(self._engine.runtimes, steps, strict=True):
+            gradients = sum(p.nbytes for p in runtime.trained_parameters())
+            ddp += (
+                2
+                * (self._strategy.workers.size - 1)
+                / self._strategy.workers.size
+                * gradients
+                * (runtime.steps - before)
+            )
+        lines = [describe(self._engine.total, ddp, seconds), *(runtime.summary() for runtime in self._engine.runtimes)]
+        logging.getLogger(self._strategy.package.__name__).info("\n".join(filter(None, lines)))
+
+    def warn_of_blocking_steps(self, runtime: Running) -> None:
+        """Warn once if most steps of a period ran a blocking collective."""
+        if len(self.blocking_steps) * 2 > max(runtime.period, 3) and runtime.period > 1 and not self._warned:
+            rank_zero_warn(
+                f"In {len(self.blocking_steps)} of {runtime.period} steps between two syncs, workers waited for one "
+                "another in an all-reduce of a metric, or of a callback such as SpikeDetection. Keep metrics of "
+                "steps local, with SlowMoStrategy(local_metrics=True) or self.log(..., sync_dist=False)."
+            )
+            self._warned = True
+        self.blocking_steps.clear()
+
+
+def describe(total: SyncReport, ddp_bytes: float, seconds: float) -> str:
+    """Summarize the syncs of a fit in one line.
+
+    Args:
+        total: the totals of one worker's syncs.
+        ddp_bytes: the bytes that DDP would have sent in the same steps.
+        seconds: the duration of the fit.
+
+    Example:
+        >>> describe(SyncReport(21_800_000, 21_800_000, 0.12, 0.01, count=24, largest_drift=0.034), 261_800_000, 4.0)
+        '24 syncs, 21.8 MB sent per worker (DDP would have sent 261.8), 3 % of the time in syncs, largest drift 0.034'
+    """
+
+    def megabytes(count: float) -> str:
+        return f"{count / 1e6:.1f}" if count >= 1e6 or not count else f"{count / 1e6:.3g}"
+
+    return (
+        f"{total.count} sync{'' if total.count == 1 else 's'}, {megabytes(total.bytes_sent)} MB sent per worker "
+        f"(DDP would have sent {megabytes(ddp_bytes)}), {min(100, 100 * total.seconds / seconds):.0f} % of the time in "
+        f"syncs, largest drift {total.largest_drift:.2g}"
+    )
