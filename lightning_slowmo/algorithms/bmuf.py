@@ -10,7 +10,8 @@ from torch import Tensor
 from torch.optim import SGD, Optimizer
 
 from lightning_slowmo.algorithms.base import Algorithm, Running
-from lightning_slowmo.algorithms.outer_loop import InnerBuffers, OuterLoop, check_buffers
+from lightning_slowmo.algorithms.inner_state import InnerBuffers, check_buffers
+from lightning_slowmo.algorithms.outer_loop import OuterLoop
 from lightning_slowmo.algorithms.schedules import Schedule, check_sync_every
 from lightning_slowmo.checks import check_integer, check_number, check_rate
 from lightning_slowmo.communication.workers import Workers

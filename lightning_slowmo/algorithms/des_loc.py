@@ -6,7 +6,8 @@ from dataclasses import dataclass
 
 from torch.optim import Adam, Optimizer
 
-from lightning_slowmo.algorithms.base import Algorithm, Running, average_state
+from lightning_slowmo.algorithms.base import Algorithm, Running
+from lightning_slowmo.algorithms.inner_state import average_state
 from lightning_slowmo.algorithms.outer_loop import OuterLoop
 from lightning_slowmo.checks import check_integer
 from lightning_slowmo.communication.workers import Workers

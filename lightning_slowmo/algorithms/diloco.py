@@ -9,8 +9,16 @@ from typing import Any
 from torch.optim import SGD, Optimizer
 
 from lightning_slowmo.algorithms.base import Algorithm, Running
-from lightning_slowmo.algorithms.outer_loop import OuterLoop, OuterOptimizer, growing, split_ramp
-from lightning_slowmo.algorithms.schedules import Ramp, Schedule, check_momentum, check_sync_every, parts
+from lightning_slowmo.algorithms.outer_loop import OuterLoop, OuterOptimizer
+from lightning_slowmo.algorithms.schedules import (
+    Ramp,
+    Schedule,
+    check_momentum,
+    check_sync_every,
+    growing,
+    parts,
+    split_ramp,
+)
 from lightning_slowmo.checks import check_rate
 from lightning_slowmo.communication.compressed_all_reduce import CompressedMean
 from lightning_slowmo.communication.workers import Workers

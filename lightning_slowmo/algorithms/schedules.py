@@ -324,3 +324,17 @@ def check_sync_every(value: Any, overlap: int = 0, fragments: int = 1) -> None:
             )
     if overlap > between:
         raise ValueError(f"overlap must be at most the {between} steps between two syncs, got {overlap}.")
+
+
+def growing(momentum: float, every: int | Schedule) -> Ramp:
+    """Return an outer momentum that warms up linearly over 100 syncs.
+
+    Full outer momentum early in training hurts on top of inner momentum, unless the latter is reset at each sync.
+    """
+    start = every.start if isinstance(every, PostLocal) else 0
+    return Ramp({start: 0.0, start + 100 * shortest(every): momentum})
+
+
+def split_ramp(momentum: float | Ramp) -> tuple[float, Ramp | None]:
+    """Return a momentum with which to construct the outer optimizer, and its schedule if it has one."""
+    return (0.5, momentum) if isinstance(momentum, Ramp) else (momentum, None)

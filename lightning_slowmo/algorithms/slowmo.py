@@ -1,4 +1,17 @@
-"""SlowMo: an outer loop whose optimizer is slow momentum, in units of the learning rate."""
+"""SlowMo: an outer loop whose optimizer is slow momentum, in units of the learning rate.
+
+Algorithm 1 of the paper, on worker i of m. It starts from equal parameters x[0,0], and from u[0] = 0::
+
+    1  for each period t, with the learning rate gamma:
+    2      reset, keep or average the inner optimizer's buffers         treat_inner_state
+    3      for each of tau steps k:
+    4          x_i[t,k+1] = x_i[t,k] - gamma d_i[t,k]                   the inner optimizer, and the base algorithm
+    5      end
+    6      x[t,tau] = sum_i x_i[t,tau] / m                              OuterLoop._average
+    7      u[t+1] = beta u[t] + (x[t,0] - x[t,tau]) / gamma             SlowMomentum.step
+    8      x[t+1,0] = x[t,0] - alpha gamma u[t+1]                       SlowMomentum.step
+    9  end
+"""
 
 from __future__ import annotations
 
@@ -13,9 +26,11 @@ from torch.optim import SGD, Optimizer
 from lightning_slowmo.algorithms.base import Algorithm, Running, learning_rates
 from lightning_slowmo.algorithms.bmuf import BMUF
 from lightning_slowmo.algorithms.diloco import DiLoCo
+from lightning_slowmo.algorithms.inner_state import InnerBuffers, check_buffers
 from lightning_slowmo.algorithms.local_sgd import LocalSGD
-from lightning_slowmo.algorithms.outer_loop import InnerBuffers, OuterLoop, check_buffers, growing, split_ramp
-from lightning_slowmo.algorithms.schedules import Ramp, Schedule, check_momentum, check_sync_every
+from lightning_slowmo.algorithms.outer_loop import OuterLoop
+from lightning_slowmo.algorithms.over_base import OverBase
+from lightning_slowmo.algorithms.schedules import Ramp, Schedule, check_momentum, check_sync_every, growing, split_ramp
 from lightning_slowmo.checks import check_rate
 from lightning_slowmo.communication.compressed_all_reduce import CompressedMean
 from lightning_slowmo.communication.workers import Workers
@@ -91,6 +106,10 @@ class SlowMoLoop(OuterLoop):
         for count, means in enumerate(self.rate_means, 1):
             rates = _running_mean(rates, [*means, *rates[len(means) :]][: len(rates)], count)
         return rates
+
+
+class _SlowMoOverBase(SlowMoLoop, OverBase):
+    """SlowMo around another algorithm than plain local steps."""
 
 
 def _running_mean(means: Sequence[float], values: Sequence[float], count: int) -> list[float]:
@@ -193,7 +212,8 @@ class SlowMo(Algorithm):
             base = None
         else:
             base = OuterLoop(optimizer, workers, self.base.sync_every, average=average)
-        return SlowMoLoop(
+        loop = _SlowMoOverBase if base else SlowMoLoop
+        return loop(
             optimizer,
             workers,
             self.sync_every,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import lru_cache
 from itertools import pairwise
 from typing import Any
@@ -25,6 +26,15 @@ def local_tensor(tensor: Tensor) -> Tensor:
     """Return a detached, real view of a tensor's memory in this process; for a ``DTensor``, of the local shard."""
     tensor = getattr(tensor, "_local_tensor", tensor).detach()
     return torch.view_as_real(tensor) if tensor.is_complex() else tensor
+
+
+@contextmanager
+def preserving(tensors: Iterable[Tensor]) -> Iterator[None]:
+    """Restore the values of some tensors at the end of this context."""
+    kept = [(x, x.clone()) for x in map(local_tensor, tensors)]
+    yield
+    for x, values in kept:
+        x.copy_(values)
 
 
 def fetched(x: Tensor) -> Callable[[], Tensor]:

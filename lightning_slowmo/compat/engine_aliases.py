@@ -16,6 +16,7 @@ from lightning_slowmo.algorithms import base as algorithm
 from lightning_slowmo.algorithms import optimizer_probes
 from lightning_slowmo.algorithms.gossip import PushSum
 from lightning_slowmo.algorithms.outer_loop import OuterLoop
+from lightning_slowmo.algorithms.over_base import OverBase
 from lightning_slowmo.communication import buckets, workers
 from lightning_slowmo.communication.buckets import trainable
 from lightning_slowmo.compat.deprecated import (
@@ -197,7 +198,7 @@ def outer_period(loop: Any) -> Any:
 attribute(OuterLoop, "every", outer_period, "outer_schedule")
 moved(OuterLoop, alone="skip_average", largest="bucket_numel", on_their_way="in_flight", turn="fragment_index")
 renamed_argument(OuterLoop, "__init__", "alone", "skip_average")
-for runtime in (algorithm.Running, OuterLoop, PushSum):
+for runtime in (algorithm.Running, OuterLoop, OverBase, PushSum):
     renamed_argument(runtime, "state_dict", "common", "replicated")
 moved(ElasticSampler, handed="consumed")
 method(ElasticSampler, "deal", lambda self, handed, names, own: self.reshard(handed, names, own), "reshard()")

@@ -1,9 +1,9 @@
-"""The deprecated interface of 0.2 for custom outer loops: a subclass with an update rule on tensors."""
+"""Custom outer loops of earlier versions: with a base up to 0.7, and with an update rule on tensors in 0.2."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import partial
+from functools import cache, partial, wraps
 from typing import Any, Literal
 
 import torch
@@ -11,8 +11,27 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_slowmo.algorithms.outer_loop import OuterLoop
+from lightning_slowmo.algorithms.over_base import OverBase
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compat.deprecated import deprecated
+
+_init = OuterLoop.__init__
+
+
+@cache
+def _over_base(cls: Any) -> Any:
+    """Return a class in which OverBase comes between a custom loop's overrides and OuterLoop."""
+    return OverBase if cls is OuterLoop else type(cls.__name__, (cls, OverBase), {})
+
+
+@wraps(_init)
+def _init_with_base(self: OuterLoop, *args: Any, **kwargs: Any) -> None:
+    _init(self, *args, **kwargs)
+    if self.base is not None and not isinstance(self, OverBase):
+        self.__class__ = _over_base(type(self))  # type: ignore[arg-type]
+
+
+OuterLoop.__init__ = _init_with_base  # type: ignore[assignment,method-assign]
 
 
 def add(a: Tensor, b: Tensor, scale: float = 1.0, *, out: Tensor | None = None) -> Tensor:

@@ -7,7 +7,7 @@ import warnings
 import torch
 from torch import Tensor
 
-from lightning_slowmo.algorithms.base import reset_state
+from lightning_slowmo.algorithms.inner_state import reset_state
 from lightning_slowmo.communication.buckets import buckets
 from lightning_slowmo.communication.workers import SyncError
 from lightning_slowmo.engine.replica import Replica

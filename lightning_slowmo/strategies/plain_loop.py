@@ -18,7 +18,8 @@ from torch.nn import Module, ModuleList
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from lightning_slowmo.algorithms.base import Algorithm, average_state
+from lightning_slowmo.algorithms.base import Algorithm
+from lightning_slowmo.algorithms.inner_state import average_state
 from lightning_slowmo.algorithms.schedules import Stages
 from lightning_slowmo.communication.buckets import trainable
 from lightning_slowmo.communication.workers import Workers

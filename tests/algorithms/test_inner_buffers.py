@@ -7,7 +7,8 @@ import pytest
 import torch
 
 from lightning_slowmo import Engine, SlowMo, Workers
-from lightning_slowmo.algorithms.base import average_state, learning_rates
+from lightning_slowmo.algorithms.base import learning_rates
+from lightning_slowmo.algorithms.inner_state import average_state
 from tests.algorithms.optimizers import ALL, OTHERS, TORCHS, parameters, take_step
 from tests.on_workers import taking_turns
 

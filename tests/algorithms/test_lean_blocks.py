@@ -10,8 +10,8 @@ from torch import nn
 
 from benchmarks.sizes import MODELS
 from lightning_slowmo import Engine, Lean
+from lightning_slowmo.algorithms.fragments import equal_slices
 from lightning_slowmo.algorithms.lean_blocks import block_owners, blocks_of, snap_to_blocks
-from lightning_slowmo.communication.layout import equal_slices
 from tests.algorithms.training import Problem, Training, assert_resumes_bit_exactly, differ, normal, same, train
 from tests.on_workers import simulate, taking_turns
 

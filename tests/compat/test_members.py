@@ -3,15 +3,16 @@
 import inspect
 import warnings
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 
 import pytest
 import torch
 
-from lightning_slowmo import PRESETS, Algorithm, Elastic, Engine, Lean, SlowMo, Uniform, Workers, together
+from lightning_slowmo import PRESETS, Algorithm, Elastic, Engine, Gossip, Lean, SlowMo, Uniform, Workers, together
 from lightning_slowmo.algorithms.base import Running
 from lightning_slowmo.algorithms.outer_loop import OuterLoop
+from lightning_slowmo.algorithms.slowmo import SlowMomentum
 from lightning_slowmo.compat.deprecated import Removed
 from lightning_slowmo.compat.deprecated import _warned as already_warned
 from tests.compat.interface import find, member_names, parameters
@@ -209,3 +210,20 @@ def test_overrides_under_the_names_of_0_5_take_effect():
     assert Custom().overlap_steps == 3
     assert Lean().hidden == Lean().overlap_steps > 0
     assert "Defining Halved.show is deprecated. Name it load_eval_average." in [str(w.message) for w in caught]
+
+
+@pytest.mark.parametrize("loop", [OuterLoop, type("Subclass", (OuterLoop,), {})])
+def test_an_outer_loop_with_a_base_argument_runs_that_base(loop):
+    class Custom(Algorithm):
+        def bind(self, optimizer, workers):
+            return loop(optimizer, workers, 3, SlowMomentum, base=Gossip().bind(optimizer, workers))
+
+    def train(workers, algorithm):
+        torch.manual_seed(0)
+        engine = new_engine(algorithm, workers)
+        return [step(engine).bytes_sent for _ in range(7)], engine.module.weight.tolist()
+
+    custom, built_in = (
+        together(Workers.simulated(3), partial(train, algorithm=a)) for a in (Custom(), SlowMo(Gossip(), 3))
+    )
+    assert custom == built_in
