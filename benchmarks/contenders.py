@@ -14,8 +14,8 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 
 from benchmarks import torchft_peer
 from lightning_slowmo import PRESETS, Algorithm, APMSqueeze, LocalSGD, SensedSGD, SketchedSGD, SlowMo, SlowMoStrategy
-from lightning_slowmo.algorithms.schedules import Schedule, in_phase
 from lightning_slowmo.plan import written
+from lightning_slowmo.runtime.schedules import Schedule, in_phase
 
 LATE = 8
 """Steps to average over with overlap: socket buffers absorb some messages, so step times vary."""

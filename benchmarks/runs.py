@@ -12,8 +12,8 @@ from benchmarks.problems import Problem
 from benchmarks.rows import Table, inner_of
 from benchmarks.stacked import train
 from lightning_slowmo import AllReduce
-from recipes.job import versions
-from recipes.record import Record
+from recipes.storage.record import Record
+from recipes.training.job import versions
 from recipes.tune import beyond
 
 MOST_RATES = 8

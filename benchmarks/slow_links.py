@@ -54,7 +54,7 @@ from benchmarks.network import Network, Unavailable, check, enter, interface_byt
 from benchmarks.processes import run_trainers, waited
 from benchmarks.sizes import MODELS, Nothing, Paused
 from lightning_slowmo.colours import COLOURS
-from lightning_slowmo.communication.cost_model import plan
+from lightning_slowmo.cost_model import plan
 from lightning_slowmo.quantities import bandwidth, duration
 
 LEAST_WARMUP = 4

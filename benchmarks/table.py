@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from math import isfinite
 
 from benchmarks.problems import Measure
-from recipes.record import Record
 from recipes.report.intervals import difference, half_interval
+from recipes.storage.record import Record
 
 
 @dataclass(frozen=True)

@@ -35,5 +35,5 @@ hydra:
     dir: multirun/${oc.env:LIGHTNING_SLOWMO_FOLDER,${now:%Y-%m-%d}/${now:%H-%M-%S}}
   callbacks:
     sweep:  # sets a search's direction, groups a sweep's W&B runs, and lists failed jobs
-      _target_: recipes.sweeps.Sweep
+      _target_: recipes.launching.sweeps.Sweep
       swept: []

@@ -21,7 +21,7 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_slowmo import Algorithm, LocalSGD, SlowMoStrategy
-from lightning_slowmo.algorithms.outer_loop import OuterLoop
+from lightning_slowmo.runtime.outer_loop import OuterLoop
 
 
 class QHM(torch.optim.Optimizer):

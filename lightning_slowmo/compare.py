@@ -19,13 +19,13 @@ import lightning as L
 
 from lightning_slowmo import quantities
 from lightning_slowmo.algorithms.all_reduce import AllReduce
-from lightning_slowmo.algorithms.base import Algorithm
 from lightning_slowmo.checks import check_integer
 from lightning_slowmo.colours import COLOURS
-from lightning_slowmo.communication.cost_model import HIDDEN, RECOMMENDED, seconds
 from lightning_slowmo.communication.workers import SyncError
+from lightning_slowmo.cost_model import HIDDEN, RECOMMENDED, seconds
 from lightning_slowmo.presets import configuration
 from lightning_slowmo.progress_bar import RunsProgress, quiet_lightning
+from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.strategies.simulated import SimulatedStrategy
 
 AS_GOOD = 0.01

@@ -17,8 +17,8 @@ from collections.abc import Callable, Sequence
 from statistics import fmean
 from typing import Any
 
-from lightning_slowmo.communication.cost_model import EXCHANGES, HIDDEN, KEPT, RECOMMENDED, TRAFFIC, plan, seconds  # noqa: F401  (re-exported for backward compatibility)
 from lightning_slowmo.compat import flags
+from lightning_slowmo.cost_model import EXCHANGES, HIDDEN, KEPT, RECOMMENDED, TRAFFIC, plan, seconds  # noqa: F401  (re-exported for backward compatibility)
 from lightning_slowmo.quantities import bandwidth, count, duration, latency
 
 PRESETS = TRAFFIC
@@ -44,7 +44,7 @@ def written(text: str) -> Any:
         ValueError: if the text is neither a preset's name nor a call of this package's classes with literal arguments.
     """
     from lightning_slowmo import compression, presets
-    from lightning_slowmo.algorithms import schedules
+    from lightning_slowmo.runtime import schedules
 
     known = vars(compression) | vars(schedules) | vars(presets)
 
@@ -112,7 +112,7 @@ def plan_of(
     algorithm: Any, params: float, step: float, workers: int, bandwidth: float, latency: float, at_first: bool = False
 ) -> dict[str, float]:
     """Return the estimate of :func:`plan` for any configuration, with its state in float32 copies of the model."""
-    from lightning_slowmo.algorithms.schedules import in_phase, parts
+    from lightning_slowmo.runtime.schedules import in_phase, parts
 
     algorithm = in_phase(algorithm, at_first)
     (sent, kept), (messages, payloads) = try_out(algorithm), algorithm.messages(workers)

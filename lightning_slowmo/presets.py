@@ -12,7 +12,6 @@ from lightning.pytorch import Trainer
 
 from lightning_slowmo.algorithms.all_reduce import AllReduce
 from lightning_slowmo.algorithms.apmsqueeze import APMSqueeze
-from lightning_slowmo.algorithms.base import Algorithm
 from lightning_slowmo.algorithms.bmuf import BMUF
 from lightning_slowmo.algorithms.des_loc import DESLOC
 from lightning_slowmo.algorithms.diloco import DiLoCo
@@ -29,6 +28,7 @@ from lightning_slowmo.algorithms.sparse_loco import SparseLoCo
 from lightning_slowmo.algorithms.squarm import SQuARM, Threshold
 from lightning_slowmo.checks import nearest
 from lightning_slowmo.compression import QSGD
+from lightning_slowmo.runtime.base import Algorithm
 
 _DPSGD = Gossip("ring", push_sum=False, order="combine_while_adapt")
 

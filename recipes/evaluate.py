@@ -28,14 +28,15 @@ from hydra.core.config_store import ConfigStore
 from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 
-from recipes import checkpoints, job
-from recipes.config import check
-from recipes.loggers import scratch_loggers
-from recipes.overrides import quote_paths
-from recipes.packages import local_environment, package_of
+from recipes.configuration.config import check
+from recipes.configuration.overrides import quote_paths
+from recipes.configuration.simulated import resolved
 from recipes.reproduce.jobs import Job, composed
-from recipes.run_folder import CHECKPOINTS, saved_config, saved_elsewhere
-from recipes.simulated import resolved
+from recipes.storage import checkpoints
+from recipes.storage.run_folder import CHECKPOINTS, saved_config, saved_elsewhere
+from recipes.tracking.loggers import scratch_loggers
+from recipes.training import job
+from recipes.training.packages import local_environment, package_of
 
 GROUPS = ("data", "model", "optimizer", "schedule")
 """Config groups that an evaluation builds. The modules take an optimizer and a schedule, but do not use them here."""
@@ -48,7 +49,7 @@ def select_checkpoints(path: Path, last: int, weights_only: bool = True) -> list
         path: a run's folder, its ``checkpoints`` folder, or one checkpoint.
         last: number of checkpoints, counted back from the newest one or from the one that ``path`` names. Files of
             the same step count once, and saved averages do not count.
-        weights_only: as for :func:`recipes.checkpoints.load`.
+        weights_only: as for :func:`recipes.storage.checkpoints.load`.
 
     Raises:
         FileNotFoundError: if the path does not exist.

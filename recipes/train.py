@@ -12,7 +12,7 @@ or srun are themselves the workers.
 
 from __future__ import annotations
 
-from recipes import slurm
+from recipes.launching import slurm
 
 if __name__ == "__main__":
     slurm.record_signals()  # before the imports, which can take minutes on a cluster's file system
@@ -33,21 +33,21 @@ from hydra.types import RunMode
 from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-from recipes import config as configuration
-from recipes import run_folder
-from recipes.arguments import check_read
-from recipes.earlier import ignoring_removed_options
-from recipes.lock import holding
-from recipes.logs import in_table, logged, note
-from recipes.overrides import options, quote_paths
-from recipes.paper import departures
-from recipes.preflight import prepare_data
-from recipes.processes import is_first_process, processes_of, start_workers, started_outside
-from recipes.record import FILE, Record, settings
+from recipes.compat.earlier import ignoring_removed_options
+from recipes.configuration import config as configuration
+from recipes.configuration.arguments import check_read
+from recipes.configuration.overrides import options, quote_paths
+from recipes.configuration.paper import departures
+from recipes.configuration.preflight import prepare_data
+from recipes.configuration.search_path import project_first, replacement_notice
+from recipes.configuration.simulated import is_simulated, resolved
+from recipes.launching.processes import is_first_process, processes_of, start_workers, started_outside
+from recipes.launching.sweeps import check_choice, is_search
 from recipes.reproduce.jobs import with_legacy_settings
-from recipes.search_path import project_first, replacement_notice
-from recipes.simulated import is_simulated, resolved
-from recipes.sweeps import check_choice, is_search
+from recipes.storage import run_folder
+from recipes.storage.lock import holding
+from recipes.storage.record import FILE, Record, settings
+from recipes.tracking.logs import in_table, logged, note
 
 # torch and Lightning are imported only when a run starts, so that --help and --cfg are fast.
 
@@ -93,7 +93,7 @@ def main(config: DictConfig) -> float | None:
             f"Skipping {config.run.folder}: it has finished with these settings ({record.metric} {record.value:.4g})."
         )
     elif started_outside(config):
-        from recipes import job
+        from recipes.training import job
 
         record = job.run(config)
     else:

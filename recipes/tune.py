@@ -29,13 +29,13 @@ from typing import Any
 from hydra.errors import HydraException
 from omegaconf import OmegaConf
 
-from recipes.lines import read_json
-from recipes.overrides import quote_paths, repeatable
-from recipes.record import Record, validation_counterpart
+from recipes.configuration.overrides import quote_paths, repeatable
 from recipes.reproduce.jobs import Job, composed, settings_of
 from recipes.reproduce.launchers import Simulated, fitted
 from recipes.reproduce.pool import train_all
 from recipes.reproduce.tables import Row, chosen, compose_train, table_named
+from recipes.storage.lines import read_json
+from recipes.storage.record import Record, validation_counterpart
 
 GRID = (
     "optimizer.lr=x0.5,x1,x2,x4",

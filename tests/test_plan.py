@@ -12,9 +12,9 @@ import pytest
 import torch
 
 from lightning_slowmo import PRESETS, Engine, Stages, Workers, together
-from lightning_slowmo.algorithms.schedules import parts
-from lightning_slowmo.communication.cost_model import AT_FIRST, EXCHANGES, HIDDEN, KEPT, PARTS, TRAFFIC, plan
+from lightning_slowmo.cost_model import AT_FIRST, EXCHANGES, HIDDEN, KEPT, PARTS, TRAFFIC, plan
 from lightning_slowmo.plan import main, plan_of, written
+from lightning_slowmo.runtime.schedules import parts
 
 QUICK = ("slowmo", "iso_loco", "lean", "qprsgd", "sparse_loco", "apmsqueeze")
 """What `make test` counts; `make faults` counts all."""

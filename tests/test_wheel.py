@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from recipes import checkpoints
+from recipes.storage import checkpoints
 from tests.docs.pages import blocks_of
 
 pytestmark = pytest.mark.faults

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from benchmarks.problems.modules import OfModule
 from benchmarks.problems.problem import Measure, Split
-from recipes.lines import read_lines
+from recipes.storage.lines import read_lines
 
 NAME = "distilbert/distilgpt2"
 

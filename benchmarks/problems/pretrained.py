@@ -20,7 +20,7 @@ from torchvision.models import resnet18
 from benchmarks.problems.modules import OfModule
 from benchmarks.problems.problem import Measure, Split
 from recipes.images.files import cached, read_cifar10
-from recipes.lines import read_lines
+from recipes.storage.lines import read_lines
 
 CACHE = Path.home() / ".cache" / "lightning-slowmo"
 LEARNED, RATED = 3000, 1000

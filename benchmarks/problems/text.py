@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from benchmarks.problems.modules import OfModule
 from benchmarks.problems.problem import Measure, Split
-from recipes.lines import read_text
+from recipes.storage.lines import read_text
 from recipes.text.data import Pieces
 from recipes.text.gpt import GPT
 from recipes.text.tokens import Characters

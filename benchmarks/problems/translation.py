@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from benchmarks.problems.problem import Measure, Split
 from benchmarks.problems.text import SHARE, Text
-from recipes.lines import read_pairs
+from recipes.storage.lines import read_pairs
 from recipes.text.gpt import GPT
 
 PADDING, UNKNOWN, END, KNOWN = range(4)

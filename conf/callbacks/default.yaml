@@ -1,2 +1,2 @@
 progress:
-  _target_: recipes.callbacks.Progress
+  _target_: recipes.training.callbacks.Progress

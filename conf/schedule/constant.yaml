@@ -1,2 +1,2 @@
-_target_: recipes.schedules.constant
+_target_: recipes.training.schedules.constant
 _partial_: true

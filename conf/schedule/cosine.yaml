@@ -1,4 +1,4 @@
-_target_: recipes.schedules.cosine
+_target_: recipes.training.schedules.cosine
 _partial_: true
 warmup_epochs: 1
 warmup_from: 0.0

@@ -1,1 +1,1 @@
-"""One module per algorithm, and their shared base classes."""
+"""One module or package per algorithm."""

@@ -10,10 +10,10 @@ from torch import Tensor
 from torch.nn import Module
 from torch.optim import Optimizer
 
-from lightning_slowmo.algorithms.base import Algorithm, Running
-from lightning_slowmo.algorithms.schedules import PostLocal
 from lightning_slowmo.communication.buckets import Bucket, bucket_numel, buckets, trainable
 from lightning_slowmo.communication.workers import SyncError, Workers
+from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.schedules import PostLocal
 
 NO_STEP = -1
 """The gradient count that a worker sends from a barrier."""

@@ -22,12 +22,12 @@ from torch import Tensor
 from torch.optim import Adam, Optimizer
 
 from lightning_slowmo.algorithms.all_reduce import GradientExchange, average_gradients, gather_gradient_summary
-from lightning_slowmo.algorithms.base import Algorithm, Running
 from lightning_slowmo.checks import check_integer, check_number
 from lightning_slowmo.communication.buckets import Bucket, buckets, local_tensor, norms
-from lightning_slowmo.communication.compressed_all_reduce import CompressedMean
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, Sign, check_compressor
+from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.compressed_all_reduce import CompressedMean
 
 
 @dataclass(frozen=True)

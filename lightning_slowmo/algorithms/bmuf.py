@@ -9,12 +9,12 @@ from functools import partial
 from torch import Tensor
 from torch.optim import SGD, Optimizer
 
-from lightning_slowmo.algorithms.base import Algorithm, Running
-from lightning_slowmo.algorithms.inner_state import InnerBuffers, check_buffers
-from lightning_slowmo.algorithms.outer_loop import OuterLoop
-from lightning_slowmo.algorithms.schedules import Schedule, check_sync_every
 from lightning_slowmo.checks import check_integer, check_number, check_rate
 from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.inner_state import InnerBuffers, check_buffers
+from lightning_slowmo.runtime.outer_loop import OuterLoop
+from lightning_slowmo.runtime.schedules import Schedule, check_sync_every
 
 
 @dataclass(frozen=True)

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 
 from torch.optim import Adam, Optimizer
 
-from lightning_slowmo.algorithms.base import Algorithm, Running
-from lightning_slowmo.algorithms.inner_state import average_state
-from lightning_slowmo.algorithms.outer_loop import OuterLoop
 from lightning_slowmo.checks import check_integer
 from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.inner_state import average_state
+from lightning_slowmo.runtime.outer_loop import OuterLoop
 
 
 @dataclass(frozen=True)

@@ -8,9 +8,13 @@ from typing import Any
 
 from torch.optim import SGD, Optimizer
 
-from lightning_slowmo.algorithms.base import Algorithm, Running
-from lightning_slowmo.algorithms.outer_loop import OuterLoop, OuterOptimizer
-from lightning_slowmo.algorithms.schedules import (
+from lightning_slowmo.checks import check_rate
+from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.compression import Compressor, check_compressor
+from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.compressed_all_reduce import CompressedMean
+from lightning_slowmo.runtime.outer_loop import OuterLoop, OuterOptimizer
+from lightning_slowmo.runtime.schedules import (
     Ramp,
     Schedule,
     check_momentum,
@@ -19,10 +23,6 @@ from lightning_slowmo.algorithms.schedules import (
     parts,
     split_ramp,
 )
-from lightning_slowmo.checks import check_rate
-from lightning_slowmo.communication.compressed_all_reduce import CompressedMean
-from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.compression import Compressor, check_compressor
 
 
 @dataclass(frozen=True)

@@ -21,11 +21,11 @@ import numpy as np
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_slowmo.algorithms.base import Algorithm, Running
-from lightning_slowmo.algorithms.schedules import Schedule
 from lightning_slowmo.checks import check, check_choice, check_integer
 from lightning_slowmo.communication.buckets import LARGEST, Bucket, bucket_numel, buckets, local_tensor, pipeline
 from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.schedules import Schedule
 from lightning_slowmo.topology import freeze, make
 
 Order = Literal["adapt_then_combine", "combine_while_adapt"]

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 
 from torch.optim import Optimizer
 
-from lightning_slowmo.algorithms.base import Algorithm, Running
-from lightning_slowmo.algorithms.outer_loop import OuterLoop
-from lightning_slowmo.algorithms.schedules import Schedule, check_sync_every
 from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.outer_loop import OuterLoop
+from lightning_slowmo.runtime.schedules import Schedule, check_sync_every
 
 
 @dataclass(frozen=True)

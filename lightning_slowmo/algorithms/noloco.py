@@ -8,13 +8,13 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_slowmo.algorithms.base import Algorithm, Running
 from lightning_slowmo.algorithms.gossip import Gossip, PushSum
-from lightning_slowmo.algorithms.schedules import Schedule, check_sync_every
 from lightning_slowmo.checks import check_integer, check_number, check_rate
 from lightning_slowmo.communication.buckets import Bucket
-from lightning_slowmo.communication.cost_model import EXCHANGES
 from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.cost_model import EXCHANGES
+from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.schedules import Schedule, check_sync_every
 from lightning_slowmo.topology import make
 
 

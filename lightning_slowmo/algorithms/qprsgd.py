@@ -8,15 +8,15 @@ from typing import Any, Literal, get_args
 
 from torch.optim import Optimizer
 
-from lightning_slowmo.algorithms.base import Algorithm, Running
 from lightning_slowmo.algorithms.gossip import to_peers
-from lightning_slowmo.algorithms.outer_loop import OuterLoop
-from lightning_slowmo.algorithms.schedules import Schedule, check_sync_every
 from lightning_slowmo.algorithms.squarm import CompressedGossip
 from lightning_slowmo.checks import check_choice
-from lightning_slowmo.communication.compressed_all_reduce import CompressedMean, Message
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import QSGD, Compressor, check_compressor
+from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.compressed_all_reduce import CompressedMean, Message
+from lightning_slowmo.runtime.outer_loop import OuterLoop
+from lightning_slowmo.runtime.schedules import Schedule, check_sync_every
 from lightning_slowmo.topology import freeze
 
 Transport = Literal["ring", "two_shot", "gossip"]

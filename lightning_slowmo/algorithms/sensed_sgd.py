@@ -22,12 +22,12 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_slowmo.algorithms.base import Algorithm, Running
 from lightning_slowmo.algorithms.sketched_sgd import SparseSGD
 from lightning_slowmo.checks import check, check_fraction, check_integer, check_number
 from lightning_slowmo.communication.buckets import Bucket
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import TopK, seeded_generator
+from lightning_slowmo.runtime.base import Algorithm, Running
 
 CORRECTIONS = 2
 """Gradient steps on the support of an estimate. With only one, some blocks do not converge."""

@@ -23,18 +23,18 @@ from typing import Any
 import torch
 from torch.optim import SGD, Optimizer
 
-from lightning_slowmo.algorithms.base import Algorithm, Running, learning_rates
 from lightning_slowmo.algorithms.bmuf import BMUF
 from lightning_slowmo.algorithms.diloco import DiLoCo
-from lightning_slowmo.algorithms.inner_state import InnerBuffers, check_buffers
 from lightning_slowmo.algorithms.local_sgd import LocalSGD
-from lightning_slowmo.algorithms.outer_loop import OuterLoop
-from lightning_slowmo.algorithms.over_base import OverBase
-from lightning_slowmo.algorithms.schedules import Ramp, Schedule, check_momentum, check_sync_every, growing, split_ramp
 from lightning_slowmo.checks import check_rate
-from lightning_slowmo.communication.compressed_all_reduce import CompressedMean
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor
+from lightning_slowmo.runtime.base import Algorithm, Running, learning_rates
+from lightning_slowmo.runtime.compressed_all_reduce import CompressedMean
+from lightning_slowmo.runtime.inner_state import InnerBuffers, check_buffers
+from lightning_slowmo.runtime.outer_loop import OuterLoop
+from lightning_slowmo.runtime.over_base import OverBase
+from lightning_slowmo.runtime.schedules import Ramp, Schedule, check_momentum, check_sync_every, growing, split_ramp
 
 
 class SlowMomentum(Optimizer):

@@ -9,15 +9,15 @@ from functools import partial
 from torch import Tensor
 from torch.optim import SGD, Optimizer
 
-from lightning_slowmo.algorithms.base import Algorithm, Running
-from lightning_slowmo.algorithms.outer_loop import OuterLoop
-from lightning_slowmo.algorithms.schedules import Schedule, check_sync_every
 from lightning_slowmo.checks import check, check_integer, check_rate
 from lightning_slowmo.communication.buckets import Bucket
-from lightning_slowmo.communication.compressed_all_reduce import first_residual, global_parameters
-from lightning_slowmo.communication.cost_model import EXCHANGES
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import ChunkedTopK, Compressor, check_compressor, seeded_generator
+from lightning_slowmo.cost_model import EXCHANGES
+from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.compressed_all_reduce import first_residual, global_parameters
+from lightning_slowmo.runtime.outer_loop import OuterLoop
+from lightning_slowmo.runtime.schedules import Schedule, check_sync_every
 
 
 @dataclass(frozen=True)

@@ -17,13 +17,13 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_slowmo.algorithms.base import Algorithm, Running, average
 from lightning_slowmo.algorithms.gossip import to_peers
-from lightning_slowmo.algorithms.schedules import Schedule, check_sync_every
 from lightning_slowmo.checks import check, check_choice, check_integer, check_number
 from lightning_slowmo.communication.buckets import buckets, local_tensor, precise, trainable
 from lightning_slowmo.communication.workers import SimulatedWorkers, Workers
 from lightning_slowmo.compression import Compressor, SignTopK, TopK, check_compressor, seeded_generator
+from lightning_slowmo.runtime.base import Algorithm, Running, average
+from lightning_slowmo.runtime.schedules import Schedule, check_sync_every
 from lightning_slowmo.topology import freeze, make
 
 InitialEstimate = Literal["model", "zero"]

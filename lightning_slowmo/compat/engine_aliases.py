@@ -12,11 +12,7 @@ import torch
 from torch import Tensor
 
 from lightning_slowmo import topology
-from lightning_slowmo.algorithms import base as algorithm
-from lightning_slowmo.algorithms import optimizer_probes
 from lightning_slowmo.algorithms.gossip import PushSum
-from lightning_slowmo.algorithms.outer_loop import OuterLoop
-from lightning_slowmo.algorithms.over_base import OverBase
 from lightning_slowmo.communication import buckets, workers
 from lightning_slowmo.communication.buckets import trainable
 from lightning_slowmo.compat.deprecated import (
@@ -36,6 +32,10 @@ from lightning_slowmo.elastic.progress import ElasticSampler
 from lightning_slowmo.engine import engine, membership
 from lightning_slowmo.engine.averaged_model import AveragedModel
 from lightning_slowmo.engine.state import broadcast_if_different, shared_tensors
+from lightning_slowmo.runtime import base as algorithm
+from lightning_slowmo.runtime import optimizer_probes
+from lightning_slowmo.runtime.outer_loop import OuterLoop
+from lightning_slowmo.runtime.over_base import OverBase
 
 Engine: Any = engine.Engine
 original_init = Engine.__init__

@@ -10,21 +10,21 @@ from typing import Any, Literal
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_slowmo.algorithms.base import Algorithm, Running
 from lightning_slowmo.algorithms.diloco import DiLoCo
 from lightning_slowmo.algorithms.iso_loco import IsoLoCo
 from lightning_slowmo.algorithms.lean import Lean
-from lightning_slowmo.algorithms.lean_all_reduce import TableMean
-from lightning_slowmo.algorithms.lean_auto import AutoLeanLoop
-from lightning_slowmo.algorithms.lean_loop import LeanLoop
-from lightning_slowmo.algorithms.outer_loop import OuterLoop
-from lightning_slowmo.algorithms.schedules import shortest
+from lightning_slowmo.algorithms.lean.all_reduce import TableMean
+from lightning_slowmo.algorithms.lean.auto import AutoLeanLoop
+from lightning_slowmo.algorithms.lean.loop import LeanLoop
 from lightning_slowmo.communication.buckets import Bucket, cut_rows
-from lightning_slowmo.communication.compressed_all_reduce import Chunks
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compat.deprecated import accept, attribute, deprecated
 from lightning_slowmo.compression import Uniform
 from lightning_slowmo.engine.checkpoint import KEY
+from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.compressed_all_reduce import Chunks
+from lightning_slowmo.runtime.outer_loop import OuterLoop
+from lightning_slowmo.runtime.schedules import shortest
 
 RENAMED = {"as_far": "match_row_norms", "sgd_share": "sgd_lr_scale"}
 

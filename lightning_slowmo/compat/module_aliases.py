@@ -13,8 +13,6 @@ import lightning.pytorch
 
 import lightning_slowmo as package
 from lightning_slowmo import compression, presets, topology
-from lightning_slowmo.algorithms import outer_loop as outer
-from lightning_slowmo.algorithms import schedules
 from lightning_slowmo.communication import workers
 from lightning_slowmo.communication.buckets import precise
 from lightning_slowmo.compat import topologies
@@ -24,14 +22,34 @@ from lightning_slowmo.compat.deprecated import deprecated, renamed_argument
 from lightning_slowmo.compat.outer_loop import RunningOuterLoop, add, multiply, subtract
 from lightning_slowmo.elastic import rendezvous
 from lightning_slowmo.engine import engine, overwrites
+from lightning_slowmo.runtime import outer_loop as outer
+from lightning_slowmo.runtime import schedules
 from lightning_slowmo.strategies import plain_loop as loops
 from lightning_slowmo.strategies import qsdp, sharded
 from lightning_slowmo.strategies import simulated as simulated_strategy
 from lightning_slowmo.strategies import trainer as strategy
 
+MOVED_NAMES = (
+    ("algorithms.lean.loop", "compat.lean", "LeanMean UNSPLIT_ROWS"),
+    ("communication.layout", "runtime.fragments", "VECTOR_UNIT equal_slices whole_tensors"),
+    ("runtime.base", "runtime.inner_state", "average_state initial_state reset_state"),
+    ("runtime.outer_loop", "runtime.averaging", "EVAL_AVERAGE"),
+    ("runtime.outer_loop", "runtime.inner_state", "check_buffers"),
+    ("runtime.outer_loop", "runtime.schedules", "growing split_ramp"),
+    ("strategies.base", "strategies.sync_log", "describe"),
+    ("strategies.lightning_patches", "strategies.base", "LightningPatches=EngineStrategy"),
+)
+"""Names of 0.7: the module that had them, the one that defines them, and each as ``name`` or ``old=new``."""
+
+for had, has, names in MOVED_NAMES:
+    for name in names.split():
+        old, _, new = name.partition("=")
+        content = getattr(import_module(f"lightning_slowmo.{has}"), new or old)
+        setattr(import_module(f"lightning_slowmo.{had}"), old, content)
+
 FLAT = {
-    "algorithm": "algorithms.base algorithms.all_reduce",
-    "outer": "algorithms.outer_loop algorithms.local_sgd algorithms.slowmo algorithms.bmuf algorithms.diloco",
+    "algorithm": "runtime.base algorithms.all_reduce",
+    "outer": "runtime.outer_loop algorithms.local_sgd algorithms.slowmo algorithms.bmuf algorithms.diloco",
     "gossip": "algorithms.gossip algorithms.noloco",
     "compressed": "algorithms.squarm algorithms.qprsgd algorithms.sparse_loco",
     "des_loc": "algorithms.des_loc",
@@ -39,13 +57,13 @@ FLAT = {
     "squeezed_adam": "algorithms.apmsqueeze",
     "sketched": "algorithms.sketched_sgd checks",
     "sensed": "algorithms.sensed_sgd",
-    "schedules": "algorithms.schedules checks",
+    "schedules": "runtime.schedules checks",
     "workers": "communication.workers",
     "simulated": "communication.simulated communication.workers",
     "buckets": "communication.buckets",
-    "means": "communication.compressed_all_reduce",
-    "packing": "communication.packing",
-    "links": "communication.cost_model",
+    "means": "runtime.compressed_all_reduce",
+    "packing": "compression.packing",
+    "links": "cost_model",
     "engine": "engine engine.engine engine.report",
     "meetings": "engine.membership",
     "state": "engine.state",
@@ -72,17 +90,36 @@ for old, places in FLAT.items():
     setattr(package, old, first)
 
 RENAMED = {
-    "algorithms.trials": "algorithms.optimizer_probes",
-    "communication.links": "communication.cost_model",
-    "communication.means": "communication.compressed_all_reduce",
+    "algorithms.trials": "runtime.optimizer_probes",
+    "communication.links": "cost_model",
+    "communication.means": "runtime.compressed_all_reduce",
     "elastic.engine": "elastic.rendezvous",  # for its main()
     "earlier": "compat",
     "earlier.compressors": "compat.compressors",
     "earlier.topologies": "compat.topologies",
     "strategies.hooks": "strategies.base",
+    # Of 0.7:
+    "algorithms.base": "runtime.base",
+    "algorithms.embeddings": "algorithms.lean.embeddings",
+    "algorithms.lean_auto": "algorithms.lean.auto",
+    "algorithms.lean_loop": "algorithms.lean.loop",
+    "algorithms.lean_schedule": "algorithms.lean.schedule",
+    "algorithms.momentum_damping": "algorithms.lean.damping",
+    "algorithms.optimizer_probes": "runtime.optimizer_probes",
+    "algorithms.orthogonalize": "runtime.orthogonalize",
+    "algorithms.outer_loop": "runtime.outer_loop",
+    "algorithms.pending_sync": "runtime.pending_sync",
+    "algorithms.row_rules": "runtime.row_rules",
+    "algorithms.schedules": "runtime.schedules",
+    "communication.compressed_all_reduce": "runtime.compressed_all_reduce",
+    "communication.cost_model": "cost_model",
+    "communication.embedding_chunks": "algorithms.lean.embedding_chunks",
+    "communication.node_shards": "runtime.node_shards",
+    "communication.packing": "compression.packing",
+    "communication.period_tuner": "period_tuner",
     "strategies.loops": "strategies.plain_loop",
 }
-"""Modules of 0.5 that programs, pickles or deprecation warnings refer to, and their current names."""
+"""Modules of 0.5 and 0.7 that programs, pickles or deprecation warnings refer to, and their current names."""
 
 for old, new in RENAMED.items():
     parent, _, last = f"lightning_slowmo.{old}".rpartition(".")
@@ -118,7 +155,7 @@ class MovedModule(ModuleType):
 def register_module(name: str, **contents: Any) -> None:
     """Make a module of 0.2 importable. If a module of that name exists, add the moved names to it."""
     path, (parent, _, last) = f"lightning_slowmo.{name}", f"lightning_slowmo.{name}".rpartition(".")
-    if find_spec(path):
+    if path in sys.modules or find_spec(path):
         module: Any = import_module(path)
         vars(module).setdefault("__getattr__", partial(MovedModule.__getattr__, module))
     else:

@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_slowmo.algorithms.outer_loop import OuterLoop
-from lightning_slowmo.algorithms.over_base import OverBase
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compat.deprecated import deprecated
+from lightning_slowmo.runtime.outer_loop import OuterLoop
+from lightning_slowmo.runtime.over_base import OverBase
 
 _init = OuterLoop.__init__
 
@@ -90,7 +90,7 @@ class RunningOuterLoop(OuterLoop):
         average: bool = True,
         counted: bool = False,
     ) -> None:
-        deprecated("RunningOuterLoop", "Use lightning_slowmo.algorithms.outer_loop.OuterLoop with an outer optimizer.")
+        deprecated("RunningOuterLoop", "Use lightning_slowmo.runtime.outer_loop.OuterLoop with an outer optimizer.")
         if base is not None:
             raise TypeError(
                 "The base of RunningOuterLoop must be local_steps(...). Use SlowMo(base=...) for another one."

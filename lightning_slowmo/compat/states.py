@@ -12,21 +12,21 @@ import torch
 from torch import Tensor
 
 from lightning_slowmo.algorithms.apmsqueeze import SqueezedAdam
-from lightning_slowmo.algorithms.base import Algorithm, Running
 from lightning_slowmo.algorithms.iso_loco import IsoLoCo
 from lightning_slowmo.algorithms.lean import Lean
 from lightning_slowmo.algorithms.noloco import Pairs
-from lightning_slowmo.algorithms.outer_loop import OuterLoop
-from lightning_slowmo.algorithms.pending_sync import PendingSync
-from lightning_slowmo.algorithms.schedules import PostLocal, Stages
 from lightning_slowmo.communication.buckets import Bucket, buckets, precise
-from lightning_slowmo.communication.compressed_all_reduce import ERRORS, CompressedMean
 from lightning_slowmo.communication.layout import WHOLE
 from lightning_slowmo.compat.lean import LeanOf07, lean_of_0_5, lean_of_0_6, with_rules_of
 from lightning_slowmo.compression import QSGD, Uniform
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.state import parameter_names, trained_as_agreed
 from lightning_slowmo.presets import PRESETS
+from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.compressed_all_reduce import ERRORS, CompressedMean
+from lightning_slowmo.runtime.outer_loop import OuterLoop
+from lightning_slowmo.runtime.pending_sync import PendingSync
+from lightning_slowmo.runtime.schedules import PostLocal, Stages
 
 PRESETS_OF_0_4 = {
     "lean": IsoLoCo(Stages({0: 6, 400: 12, 1200: 24}), compressor=Uniform(bits=3), overlap=1),

@@ -1,7 +1,8 @@
 """Compressors encode a float vector as a byte payload whose size is known in advance, and decode it again."""
 
 # ruff: noqa: F401
-from lightning_slowmo.communication.packing import (
+from lightning_slowmo.compression.base import FLOATS, Compressor, Identity, Layout, check_compressor, seeded_generator
+from lightning_slowmo.compression.packing import (
     decode_indices,
     encode_indices,
     index_bytes,
@@ -9,7 +10,6 @@ from lightning_slowmo.communication.packing import (
     packed_bytes,
     unpack,
 )
-from lightning_slowmo.compression.base import FLOATS, Compressor, Identity, Layout, check_compressor, seeded_generator
 from lightning_slowmo.compression.quantizers import QSGD, WIDTHS, Bins, Cast, Sign, Uniform
 from lightning_slowmo.compression.segments import slice_segments
 from lightning_slowmo.compression.sparsifiers import ChunkedTopK, RandomK, SignTopK, TopK, top_indices

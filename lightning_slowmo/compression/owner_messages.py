@@ -8,8 +8,8 @@ from functools import lru_cache
 import torch
 from torch import Tensor
 
-from lightning_slowmo.communication.packing import GROUP, pack_groups, unpack_groups
 from lightning_slowmo.compression.base import Compressor
+from lightning_slowmo.compression.packing import GROUP, pack_groups, unpack_groups
 from lightning_slowmo.compression.quantizers import Uniform
 from lightning_slowmo.compression.segments import row_counts
 from lightning_slowmo.compression.table import Table

@@ -10,7 +10,7 @@ from itertools import accumulate, chain, pairwise
 import torch
 from torch import Tensor
 
-from lightning_slowmo.communication.packing import pack, unpack
+from lightning_slowmo.compression.packing import pack, unpack
 from lightning_slowmo.compression.quantizers import Uniform
 from lightning_slowmo.compression.segments import row_counts, sqrt_row_lengths
 

@@ -25,8 +25,6 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_slowmo.algorithms.base import Algorithm, Running
-from lightning_slowmo.algorithms.outer_loop import OuterLoop
 from lightning_slowmo.communication.buckets import local_tensor, norms
 from lightning_slowmo.communication.node_split import split_over_node
 from lightning_slowmo.communication.watchdog import nccl_groups
@@ -44,6 +42,8 @@ from lightning_slowmo.engine.membership import EQUAL_BATCHES, Agreement, Members
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.report import SyncReport
 from lightning_slowmo.engine.state import outer_step, shared_buffers
+from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.outer_loop import OuterLoop
 
 log = logging.getLogger("lightning.pytorch")
 

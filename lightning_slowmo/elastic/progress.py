@@ -15,10 +15,10 @@ from torch import Tensor
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau
 from torch.utils.data import Sampler
 
-from lightning_slowmo.algorithms.base import Running
 from lightning_slowmo.elastic.configuration import Elastic
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.state import parameter_names
+from lightning_slowmo.runtime.base import Running
 
 
 def decorrelate_seeds(name: str) -> None:

@@ -13,12 +13,12 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_slowmo.algorithms.outer_loop import OuterLoop
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.workers import SyncError, Workers
 from lightning_slowmo.elastic.state import from_bytes, to_bytes
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.state import weight_copies
+from lightning_slowmo.runtime.outer_loop import OuterLoop
 
 T = TypeVar("T")
 

@@ -14,12 +14,12 @@ from zlib import crc32
 
 from torch import Tensor
 
-from lightning_slowmo.algorithms.base import Running, average
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.elastic.state import named_parameters
 from lightning_slowmo.engine.agreement import mean_rates
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.state import shift_weight_copies
+from lightning_slowmo.runtime.base import Running, average
 
 Status = Mapping[str, Any]
 """What a worker sends to the rendezvous server before a sync, and what the server forwards to the quorum."""

@@ -8,9 +8,9 @@ from statistics import fmean
 
 from torch import Tensor
 
-from lightning_slowmo.algorithms.base import Running, average
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.state import parameter_names
+from lightning_slowmo.runtime.base import Running, average
 
 
 def has_changed(runtime: Running) -> bool:

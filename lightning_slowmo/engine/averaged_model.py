@@ -11,8 +11,6 @@ from torch.nn import Parameter
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
-from lightning_slowmo.algorithms.base import average
-from lightning_slowmo.algorithms.optimizer_probes import weight_copy_keys
 from lightning_slowmo.communication.buckets import checksums, local_tensor
 from lightning_slowmo.communication.workers import SyncError, Workers
 from lightning_slowmo.engine.replica import Replica
@@ -25,6 +23,8 @@ from lightning_slowmo.engine.state import (
     train_mode_holders,
     weight_copies,
 )
+from lightning_slowmo.runtime.base import average
+from lightning_slowmo.runtime.optimizer_probes import weight_copy_keys
 
 
 def require_equal(workers: Workers, what: str, settings: Mapping[str, str], advice: str) -> None:

@@ -9,9 +9,9 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
-from lightning_slowmo.algorithms.base import Running
 from lightning_slowmo.communication.buckets import local_tensor, norms
 from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.runtime.base import Running
 
 
 class Constraints:

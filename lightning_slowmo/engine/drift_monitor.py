@@ -8,10 +8,10 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from lightning_slowmo.algorithms.base import Running, learning_rates
 from lightning_slowmo.communication.buckets import fetched
 from lightning_slowmo.engine.guard import DivergenceWarning
 from lightning_slowmo.engine.report import drift_sample
+from lightning_slowmo.runtime.base import Running, learning_rates
 
 INTERVAL = 12
 """The fewest steps between two observations."""

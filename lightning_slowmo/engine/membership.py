@@ -11,11 +11,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from lightning_slowmo.algorithms.base import Algorithm
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine.averaged_model import AveragedModel
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.report import SyncReport
+from lightning_slowmo.runtime.base import Algorithm
 
 REQUESTS = "stop", "terminate", "save", "validate"
 """Actions that all workers take once one of them requests it: end training, exit after SIGTERM, save, validate."""

@@ -7,11 +7,11 @@ import warnings
 import torch
 from torch import Tensor
 
-from lightning_slowmo.algorithms.inner_state import reset_state
 from lightning_slowmo.communication.buckets import buckets
 from lightning_slowmo.communication.workers import SyncError
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.state import same_shape_tensors
+from lightning_slowmo.runtime.inner_state import reset_state
 
 
 def recover(replica: Replica, finite: Tensor, skip: bool) -> None:

@@ -10,8 +10,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_slowmo.algorithms.base import Running
 from lightning_slowmo.communication.buckets import fetched, local_tensor, precise
+from lightning_slowmo.runtime.base import Running
 
 
 class LazyFloat:

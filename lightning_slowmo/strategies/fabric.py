@@ -11,7 +11,6 @@ from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from lightning_slowmo.algorithms.base import Algorithm
 from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings
 from lightning_slowmo.communication.startup import roll_call
@@ -19,6 +18,7 @@ from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine import checkpoint as checkpoints
 from lightning_slowmo.engine.engine import check_options
 from lightning_slowmo.presets import fork_in_notebooks, register, with_settings
+from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.strategies.ddp_options import check_ddp_options, syncs_buffers
 from lightning_slowmo.strategies.plain_loop import LocalSteps
 

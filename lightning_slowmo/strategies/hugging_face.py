@@ -12,11 +12,11 @@ import torch.distributed as dist
 from lightning.fabric.plugins import TorchCheckpointIO
 from lightning_utilities.core.rank_zero import rank_zero_warn
 
-from lightning_slowmo.algorithms.base import Algorithm
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine import checkpoint as checkpoints
 from lightning_slowmo.engine.engine import Engine, check_options
 from lightning_slowmo.presets import with_settings
+from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.strategies.plain_loop import LocalSteps
 
 

@@ -18,9 +18,6 @@ from torch.nn import Module, ModuleList
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from lightning_slowmo.algorithms.base import Algorithm
-from lightning_slowmo.algorithms.inner_state import average_state
-from lightning_slowmo.algorithms.schedules import Stages
 from lightning_slowmo.communication.buckets import trainable
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.elastic.configuration import Elastic
@@ -28,6 +25,9 @@ from lightning_slowmo.elastic.membership import ElasticMembership, processes_as_
 from lightning_slowmo.engine.engine import Engine, SyncReport
 from lightning_slowmo.engine.state import broadcast_if_different
 from lightning_slowmo.presets import configuration, with_settings
+from lightning_slowmo.runtime.base import Algorithm
+from lightning_slowmo.runtime.inner_state import average_state
+from lightning_slowmo.runtime.schedules import Stages
 from lightning_slowmo.strategies.ddp_options import check_ddp_options, initial_tensors, options_of, syncs_buffers
 from lightning_slowmo.strategies.loss_scaling import ScaledSteps
 from lightning_slowmo.strategies.sharded import for_shards

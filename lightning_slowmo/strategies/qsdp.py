@@ -22,10 +22,10 @@ from torch.nn import Module
 
 from lightning_slowmo.checks import check_integer
 from lightning_slowmo.communication.buckets import precise
-from lightning_slowmo.communication.packing import pack, packed_bytes, unpack
 from lightning_slowmo.communication.workers import all_gather
 from lightning_slowmo.compression import QSGD, Compressor, Layout, seeded_generator
 from lightning_slowmo.compression.base import compute_dtype
+from lightning_slowmo.compression.packing import pack, packed_bytes, unpack
 from lightning_slowmo.compression.segments import from_rows, row_counts, to_rows
 
 

@@ -20,13 +20,13 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor.placement_types import _StridedShard
 from torch.nn.utils import get_total_norm
 
-from lightning_slowmo.algorithms.base import Algorithm
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings
 from lightning_slowmo.elastic.configuration import Elastic
 from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.engine.state import broadcast_if_different, shared_tensors
 from lightning_slowmo.presets import PRESETS, configuration, with_settings
+from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
 from lightning_slowmo.strategies.qsdp import QSDP
 

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Literal
 
-from lightning_slowmo.algorithms.base import Running
 from lightning_slowmo.engine.engine import Engine
+from lightning_slowmo.runtime.base import Running
 from lightning_slowmo.strategies.lightning_patches import Patches, at_end_of_previous_batch
 
 

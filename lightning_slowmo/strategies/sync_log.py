@@ -7,9 +7,9 @@ from typing import Any
 
 from lightning_utilities.core.rank_zero import rank_zero_warn
 
-from lightning_slowmo.algorithms.base import Running
-from lightning_slowmo.algorithms.schedules import shortest
 from lightning_slowmo.engine.engine import Engine, SyncReport
+from lightning_slowmo.runtime.base import Running
+from lightning_slowmo.runtime.schedules import shortest
 
 
 class SyncLog:

@@ -12,8 +12,6 @@ import torch
 from lightning.pytorch import strategies
 from lightning_utilities.core.rank_zero import rank_zero_warn
 
-from lightning_slowmo.algorithms.base import Algorithm
-from lightning_slowmo.algorithms.schedules import Schedule
 from lightning_slowmo.checks import check_integer
 from lightning_slowmo.communication.node_split import split_over_node
 from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings
@@ -22,6 +20,8 @@ from lightning_slowmo.engine.averaged_model import require_equal
 from lightning_slowmo.engine.engine import SyncReport
 from lightning_slowmo.engine.state import broadcast_if_different
 from lightning_slowmo.presets import fork_in_notebooks, register, with_settings
+from lightning_slowmo.runtime.base import Algorithm
+from lightning_slowmo.runtime.schedules import Schedule
 from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
 from lightning_slowmo.strategies.ddp_options import DDP_OPTIONS, check_ddp_options, initial_tensors, syncs_buffers
 

@@ -26,8 +26,8 @@ from torch import Tensor
 from torchvision.transforms.v2.functional import pil_to_tensor
 from tqdm import tqdm
 
-from recipes.cache import atomic_write, cache_file, warn_unwritable
 from recipes.images.decoding import decoded, load, to_rgb, white_level  # noqa: F401  (decoded is re-exported)
+from recipes.storage.cache import atomic_write, cache_file, warn_unwritable
 
 FORMAT = 3
 """Version of the cached tensors; raising it invalidates older cache files."""

@@ -13,8 +13,8 @@ from torch.optim import Optimizer
 
 from recipes.images.batches import Batch
 from recipes.images.captured import CapturedObjective, Objective
-from recipes.metrics import batch_weight
-from recipes.schedules import scheduled
+from recipes.training.metrics import batch_weight
+from recipes.training.schedules import scheduled
 
 GRAPHS = ("reduce-overhead", "max-autotune")
 """Modes of ``torch.compile`` that use CUDA graphs."""
@@ -32,7 +32,7 @@ class ImageClassifier(L.LightningModule):
     Args:
         network: a module from images to logits.
         optimizer: a function that builds the optimizer from parameters or parameter groups.
-        schedule: a function that builds the learning-rate scheduler, see :mod:`recipes.schedules`.
+        schedule: a function that builds the learning-rate scheduler, see :mod:`recipes.training.schedules`.
         label_smoothing: the probability mass that is spread over all classes.
         decay_norms: whether weight decay also applies to biases and normalization layers.
         average_views: whether the test uses test-time augmentation: logits are averaged over :func:`views`.

@@ -20,7 +20,6 @@ from itertools import zip_longest
 from pathlib import Path
 
 from lightning_slowmo.quantities import bandwidth, duration, latency
-from recipes.record import validation_counterpart
 from recipes.report import summary
 from recipes.report.page import page
 from recipes.report.plots import Picture, draw
@@ -28,6 +27,7 @@ from recipes.report.predicted import Network
 from recipes.report.runs import Problem, Run, find, group
 from recipes.report.target import Target, choose_target
 from recipes.reproduce.tables import compose_train, rows, table_named
+from recipes.storage.record import validation_counterpart
 
 
 def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> None:

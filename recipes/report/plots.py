@@ -18,10 +18,10 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator, NullLocator
 
 from lightning_slowmo.colours import COLOURS
-from recipes.record import SWEPT
 from recipes.report.intervals import half_interval
 from recipes.report.predicted import Network, is_simulated
 from recipes.report.runs import EVERY_STEP, PAYLOAD, Group, Problem, with_unit
+from recipes.storage.record import SWEPT
 
 logging.getLogger("fontTools").setLevel(logging.WARNING)  # it logs every font table that it embeds in a PDF
 

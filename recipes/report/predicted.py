@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from lightning_slowmo.communication.cost_model import TRAFFIC, plan
-from recipes.record import Record
+from lightning_slowmo.cost_model import TRAFFIC, plan
 from recipes.report.runs import PAYLOAD, Group, Run
+from recipes.storage.record import Record
 
 
 @dataclass(frozen=True)

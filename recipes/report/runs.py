@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from lightning_slowmo import PRESETS
-from recipes.lines import read_numbers
-from recipes.overrides import rounded, shorten_path
-from recipes.paper import departures
-from recipes.record import FILE, METRICS, SUPERSEDED, SWEPT, Record
+from recipes.configuration.overrides import rounded, shorten_path
+from recipes.configuration.paper import departures
 from recipes.report.intervals import half_interval
+from recipes.storage.lines import read_numbers
+from recipes.storage.record import FILE, METRICS, SUPERSEDED, SWEPT, Record
 
 NAMED = 3
 """Number of unfinished runs that are listed by name."""

@@ -11,7 +11,7 @@ from itertools import combinations, zip_longest
 from statistics import fmean
 from typing import Any
 
-from recipes.overrides import repeatable
+from recipes.configuration.overrides import repeatable
 from recipes.report.intervals import Difference, difference, half_interval, spread
 from recipes.report.predicted import Network, is_simulated
 from recipes.report.runs import EVERY_STEP, Group, Problem, with_unit

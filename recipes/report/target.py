@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from math import isfinite
 
-from recipes.record import mode_of
 from recipes.report.predicted import Network
 from recipes.report.runs import PAYLOAD, Group, Problem, Run
+from recipes.storage.record import mode_of
 
 
 @dataclass(frozen=True)

@@ -27,17 +27,17 @@ from pathlib import Path
 
 from hydra.errors import HydraException
 
-from recipes.lines import read_json
-from recipes.logs import IN_TABLE
-from recipes.overrides import quote_paths, repeatable
-from recipes.preflight import ERRORS
-from recipes.record import FILE
+from recipes.configuration.overrides import quote_paths, repeatable
+from recipes.configuration.preflight import ERRORS
+from recipes.configuration.search_path import replacement_notice
 from recipes.reproduce import start
 from recipes.reproduce.jobs import Job, legacy_overrides, settings_of
 from recipes.reproduce.launchers import Launcher, Local, Simulated, Slurm, Torchrun, fitted
 from recipes.reproduce.pool import train_all
 from recipes.reproduce.tables import Row, Table, chosen, rows, table_named, tables
-from recipes.search_path import replacement_notice
+from recipes.storage.lines import read_json
+from recipes.storage.record import FILE
+from recipes.tracking.logs import IN_TABLE
 
 
 def make_parser() -> argparse.ArgumentParser:

@@ -10,13 +10,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from recipes.machines import resources
+from recipes.configuration.machines import resources
+from recipes.configuration.search_path import config_options
+from recipes.configuration.simulated import resolved
 from recipes.reproduce.jobs import Job, composed
 from recipes.reproduce.states import JOB_ID, SLURM_TIMEOUT
 from recipes.reproduce.tables import compose_train
-from recipes.run_folder import saved_config
-from recipes.search_path import config_options
-from recipes.simulated import resolved
+from recipes.storage.run_folder import saved_config
 
 SIMULATED = "trainer=simulated"
 

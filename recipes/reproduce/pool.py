@@ -14,11 +14,11 @@ from multiprocessing.sharedctypes import Synchronized
 
 from tqdm import tqdm
 
-from recipes.hydra_context import hydra_job
-from recipes.logs import IN_TABLE
-from recipes.machines import uses_gpus
-from recipes.preflight import checked
+from recipes.configuration.hydra_context import hydra_job
+from recipes.configuration.machines import uses_gpus
+from recipes.configuration.preflight import checked
 from recipes.reproduce.jobs import Job, composed, with_hydra_section
+from recipes.tracking.logs import IN_TABLE
 
 
 def train_all(jobs: Sequence[Job], processes: int | None = None) -> list[str]:
@@ -91,7 +91,7 @@ def _train(job: Job, alone: bool = False) -> str:
     """
     import torch
 
-    from recipes.job import run
+    from recipes.training.job import run
 
     os.environ[IN_TABLE] = "1"
     if not alone:

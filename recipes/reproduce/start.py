@@ -8,11 +8,11 @@ from pathlib import Path
 
 from omegaconf import DictConfig
 
-from recipes import preflight
-from recipes.lock import FolderInUse, holding
+from recipes.configuration import preflight
 from recipes.reproduce.jobs import Job, composed
 from recipes.reproduce.launchers import Launcher, launch
 from recipes.reproduce.states import states_of
+from recipes.storage.lock import FolderInUse, holding
 
 
 def print_commands(jobs: Mapping[Job, Launcher]) -> None:

@@ -10,10 +10,10 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from recipes.lock import is_held
-from recipes.logs import LOG
 from recipes.reproduce.jobs import Job
-from recipes.run_folder import has_checkpoint
+from recipes.storage.lock import is_held
+from recipes.storage.run_folder import has_checkpoint
+from recipes.tracking.logs import LOG
 
 JOB_ID = "slurm_job_id"
 """The file in a run's folder with the output of ``sbatch --parsable``: ``ID`` or ``ID;CLUSTER``."""

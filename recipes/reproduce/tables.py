@@ -17,8 +17,8 @@ from hydra.core.global_hydra import GlobalHydra
 from omegaconf import DictConfig, OmegaConf
 from yaml import YAMLError
 
-from recipes.config import check_value
-from recipes.search_path import CONF, config_options, project_first
+from recipes.configuration.config import check_value
+from recipes.configuration.search_path import CONF, config_options, project_first
 
 CONFIG_DIR = "--config-dir="
 """Hydra's option for a custom config folder. It precedes the overrides of a row from such a folder."""

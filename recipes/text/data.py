@@ -11,9 +11,9 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 from tqdm import tqdm
 
-from recipes.cache import atomic_write, cache_file, warn_unwritable
 from recipes.images.batches import Batches
-from recipes.lines import read_chunks
+from recipes.storage.cache import atomic_write, cache_file, warn_unwritable
+from recipes.storage.lines import read_chunks
 from recipes.text.tokens import BytePairs, Characters, Kind
 
 FORMAT = 1

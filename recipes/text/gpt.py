@@ -12,8 +12,8 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import fully_shard
 from torch.optim import Optimizer
 
-from recipes.metrics import batch_weight
-from recipes.schedules import scheduled
+from recipes.training.metrics import batch_weight
+from recipes.training.schedules import scheduled
 
 
 class Block(nn.Module):
@@ -77,7 +77,7 @@ class LanguageModel(L.LightningModule):
 
     Args:
         optimizer: a function that builds the optimizer from parameters.
-        schedule: a function that builds the learning-rate scheduler, see :mod:`recipes.schedules`.
+        schedule: a function that builds the learning-rate scheduler, see :mod:`recipes.training.schedules`.
         vocabulary: the size of the vocabulary.
         length: the maximum context length.
         layers: the number of transformer blocks.

@@ -18,7 +18,7 @@ from recipes.translation.quiet_fairseq import sacremoses  # isort: skip
 from fairseq.data.iterators import EpochBatchIterator
 from fairseq.tasks.translation import TranslationConfig, TranslationTask
 
-from recipes.lines import read_lines
+from recipes.storage.lines import read_lines
 from recipes.translation.languages import language_code
 from recipes.translation.text import RawText
 

@@ -22,7 +22,7 @@ from fairseq.dataclass.configs import GenerationConfig
 from fairseq.models import ARCH_MODEL_REGISTRY
 from fairseq.tasks.translation import TranslationTask
 
-from recipes.schedules import scheduled
+from recipes.training.schedules import scheduled
 from recipes.translation.data import TranslationData, translation_config
 from recipes.translation.languages import corpus_bleu
 

@@ -21,7 +21,7 @@ from lightning.fabric.utilities.rank_zero import rank_zero_info
 from subword_nmt.apply_bpe import BPE
 from subword_nmt.learn_bpe import learn_bpe
 
-from recipes.lines import read_pairs, read_text
+from recipes.storage.lines import read_pairs, read_text
 from recipes.translation.languages import language_code
 
 FORMAT = 3

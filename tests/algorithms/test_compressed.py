@@ -27,27 +27,12 @@ from lightning_slowmo.compression import QSGD, Cast, Identity, RandomK, Sign, Si
 from lightning_slowmo.engine.membership import Trigger
 from lightning_slowmo.topology import make
 from tests.algorithms.reference import gradients, rates
+from tests.algorithms.residuals import everyones, left_out
 from tests.algorithms.training import CHANGING, CONSTANT, MOMENTUM, PLAIN, Problem, Training, same, train
 from tests.on_workers import simulate, taking_turns
 
 NESTEROV = partial(torch.optim.SGD, lr=0.1, momentum=0.9, nesterov=True)
 THREE_BITS = QSGD(bits=3, norm="max", bucket=512)
-
-
-def everyones(workers, values):
-    """The values of all workers, one a row."""
-    return np.array(workers.gather_objects(np.asarray(values).tolist()))
-
-
-def left_out(workers, running):
-    """What all messages together have left out of the means so far, in one vector."""
-    kept = [entries for entries in running.state.values() if "error" in entries]
-    rows = []
-    for entries in kept:
-        rows.append(entries["error"].numpy().ravel() / workers.size)
-        for start, residual in entries.get("error of means", {}).items():
-            rows[-1][start : start + len(residual)] += residual.numpy()
-    return everyones(workers, np.concatenate(rows)).sum(0)
 
 
 # QPRSGD and compressed outer loops ------------------------------------------------------------------------------------

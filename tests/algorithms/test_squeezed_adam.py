@@ -10,7 +10,7 @@ import torch
 
 from lightning_slowmo import AllReduce, APMSqueeze, Engine, Workers
 from lightning_slowmo.compression import Identity, Sign, TopK
-from tests.algorithms.test_compressed import everyones, left_out
+from tests.algorithms.residuals import everyones, left_out
 from tests.algorithms.training import CHANGING, STEPS, Training, assert_resumes_bit_exactly, same, train
 from tests.on_workers import taking_turns
 

@@ -9,21 +9,12 @@ from torch.nn import Parameter
 
 from lightning_slowmo import DiLoCo, Engine, LocalSGD, SlowMo
 from tests.algorithms import reference
+from tests.algorithms.inner_optimizers import INNER
 from tests.algorithms.training import random_problem, same, train
 from tests.on_workers import simulate, taking_turns
 
 SEEDS = range(2)
 
-INNER = {
-    "sgd": (partial(torch.optim.SGD, lr=0.1), reference.SGD),
-    "momentum": (partial(torch.optim.SGD, lr=0.1, momentum=0.9), partial(reference.SGD, 0.9)),
-    "nesterov": (partial(torch.optim.SGD, lr=0.1, momentum=0.9, nesterov=True), partial(reference.SGD, 0.9, True)),
-    "adam": (partial(torch.optim.Adam, lr=0.1, betas=(0.9, 0.98)), reference.Adam),
-    "adamw": (
-        partial(torch.optim.AdamW, lr=0.1, betas=(0.9, 0.98), weight_decay=0.1),
-        partial(reference.Adam, weight_decay=0.1),
-    ),
-}
 AUTO = {"sgd": "reset", "momentum": "reset", "nesterov": "reset", "adam": "maintain", "adamw": "maintain"}
 
 

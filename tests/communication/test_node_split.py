@@ -4,7 +4,7 @@ import pytest
 import torch.distributed as dist
 
 from lightning_slowmo import Workers
-from tests.algorithms.test_contract import training
+from tests.algorithms.presets import training
 from tests.harness import run
 from tests.on_workers import simulate, timeout
 

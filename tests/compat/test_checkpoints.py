@@ -2,7 +2,6 @@
 
 import json
 import re
-import tarfile
 import warnings
 from contextlib import nullcontext
 from pathlib import Path
@@ -13,12 +12,12 @@ import pytest
 import torch
 from torch.distributed.checkpoint import FileSystemReader
 
-from lightning_slowmo.algorithms.base import Running
 from lightning_slowmo.algorithms.slowmo import SlowMoLoop
+from lightning_slowmo.runtime.base import Running
 from tests.compat import runs
+from tests.compat.archives import HERE, archive
 from tests.harness import run_trainers
 
-HERE = Path(__file__).parent
 VERSIONS = sorted(path.name[len("saved_by_") : -len(".tar.xz")] for path in HERE.glob("saved_by_*.tar.xz"))
 
 OTHER_NUMBERS = {"qprsgd": 8, "qprsgd_gossip": 8, "sketched_sgd": 7, "sensed_sgd": 7}
@@ -41,10 +40,6 @@ def with_the_rate_of(version):
     intended difference.
     """
     return mock.patch.object(SlowMoLoop, "local_rates", Running.local_rates) if version <= "0.5" else nullcontext()
-
-
-def archive(version):
-    return tarfile.open(HERE / f"saved_by_{version}.tar.xz")
 
 
 def cases(among):

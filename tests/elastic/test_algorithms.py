@@ -30,13 +30,12 @@ from lightning_slowmo import (
     local_steps,
     together,
 )
-from lightning_slowmo.algorithms.outer_loop import OuterLoop
 from lightning_slowmo.communication.buckets import Bucket
-from lightning_slowmo.communication.compressed_all_reduce import Chunks, residuals
 from lightning_slowmo.elastic.client import RendezvousClient
 from lightning_slowmo.elastic.quorum import Quorum
-from tests.elastic.test_elastic import serve, start
-from tests.elastic.test_rendezvous import rendezvous
+from lightning_slowmo.runtime.compressed_all_reduce import Chunks, residuals
+from lightning_slowmo.runtime.outer_loop import OuterLoop
+from tests.elastic.servers import rendezvous, serve, start
 
 AVERAGING = "local_sgd lean lean_auto slowmo bmuf diloco muloco iso_loco sparse_loco des_loc qprsgd".split()  # noqa: SIM905
 

@@ -15,7 +15,7 @@ import torch
 from torch.optim.lr_scheduler import ChainedScheduler, ExponentialLR, LambdaLR, OneCycleLR, StepLR
 
 from lightning_slowmo import PRESETS, Elastic, LocalSGD, SlowMo, Stages, SyncError, local_steps
-from tests.elastic.test_rendezvous import rendezvous
+from tests.elastic.servers import rendezvous
 
 INPUTS = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
 

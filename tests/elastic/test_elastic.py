@@ -45,7 +45,7 @@ from lightning_slowmo import (
     local_steps,
 )
 from lightning_slowmo.elastic.rendezvous import RendezvousClient
-from lightning_slowmo.elastic.rendezvous import main as rendezvous
+from tests.elastic.servers import serve, start
 from tests.strategies.models import Regression, data, trainer
 
 LR, MOMENTUM, GRACE, TAU = 0.03, 0.5, 1.0, 10
@@ -61,17 +61,6 @@ def batch(seed: int, index: int) -> tuple[torch.Tensor, torch.Tensor]:
     draw = np.random.default_rng((seed, index))
     inputs = draw.normal(size=(8, 5))
     return torch.from_numpy(inputs), torch.from_numpy(inputs.sum(1, keepdims=True) + 0.1 * draw.normal(size=(8, 1)))
-
-
-def serve(port: int) -> None:
-    sys.argv[1:], sys.stdout = [str(port), "--bind", "127.0.0.1"], open(os.devnull, "w")  # noqa: SIM115
-    rendezvous()
-
-
-def start(function: Callable, *arguments: Any) -> Any:
-    process = _context.Process(target=function, args=arguments, daemon=True)
-    process.start()
-    return process
 
 
 class Log:

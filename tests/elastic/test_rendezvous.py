@@ -6,12 +6,10 @@ import asyncio
 import json
 import random
 import socket
-import threading
 import time
 from collections import defaultdict
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from typing import Any
 from unittest.mock import ANY
 
@@ -26,39 +24,9 @@ from lightning_slowmo.elastic.rendezvous import (
     RunCoordinator,
     WrongSecret,
 )
+from tests.elastic.servers import STATUS, rendezvous
 
-STATUS = {
-    "min_workers": 2,
-    "grace": 0.5,
-    "due": True,
-    "last": False,
-    "steps_since_sync": 9,
-    "size": 9,
-    "seconds": 0,
-    "bytes": 0,
-}
-STATUS |= {"name": "", "address": "", "run_id": "ours", "sync_id": "start", "steps_at_sync": 0, "syncs": 0, "steps": 0}
 HELLO = b'{"worker": "me", "trained": true, "waited": 1, "version": 5}\n'
-
-
-@contextmanager
-def rendezvous(secret: str = "") -> Iterator[tuple[str, int]]:
-    """Run a server in a thread."""
-    address, ready, task = ("127.0.0.1", free_port()), threading.Event(), []
-
-    async def listen() -> None:
-        task.append(asyncio.create_task(Rendezvous(secret).listen(address[1], address[0])))
-        asyncio.get_running_loop().call_later(0.1, ready.set)
-        with suppress(asyncio.CancelledError):
-            await task[0]
-
-    thread = threading.Thread(target=asyncio.run, args=(listen(),), daemon=True)
-    thread.start()
-    assert ready.wait(10)
-    yield address
-    assert not task[0].done()
-    task[0].get_loop().call_soon_threadsafe(task[0].cancel)
-    thread.join(10)
 
 
 def join_sync(client: RendezvousClient, **more: Any) -> tuple[str, int, bool]:

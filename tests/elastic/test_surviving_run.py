@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from lightning_slowmo.elastic.rendezvous import STARTUP_STEPS, RunCoordinator
-from tests.elastic.test_rendezvous import STATUS
+from tests.elastic.servers import STATUS
 
 PERIOD = 2
 

@@ -268,3 +268,32 @@ def run(case: Draw, files: Files, resume: bool = False) -> list[History]:
         for context in (Pretend(), tf32()) if case.gpu else ():
             stack.enter_context(context)
         return together(Workers.simulated(case.workers), partial(train, case=case, files=files, resume=resume))
+
+
+SETTLED = 8
+"""Steps after which a sync has dealt with a change in all of these schedules."""
+
+
+def disagreements(case, histories):
+    """Yield the replicated state that is not bit-identical on all workers.
+
+    A tensor that was just overwritten is exempt: some workers may not know of that before the next syncs.
+    """
+    overwrites = [event for event in case.events if event.action == "overwrite"]
+    for step in range(STEPS):
+        exempt = {f"{event.layer}.weight" for event in overwrites if 0 < step - event.step <= SETTLED}
+        states = [history.replicated[step] for history in histories]
+        for name, key in sorted(set().union(*states)):
+            if name not in exempt and len({state.get((name, key)) for state in states}) > 1:
+                yield f"workers disagree: {key} of {name} before step {step}"
+    for name, value in histories[0].final.items():
+        if not all(torch.equal(value, history.final[name]) and value.isfinite().all() for history in histories):
+            yield f"workers disagree: the final {name}"
+
+
+def differences(what, histories, others):
+    """Yield the tensors in which two runs are not bit-identical."""
+    for history, other in zip(histories, others, strict=True):
+        for step, tensors in [*other.parameters.items(), ("end", other.final)]:
+            expected = history.parameters.get(step, history.final)
+            yield from (f"{what} differs: {n} at {step}" for n in tensors if not torch.equal(tensors[n], expected[n]))

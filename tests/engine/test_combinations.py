@@ -13,27 +13,7 @@ import torch
 from tqdm import tqdm
 
 from lightning_slowmo.engine.guard import DivergenceWarning
-from tests.engine.combinations import STEPS, STILL, Files, draw, run
-
-SETTLED = 8
-"""Steps after which a sync has dealt with a change in all of these schedules."""
-
-
-def disagreements(case, histories):
-    """Yield the replicated state that is not bit-identical on all workers.
-
-    A tensor that was just overwritten is exempt: some workers may not know of that before the next syncs.
-    """
-    overwrites = [event for event in case.events if event.action == "overwrite"]
-    for step in range(STEPS):
-        exempt = {f"{event.layer}.weight" for event in overwrites if 0 < step - event.step <= SETTLED}
-        states = [history.replicated[step] for history in histories]
-        for name, key in sorted(set().union(*states)):
-            if name not in exempt and len({state.get((name, key)) for state in states}) > 1:
-                yield f"workers disagree: {key} of {name} before step {step}"
-    for name, value in histories[0].final.items():
-        if not all(torch.equal(value, history.final[name]) and value.isfinite().all() for history in histories):
-            yield f"workers disagree: the final {name}"
+from tests.engine.combinations import SETTLED, STEPS, STILL, Files, differences, disagreements, draw, run
 
 
 def moves_without_gradient(case, history):
@@ -49,14 +29,6 @@ def moves_without_gradient(case, history):
             still = name in STILL or step > frozen_at.get(name.partition(".")[0], STEPS) + SETTLED
             if still and (value - history.parameters[step - 1][name]).abs().max() > 1e-6:  # the mean of three rounds
                 yield f"moved without a gradient: {name} in step {step - 1}"
-
-
-def differences(what, histories, others):
-    """Yield the tensors in which two runs are not bit-identical."""
-    for history, other in zip(histories, others, strict=True):
-        for step, tensors in [*other.parameters.items(), ("end", other.final)]:
-            expected = history.parameters.get(step, history.final)
-            yield from (f"{what} differs: {n} at {step}" for n in tensors if not torch.equal(tensors[n], expected[n]))
 
 
 def findings(seed):

@@ -10,7 +10,8 @@ from torch import nn
 from lightning_slowmo import AllReduce, Gossip, Lean, LocalSGD, SlowMo, local_steps
 from lightning_slowmo.engine.guard import DivergenceWarning
 from lightning_slowmo.engine.overwrites import WeightOverwriteDetector
-from tests.algorithms.test_contract import ALL, configured, optimizer_for
+from tests.algorithms.presets import ALL, configured, optimizer_for
+from tests.engine.small_loop import equal, train
 from tests.on_workers import simulate, taking_turns
 
 
@@ -26,26 +27,6 @@ class Net(nn.Module):
     def forward(self, x):
         self.seen.copy_(10 * x[0].abs())
         return self.layer(x)
-
-
-def train(workers, net, algorithm, steps, hook=None, optimizer=None):
-    """Train in a plain loop, and call ``hook(step, local_steps)`` after each step."""
-    optimizer, generator = optimizer or torch.optim.SGD(net.parameters(), 0.05), torch.Generator()
-    generator.manual_seed(workers.rank)
-    with local_steps(net, optimizer, algorithm, workers) as loop:
-        for step in range(1, steps + 1):
-            x = torch.randn(8, 4, generator=generator)
-            optimizer.zero_grad()
-            (net(x) - x).square().mean().backward()
-            optimizer.step()
-            if hook:
-                hook(step, loop)
-    return loop
-
-
-def equal(workers, tensor):
-    first, *others = workers.gather_objects(tensor.tolist())
-    return all(other == first for other in others)
 
 
 def steps_with_equal(workers, net, name, algorithm, steps):

@@ -1,17 +1,12 @@
-"""The sync protocol with custom algorithms and uneven workers, and the layering of the package."""
+"""The sync protocol with custom algorithms and uneven workers."""
 
-import ast
-import re
 from dataclasses import dataclass
-from graphlib import TopologicalSorter
-from pathlib import Path
 
 import pytest
 import torch
 
-import lightning_slowmo
 from lightning_slowmo import Algorithm, Engine, SyncError, Workers, local_steps, together
-from lightning_slowmo.algorithms.base import Running
+from lightning_slowmo.runtime.base import Running
 
 
 class Averaging(Running):
@@ -56,43 +51,3 @@ def test_uneven_batches_with_a_gradient_exchange_raise_on_all_workers(algorithm)
             loop()
 
     together(Workers.simulated(2), train)
-
-
-def import_graph():
-    """Return the package's modules that each of its modules imports, lazily and for type checking included."""
-    root = Path(lightning_slowmo.__file__).parent
-    files = {
-        ".".join(f.relative_to(root.parent).with_suffix("").parts).removesuffix(".__init__"): f
-        for f in root.rglob("*.py")
-    }
-    graph = {}
-    for module, file in files.items():
-        imported = set()
-        for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
-            if isinstance(node, ast.ImportFrom):
-                imported |= {
-                    f"{node.module}.{n.name}" if f"{node.module}.{n.name}" in files else node.module for n in node.names
-                }
-            elif isinstance(node, ast.Import):
-                imported |= {name.name for name in node.names}
-        graph[module] = imported & files.keys()
-    return graph
-
-
-def test_imports_have_no_cycles_and_the_core_does_not_import_the_compatibility_layer():
-    graph = {module: imported for module, imported in import_graph().items() if ".compat" not in module}
-    TopologicalSorter(graph).prepare()
-    importers = {module for module, imported in graph.items() if any(".compat" in name for name in imported)}
-    assert importers == {"lightning_slowmo", "lightning_slowmo.plan"}  # the entry points, which install it
-
-
-def test_strategies_change_an_engine_only_through_its_methods():
-    part = re.compile(r"\b(engines?|membership|replica\.overwrites|runtimes?|averaged_model|guard)(\[.*\])?\.")
-    mutators, changed = {"add", "update", "discard", "clear", "append", "pop"}, []
-    for file in Path(lightning_slowmo.__file__).with_name("strategies").glob("*.py"):
-        for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
-            if isinstance(node, ast.Attribute | ast.Subscript):
-                changes = not isinstance(node.ctx, ast.Load) or getattr(node, "attr", None) in mutators
-                if changes and part.search(ast.unparse(node).replace("._engine", ".engine")):
-                    changed.append(f"{file.name}: {ast.unparse(node)}")
-    assert not changed

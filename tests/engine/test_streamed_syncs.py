@@ -6,7 +6,7 @@ import torch
 from torch import nn
 
 from lightning_slowmo import Engine, Lean
-from tests.engine.test_ddp_rules import equal, train
+from tests.engine.small_loop import equal, train
 from tests.on_workers import on_workers, taking_turns, timeout
 
 

@@ -8,7 +8,7 @@ import torch
 
 from lightning_slowmo.version import __version__
 from tests.compat import runs
-from tests.compat.test_checkpoints import archive
+from tests.compat.archives import archive
 
 
 class SaveLater(L.Callback):

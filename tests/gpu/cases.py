@@ -23,9 +23,9 @@ from lightning_slowmo import (
     SlowMo,
     Workers,
 )
-from lightning_slowmo.algorithms.schedules import shortest
 from lightning_slowmo.compression import Sign
 from lightning_slowmo.presets import PRESETS
+from lightning_slowmo.runtime.schedules import shortest
 
 STEPS = 20
 SHAPES = [(30, 7), (7,), (), (5, 4, 3), (200,)]

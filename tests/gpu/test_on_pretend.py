@@ -23,11 +23,11 @@ from lightning_slowmo import (
     together,
 )
 from lightning_slowmo.compression import seeded_generator
+from tests.compression.cases import COMPRESSORS, vector
 from tests.gpu.cases import CASES, train
 from tests.gpu.pretend import CARD, Pretend, PretendAccelerator
-from tests.strategies import test_simulated as simulated
+from tests.strategies import simulated_fits as simulated
 from tests.strategies.models import Regression, data, distance, numbers, trainer
-from tests.test_compression import COMPRESSORS, vector
 
 TOLERANCE = 1e-9
 

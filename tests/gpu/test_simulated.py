@@ -11,10 +11,10 @@ from recipes.images import ImageClassifier
 from recipes.images.captured import CapturedObjective
 from recipes.images.data import InMemoryImages
 from recipes.images.networks import small_cnn
-from recipes.schedules import constant
-from tests.algorithms.test_contract import configured
+from recipes.training.schedules import constant
+from tests.algorithms.presets import configured
 from tests.strategies.models import distance, numbers, trainer
-from tests.strategies.test_simulated import CASES, fit, loader
+from tests.strategies.simulated_fits import CASES, fit, loader
 
 if not torch.cuda.is_available():
     pytest.skip("needs a GPU", allow_module_level=True)

@@ -16,9 +16,9 @@ from hydra.core.hydra_config import HydraConfig
 from omegaconf import DictConfig, OmegaConf
 
 from lightning_slowmo.engine.guard import DivergenceWarning
-from recipes.overrides import override
-from recipes.record import Record
-from recipes.simulated import resolved
+from recipes.configuration.overrides import override
+from recipes.configuration.simulated import resolved
+from recipes.storage.record import Record
 from tests.harness import busy, run_trainers
 
 CONF = Path(__file__).parents[2] / "conf"
@@ -55,7 +55,7 @@ def composed(runs: Mapping[Path, Sequence[str]]) -> dict[str, dict]:
 
 def train(rank: int, runs: dict[str, dict]) -> None:
     """Train each run, as one of its workers."""
-    from recipes import job  # here, not in the process that only starts the workers
+    from recipes.training import job  # here, not in the process that only starts the workers
 
     for name in ("lightning.pytorch.utilities.rank_zero", "lightning.pytorch.accelerators"):
         logging.getLogger(name).setLevel(logging.ERROR)
@@ -71,7 +71,7 @@ TINY = ("trainer=simulated", "trainer.workers=2", "trainer.limit_train_batches=4
 
 def train_here(folder: Path, *overrides: str) -> Record:
     """Train a tiny run on digits in this process."""
-    from recipes import job
+    from recipes.training import job
 
     record = job.run(configuration(folder, [*TINY, *overrides]))
     assert record is not None

@@ -14,7 +14,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from lightning_slowmo import LocalSGD, SimulatedStrategy
 from recipes.images import Digits, ImageClassifier, captured
 from recipes.images.captured import CapturedObjective
-from recipes.schedules import constant
+from recipes.training.schedules import constant
 
 
 class Recorder(TorchDispatchMode):

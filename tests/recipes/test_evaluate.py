@@ -11,10 +11,10 @@ import numpy as np
 import pytest
 import torch
 
-from recipes import checkpoints
 from recipes.evaluate import main
-from recipes.record import Record
 from recipes.report.runs import read_history
+from recipes.storage import checkpoints
+from recipes.storage.record import Record
 from tests.recipes.small_runs import command, finish, run_all, train_here
 
 

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 from omegaconf import OmegaConf
 
-from recipes import config as configuration_check
-from recipes.record import Record
+from recipes.configuration import config as configuration_check
+from recipes.configuration.simulated import resolved
 from recipes.report import summary
 from recipes.report.runs import find, group
 from recipes.reproduce.tables import TABLES, rows
-from recipes.simulated import resolved
+from recipes.storage.record import Record
 from tests.recipes.data import write_mnist, write_tar, write_tree
 from tests.recipes.small_runs import CONF, configuration, configured, run_all
 

@@ -22,7 +22,7 @@ from recipes.images import Cifar10, Digits, ImageClassifier, ImageNet, files
 from recipes.images.batches import Batches, CropAndFlip, skewed
 from recipes.images.module import views
 from recipes.images.networks import CifarResNet, cifar_resnet18, mlp, small_cnn
-from recipes.schedules import constant
+from recipes.training.schedules import constant
 from tests.recipes.data import CLASSES, write_cifar10, write_tar, write_tree
 
 # Files ----------------------------------------------------------------------------------------------------------------

@@ -15,13 +15,14 @@ from lightning.pytorch.demos.boring_classes import BoringDataModule
 from omegaconf import OmegaConf
 from torch.utils.data import DataLoader, TensorDataset
 
-from recipes import arguments, job
-from recipes import config as configuration
+from recipes.configuration import arguments
+from recipes.configuration import config as configuration
+from recipes.configuration.simulated import resolved
 from recipes.images import Digits, ImageClassifier
-from recipes.record import Record
 from recipes.report.__main__ import main as report
 from recipes.reproduce.jobs import Job, composed
-from recipes.simulated import resolved
+from recipes.storage.record import Record
+from recipes.training import job
 from tests.harness import run_trainers
 from tests.recipes.small_runs import CONF, TINY, train, train_here
 

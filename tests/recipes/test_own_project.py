@@ -14,13 +14,15 @@ from omegaconf import DictConfig, OmegaConf
 from pytorch_lightning.demos import boring_classes
 from torch.utils.data import DataLoader, DistributedSampler
 
-from recipes import checkpoints, evaluate, job, tune
-from recipes.preflight import checked
-from recipes.record import Record
+from recipes import evaluate, tune
+from recipes.configuration.preflight import checked
 from recipes.report.runs import read_history
 from recipes.reproduce import pool
 from recipes.reproduce.__main__ import main as reproduce
 from recipes.reproduce.jobs import Job, composed
+from recipes.storage import checkpoints
+from recipes.storage.record import Record
+from recipes.training import job
 from tests.harness import run_trainers
 from tests.recipes.small_runs import train
 from tests.recipes.template_project.src.modules import Blobs, Classifier

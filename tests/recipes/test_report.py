@@ -15,14 +15,14 @@ from html.parser import HTMLParser
 import numpy
 import pytest
 
-from recipes.record import Record
 from recipes.report import summary
 from recipes.report.__main__ import main
 from recipes.report.intervals import difference, half_interval
 from recipes.report.plots import INK, curve, sweeps
 from recipes.report.runs import Run, find, group, read_history
+from recipes.storage.record import Record
+from tests.recipes.outputs import record
 from tests.recipes.small_runs import run_all, train_here
-from tests.recipes.test_simulated import record
 
 COMMON = ["trainer.max_epochs=2", "trainer.limit_train_batches=12"]
 FIXED = {"ddp": [1, 2], "local_sgd": [1, 2], "sgp": [1, 2], "slowmo_sgp": [1, 2]}

@@ -9,18 +9,14 @@ from pathlib import Path
 import pytest
 from hydra import compose, initialize_config_dir
 
-from recipes.callbacks import Progress
-from recipes.paper import departures
-from recipes.record import Record, differing
+from recipes.configuration.paper import departures
 from recipes.report.runs import read_history
 from recipes.reproduce import jobs, pool
 from recipes.reproduce.__main__ import main
 from recipes.reproduce.tables import CONF, TABLES, composed, rows
-
-
-def commands(capsys, *arguments):
-    main([*arguments, "--dry-run"])
-    return [shlex.split(line) for line in capsys.readouterr().out.splitlines() if not line.startswith("#")]
+from recipes.storage.record import Record, differing
+from recipes.training.callbacks import Progress
+from tests.recipes.outputs import commands
 
 
 def test_every_experiment_is_in_a_table():

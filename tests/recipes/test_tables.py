@@ -11,18 +11,18 @@ from omegaconf import OmegaConf
 from torchvision import datasets
 
 from lightning_slowmo import PRESETS, __version__
-from recipes import config as configuration
+from recipes.configuration import config as configuration
+from recipes.configuration.paper import departures
+from recipes.configuration.simulated import resolved
 from recipes.images import MNIST
-from recipes.paper import departures
 from recipes.reproduce.__main__ import main
 from recipes.reproduce.jobs import Job, composed, legacy_overrides, settings_of, with_legacy_settings
 from recipes.reproduce.tables import CONF, TABLES, read_table
-from recipes.run_folder import Plan, prepare
-from recipes.simulated import resolved
+from recipes.storage.run_folder import Plan, prepare
 from tests.recipes.data import write_mnist
+from tests.recipes.outputs import commands
 from tests.recipes.small_runs import configuration as configured
 from tests.recipes.small_runs import train_here
-from tests.recipes.test_reproduce import commands
 
 EXPERIMENT = "# @package _global_\ndefaults:\n  - digits/_base\n  - override /trainer: simulated\n"
 

@@ -11,8 +11,8 @@ from recipes.report.__main__ import default_title, main
 from recipes.report.predicted import Network
 from recipes.report.runs import PAYLOAD, Group, Problem, Run, read_history
 from recipes.report.target import Cost, choose_target
+from tests.recipes.outputs import record
 from tests.recipes.small_runs import train_here
-from tests.recipes.test_simulated import record
 
 LINK = Network(bandwidth=8e6, latency=0.0, step=0.01)
 """One megabyte takes one second."""

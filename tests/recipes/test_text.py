@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from recipes.record import Record
+from recipes.storage.record import Record
 from recipes.text.data import Pieces, TextFile
 from recipes.text.tokens import BytePairs, Characters
 from tests.recipes.small_runs import run_all
@@ -64,7 +64,7 @@ def test_text_that_is_held_out_lies_between_what_is_trained_and_tested_on(tmp_pa
 def small_chunks(monkeypatch):
     """Cache every file, and read it in many chunks."""
     monkeypatch.setattr("recipes.text.data.MIN_CACHED_BYTES", 0)
-    monkeypatch.setattr("recipes.lines.BLOCK_BYTES", 50)
+    monkeypatch.setattr("recipes.storage.lines.BLOCK_BYTES", 50)
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_cached_tokens_equal_the_tokens_of_the_whole_text(kind, vocabulary, toke
 
 
 def test_tokenizing_takes_less_memory_than_the_file(tmp_path, monkeypatch):
-    monkeypatch.setattr("recipes.lines.BLOCK_BYTES", 2**16)
+    monkeypatch.setattr("recipes.storage.lines.BLOCK_BYTES", 2**16)
     (tmp_path / "text").write_text(TEXT * 250_000, encoding="utf-8")
     tracemalloc.start()  # sees Python's and NumPy's allocations
     try:

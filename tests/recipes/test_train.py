@@ -18,10 +18,11 @@ from hydra.utils import instantiate
 from omegaconf import OmegaConf
 
 from lightning_slowmo import PRESETS
-from recipes import config as configuration_check
-from recipes import job, schedules, train
-from recipes.record import Record
-from recipes.simulated import simulated
+from recipes import train
+from recipes.configuration import config as configuration_check
+from recipes.configuration.simulated import simulated
+from recipes.storage.record import Record
+from recipes.training import job, schedules
 from tests.harness import busy, run_trainers
 from tests.recipes.small_runs import CONF, configuration, run_all
 

@@ -89,7 +89,7 @@ def build(folder: str, strategy: Any, model: dict[str, Any] | None = None, **tra
 
     import lightning as L
 
-    from recipes.schedules import inverse_sqrt
+    from recipes.training.schedules import inverse_sqrt
     from recipes.translation import RawText, Translation, TranslationData
 
     L.seed_everything(1, verbose=False)
@@ -350,7 +350,7 @@ def test_lightnings_ddp_trains_translation_as_allreduce_does(workers):
 
 
 def test_every_experiment_trains(workers, runs):
-    from recipes.record import Record
+    from recipes.storage.record import Record
 
     assert len(runs) >= 10
     for folder, (experiment, *_) in runs.items():

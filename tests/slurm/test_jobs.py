@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from recipes.record import Record
 from recipes.report.runs import read_history
+from recipes.storage.record import Record
 from tests.docs.pages import ROOT, blocks_of
 from tests.recipes.data import TINY_TRANSFORMER, write_sentences, write_tree
 from tests.recipes.small_runs import command, finish, run_all, wait_until

@@ -20,7 +20,7 @@ import torch
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 
 from lightning_slowmo import PRESETS, SlowMo, SlowMoStrategy
-from lightning_slowmo.algorithms.schedules import shortest
+from lightning_slowmo.runtime.schedules import shortest
 from tests.harness import WorkerFailed, busy, run_trainers
 from tests.strategies.models import TAKE_ADAM, Regression, all_finite, data, numbers, trainer
 

@@ -32,8 +32,8 @@ from torch.nn.utils import parametrizations, prune, spectral_norm, weight_norm
 from torch.utils.data import DataLoader
 
 from lightning_slowmo import PRESETS, Algorithm, SimulatedStrategy, SlowMoStrategy, Workers, local_steps, together
-from lightning_slowmo.algorithms import orthogonalize
 from lightning_slowmo.compression import SignTopK
+from lightning_slowmo.runtime import orthogonalize
 from tests.harness import run_trainers
 from tests.strategies.models import trainer
 

@@ -21,8 +21,8 @@ from lightning_slowmo import (
     Stages,
 )
 from tests.harness import run_trainers
+from tests.strategies.command_line import cli
 from tests.strategies.models import Regression, data, numbers, trainer
-from tests.strategies.test_settings import cli
 
 KINDS = (LocalSGD, SlowMo, BMUF, DiLoCo, QPRSGD, SQuARM)
 SCHEDULES = {

@@ -36,6 +36,7 @@ from lightning_slowmo import (
 )
 from lightning_slowmo.compat.deprecated import _warned as already_warned
 from tests.harness import run_trainers
+from tests.strategies.command_line import cli
 from tests.strategies.models import Regression, data, trainer
 
 NESTED = """
@@ -60,11 +61,6 @@ trainer:
       sync_timeout: 0:10:00
       on_nonfinite: skip
 """
-
-
-def cli(*arguments):
-    quiet = ["--trainer.accelerator=cpu", "--trainer.devices=1", "--trainer.logger=false"]
-    return LightningCLI(Regression, args=[*quiet, *arguments], run=False, save_config_callback=None)
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ from lightning_slowmo import Elastic, SlowMo, SlowMoFabricStrategy, SlowMoStrate
 from lightning_slowmo.communication import startup
 from lightning_slowmo.communication.process_groups import nccl_settings
 from lightning_slowmo.communication.startup import Arrival, find_conflict
-from tests.elastic.test_rendezvous import rendezvous
+from tests.elastic.servers import rendezvous
 from tests.harness import busy, free_port, run, run_trainers
 from tests.strategies.models import trainer
 

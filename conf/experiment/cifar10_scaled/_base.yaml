@@ -28,4 +28,4 @@ trainer:
   log_every_n_steps: 60
 callbacks:
   native_convolutions:
-    _target_: recipes.callbacks.NativeConvolutions
+    _target_: recipes.training.callbacks.NativeConvolutions

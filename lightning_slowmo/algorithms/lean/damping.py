@@ -1,0 +1,52 @@
+"""Damps SGD's momentum where a delayed outer step moves the parameters against it, which could otherwise resonate."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from lightning_slowmo.communication.buckets import Bucket, repeated, segment_norms
+from lightning_slowmo.runtime.optimizer_probes import is_per_element_state
+
+STEADY = 0.5
+"""Cosine between a worker's consecutive updates from which it counts as descending steadily, and not as oscillating."""
+
+
+def cosines(a: Tensor, b: Tensor, lengths: Sequence[int]) -> Tensor:
+    """Return the cosine between each pair of segments of two vectors, or 0 if one is zero. ``a`` is overwritten."""
+    norm_a, norm_b = segment_norms(a, lengths), segment_norms(b, lengths)
+    magnitudes = segment_norms(a.mul_(b), lengths, 1)
+    dots = segment_norms(a.clamp_(min=0), lengths, 1).mul_(2).sub_(magnitudes)  # torch has no foreach sum
+    return dots.div_(norm_a).div_(norm_b).nan_to_num_(0.0, 0.0, 0.0).clamp_(-1, 1)
+
+
+def dense_momenta(optimizer: Optimizer, parameters: Iterable[Tensor]) -> dict[Tensor, Tensor]:
+    """Return the momentum buffers of those parameters that have a dense one."""
+    momenta = {p: optimizer.state.get(p, {}).get("momentum_buffer") for p in parameters}
+    return {p: m for p, m in momenta.items() if m is not None and is_per_element_state(m, p) and not m.is_sparse}
+
+
+def prepare_damping(optimizer: Optimizer, bucket: Bucket, sent: Tensor, anchor: Bucket) -> Callable[[], None]:
+    """Record a bucket before its outer step, and return the function that damps its momentum afterwards.
+
+    Args:
+        optimizer: the inner optimizer.
+        bucket: the parameters.
+        sent: their values at the sync.
+        anchor: their global parameters.
+    """
+    if not (momenta := dense_momenta(optimizer, bucket.parameters)):
+        return lambda: None
+    momentum = bucket.of(momenta[p] if p in momenta else torch.zeros_like(p) for p in bucket.parameters)
+    # The update before the sync, negated, and the one since.
+    unsteady = cosines(anchor.read().to(sent).sub_(sent), bucket.read().sub_(sent), bucket.sizes) > -STEADY
+    before = bucket.read()
+
+    def damp() -> None:
+        opposition = cosines(bucket.add_to(before, -1), m := momentum.read(), bucket.sizes).clamp_(max=0)
+        momentum.write(m.mul_(repeated(1 - opposition.square_() * unsteady, bucket.sizes)))
+
+    return damp

@@ -1,0 +1,45 @@
+"""Finds a model's embedding tables, and reads their second moments from the inner optimizer."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from lightning_slowmo.communication.buckets import Bucket
+from lightning_slowmo.runtime.optimizer_probes import is_per_element_state
+
+SECOND_MOMENTS = "exp_avg_sq", "sum", "square_avg"
+"""State keys of the second moment: of Adam and its variants, including SparseAdam; of Adagrad; of RMSprop."""
+
+
+def embedding_tables(module: nn.Module) -> set[Tensor]:
+    """Return the weights of embedding layers, except those tied to another kind of layer, whose gradient is dense."""
+    tables, others = set[Tensor](), set[Tensor]()
+    for layer in module.modules():
+        for name, p in layer.named_parameters(recurse=False):
+            is_table = isinstance(layer, (nn.Embedding, nn.EmbeddingBag)) and name == "weight" and p.is_floating_point()
+            (tables if is_table else others).add(p)
+    return tables - others
+
+
+def undo_elementwise_scaling(optimizer: Optimizer, bucket: Bucket, update: Tensor) -> Tensor:
+    """Rescale a table's update in place, as if the optimizer had one second moment per row, and return its root.
+
+    Without a second moment, as with SGD, the update stays unchanged and the result is a constant.
+
+    Args:
+        optimizer: the inner optimizer, whose state is only read.
+        bucket: a bucket that contains only rows of the table.
+        update: the update, as [rows, columns].
+    """
+    table, eps = bucket.parameters[0], optimizer.param_groups[bucket.group].get("eps")
+    eps = max(eps, 1e-12) if isinstance(eps, float) else 1e-8
+    state = optimizer.state.get(table, {})
+    v = next((state[key] for key in SECOND_MOMENTS if is_per_element_state(state.get(key), table)), None)
+    if v is None or "acc_delta" in state:  # Adadelta's step is not divided by the root alone
+        return update.new_full((len(update),), eps)
+    v = bucket.of([v]).tensors[0].to(update.dtype)
+    rms = v.mean(1).sqrt_().add_(eps)
+    update.mul_(torch.sqrt(v).add_(eps)).div_(rms[:, None])
+    return rms

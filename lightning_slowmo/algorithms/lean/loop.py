@@ -1,0 +1,201 @@
+"""The runtime of :class:`~lightning_slowmo.Lean`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, Literal, Protocol
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from lightning_slowmo.algorithms.diloco import DiLoCo
+from lightning_slowmo.algorithms.lean.all_reduce import PROGRESS_KEYS, BlockMean
+from lightning_slowmo.algorithms.lean.blocks import block_owners, cut_between_blocks, snap_to_blocks
+from lightning_slowmo.algorithms.lean.damping import dense_momenta, prepare_damping
+from lightning_slowmo.algorithms.lean.embeddings import embedding_tables, undo_elementwise_scaling
+from lightning_slowmo.algorithms.lean.progress import ProgressRule, inner_momentum
+from lightning_slowmo.algorithms.lean.schedule import LeanSchedule, Stage
+from lightning_slowmo.communication.buckets import Bucket, buckets, cut_rows, local_tensor, precise, rows_of
+from lightning_slowmo.communication.layout import Slices
+from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.compression import Identity, Uniform
+from lightning_slowmo.runtime.base import learning_rates
+from lightning_slowmo.runtime.compressed_all_reduce import CompressedMean, first_residual
+from lightning_slowmo.runtime.optimizer_probes import has_sgd_momentum, proportional
+from lightning_slowmo.runtime.outer_loop import OuterLoop
+from lightning_slowmo.runtime.pending_sync import PendingSync
+from lightning_slowmo.runtime.row_rules import norm_matched_mean, orthogonalized_mean
+
+
+@dataclass(frozen=True, match_args=False)
+class LeanConfiguration(Protocol):
+    """What the runtime reads of :class:`~lightning_slowmo.Lean`, which imports this module."""
+
+    keep_local: float | Literal["auto"]
+    match_row_norms: bool
+    embedding_step: bool
+    sgd_lr_scale: float | Literal["auto"]
+    damp_momentum: bool | None
+    match_progress: bool
+
+    def outer_loop(self) -> DiLoCo: ...  # noqa: D102
+
+    def schedule(self) -> LeanSchedule: ...  # noqa: D102
+
+
+class LeanLoop(OuterLoop):
+    """The runtime of Lean.
+
+    Args:
+        config: the configuration.
+        optimizer: the inner optimizer.
+        workers: the workers that train together.
+
+    Attributes:
+        owners: for each parameter, the workers that reduce its blocks, by their first row.
+        last_rate: the largest learning rate of the last step.
+        rising_until: the step at which the learning rate will not have risen for a period.
+    """
+
+    counters = (*OuterLoop.counters, "overlap", "last_rate", "rising_until")
+    _residual_keys = (*OuterLoop._residual_keys, *PROGRESS_KEYS)
+    _mean_class: type[CompressedMean] = BlockMean
+
+    def __init__(self, config: LeanConfiguration, optimizer: Optimizer, workers: Workers) -> None:
+        loop, reduce_fn = config.outer_loop(), norm_matched_mean if config.match_row_norms else orthogonalized_mean
+        average = self._mean_class(loop.compressor or Identity(), reduce_fn=reduce_fn)
+        arguments: dict[str, Any] = loop.loop_arguments() | {"average": average}
+        super().__init__(optimizer, workers, **arguments)
+        self.config, self.schedule, self.blocking_sync = config, config.schedule(), False
+        self.streamed = self.split_rows = self.schedule.streamed
+        self.period, self.fragments, _ = self.schedule.stage(0, 0, max(self.rates, default=0.0))
+        self.sgd_share = self._automatic_lr_scale() if config.sgd_lr_scale == "auto" else config.sgd_lr_scale
+        self._has_outer_state = loop.outer_momentum != 0 or loop.outer_optimizer is not None
+        self._plain_outer_step = loop.outer_lr == 1 and not self._has_outer_state
+        self.passive = workers.size == 1 and self._plain_outer_step
+        self.last_rate, self.rising_until = 0.0, 0
+        self.owners: dict[Tensor, dict[int, int]] = {}
+        self._owners_key: tuple[int, ...] = ()  # the number of workers, and id() of the parameters
+
+    def _automatic_lr_scale(self) -> float:
+        if self.workers.size > 1 and has_sgd_momentum(self.optimizer):
+            return 0.5
+        return max(0.5, self.workers.size**-0.5)
+
+    def _automatic_keep_local(self) -> float:
+        """Return 1 over SGD's momentum, with which progress that arrives a period late would resonate."""
+        return 1.0 if has_sgd_momentum(self.optimizer) else 0.5
+
+    def after_step(self) -> None:
+        """Count an optimizer step, and note whether the learning rate has risen."""
+        super().after_step()
+        rate = max(learning_rates(self.optimizer), default=0.0)
+        if rate > self.last_rate:
+            self.rising_until = self.steps + self.period * self.fragments
+        self.last_rate = rate
+
+    def progress_rule(self) -> ProgressRule | None:
+        """Return the rule that lengthens this sync's outer steps; None if it does not apply."""
+        if not self.config.match_progress or self._has_outer_state or self.workers.size == 1:
+            return None
+        shares = self.workers.shares or [1.0] * self.workers.size
+        lr_scale = self.sgd_share if proportional(self.optimizer) else None
+        rising = self.steps < self.rising_until
+        return ProgressRule(self.period * self.fragments, inner_momentum(self.optimizer), shares, lr_scale, rising)
+
+    @cached_property
+    def tables(self) -> set[Tensor]:
+        """The parameters that take the embedding step."""
+        applies = self.config.embedding_step and isinstance(self.config.outer_loop().compressor, Uniform)
+        return embedding_tables(self.module) if applies and self.module is not None else set()
+
+    @property
+    def _has_anchors(self) -> bool:
+        return not self.passive
+
+    def stage(self) -> Stage:
+        """Return the current stage of the schedule."""
+        return self.schedule.stage(self.steps, self.epoch, max(learning_rates(self.optimizer), default=0.0))
+
+    def next_period(self) -> int:
+        """Return the steps until the next fragment is sent."""
+        return self.stage().interval
+
+    def sync(self) -> None:
+        """Collective: launch the all-reduce of the next fragment, in the background if it is overlapped."""
+        if self.passive:
+            self.apply_now()  # this and the slow state may come from a checkpoint
+            self.state.clear()
+            self.steps_since_sync, self.syncs = 0, self.syncs + 1
+            self.fragment_index = self.overlap = 0
+            return
+        _, fragments, self.overlap = self.stage()
+        self._sync(fragments)
+
+    def rows_sent_next(self) -> list[Tensor]:
+        """See :class:`Running`."""
+        fragments = self._layout[1]
+        if not self.streamed or len(fragments) != self.fragments:
+            return super().rows_sent_next()
+        return [rows_of(local_tensor(p), rows) for p, rows in fragments[self.fragment_index].items()]
+
+    def _row_fragments(self, parameters: Sequence[Tensor], count: int) -> list[Slices]:
+        return [snap_to_blocks(fragment, self.tables) for fragment in super()._row_fragments(parameters, count)]
+
+    def _average(self, slices: Slices, restarted: Slices, uncompressed: bool) -> PendingSync:
+        """Assign the blocks to owners if the workers or the parameters have changed, and launch the all-reduce."""
+        trained = self.trained_parameters()
+        if (key := (self.workers.size, *map(id, trained))) != self._owners_key:
+            self.owners = block_owners([p for p in trained if p not in self.tables], self.workers.size)
+            self._owners_key = key
+        return super()._average(slices, restarted, uncompressed)
+
+    def _buckets(self, slices: Slices) -> Iterator[Bucket]:
+        """Return the buckets of a fragment. Each embedding table has its own, after the other tensors.
+
+        A large matrix is cut into several, so that one is on the link while the next is encoded.
+        """
+        groups = self.trained_groups()
+        dense = buckets([[p for p in group if p not in self.tables] for group in groups], self.bucket_numel, slices)
+        for bucket in (*dense, *buckets([[p for p in group if p in self.tables] for group in groups], 1, slices)):
+            yield from self._cut(bucket) if self.split_rows else [bucket]
+
+    def _cut(self, bucket: Bucket) -> Iterable[Bucket]:
+        cut = cut_rows if bucket.parameters[0] in self.tables else cut_between_blocks
+        return cut(bucket, self.bucket_numel)
+
+    def _takes_outer_step(self, sync: PendingSync) -> bool:
+        """Return False if the result simply becomes the global parameters; in half precision those have more digits."""
+        return not self._plain_outer_step or any(p.dtype.to_real() != precise(p.dtype) for p in sync.slices)
+
+    def _apply_oldest(self) -> None:
+        """Apply an outer step, and damp the momentum that opposes the resulting correction."""
+        slices = self.pending_syncs[0].slices
+        damps = self.steps > self.pending_syncs[0].step and self.config.damp_momentum and proportional(self.optimizer)
+        dampers = [
+            prepare_damping(self.optimizer, bucket, sent, self.slow_bucket(bucket, "anchor"))
+            for bucket, sent, _ in (self.pending_syncs[0].located().in_flight if damps else ())
+        ]
+        super()._apply_oldest()
+        while dampers:
+            dampers.pop()()
+        momenta = dense_momenta(self.optimizer, slices) if damps and self.shards.owners else {}
+        self.shards.broadcast({p: slices[p] for p in momenta}, momenta)
+
+    def _restore_progress(self, bucket: Bucket, minus_progress: Tensor, steps: int) -> None:
+        """Keep a part of the progress made during the overlap, and add the rest to the next pseudo-gradient."""
+        keep = self.config.keep_local if steps else 1.0
+        if keep == "auto":
+            keep = self._automatic_keep_local()
+        bucket.add(minus_progress, -keep)
+        if keep < 1:
+            if bucket.parameters[0] in self.tables:
+                undo_elementwise_scaling(self.optimizer, bucket, minus_progress.view(bucket.tensors[0].shape))
+            first_residual(self, bucket).add(minus_progress, (keep - 1) * self.workers.share)
+
+    def restart(self) -> None:
+        """Continue from the current parameters, and drop the residuals, which contain earlier progress."""
+        super().restart()
+        self._drop_residuals()

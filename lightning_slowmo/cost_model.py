@@ -1,0 +1,131 @@
+"""Cost model: the communication volume of each preset, and the resulting step time. Does not import torch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from lightning_slowmo.period_tuner import Timing, choose, sync_interval
+
+EXCHANGES: dict[str, Callable[[int], tuple[float, float]]] = {
+    "all-reduce": lambda n: (2 * (n - 1), 2 * (n - 1) / n),
+    "all-gather": lambda n: (n - 1, n - 1),
+    "one peer": lambda n: (min(1, n - 1), min(1, n - 1)),
+    "two peers": lambda n: (min(1, n - 1), min(2, n - 1)),
+}
+"""For n workers: the number of sequential messages, and the number of payloads that a worker sends."""
+
+ROWS = {
+    "ddp": (1, "all-reduce", 4.0, 0.0),
+    "allreduce": (1, "all-reduce", 4.0, 0.0),
+    "local_sgd": (12, "all-reduce", 4.0, 0.0),
+    "slowmo": (12, "all-reduce", 4.0, 2.0),
+    "bmuf": (50, "all-reduce", 4.0, 2.0),
+    "diloco": (500, "all-reduce", 4.0, 2.0),
+    "muloco": (30, "all-reduce", 4.0, 2.0),
+    "iso_loco": (4, "all-reduce", 0.508, 2.25),
+    "lean": (24, "all-reduce", 0.383, 2.58),
+    "lean_auto": (2, "all-reduce", 0.383, 3.25),
+    "noloco": (50, "one peer", 4.0, 2.0),
+    "sparse_loco": (30, "all-gather", 0.0198, 2.0),
+    "des_loc": (64, "all-reduce", 6.0, 0.0),
+    "sgp": (1, "one peer", 4.0, 0.0),
+    "osgp": (1, "one peer", 4.0, 1.0),
+    "dpsgd": (1, "two peers", 4.0, 1.0),
+    "slowmo_sgp": (1, "one peer", 4.0, 2.0),
+    "slowmo_osgp": (1, "one peer", 4.0, 3.0),
+    "slowmo_dpsgd": (1, "two peers", 4.0, 3.0),
+    "qprsgd": (12, "all-reduce", 0.508, 1.0),
+    "qprsgd_gossip": (12, "two peers", 0.508, 2.0),
+    "choco_sgd": (1, "two peers", 0.0121, 2.0),
+    "sparq_sgd": (5, "two peers", 0.0121, 2.0),
+    "squarm_sgd": (5, "two peers", 0.0121, 2.0),
+    "apmsqueeze": (1, "all-reduce", 0.125, 1.25),
+    "sketched_sgd": (1, "all-reduce", 0.56, 2.0),
+    "sensed_sgd": (1, "all-reduce", 0.252, 0.0),
+}
+"""Per preset: steps between exchanges, kind of exchange, payload bytes per parameter, and extra memory in float32
+copies of the parameters (beyond weights, gradients and the inner optimizer's state)."""
+
+TRAFFIC = {name: row[:3] for name, row in ROWS.items()}
+KEPT = {name: row[3] for name, row in ROWS.items()}
+
+HIDDEN = {"ddp": 0.6, "lean": 2.0, "lean_auto": 2.0, "osgp": 1.0, "slowmo_osgp": 1.0}
+"""Steps of computation that overlap with communication; for DDP, the backward pass's fraction of a step."""
+
+PARTS = {"lean": 12}
+"""Number of fragments, for presets that sync one fragment at a time."""
+
+AT_FIRST = {"lean": (6, 1200)}
+"""Initial period, and the step at which the period of the table is reached."""
+
+RECOMMENDED = "lean"
+"""The preset to try first; :doc:`choosing` says why."""
+
+
+def seconds(
+    step: float,
+    sent: float,
+    messages: float,
+    every: float,
+    hidden: float,
+    params: float,
+    workers: int,
+    bandwidth: float,
+    latency: float,
+    fragments: float | None = None,
+) -> float:
+    """Estimate the step time in seconds.
+
+    Args:
+        step: compute time of a step, in seconds.
+        sent: bytes that a worker sends per step.
+        messages: number of sequential messages in an exchange.
+        every: steps between exchanges.
+        hidden: steps of computation that overlap with an exchange.
+        params: number of parameters.
+        workers: number of workers.
+        bandwidth: bandwidth of each worker's link, in bits per second.
+        latency: latency of a short message, in seconds.
+        fragments: the number of fragments of a streamed algorithm, which does not wait for control messages.
+    """
+    waves = -(-params // (fragments or 1) // 2**23)  # two buckets of 2**22 elements are in flight at a time
+    messages = waves * messages + (workers - 1) * (every > 1 and not fragments)  # a control all-gather
+    sending = 8 * sent / bandwidth
+    return max(step + max(0.0, sending + (messages * latency - hidden * step) / every), sending)
+
+
+def plan(
+    params: float,
+    step: float,
+    workers: int,
+    bandwidth: float,
+    latency: float,
+    sync_every: float | None = None,
+    counted: Mapping[str, float] | None = None,
+    at_first: bool = False,
+) -> dict[str, dict[str, float]]:
+    """Estimate each preset's step time and bytes sent per worker and step, fastest first.
+
+    ``sync_every`` overrides default periods of 12 steps or more, ``counted`` overrides the bytes per step with measured
+    ones, and ``at_first`` uses the initial periods. See :func:`seconds` for the other arguments.
+
+    Example:
+        >>> plan(1e6, step=0.1, workers=2, bandwidth=32e6, latency=0)["slowmo"]
+        {'step': 0.183..., 'sent': 333333.3...}
+    """
+    rows, link = {}, (params, workers, bandwidth, latency)
+    for name, (default, exchange, payload) in TRAFFIC.items():
+        every = sync_every if sync_every and default >= 12 else default
+        if at_first and name in AT_FIRST:
+            every = min(every, AT_FIRST[name][0])
+        messages, payloads = EXCHANGES[exchange](workers)
+        between = max(1, default // PARTS[name]) if name in PARTS else every  # the same in all stages
+        hidden = HIDDEN.get(name, 0)
+        if name == "lean_auto":  # without the sync's own computation, which can lengthen the period
+            transfer = seconds(0, payloads * payload * params, messages, 1, 0, *link)
+            every, hidden = choose([Timing(step, transfer, 0, messages * latency)], 0, 0)
+            between = sync_interval(every, hidden)
+        sent = (counted or {}).get(name, payloads * payload * params / every)
+        fragments = every / between if name.startswith("lean") else None
+        rows[name] = {"step": seconds(step, sent, messages, between, hidden, *link, fragments), "sent": sent}
+    return dict(sorted(rows.items(), key=lambda row: row[1]["step"]))

@@ -1,0 +1,1 @@
+"""What the algorithms share: the base classes, schedules, the outer loop, and the compressed all-reduce."""

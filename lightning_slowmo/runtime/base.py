@@ -1,0 +1,491 @@
+"""The two parts of every algorithm: a configuration that the user writes, and a runtime bound to one optimizer."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+from torch.optim import Optimizer
+from torch.utils._pytree import tree_map_only
+
+from lightning_slowmo.communication.buckets import (
+    Bucket,
+    bucket_numel,
+    buckets,
+    local_tensor,
+    pipeline,
+    precise,
+    trainable,
+)
+from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.cost_model import EXCHANGES
+from lightning_slowmo.runtime.optimizer_probes import proportional
+from lightning_slowmo.runtime.schedules import Schedule, as_schedule
+
+CHECKPOINT_KEYS = {
+    "steps_since_sync": "pending",
+    "outer_step_due": "owed",
+    "fragment_index": "turn",
+    "bucket_numel": "largest",
+}
+"""Checkpoint keys of the counters that are not saved under their attribute's name."""
+
+
+class Algorithm(ABC):
+    """The configuration of an algorithm: a frozen dataclass that validates its arguments on construction."""
+
+    elementwise = False
+    """Whether the algorithm treats each element independently, and so works on FSDP shards. Norms and top-k do not."""
+
+    def messages(self, workers: int) -> tuple[float, float]:
+        """Return the cost of one exchange: the number of sequential messages, and of payloads that a worker sends.
+
+        The default is the cost of a ring all-reduce.
+        """
+        return EXCHANGES["all-reduce"](workers)
+
+    @property
+    def overlap_steps(self) -> float:
+        """The number of training steps that overlap with one exchange."""
+        return getattr(self, "overlap", 0)
+
+    @abstractmethod
+    def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
+        """Create the runtime of this algorithm for one optimizer.
+
+        Args:
+            optimizer: the inner optimizer.
+            workers: the workers that train together.
+
+        Raises:
+            ValueError: if the algorithm does not support the optimizer or the number of workers.
+        """
+
+
+class Running(ABC):
+    """The runtime of an algorithm: its state and its communication, bound to one inner optimizer.
+
+    A custom algorithm usually overrides only :meth:`sync`, and :meth:`start` if it has state. For each batch the engine
+    calls :meth:`apply_outer_step`, :meth:`after_backward`, :meth:`after_step`, and :meth:`sync` if one is :meth:`due`.
+    Three flags determine what happens at validation, checkpoints and the end of training:
+
+    ================================  ===========================  ===================  ====================
+    algorithm                         ``communicates_every_step``  ``equal``            ``outer_step_due``
+    ================================  ===========================  ===================  ====================
+    AllReduce, APMSqueeze, sketches   always                       always               never
+    Gossip                            always                       never                never
+    NoLoCo, SQuARM, QPRSGD by gossip  never                        never                never
+    outer loops, such as SlowMo       as the base                  until the next step  until the next batch
+    those with overlap or fragments   as the base                  never                until it is applied
+    ================================  ===========================  ===================  ====================
+
+    Args:
+        optimizer: the inner optimizer; its parameter groups define what is currently trained.
+        workers: the workers that train together.
+        sync_every: the number of optimizer steps between two syncs, or a schedule.
+
+    Attributes:
+        state: slow state per parameter, laid out like an optimizer's: a dictionary of tensors for each parameter.
+        steps: the number of optimizer steps so far.
+        steps_since_sync: the number of optimizer steps since the last sync.
+        period: the length of the current period, in optimizer steps.
+        syncs: the number of syncs so far.
+        rates: the learning rate of each parameter group at the last sync; averaged over the workers, unless the
+            algorithm is :attr:`communicates_every_step` or :attr:`streamed`.
+        overwritten: the parameters that were overwritten outside the optimizer, until a sync has restarted them.
+        externally_modified: whether the workers have agreed that this sync restarts :attr:`overwritten`.
+        findings: what the last control messages have reported, for an algorithm that acts on them one sync late.
+        epoch: the index of the current epoch.
+        loss_scale: the factor by which a gradient scaler has multiplied the gradients.
+        synced: the parameters that were trained at the last sync, or at the start.
+        stepped: ``id()`` of the parameters that have had a gradient at a step, on any worker as far as this one knows.
+        idle: ``id()`` of the parameters that require gradients, but that no worker had stepped at the last agreement.
+    """
+
+    replicated_keys: tuple[str, ...] = ()
+    """Keys of :attr:`state` that are replicated on all workers. They are saved once, in the shared checkpoint."""
+
+    offloadable_keys: tuple[str, ...] = ()
+    """Keys of :attr:`state` that may be offloaded to the CPU."""
+
+    counters: tuple[str, ...] = (
+        "steps",
+        "steps_since_sync",
+        "syncs",
+        "period",
+        "rates",
+        "externally_modified",
+        "findings",
+    )
+    """Attributes that are saved in checkpoints: plain numbers, or lists of them."""
+
+    base: Running | None = None
+    """The algorithm that runs between two syncs of this one, such as gossip under SlowMo."""
+
+    communicates_every_step = False
+    """Whether the algorithm communicates at every step."""
+
+    equal = False
+    """Whether all workers currently hold identical parameters."""
+
+    passive = False
+    """Whether the algorithm leaves the parameters to the inner optimizer, as ``lean`` does with a single worker."""
+
+    needs_fixed_workers = False
+    """Whether the algorithm depends on a fixed set of workers, as gossip with neighbours does."""
+
+    needs_sync_all = False
+    """Whether the sync that is due must be :meth:`sync_all`."""
+
+    streamed = False
+    """Whether syncs are so frequent that each acts on the control messages of the previous one, instead of waiting."""
+
+    fragment_index = 0
+    """The fragment that the next sync sends."""
+
+    blocking_sync = True
+    """Whether the parameters contain the result when :meth:`sync` returns; False if it is applied later."""
+
+    outer_step_due = False
+    """Whether a sync has taken place whose outer step has not been applied yet."""
+
+    overlap = 0
+    """The number of steps after a sync at which its result is applied."""
+
+    skipped = 0
+    """1 if an event trigger suppressed this worker's last message, else 0."""
+
+    excluded: Collection[int] = ()
+    """``id()`` of the optimizer's parameters that this runtime must not sync, as another runtime does."""
+
+    order: Mapping[int, int] | None = None
+    """The position of each parameter by ``id()``, where the optimizer's own order may differ between workers."""
+
+    module: Module | None = None
+    """The model, if the engine was given one."""
+
+    previous_phase: Any = None
+    """The runtime that ran before this one, as with ``PostLocal``. Loading a checkpoint may return to it."""
+
+    next_phase: Running | None = None
+    """The runtime that takes over from this one."""
+
+    started = False
+    """Whether training has started or resumed."""
+
+    sgd_share = 1.0
+    """The learning-rate multiplier of local steps, if the inner optimizer's step is proportional to the gradient."""
+
+    _unscaled_rates: list[Any] | None = None  # the user's learning rates, during a step with sgd_share
+
+    def __init__(self, optimizer: Optimizer, workers: Workers, sync_every: int | Schedule = 1) -> None:
+        self.optimizer, self.workers, self.sync_every = optimizer, workers, sync_every
+        self.state: dict[Tensor, dict[str, Any]] = defaultdict(dict)
+        self.steps = self.steps_since_sync = self.syncs = self.epoch = 0
+        self.period = as_schedule(sync_every).shortest
+        self.rates = learning_rates(optimizer)
+        self.externally_modified, self.loss_scale = False, 1.0
+        self.synced: list[Tensor] = []
+        self.overwritten, self.stepped, self.idle = frozenset[Tensor](), set[int](), frozenset[int]()
+        self.findings = ["parameters"]  # the first sync finds out which parameters are trained
+        self._vector_members: dict[tuple[int, str], list[int]] = {}
+
+    @property
+    def senders(self) -> Workers:
+        """The collectives for the buckets of a sync; not :attr:`workers` if each process of a node has its own."""
+        return self.workers
+
+    def trained_groups(self) -> list[list[Tensor]]:
+        """Return the parameters that this runtime syncs, by parameter group."""
+        groups = trainable(self.optimizer, {*self.excluded, *self.idle} if self.idle else self.excluded)
+        if order := self.order:
+            return [sorted(group, key=lambda p: order.get(id(p), len(order))) for group in groups]
+        return groups
+
+    def trained_parameters(self) -> list[Tensor]:
+        """Return the parameters that this runtime syncs."""
+        return [p for group in self.trained_groups() for p in group]
+
+    def held_parameters(self) -> list[Tensor]:
+        """Return all parameters of the inner optimizer, trained or not."""
+        return [p for group in self.optimizer.param_groups for p in group["params"]]
+
+    def stepped_parameters(self) -> list[Tensor]:
+        """Return the parameters that this worker would sync: those of :attr:`stepped` that require gradients.
+
+        If none has had a gradient, as with a zeroth-order optimizer, all count as stepped.
+        """
+        if self.communicates_every_step or not self.stepped:
+            return self.trained_parameters()
+        return [p for group in trainable(self.optimizer, self.excluded) for p in group if id(p) in self.stepped]
+
+    def averaged_parameters(self) -> list[Tensor]:
+        """Return the parameters that a sync has averaged after the last step."""
+        return [] if self.steps_since_sync else self.trained_parameters()
+
+    def rows_sent_next(self) -> list[Tensor]:
+        """Return the values that a sync checks for NaN. Frequent syncs check only the fragment that they send."""
+        return self.trained_parameters()
+
+    def with_bases(self) -> list[Running]:
+        """Return this runtime and the runtimes nested in it, outermost first."""
+        return [self, *self.base.with_bases()] if self.base else [self]
+
+    def all_parts(self) -> list[Running]:
+        """Return the runtimes of all phases of this algorithm, each followed by those nested in it."""
+        phases = (self.previous_phase, self, self.next_phase)
+        return [part for phase in phases if phase for part in phase.with_bases()]
+
+    def set_in_all_parts(self, **attributes: Any) -> None:
+        """Set attributes that describe the training loop, such as ``optimizer`` or ``epoch``, in :meth:`all_parts`."""
+        for part in self.all_parts():
+            for name, value in attributes.items():
+                setattr(part, name, value)
+
+    @property
+    def in_lockstep(self) -> bool:
+        """Whether every step keeps the parameters identical on all workers, as with DDP."""
+        return self.communicates_every_step and self.equal
+
+    @property
+    def result_due(self) -> bool:
+        """Whether :meth:`apply_outer_step` applies an outer step now."""
+        return self.outer_step_due and self.steps_since_sync >= self.overlap
+
+    @property
+    def first_step(self) -> int:
+        """The step at which this runtime's phase starts."""
+        return self.previous_phase.until if self.previous_phase else 0
+
+    def active_phase(self) -> Running:
+        """Return the runtime that is responsible for the current step: this one, or the runtime of another phase."""
+        if self.steps >= self.first_step:
+            return self
+        self.restart()
+        self.state.clear()
+        self.started, self.previous_phase.steps, self.previous_phase.started = False, self.steps, True
+        return self.previous_phase
+
+    def phase_at(self, steps: int) -> Running:
+        """Continue at a step of a checkpoint, and return the runtime that is responsible for it."""
+        self.steps = steps
+        return self.active_phase()
+
+    def start(self) -> None:
+        """Initialize missing slow state. The parameters are identical on all workers."""
+
+    def apply_outer_step(self) -> None:
+        """Apply the outer step if one is due. Called before the forward pass of each training batch."""
+
+    def after_backward(self) -> None:
+        """Exchange gradients, if the algorithm does. Called after gradient accumulation and before clipping."""
+
+    def before_step(self) -> None:
+        """Scale the learning rate of the next optimizer step by :attr:`sgd_share`."""
+        self._note_gradients()
+        if self.sgd_share != 1 and self._unscaled_rates is None and proportional(self.optimizer):
+            self._unscaled_rates = [group["lr"] for group in self.optimizer.param_groups]
+            for group in self.optimizer.param_groups:
+                group["lr"] = group["lr"] * self.sgd_share
+
+    def after_step(self) -> None:
+        """Count an optimizer step."""
+        self._note_gradients()  # of a closure; other optimizers may have cleared them by now
+        if self._unscaled_rates is not None:
+            for group, rate in zip(self.optimizer.param_groups, self._unscaled_rates, strict=False):
+                group["lr"] = rate
+            self._unscaled_rates = None
+        if self.steps_since_sync == 0:  # also for a constant period: training may have resumed with another sync_every
+            self.period = self.next_period()
+        self.steps += 1
+        self.steps_since_sync += 1
+
+    def next_period(self) -> int:
+        """Return the length of the period that starts with this step."""
+        rate = max(learning_rates(self.optimizer), default=0.0)
+        return as_schedule(self.sync_every).period(self.steps, rate, self.epoch)
+
+    def _note_gradients(self) -> None:
+        if len(self.stepped) < len(held := self.held_parameters()):
+            self.stepped.update(id(p) for p in held if p.grad is not None)
+
+    def merge_progress(self, steps: int, steps_since_sync: int, period: int) -> None:
+        """Adopt the step counts on which the workers have agreed: some may have taken fewer steps."""
+        self.steps, self.steps_since_sync, self.period = steps, steps_since_sync, period
+
+    def merge_stepped(self, stepped: Iterable[Tensor], trained: Iterable[Tensor]) -> None:
+        """Adopt the parameters that any worker has stepped. The others of ``trained`` stay local: they are idle."""
+        self.stepped.update(map(id, stepped))
+        if not self.communicates_every_step:
+            self.idle = frozenset(map(id, trained if self.stepped else ())) - self.stepped
+
+    def mark_overwritten(self, parameters: Iterable[Tensor], agreed: bool = False) -> None:
+        """Record overwritten parameters: those that this worker has found, or if ``agreed`` those of all workers."""
+        found = frozenset(parameters).intersection(self.synced)
+        for part in self.with_bases():
+            part.overwritten = found if agreed else part.overwritten | found
+            part.externally_modified |= agreed and bool(found)
+
+    def set_synced(self, parameters: Sequence[Tensor]) -> None:
+        """Adopt the parameters that the next syncs exchange. One that returns starts from new global parameters."""
+        for p in set(self.synced).difference(parameters):
+            for part in self.with_bases():
+                part.state.get(p, {}).pop("anchor", None)
+        self.synced = list(parameters)
+
+    def after_sync(self) -> None:
+        """Start the next period, which a custom :meth:`sync` need not do, and forget the restarted overwrites."""
+        if self.steps_since_sync >= self.period > 1 and self.due():
+            self.steps_since_sync = 0
+        for part in self.with_bases():
+            if part.externally_modified and not part.steps_since_sync:
+                part.overwritten, part.externally_modified = frozenset(), False
+
+    def local_rates(self) -> list[float]:
+        """Return this worker's learning rates for the next sync; their average over the workers becomes ``rates``."""
+        return learning_rates(self.optimizer)
+
+    def due(self) -> bool:
+        """Return whether the workers sync after this step."""
+        return self.steps_since_sync >= self.period
+
+    @abstractmethod
+    def sync(self) -> None:
+        """Collective: exchange parameters. The engine then starts the next period."""
+
+    def sync_all(self) -> None:
+        """Collective: average all parameters without compression, due or not, and start the next period."""
+        self.mean()
+        self.restart()
+
+    def mean(self) -> None:
+        """Collective: overwrite the parameters with their exact average over the workers."""
+        average(self.workers, self.trained_groups())
+
+    def load_eval_average(self) -> None:
+        """Collective: overwrite the parameters with their average, approximated if that saves communication.
+
+        This is the model for validation and checkpoints. Training then continues from the local parameters, so slow
+        state must not change.
+        """
+        self.mean()
+
+    def average_as_base(self) -> None:
+        """Collective: make the parameters identical on all workers, for the outer step of an enclosing loop."""
+        self.sync() if self.equal else self.mean()
+
+    def finish(self) -> None:
+        """End training. The parameters contain the final average."""
+
+    def gather_shards(self) -> None:
+        """Collective in the node: gather a sharded state on rank 0, which can save it after the groups are closed."""
+
+    def other_shards(self, wanted: bool) -> dict[Tensor, dict[str, Any]]:
+        """Collective in the node: if ``wanted``, return the replicated state that its other processes keep."""
+        return {}
+
+    def restart(self) -> None:
+        """Reset per-worker slow state and continue from the current parameters, which are identical on all workers."""
+        for entries in self.state.values():
+            for name in entries.keys() - set(self.replicated_keys):
+                del entries[name]
+        self.steps_since_sync = 0
+        self.start()
+
+    def launch_deferred(self) -> None:
+        """Collective: launch the all-gather phases that this runtime has deferred."""
+        self.workers.launch_deferred()
+
+    def apply_now(self) -> None:
+        """Wait for the all-reduces in flight, and apply their outer steps early."""
+
+    def after_lone_step(self) -> None:
+        """Continue after an enclosing loop has applied an outer step to this worker without averaging."""
+
+    def metrics(self) -> dict[str, float]:
+        """Return values that are logged with each sync, in addition to its report."""
+        return {}
+
+    def summary(self) -> str:
+        """Return a line that is logged after ``fit``, or an empty string."""
+        return ""
+
+    def slow_state(self, p: Tensor, name: str, start: Callable[[Tensor], Tensor] = torch.clone) -> Tensor:
+        """Return one slow-state tensor of a parameter, initialized with ``start(p)`` on first use."""
+        if name not in self.state[p]:
+            self.state[p][name] = start(local_tensor(p)).to(precise(p.dtype))
+        return self.state[p][name]
+
+    def slow_bucket(self, bucket: Bucket, name: str, start: Callable[[Tensor], Tensor] = torch.clone) -> Bucket:
+        """Return one slow-state tensor of each parameter in a bucket, as a bucket."""
+        return bucket.of([self.slow_state(p, name, start) for p in bucket.parameters])
+
+    def vector(self, bucket: Bucket, name: str, like: Tensor) -> Tensor:
+        """Return a flat slow-state vector of a bucket, reset to zeros whenever its length or its parameters change."""
+        entries, members = self.state[bucket.parameters[0]], [*map(id, bucket.parameters)]
+        previous = self._vector_members.get((members[0], name), members)
+        if name not in entries or entries[name].numel() != like.numel() or previous != members:
+            entries[name] = torch.zeros_like(like)
+        self._vector_members[members[0], name] = members
+        return entries[name]
+
+    def state_dict(self, names: Mapping[Tensor, str], replicated: bool) -> dict[str, Any]:
+        """Return the state for a checkpoint.
+
+        Args:
+            names: the name of each parameter.
+            replicated: True for the state that is replicated on all workers, False for the per-worker state.
+        """
+        state = {
+            names[p]: {name: value for name, value in entries.items() if (name in self.replicated_keys) == replicated}
+            for p, entries in self.state.items()
+            if p in names
+        }
+        counters = {CHECKPOINT_KEYS.get(name, name): getattr(self, name) for name in self.counters}
+        sets = {"synced": {*map(id, self.synced)}, "overwritten": {*map(id, self.overwritten)}}
+        sets |= {"stepped": self.stepped, "idle": {*self.idle}}
+        listed = {key: [name for p, name in names.items() if id(p) in ids] for key, ids in sets.items()}
+        return {"counters": counters, "state": state, **listed}
+
+    def load_state_dict(self, names: Mapping[Tensor, str], saved: Mapping[str, Any]) -> None:
+        """Restore the result of :meth:`state_dict`, ignoring parameters that no longer exist."""
+        attributes = {key: name for name, key in CHECKPOINT_KEYS.items()}
+        vars(self).update({attributes.get(key, key): value for key, value in saved["counters"].items()})
+        by_name, keys = {name: p for p, name in names.items()}, ("synced", "overwritten", "stepped", "idle")
+        self.synced, overwritten, stepped, idle = ([by_name[n] for n in saved.get(k, ()) if n in by_name] for k in keys)
+        self.overwritten, self.stepped, self.idle = (
+            frozenset(overwritten),
+            {*map(id, stepped)},
+            frozenset(map(id, idle)),
+        )
+        for p, name in names.items():
+            entries = saved["state"].get(name)
+            if entries:
+                self.state[p] |= tree_map_only(Tensor, partial(_to_device_of, p), entries)
+
+
+def _to_device_of(p: Tensor, saved: Tensor) -> Tensor:
+    """Copy saved state to the device of its parameter; scalars, such as Adam's step, stay on the CPU."""
+    return saved.to(local_tensor(p).device if saved.dim() or not p.dim() else "cpu", copy=True)
+
+
+def average(workers: Workers, groups: Sequence[Sequence[Tensor]]) -> None:
+    """Collective: overwrite tensors with their average over the workers, bucket by bucket."""
+
+    def launch(bucket: Bucket) -> Callable[[], None]:
+        mean = workers.mean(bucket.read())
+        return lambda: bucket.write(mean())
+
+    pipeline(launch(bucket) for bucket in buckets(groups, bucket_numel(groups)))
+
+
+def learning_rates(optimizer: Optimizer) -> list[float]:
+    """Return the learning rate of each parameter group; 1 for a group without one."""
+    rates = (group.get("lr") for group in optimizer.param_groups)
+    return [1.0 if rate is None else float(rate) for rate in rates]

@@ -1,0 +1,333 @@
+"""Compressed all-reduce, as a reduce-scatter and an all-gather or along a ring. All workers get identical results."""
+
+from __future__ import annotations
+
+from bisect import bisect
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from inspect import signature
+from itertools import accumulate, pairwise
+from math import ceil, log2
+from typing import TYPE_CHECKING, Any, Literal
+
+import torch
+from torch import Tensor
+from torch.nn.functional import pad
+
+from lightning_slowmo.communication.buckets import Bucket, precise
+from lightning_slowmo.communication.layout import WHOLE
+from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.compression import Compressor, Uniform, seeded_generator, slice_segments
+from lightning_slowmo.compression.table import tables
+
+if TYPE_CHECKING:
+    from lightning_slowmo.runtime.base import Running
+
+Message = Literal["difference", "model"]
+"""What is compressed: the difference from the global parameters, or the parameters themselves."""
+
+ERRORS = "error", "error of means"
+"""State keys of a parameter's error-feedback residuals. That of the reduce-scatter has the parameter's shape. That of
+the all-gather is a dictionary of the ranges that this worker owns, by the index of their first element."""
+
+
+@dataclass(frozen=True)
+class CompressedMean:
+    """Compressed all-reduce of the workers' parameters y_i: x + mean_i C(y_i - x) for global parameters x.
+
+    Args:
+        compressor: the compressor C.
+        transport: ``"two_shot"`` (reduce-scatter to each chunk's owner, then all-gather) or ``"ring"``.
+        message: whether the difference from x or the parameters themselves are compressed.
+        error_feedback: whether the compression error is added to the next message; ``"two_shot"`` only.
+        seed: seed of the compressor's randomness.
+        reduce_fn: replaces the mean for matrices; ``"two_shot"`` only. It receives all workers' weighted differences
+            for the rows in a chunk, as [workers, rows, columns], and the weights ``Workers.shares``. If it takes
+            ``heights``, a GPU gives it the rows of several matrices at once, and the number of rows of each.
+    """
+
+    weighted = True  # by Workers.shares
+
+    compressor: Compressor
+    transport: Literal["two_shot", "ring"] = "two_shot"
+    message: Message = "difference"
+    error_feedback: bool = True
+    seed: int = 0
+    reduce_fn: Callable[..., Tensor] | None = None
+
+    def __call__(self, runtime: Running, bucket: Bucket, y: Tensor) -> Callable[[], Tensor]:
+        """Launch the all-reduce of ``y``, this worker's values of a bucket, which are overwritten."""
+        x = global_parameters(runtime, bucket) if self.message == "difference" else None
+        y = runtime.workers.weigh(x.add_to(y, -1) if x else y)
+        chunks = self.chunks(runtime, bucket, y)
+        if self.transport == "ring":
+            mean = ring(chunks, y)
+        else:
+            errors = residuals(runtime, bucket, chunks) if self.error_feedback else None
+            reduce_fn = partial(self.reduce_fn, shares=runtime.workers.shares) if self.reduce_fn else None
+            mean = runtime.workers.launch_two_phases(partial(two_shots, chunks, y, errors, reduce_fn), y.device)
+        return lambda: x.add_to(mean()) if x else mean()
+
+    def chunks(self, runtime: Running, bucket: Bucket, y: Tensor, units: Sequence[int] = ()) -> Chunks:
+        """Return the chunk layout and message format for ``y``, the vector that is sent for a bucket."""
+        generator = seeded_generator(self.seed, runtime.workers.rank, runtime.syncs)
+        batched = isinstance(self.compressor, Uniform) and self.compressor.bucket % 8 == 0
+        kind = BatchedChunks if batched and self.transport == "two_shot" else Chunks
+        return kind(runtime.senders, self.compressor, bucket.sizes, y.dtype, generator, self.rows(bucket), units)
+
+    def bytes_sent(self, runtime: Running, bucket: Bucket) -> int:
+        """Return the bytes that a worker sends for a bucket, which follow from its layout."""
+        like = torch.empty(0, dtype=precise(bucket.tensors[0].dtype))
+        return 2 * (runtime.workers.size - 1) * self.chunks(runtime, bucket, like).message_bytes
+
+    def rows(self, bucket: Bucket) -> list[int]:
+        """Return each tensor's row length, at whose multiples chunks may end; 1 if they may end anywhere."""
+        pairs = zip(bucket.parameters, bucket.tensors, strict=True)  # a complex vector is stored as a matrix
+        return [t[0].numel() if p.dim() > 1 and self.reduce_fn else 1 for p, t in pairs]
+
+
+def global_parameters(runtime: Running, bucket: Bucket) -> Bucket:
+    """Return the global parameters of a bucket, in the dtype and on the device of the model."""
+    x, like = runtime.slow_bucket(bucket, "anchor"), bucket.tensors[0]
+    x.tensors = [t.to(like.device, like.dtype) for t in x.tensors]
+    return x
+
+
+class Chunks:
+    """Splits a vector into one chunk per worker, its owner, and encodes the chunks as messages of equal size.
+
+    Args:
+        workers: the process group.
+        compressor: compressor of all messages.
+        segments: lengths of the tensors in the vector.
+        dtype: dtype of the vector.
+        generator: source of the compressor's randomness.
+        rows: row length of each tensor; a chunk never ends inside a row. Default: 1.
+        units: for each tensor, a multiple of its row length that a chunk does not split. Default: ``rows``.
+
+    Attributes:
+        owned: for each tensor in this worker's chunk, by its index, the first of its elements there and their number.
+    """
+
+    def __init__(
+        self,
+        workers: Workers,
+        compressor: Compressor,
+        segments: Sequence[int],
+        dtype: torch.dtype,
+        generator: torch.Generator,
+        rows: Sequence[int] = (),
+        units: Sequence[int] = (),
+    ) -> None:
+        self.workers, self.compressor, self.dtype, self.generator = workers, compressor, dtype, generator
+        rows, starts = rows or [1] * len(segments), list(accumulate(segments, initial=0))
+        ends = []
+        for end in (starts[-1] * rank // workers.size for rank in range(workers.size)):
+            tensor = bisect(starts, end) - 1
+            ends.append(end - (end - starts[tensor]) % (units or rows)[tensor])
+        ends.append(starts[-1])
+        self.segments = [slice_segments(segments, *bounds) for bounds in pairwise(ends)]
+        self.bytes = [compressor.payload_bytes(own, dtype) for own in self.segments]
+        first, last = ends[workers.rank : workers.rank + 2]
+        self.owned = {
+            index: (max(first - start, 0), min(end, last) - max(start, first))
+            for index, (start, end) in enumerate(pairwise(starts))
+            if min(end, last) > max(start, first)
+        }
+        self.rows = [rows[index] for index in self.owned]
+
+    @property
+    def message_bytes(self) -> int:
+        """The size of each message."""
+        return max(self.bytes)
+
+    def of(self, x: Tensor) -> tuple[Tensor, ...]:
+        """Split a vector into its chunks."""
+        return x.split([sum(own) for own in self.segments])
+
+    def reduce(self, messages: Tensor, reduce_fn: Callable[[Tensor], Tensor] | None = None) -> Tensor:
+        """Decode every worker's message for this worker's chunk, and return their mean; for matrices, ``reduce_fn``."""
+        pieces = self.decode_segments(messages)
+        if reduce_fn is None or not self.rows:
+            return torch.cat([*pieces], dim=1).mean(0)
+        pairs = zip(pieces, self.rows, strict=True)
+        if messages.is_cuda and "heights" in signature(reduce_fn).parameters:
+            return reduce_by_width([*pairs], reduce_fn)
+        return torch.cat([reduce_fn(x.unflatten(1, (-1, row))).flatten() if row > 1 else x.mean(0) for x, row in pairs])
+
+    def encode_all(self, x: Tensor, keep_residual: bool) -> Tensor:
+        """Return one message per chunk. With ``keep_residual``, also subtract their decoded values from ``x``."""
+        messages = torch.stack([self.encode(chunk, owner) for owner, chunk in enumerate(self.of(x))])
+        for owner, chunk in enumerate(self.of(x) if keep_residual else ()):
+            chunk -= self.decode(messages[owner], owner)
+        return messages
+
+    def encode_own(self, x: Tensor, keep_residual: bool) -> Tensor:
+        """Return the message for this worker's chunk ``x``; ``keep_residual`` is as for :meth:`encode_all`."""
+        message = self.encode(x, self.workers.rank)
+        if keep_residual:
+            x.sub_(self.decode(message, self.workers.rank))
+        return message
+
+    def decode_segments(self, messages: Tensor) -> Iterable[Tensor]:
+        """Decode every worker's message for this worker's chunk, as one [workers, elements] tensor per segment."""
+        decoded = torch.stack([self.decode(message, self.workers.rank) for message in messages])
+        return decoded.split(self.segments[self.workers.rank] or [0], dim=1)
+
+    def decode_all(self, messages: Tensor, out: Tensor) -> Tensor:
+        """Decode one message per chunk into the vector ``out``, and return it."""
+        return torch.cat([self.decode(message, owner) for owner, message in enumerate(messages)], out=out)
+
+    def encode(self, chunk: Tensor, owner: int) -> Tensor:
+        """Compress a chunk, and pad the payload to the common message size."""
+        payload = self.compressor.compress(chunk, self.segments[owner], self.generator)
+        return pad(payload, (0, self.message_bytes - self.bytes[owner]))
+
+    def decode(self, message: Tensor, owner: int) -> Tensor:
+        """Decompress the message for a chunk."""
+        return self.compressor.decompress(message[: self.bytes[owner]], self.segments[owner], self.dtype)
+
+
+def reduce_by_width(pieces: Sequence[tuple[Tensor, int]], reduce_fn: Callable[..., Tensor]) -> Tensor:
+    """Reduce [workers, elements] tensors, each given with its row length, in few calls: a GPU's cost is per kernel.
+
+    Matrices whose widths round up to the same power of 4 are padded with zeros to one width, and reduced together.
+    """
+    batches: dict[int, dict[int, Tensor]] = {}
+    for index, (x, width) in enumerate(pieces):
+        batches.setdefault(ceil(log2(width) / 2), {})[index] = x.unflatten(1, (-1, width))
+    results = {}
+    for batch in batches.values():
+        heights, widths = ([x.shape[dim] for x in batch.values()] for dim in (1, 2))
+        padded = [x if x.shape[2] == max(widths) else pad(x, (0, max(widths) - x.shape[2])) for x in batch.values()]
+        deltas = torch.cat(padded, 1) if padded[1:] else padded[0]
+        reduced = reduce_fn(deltas, heights=heights) if max(widths) > 1 else deltas.mean(0)
+        for index, rows, width in zip(batch, reduced.split(heights), widths, strict=True):
+            results[index] = rows[:, :width]
+    return torch.cat([results[index].flatten() for index in range(len(pieces))])
+
+
+class BatchedChunks(Chunks):
+    """Encodes and decodes all chunks in one batch, so that the kernel count is independent of the worker count."""
+
+    compressor: Uniform
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.all, self.own = tables(self.compressor, tuple(self.segments), self.workers.rank)
+
+    @property
+    def message_bytes(self) -> int:
+        """See :class:`Chunks`."""
+        return sum(self.all.message_layout(self.dtype))
+
+    def encode_all(self, x: Tensor, keep_residual: bool) -> Tensor:
+        """See :class:`Chunks`."""
+        return self.all.encode(x, keep_residual)
+
+    def encode_own(self, x: Tensor, keep_residual: bool) -> Tensor:
+        """See :class:`Chunks`."""
+        return self.own.encode(x, keep_residual)[0]
+
+    def decode_segments(self, messages: Tensor) -> Iterable[Tensor]:
+        """See :class:`Chunks`."""
+        return self.own.decode_segments(messages, self.dtype)
+
+    def decode_all(self, messages: Tensor, out: Tensor) -> Tensor:
+        """See :class:`Chunks`."""
+        return self.all.decode(messages, out)
+
+
+def first_residual(runtime: Running, bucket: Bucket) -> Bucket:
+    """Return the error-feedback residual of what this worker sends of a bucket."""
+    return runtime.slow_bucket(bucket, ERRORS[0], lambda x: x.new_zeros(x.shape))
+
+
+def hand_over_residuals(runtime: Running, p: Tensor, elements: range, owned: Mapping[int, int]) -> None:
+    """Add the all-gather's residuals of rows that have another owner now to those of the reduce-scatter.
+
+    Args:
+        runtime: the runtime, whose layout or workers may have changed.
+        p: a parameter.
+        elements: those of its elements that are about to be sent.
+        owned: the length of each range of them that this worker owns, by its first element.
+    """
+    ranges = runtime.state[p].get(ERRORS[1], {})
+    for at, residual in [*ranges.items()]:
+        if elements.start - len(residual) < at < elements.stop and owned.get(at) != len(residual):
+            first = runtime.state[p][ERRORS[0]].view(-1)[at : at + len(residual)]
+            first.add_(ranges.pop(at), alpha=runtime.workers.size)
+
+
+def residuals(runtime: Running, bucket: Bucket, chunks: Chunks) -> tuple[Bucket, Tensor]:
+    """Return the error-feedback residuals of the whole bucket, and as a vector of this worker's reduced chunk."""
+    whole, owned = first_residual(runtime, bucket), []
+    for index, (p, x) in enumerate(zip(bucket.parameters, whole.tensors, strict=True)):
+        start = (bucket.slices.get(p, WHOLE).start or 0) * (x[0].numel() if x.dim() else 1)
+        offset, length = chunks.owned.get(index, (0, 0))
+        hand_over_residuals(runtime, p, range(start, start + x.numel()), {start + offset: length})
+        if length:
+            owned.append((runtime.state[p].setdefault(ERRORS[1], {}), start + offset, length))
+    like = whole.tensors[0]
+    chunk = torch.cat(
+        [like.new_empty(0), *(ranges[at] if at in ranges else like.new_zeros(n) for ranges, at, n in owned)]
+    )
+    for (ranges, at, _), piece in zip(owned, chunk.split([n for *_, n in owned]), strict=True):
+        ranges[at] = piece
+    return whole, chunk
+
+
+def two_shots(
+    chunks: Chunks,
+    x: Tensor,
+    errors: tuple[Bucket, Tensor] | None = None,
+    reduce_fn: Callable[[Tensor], Tensor] | None = None,
+) -> Callable[[], Callable[[], Tensor]]:
+    """Launch the reduce-scatter of a two-shot all-reduce, and return a function that launches its all-gather.
+
+    Args:
+        chunks: chunk layout of ``x``.
+        x: this worker's values, which the result overwrites.
+        errors: error-feedback residuals of the two phases, updated in place.
+        reduce_fn: reduction of matrix rows, see :class:`CompressedMean`.
+    """
+    workers = chunks.workers
+    incoming = workers.all_to_all(chunks.encode_all(errors[0].add_to(x) if errors else x, keep_residual=bool(errors)))
+    if errors:
+        errors[0].write(x)
+
+    def reduce_and_gather() -> Callable[[], Tensor]:
+        mean = chunks.reduce(incoming(), reduce_fn)
+        message = chunks.encode_own(errors[1].add_(mean) if errors else mean, keep_residual=bool(errors))
+        outgoing = workers.all_gather(message)
+        return lambda: chunks.decode_all(outgoing(), out=x)
+
+    return reduce_and_gather
+
+
+def ring(chunks: Chunks, x: Tensor) -> Callable[[], Tensor]:
+    """Return a function that runs a ring all-reduce, recompressing each chunk's partial sum at every hop.
+
+    The arguments are those of :func:`two_shots`; ``x`` is overwritten. The error grows with the number of workers.
+    """
+    workers, n, rank = chunks.workers, chunks.workers.size, chunks.workers.rank
+
+    def hop(message: Tensor) -> Tensor:
+        return workers.send(message, [(rank + 1) % n], [(rank - 1) % n])()[0]
+
+    def result() -> Tensor:
+        mine = chunks.of(x.div_(n))
+        owner = (rank - 1) % n  # after n - 1 hops this worker has the whole sum of its own chunk
+        message = chunks.encode(mine[owner], owner)
+        for _ in range(n - 1):
+            owner = (owner - 1) % n
+            message = chunks.encode(chunks.decode(hop(message), owner).add_(mine[owner]), owner)
+        mine[owner].copy_(chunks.decode(message, owner))
+        for _ in range(n - 1):
+            owner = (owner - 1) % n
+            message = hop(message)
+            mine[owner].copy_(chunks.decode(message, owner))
+        return x
+
+    return result

@@ -1,0 +1,95 @@
+"""What a sync does with the inner optimizer's state: it resets, keeps or averages it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Any, Literal, get_args
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from lightning_slowmo.communication.buckets import (
+    local_tensor,
+)
+from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.runtime.base import Running, average
+from lightning_slowmo.runtime.optimizer_probes import is_per_element_state
+
+InnerBuffers = Literal["reset", "maintain", "average", "auto"]
+"""What happens to the inner optimizer's state at a sync: it is cleared, kept per worker, or averaged. ``"auto"`` is the
+SlowMo paper's choice: it clears the momentum of SGD and keeps everything else."""
+
+
+def check_buffers(value: Any) -> None:
+    """Raise ValueError unless the value is one of :data:`InnerBuffers`."""
+    if value not in get_args(InnerBuffers):
+        raise ValueError(f"inner_buffers must be one of {', '.join(get_args(InnerBuffers))}, got {value!r}.")
+
+
+def treat_inner_state(runtime: Running, treatment: InnerBuffers, parameters: Collection[Tensor]) -> None:
+    """Collective: reset, keep or average the state of some parameters."""
+    if treatment == "average":
+        chosen = set(parameters)
+        groups = [[p for p in group if p in chosen] for group in runtime.trained_groups()]
+        average_state(runtime.workers, runtime.optimizer, groups)
+    elif treatment != "maintain":
+        reset_state(runtime.optimizer, [*parameters], only_momentum=treatment == "auto")
+
+
+def average_state(workers: Workers, optimizer: Optimizer, groups: Sequence[Sequence[Tensor]], *names: str) -> None:
+    """Collective: average optimizer state such as ``exp_avg``, for the parameters that have it on every worker.
+
+    Args:
+        workers: the workers that train together.
+        optimizer: the inner optimizer.
+        groups: the parameters, by parameter group.
+        names: the keys of the state to average; by default every tensor with its parameter's shape.
+    """
+    for group in groups:
+        keys = {name for p in group for name, t in optimizer.state[p].items() if is_per_element_state(t, p)}
+        for name in names or sorted(set().union(*workers.gather_objects(keys))):
+            has = torch.tensor(
+                [float(is_per_element_state(optimizer.state[p].get(name), p)) for p in group], dtype=torch.float64
+            )
+            everywhere = workers.gather_numbers(has)().all(0).tolist()
+            holders = [p for p, shared in zip(group, everywhere, strict=True) if shared]
+            average(workers, [[optimizer.state[p][name] for p in holders]])
+
+
+def initial_state(optimizer: Optimizer, parameters: Sequence[Tensor] | None = None) -> dict[Tensor, dict[str, Any]]:
+    """Return an optimizer's state before its first step, for some of its parameters or by default for all.
+
+    That is empty, except for Adagrad: in torch 2.10 it creates its state only in its constructor.
+    """
+    if not isinstance(optimizer, torch.optim.Adagrad):
+        return {}
+    options = {name: optimizer.defaults[name] for name in ("initial_accumulator_value", "fused")}
+    if parameters is None:
+        parameters = [p for group in optimizer.param_groups for p in group["params"]]
+    return dict(torch.optim.Adagrad([{"params": parameters}], **options).state)
+
+
+def reset_state(optimizer: Optimizer, parameters: Sequence[Tensor], only_momentum: bool = False) -> None:
+    """Return an optimizer's state for some parameters to that before its first step.
+
+    SGD's momentum is zeroed rather than deleted: fused SGD would recreate it uninitialized, and leave it so in a step
+    that a gradient scaler skips.
+
+    Args:
+        optimizer: the inner optimizer.
+        parameters: the parameters whose state is reset.
+        only_momentum: whether to keep all state but SGD's momentum.
+    """
+    initial, momenta = {} if only_momentum else initial_state(optimizer, parameters), []
+    dampened = {id(p) for g in optimizer.param_groups if g.get("dampening") and not g.get("fused") for p in g["params"]}
+    for p in parameters:
+        state = optimizer.state.get(p, {})
+        momentum = state["momentum_buffer"] if set(state) == {"momentum_buffer"} else None
+        if momentum is not None and id(p) not in dampened:  # a first step is not dampened
+            momenta.append(momentum if momentum.is_sparse else local_tensor(momentum))
+        elif momentum is not None or not only_momentum:
+            state.clear()
+            state.update(initial.get(p, {}))
+    if momenta:
+        torch._foreach_zero_(momenta)

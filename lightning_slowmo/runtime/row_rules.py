@@ -1,0 +1,71 @@
+"""Reductions that replace the mean of the workers' pseudo-gradients for matrices and embedding tables.
+
+The owner of a chunk applies them between the reduce-scatter and the all-gather, when it holds every worker's
+pseudo-gradient for its rows. ``deltas`` is [workers, rows, columns], and each worker's entry is already multiplied by
+its weight. ``shares`` are these weights, with a mean of 1, or empty if they are equal. A GPU reduces the rows of
+several matrices at once; ``heights`` then has the number of rows of each.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from lightning_slowmo.communication.buckets import on_device, repeated, segment_norms
+from lightning_slowmo.runtime.orthogonalize import in_blocks, orthogonal_factor, orthogonalized
+
+DENSE = 0.8
+"""A matrix is orthogonalized if its average row is updated by more than this fraction of the workers."""
+
+
+def orthogonalized_mean(deltas: Tensor, shares: Sequence[float] = (), heights: Sequence[int] = ()) -> Tensor:
+    """Return the mean, orthogonalized block by block."""
+    return in_blocks(orthogonalized, deltas.mean(0), heights)
+
+
+def row_norms(deltas: Tensor, shares: Sequence[float]) -> tuple[Tensor, Tensor]:
+    """Return each row's norm-weighted mean of the workers' norms, and the effective number of workers behind it.
+
+    A worker that has not updated a row has the norm 0, and so no weight.
+    """
+    norms, tiny = torch.linalg.vector_norm(deltas, dim=-1), torch.finfo(deltas.dtype).tiny
+    squares, total = norms.square(), norms.sum(0)
+    for square, share in zip(squares, shares, strict=False):
+        square.div_(share or 1.0)
+    target = squares.sum(0) / total.clamp(min=tiny)
+    return target, total / target.clamp(min=tiny)
+
+
+def norm_matched_mean(deltas: Tensor, shares: Sequence[float] = (), heights: Sequence[int] = ()) -> Tensor:
+    """Return the mean, orthogonalized if it is dense, with each row rescaled to the workers' norm for that row."""
+    mean, (target, contributors) = deltas.mean(0), row_norms(deltas, shares)
+    if heights:  # select on the device, so that the host does not wait for it
+        least = on_device(tuple(DENSE * len(deltas) * height for height in heights), mean.device, mean.dtype)
+        dense = segment_norms(contributors, heights, 1) > least
+        direction = torch.where(repeated(dense, heights)[:, None], in_blocks(orthogonal_factor, mean, heights), mean)
+    else:
+        direction = in_blocks(orthogonal_factor, mean) if contributors.mean() > DENSE * len(deltas) else mean.clone()
+    scale = (target / torch.linalg.vector_norm(direction, dim=-1)).nan_to_num_(0.0, 0.0)  # 0 for a row of zeros
+    return direction.mul_(scale[:, None]).mul_(mean.ne_(0))  # padding and masked weights stay unchanged
+
+
+def embedding_step(deltas: Tensor, rms: Tensor, shares: Sequence[float] = ()) -> Tensor:
+    """Return DDP's update of an embedding table under an optimizer that divides by the root of a second moment.
+
+    Each worker has normalized a row by its own second moment v_i. DDP's gradient is the mean of n workers' gradients,
+    which are nearly independent for a rare row, so its second moment is mean(v) / n. This replaces the first
+    normalization by the second. The result is capped at the workers' norm, which a frequent row reaches.
+
+    Args:
+        deltas: the weighted pseudo-gradients.
+        rms: the root of each worker's second moment, averaged over each row, as [workers, rows].
+        shares: the workers' weights.
+    """
+    tiny = torch.finfo(deltas.dtype).tiny
+    weighted = torch.stack([row * share for row, share in zip(rms, shares, strict=True)]) if shares else rms
+    ddp_rms = torch.linalg.vector_norm(weighted, dim=0) / len(deltas)
+    step = (deltas * (rms / ddp_rms.clamp(min=tiny))[..., None]).mean(0)
+    limit, norms = row_norms(deltas, shares)[0], torch.linalg.vector_norm(step, dim=-1)
+    return step.mul_(torch.where(norms > limit, limit / norms, 1)[:, None])

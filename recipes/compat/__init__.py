@@ -1,0 +1,1 @@
+"""Keeps the config keys and module paths of earlier versions working."""

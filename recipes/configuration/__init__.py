@@ -1,0 +1,1 @@
+"""Composes and checks the configuration of a run, before anything is built."""

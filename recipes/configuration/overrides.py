@@ -1,0 +1,85 @@
+"""Helpers for Hydra's override grammar, which accepts few characters in an unquoted value."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable
+from pathlib import Path
+
+from hydra.conf import HydraConf
+from hydra.core.override_parser.overrides_parser import OverridesParser
+from hydra.core.override_parser.types import Override, Quote, QuotedString
+from hydra.errors import HydraException
+
+from recipes.storage.record import IRRELEVANT
+
+PATH_KEYS = ("ckpt_path", "data.root", "data.path", "data.cache", "data.text.cache", "hydra.run.dir", "hydra.sweep.dir")
+"""Config keys whose values are paths."""
+
+
+def override(key: str, value: object) -> str:
+    """Return ``key=value``, with a string or path quoted if Hydra would otherwise misread it.
+
+    Example:
+        >>> print(override("data.root", "data/cifar10"), override("data.root", "runs (copy)"), override("seed", 1))
+        data.root=data/cifar10 data.root='runs (copy)' seed=1
+    """
+    if not isinstance(value, (str, os.PathLike)) or re.fullmatch(r"[A-Za-z_/][\w/.-]*", str(value), re.ASCII):
+        return f"{key}={value}"
+    return f"{key}={quoted(str(value))}"
+
+
+def quoted(text: str) -> str:
+    """Return a string in Hydra's quotes, with quotes inside it escaped."""
+    return QuotedString(text, Quote.single).with_quotes()
+
+
+def quote_paths(arguments: Iterable[str]) -> list[str]:
+    """Return command-line arguments in which paths that Hydra cannot parse, such as ``data.root=Läufe``, are quoted."""
+    result = []
+    for argument in arguments:
+        key, equals, value = argument.partition("=")
+        is_path = equals and key.lstrip("+") in PATH_KEYS
+        result.append(override(key, value) if is_path and not _parses(argument) else argument)
+    return result
+
+
+def options(hydra: HydraConf) -> list[str]:
+    """Return the command-line options, such as ``--config-dir``, that determine where the configuration came from."""
+    folders = [source.path for source in hydra.runtime.config_sources if source.provider == "project"]
+    found = [f"--config-dir={os.path.relpath(folder, hydra.runtime.cwd)}" for folder in folders]
+    return found + ([f"--config-name={hydra.job.config_name}"] if hydra.job.config_name != "train" else [])
+
+
+def task_overrides(hydra: HydraConf) -> dict[str, Override]:
+    """Return the parsed overrides of ``hydra.sweeper.params`` and of the command line, the last for each key."""
+    params = [f"{key}={value}" for key, value in (hydra.sweeper.get("params") or {}).items()]
+    overrides = OverridesParser.create().parse_overrides([*params, *hydra.overrides.task])
+    return {each.get_key_element().lstrip("+~"): each for each in overrides}
+
+
+def repeatable(overrides: Iterable[str]) -> list[str]:
+    """Return overrides for another machine: paths are shortened, and options without effect on the result dropped."""
+    parts = (override.rpartition("=") for override in overrides)
+    return [f"{name}{sign}{shorten_path(value)}" for name, sign, value in parts if name.lstrip("+") not in IRRELEVANT]
+
+
+def shorten_path(value: str) -> str:
+    """Shorten an absolute path, which is machine-specific, to its last component; return other values unchanged."""
+    if value.startswith(("'/", "'~")) and value.endswith("'"):  # quoted for Hydra
+        return f"'{shorten_path(value[1:-1])}'"
+    return f".../{Path(value).name}" if value.startswith(("/", "~")) else value
+
+
+def rounded(value: str) -> str:
+    """Round a sweeper's float, which has all 17 digits, to four for a label; return other values unchanged."""
+    return f"{float(value):.4g}" if re.fullmatch(r"-?\d+\.\d{9,}(e-?\d+)?", value) else value
+
+
+def _parses(argument: str) -> bool:
+    try:
+        OverridesParser.create().parse_overrides([argument])
+    except HydraException:
+        return False
+    return True

@@ -1,0 +1,67 @@
+"""Finds the mistakes in a run's configuration before it waits in a queue."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+
+from hydra.errors import HydraException
+from hydra.utils import instantiate
+from omegaconf import DictConfig, OmegaConf
+from omegaconf.errors import OmegaConfBaseException
+
+from recipes.configuration.arguments import check_read
+from recipes.configuration.config import check, check_names, instantiated
+from recipes.configuration.simulated import resolved
+from recipes.storage.record import PLACES
+
+ERRORS = (ValueError, ImportError, OSError, HydraException, OmegaConfBaseException)
+"""The exceptions with which a mistake in a configuration is reported."""
+
+
+def checked(config: DictConfig) -> DictConfig:
+    """Resolve a composed configuration, and check its keys and types.
+
+    Raises:
+        ValueError: with the first mistake.
+    """
+    check_names(config)
+    config = resolved(config)
+    check(config)
+    check_read(config)
+    return config
+
+
+def check_values(config: DictConfig) -> None:
+    """Build the strategy and a built-in model, whose constructors check their values, and look up the metric.
+
+    A custom model is not built, because it may not fit a login node.
+    """
+    import torch
+
+    from recipes.training import job, probe
+
+    instantiate(config.strategy, _convert_="all")
+    if config.model._target_.startswith("recipes."):
+        with torch.device("meta"):
+            model, data = job.build(config)
+        probe.check_logged(config.metric, getattr(model, "logged_metrics", ()), model, data)
+
+
+def prepare_data(configs: Iterable[DictConfig]) -> None:
+    """Run each distinct data module's ``prepare_data()``, which checks that its data exist and fills its cache."""
+    for data in {OmegaConf.to_yaml(config.data): config.data for config in configs}.values():
+        module = instantiated(data)
+        try:
+            module.prepare_data()
+        except AttributeError as error:
+            if error.obj is not None:  # else it needs self.trainer, with which Lightning calls it again
+                raise
+
+
+def missing_data(config: DictConfig) -> list[str]:
+    """Return the data paths that do not exist and will not be downloaded, as ``key=path``. Nothing is read."""
+    if config.data.get("download"):
+        return []
+    paths = {key: OmegaConf.select(config, key) for key in PLACES}
+    return [f"{key}={path}" for key, path in paths.items() if path and not Path(str(path)).expanduser().exists()]

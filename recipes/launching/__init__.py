@@ -1,0 +1,1 @@
+"""Starts processes, sweeps and SLURM jobs."""

@@ -1,0 +1,150 @@
+"""Starts a run's worker processes on this node, unless torchrun or srun has already done so.
+
+torch's elastic agent starts and monitors the processes, as in torchrun. Lightning's own launcher would repeat the
+command line in its children, which for a sweep is the whole sweep.
+"""
+
+from __future__ import annotations
+
+import logging
+import multiprocessing
+import os
+import signal
+import sys
+import tempfile
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from typing import TYPE_CHECKING
+
+from omegaconf import DictConfig, OmegaConf
+
+from recipes.configuration.hydra_context import hydra_job, with_current_hydra
+from recipes.launching import slurm
+from recipes.tracking.logs import LOG
+
+if TYPE_CHECKING:
+    from recipes.storage.record import Record
+
+
+def started_outside(config: DictConfig | None = None) -> bool:
+    """Return whether torchrun, srun or a similar launcher started this process as one of the workers.
+
+    Args:
+        config: the resolved configuration. With it, the only task of an srun step counts as the worker of a
+            single-process run, so that it receives SLURM's time-out signal itself.
+    """
+    from lightning.fabric.plugins.environments import LightningEnvironment, TorchElasticEnvironment
+
+    if TorchElasticEnvironment.detect() or LightningEnvironment().creates_processes_externally:
+        return True
+    tasks = slurm.srun_tasks()
+    single = config is not None and (config.trainer.num_nodes, config.trainer.devices) == (1, 1)
+    return tasks > 1 or (tasks == 1 and single)
+
+
+def is_first_process() -> bool:
+    """Return whether this process will have global rank 0, before there is a Trainer to ask."""
+    if "RANK" in os.environ:
+        return os.environ["RANK"] == "0"
+    if slurm.srun_tasks() > 1:
+        return os.environ["SLURM_PROCID"] == "0"
+    return all(os.environ.get(name, "0") == "0" for name in ("LOCAL_RANK", "NODE_RANK", "GROUP_RANK"))
+
+
+def processes_of(trainer: DictConfig) -> int:
+    """Return the number of processes that a Trainer's configuration asks for on this node.
+
+    Raises:
+        ValueError: if it asks for several nodes, whose processes cannot be started from here.
+    """
+    if trainer.num_nodes > 1:
+        raise ValueError(
+            f"trainer.num_nodes={trainer.num_nodes} needs a launcher on each node: put srun before the command, or use "
+            f"`torchrun --nnodes {trainer.num_nodes} --nproc-per-node {trainer.devices} --rdzv-backend c10d "
+            "--rdzv-endpoint HOST:PORT -m recipes.train ...`. To train on this node only, simulate all workers on one "
+            "device (trainer=simulated), or use one worker per device and adjust the learning rate (trainer=gpu, "
+            "trainer=cpu)."
+        )
+    devices = trainer.devices
+    if isinstance(devices, int) and devices > 0:
+        return devices
+    if OmegaConf.is_list(devices):
+        return len(devices)
+    if trainer.accelerator == "cpu":
+        return 1
+    import torch
+
+    return max(1, torch.cuda.device_count())  # "auto", -1
+
+
+def start_workers(config: DictConfig, processes: int) -> Record:
+    """Run :func:`recipes.training.job.run` in new processes and wait for them.
+
+    The processes are forked from a server that has imported their modules, so later runs of a sweep start quickly.
+
+    Returns:
+        The record of rank 0.
+
+    Raises:
+        RuntimeError: with the error of the first worker that failed. The others have been terminated.
+        SystemExit: on SIGTERM or SIGINT, which must end a whole sweep and not only its current job.
+    """
+    from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, SignalException
+    from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
+    from torch.distributed.launcher.api import LaunchConfig, elastic_launch
+
+    from recipes.training import job
+
+    if multiprocessing.get_start_method() not in multiprocessing.get_all_start_methods():
+        multiprocessing.set_start_method("forkserver", force=True)  # the children would not know joblib's "loky"
+    modules = {config[group]._target_.rpartition(".")[0] for group in ("data", "model")}
+    multiprocessing.get_context("forkserver").set_forkserver_preload([job.__name__, *sorted(modules)])
+    if os.environ.get("HYDRA_FULL_ERROR") != "1":  # the agent would print the traceback that is in the run's log
+        logging.getLogger("torch.distributed.elastic.multiprocessing.api").setLevel(logging.CRITICAL)
+    with tempfile.TemporaryDirectory() as error_files, _restoring_signal_handlers():
+        launch = LaunchConfig(
+            min_nodes=1,
+            max_nodes=1,
+            nproc_per_node=processes,
+            run_id="run",
+            rdzv_backend="c10d",
+            rdzv_endpoint="127.0.0.1:0",
+            local_addr="127.0.0.1",
+            max_restarts=0,
+            monitor_interval=0.5,
+            start_method="forkserver",
+            logs_specs=DefaultLogsSpecs(log_dir=error_files),
+        )
+        try:
+            return elastic_launch(launch, _run_worker)(config, with_current_hydra(config))[0]
+        except SignalException as received:
+            print(f"Stopped by {received.sigval.name}.", file=sys.stderr)
+            sys.exit(128 + received.sigval)
+        except ChildFailedError as error:
+            rank, failure = error.get_first_failure()
+            message = failure.message["message"] if isinstance(failure.message, dict) else failure.message
+            raise RuntimeError(
+                f"Worker {rank} of {processes} failed with exit code {failure.exitcode}. {message}\n"
+                f"The workers' output and tracebacks are in {os.path.join(config.run.folder, LOG)}."
+            ) from None
+
+
+def _run_worker(config: DictConfig, hydra: DictConfig | None) -> Record | None:
+    from recipes.training import job
+
+    with hydra_job(hydra) if hydra is not None else nullcontext():
+        return job.run(config)
+
+
+@contextmanager
+def _restoring_signal_handlers() -> Iterator[None]:
+    """Undo the elastic agent's signal handlers, whose exception Hydra would take for the failure of a later job."""
+    before = {number: signal.getsignal(number) for number in signal.valid_signals()}
+    try:
+        yield
+    finally:
+        if threading.current_thread() is threading.main_thread():
+            for number, handler in before.items():
+                if handler is not None and signal.getsignal(number) != handler:
+                    signal.signal(number, handler)

@@ -1,0 +1,158 @@
+"""A Hydra callback that configures a sweep from the recipe's ``metric`` and ``mode``, and lists its failed jobs."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import shutil
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from enum import Enum
+from pathlib import Path
+from typing import Any
+
+from hydra.conf import HydraConf
+from hydra.core.utils import JobReturn, JobStatus
+from hydra.experimental.callback import Callback
+from hydra.types import RunMode
+from omegaconf import DictConfig, OmegaConf, read_write
+
+from recipes.configuration.overrides import task_overrides
+from recipes.configuration.preflight import ERRORS
+from recipes.launching.slurm_sweeps import check_slurm_sweep
+from recipes.storage.record import mode_of, validation_counterpart
+from recipes.tracking.logs import LOG, append
+
+DIRECTIONS: dict[str, dict[str, Any]] = {
+    "direction": {"max": "maximize", "min": "minimize"},  # Optuna
+    "optim.maximize": {"max": True, "min": False},  # Nevergrad
+    "ax_config.experiment.minimize": {"max": False, "min": True},  # Ax
+}
+"""For each sweeper's direction key below ``hydra.sweeper``, the value that each ``mode`` requires."""
+
+FAILED = ".failed"
+"""Subfolder of a sweep with one file per failed job. Jobs may run in other processes and on other nodes."""
+
+
+class Sweep(Callback):
+    """Prepares and concludes every ``--multirun``; ``conf/train.yaml`` registers it.
+
+    Args:
+        swept: config keys that vary between the jobs. The callback fills this in, and W&B run names use it.
+    """
+
+    def __init__(self, swept: Sequence[str] = ()) -> None:
+        self.swept = list(swept)
+        self._failed: Path | None = None  # set in a sweep; launchers pickle this object into their jobs
+
+    def on_multirun_start(self, config: DictConfig, **kwargs: Any) -> None:
+        """Set the sweeper's defaults and check the sweep before its first job starts.
+
+        Raises:
+            SystemExit: if the sweep is misconfigured. Hydra would turn any other exception into a warning.
+        """
+        hydra = config.hydra
+        self.swept = swept_keys(hydra)
+        _override(config, "callbacks.sweep.swept", self.swept)
+        if isinstance(hydra.sweeper.get("direction"), Enum):  # Optuna's default; a user's value is a string
+            _override(config, "sweeper.direction", DIRECTIONS["direction"].get(config.mode, "minimize"))
+        given = {each.lstrip("+").partition("=")[0] for each in hydra.overrides.hydra}
+        if hydra.sweeper.get("max_failure_rate") == 0 and "hydra.sweeper.max_failure_rate" not in given:
+            _override(config, "sweeper.max_failure_rate", 1.0)  # a diverging trial must not end the study
+        try:
+            check_launcher(hydra)
+            if not {"experiment", "data", "data.held_out", "metric", "mode"} & set(self.swept):
+                check_choice(config, hydra)  # each job checks again, with its own values
+            if hydra.launcher._target_.endswith("submitit_launcher.SlurmLauncher"):
+                for key, value in check_slurm_sweep(hydra).items():
+                    _override(config, f"launcher.{key}", value)
+        except ERRORS as error:
+            sys.exit(str(error))
+        folder = Path(hydra.sweep.dir).absolute()
+        os.environ.setdefault("WANDB_RUN_GROUP", f"{folder.parent.name}_{folder.name}")
+        self._failed = folder / FAILED
+        shutil.rmtree(self._failed, ignore_errors=True)
+        atexit.register(print_failures, self._failed)  # Hydra skips on_multirun_end if a job has failed
+
+    def on_job_end(self, config: DictConfig, job_return: JobReturn, **kwargs: Any) -> None:
+        """Write a failed job's error to its log and to the sweep's list."""
+        if job_return.status != JobStatus.FAILED:
+            return
+        hydra, error = config.hydra, job_return._return_value  # the public property raises the error
+        log = Path(hydra.runtime.output_dir, LOG)
+        append(log, f"Failed: {error}")
+        if self._failed is None:
+            return
+        swept = [each for each in hydra.overrides.task if each.lstrip("+~").partition("=")[0] in self.swept]
+        summary = (str(error).strip() or type(error).__name__).splitlines()[0]
+        path = self._failed / str(hydra.job.num)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        # The first rank to fail has the cause.
+        with suppress(FileExistsError), path.open("x", encoding="utf-8") as file:
+            file.write(f"#{hydra.job.num} {' '.join(swept)}\n    {summary}\n    Log: {log}\n")
+
+
+def _override(config: DictConfig, key: str, value: Any) -> None:
+    """Set a key below ``hydra`` for the sweeper, and for the jobs, whose configurations are composed again."""
+    with read_write(config.hydra):
+        OmegaConf.update(config.hydra, key, value)
+        config.hydra.overrides.hydra.append(f"hydra.{key}={'null' if value is None else value}")
+
+
+def swept_keys(hydra: HydraConf) -> list[str]:
+    """Return the keys that the command line or ``hydra.sweeper.params`` sweeps over."""
+    return [key for key, each in task_overrides(hydra).items() if each.is_sweep_override()]
+
+
+def is_search(hydra: HydraConf) -> bool:
+    """Return whether a sweeper such as Optuna's selects hyperparameters by the jobs' results."""
+    return hydra.mode == RunMode.MULTIRUN and not hydra.sweeper._target_.endswith(".BasicSweeper")
+
+
+def check_choice(config: DictConfig, hydra: HydraConf) -> None:
+    """Check that a search optimizes a validation metric, in the direction that ``mode`` gives.
+
+    Raises:
+        ValueError: with the overrides that correct it.
+    """
+    if not is_search(hydra):
+        return
+    if config.metric.startswith("test") or config.data.get("held_out") == 0:
+        held_out = " data.held_out=0.1" if "held_out" in config.data else ""
+        raise ValueError(
+            f"hydra/sweeper={hydra.runtime.choices['hydra/sweeper']} would select hyperparameters on test data "
+            f"(metric={config.metric}). Set metric={validation_counterpart(config.metric)}{held_out}."
+        )
+    if (mode := mode_of(config.metric)) not in (None, config.mode):
+        raise ValueError(f"The search would {config.mode}imize metric={config.metric}. Set mode={mode}.")
+    for key, required in DIRECTIONS.items():
+        value = OmegaConf.select(hydra.sweeper, key)
+        value = value.name if isinstance(value, Enum) else value
+        if value is not None and value != required.get(config.mode, value):
+            raise ValueError(
+                f"hydra.sweeper.{key}={value} contradicts mode={config.mode} of metric={config.metric}, so the search "
+                f"would report its worst trial. Set hydra.sweeper.{key}={required[config.mode]}, or change mode."
+            )
+
+
+def check_launcher(hydra: HydraConf) -> None:
+    """Reject several tasks per job under ``submitit_local``, which gives them no common process group.
+
+    Raises:
+        ValueError: with the override that corrects it.
+    """
+    if hydra.launcher._target_.endswith("submitit_launcher.LocalLauncher") and hydra.launcher.tasks_per_node > 1:
+        tasks = hydra.launcher.tasks_per_node
+        raise ValueError(
+            f"hydra.launcher.tasks_per_node={tasks} would train {tasks} copies of each run in one folder. With "
+            f"submitit_local a job starts its own workers: remove that override and set trainer.devices={tasks}."
+        )
+
+
+def print_failures(folder: Path) -> None:
+    """Print the entries of a sweep's folder of failed jobs, if there are any."""
+    failures = sorted(folder.glob("*"), key=lambda path: (len(path.name), path.name))
+    if failures:
+        entries = "".join(path.read_text(encoding="utf-8") for path in failures)
+        print(f"\n{len(failures)} job{'s' if len(failures) > 1 else ''} failed:\n{entries}", end="", file=sys.stderr)

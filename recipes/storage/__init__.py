@@ -1,0 +1,1 @@
+"""Reads and writes files: data, checkpoints, and the folder and result of a run."""

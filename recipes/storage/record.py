@@ -1,0 +1,193 @@
+"""The record of a finished run: ``result.json`` in its folder."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+from inspect import signature
+from pathlib import Path
+from typing import Any, Literal, get_type_hints
+
+from recipes.compat.earlier import with_current_names
+from recipes.configuration.config import check_value
+from recipes.storage.lines import read_json
+
+FILE = "result.json"
+
+METRICS = Path("csv", "metrics.csv")
+"""The CSV logger's file, relative to a run's folder."""
+
+SUPERSEDED = "superseded"
+"""Subfolder of a run's folder that keeps the files of previous runs there. Reports skip it."""
+
+SWEPT = ("sync_every", "slow_momentum")
+"""Numeric fields of a record that reports can plot a sweep over."""
+
+GROUPS = ("data", "model", "optimizer", "schedule", "strategy", "trainer", "callbacks")
+"""Config groups that affect a run's result."""
+
+IRRELEVANT = {
+    *("data.seed", "data.cache", "data.text.cache", "data.download", "data.num_workers", "strategy.log_syncs"),
+    *("trainer.enable_progress_bar", "trainer.enable_model_summary", "trainer.log_every_n_steps"),
+    "trainer.default_root_dir",
+}
+"""Keys in these groups that do not affect the result."""
+
+PASSIVE_CALLBACKS = {"Progress", "ModelCheckpoint", "LearningRateMonitor", "DeviceStatsMonitor", "TQDMProgressBar"}
+"""Callbacks that do not affect the result."""
+
+PLACES = ("data.root", "data.path")
+"""Keys of paths, which differ between machines: only the last component is compared."""
+
+
+def validation_counterpart(metric: str) -> str:
+    """Return ``val/loss`` for ``test/loss`` and ``val_acc`` for ``test_acc``; other names are returned unchanged."""
+    return re.sub("^test", "val", metric)
+
+
+def mode_of(metric: str) -> str | None:
+    """Return ``"min"`` or ``"max"`` if a metric's name shows which values are better, and None otherwise."""
+    lower, higher = metric.endswith(("loss", "nll", "perplexity")), metric.endswith(("accuracy", "acc", "bleu"))
+    return "min" if lower else "max" if higher else None
+
+
+def settings(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the config values that affect a run's result, except the seed.
+
+    Args:
+        config: a resolved configuration.
+
+    Returns:
+        Values by dotted key, such as ``optimizer.lr``. Nulls are omitted, because new options default to null.
+    """
+    folder = config["run"]["folder"]
+    found = with_current_names(dict(entry for group in GROUPS for entry in _settings(group, config[group])))
+    return {key: value.replace(folder, ".") if isinstance(value, str) else value for key, value in found.items()}
+
+
+def _settings(place: str, value: Any) -> Iterator[tuple[str, Any]]:
+    if isinstance(value, Mapping):
+        if str(value.get("_target_")).rpartition(".")[2] not in PASSIVE_CALLBACKS:
+            for name, inner in value.items():
+                yield from _settings(f"{place}.{name}", inner)
+    elif place not in IRRELEVANT and value is not None:
+        yield place, Path(value).name if place in PLACES else value
+
+
+def differing(had: Mapping[str, Any], wanted: Mapping[str, Any]) -> list[str]:
+    """Return the keys in which an existing run's settings differ from the wanted ones.
+
+    An option that did not exist in the version that made the run counts as having had its default value.
+    """
+    had = {key: default_of(wanted, key) for key in wanted if key not in had} | {**had}
+    return [key for key in {**wanted, **had} if had.get(key, ...) != wanted.get(key, ...)]
+
+
+def default_of(config: Mapping[str, Any], key: str) -> Any:
+    """Return a setting's default in the signature of its ``_target_``; None if there is none."""
+    place, _, name = key.rpartition(".")
+    target = config.get(f"{place}._target_")
+    if target is None:
+        return None
+    from hydra.utils import get_object  # importing a target imports torch
+
+    with suppress(ValueError):  # a C function without a signature
+        if name in (parameters := signature(get_object(target)).parameters):
+            return parameters[name].default
+    return None
+
+
+@dataclass(frozen=True)
+class Record:
+    """A finished run.
+
+    Attributes:
+        experiment: file of ``conf/experiment``; None if there was none.
+        label: file of ``conf/strategy``.
+        algorithm: ``repr`` of the algorithm.
+        data: file of ``conf/data``.
+        model: file of ``conf/model``.
+        overrides: config overrides of the command line.
+        options: Hydra's own command-line options, such as ``--config-dir=mine``.
+        settings: see :func:`settings`; None in older records.
+        command: the command that made the run, if it was not ``recipes.train``.
+        seed: random seed.
+        metric: name of the metric.
+        mode: ``"max"`` if higher is better, ``"min"`` if lower is.
+        value: final value of the metric; accuracies are in percent.
+        steps: optimizer steps of each worker.
+        epochs: passes over the data.
+        workers: number of workers.
+        seconds: training time, without validation.
+        ms_per_step: milliseconds of training per step.
+        mb_sent: megabytes (10^6 bytes) that one worker sent.
+        parameters: number of the model's parameters.
+        sync_every: optimizer steps between syncs; None if the interval is not a constant.
+        slow_momentum: SlowMo's beta; None if there is none.
+        versions: package versions, and the code's commit.
+        paper: the paper and table row that the experiment reproduces, from its config file.
+        payload_mb: the part of ``mb_sent`` in the algorithm's own messages; None in older records.
+        metrics: final values of all logged metrics; empty in older records.
+    """
+
+    experiment: str | None
+    label: str
+    algorithm: str
+    data: str
+    model: str
+    overrides: list[str]
+    seed: int
+    metric: str
+    mode: Literal["max", "min"]
+    value: float
+    steps: int
+    epochs: int
+    workers: int
+    seconds: float
+    ms_per_step: float
+    mb_sent: float
+    parameters: int
+    sync_every: int | None = None
+    slow_momentum: float | None = None
+    versions: dict[str, str | None] = field(default_factory=dict)
+    paper: dict[str, Any] | None = None
+    options: list[str] = field(default_factory=list)
+    settings: dict[str, Any] | None = None
+    command: str | None = None
+    payload_mb: float | None = None
+    metrics: dict[str, float] = field(default_factory=dict)
+    finished: float | None = field(default=None, compare=False)  # Unix time of the first write; survives copying
+
+    def write(self, folder: str | Path) -> None:
+        """Write ``result.json`` atomically."""
+        path = Path(folder) / FILE
+        path.parent.mkdir(parents=True, exist_ok=True)
+        part = path.with_suffix(".part")
+        part.write_text(json.dumps(asdict(self) | {"finished": self.finished or time.time()}, indent=2) + "\n")
+        os.replace(part, path)
+
+    @classmethod
+    def read(cls, folder: str | Path) -> Record:
+        """Read ``result.json`` in a run's folder.
+
+        Raises:
+            FileNotFoundError: if the run has not finished.
+            ValueError: if the file is not a valid record.
+        """
+        path = Path(folder) / FILE
+        values = read_json(path)
+        known = get_type_hints(cls)
+        try:
+            for name in values.keys() & known:
+                check_value(name, values[name], known[name])
+            if values.get("settings"):  # older versions recorded some of these
+                values["settings"] = {key: value for key, value in values["settings"].items() if key not in IRRELEVANT}
+                values["settings"] = with_current_names(values["settings"])
+            return cls(**{name: value for name, value in values.items() if name in known})
+        except (AttributeError, TypeError, ValueError) as error:
+            raise ValueError(f"{path} is not the record of a run: {error}.") from None

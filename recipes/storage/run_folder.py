@@ -1,0 +1,218 @@
+"""Decides whether a run resumes from the contents of its folder, and moves another run's files out of the way.
+
+Under torchrun or srun, every rank calls :func:`plan` before there is a process group, while rank 0 may already be in
+:func:`prepare`. All ranks still decide alike: :func:`prepare` moves the checkpoints first, and :func:`plan` looks for
+them last.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from recipes.storage.record import FILE, METRICS, SUPERSEDED, differing, settings
+
+CONFIG = "resolved_config.yaml"
+"""The configuration that a run was trained with. Hydra overwrites ``.hydra/`` before the old one could be read."""
+
+HPARAMS = METRICS.with_name("hparams.yaml")
+"""The same configuration as written by the CSV logger; runs before 0.6 have only this copy."""
+
+CHECKPOINTS = "checkpoints"
+
+RESUME = f"{CHECKPOINTS}/resume"
+"""The folder of the checkpoint that a SLURM job keeps until its run has finished."""
+
+ELSEWHERE = "checkpoint_paths.txt"
+"""The list of the checkpoints that a run's callbacks have saved outside ``checkpoints/``, one path per line."""
+
+OWNER = "run_folder"
+"""Checkpoint key of the folder of the run that saved it."""
+
+OUTPUTS = (ELSEWHERE, CHECKPOINTS, "hpc_ckpt_*", FILE, "csv", "tensorboard", "wandb", CONFIG)
+"""Patterns of the files that belong to one run, in the order in which they are moved."""
+
+CANDIDATES = (f"{CHECKPOINTS}/*.ckpt", f"{CHECKPOINTS}/slurm_*/*.ckpt", "hpc_ckpt_*.ckpt")
+"""Patterns of the checkpoints that a run can resume from. Up to 0.7, SLURM's signal saved under the last two."""
+
+
+@dataclass(frozen=True)
+class Plan:
+    """How a run starts in its folder.
+
+    Attributes:
+        ckpt_path: checkpoint to resume from; None to start at step 0.
+        continues: whether the run continues the one in the folder, whose logs and checkpoints then stay in place.
+        finished: whether the folder has the result of a run with the same settings.
+    """
+
+    ckpt_path: str | None
+    continues: bool = False
+    finished: bool = False
+
+
+def plan(config: Mapping[str, Any]) -> Plan:
+    """Decide how a run starts, without changing its folder.
+
+    Args:
+        config: the resolved configuration.
+
+    Raises:
+        ValueError: if the checkpoint to resume from is damaged or has weights only.
+    """
+    folder, given = Path(config["run"]["folder"]), config["ckpt_path"]
+    weights_only = config.get("weights_only", True)
+    if given and os.path.exists(given):  # Lightning handles URLs, keywords and missing files
+        _check_resumable(Path(given), weights_only)
+    if _is_inside(given, folder):
+        return Plan(given, continues=True)
+    finished, saved = (folder / FILE).is_file(), saved_config(folder)
+    if saved is None or differing(_identity(saved), _identity(config)):
+        return Plan(given)
+    if finished:
+        return Plan(given, finished=True)
+    newest = newest_resumable(folder, weights_only)
+    return Plan(str(newest), continues=True) if newest else Plan(given)
+
+
+def prepare(config: Mapping[str, Any], start: Plan) -> None:
+    """Make a folder ready for a run: keep what the run would overwrite, and save the configuration. Rank 0 only.
+
+    Args:
+        config: the resolved configuration.
+        start: the result of :func:`plan`.
+    """
+    folder = Path(config["run"]["folder"])
+    folder.mkdir(parents=True, exist_ok=True)
+    saved = saved_config(folder)
+    if saved and not differing(settings(saved), settings(config)):
+        config = {**config, "started_by": started_by(saved)}
+    old = [path for pattern in ((FILE,) if start.continues else OUTPUTS) for path in folder.glob(pattern)]
+    if old:
+        target = next(path for number in count(1) if not (path := folder / SUPERSEDED / str(number)).exists())
+        target.mkdir(parents=True)
+        for path in old:
+            path.rename(target / path.name)
+        print(f"Moved the previous run's {', '.join(path.name for path in old)} to {target}.", flush=True)
+    if start.ckpt_path:
+        print(f"Resuming from {start.ckpt_path}.", flush=True)
+    if (metrics := folder / METRICS).is_file():  # the CSV logger would delete it
+        metrics.rename(metrics.with_name(f"before_{metrics.stat().st_mtime_ns}.csv"))
+    partial = folder / f"{CONFIG}.part"
+    partial.write_text(yaml.safe_dump(dict(config), sort_keys=False, allow_unicode=True), encoding="utf-8")
+    partial.replace(folder / CONFIG)
+
+
+def started_by(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the ``version`` and the ``overrides`` that first started the run of a saved configuration."""
+    version = config.get("versions", {}).get("lightning_slowmo")
+    return config.get("started_by") or {"version": version, "overrides": config["run"]["overrides"]}
+
+
+def remove_job_checkpoint(folder: Path) -> None:
+    """Remove the checkpoint that a SLURM job has kept for resuming, after the run has finished. Rank 0 only."""
+    shutil.rmtree(folder / RESUME, ignore_errors=True)
+
+
+def has_checkpoint(folder: Path) -> bool:
+    """Return whether a run has saved a checkpoint for resuming, judging by the names of its files."""
+    patterns = (f"{CHECKPOINTS}/last.ckpt", f"{RESUME}/*.ckpt", *CANDIDATES[1:], ELSEWHERE)
+    return any(any(folder.glob(pattern)) for pattern in patterns)
+
+
+class _Loader(yaml.SafeLoader):
+    """Also reads the ``hparams.yaml`` of versions that logged torch's version as a Python object."""
+
+
+_Loader.add_multi_constructor("tag:yaml.org,2002:python/", lambda *_: None)
+
+
+def saved_config(folder: Path) -> dict[str, Any] | None:
+    """Return the resolved configuration of the run in a folder, or None if it has none.
+
+    Raises:
+        ValueError: if the file is not valid YAML.
+    """
+    for path in (folder / CONFIG, folder / HPARAMS):
+        try:
+            config = yaml.load(path.read_text(encoding="utf-8"), Loader=_Loader)
+        except (FileNotFoundError, NotADirectoryError):
+            continue
+        except (yaml.YAMLError, UnicodeDecodeError) as error:
+            raise ValueError(f"{path} is damaged; restore or remove it. {error}") from None
+        if isinstance(config, dict) and "run" in config:
+            return config
+    return None
+
+
+def note_checkpoint(folder: Path, path: Path) -> None:
+    """Add a checkpoint to the run's list, unless it is in a place that is searched anyway. Rank 0 only."""
+    path = path.parent.resolve() / path.name
+    if path.parent not in (folder / CHECKPOINTS, folder / RESUME) or path.suffix != ".ckpt":
+        with (folder / ELSEWHERE).open("a", encoding="utf-8") as file:
+            file.write(f"{path.relative_to(folder) if path.is_relative_to(folder) else path}\n")
+
+
+def saved_elsewhere(folder: Path, weights_only: bool = True) -> list[Path]:
+    """Return the checkpoints on a run's list that still exist, and that no other run has overwritten."""
+    if not (folder / ELSEWHERE).is_file():
+        return []
+    from recipes.storage import checkpoints  # imports torch
+
+    def is_own(path: Path) -> bool:
+        own = str(folder.resolve())
+        return not path.is_absolute() or checkpoints.load(path, False, weights_only).get(OWNER, own) == own
+
+    listed = map(Path, dict.fromkeys((folder / ELSEWHERE).read_text(encoding="utf-8").splitlines()))
+    return [folder / path for path in listed if (folder / path).exists() and is_own(path)]
+
+
+def newest_resumable(folder: Path, weights_only: bool = True) -> Path | None:
+    """Return the run's resumable checkpoint with the most steps, including those saved on SLURM's time-out signal.
+
+    Raises:
+        ValueError: if a checkpoint is damaged.
+    """
+    steps = {}
+    with suppress(FileNotFoundError):  # rank 0 found none to resume from, and is moving them away
+        # A job removes its previous checkpoint once all ranks have written the next: of two, the older is complete.
+        of_job = sorted(folder.glob(f"{RESUME}/step_*.ckpt"), key=lambda path: int(path.stem.removeprefix("step_")))
+        others = sorted(path for pattern in CANDIDATES for path in folder.glob(pattern))
+        for path in [*of_job[:1], *others, *saved_elsewhere(folder, weights_only)]:
+            from recipes.storage import checkpoints  # imports torch
+
+            if checkpoints.is_resumable(path, checkpoint := checkpoints.load(path, False, weights_only)):
+                steps[path] = checkpoint["global_step"]
+    return max(steps, key=steps.__getitem__, default=None)
+
+
+def _check_resumable(path: Path, weights_only: bool) -> None:
+    from recipes.storage import checkpoints
+
+    if not checkpoints.is_resumable(path, checkpoints.load(path, False, weights_only)):
+        raise ValueError(
+            f"ckpt_path={path} has weights but no optimizer state, so training cannot resume from it. Score it with "
+            "`python -m recipes.evaluate` (slowmo-evaluate); callbacks=checkpoint saves resumable checkpoints."
+        )
+
+
+def _is_inside(path: str | None, folder: Path) -> bool:
+    """Return whether a checkpoint belongs to the current run of a folder, and not to a superseded one."""
+    if not path:
+        return False
+    file, folder = Path(path).resolve(), folder.resolve()
+    return file.is_relative_to(folder) and not file.is_relative_to(folder / SUPERSEDED)
+
+
+def _identity(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values that must be equal for two configurations to be the same run."""
+    origin = None if _is_inside(config.get("ckpt_path"), Path(config["run"]["folder"])) else config.get("ckpt_path")
+    return settings(config) | {key: config.get(key) for key in ("seed", "metric", "mode")} | {"ckpt_path": origin}

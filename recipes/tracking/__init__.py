@@ -1,0 +1,1 @@
+"""Logs a run: to its folder, TensorBoard and W&B."""

@@ -1,0 +1,87 @@
+"""Names a W&B run, keeps its id when training resumes, and closes it with the right status."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from omegaconf import DictConfig
+
+from recipes.configuration.overrides import rounded
+
+ID_FILE = "wandb/run_id"
+"""The file in a run's folder with its W&B id, for loggers whose ``save_dir`` is elsewhere."""
+
+
+def logger_arguments(config: DictConfig, continues: bool, given: DictConfig | None = None) -> dict[str, str]:
+    """Return the ``name`` and ``id`` for a ``WandbLogger``, except those that the configuration sets.
+
+    Args:
+        config: the resolved configuration.
+        continues: whether the run continues the one in its folder, and therefore reuses its W&B id.
+        given: the logger's configuration; None for ``logger.wandb``.
+    """
+    arguments = {"name": run_name(config)}
+    parts = Path(config.run.folder, "wandb").glob("*run-*-*")  # such as offline-run-20250131_120000-1a2b3c4d
+    if continues and (started := sorted(path.name.partition("run-")[2] for path in parts)):
+        arguments["id"] = started[-1].partition("-")[2]
+    elif continues and (file := Path(config.run.folder, ID_FILE)).is_file():
+        arguments["id"] = file.read_text()
+    given = given or (config.logger or {}).get("wandb") or DictConfig({})
+    return {key: value for key, value in arguments.items() if given.get(key) is None}
+
+
+def run_name(config: DictConfig) -> str:
+    """Return a name such as ``slowmo_lr_0.05_seed_1``: the row, swept keys, overrides of the algorithm, the seed."""
+    run = config.run
+    swept = set(run.get("swept", ()))
+    row = run.experiment or run.strategy
+    parts = [row.replace("/", "_") if "experiment" in swept else row.rpartition("/")[2]]
+    for override in run.overrides:
+        key, _, value = override.lstrip("+~").partition("=")
+        if key == "strategy":
+            parts += [value] if run.experiment else []
+        elif key not in ("experiment", "seed") and (key in swept or key.startswith("strategy.algorithm.")):
+            parts += [key.rpartition(".")[2], rounded(value).strip("'\"")]
+    return "_".join([*parts, f"seed_{config.seed}"])
+
+
+def _of_wandb(loggers: Sequence[Any]) -> list[Any]:
+    """Return the W&B loggers of either Lightning package."""
+    return [logger for logger in loggers if any(base.__name__ == "WandbLogger" for base in type(logger).__mro__)]
+
+
+def save_id(loggers: Sequence[Any], folder: str) -> None:
+    """Keep the id of a started W&B run in the run's folder. Rank 0 only."""
+    for logger in _of_wandb(loggers):
+        Path(folder, ID_FILE).parent.mkdir(exist_ok=True)
+        Path(folder, ID_FILE).write_text(logger.experiment.id)
+
+
+@contextmanager
+def closing(loggers: Sequence[Any]) -> Iterator[None]:
+    """Finish the W&B runs among a Trainer's loggers on exit, as failed if there is an exception.
+
+    Lightning leaves them open, and worker processes exit without running W&B's ``atexit`` hook.
+    """
+    exit_code = 1
+    own = _of_wandb(loggers)
+    for options in (getattr(logger, "_wandb_init", {}) for logger in own):
+        if options.get("anonymous") is None:  # Lightning always passes it, and W&B warns of it in every run
+            options.pop("anonymous", None)
+    runs = [logger.experiment for logger in own]
+    try:
+        yield
+        exit_code = 0
+    finally:
+        for run in runs:
+            handler = signal.signal(
+                signal.SIGTERM, signal.SIG_IGN
+            )  # the launcher sends it once another rank has failed
+            try:
+                run.finish(exit_code=exit_code)
+            finally:
+                signal.signal(signal.SIGTERM, handler)

@@ -1,0 +1,1 @@
+"""Builds the Trainer with its callbacks and schedules, and trains."""

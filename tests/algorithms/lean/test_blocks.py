@@ -1,0 +1,123 @@
+"""Lean's blocks and its progress rule: against a numpy reference, against DDP, and in the balance of the owners."""
+
+from dataclasses import replace
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from benchmarks.sizes import MODELS
+from lightning_slowmo import Engine, Lean
+from lightning_slowmo.algorithms.lean.blocks import block_owners, blocks_of, snap_to_blocks
+from lightning_slowmo.runtime.fragments import equal_slices
+from tests.algorithms.training import Problem, Training, assert_resumes_bit_exactly, differ, normal, same, train
+from tests.on_workers import simulate, taking_turns
+
+PERIOD = 6
+BLOCKS = slice(0, 75), slice(75, 150)
+SMALL_RATE = Problem((((150, 40),),), ((0.002,),) * 30)
+ADAM = partial(torch.optim.Adam, betas=(0.0, 0.0), eps=0.1)  # each step is g / (|g| + 0.1)
+
+
+def reference(n, adam):
+    """Return the global parameters after each sync of SMALL_RATE, without overlap and quantization."""
+    (x,), history, previous = SMALL_RATE.initial(), [], [None, None]
+    correlations = 0.9 ** abs(np.subtract.outer(range(PERIOD), range(2 * PERIOD)))  # of momentum over white noise
+    floor = correlations[:, PERIOD:].sum() / correlations[:, :PERIOD].sum()
+    for sync in range(len(SMALL_RATE.rates) // PERIOD):
+        local = np.stack([x] * n)
+        for step in range(sync * PERIOD, (sync + 1) * PERIOD):
+            gradients = np.stack([SMALL_RATE.gradient(i, step, 0, local[i]) for i in range(n)])
+            local -= 0.002 * (gradients / (abs(gradients) + 0.1) if adam else 0.5 * gradients)
+        for index, rows in enumerate(BLOCKS):
+            q = local[:, rows] - x[rows]
+            m, norms = q.mean(0), np.linalg.norm(q, axis=2)
+            u, _, vt = np.linalg.svd(m, full_matrices=False)
+            d = u @ vt * ((norms**2).sum(0) / norms.sum(0) / np.linalg.norm(u @ vt, axis=1))[:, None]
+            if sync >= 2:
+                noise = q.var(0, ddof=1).sum()
+                signal = (m**2).sum() - noise / n
+                ratio = np.sqrt((signal + 19 * noise) / (signal + 19 * noise / n)) if adam else 2
+                cosine = np.vdot(m, previous[index]) / np.linalg.norm(m) / np.linalg.norm(previous[index])
+                gain = np.clip(ratio * np.vdot(m, previous[index]) / np.vdot(d, previous[index]), 1, 8)
+                d *= 1 + np.clip((cosine - floor) / 0.7 / (1 - floor), 0, 1) * (gain - 1)
+            x[rows], previous[index] = x[rows] + d, m
+        history.append(x.flatten())
+    return np.stack(history)
+
+
+@pytest.mark.parametrize(("size", "adam"), [(2, False), (3, True), (32, True)])
+def test_whole_blocks_and_their_gains_match_the_numpy_reference(size, adam):
+    lean = Lean(PERIOD, compressor=None, overlap=0, sgd_lr_scale=0.5)
+    found = simulate(size, lambda workers: train(workers, lean, SMALL_RATE, ADAM if adam else torch.optim.SGD))
+    same(found[-1][PERIOD - 1 :: PERIOD], reference(size, adam))
+
+
+@taking_turns(3)
+def test_a_resume_keeps_the_gains_whose_state_only_the_owners_store(workers):
+    make = partial(Training, workers, Lean(), SMALL_RATE, ADAM)
+    assert_resumes_bit_exactly(make, at=19)
+    training = make()
+    differ(training.trajectory(), train(workers, Lean(match_progress=False), SMALL_RATE, ADAM))
+    (state,) = training.engine.local_state()["units"][0]["state"].values()
+    assert workers.gather_objects(sum(map(len, state.get("previous mean", {}).values()))) == [3000, 3000, 0]
+
+
+@taking_turns(2)
+def test_the_gain_starts_a_period_after_the_warm_up(workers):
+    warming = replace(SMALL_RATE, rates=tuple((0.0001 * min(step, 20),) for step in range(1, 31)))
+    with_gain, without = (train(workers, Lean(match_progress=on), warming, ADAM) for on in (True, False))
+    same(with_gain[:26], without[:26], 0)
+    differ(with_gain, without)
+
+
+def descend(size, algorithm, gradient, steps):
+    """Return a matrix after steps of Adam with ``gradient(rank, step)``."""
+
+    def run(workers):
+        p = nn.Parameter(torch.zeros(16, 24, dtype=torch.float64))
+        optimizer = torch.optim.Adam([p], 1e-4)
+        engine = Engine(algorithm, [optimizer], workers)
+        for step in range(steps):
+            p.grad = torch.tensor(gradient(workers.rank, step))
+            engine.after_backward()
+            optimizer.step()
+            engine.after_step()
+        engine.finish()
+        return p.detach().numpy()
+
+    return simulate(size, run)[0]
+
+
+@pytest.mark.parametrize("noise", [0.1, 4.0])
+def test_a_steady_descent_makes_the_progress_of_ddp_and_no_more(noise):
+    slope = normal((16, 2), 0) @ normal((2, 24), 1)
+
+    def progress(algorithm):
+        return -np.vdot(slope, descend(8, algorithm, lambda *seed: slope + noise * normal((16, 24), 2, *seed), 96))
+
+    ddp = progress("allreduce")
+    assert 0.8 * ddp < progress(Lean()) < 1.1 * ddp
+    assert progress(Lean(match_progress=False)) < 0.75 * ddp
+
+
+def test_an_oscillation_gets_no_gain_between_its_turning_points():
+    def gradient(rank, step):
+        return np.cos(0.1 * step + 1.0) * (normal((16, 24), 0) + normal((16, 24), 1, rank))
+
+    same(descend(2, Lean(), gradient, 120), descend(2, Lean(match_progress=False), gradient, 120), 0)
+
+
+@pytest.mark.parametrize("workers", [2, 8, 32])
+def test_owners_have_equal_shares_of_gpt2_and_each_block_is_in_one_fragment(workers):
+    model = [torch.empty(shape, device="meta") for shape in MODELS["gpt2"]]
+    owners, loads = block_owners(model, workers), np.zeros((12, workers))
+    for load, fragment in zip(loads, equal_slices(model, 12), strict=True):
+        for p, rows in snap_to_blocks(fragment).items():
+            for block in blocks_of(p, rows):
+                load[owners[p].pop(block.start)] += len(block) * p.numel() // len(p)
+    assert not any(owners.values())
+    assert np.ptp(loads.sum(0)) <= 32 * 3072  # the largest block
+    assert loads.max() < 1.5 * loads.mean()

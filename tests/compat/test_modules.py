@@ -1,0 +1,31 @@
+"""The paths from before the layout of 0.8 still lead to their classes, in imports, pickles and YAML files."""
+
+import pickle
+from importlib import import_module
+from pathlib import Path
+
+from hydra.utils import get_object
+
+from lightning_slowmo import Lean
+from recipes.compat.earlier import with_current_names
+from recipes.training.callbacks import NativeConvolutions
+
+
+def test_every_module_still_has_the_names_that_it_defined():
+    lines = map(str.split, Path(__file__).with_name("modules_before_0.8.txt").read_text().splitlines())
+    assert not [
+        (module, name) for module, *names in lines for name in names if not hasattr(import_module(module), name)
+    ]
+
+
+def test_pickles_find_classes_under_their_earlier_paths():
+    pickled = pickle.dumps(Lean(), protocol=0)
+    earlier = pickled.replace(b".lean.config", b".lean").replace(b".runtime.", b".algorithms.")
+    assert earlier != pickled
+    assert pickle.loads(earlier) == Lean()
+
+
+def test_an_earlier_target_builds_the_same_class_and_is_the_same_setting():
+    key, earlier = "callbacks.native._target_", "recipes.callbacks.NativeConvolutions"
+    assert get_object(earlier) is NativeConvolutions
+    assert with_current_names({key: earlier}) == {key: "recipes.training.callbacks.NativeConvolutions"}

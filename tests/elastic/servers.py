@@ -1,0 +1,62 @@
+"""Rendezvous servers and worker processes for tests."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from benchmarks.processes import _context, free_port
+from lightning_slowmo.elastic.rendezvous import (
+    Rendezvous,
+    main,
+)
+
+
+def serve(port: int) -> None:
+    sys.argv[1:], sys.stdout = [str(port), "--bind", "127.0.0.1"], open(os.devnull, "w")  # noqa: SIM115
+    main()
+
+
+def start(function: Callable, *arguments: Any) -> Any:
+    process = _context.Process(target=function, args=arguments, daemon=True)
+    process.start()
+    return process
+
+
+STATUS = {
+    "min_workers": 2,
+    "grace": 0.5,
+    "due": True,
+    "last": False,
+    "steps_since_sync": 9,
+    "size": 9,
+    "seconds": 0,
+    "bytes": 0,
+}
+
+STATUS |= {"name": "", "address": "", "run_id": "ours", "sync_id": "start", "steps_at_sync": 0, "syncs": 0, "steps": 0}
+
+
+@contextmanager
+def rendezvous(secret: str = "") -> Iterator[tuple[str, int]]:
+    """Run a server in a thread."""
+    address, ready, task = ("127.0.0.1", free_port()), threading.Event(), []
+
+    async def listen() -> None:
+        task.append(asyncio.create_task(Rendezvous(secret).listen(address[1], address[0])))
+        asyncio.get_running_loop().call_later(0.1, ready.set)
+        with suppress(asyncio.CancelledError):
+            await task[0]
+
+    thread = threading.Thread(target=asyncio.run, args=(listen(),), daemon=True)
+    thread.start()
+    assert ready.wait(10)
+    yield address
+    assert not task[0].done()
+    task[0].get_loop().call_soon_threadsafe(task[0].cancel)
+    thread.join(10)

@@ -1,0 +1,251 @@
+"""Sweeps with Hydra's real sweepers and launchers: search direction, failed jobs, preemption, W&B names and SLURM."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import runpy
+import signal
+import sys
+from contextlib import ExitStack
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+import torch
+import yaml
+from hydra import compose, initialize_config_dir
+from hydra.core.hydra_config import HydraConfig
+from omegaconf import open_dict
+
+from recipes.images import Digits
+from recipes.launching import sweeps
+from recipes.launching.processes import started_outside
+from recipes.storage.lines import read_numbers
+from recipes.storage.record import Record
+from tests.recipes import fake_slurm
+from tests.recipes.outputs import read_wandb
+from tests.recipes.small_runs import CONF, TINY, command, finish, wait_until
+
+pytestmark = pytest.mark.skipif(not (find_spec("optuna") and find_spec("submitit")), reason="needs the sweeps extra")
+
+OPTUNA = ("hydra/sweeper=optuna", "data.held_out=0.1", "hydra.sweeper.sampler.seed=1", "hydra.sweeper.n_trials=4")
+TWO_PROCESSES = ("experiment=digits/slowmo", "trainer.devices=2", "trainer.enable_progress_bar=false")
+
+
+@pytest.fixture
+def sweep_here(tmp_path, monkeypatch, capsys):
+    """Return a function that runs the command line of a sweep in this process, and returns exit code and output."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("LOCAL_RANK", "0")  # as under a launcher: the jobs start no worker processes
+    monkeypatch.setattr(logging.root, "handlers", [])  # Hydra replaces them
+    monkeypatch.setattr(logging.root, "level", logging.root.level)
+
+    def run(*overrides: str) -> tuple[int | str | None, str]:
+        words = ["train", "--multirun", *TINY, "trainer.max_epochs=1", "hydra.sweep.dir=runs/a", *overrides]
+        monkeypatch.setattr(sys, "argv", words)
+        code: int | str | None = 0
+        with ExitStack() as at_exit:
+            monkeypatch.setattr(sweeps, "atexit", type("AtExit", (), {"register": at_exit.callback}))
+            try:
+                runpy.run_path(str(CONF.parent / "recipes" / "train.py"), run_name="__main__")
+            except SystemExit as error:
+                code = error.code
+        return code, "".join(capsys.readouterr())
+
+    return run
+
+
+def values(folder: Path) -> list[float]:
+    return [Record.read(path.parent).value for path in sorted(folder.glob("*/result.json"))]
+
+
+# Searches -------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("objective", "best"),
+    [(["metric=val/accuracy"], max), pytest.param(["metric=val/loss", "mode=min"], min, marks=pytest.mark.faults)],
+)
+def test_optuna_reports_the_best_trial_in_the_direction_of_mode(objective, best, sweep_here, tmp_path):
+    code, output = sweep_here(*OPTUNA, *objective, "optimizer.lr=tag(log,interval(0.001,0.5))")
+    assert code == 0, output
+    found = values(tmp_path / "runs/a")
+    assert len(found) == 4
+    assert min(found) < max(found)
+    assert yaml.safe_load((tmp_path / "runs/a/optimization_results.yaml").read_text())["best_value"] == best(found)
+
+
+@pytest.mark.parametrize(
+    ("steps_between_syncs", "error"),
+    [(2, "NaN or infinite"), pytest.param(None, "The trial diverged", marks=pytest.mark.faults)],
+)
+def test_a_diverging_trial_fails_and_the_study_continues(steps_between_syncs, error, sweep_here, tmp_path):
+    # With a single step the weights stay finite and no error is raised, but the loss is NaN.
+    length = f"strategy.algorithm.sync_every={steps_between_syncs}" if steps_between_syncs else "trainer.max_steps=1"
+    code, output = sweep_here(*OPTUNA, "metric=val/loss", "mode=min", length, "optimizer.lr=choice(1e30,0.1)")
+    assert code == 0, output
+    assert len(list(tmp_path.glob("runs/a/*/train.log"))) == 4
+    assert re.search(rf"jobs? failed:\n#\d optimizer.lr=1e\+30\n.*{error}", output), output
+    result = yaml.safe_load((tmp_path / "runs/a/optimization_results.yaml").read_text())
+    assert result["best_params"] == {"optimizer.lr": 0.1}
+
+
+@pytest.mark.faults
+def test_a_stored_study_is_continued(sweep_here, tmp_path):
+    import optuna
+
+    storage = f"sqlite:///{tmp_path}/study.db"
+    study = (f"hydra.sweeper.storage={storage}", "hydra.sweeper.study_name=lr", "hydra.sweeper.n_trials=1")
+    for _ in range(2):
+        code, output = sweep_here(*OPTUNA, *study, "metric=val/accuracy", "optimizer.lr=interval(0.01,0.5)")
+        assert code == 0, output
+    assert [trial.state.name for trial in optuna.load_study("lr", storage).trials] == ["COMPLETE"] * 2
+
+
+@pytest.mark.parametrize(
+    ("overrides", "message"),
+    [
+        (
+            [*OPTUNA, "metric=val/accuracy", "hydra.sweeper.direction=minimize"],
+            "direction=minimize contradicts mode=max",
+        ),
+        ([*OPTUNA, "metric=val/loss"], "would maximize metric=val/loss. Set mode=min"),
+        (["hydra/sweeper=optuna"], "on test data .* Set metric=val/accuracy data.held_out=0.1"),
+        (["hydra/sweeper=optuna", "metric=val/accuracy"], "Set metric=val/accuracy data.held_out=0.1"),
+        (["hydra/launcher=submitit_local", "hydra.launcher.tasks_per_node=2"], "2 copies .* set trainer.devices=2"),
+    ],
+)
+def test_a_misconfigured_sweep_stops_before_its_first_job(overrides, message, sweep_here, tmp_path):
+    code, _ = sweep_here(*overrides, "seed=1,2")
+    assert re.search(message, code)
+    assert not (tmp_path / "runs").exists()
+
+
+@pytest.mark.parametrize(
+    ("sweeper", "fix"),
+    [
+        ({"optim": {"maximize": False}}, "optim.maximize=True"),
+        ({"ax_config": {"experiment": {"minimize": True}}}, "ax_config.experiment.minimize=False"),
+    ],
+)
+def test_the_direction_of_nevergrad_and_ax_is_checked(sweeper, fix):
+    with initialize_config_dir(str(CONF), version_base="1.3"):
+        config = compose("train", ["metric=val/accuracy", "data.held_out=0.1"], return_hydra_config=True)
+    with open_dict(config):
+        config.hydra.mode, config.hydra.sweeper = "MULTIRUN", {"_target_": "plugin.Sweeper", **sweeper}
+    with pytest.raises(ValueError, match=f"Set hydra.sweeper.{fix}"):
+        sweeps.check_choice(config, config.hydra)
+
+
+# Failed jobs and W&B --------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.faults
+def test_a_restarted_sweep_skips_finished_jobs_and_lists_only_its_own_failures(sweep_here, tmp_path):
+    code, output = sweep_here("optimizer.lr=0.1,1e30", "strategy.algorithm.sync_every=2", "hydra.job.chdir=true")
+    assert code == 1
+    assert "1 job failed:\n#1 optimizer.lr=1e+30\n" in output
+    finished = (tmp_path / "runs/a/0/result.json").read_text()
+    code, output = sweep_here("optimizer.lr=0.1,0.2", "strategy.algorithm.sync_every=2")
+    assert code == 0
+    assert output.count("Skipping") == 1
+    assert "failed" not in output
+    assert (tmp_path / "runs/a/0/result.json").read_text() == finished
+    assert Record.read(tmp_path / "runs/a/1").settings["optimizer.lr"] == 0.2
+
+
+@pytest.mark.faults
+@pytest.mark.processes
+def test_each_job_has_its_log_and_its_wandb_run_and_failures_are_listed(tmp_path):
+    overrides = ["trainer.max_epochs=1", "optimizer.lr=1e30,1e31,0.1", "logger=wandb", "hydra.sweep.dir=runs/a"]
+    code, output = finish(command("train", tmp_path, "--multirun", *TWO_PROCESSES, *overrides))
+    assert code == 1
+    listed = output[output.index("2 jobs failed:") :]
+    assert re.findall(r"^#.*", listed, re.M) == ["#0 optimizer.lr=1e+30", "#1 optimizer.lr=1e+31"]
+    assert listed.count("NaN or infinite") == 2
+    assert "Traceback" not in output
+    logs = [(tmp_path / f"runs/a/{job}/train.log").read_text() for job in range(3)]
+    assert all("Traceback" in log and "NaN or infinite" in log for log in logs[:2])
+    assert "44 steps on 2 workers" in logs[2]
+    assert "Traceback" not in logs[2]
+    runs = []
+    for path in sorted(tmp_path.glob("runs/a/*/wandb/offline-run-*/run-*.wandb")):
+        records = {record.WhichOneof("record_type"): record for record in read_wandb(path)}
+        runs.append((records["run"].run.display_name, records["run"].run.run_group, records["exit"].exit.exit_code))
+    assert runs == [
+        ("slowmo_lr_1e+30_seed_1", "runs_a", 1),
+        ("slowmo_lr_1e+31_seed_1", "runs_a", 1),
+        ("slowmo_lr_0.1_seed_1", "runs_a", 0),
+    ]
+
+
+# Preemption -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.faults
+@pytest.mark.processes
+def test_sigterm_stops_the_whole_sweep_and_the_same_command_resumes_it(tmp_path):
+    words = ["--multirun", *TWO_PROCESSES, "callbacks=checkpoint", "hydra.sweep.dir=runs", "trainer.max_epochs=10,1"]
+    first, last = command("train", tmp_path, *words), tmp_path / "runs/0/checkpoints/last.ckpt"
+    try:
+        wait_until(lambda: last.exists() or first.poll() is not None)
+    finally:
+        first.terminate()
+    code, output = finish(first)
+    assert code == 128 + signal.SIGTERM, output
+    assert not (tmp_path / "runs/1").exists()
+    saved = torch.load(last)["global_step"]
+    assert 0 < saved < 10 * 44
+    code, output = finish(command("train", tmp_path, *words))
+    assert code == 0, output
+    assert [Record.read(tmp_path / "runs" / job).steps for job in "01"] == [10 * 44, 44]
+    assert min(row["step"] for row in read_numbers(tmp_path / "runs/0/csv/metrics.csv")) >= saved - 1
+
+
+# Launchers ------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.faults
+@pytest.mark.processes
+@pytest.mark.parametrize("launcher", ["joblib", "submitit_local"])
+def test_a_launcher_runs_jobs_of_two_workers_and_reports_their_failures(launcher, tmp_path):
+    overrides = [f"hydra/launcher={launcher}", "trainer.max_epochs=1", "optimizer.lr=0.1,1e30", "hydra.sweep.dir=runs"]
+    code, output = finish(command("train", tmp_path, "--multirun", *TWO_PROCESSES, *overrides))
+    assert code == 1, output
+    assert re.search(r"1 job failed:\n#1 optimizer.lr=1e\+30\n.*NaN or infinite", output), output
+    record = Record.read(tmp_path / "runs/0")
+    assert (record.workers, record.steps) == (2, 44)
+    assert "44 steps on 2 workers" in (tmp_path / "runs/0/train.log").read_text()
+
+
+class Killed(Digits):
+    """Kills the second job of a sweep, as SLURM does when a job exceeds its memory."""
+
+    def prepare_data(self):
+        if HydraConfig.initialized() and HydraConfig.get().job.num == 1:  # only the job's own process has one
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_killed_job_ends_a_study_and_its_storage_keeps_the_finished_trials(tmp_path):
+    import optuna
+
+    storage = f"sqlite:///{tmp_path}/study.db"
+    study = [f"hydra.sweeper.storage={storage}", "hydra.sweeper.study_name=lr", "hydra.sweeper.n_jobs=1"]
+    trial = [*TINY, "trainer.max_epochs=1", f"data._target_={__name__}.Killed", "optimizer.lr=interval(0.01,0.5)"]
+    words = ["--multirun", *OPTUNA, *study, "metric=val/accuracy", "hydra/launcher=submitit_local", *trial]
+    code, output = finish(command("train", tmp_path, *words))
+    assert code != 0
+    assert "UncompletedJobError" in output
+    assert [trial.state.name for trial in optuna.load_study("lr", storage).trials] == ["COMPLETE", "RUNNING"]
+
+
+@pytest.mark.parametrize(("step", "is_task"), [(None, False), ("0", True), ("4294967290", False)])
+def test_only_a_task_of_srun_is_a_worker(step, is_task, monkeypatch):
+    """Without a step it is a batch script, and the large step id is salloc's shell: both start their own workers."""
+    for name, value in (fake_slurm.batch_environment(4) | ({"SLURM_STEP_ID": step} if step else {})).items():
+        monkeypatch.setenv(name, value)
+    assert started_outside() == is_task

@@ -1,0 +1,70 @@
+"""The layering of the package, and of its tests."""
+
+import ast
+import pkgutil
+import re
+from graphlib import TopologicalSorter
+from pathlib import Path
+
+import lightning_slowmo
+
+
+def import_graph():
+    """Return the package's modules that each of its modules imports, lazily and for type checking included."""
+    root = Path(lightning_slowmo.__file__).parent
+    files = {
+        ".".join(f.relative_to(root.parent).with_suffix("").parts).removesuffix(".__init__"): f
+        for f in root.rglob("*.py")
+    }
+    graph = {}
+    for module, file in files.items():
+        imported = set()
+        for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
+            if isinstance(node, ast.ImportFrom):
+                imported |= {
+                    f"{node.module}.{n.name}" if f"{node.module}.{n.name}" in files else node.module for n in node.names
+                }
+            elif isinstance(node, ast.Import):
+                imported |= {name.name for name in node.names}
+        graph[module] = imported & files.keys()
+    return graph
+
+
+def test_imports_have_no_cycles_and_the_core_does_not_import_the_compatibility_layer():
+    graph = {module: imported for module, imported in import_graph().items() if ".compat" not in module}
+    TopologicalSorter(graph).prepare()
+    importers = {module for module, imported in graph.items() if any(".compat" in name for name in imported)}
+    assert importers == {"lightning_slowmo", "lightning_slowmo.plan"}  # the entry points, which install it
+
+
+def test_strategies_change_an_engine_only_through_its_methods():
+    part = re.compile(r"\b(engines?|membership|replica\.overwrites|runtimes?|averaged_model|guard)(\[.*\])?\.")
+    mutators, changed = {"add", "update", "discard", "clear", "append", "pop"}, []
+    for file in Path(lightning_slowmo.__file__).with_name("strategies").glob("*.py"):
+        for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
+            if isinstance(node, ast.Attribute | ast.Subscript):
+                changes = not isinstance(node.ctx, ast.Load) or getattr(node, "attr", None) in mutators
+                if changes and part.search(ast.unparse(node).replace("._engine", ".engine")):
+                    changed.append(f"{file.name}: {ast.unparse(node)}")
+    assert not changed
+
+
+def test_each_layer_imports_only_from_earlier_ones():
+    layers = ["communication", "compression", "runtime", "algorithms", "engine", "elastic", "strategies"]
+
+    def level(module):
+        return next((index for index, name in enumerate(layers) if module.split(".")[1:2] == [name]), -1)
+
+    assert not [(a, b) for a, imported in import_graph().items() for b in imported if 0 <= level(a) < level(b)]
+
+
+def test_each_file_or_package_in_algorithms_defines_an_algorithm():
+    defining = {type(preset).__module__.split(".")[2] for preset in lightning_slowmo.PRESETS.values()}
+    assert {module.name for module in pkgutil.iter_modules(lightning_slowmo.algorithms.__path__)} == defining
+
+
+def test_no_test_file_imports_another():
+    imports = re.compile(r"^ *(from|import) tests\b.*\btest_", re.M)
+    assert not [
+        file for file in Path(__file__).parent.rglob("*.py") if imports.search(file.read_text(encoding="utf-8"))
+    ]
