@@ -15,7 +15,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 from benchmarks import torchft_peer
 from lightning_slowmo import PRESETS, Algorithm, APMSqueeze, LocalSGD, SensedSGD, SketchedSGD, SlowMo, SlowMoStrategy
 from lightning_slowmo.plan import written
-from lightning_slowmo.runtime.schedules import Schedule, in_phase
+from lightning_slowmo.runtime.schedules import Schedule, with_constant_period
 
 LATE = 8
 """Steps to average over with overlap: socket buffers absorb some messages, so step times vary."""
@@ -90,7 +90,7 @@ def ours(algorithm: Algorithm, sync_every: int, warmup: int = 2) -> Row:
     if period == "auto":
         period = AUTO
     elif isinstance(period, Schedule):
-        algorithm = in_phase(algorithm)
+        algorithm = with_constant_period(algorithm)
         period = algorithm.sync_every  # type: ignore[attr-defined]
     elif period >= 12:
         algorithm, period = replace(algorithm, sync_every=sync_every), sync_every  # type: ignore[type-var]
@@ -112,7 +112,7 @@ def rows(sync_every: int = 12, warmup: int = 2) -> dict[str, Row]:
         "ddp_powersgd_rank_2": Row(partial(powersgd, 2)),
         "ddp_powersgd_rank_4": Row(partial(powersgd, 4)),
         **{name: ours(algorithm, sync_every, warmup) for name, algorithm in PRESETS.items()},
-        "lean_at_first": ours(in_phase(PRESETS["lean"], first=True), sync_every),
+        "lean_at_first": ours(with_constant_period(PRESETS["lean"], first=True), sync_every),
         "lean_in_stages": Row(lambda: SlowMoStrategy("lean"), 24),
         "slowmo_overlap": ours(SlowMo(sync_every=sync_every, overlap=sync_every - 1), sync_every),
     }

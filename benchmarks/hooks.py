@@ -11,12 +11,12 @@ from torch.optim import Optimizer
 
 from lightning_slowmo import Algorithm, Workers
 from lightning_slowmo.algorithms.all_reduce import AveragedGradients
-from lightning_slowmo.communication.buckets import trainable
+from lightning_slowmo.communication.buckets import trainable, wait_for
 
 
 def mean_of(workers: Workers, tensors: Sequence[Tensor]) -> list[Tensor]:
     """Collective: average tensors over the workers in one all-reduce."""
-    mean = workers.mean(torch.cat([t.flatten() for t in tensors]))()
+    mean = wait_for(workers.mean(torch.cat([t.flatten() for t in tensors])))
     return [piece.view_as(t) for piece, t in zip(mean.split([t.numel() for t in tensors]), tensors, strict=True)]
 
 

@@ -219,8 +219,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
             )
             period = STRATEGIES[strategy][1]
             print(f"{name:10}{strategy:15}{period:7}{launches:10}{drains:8}{polls:7}{background:12}{copies:8.1f}")
-            for (kind, where), number in counts.most_common() if given.details else ():
-                print(f"{number:10} {kind:17}{where}")
+            if given.details:
+                for (kind, where), number in counts.most_common():
+                    print(f"{number:10} {kind:17}{where}")
 
 
 if __name__ == "__main__":

@@ -87,4 +87,7 @@ def main():
 
 
 if __name__ == "__main__":
-    host(sys.argv[1]) if len(sys.argv) > 1 else main()
+    if len(sys.argv) > 1:
+        host(sys.argv[1])
+    else:
+        main()

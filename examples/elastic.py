@@ -140,4 +140,7 @@ def draw(names, events):
 
 
 if __name__ == "__main__":
-    train(sys.argv[1]) if len(sys.argv) > 1 else main()
+    if len(sys.argv) > 1:
+        train(sys.argv[1])
+    else:
+        main()

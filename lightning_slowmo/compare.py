@@ -296,7 +296,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         import matplotlib  # noqa: F401  (fail before training if it is missing)
     name = given.pop("function")
     try:
-        made = quantities.function(name)()
+        factory = quantities.function(name)
+        made = factory()
     except quantities.Unreadable as error:
         parser.error(str(error))
     if not isinstance(made, Sequence) or len(made) != 2:

@@ -18,11 +18,10 @@ from statistics import fmean
 from typing import Any
 
 from lightning_slowmo.compat import flags
-from lightning_slowmo.cost_model import EXCHANGES, HIDDEN, KEPT, RECOMMENDED, TRAFFIC, plan, seconds  # noqa: F401  (re-exported for backward compatibility)
+from lightning_slowmo.cost_model import EXCHANGES, KEPT, RECOMMENDED, plan, seconds
 from lightning_slowmo.quantities import bandwidth, count, duration, latency
 
-PRESETS = TRAFFIC
-"""The name that ``TRAFFIC`` had in 0.3."""
+globals().update(flags.EARLIER_NAMES)
 
 LARGE = 1e10
 """Bytes of algorithm state above which the command suggests offloading."""
@@ -112,14 +111,14 @@ def plan_of(
     algorithm: Any, params: float, step: float, workers: int, bandwidth: float, latency: float, at_first: bool = False
 ) -> dict[str, float]:
     """Return the estimate of :func:`plan` for any configuration, with its state in float32 copies of the model."""
-    from lightning_slowmo.runtime.schedules import in_phase, parts
+    from lightning_slowmo.runtime.schedules import fragment_count, with_constant_period
 
-    algorithm = in_phase(algorithm, at_first)
+    algorithm = with_constant_period(algorithm, at_first)
     (sent, kept), (messages, payloads) = try_out(algorithm), algorithm.messages(workers)
     sent *= params * payloads / algorithm.messages(4)[1]
     every = getattr(getattr(algorithm, "base", None) or algorithm, "sync_every", 1)  # the base exchanges more often
     link = params, workers, bandwidth, latency
-    between = every // parts(every, getattr(algorithm, "fragments", 1))
+    between = every // fragment_count(every, getattr(algorithm, "fragments", 1))
     fragments = None
     if getattr(algorithm, "streamed", False):
         between, fragments, _ = algorithm.schedule().stage(0, 0)
@@ -135,6 +134,7 @@ def measure(given: argparse.Namespace) -> int:
     import torch
     from torch.distributed import destroy_process_group, init_process_group
 
+    from lightning_slowmo.communication.buckets import wait_for
     from lightning_slowmo.communication.workers import Workers
 
     device = f"cuda:{os.environ['LOCAL_RANK']}" if torch.cuda.is_available() else "cpu"
@@ -148,16 +148,17 @@ def measure(given: argparse.Namespace) -> int:
             start = time.perf_counter()
             function()
             torch.zeros(1, device=device).item()  # waits for a GPU
-            times.append(float(workers.gather_numbers(torch.tensor([time.perf_counter() - start]))().max()))
+            times.append(float(wait_for(workers.gather_numbers(torch.tensor([time.perf_counter() - start]))).max()))
         return sorted(times)[2]
 
     if given.function:
-        model, step = pkgutil.resolve_name(given.function)()
+        factory = pkgutil.resolve_name(given.function)
+        model, step = factory()
         given.params = given.params or sum(p.numel() for p in model.parameters() if p.requires_grad)
         given.step = given.step or time_of(step)
     number, bucket = torch.zeros(1, device=device), torch.zeros(2**22, device=device)
     messages, payloads = EXCHANGES["all-reduce"](workers.size)
-    short, long = (time_of(lambda x=x: workers.mean(x)()) for x in (number, bucket))  # type: ignore[misc]
+    short, long = (time_of(lambda x=x: wait_for(workers.mean(x))) for x in (number, bucket))  # type: ignore[misc]
     given.workers = given.workers or workers.size
     given.latency = short / messages if given.latency is None else given.latency
     given.bandwidth = given.bandwidth or 8 * payloads * bucket.nbytes / (long - short)

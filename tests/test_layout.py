@@ -3,8 +3,12 @@
 import ast
 import pkgutil
 import re
+import subprocess
+import sys
 from graphlib import TopologicalSorter
 from pathlib import Path
+
+import pytest
 
 import lightning_slowmo
 
@@ -68,3 +72,27 @@ def test_no_test_file_imports_another():
     assert not [
         file for file in Path(__file__).parent.rglob("*.py") if imports.search(file.read_text(encoding="utf-8"))
     ]
+
+
+WITHOUT_ALIASES = """
+import runpy, sys, types
+from functools import partial
+
+for name in ("checkpoints", "engine_aliases", "module_aliases", "strategy_aliases"):
+    sys.modules[f"lightning_slowmo.compat.{name}"] = types.ModuleType(name)
+import lightning_slowmo as ls
+
+assert not hasattr(ls.Engine, "begin")
+runs = runpy.run_path(sys.argv[1])
+for name in runs["ALGORITHMS"]:
+    ls.together(ls.Workers.simulated(2), partial(runs["with_engine"], name=name))
+ls.together(ls.Workers.simulated(2), partial(runs["with_local_steps"], name="lean"))
+runs["with_trainer"]("slowmo_sgp")
+"""
+
+
+@pytest.mark.slow
+def test_the_core_trains_without_any_deprecated_name():
+    """In all other tests, aliases that warn are errors. This also finds the silent ones."""
+    runs = Path(__file__).parent / "compat" / "fingerprints.py"
+    subprocess.run([sys.executable, "-c", WITHOUT_ALIASES, runs], check=True, timeout=600)

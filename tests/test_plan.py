@@ -14,7 +14,7 @@ import torch
 from lightning_slowmo import PRESETS, Engine, Stages, Workers, together
 from lightning_slowmo.cost_model import AT_FIRST, EXCHANGES, HIDDEN, KEPT, PARTS, TRAFFIC, plan
 from lightning_slowmo.plan import main, plan_of, written
-from lightning_slowmo.runtime.schedules import parts
+from lightning_slowmo.runtime.schedules import fragment_count
 
 QUICK = ("slowmo", "iso_loco", "lean", "qprsgd", "sparse_loco", "apmsqueeze")
 """What `make test` counts; `make faults` counts all."""
@@ -28,7 +28,7 @@ def test_the_cost_table_agrees_with_the_presets():
         assert HIDDEN.get(name, 0) == algorithm.overlap_steps, name
         periods = getattr(algorithm, "sync_every", None)
         last = algorithm.schedule().stage(10**6, 0).fragments if name.startswith("lean") else None
-        assert PARTS.get(name, 1) == parts(periods, last or getattr(algorithm, "fragments", 1)), name
+        assert PARTS.get(name, 1) == fragment_count(periods, last or getattr(algorithm, "fragments", 1)), name
         if isinstance(periods, Stages):
             assert AT_FIRST[name] == (periods.shortest, max(periods.stages)), name
 

@@ -64,6 +64,7 @@ class _NextToken(nn.Module):
 def _windows(path: str) -> Tensor:
     from transformers import AutoTokenizer
 
-    lines = AutoTokenizer.from_pretrained(NAME)([f"{line}\n" for line in read_lines(Path(path))])["input_ids"]
+    tokenizer = AutoTokenizer.from_pretrained(NAME)
+    lines = tokenizer([f"{line}\n" for line in read_lines(Path(path))])["input_ids"]
     windows = torch.tensor([token for line in lines for token in line]).unfold(0, LENGTH + 1, LENGTH + 1)
     return windows[torch.randperm(len(windows), generator=torch.Generator().manual_seed(0))]

@@ -10,9 +10,9 @@ from torch import Tensor
 from torch.nn import Module
 from torch.optim import Optimizer
 
-from lightning_slowmo.communication.buckets import Bucket, bucket_numel, buckets, trainable
+from lightning_slowmo.communication.buckets import Bucket, bucket_numel, buckets, trainable, wait_for
 from lightning_slowmo.communication.workers import SyncError, Workers
-from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.schedules import PostLocal
 
 NO_STEP = -1
@@ -28,7 +28,7 @@ def gather_gradient_summary(workers: Workers, count: int, norm: float = 0.0) -> 
     Raises:
         SyncError: on all workers, if some take a step while others wait at a barrier.
     """
-    rows = workers.gather_numbers(torch.tensor([count, norm], dtype=torch.float64))()
+    rows = wait_for(workers.gather_numbers(torch.tensor([count, norm], dtype=torch.float64)))
     waiting = [str(rank) for rank, (gradients, _) in enumerate(rows.tolist()) if gradients == NO_STEP]
     if 0 < len(waiting) < len(rows):
         raise SyncError(
@@ -43,14 +43,14 @@ def average_gradients(workers: Workers, optimizer: Optimizer) -> None:
     groups = trainable(optimizer)
     has = [p.grad is not None for group in groups for p in group]
     if gather_gradient_summary(workers, sum(has))[:, 0].min() < len(has):
-        has = workers.gather_numbers(torch.tensor(has, dtype=torch.float64))().any(0).tolist()
+        has = wait_for(workers.gather_numbers(torch.tensor(has, dtype=torch.float64))).any(0).tolist()
     anywhere = iter(has)
     for bucket in buckets([[p for p in group if next(anywhere)] for group in groups], bucket_numel(groups)):
         for p in bucket.parameters:
             if p.grad is None or p.grad.layout is not torch.strided:
                 p.grad = torch.zeros_like(p) if p.grad is None else p.grad.to_dense()
         gradients = Bucket(bucket.parameters, bucket.group, [p.grad for p in bucket.parameters if p.grad is not None])
-        gradients.write(workers.mean(gradients.read())())
+        gradients.write(wait_for(workers.mean(gradients.read())))
 
 
 @dataclass(frozen=True)
@@ -59,15 +59,15 @@ class AllReduce(Algorithm):
 
     elementwise = True
 
-    def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
+    def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""
         return AveragedGradients(optimizer, workers)
 
 
-class GradientExchange(Running):
+class GradientExchange(Runtime):
     """Base class of the runtimes whose :meth:`after_backward` starts with :func:`gather_gradient_summary`."""
 
-    communicates_every_step = equal = True
+    communicates_every_step = parameters_identical = True
 
 
 class AveragedGradients(GradientExchange):
@@ -81,12 +81,12 @@ class AveragedGradients(GradientExchange):
     """
 
     def __init__(
-        self, optimizer: Optimizer, workers: Workers, next_phase: Running | None = None, until: int = 0
+        self, optimizer: Optimizer, workers: Workers, next_phase: Runtime | None = None, until: int = 0
     ) -> None:
         super().__init__(optimizer, workers)
         self.next_phase, self.until = next_phase, until
 
-    def active_phase(self) -> Running:
+    def active_phase(self) -> Runtime:
         """Return this runtime, or the next phase after ``until`` steps."""
         if self.next_phase is None or self.steps < self.until:
             return self
@@ -109,7 +109,7 @@ def bind(
     workers: Workers,
     excluded: Collection[int] = (),
     module: Module | None = None,
-) -> Running:
+) -> Runtime:
     """Create the runtime for one optimizer, preceded by gradient averaging if the schedule is ``PostLocal``.
 
     Args:

@@ -23,10 +23,10 @@ from torch.optim import Adam, Optimizer
 
 from lightning_slowmo.algorithms.all_reduce import GradientExchange, average_gradients, gather_gradient_summary
 from lightning_slowmo.checks import check_integer, check_number
-from lightning_slowmo.communication.buckets import Bucket, buckets, local_tensor, norms
+from lightning_slowmo.communication.buckets import Bucket, buckets, local_tensor, norms, wait_for
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, Sign, check_compressor
-from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.compressed_all_reduce import CompressedMean
 
 
@@ -65,7 +65,7 @@ class APMSqueeze(Algorithm):
         check_integer("uncompressed_below", self.uncompressed_below, least=0)
         check_number("floor", self.floor)
 
-    def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
+    def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""
         if not isinstance(optimizer, Adam):  # AdamW is one
             raise ValueError(f"APMSqueeze needs torch.optim.Adam or AdamW, got {type(optimizer).__name__}.")
@@ -88,7 +88,7 @@ class SqueezedAdam(GradientExchange):
     """
 
     replicated_keys = ("v",)
-    counters = (*Running.counters, "norm")
+    counters = (*Runtime.counters, "norm")
 
     def __init__(self, config: APMSqueeze, optimizer: Optimizer, workers: Workers) -> None:
         super().__init__(optimizer, workers)
@@ -125,7 +125,7 @@ class SqueezedAdam(GradientExchange):
         states = [self.optimizer.state[p] for p in bucket.parameters]
         group, v = self.optimizer.param_groups[bucket.group], self.slow_bucket(bucket, "v").read()
         momentum = Bucket(bucket.parameters, tensors=[state["exp_avg"] for state in states])
-        m = average(bucket, momentum.read())()
+        m = wait_for(average(bucket, momentum.read()))
         momentum.write(m)
         t = float(torch.stack([state["step"] for state in states]).max())
         step = m.div_(v.sqrt().add_(group["eps"])).div_(1 - group["betas"][0] ** t)
@@ -142,7 +142,7 @@ class SqueezedAdam(GradientExchange):
         stepped = [p for p in self.warming_up if adam.get(p)]
         v = {p: local_tensor(adam[p]["exp_avg_sq"]) / (1 - beta[p] ** float(adam[p]["step"])) for p in stepped}
         norm = torch.tensor([sum(float(v_p.sum()) for v_p in v.values())])
-        before, self.norm = self.norm, float(self.workers.gather_numbers(norm)()[0])
+        before, self.norm = self.norm, float(wait_for(self.workers.gather_numbers(norm))[0])
         if not self.norm or (steps == "auto" and 0.96 * max(before, self.norm) >= min(before, self.norm)):
             return False
         for p in self.warming_up:

@@ -11,7 +11,7 @@ from torch.optim import SGD, Optimizer
 
 from lightning_slowmo.checks import check_integer, check_number, check_rate
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.inner_state import InnerBuffers, check_buffers
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.schedules import Schedule, check_sync_every
@@ -58,7 +58,7 @@ class BMUF(Algorithm):
         check_integer("warmup_steps", self.warmup_steps, least=0)
         check_buffers(self.inner_buffers)
 
-    def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
+    def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""
         return BlockMomentum(self, optimizer, workers)
 

@@ -8,7 +8,7 @@ from torch.optim import Adam, Optimizer
 
 from lightning_slowmo.checks import check_integer
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.inner_state import average_state
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 
@@ -47,7 +47,7 @@ class DESLOC(Algorithm):
         check_integer("first_every", 1 if self.first_every is None else self.first_every)
         check_integer("second_every", 1 if self.second_every is None else self.second_every)
 
-    def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
+    def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""
         if not isinstance(optimizer, Adam):  # AdamW is one
             raise ValueError(f"DESLOC needs torch.optim.Adam or AdamW, got {type(optimizer).__name__}.")
@@ -82,7 +82,7 @@ class Desynced(OuterLoop):
         """Return whether the parameters or a moment are due."""
         return super().due() or bool(self._moments())
 
-    average_as_base = Running.average_as_base  # a sync may average only the moments
+    average_as_base = Runtime.average_as_base  # a sync may average only the moments
 
     def sync(self) -> None:
         """Collective: average the moments and parameters that are due."""

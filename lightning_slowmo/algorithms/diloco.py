@@ -11,7 +11,7 @@ from torch.optim import SGD, Optimizer
 from lightning_slowmo.checks import check_rate
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, check_compressor
-from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.compressed_all_reduce import CompressedMean
 from lightning_slowmo.runtime.outer_loop import OuterLoop, OuterOptimizer
 from lightning_slowmo.runtime.schedules import (
@@ -19,8 +19,8 @@ from lightning_slowmo.runtime.schedules import (
     Schedule,
     check_momentum,
     check_sync_every,
-    growing,
-    parts,
+    fragment_count,
+    momentum_warmup,
     split_ramp,
 )
 
@@ -61,7 +61,7 @@ class DiLoCo(Algorithm):
     fragments: int | None = 1
 
     def __post_init__(self) -> None:
-        check_sync_every(self.sync_every, self.overlap, parts(self.sync_every, self.fragments))
+        check_sync_every(self.sync_every, self.overlap, fragment_count(self.sync_every, self.fragments))
         check_rate("outer_lr", self.outer_lr)
         check_momentum("outer_momentum", 0 if self.outer_momentum is None else self.outer_momentum)
         if self.outer_optimizer is not None and not callable(self.outer_optimizer):
@@ -72,20 +72,22 @@ class DiLoCo(Algorithm):
         if self.compressor is not None:
             check_compressor(self.compressor)
 
-    def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
+    def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""
         return OuterLoop(optimizer, workers, **self.loop_arguments())
 
     def loop_arguments(self) -> dict[str, Any]:
         """Return the keyword arguments of the :class:`OuterLoop` that runs this configuration."""
-        mu, ramp = split_ramp(growing(0.9, self.sync_every) if self.outer_momentum is None else self.outer_momentum)
+        mu, ramp = split_ramp(
+            momentum_warmup(0.9, self.sync_every) if self.outer_momentum is None else self.outer_momentum
+        )
         sgd = partial(SGD, lr=self.outer_lr, momentum=mu, nesterov=bool(mu), foreach=True)
         return {
             "sync_every": self.sync_every,
             "outer": self.outer_optimizer or sgd,
             "average": CompressedMean(self.compressor) if self.compressor else None,
             "overlap": self.overlap,
-            "fragments": parts(self.sync_every, self.fragments),
+            "fragments": fragment_count(self.sync_every, self.fragments),
             "momentum": None if self.outer_optimizer else ramp,
             "shardable": self.outer_optimizer is None,
         }

@@ -24,7 +24,7 @@ from torch.optim import Optimizer
 from lightning_slowmo.checks import check, check_choice, check_integer
 from lightning_slowmo.communication.buckets import LARGEST, Bucket, bucket_numel, buckets, local_tensor, pipeline
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.schedules import Schedule
 from lightning_slowmo.topology import freeze, make
 
@@ -82,7 +82,7 @@ class Gossip(Algorithm):
         """Return the message counts: one concurrent message per peer."""
         return to_peers(self.topology, self.mixing, workers)
 
-    def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
+    def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""
         return PushSum(self, optimizer, workers)
 
@@ -94,7 +94,7 @@ def to_peers(topology: Any, mixing: str, workers: int) -> tuple[float, float]:
     return min(1, most), most
 
 
-class PushSum(Running):
+class PushSum(Runtime):
     """Runtime of SGP, OSGP and D-PSGD.
 
     If w stays 1 and the step precedes mixing, the parameters are x. Otherwise ``z`` in :attr:`state` is the model after
@@ -108,7 +108,7 @@ class PushSum(Running):
 
     communicates_every_step = needs_fixed_workers = True
     offloadable_keys = ("z",)
-    counters = (*Running.counters, "bucket_numel")
+    counters = (*Runtime.counters, "bucket_numel")
 
     def __init__(self, config: Gossip, optimizer: Optimizer, workers: Workers, sync_every: int | Schedule = 1) -> None:
         super().__init__(optimizer, workers, sync_every)
@@ -178,7 +178,8 @@ class PushSum(Running):
 
     def _received(self, w_increment: np.ndarray, messages: Messages, bucket: Bucket) -> Tensor:
         """Return the weighted sum of the messages, or this worker's share if the bucket layout has changed."""
-        return messages.get(tuple(bucket.parameters), lambda: bucket.read() * w_increment[self.workers.rank])()
+        wait = messages.get(tuple(bucket.parameters))
+        return wait() if wait else bucket.read() * w_increment[self.workers.rank]
 
     def mean(self) -> None:
         """Set the parameters to the exact average of x, including the messages in flight."""
@@ -190,14 +191,15 @@ class PushSum(Running):
             self.state[p].pop("z", None)
         super().mean()
 
-    def after_lone_step(self) -> None:
+    def after_local_outer_step(self) -> None:
         """Shift z and the incoming messages by the worker-local outer step."""
-        for bucket in buckets(self.trained_groups(), self.bucket_numel) if self.keeps_z else ():
-            _, move = self._split(bucket)
-            for w_increment, messages in self.in_flight:
-                if tuple(bucket.parameters) in messages:
-                    messages[tuple(bucket.parameters)]().add_(move, alpha=float(w_increment[self.workers.rank]))
-            self.slow_bucket(bucket, "z").write(bucket.read())
+        if self.keeps_z:
+            for bucket in buckets(self.trained_groups(), self.bucket_numel):
+                _, move = self._split(bucket)
+                for w_increment, messages in self.in_flight:
+                    if tuple(bucket.parameters) in messages:
+                        messages[tuple(bucket.parameters)]().add_(move, alpha=float(w_increment[self.workers.rank]))
+                self.slow_bucket(bucket, "z").write(bucket.read())
 
     def restart(self) -> None:
         """Reset w to 1, drain the messages in flight, and continue from the current parameters."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from torch.optim import Optimizer
 
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.schedules import Schedule, check_sync_every
 
@@ -42,6 +42,6 @@ class LocalSGD(Algorithm):
     def __post_init__(self) -> None:
         check_sync_every(self.sync_every, self.overlap, self.fragments)
 
-    def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
+    def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""
         return OuterLoop(optimizer, workers, self.sync_every, overlap=self.overlap, fragments=self.fragments)

@@ -13,7 +13,7 @@ from lightning_slowmo.checks import check_integer, check_number, check_rate
 from lightning_slowmo.communication.buckets import Bucket
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.cost_model import EXCHANGES
-from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.schedules import Schedule, check_sync_every
 from lightning_slowmo.topology import make
 
@@ -57,7 +57,7 @@ class NoLoCo(Algorithm):
         """Return the message counts: one message to the partner."""
         return EXCHANGES["one peer"](workers)
 
-    def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
+    def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""
         return Pairs(self, optimizer, workers)
 

@@ -13,7 +13,7 @@ from lightning_slowmo.algorithms.squarm import CompressedGossip
 from lightning_slowmo.checks import check_choice
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import QSGD, Compressor, check_compressor
-from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.compressed_all_reduce import CompressedMean, Message
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.schedules import Schedule, check_sync_every
@@ -84,7 +84,7 @@ class QPRSGD(Algorithm):
         gossips = self.transport == "gossip"
         return to_peers(self.topology, self.mixing, workers) if gossips else super().messages(workers)
 
-    def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
+    def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""
         if self.transport != "gossip":
             average = CompressedMean(self.compressor, self.transport, self.message, self.error_feedback, self.seed)

@@ -24,10 +24,10 @@ from torch.optim import Optimizer
 
 from lightning_slowmo.algorithms.sketched_sgd import SparseSGD
 from lightning_slowmo.checks import check, check_fraction, check_integer, check_number
-from lightning_slowmo.communication.buckets import Bucket
+from lightning_slowmo.communication.buckets import Bucket, wait_for
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import TopK, seeded_generator
-from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.base import Algorithm, Runtime
 
 CORRECTIONS = 2
 """Gradient steps on the support of an estimate. With only one, some blocks do not converge."""
@@ -77,7 +77,7 @@ class SensedSGD(Algorithm):
         check("block", self.block, not self.block & (self.block - 1), "a power of two")
         check_integer("uncompressed_below", self.uncompressed_below, least=0)
 
-    def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
+    def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""
         return RunningSensedSGD(self, optimizer, workers)
 
@@ -99,7 +99,7 @@ class RunningSensedSGD(SparseSGD):
         def to_blocks(x: Tensor) -> Tensor:
             return torch.nn.functional.pad(x, (0, height * blocks - length)).view(height, blocks)
 
-        y = self.workers.all_to_all(torch.stack(phi.measure(to_blocks(g)).chunk(n, dim=1)))().mean(0)  # (1)
+        y = wait_for(self.workers.all_to_all(torch.stack(phi.measure(to_blocks(g)).chunk(n, dim=1)))).mean(0)  # (1)
         old_u, old_v = self.vector(large, "momentum", y), self.vector(large, "error", y)
         u = config.momentum * old_u + y  # (2)
         v = old_v + u  # (3)
@@ -108,7 +108,7 @@ class RunningSensedSGD(SparseSGD):
         v = v - phi.measure(recovered)  # (5)
         self.staged += [(Bucket([], tensors=[old]), new.view(-1)) for old, new in ((old_u, u), (old_v, v))]
         code = TopK(k=k * blocks // n)
-        messages = self.workers.all_gather(code.compress(recovered.view(-1)))()
+        messages = wait_for(self.workers.all_gather(code.compress(recovered.view(-1))))
         gathered = [code.decompress(message, [recovered.numel()], g.dtype).view_as(recovered) for message in messages]
         return torch.cat(gathered, dim=1).view(-1)[:length]
 

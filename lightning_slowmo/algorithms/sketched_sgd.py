@@ -26,10 +26,10 @@ from torch.optim import SGD, Optimizer
 
 from lightning_slowmo.algorithms.all_reduce import GradientExchange, average_gradients, gather_gradient_summary
 from lightning_slowmo.checks import check, check_fraction, check_integer, check_number
-from lightning_slowmo.communication.buckets import Bucket, norms
+from lightning_slowmo.communication.buckets import Bucket, norms, wait_for
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import seeded_generator, top_indices
-from lightning_slowmo.runtime.base import Algorithm, Running, average
+from lightning_slowmo.runtime.base import Algorithm, Runtime, average
 
 
 @dataclass(frozen=True)
@@ -69,14 +69,17 @@ class SketchedSGD(Algorithm):
     def __post_init__(self) -> None:
         for name in ("k", "columns"):
             value = getattr(self, name)
-            check_fraction(name, value) if isinstance(value, float) else check_integer(name, value)
+            if isinstance(value, float):
+                check_fraction(name, value)
+            else:
+                check_integer(name, value)
         check_integer("rows", self.rows)
         check("rows", self.rows, self.rows % 2 == 1, "odd (the estimate is a median)")
         check_integer("candidates", self.candidates)
         check_number("momentum", self.momentum, below=1)
         check_integer("uncompressed_below", self.uncompressed_below, least=0)
 
-    def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
+    def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""
         return RunningSketchedSGD(self, optimizer, workers)
 
@@ -158,9 +161,9 @@ class RunningSketchedSGD(SparseSGD):
         v = error.read().add_(u)  # (2)
         self.staged.append((error, v))
         sketch = CountSketch(config.rows, columns, length, seeded_generator(config.seed, round=self.steps))
-        table = self.workers.mean(sketch.of(v))()  # (3)
+        table = wait_for(self.workers.mean(sketch.of(v)))  # (3)
         candidates = top_indices(sketch.estimate(table), min(config.candidates * k, length)).sort().values
-        means = self.workers.mean(v[candidates])()  # (4)
+        means = wait_for(self.workers.mean(v[candidates]))  # (4)
         largest = top_indices(means, k)
         indices = candidates[largest]
         v[indices] = 0  # (5)

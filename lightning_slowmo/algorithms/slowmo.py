@@ -29,12 +29,23 @@ from lightning_slowmo.algorithms.local_sgd import LocalSGD
 from lightning_slowmo.checks import check_rate
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor
-from lightning_slowmo.runtime.base import Algorithm, Running, learning_rates
+from lightning_slowmo.runtime.base import Algorithm, Runtime, learning_rates
 from lightning_slowmo.runtime.compressed_all_reduce import CompressedMean
 from lightning_slowmo.runtime.inner_state import InnerBuffers, check_buffers
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.over_base import OverBase
-from lightning_slowmo.runtime.schedules import Ramp, Schedule, check_momentum, check_sync_every, growing, split_ramp
+from lightning_slowmo.runtime.schedules import (
+    Ramp,
+    Schedule,
+    check_momentum,
+    check_sync_every,
+    momentum_warmup,
+    split_ramp,
+)
+
+_DEFAULT_BASE = "made"
+"""The attribute that marks a base that SlowMo has filled in, so that it follows ``replace(sync_every=...)``.
+Pickles store this name."""
 
 
 class SlowMomentum(Optimizer):
@@ -164,9 +175,9 @@ class SlowMo(Algorithm):
         check_momentum("slow_momentum", 0 if self.slow_momentum is None else self.slow_momentum)
         check_rate("slow_lr", self.slow_lr)
         check_buffers(self.inner_buffers)
-        if self.base is None or hasattr(self.base, "made"):  # a default base, copied by dataclasses.replace
+        if self.base is None or hasattr(self.base, _DEFAULT_BASE):
             object.__setattr__(self, "base", LocalSGD(self.sync_every))
-            object.__setattr__(self.base, "made", True)
+            object.__setattr__(self.base, _DEFAULT_BASE, True)
         if isinstance(self.base, int):
             raise ValueError(
                 f"base must be an algorithm, got {self.base}. For the steps between syncs, write sync_every=."
@@ -201,9 +212,9 @@ class SlowMo(Algorithm):
         """The overlap of this configuration or of its base."""
         return self.overlap or (self.base.overlap_steps if self.base else 0)
 
-    def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
+    def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""
-        default = 0.5 if isinstance(optimizer, SGD) else growing(0.5, self.sync_every)
+        default = 0.5 if isinstance(optimizer, SGD) else momentum_warmup(0.5, self.sync_every)
         beta, ramp = split_ramp(default if self.slow_momentum is None else self.slow_momentum)
         average = CompressedMean(self.compressor) if self.compressor else None
         if not isinstance(self.base, LocalSGD):

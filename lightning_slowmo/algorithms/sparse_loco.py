@@ -14,7 +14,7 @@ from lightning_slowmo.communication.buckets import Bucket
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import ChunkedTopK, Compressor, check_compressor, seeded_generator
 from lightning_slowmo.cost_model import EXCHANGES
-from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.compressed_all_reduce import first_residual, global_parameters
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.schedules import Schedule, check_sync_every
@@ -36,7 +36,7 @@ class DecayedMean:
     beta: float
     seed: int = 0
 
-    def __call__(self, runtime: Running, bucket: Bucket, x_i: Tensor) -> Callable[[], Tensor]:
+    def __call__(self, runtime: Runtime, bucket: Bucket, x_i: Tensor) -> Callable[[], Tensor]:
         """Launch the all-gather for a bucket; return a function that waits for x - mean_i q_i."""
         residual, workers = first_residual(runtime, bucket), runtime.workers
         x, e = global_parameters(runtime, bucket).read(), residual.read()
@@ -97,7 +97,7 @@ class SparseLoCo(Algorithm):
         """Return the message counts of an all-gather."""
         return EXCHANGES["all-gather"](workers)
 
-    def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
+    def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""
         average = DecayedMean(self.compressor, self.error_decay, self.seed)
         return OuterLoop(optimizer, workers, self.sync_every, partial(SGD, lr=self.outer_lr), average=average)

@@ -19,10 +19,10 @@ from torch.optim import Optimizer
 
 from lightning_slowmo.algorithms.gossip import to_peers
 from lightning_slowmo.checks import check, check_choice, check_integer, check_number
-from lightning_slowmo.communication.buckets import buckets, local_tensor, precise, trainable
+from lightning_slowmo.communication.buckets import buckets, local_tensor, precise, trainable, wait_for
 from lightning_slowmo.communication.workers import SimulatedWorkers, Workers
 from lightning_slowmo.compression import Compressor, SignTopK, TopK, check_compressor, seeded_generator
-from lightning_slowmo.runtime.base import Algorithm, Running, average
+from lightning_slowmo.runtime.base import Algorithm, Runtime, average
 from lightning_slowmo.runtime.schedules import Schedule, check_sync_every
 from lightning_slowmo.topology import freeze, make
 
@@ -61,7 +61,7 @@ class Threshold:
         return self.initial + self.growth * ((sync if self.until is None else min(sync, self.until)) // self.every)
 
 
-class CompressedGossip(Running):
+class CompressedGossip(Runtime):
     """Runtime of compressed gossip with a fixed mixing matrix W.
 
     In :attr:`state`, ``h`` is h_i and ``Wh`` is sum_j w_ij h_j; the neighbours' estimates are not stored separately.
@@ -93,7 +93,7 @@ class CompressedGossip(Running):
             h = local_tensor(p).to(precise(local_tensor(p).dtype), copy=True).mul_(self.syncs >= self.cold_syncs)
             self.state[p] |= {"h": h, "Wh": h.clone()}
 
-    finish = Running.restart
+    finish = Runtime.restart
 
     def sync(self) -> None:
         """Send the compressed change if the trigger fires, and move towards the neighbours' estimates."""
@@ -147,7 +147,7 @@ class CompressedGossip(Running):
             x, eta = bucket.read(), max(self.rates[bucket.group], 1e-30)
             moved += float(x.sub_(self.slow_bucket(bucket, "h").read().to(x.device)).norm() / eta) ** 2
         triggered = torch.tensor([moved > c], device=self.optimizer.param_groups[0]["params"][0].device)
-        return self.workers.all_gather(triggered)()[:, 0].tolist()
+        return wait_for(self.workers.all_gather(triggered))[:, 0].tolist()
 
 
 def largest_consensus_step(
@@ -286,7 +286,7 @@ class SQuARM(Algorithm):
         """Return the message counts: one concurrent message per neighbour."""
         return to_peers(self.topology, self.mixing, workers)
 
-    def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
+    def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""
         lengths = [local_tensor(p).numel() for group in trainable(optimizer) for p in group]
         setting = (self.topology, self.compressor, workers.size, self.mixing, lengths)

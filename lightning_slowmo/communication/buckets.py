@@ -7,13 +7,15 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
 from itertools import pairwise
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_slowmo.communication.layout import WHOLE, Slices
+
+T = TypeVar("T")
 
 LARGEST = 2**22
 """The size of a bucket on a CPU, in elements, unless one parameter is larger. Larger allocations cost page faults."""
@@ -196,13 +198,18 @@ def cut_rows(bucket: Bucket, most: int) -> list[Bucket]:
     return [Bucket([p], bucket.group, slices={p: slice(*rows)}) for rows in pairwise(bounds)]
 
 
+def wait_for(launched: Callable[[], T]) -> T:
+    """Return the result of a collective or a copy that has been launched: ``wait_for(workers.mean(x))``."""
+    return launched()
+
+
 def pipeline(transfers: Iterable[Callable[[], None]], depth: int = 2) -> None:
     """Keep up to ``depth`` transfers in flight. Iterating launches a transfer, and calling it waits for it."""
     in_flight: deque[Callable[[], None]] = deque()
     for wait in transfers:
         in_flight.append(wait)
         if len(in_flight) == depth:
-            in_flight.popleft()()
+            wait_for(in_flight.popleft())
     for wait in in_flight:
         wait()
 
@@ -253,7 +260,7 @@ def _checksum(x: Tensor) -> Tensor:
 
 def norms(tensors: Iterable[Tensor], order: int = 1) -> Tensor:
     """Return the norm of each tensor, a cheap test for non-finite values and for differences between workers."""
-    return launch_norms(tensors, order)()
+    return wait_for(launch_norms(tensors, order))
 
 
 def launch_norms(tensors: Iterable[Tensor], order: int = 1) -> Callable[[], Tensor]:

@@ -36,7 +36,10 @@ def nccl_settings(*names: str) -> Iterator[None]:
         yield
     finally:
         for name, value in replaced.items():
-            os.environ.pop(name, None) if value is None else os.environ.update({name: value})
+            if value is None:
+                os.environ.pop(name, None)
+            else:
+                os.environ[name] = value
 
 
 def ranks_by_worker(machines: Sequence[float], per_worker: int | Literal["all"]) -> list[list[int]]:

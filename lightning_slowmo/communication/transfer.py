@@ -48,7 +48,8 @@ class BackgroundThread(Thread):
         try:
             with torch.inference_mode(self._inference_mode):
                 while self._functions:
-                    self._functions.pop(0)()
+                    function = self._functions.pop(0)
+                    function()
         except Exception as error:
             self._error = error
 

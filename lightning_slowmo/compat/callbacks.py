@@ -17,7 +17,7 @@ def callbacks(package: ModuleType) -> dict[str, type]:
         def on_train_batch_end(self, trainer: Any, *args: Any, **kwargs: Any) -> None:
             """Update the moving average if all workers have the same weights."""
             engine = getattr(trainer.strategy, "engine", None)
-            if engine is None or all(runtime.equal for runtime in engine.runtimes):
+            if engine is None or all(runtime.parameters_identical for runtime in engine.runtimes):
                 super().on_train_batch_end(trainer, *args, **kwargs)
 
     class PruneConsensus(package.callbacks.ModelPruning):  # type: ignore[name-defined]

@@ -14,7 +14,7 @@ from torch import Tensor
 from lightning_slowmo import topology
 from lightning_slowmo.algorithms.gossip import PushSum
 from lightning_slowmo.communication import buckets, workers
-from lightning_slowmo.communication.buckets import trainable
+from lightning_slowmo.communication.buckets import trainable, wait_for
 from lightning_slowmo.compat.deprecated import (
     accept,
     attribute,
@@ -53,8 +53,9 @@ def init_with_start_hook(self: Any, *args: Any, **kwargs: Any) -> None:
         if (alive := reference()) and not alive.runtimes[index].started:
             alive.after_backward()
 
-    for index, runtime in enumerate([] if self.defer_outer_step else self.runtimes):
-        runtime.optimizer.register_step_pre_hook(partial(begin, index))
+    if not self.defer_outer_step:
+        for index, runtime in enumerate(self.runtimes):
+            runtime.optimizer.register_step_pre_hook(partial(begin, index))
 
 
 def rebind(self: Any, among: workers.Workers) -> None:
@@ -95,7 +96,10 @@ def request_attribute(name: str) -> None:
     """Add a deprecated boolean engine attribute for one of the membership's requests."""
 
     def write(each: Any, requested: bool) -> None:
-        (each.membership.requests.add if requested else each.membership.requests.discard)(name)
+        if requested:
+            each.request(name)
+        else:
+            each.membership.requests.discard(name)
 
     new = f"{name!r} in the set engine.membership.requests"
     attribute(Engine, name, lambda each: name in each.membership.requests, new, write)
@@ -136,12 +140,12 @@ removed(Engine, placed="Overwritten weights are detected at every step, by engin
 
 def gather(self: workers.Workers, numbers: Any, purpose: str = "") -> list[list[float]]:
     """All-gather a list of numbers; return them by rank."""
-    return self.gather_numbers(torch.tensor(numbers, dtype=torch.float64))().tolist()
+    return wait_for(self.gather_numbers(torch.tensor(numbers, dtype=torch.float64))).tolist()
 
 
 def total(self: workers.Workers, x: Tensor) -> Tensor:
     """Overwrite a tensor with its sum over the workers."""
-    return self.mean(x)().mul_(self.size)
+    return wait_for(self.mean(x)).mul_(self.size)
 
 
 def listen(self: workers.Workers, all_the_time: bool = True) -> None:
@@ -170,23 +174,28 @@ for name in {*vars(Workers), *vars(Workers())} - {*dir(Elastic)}:
         removed(Elastic, **{name: f"Elastic is only a configuration: use engine.workers.{name} during training."})
 removed(Elastic, **dict.fromkeys(("engine", "unite"), "Pass it to local_steps(workers=...) or to a strategy instead."))
 
-renamed(algorithm.Running, slow="slow_state", kept="slow_bucket", note="vector", moved="after_lone_step")
-moved(algorithm.Running, disturbed="externally_modified", pending="steps_since_sync")
+renamed(algorithm.Runtime, slow="slow_state", kept="slow_bucket", note="vector", moved="after_local_outer_step")
+moved(algorithm.Runtime, findings="reported_changes", disturbed="externally_modified", pending="steps_since_sync")
 overridable(algorithm.Algorithm, hidden="overlap_steps")
 overridable(
-    algorithm.Running,
+    algorithm.Runtime,
+    after_lone_step="after_local_outer_step",
     agree="average_as_base",
     anywhere="offloadable_keys",
     begin="apply_outer_step",
     common="replicated_keys",
     coupled="communicates_every_step",
     earlier="previous_phase",
+    equal="parameters_identical",
     holds="blocking_sync",
     now="active_phase",
     owed="outer_step_due",
     show="load_eval_average",
     since="first_step",
+    streamed="uses_previous_control",
 )
+overridable(OuterLoop, split_rows="row_fragments")
+moved(OuterLoop, streaming="has_fragments")
 
 
 def outer_period(loop: Any) -> Any:
@@ -198,7 +207,7 @@ def outer_period(loop: Any) -> Any:
 attribute(OuterLoop, "every", outer_period, "outer_schedule")
 moved(OuterLoop, alone="skip_average", largest="bucket_numel", on_their_way="in_flight", turn="fragment_index")
 renamed_argument(OuterLoop, "__init__", "alone", "skip_average")
-for runtime in (algorithm.Running, OuterLoop, OverBase, PushSum):
+for runtime in (algorithm.Runtime, OuterLoop, OverBase, PushSum):
     renamed_argument(runtime, "state_dict", "common", "replicated")
 moved(ElasticSampler, handed="consumed")
 method(ElasticSampler, "deal", lambda self, handed, names, own: self.reshard(handed, names, own), "reshard()")

@@ -1,8 +1,13 @@
-"""Deprecated flags of ``slowmo-plan``."""
+"""Deprecated flags and module attributes of ``slowmo-plan``."""
 
 import argparse
 import sys
 from typing import Any
+
+from lightning_slowmo.cost_model import HIDDEN, TRAFFIC
+
+EARLIER_NAMES = {"HIDDEN": HIDDEN, "PRESETS": TRAFFIC, "TRAFFIC": TRAFFIC}
+"""What ``plan.py`` defined before the cost model had its own module."""
 
 DEPRECATED = {
     "--bucket-cap-mb": "messages have one size",

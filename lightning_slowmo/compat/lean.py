@@ -21,7 +21,7 @@ from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compat.deprecated import accept, attribute, deprecated
 from lightning_slowmo.compression import Uniform
 from lightning_slowmo.engine.checkpoint import KEY
-from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.compressed_all_reduce import Chunks
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.schedules import shortest
@@ -66,7 +66,7 @@ class LeanMean(TableMean):
 
 class _LoopOf07(LeanLoop):
     _mean_class = LeanMean
-    _row_fragments = OuterLoop._row_fragments
+    _divide_rows = OuterLoop._divide_rows
     _takes_outer_step = OuterLoop._takes_outer_step
 
     def _automatic_lr_scale(self) -> float:
@@ -89,7 +89,7 @@ class LeanOf07(Lean):
     def __repr__(self) -> str:
         return repr(with_rules_of(Lean, self))  # elastic workers compare it before a new one has loaded the run
 
-    def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
+    def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""
         loop = _AutoLoopOf07 if self.sync_every == "auto" else _LoopOf07
         return loop(replace(self, damp_momentum=self.damp_momentum is not False), optimizer, workers)

@@ -32,10 +32,14 @@ from lightning_slowmo.strategies import trainer as strategy
 MOVED_NAMES = (
     ("algorithms.lean.loop", "compat.lean", "LeanMean UNSPLIT_ROWS"),
     ("communication.layout", "runtime.fragments", "VECTOR_UNIT equal_slices whole_tensors"),
+    ("runtime.base", "runtime.base", "Running=Runtime"),
+    ("runtime.outer_loop", "runtime.base", "Running=Runtime"),
     ("runtime.base", "runtime.inner_state", "average_state initial_state reset_state"),
     ("runtime.outer_loop", "runtime.averaging", "EVAL_AVERAGE"),
     ("runtime.outer_loop", "runtime.inner_state", "check_buffers"),
-    ("runtime.outer_loop", "runtime.schedules", "growing split_ramp"),
+    ("runtime.outer_loop", "runtime.schedules", "growing=momentum_warmup split_ramp"),
+    ("runtime.schedules", "runtime.schedules", "in_phase=with_constant_period parts=fragment_count"),
+    ("strategies.simulated", "strategies.simulated", "Replica=SwappedWorkerState"),
     ("strategies.base", "strategies.sync_log", "describe"),
     ("strategies.lightning_patches", "strategies.base", "LightningPatches=EngineStrategy"),
 )

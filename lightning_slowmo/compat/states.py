@@ -22,7 +22,7 @@ from lightning_slowmo.compression import QSGD, Uniform
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.state import parameter_names, trained_as_agreed
 from lightning_slowmo.presets import PRESETS
-from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.compressed_all_reduce import ERRORS, CompressedMean
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.pending_sync import PendingSync
@@ -65,15 +65,19 @@ def loading(replica: Replica, state: Mapping[str, Any]) -> Iterator[None]:
     if old:
         replica.started_with = guess_version(replica.algorithm, state)
     replica.rebind(settings_of(replica.started_with, replica.algorithm))
-    for runtime in replica.all_runtimes() if old else ():  # vectors of the shared state, which were converted before
-        for entries in runtime.state.values() if isinstance(runtime, Pairs | SqueezedAdam) else ():
-            for name in (*ERRORS, "m"):
-                entries.pop(name, None)
+    if old:
+        for runtime in replica.all_runtimes():  # vectors of the shared state, which were converted before
+            if isinstance(runtime, Pairs | SqueezedAdam):
+                for entries in runtime.state.values():
+                    for name in (*ERRORS, "m"):
+                        entries.pop(name, None)
     yield
+    if not old:
+        return
     parameters = {name: p for p, name in parameter_names(replica.module, replica.optimizers).items()}
-    for runtime, saved in zip(replica.runtimes, state["units"] if old else (), strict=False):
+    for runtime, saved in zip(replica.runtimes, state["units"], strict=False):
         runtime.synced = runtime.synced or runtime.trained_parameters()
-        runtime.stepped, runtime.findings = {*map(id, runtime.synced)}, []
+        runtime.stepped, runtime.reported_changes = {*map(id, runtime.synced)}, []
         with trained_as_agreed(runtime):
             for part in runtime.with_bases():
                 convert(part, saved, parameters)
@@ -84,7 +88,7 @@ def loading(replica: Replica, state: Mapping[str, Any]) -> Iterator[None]:
             replica.buffers_due = runtime.pending_syncs[0].apply_at
 
 
-def convert(runtime: Running, saved: Mapping[str, Any], parameters: Mapping[str, Tensor]) -> None:
+def convert(runtime: Runtime, saved: Mapping[str, Any], parameters: Mapping[str, Tensor]) -> None:
     """Convert what a runtime has loaded of a state of before 0.7."""
     if isinstance(runtime, OuterLoop):
         layout = runtime.layout(runtime.trained_parameters(), runtime.fragments)
@@ -115,7 +119,7 @@ def queue_outer_step(runtime: OuterLoop, saved: Mapping[str, Any], parameters: M
         runtime.pending_syncs, runtime.fragment_index = (sync,), (runtime.fragment_index + 1) % runtime.fragments
 
 
-def split_vector(runtime: Running, bucket: Bucket, name: str) -> None:
+def split_vector(runtime: Runtime, bucket: Bucket, name: str) -> None:
     """Distribute a vector that was stored under a bucket's first parameter over all of its parameters."""
     vector = runtime.state[bucket.parameters[0]].pop(name, None)
     if vector is not None and vector.numel() == sum(bucket.sizes):
@@ -123,7 +127,7 @@ def split_vector(runtime: Running, bucket: Bucket, name: str) -> None:
             runtime.state[p][name] = piece.clone()
 
 
-def split_residuals(runtime: Running, bucket: Bucket, average: Any) -> None:
+def split_residuals(runtime: Runtime, bucket: Bucket, average: Any) -> None:
     """Distribute a bucket's two error-feedback residuals over its parameters."""
     entries, like = runtime.state[bucket.parameters[0]], bucket.tensors[0]
     residual, (start, _) = entries.pop(ERRORS[1], None), entries.pop("chunk", (None, None))

@@ -25,7 +25,7 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_slowmo.communication.buckets import local_tensor, norms
+from lightning_slowmo.communication.buckets import local_tensor, norms, wait_for
 from lightning_slowmo.communication.node_split import split_over_node
 from lightning_slowmo.communication.watchdog import nccl_groups
 from lightning_slowmo.communication.workers import SyncError, Workers
@@ -42,7 +42,7 @@ from lightning_slowmo.engine.membership import EQUAL_BATCHES, Agreement, Members
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.report import SyncReport
 from lightning_slowmo.engine.state import outer_step, shared_buffers
-from lightning_slowmo.runtime.base import Algorithm, Running
+from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 
 log = logging.getLogger("lightning.pytorch")
@@ -219,7 +219,7 @@ class ElasticMembership(Membership):
             "samples": [getattr(each, "consumed", 0) for each in self.config.state],
         }
 
-    def _progress(self, runtime: Running, steps: int) -> int:
+    def _progress(self, runtime: Runtime, steps: int) -> int:
         """Return the local steps since the fragment that has waited longest was averaged."""
         return steps - min((self._averaged_at[p] for p in runtime.synced if p in self._averaged_at), default=steps)
 
@@ -252,7 +252,9 @@ class ElasticMembership(Membership):
         try:
             quorum.connect(f"{self._reply['sync']}/{self.connection.local_rank}")
             quorum.shares = status.shares(members, (member["steps_since_sync"] for member in members))
-            self._buffers = launch_buffer_sync(senders, replica.module, [member["buffers"] for member in members])()
+            self._buffers = wait_for(
+                launch_buffer_sync(senders, replica.module, [member["buffers"] for member in members])
+            )
             status.average_irregular(senders, replica, members, self._irregular)
             for index in agreement.due:
                 runtime, statuses = replica.runtimes[index], [member["runtimes"][index] for member in members]

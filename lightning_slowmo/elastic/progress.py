@@ -18,7 +18,7 @@ from torch.utils.data import Sampler
 from lightning_slowmo.elastic.configuration import Elastic
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.state import parameter_names
-from lightning_slowmo.runtime.base import Running
+from lightning_slowmo.runtime.base import Runtime
 
 
 def decorrelate_seeds(name: str) -> None:
@@ -123,9 +123,9 @@ class Schedules:
         stepping: the runtime whose optimizer has just stepped, but whose schedulers have not yet.
     """
 
-    def __init__(self, runtimes: Sequence[Running], config: Elastic) -> None:
+    def __init__(self, runtimes: Sequence[Runtime], config: Elastic) -> None:
         self.runtimes, self.config = runtimes, config
-        self.stepping: Running | None = None
+        self.stepping: Runtime | None = None
         self.offsets: list[int] = []  # target offset of each scheduler from the step count
         self.before: list[int] = []  # actual offsets at the last sync
         self.moves: list[bool] = []  # whether each scheduler steps with the optimizer

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_slowmo.communication.buckets import local_tensor
+from lightning_slowmo.communication.buckets import local_tensor, wait_for
 from lightning_slowmo.communication.workers import SyncError, Workers
 from lightning_slowmo.elastic.state import from_bytes, to_bytes
 from lightning_slowmo.engine.replica import Replica
@@ -86,8 +86,8 @@ class Quorum(Workers):
     def gather_objects(self, value: Any) -> list[Any]:
         """Gather a small object from each worker, in a format that cannot execute code."""
         message = torch.frombuffer(bytearray(to_bytes(value)), dtype=torch.uint8)
-        lengths = self.all_gather(torch.tensor(len(message)))().tolist()
-        rows = self.all_gather(torch.nn.functional.pad(message, (0, max(lengths) - len(message))))()
+        lengths = wait_for(self.all_gather(torch.tensor(len(message)))).tolist()
+        rows = wait_for(self.all_gather(torch.nn.functional.pad(message, (0, max(lengths) - len(message)))))
         return [from_bytes(row[:length].numpy().tobytes()) for row, length in zip(rows, lengths, strict=True)]
 
     def _launch_sends(

@@ -19,7 +19,7 @@ from lightning_slowmo.elastic.state import named_parameters
 from lightning_slowmo.engine.agreement import mean_rates
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.state import shift_weight_copies
-from lightning_slowmo.runtime.base import Running, average
+from lightning_slowmo.runtime.base import Runtime, average
 
 Status = Mapping[str, Any]
 """What a worker sends to the rendezvous server before a sync, and what the server forwards to the quorum."""
@@ -43,13 +43,13 @@ def signature(replica: Replica) -> dict[str, Any]:
     }
 
 
-def describe_runtime(replica: Replica, runtime: Running) -> dict[str, Any]:
+def describe_runtime(replica: Replica, runtime: Runtime) -> dict[str, Any]:
     """Return the status of one optimizer's runtime. Parameters are given by their positions."""
     parameters = [*enumerate(named_parameters(replica).values())]
     return {
         "counts": [[part.steps_since_sync, part.period, part.epoch] for part in runtime.with_bases()],
         "rates": runtime.local_rates(),
-        "equal": runtime.equal,
+        "equal": runtime.parameters_identical,
         "overwritten": [position for position, p in parameters if p in runtime.overwritten],
         "stepped": [position for position, p in parameters if id(p) in runtime.stepped],
     }
@@ -60,7 +60,7 @@ def is_due(runtime: Status, sync_all: bool) -> bool:
     return bool(runtime["overwritten"]) or (not runtime["equal"] and (sync_all or runtime["counts"][-1][0] > 0))
 
 
-def merge_runtime(replica: Replica, runtime: Running, statuses: Sequence[Status], steps: int) -> None:
+def merge_runtime(replica: Replica, runtime: Runtime, statuses: Sequence[Status], steps: int) -> None:
     """Give a runtime the same counters on all members, such that it is due.
 
     Args:
@@ -113,8 +113,9 @@ def average_irregular(
 ) -> None:
     """Collective: average each irregular parameter exactly, over the members that have trained it."""
     with ExitStack() as stack:
-        for runtime in replica.runtimes if irregular else ():
-            stack.enter_context(shift_weight_copies(runtime))
+        if irregular:
+            for runtime in replica.runtimes:
+                stack.enter_context(shift_weight_copies(runtime))
         for trained in dict.fromkeys(irregular.values()):
             quorum.shares = shares(
                 members, (max(1, m["steps_since_sync"]) * t for m, t in zip(members, trained, strict=True))

@@ -10,10 +10,10 @@ from torch import Tensor
 
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.state import parameter_names
-from lightning_slowmo.runtime.base import Running, average
+from lightning_slowmo.runtime.base import Runtime, average
 
 
-def has_changed(runtime: Running) -> bool:
+def has_changed(runtime: Runtime) -> bool:
     """Return whether parameters were frozen, unfrozen, stepped for the first time or overwritten on this worker."""
     restarts = runtime.steps_since_sync >= runtime.period or not runtime.communicates_every_step
     if restarts and (runtime.overwritten or runtime.externally_modified):
@@ -21,7 +21,7 @@ def has_changed(runtime: Running) -> bool:
     return {*map(id, runtime.stepped_parameters())} != {*map(id, runtime.synced)}
 
 
-def agree_on_parameters(replica: Replica, runtime: Running) -> None:
+def agree_on_parameters(replica: Replica, runtime: Runtime) -> None:
     """Collective: sync the parameters that any worker trains from now on, and restart those that any has overwritten.
 
     A parameter that is no longer synced is averaged for the last time. One that some worker has not added to its

@@ -11,7 +11,7 @@ from torch.nn import Parameter
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
-from lightning_slowmo.communication.buckets import checksums, local_tensor
+from lightning_slowmo.communication.buckets import checksums, local_tensor, wait_for
 from lightning_slowmo.communication.workers import SyncError, Workers
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.state import (
@@ -94,18 +94,23 @@ class AveragedModel:
         """Apply the rules of :mod:`lightning_slowmo.engine.state`. Tensors whose shapes differ stay local."""
         module, runtimes = self.replica.module, self.replica.runtimes
         # Schedule-free optimizers switch their weights for evaluation, and back only with a rounding error.
-        unequal = [runtime for runtime in runtimes if not runtime.equal or weight_copy_keys(runtime.optimizer)]
+        unequal = [
+            runtime for runtime in runtimes if not runtime.parameters_identical or weight_copy_keys(runtime.optimizer)
+        ]
         synced = {r: r.with_bases()[-1].trained_parameters() for r in unequal}  # a base also mixes the idle parameters
         trained = {p for parameters in synced.values() for p in parameters}
         others = same_shape_tensors(self.workers, module, exclude={*trained, *self.replica.local_tensors().values()})
-        rows = self.workers.gather_numbers(checksums(others).double())()
+        rows = wait_for(self.workers.gather_numbers(checksums(others).double()))
         changed = [t for t, differs in zip(others, (rows != rows[0]).any(0).tolist(), strict=True) if differs]
         self._optimizer_managed = {t for runtime in unequal for pair in weight_copies(runtime) for t in pair}
         self._train_modes = [(holder, holder["train_mode"]) for holder in train_mode_holders(unequal)]
         self._save_local_values((*trained, *changed, *self._optimizer_managed))
         for runtime in unequal:
             if differing_tensors(self.workers, synced[runtime]):
-                runtime.mean() if exact[runtimes.index(runtime)] else runtime.load_eval_average()
+                if exact[runtimes.index(runtime)]:
+                    runtime.mean()
+                else:
+                    runtime.load_eval_average()
             average_weight_copies(runtime)
         if self.workers.node:  # DDP uses the buffers of a worker's first process; shards differ by design
             broadcast_if_different(Workers(self.workers.node), [t for t in changed if not hasattr(t, "_local_tensor")])
@@ -116,9 +121,10 @@ class AveragedModel:
     def local_optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
         """Return an optimizer's ``state_dict()`` with this worker's local values, even while the average is loaded."""
         local, state = {id(t): saved for t, saved in self.local_values or ()}, optimizer.state_dict()
-        for holder, mode in self._train_modes if self.local_values else ():
-            for live, group in zip(optimizer.param_groups, state["param_groups"], strict=True):
-                group |= {"train_mode": mode} if live is holder else {}
+        if self.local_values:
+            for holder, mode in self._train_modes:
+                for live, group in zip(optimizer.param_groups, state["param_groups"], strict=True):
+                    group |= {"train_mode": mode} if live is holder else {}
         return tree_map_only(Tensor, lambda t: local.get(id(t), t), state)
 
     def leave(self) -> None:

@@ -13,7 +13,14 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
-from lightning_slowmo.communication.buckets import Bucket, buckets, launch_checksums, launch_numbers, local_tensor
+from lightning_slowmo.communication.buckets import (
+    Bucket,
+    buckets,
+    launch_checksums,
+    launch_numbers,
+    local_tensor,
+    wait_for,
+)
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine.state import batch_norm_statistics, shared_buffers
 
@@ -97,7 +104,7 @@ def launch_buffer_sync(
 
     def wait() -> Updates:
         while waits:
-            waits.pop(0)()
+            wait_for(waits.pop(0))
         return updates
 
     return wait

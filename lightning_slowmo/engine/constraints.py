@@ -11,7 +11,7 @@ from torch.nn import Module
 
 from lightning_slowmo.communication.buckets import local_tensor, norms
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.runtime.base import Running
+from lightning_slowmo.runtime.base import Runtime
 
 
 class Constraints:
@@ -27,7 +27,7 @@ class Constraints:
         runtimes: the algorithm's runtime for each optimizer.
     """
 
-    def __init__(self, module: Module, runtimes: Sequence[Running]) -> None:
+    def __init__(self, module: Module, runtimes: Sequence[Runtime]) -> None:
         self.runtimes = runtimes
         self._adalora: list[Any] = [part for part in module.modules() if "rankallocator" in vars(part)]
         self.inspect()
@@ -55,16 +55,18 @@ class Constraints:
             hidden: the result of :meth:`hide_infinite`.
             copies: parameters, each with a copy that was made in between.
         """
-        for p, target in (*zip(hidden, hidden, strict=True), *copies) if hidden else ():
-            if p in hidden:
-                local_tensor(target).add_(hidden[p])
-        for runtime in self.runtimes if self._on_manifold else ():
-            if not (runtime.in_lockstep or runtime.passive):  # otherwise only the optimizer has moved them
-                for p in set(self._on_manifold).intersection(runtime.trained_parameters()):
-                    p.data.copy_(p.manifold.projx(p.data))
+        if hidden:
+            for p, target in (*zip(hidden, hidden, strict=True), *copies):
+                if p in hidden:
+                    local_tensor(target).add_(hidden[p])
+        if self._on_manifold:
+            for runtime in self.runtimes:
+                if not (runtime.in_lockstep or runtime.passive):  # otherwise only the optimizer has moved them
+                    for p in set(self._on_manifold).intersection(runtime.trained_parameters()):
+                        p.data.copy_(p.manifold.projx(p.data))
 
     @torch.no_grad()
-    def project_anchors(self, runtime: Running) -> None:
+    def project_anchors(self, runtime: Runtime) -> None:
         """Project the global parameters after an outer step, so that the next period starts on the manifold."""
         for p in self._on_manifold:
             if (anchor := runtime.state.get(p, {}).get("anchor")) is not None and anchor.numel() and not p.is_complex():

@@ -11,7 +11,7 @@ from torch import Tensor
 from lightning_slowmo.communication.buckets import fetched
 from lightning_slowmo.engine.guard import DivergenceWarning
 from lightning_slowmo.engine.report import drift_sample
-from lightning_slowmo.runtime.base import Running, learning_rates
+from lightning_slowmo.runtime.base import Runtime, learning_rates
 
 INTERVAL = 12
 """The fewest steps between two observations."""
@@ -39,7 +39,7 @@ class DriftMonitor:
         self._scale = self._level = 0.0
         self._observation: Callable[[], Tensor] | None = None  # read at the next one, so as not to wait for a GPU
 
-    def observe(self, runtime: Running, drift: float | Tensor) -> None:
+    def observe(self, runtime: Runtime, drift: float | Tensor) -> None:
         """Record the relative drift at a sync."""
         if runtime.steps < self._next_step or runtime.in_lockstep:
             return

@@ -7,7 +7,7 @@ import warnings
 import torch
 from torch import Tensor
 
-from lightning_slowmo.communication.buckets import buckets
+from lightning_slowmo.communication.buckets import buckets, wait_for
 from lightning_slowmo.communication.workers import SyncError
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.state import same_shape_tensors
@@ -39,7 +39,7 @@ def recover(replica: Replica, finite: Tensor, skip: bool) -> None:
     for runtime in replica.runtimes:
         for bucket in buckets(runtime.trained_groups()):
             x = bucket.read() if ok else torch.zeros_like(bucket.read())
-            bucket.write(workers.mean(x)() * (workers.size / sum(shares.values())))
+            bucket.write(wait_for(workers.mean(x)) * (workers.size / sum(shares.values())))
         if not ok:
             reset_state(runtime.optimizer, runtime.held_parameters())
         runtime.restart()
@@ -48,6 +48,6 @@ def recover(replica: Replica, finite: Tensor, skip: bool) -> None:
     others = same_shape_tensors(workers, replica.module, exclude=set(replica.parameters()))
     for bucket in buckets([[t for t in others if t.is_floating_point()]]):
         x = bucket.read()
-        x = workers.mean(x if workers.rank == source else torch.zeros_like(x))()
+        x = wait_for(workers.mean(x if workers.rank == source else torch.zeros_like(x)))
         if not ok:
             bucket.write(x.mul_(workers.size / shares[source]))

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from lightning_slowmo.communication.buckets import fetched, local_tensor, precise
-from lightning_slowmo.runtime.base import Running
+from lightning_slowmo.runtime.base import Runtime
 
 
 class LazyFloat:
@@ -88,7 +88,7 @@ def relative_drift(local: Tensor, mean: Tensor) -> Any:
     return drift if drift.is_cuda else float(drift)
 
 
-def drift_sample(runtime: Running) -> Tensor:
+def drift_sample(runtime: Runtime) -> Tensor:
     """Return a fixed sample of the elements of a runtime's parameters."""
     parameters = [p for p in runtime.trained_parameters() if p.numel()]
     chosen = [local_tensor(p) for p in parameters[:: len(parameters) // 32 + 1]]
@@ -102,7 +102,7 @@ def drift_sample(runtime: Running) -> Tensor:
     )
 
 
-def launch_short_drift_sample(runtime: Running) -> Callable[[], Tensor]:
+def launch_short_drift_sample(runtime: Runtime) -> Callable[[], Tensor]:
     """Copy 24 elements of the drift sample to the CPU, for a control message; return a function that waits for them."""
     wait = fetched(drift_sample(runtime))
 

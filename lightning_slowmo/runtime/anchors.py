@@ -18,10 +18,10 @@ from lightning_slowmo.communication.buckets import (
     rows_of,
 )
 from lightning_slowmo.communication.layout import WHOLE, Slices
-from lightning_slowmo.runtime.base import Running, learning_rates
+from lightning_slowmo.runtime.base import Runtime, learning_rates
 
 
-def write_average(runtime: Running, bucket: Bucket, mean: Tensor, keep_digits: bool) -> None:
+def write_average(runtime: Runtime, bucket: Bucket, mean: Tensor, keep_digits: bool) -> None:
     """Write an average to the parameters; with ``keep_digits``, keep what rounding loses for the outer step."""
     bucket.write(mean)
     if keep_digits and mean.dtype != bucket.tensors[0].dtype:
@@ -29,7 +29,7 @@ def write_average(runtime: Running, bucket: Bucket, mean: Tensor, keep_digits: b
             runtime.state[p]["mean"] = x
 
 
-def adopt_parameters(runtime: Running, slices: Slices) -> None:
+def adopt_parameters(runtime: Runtime, slices: Slices) -> None:
     """Make some rows of the parameters the global parameters."""
     if not slices:
         return
@@ -40,7 +40,7 @@ def adopt_parameters(runtime: Running, slices: Slices) -> None:
 
 
 @torch.no_grad()
-def step(runtime: Running, outer: Optimizer, slices: Slices, momentum: float | None) -> None:
+def step(runtime: Runtime, outer: Optimizer, slices: Slices, momentum: float | None) -> None:
     """Step the outer optimizer along the pseudo-gradient, and copy the new global parameters to the model."""
     x = {p: rows_of(local_tensor(p), rows) for p, rows in slices.items()}
     x0 = {p: rows_of(runtime.slow_state(p, "anchor"), rows) for p, rows in slices.items()}
@@ -71,7 +71,7 @@ def step(runtime: Running, outer: Optimizer, slices: Slices, momentum: float | N
 
 
 def _set_outer_groups(
-    runtime: Running, outer: Optimizer, anchors: Mapping[Tensor, Tensor], momentum: float | None
+    runtime: Runtime, outer: Optimizer, anchors: Mapping[Tensor, Tensor], momentum: float | None
 ) -> None:
     """Give the outer optimizer the inner one's groups, with global parameters, and the momentum if it is given."""
     groups, left = runtime.optimizer.param_groups, dict(anchors)
@@ -85,7 +85,7 @@ def _set_outer_groups(
             group["momentum"] = momentum
 
 
-def place_step_counts(runtime: Running, outer: Optimizer) -> None:
+def place_step_counts(runtime: Runtime, outer: Optimizer) -> None:
     """Move loaded step counts to the parameters' device, where capturable and fused optimizers keep them."""
     if outer.defaults.get("capturable") or outer.defaults.get("fused"):
         for p, entries in runtime.state.items():

@@ -33,6 +33,7 @@ CHECKPOINT_KEYS = {
     "outer_step_due": "owed",
     "fragment_index": "turn",
     "bucket_numel": "largest",
+    "reported_changes": "findings",
 }
 """Checkpoint keys of the counters that are not saved under their attribute's name."""
 
@@ -56,7 +57,7 @@ class Algorithm(ABC):
         return getattr(self, "overlap", 0)
 
     @abstractmethod
-    def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
+    def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime of this algorithm for one optimizer.
 
         Args:
@@ -68,22 +69,22 @@ class Algorithm(ABC):
         """
 
 
-class Running(ABC):
+class Runtime(ABC):
     """The runtime of an algorithm: its state and its communication, bound to one inner optimizer.
 
     A custom algorithm usually overrides only :meth:`sync`, and :meth:`start` if it has state. For each batch the engine
     calls :meth:`apply_outer_step`, :meth:`after_backward`, :meth:`after_step`, and :meth:`sync` if one is :meth:`due`.
     Three flags determine what happens at validation, checkpoints and the end of training:
 
-    ================================  ===========================  ===================  ====================
-    algorithm                         ``communicates_every_step``  ``equal``            ``outer_step_due``
-    ================================  ===========================  ===================  ====================
-    AllReduce, APMSqueeze, sketches   always                       always               never
-    Gossip                            always                       never                never
-    NoLoCo, SQuARM, QPRSGD by gossip  never                        never                never
-    outer loops, such as SlowMo       as the base                  until the next step  until the next batch
-    those with overlap or fragments   as the base                  never                until it is applied
-    ================================  ===========================  ===================  ====================
+    ================================  ===========================  ========================  ====================
+    algorithm                         ``communicates_every_step``  ``parameters_identical``  ``outer_step_due``
+    ================================  ===========================  ========================  ====================
+    AllReduce, APMSqueeze, sketches   always                       always                    never
+    Gossip                            always                       never                     never
+    NoLoCo, SQuARM, QPRSGD by gossip  never                        never                     never
+    outer loops, such as SlowMo       as the base                  until the next step       until the next batch
+    those with overlap or fragments   as the base                  never                     until it is applied
+    ================================  ===========================  ========================  ====================
 
     Args:
         optimizer: the inner optimizer; its parameter groups define what is currently trained.
@@ -97,10 +98,10 @@ class Running(ABC):
         period: the length of the current period, in optimizer steps.
         syncs: the number of syncs so far.
         rates: the learning rate of each parameter group at the last sync; averaged over the workers, unless the
-            algorithm is :attr:`communicates_every_step` or :attr:`streamed`.
+            algorithm is :attr:`communicates_every_step` or :attr:`uses_previous_control`.
         overwritten: the parameters that were overwritten outside the optimizer, until a sync has restarted them.
         externally_modified: whether the workers have agreed that this sync restarts :attr:`overwritten`.
-        findings: what the last control messages have reported, for an algorithm that acts on them one sync late.
+        reported_changes: what the last control messages have reported, if the algorithm acts on them one sync late.
         epoch: the index of the current epoch.
         loss_scale: the factor by which a gradient scaler has multiplied the gradients.
         synced: the parameters that were trained at the last sync, or at the start.
@@ -121,17 +122,17 @@ class Running(ABC):
         "period",
         "rates",
         "externally_modified",
-        "findings",
+        "reported_changes",
     )
     """Attributes that are saved in checkpoints: plain numbers, or lists of them."""
 
-    base: Running | None = None
+    base: Runtime | None = None
     """The algorithm that runs between two syncs of this one, such as gossip under SlowMo."""
 
     communicates_every_step = False
     """Whether the algorithm communicates at every step."""
 
-    equal = False
+    parameters_identical = False
     """Whether all workers currently hold identical parameters."""
 
     passive = False
@@ -143,7 +144,7 @@ class Running(ABC):
     needs_sync_all = False
     """Whether the sync that is due must be :meth:`sync_all`."""
 
-    streamed = False
+    uses_previous_control = False
     """Whether syncs are so frequent that each acts on the control messages of the previous one, instead of waiting."""
 
     fragment_index = 0
@@ -173,7 +174,7 @@ class Running(ABC):
     previous_phase: Any = None
     """The runtime that ran before this one, as with ``PostLocal``. Loading a checkpoint may return to it."""
 
-    next_phase: Running | None = None
+    next_phase: Runtime | None = None
     """The runtime that takes over from this one."""
 
     started = False
@@ -193,7 +194,7 @@ class Running(ABC):
         self.externally_modified, self.loss_scale = False, 1.0
         self.synced: list[Tensor] = []
         self.overwritten, self.stepped, self.idle = frozenset[Tensor](), set[int](), frozenset[int]()
-        self.findings = ["parameters"]  # the first sync finds out which parameters are trained
+        self.reported_changes = ["parameters"]  # the first sync finds out which parameters are trained
         self._vector_members: dict[tuple[int, str], list[int]] = {}
 
     @property
@@ -233,11 +234,11 @@ class Running(ABC):
         """Return the values that a sync checks for NaN. Frequent syncs check only the fragment that they send."""
         return self.trained_parameters()
 
-    def with_bases(self) -> list[Running]:
+    def with_bases(self) -> list[Runtime]:
         """Return this runtime and the runtimes nested in it, outermost first."""
         return [self, *self.base.with_bases()] if self.base else [self]
 
-    def all_parts(self) -> list[Running]:
+    def all_parts(self) -> list[Runtime]:
         """Return the runtimes of all phases of this algorithm, each followed by those nested in it."""
         phases = (self.previous_phase, self, self.next_phase)
         return [part for phase in phases if phase for part in phase.with_bases()]
@@ -251,7 +252,7 @@ class Running(ABC):
     @property
     def in_lockstep(self) -> bool:
         """Whether every step keeps the parameters identical on all workers, as with DDP."""
-        return self.communicates_every_step and self.equal
+        return self.communicates_every_step and self.parameters_identical
 
     @property
     def result_due(self) -> bool:
@@ -263,7 +264,7 @@ class Running(ABC):
         """The step at which this runtime's phase starts."""
         return self.previous_phase.until if self.previous_phase else 0
 
-    def active_phase(self) -> Running:
+    def active_phase(self) -> Runtime:
         """Return the runtime that is responsible for the current step: this one, or the runtime of another phase."""
         if self.steps >= self.first_step:
             return self
@@ -272,7 +273,7 @@ class Running(ABC):
         self.started, self.previous_phase.steps, self.previous_phase.started = False, self.steps, True
         return self.previous_phase
 
-    def phase_at(self, steps: int) -> Running:
+    def phase_at(self, steps: int) -> Runtime:
         """Continue at a step of a checkpoint, and return the runtime that is responsible for it."""
         self.steps = steps
         return self.active_phase()
@@ -378,7 +379,10 @@ class Running(ABC):
 
     def average_as_base(self) -> None:
         """Collective: make the parameters identical on all workers, for the outer step of an enclosing loop."""
-        self.sync() if self.equal else self.mean()
+        if self.parameters_identical:
+            self.sync()
+        else:
+            self.mean()
 
     def finish(self) -> None:
         """End training. The parameters contain the final average."""
@@ -405,7 +409,7 @@ class Running(ABC):
     def apply_now(self) -> None:
         """Wait for the all-reduces in flight, and apply their outer steps early."""
 
-    def after_lone_step(self) -> None:
+    def after_local_outer_step(self) -> None:
         """Continue after an enclosing loop has applied an outer step to this worker without averaging."""
 
     def metrics(self) -> dict[str, float]:

@@ -15,14 +15,14 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from lightning_slowmo.communication.buckets import Bucket, precise
+from lightning_slowmo.communication.buckets import Bucket, precise, wait_for
 from lightning_slowmo.communication.layout import WHOLE
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, Uniform, seeded_generator, slice_segments
 from lightning_slowmo.compression.table import tables
 
 if TYPE_CHECKING:
-    from lightning_slowmo.runtime.base import Running
+    from lightning_slowmo.runtime.base import Runtime
 
 Message = Literal["difference", "model"]
 """What is compressed: the difference from the global parameters, or the parameters themselves."""
@@ -56,7 +56,7 @@ class CompressedMean:
     seed: int = 0
     reduce_fn: Callable[..., Tensor] | None = None
 
-    def __call__(self, runtime: Running, bucket: Bucket, y: Tensor) -> Callable[[], Tensor]:
+    def __call__(self, runtime: Runtime, bucket: Bucket, y: Tensor) -> Callable[[], Tensor]:
         """Launch the all-reduce of ``y``, this worker's values of a bucket, which are overwritten."""
         x = global_parameters(runtime, bucket) if self.message == "difference" else None
         y = runtime.workers.weigh(x.add_to(y, -1) if x else y)
@@ -69,14 +69,14 @@ class CompressedMean:
             mean = runtime.workers.launch_two_phases(partial(two_shots, chunks, y, errors, reduce_fn), y.device)
         return lambda: x.add_to(mean()) if x else mean()
 
-    def chunks(self, runtime: Running, bucket: Bucket, y: Tensor, units: Sequence[int] = ()) -> Chunks:
+    def chunks(self, runtime: Runtime, bucket: Bucket, y: Tensor, units: Sequence[int] = ()) -> Chunks:
         """Return the chunk layout and message format for ``y``, the vector that is sent for a bucket."""
         generator = seeded_generator(self.seed, runtime.workers.rank, runtime.syncs)
         batched = isinstance(self.compressor, Uniform) and self.compressor.bucket % 8 == 0
         kind = BatchedChunks if batched and self.transport == "two_shot" else Chunks
         return kind(runtime.senders, self.compressor, bucket.sizes, y.dtype, generator, self.rows(bucket), units)
 
-    def bytes_sent(self, runtime: Running, bucket: Bucket) -> int:
+    def bytes_sent(self, runtime: Runtime, bucket: Bucket) -> int:
         """Return the bytes that a worker sends for a bucket, which follow from its layout."""
         like = torch.empty(0, dtype=precise(bucket.tensors[0].dtype))
         return 2 * (runtime.workers.size - 1) * self.chunks(runtime, bucket, like).message_bytes
@@ -87,7 +87,7 @@ class CompressedMean:
         return [t[0].numel() if p.dim() > 1 and self.reduce_fn else 1 for p, t in pairs]
 
 
-def global_parameters(runtime: Running, bucket: Bucket) -> Bucket:
+def global_parameters(runtime: Runtime, bucket: Bucket) -> Bucket:
     """Return the global parameters of a bucket, in the dtype and on the device of the model."""
     x, like = runtime.slow_bucket(bucket, "anchor"), bucket.tensors[0]
     x.tensors = [t.to(like.device, like.dtype) for t in x.tensors]
@@ -159,8 +159,9 @@ class Chunks:
     def encode_all(self, x: Tensor, keep_residual: bool) -> Tensor:
         """Return one message per chunk. With ``keep_residual``, also subtract their decoded values from ``x``."""
         messages = torch.stack([self.encode(chunk, owner) for owner, chunk in enumerate(self.of(x))])
-        for owner, chunk in enumerate(self.of(x) if keep_residual else ()):
-            chunk -= self.decode(messages[owner], owner)
+        if keep_residual:
+            for owner, chunk in enumerate(self.of(x)):
+                chunk -= self.decode(messages[owner], owner)
         return messages
 
     def encode_own(self, x: Tensor, keep_residual: bool) -> Tensor:
@@ -239,12 +240,12 @@ class BatchedChunks(Chunks):
         return self.all.decode(messages, out)
 
 
-def first_residual(runtime: Running, bucket: Bucket) -> Bucket:
+def first_residual(runtime: Runtime, bucket: Bucket) -> Bucket:
     """Return the error-feedback residual of what this worker sends of a bucket."""
     return runtime.slow_bucket(bucket, ERRORS[0], lambda x: x.new_zeros(x.shape))
 
 
-def hand_over_residuals(runtime: Running, p: Tensor, elements: range, owned: Mapping[int, int]) -> None:
+def hand_over_residuals(runtime: Runtime, p: Tensor, elements: range, owned: Mapping[int, int]) -> None:
     """Add the all-gather's residuals of rows that have another owner now to those of the reduce-scatter.
 
     Args:
@@ -260,7 +261,7 @@ def hand_over_residuals(runtime: Running, p: Tensor, elements: range, owned: Map
             first.add_(ranges.pop(at), alpha=runtime.workers.size)
 
 
-def residuals(runtime: Running, bucket: Bucket, chunks: Chunks) -> tuple[Bucket, Tensor]:
+def residuals(runtime: Runtime, bucket: Bucket, chunks: Chunks) -> tuple[Bucket, Tensor]:
     """Return the error-feedback residuals of the whole bucket, and as a vector of this worker's reduced chunk."""
     whole, owned = first_residual(runtime, bucket), []
     for index, (p, x) in enumerate(zip(bucket.parameters, whole.tensors, strict=True)):
@@ -314,7 +315,7 @@ def ring(chunks: Chunks, x: Tensor) -> Callable[[], Tensor]:
     workers, n, rank = chunks.workers, chunks.workers.size, chunks.workers.rank
 
     def hop(message: Tensor) -> Tensor:
-        return workers.send(message, [(rank + 1) % n], [(rank - 1) % n])()[0]
+        return wait_for(workers.send(message, [(rank + 1) % n], [(rank - 1) % n]))[0]
 
     def result() -> Tensor:
         mine = chunks.of(x.div_(n))

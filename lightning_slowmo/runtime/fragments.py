@@ -9,14 +9,14 @@ from operator import or_
 from torch import Tensor
 
 from lightning_slowmo.communication.layout import WHOLE, Slices
-from lightning_slowmo.runtime.base import Running
+from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.runtime.schedules import Schedule, shortest
 
 VECTOR_UNIT = 512
 """Vectors are cut only at multiples of this length, so biases and normalization weights usually stay whole."""
 
 
-def count_at(periods: Schedule, runtime: Running) -> int:
+def count_at(periods: Schedule, runtime: Runtime) -> int:
     """Return the number of fragments in a runtime's stage: its period over the interval between two all-reduces."""
     period = periods.period(runtime.steps, max(runtime.rates, default=0.0), runtime.epoch)
     return max(1, period // shortest(runtime.sync_every))

@@ -11,9 +11,10 @@ from torch.optim import Optimizer
 
 from lightning_slowmo.communication.buckets import (
     local_tensor,
+    wait_for,
 )
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.runtime.base import Running, average
+from lightning_slowmo.runtime.base import Runtime, average
 from lightning_slowmo.runtime.optimizer_probes import is_per_element_state
 
 InnerBuffers = Literal["reset", "maintain", "average", "auto"]
@@ -27,7 +28,7 @@ def check_buffers(value: Any) -> None:
         raise ValueError(f"inner_buffers must be one of {', '.join(get_args(InnerBuffers))}, got {value!r}.")
 
 
-def treat_inner_state(runtime: Running, treatment: InnerBuffers, parameters: Collection[Tensor]) -> None:
+def treat_inner_state(runtime: Runtime, treatment: InnerBuffers, parameters: Collection[Tensor]) -> None:
     """Collective: reset, keep or average the state of some parameters."""
     if treatment == "average":
         chosen = set(parameters)
@@ -52,7 +53,7 @@ def average_state(workers: Workers, optimizer: Optimizer, groups: Sequence[Seque
             has = torch.tensor(
                 [float(is_per_element_state(optimizer.state[p].get(name), p)) for p in group], dtype=torch.float64
             )
-            everywhere = workers.gather_numbers(has)().all(0).tolist()
+            everywhere = wait_for(workers.gather_numbers(has)).all(0).tolist()
             holders = [p for p, shared in zip(group, everywhere, strict=True) if shared]
             average(workers, [[optimizer.state[p][name] for p in holders]])
 

@@ -57,7 +57,9 @@ class NodeShards:
 
     def broadcast(self, slices: Slices, tensors: Mapping[Tensor, Tensor] | None = None) -> None:
         """Collective in the node: copy these rows from their owners, of the parameters or of one tensor for each."""
-        for rank, shard in enumerate(self.split([*slices]) if self.owners is not None else ()):
+        if self.owners is None:
+            return
+        for rank, shard in enumerate(self.split([*slices])):
             rows = {tensors[p] if tensors else p: slices[p] for p in shard}
             pipeline(self._launch(bucket, rank) for bucket in buckets([[*rows]], bucket_numel([shard]), rows))
 

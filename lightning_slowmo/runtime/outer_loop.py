@@ -32,7 +32,7 @@ from lightning_slowmo.communication.transfer import Transfer
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.runtime import anchors, averaging
 from lightning_slowmo.runtime import fragments as fragment_schedule
-from lightning_slowmo.runtime.base import Running, average
+from lightning_slowmo.runtime.base import Runtime, average
 from lightning_slowmo.runtime.compressed_all_reduce import ERRORS
 from lightning_slowmo.runtime.inner_state import InnerBuffers, treat_inner_state
 from lightning_slowmo.runtime.node_shards import NodeShards
@@ -46,7 +46,7 @@ Average = Callable[["OuterLoop", Bucket, Tensor], Callable[[], Tensor]]
 """Launches the all-reduce of a bucket, given its local values, and returns a function that waits for the average."""
 
 
-class OuterLoop(Running):
+class OuterLoop(Runtime):
     """Local steps, followed by an average and a step of an outer optimizer.
 
     Args:
@@ -75,11 +75,11 @@ class OuterLoop(Running):
 
     replicated_keys: tuple[str, ...] = ("anchor", "outer", "mean")
     offloadable_keys = replicated_keys
-    counters = (*Running.counters, "fragment_index", "fragments", "bucket_numel")
+    counters = (*Runtime.counters, "fragment_index", "fragments", "bucket_numel")
 
     _residual_keys: tuple[str, ...] = ERRORS  # the state that belongs to earlier pseudo-gradients
 
-    split_rows = False
+    row_fragments = False
     """Whether fragments are equal ranges of rows, several of which may be in flight, instead of whole tensors."""
 
     def __init__(
@@ -90,7 +90,7 @@ class OuterLoop(Running):
         outer: OuterOptimizer | None = None,
         *,
         average: Average | None = None,
-        base: Running | None = None,
+        base: Runtime | None = None,
         inner_buffers: InnerBuffers = "maintain",
         overlap: int = 0,
         fragments: int = 1,
@@ -100,8 +100,8 @@ class OuterLoop(Running):
         shardable: bool = False,
     ) -> None:
         every = sync_every.every if isinstance(sync_every, PostLocal) else sync_every
-        self.outer_schedule, self.streaming = as_schedule(every), fragments > 1
-        super().__init__(optimizer, workers, self.outer_schedule.longest // fragments if self.streaming else every)
+        self.outer_schedule, self.has_fragments = as_schedule(every), fragments > 1
+        super().__init__(optimizer, workers, self.outer_schedule.longest // fragments if self.has_fragments else every)
         self.average, self.base, self.inner_buffers = average, base, inner_buffers
         self.overlap, self.fragments, self.momentum = overlap, fragments, momentum
         self.blocking_sync = not overlap
@@ -117,7 +117,7 @@ class OuterLoop(Running):
             self.replicated_keys, self.needs_fixed_workers = (), True
 
     @property
-    def equal(self) -> bool:  # type: ignore[override]
+    def parameters_identical(self) -> bool:  # type: ignore[override]
         """Whether all workers hold the average, which they do between a blocking sync and the next batch."""
         return self.outer_step_due and self.blocking_sync and self.fragments == 1 and not self.skip_average
 
@@ -131,7 +131,7 @@ class OuterLoop(Running):
         """Whether the oldest sync's overlap is over, or the next sync has to send the same rows again."""
         if not (queue := self.pending_syncs):
             return False
-        full = len(queue) >= (self.fragments if self.split_rows else 1) and self.steps_since_sync >= self.period
+        full = len(queue) >= (self.fragments if self.row_fragments else 1) and self.steps_since_sync >= self.period
         return full or self.steps >= queue[0].apply_at
 
     @property
@@ -141,7 +141,7 @@ class OuterLoop(Running):
 
     @property
     def senders(self) -> Workers:
-        """See :class:`Running`."""
+        """See :class:`Runtime`."""
         return self.workers if self.shards.owners is None else self.workers.between_nodes  # type: ignore[attr-defined]
 
     def start(self) -> None:
@@ -184,7 +184,7 @@ class OuterLoop(Running):
 
     def sync(self) -> None:
         """Collective: average the current fragment."""
-        self._sync(fragment_schedule.count_at(self.outer_schedule, self) if self.streaming else 1)
+        self._sync(fragment_schedule.count_at(self.outer_schedule, self) if self.has_fragments else 1)
 
     def sync_all(self) -> None:
         """Collective: average all fragments without compression, and start the next period."""
@@ -228,8 +228,9 @@ class OuterLoop(Running):
 
     def _restart_parameter(self, p: Tensor, overwritten: bool) -> None:
         """Make a parameter's values its global parameters; if overwritten, forget its momentum and its residuals."""
-        for name in ("anchor", "outer", *self._residual_keys) if overwritten else ():
-            self.state[p].pop(name, None)
+        if overwritten:
+            for name in ("anchor", "outer", *self._residual_keys):
+                self.state[p].pop(name, None)
         if self._has_anchors:
             self.slow_state(p, "anchor", torch.clone if self.shards.owns(p) else lambda x: x.new_empty(0))
 
@@ -262,11 +263,11 @@ class OuterLoop(Running):
     def layout(self, parameters: Sequence[Tensor], count: int) -> list[Slices]:
         """Return the fragments of these parameters."""
         if (ids := [*map(id, parameters)]) != self._layout[0] or count != len(self._layout[1]):
-            divide = self._row_fragments if self.split_rows else fragment_schedule.whole_tensors
+            divide = self._divide_rows if self.row_fragments else fragment_schedule.whole_tensors
             self._layout = ids, divide(parameters, count)
         return self._layout[1]
 
-    def _row_fragments(self, parameters: Sequence[Tensor], count: int) -> list[Slices]:
+    def _divide_rows(self, parameters: Sequence[Tensor], count: int) -> list[Slices]:
         return fragment_schedule.of_rows(self.shards.split(parameters), count)
 
     def _next_rows(self, count: int) -> tuple[Slices, Slices]:
@@ -276,7 +277,7 @@ class OuterLoop(Running):
         """
         trained = self.trained_parameters()
         self.shards.assign(trained)
-        index = fragment_schedule.turn(self.fragment_index, self.fragments, count, self.split_rows)
+        index = fragment_schedule.turn(self.fragment_index, self.fragments, count, self.row_fragments)
         self.fragments, self.fragment_index = count, (index + 1) % count
         fragment = self.layout(trained, count)[index]
         if any(sync.overlaps(fragment) for sync in self.pending_syncs):
@@ -294,26 +295,26 @@ class OuterLoop(Running):
 
     def mean(self) -> None:
         """Collective: overwrite the parameters with their exact average."""
-        if not self.equal:
+        if not self.parameters_identical:
             super().mean()
 
     def load_eval_average(self) -> None:
-        """See :class:`Running`."""
+        """See :class:`Runtime`."""
         averaging.load_eval_average(self)
 
     def finish(self) -> None:
         """End training: discard the results of the all-reduces in flight, and gather a sharded state."""
-        if not self.equal:
+        if not self.parameters_identical:
             self._discard_pending_syncs()
         self.gather_shards()
 
     def gather_shards(self) -> None:
-        """See :class:`Running`."""
+        """See :class:`Runtime`."""
         for p, entries in self.other_shards(wanted=self.workers.rank == self.shards.node.rank == 0).items():
             self.state[p] |= entries
 
     def other_shards(self, wanted: bool) -> dict[Tensor, dict[str, Any]]:
-        """See :class:`Running`."""
+        """See :class:`Runtime`."""
         states = {
             p: {key: value for key, value in self.state.get(p, {}).items() if key in self.replicated_keys}
             for p in self.held_parameters()

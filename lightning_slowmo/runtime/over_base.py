@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor
 
 from lightning_slowmo.communication.layout import Slices
-from lightning_slowmo.runtime.base import Running
+from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.pending_sync import PendingSync
 
@@ -16,7 +16,7 @@ from lightning_slowmo.runtime.pending_sync import PendingSync
 class OverBase(OuterLoop):
     """An :class:`OuterLoop` that passes the engine's calls on to the runtime ``base``, and lets that one average."""
 
-    base: Running
+    base: Runtime
 
     @property
     def communicates_every_step(self) -> bool:  # type: ignore[override]
@@ -73,19 +73,19 @@ class OverBase(OuterLoop):
 
     def _apply_oldest(self) -> None:
         super()._apply_oldest()
-        if self.skip_average or self.base.equal:
-            self.base.after_lone_step()
+        if self.skip_average or self.base.parameters_identical:
+            self.base.after_local_outer_step()
         else:
             self.base.restart()
 
     def mean(self) -> None:
         """Collective: let the base average exactly, as it may have messages in flight."""
-        if not self.equal:
+        if not self.parameters_identical:
             self.base.mean()
 
     def load_eval_average(self) -> None:
         """Collective: let the base average for a validation, unless a sync has just done so."""
-        if self.equal:
+        if self.parameters_identical:
             super().load_eval_average()
         else:
             self.base.load_eval_average()

@@ -275,14 +275,14 @@ def shortest(sync_every: int | Schedule | Literal["auto"]) -> int:
     return 1 if sync_every == "auto" else as_schedule(sync_every).shortest
 
 
-def parts(sync_every: int | Schedule, fragments: int | None) -> int:
+def fragment_count(sync_every: int | Schedule, fragments: int | None) -> int:
     """Return ``fragments``; for None, the number at which one fragment is sent as often as in the shortest stage."""
     if fragments is None and isinstance(sync_every, Stages):
         return sync_every.longest // math.gcd(*sync_every.lengths)
     return 1 if fragments is None else fragments
 
 
-def in_phase(algorithm: Any, first: bool = False) -> Any:
+def with_constant_period(algorithm: Any, first: bool = False) -> Any:
     """Return a configuration with its schedule replaced by the longest period, or by the shortest if ``first``."""
     periods = getattr(algorithm, "sync_every", None)
     if periods == "auto":  # its shortest period
@@ -291,7 +291,7 @@ def in_phase(algorithm: Any, first: bool = False) -> Any:
         return algorithm
     every, changes = periods.shortest if first else periods.longest, {}
     derived = getattr(algorithm, "streamed", False) and algorithm.fragments is None
-    if not derived and (fragments := parts(periods, getattr(algorithm, "fragments", 1))) > 1:
+    if not derived and (fragments := fragment_count(periods, getattr(algorithm, "fragments", 1))) > 1:
         changes["fragments"] = every * fragments // periods.longest  # keeps the interval between two all-reduces
     return replace(algorithm, sync_every=every, **changes)
 
@@ -326,7 +326,7 @@ def check_sync_every(value: Any, overlap: int = 0, fragments: int = 1) -> None:
         raise ValueError(f"overlap must be at most the {between} steps between two syncs, got {overlap}.")
 
 
-def growing(momentum: float, every: int | Schedule) -> Ramp:
+def momentum_warmup(momentum: float, every: int | Schedule) -> Ramp:
     """Return an outer momentum that warms up linearly over 100 syncs.
 
     Full outer momentum early in training hurts on top of inner momentum, unless the latter is reset at each sync.

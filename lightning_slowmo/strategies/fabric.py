@@ -140,7 +140,11 @@ class SlowMoFabricStrategy(LocalSteps, DDPStrategy):
 
     def _warn_if_unfinished(self) -> None:
         """Warn if the process exits while the workers' models differ."""
-        if self._hooks and not self.engine.holds_average and any(r.steps and not r.equal for r in self.engine.runtimes):
+        if (
+            self._hooks
+            and not self.engine.holds_average
+            and any(r.steps and not r.parameters_identical for r in self.engine.runtimes)
+        ):
             rank_zero_warn(
                 "The workers' models differ at the end of this process. Call fabric.strategy.finish() or fabric.save() "
                 "after training, before you use the weights: both load the averaged model."

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, Literal
 
 from lightning_slowmo.engine.engine import Engine
-from lightning_slowmo.runtime.base import Running
+from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.strategies.lightning_patches import Patches, at_end_of_previous_batch
 
 
@@ -43,7 +43,7 @@ class Stopping:
     def _engine(self) -> Engine:
         return self._strategy.engine
 
-    def send_stop(self, runtime: Running) -> None:
+    def send_stop(self, runtime: Runtime) -> None:
         """Pass this worker's wish to stop to the engine, before it counts a runtime's step."""
         if self._strategy.elastic:
             wanted = self._trainer.should_stop

@@ -8,7 +8,7 @@ from typing import Any
 from lightning_utilities.core.rank_zero import rank_zero_warn
 
 from lightning_slowmo.engine.engine import Engine, SyncReport
-from lightning_slowmo.runtime.base import Running
+from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.runtime.schedules import shortest
 
 
@@ -88,7 +88,7 @@ class SyncLog:
         lines = [describe(self._engine.total, ddp, seconds), *(runtime.summary() for runtime in self._engine.runtimes)]
         logging.getLogger(self._strategy.package.__name__).info("\n".join(filter(None, lines)))
 
-    def warn_of_blocking_steps(self, runtime: Running) -> None:
+    def warn_of_blocking_steps(self, runtime: Runtime) -> None:
         """Warn once if most steps of a period ran a blocking collective."""
         if len(self.blocking_steps) * 2 > max(runtime.period, 3) and runtime.period > 1 and not self._warned:
             rank_zero_warn(

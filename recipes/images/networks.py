@@ -151,7 +151,8 @@ def small_cnn(
 
     def convolution(before: int, after: int, pool: bool = False) -> list[nn.Module]:
         convolved = nn.Conv2d(before, after, 3, padding=1, bias=False)
-        return [convolved, nn.MaxPool2d(2) if pool else nn.Identity(), nn.BatchNorm2d(after), getattr(nn, activation)()]
+        activation_class = getattr(nn, activation)
+        return [convolved, nn.MaxPool2d(2) if pool else nn.Identity(), nn.BatchNorm2d(after), activation_class()]
 
     layers: list[nn.Module] = [Frequencies()]
     before = 24

@@ -68,7 +68,8 @@ def _decoded_blocks(path: Path) -> Iterator[str]:
     blocks = _blocks(path)
     first = next(blocks, b"")
     encoding = next((name for mark, name in MARKS.items() if first.startswith(mark)), "utf-8")
-    decoder, line = codecs.getincrementaldecoder(encoding)(), 1
+    decoder_class = codecs.getincrementaldecoder(encoding)
+    decoder, line = decoder_class(), 1
     for block in chain([first], blocks, [b""]):
         if encoding == "utf-8" and b"\0" in block:
             raise ValueError(

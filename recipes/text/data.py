@@ -95,7 +95,8 @@ class TextFile(L.LightningDataModule):
 
     def _tokenize(self) -> Iterator[Tensor]:
         """Yield the tokens chunk by chunk, after a first pass over the file that builds the vocabulary."""
-        tokenizer = (Characters if self.kind == "character" else BytePairs)(self._read("scanning"), self.vocabulary)
+        tokenizer_class = Characters if self.kind == "character" else BytePairs
+        tokenizer = tokenizer_class(self._read("scanning"), self.vocabulary)
         for chunk in self._read("tokenizing"):
             yield tokenizer.encode(chunk).to(self.dtype)
 

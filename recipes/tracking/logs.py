@@ -65,7 +65,10 @@ def in_table() -> bool:
 
 def note(text: str, folder: str | Path) -> None:
     """Print a text; in a table, only append it to the run's log."""
-    append(Path(folder, LOG), text) if in_table() else print(text, flush=True)
+    if in_table():
+        append(Path(folder, LOG), text)
+    else:
+        print(text, flush=True)
 
 
 @contextmanager

@@ -13,7 +13,7 @@ import torch
 from torch.distributed.checkpoint import FileSystemReader
 
 from lightning_slowmo.algorithms.slowmo import SlowMoLoop
-from lightning_slowmo.runtime.base import Running
+from lightning_slowmo.runtime.base import Runtime
 from tests.compat import runs
 from tests.compat.archives import HERE, archive
 from tests.harness import run_trainers
@@ -39,7 +39,7 @@ def with_the_rate_of(version):
     Up to 0.5 that was a period's last rate, and now it is its mean. These runs have a decaying rate, so that is the one
     intended difference.
     """
-    return mock.patch.object(SlowMoLoop, "local_rates", Running.local_rates) if version <= "0.5" else nullcontext()
+    return mock.patch.object(SlowMoLoop, "local_rates", Runtime.local_rates) if version <= "0.5" else nullcontext()
 
 
 def cases(among):

@@ -88,7 +88,7 @@ def test_loading_the_weights_of_a_few_steps_ago_is_an_overwrite(dtype):
     assert overwrites(net, edit) == {3: {"head.weight", "head.bias"}}
 
 
-def test_shrinking_all_weights_at_every_step_is_no_load(dtype):
+def test_manual_weight_decay_is_not_an_overwrite(dtype):
     net = Net(dtype)
     assert overwrites(net, lambda _: [p.data.mul_(0.9999) for p in net.parameters()]) == {}
 

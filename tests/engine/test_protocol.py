@@ -6,10 +6,10 @@ import pytest
 import torch
 
 from lightning_slowmo import Algorithm, Engine, SyncError, Workers, local_steps, together
-from lightning_slowmo.runtime.base import Running
+from lightning_slowmo.runtime.base import Runtime
 
 
-class Averaging(Running):
+class Averaging(Runtime):
     def sync(self):
         self.mean()
 

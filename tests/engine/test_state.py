@@ -111,7 +111,7 @@ def test_copies_of_the_weights_are_averaged_with_them(workers, case):
             running = steps.engine.runtimes[0]
             held = [copy.flatten().tolist() for copy, _ in weight_copies(running)]
             rows = workers.gather_objects(held)
-            found |= {(running.equal, rows[0] == rows[1])} if held else set()
+            found |= {(running.parameters_identical, rows[0] == rows[1])} if held else set()
     assert len(held) == 2
     assert {(True, True), (False, False)} <= found
     assert (True, False) not in found

@@ -26,7 +26,7 @@ from lightning_slowmo import (
     Stages,
 )
 from lightning_slowmo.compression import QSGD
-from lightning_slowmo.runtime.schedules import NEVER, growing
+from lightning_slowmo.runtime.schedules import NEVER, momentum_warmup
 from tests.algorithms import reference
 from tests.algorithms.training import CHANGING, MOMENTUM, Problem, Training, differ, same, train
 from tests.on_workers import taking_turns
@@ -100,8 +100,8 @@ def rule(rates, base, alpha, warm_up=0, warm_up_every=1):
 
 
 def test_the_outer_momentum_grows_over_the_first_hundred_syncs():
-    assert growing(0.9, 12) == Ramp({0: 0.0, 1200: 0.9})
-    assert growing(0.9, PostLocal(2000, 10)) == Ramp({2000: 0.0, 3000: 0.9})
+    assert momentum_warmup(0.9, 12) == Ramp({0: 0.0, 1200: 0.9})
+    assert momentum_warmup(0.9, PostLocal(2000, 10)) == Ramp({2000: 0.0, 3000: 0.9})
 
 
 def test_qsr_is_the_papers_equation():

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from lightning_slowmo import period_tuner
 from lightning_slowmo.algorithms.lean.loop import LeanConfiguration, LeanLoop
 from lightning_slowmo.algorithms.lean.schedule import PERIODS, Stage
+from lightning_slowmo.communication.buckets import wait_for
 from lightning_slowmo.communication.transfer import Transfer
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.period_tuner import SHORTEST, WINDOW, Timing
@@ -87,13 +88,14 @@ class AutoLeanLoop(LeanLoop):
         with self.workers.overhead(), self.workers.in_background(self.max_overlap > 0):
             for _ in range(3):
                 start = time.perf_counter()
-                self.workers.all_gather(self.workers.all_to_all(x)()[0])().cpu()
+                received = wait_for(self.workers.all_to_all(x))
+                wait_for(self.workers.all_gather(received[0])).cpu()
                 durations.append(time.perf_counter() - start)
         return min(durations)
 
     def _measure(self) -> Timing | None:
         """Return this worker's timing since the last sync, scaled to a sync of the whole model."""
-        latency = self._latency if self.streamed else 0.0
+        latency = self._latency if self.uses_previous_control else 0.0
         last, self._last_sync = self._last_sync, (time.perf_counter(), self.steps)
         busy, waited, self._busy, self._waited = self._busy, self._waited, 0.0, 0.0
         if last is None or self._applied is None:
@@ -107,7 +109,7 @@ class AutoLeanLoop(LeanLoop):
         """Collective: combine the workers' timings, and update the schedule. Streamed syncs use the previous ones."""
         message = torch.tensor([self.workers.rank, *(self._measure() or [0.0] * 4)], dtype=torch.float32)
         gathering = cache(self.workers.gather_numbers(message))
-        if self.streamed:
+        if self.uses_previous_control:
             gathering, self._gathering = self._gathering, gathering  # type: ignore[assignment]
         if gathering is None or not (rows := slowest_of_each_worker(gathering())):
             return
@@ -118,7 +120,11 @@ class AutoLeanLoop(LeanLoop):
         self.timings = [*self.timings, [step, transfer, compute, latency]][-WINDOW:]
         if len(self.timings) < WINDOW:
             return
-        limits = self.max_overlap, self.streamed and not self.schedule.fragments, PERIODS.period(self.steps, 0.0)
+        limits = (
+            self.max_overlap,
+            self.uses_previous_control and not self.schedule.fragments,
+            PERIODS.period(self.steps, 0.0),
+        )
         _, period, overlap = self.stages[-1]
         chosen = period_tuner.choose([Timing(*row) for row in self.timings], period, overlap, *limits)
         if chosen != (period, overlap):
@@ -146,7 +152,7 @@ class AutoLeanLoop(LeanLoop):
         """Return the arguments of a fixed schedule that reproduces this run."""
         periods, overlaps = (_changes({stage[0]: stage[column] for stage in self.stages}) for column in (1, 2))
         overlap = f"Stages({overlaps})" if self.max_overlap else 0
-        fragments = self.schedule.fragments if self.streamed else 1
+        fragments = self.schedule.fragments if self.uses_previous_control else 1
         return (
             f"To repeat this run with a fixed schedule: sync_every=Stages({periods}), overlap={overlap}, {fragments=}"
         )

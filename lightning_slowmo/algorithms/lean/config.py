@@ -25,7 +25,7 @@ from lightning_slowmo.checks import check, check_fraction, check_integer, check_
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, Uniform
 from lightning_slowmo.period_tuner import SHORTEST
-from lightning_slowmo.runtime.base import Running
+from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.runtime.outer_loop import OuterOptimizer
 from lightning_slowmo.runtime.schedules import NEVER, QSR, Ramp, Schedule, Stages
 
@@ -127,6 +127,7 @@ class Lean(DiLoCo):
         """The overlap in the last stage."""
         return self.schedule().stage(NEVER, NEVER).overlap
 
-    def bind(self, optimizer: Optimizer, workers: Workers) -> Running:
+    def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""
-        return (AutoLeanLoop if self.sync_every == "auto" else LeanLoop)(self, optimizer, workers)
+        loop = AutoLeanLoop if self.sync_every == "auto" else LeanLoop
+        return loop(self, optimizer, workers)

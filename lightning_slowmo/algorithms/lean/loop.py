@@ -69,7 +69,7 @@ class LeanLoop(OuterLoop):
         arguments: dict[str, Any] = loop.loop_arguments() | {"average": average}
         super().__init__(optimizer, workers, **arguments)
         self.config, self.schedule, self.blocking_sync = config, config.schedule(), False
-        self.streamed = self.split_rows = self.schedule.streamed
+        self.uses_previous_control = self.row_fragments = self.schedule.streamed
         self.period, self.fragments, _ = self.schedule.stage(0, 0, max(self.rates, default=0.0))
         self.sgd_share = self._automatic_lr_scale() if config.sgd_lr_scale == "auto" else config.sgd_lr_scale
         self._has_outer_state = loop.outer_momentum != 0 or loop.outer_optimizer is not None
@@ -135,14 +135,14 @@ class LeanLoop(OuterLoop):
         self._sync(fragments)
 
     def rows_sent_next(self) -> list[Tensor]:
-        """See :class:`Running`."""
+        """See :class:`Runtime`."""
         fragments = self._layout[1]
-        if not self.streamed or len(fragments) != self.fragments:
+        if not self.uses_previous_control or len(fragments) != self.fragments:
             return super().rows_sent_next()
         return [rows_of(local_tensor(p), rows) for p, rows in fragments[self.fragment_index].items()]
 
-    def _row_fragments(self, parameters: Sequence[Tensor], count: int) -> list[Slices]:
-        return [snap_to_blocks(fragment, self.tables) for fragment in super()._row_fragments(parameters, count)]
+    def _divide_rows(self, parameters: Sequence[Tensor], count: int) -> list[Slices]:
+        return [snap_to_blocks(fragment, self.tables) for fragment in super()._divide_rows(parameters, count)]
 
     def _average(self, slices: Slices, restarted: Slices, uncompressed: bool) -> PendingSync:
         """Assign the blocks to owners if the workers or the parameters have changed, and launch the all-reduce."""
@@ -160,7 +160,7 @@ class LeanLoop(OuterLoop):
         groups = self.trained_groups()
         dense = buckets([[p for p in group if p not in self.tables] for group in groups], self.bucket_numel, slices)
         for bucket in (*dense, *buckets([[p for p in group if p in self.tables] for group in groups], 1, slices)):
-            yield from self._cut(bucket) if self.split_rows else [bucket]
+            yield from self._cut(bucket) if self.row_fragments else [bucket]
 
     def _cut(self, bucket: Bucket) -> Iterable[Bucket]:
         cut = cut_rows if bucket.parameters[0] in self.tables else cut_between_blocks
@@ -172,17 +172,23 @@ class LeanLoop(OuterLoop):
 
     def _apply_oldest(self) -> None:
         """Apply an outer step, and damp the momentum that opposes the resulting correction."""
-        slices = self.pending_syncs[0].slices
-        damps = self.steps > self.pending_syncs[0].step and self.config.damp_momentum and proportional(self.optimizer)
+        sync = self.pending_syncs[0]
+        if not (self.config.damp_momentum and self.steps > sync.step and proportional(self.optimizer)):
+            super()._apply_oldest()
+            return
         dampers = [
             prepare_damping(self.optimizer, bucket, sent, self.slow_bucket(bucket, "anchor"))
-            for bucket, sent, _ in (self.pending_syncs[0].located().in_flight if damps else ())
+            for bucket, sent, _ in sync.located().in_flight
         ]
+        slices = sync.slices
+        del sync  # so that the outer step frees its buffers
         super()._apply_oldest()
         while dampers:
-            dampers.pop()()
-        momenta = dense_momenta(self.optimizer, slices) if damps and self.shards.owners else {}
-        self.shards.broadcast({p: slices[p] for p in momenta}, momenta)
+            damp = dampers.pop()
+            damp()
+        if self.shards.owners:
+            momenta = dense_momenta(self.optimizer, slices)
+            self.shards.broadcast({p: slices[p] for p in momenta}, momenta)
 
     def _restore_progress(self, bucket: Bucket, minus_progress: Tensor, steps: int) -> None:
         """Keep a part of the progress made during the overlap, and add the rest to the next pseudo-gradient."""

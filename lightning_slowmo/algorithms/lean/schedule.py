@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from lightning_slowmo.period_tuner import sync_interval
-from lightning_slowmo.runtime.schedules import PostLocal, Schedule, Stages, as_schedule, parts
+from lightning_slowmo.runtime.schedules import PostLocal, Schedule, Stages, as_schedule, fragment_count
 
 PERIODS = Stages({0: 6, 400: 12, 1200: 24})
 """The default periods: shorter while the model changes fast."""
@@ -40,6 +40,6 @@ class LeanSchedule:
         if self.streamed and self.fragments is None:
             interval = sync_interval(period, overlap or 0)
         else:
-            interval = periods.longest // most if (most := parts(periods, self.fragments)) > 1 else period
+            interval = periods.longest // most if (most := fragment_count(periods, self.fragments)) > 1 else period
         overlap = min(interval, LONGEST_DEFAULT_OVERLAP) if overlap is None else overlap
         return Stage(interval, period // interval, overlap)
