@@ -29,6 +29,16 @@ environment = pytest.fixture(restore_environment, autouse=True, name="environmen
 module_environment = pytest.fixture(restore_environment, autouse=True, scope="module", name="module_environment")
 
 
+@pytest.fixture(autouse=True, scope="module")
+def no_process_group_left() -> Iterator[None]:
+    """Destroy the default process group that a fit in this process leaves behind, before the next file's tests."""
+    yield
+    import torch.distributed as dist
+
+    if dist.is_initialized():
+        dist.destroy_process_group()
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Treat the marker ``faults`` as ``slow``."""
     if item.get_closest_marker("faults"):

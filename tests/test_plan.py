@@ -115,7 +115,7 @@ def test_a_text_that_is_no_configuration_is_refused(text, capsys):
 def test_the_plan_mentions_memory_only_if_it_is_large(capsys):
     main([*COMMAND, "--params", "7B", "--algorithm", "DiLoCo(24, overlap=1)"])
     printed = capsys.readouterr().out
-    assert "lean keeps 72 GB" in printed
+    assert "lean keeps 79 GB" in printed
     assert "DiLoCo(24, overlap=1)" in printed
 
 

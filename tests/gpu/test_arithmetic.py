@@ -199,7 +199,7 @@ def test_blocks_that_are_reduced_together_take_the_outer_steps_of_the_cpu():
         model = nn.ParameterList(torch.zeros(shape).to(device) for shape in [(200, 40), (9,), (6, 20), (5, 30)])
         optimizer = torch.optim.Adam(model.parameters(), 0.01, eps=1.0)  # steps of one size could cancel exactly
         with local_steps(model, optimizer, Lean(2, compressor=None, **options), workers):
-            for _ in range(12):
+            for _ in range(22):  # the gain starts with the sixth sync
                 for p in model:
                     p.grad = (normal(*p.shape) + normal(*p.shape, seed=1 + workers.rank)).to(device)
                 optimizer.step()
