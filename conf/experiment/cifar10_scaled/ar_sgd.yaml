@@ -5,6 +5,6 @@ defaults:
   - override /strategy: allreduce
 
 optimizer:
-  lr: 0.32  # Local SGD's; not tuned for this row
+  lr: 0.32
 strategy:
   use_ddp: true

@@ -5,4 +5,4 @@ defaults:
   - override /strategy: sgp
 
 optimizer:
-  lr: 0.32  # Local SGD's; not tuned for this row
+  lr: 0.64
