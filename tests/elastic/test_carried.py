@@ -233,7 +233,9 @@ def test_lean_survives_workers_that_join_and_leave(pool):
         come, wait = await_steps(30)
         ends = [pool.submit(train, address, come, algorithm=lean, count=10**5, pause=0.003)]
         wait()
-        ends.append(pool.submit(train, address, algorithm=lean, count=40, pause=0.003))
+        come, wait = await_steps(2)
+        ends.append(pool.submit(train, address, come, algorithm=lean, count=10**5, pause=0.003))
+        wait()  # the last to join ends the run: a worker that came after that would start a new one
         ends += [pool.submit(train, address, note, algorithm=lean, count=150, pause=0.003)]
         nets = [end.result(100) for end in ends]
     assert nets[0].sums == nets[1].sums == nets[2].sums
