@@ -268,9 +268,8 @@ def commit(top: Path) -> str | None:
 
     code = ["lightning_slowmo", "recipes", "conf", ":!recipes/results", ":!*.md"]
     try:
-        git(
-            "ls-files", "--error-unmatch", "recipes/training/job.py"
-        )  # fails if it is installed inside another repository
+        # This fails if the package is installed inside another repository.
+        git("ls-files", "--error-unmatch", "recipes/training/job.py")
         head = git("rev-parse", "HEAD").decode().strip()
         edited = git("diff", "HEAD", "--binary", "--", *code)
         added = git("ls-files", "--others", "--exclude-standard", "-z", "--", *code).split(b"\0")[:-1]

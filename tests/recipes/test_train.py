@@ -283,8 +283,8 @@ def test_uncommitted_changes_alter_the_recorded_commit(tmp_path):
         who = ["-c", "user.name=a", "-c", "user.email=a@example.org"]
         subprocess.run(["git", *who, *arguments], cwd=tmp_path, check=True, capture_output=True)
 
-    for part in ("recipes", "conf", "lightning_slowmo"):
-        (tmp_path / part).mkdir()
+    for part in ("recipes/training", "conf", "lightning_slowmo"):
+        (tmp_path / part).mkdir(parents=True)
         (tmp_path / part / "job.py").write_text("a = 1\n")
     git("init")
     assert job.commit(tmp_path) is None  # as an installed package inside of somebody's repository
@@ -296,7 +296,7 @@ def test_uncommitted_changes_alter_the_recorded_commit(tmp_path):
     assert job.commit(tmp_path) == first
     (tmp_path / "conf" / "mine.yaml").write_text("a: 1\n")
     added = job.commit(tmp_path)
-    (tmp_path / "recipes" / "job.py").write_text("a = 2\n")
+    (tmp_path / "recipes" / "training" / "job.py").write_text("a = 2\n")
     edited = job.commit(tmp_path)
     assert added.startswith(f"{first} with edits ")
     assert edited.startswith(f"{first} with edits ")
