@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -30,13 +31,15 @@ module_environment = pytest.fixture(restore_environment, autouse=True, scope="mo
 
 
 @pytest.fixture(autouse=True, scope="module")
-def no_process_group_left() -> Iterator[None]:
-    """Destroy the default process group that a fit in this process leaves behind, before the next file's tests."""
+def no_global_state_left() -> Iterator[None]:
+    """End what a fit in this process leaves to the next file: its process group, and W&B's copy of the environment."""
     yield
     import torch.distributed as dist
 
     if dist.is_initialized():
         dist.destroy_process_group()
+    if "wandb" in sys.modules:
+        sys.modules["wandb"].teardown()
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

@@ -96,8 +96,10 @@ def test_the_learning_rate_of_local_steps_is_scaled_for_sgd_and_not_for_adam(wor
     slower = replace(CHANGING, rates=tuple((0.25 * a, 0.25 * b) for a, b in CHANGING.rates))
     shared, whole = IsoLoCo(4, 0.8, 0.6, sgd_share=0.25), IsoLoCo(4, 0.8, 0.6)
     same(train(workers, shared, CHANGING, MOMENTUM), train(workers, whole, slower, MOMENTUM))
-    few = PRESETS["lean"].bind(MOMENTUM([torch.nn.Parameter(torch.zeros(2))]), workers)
+    few = PRESETS["lean"].bind(torch.optim.SGD([torch.nn.Parameter(torch.zeros(2))]), workers)
     assert few.sgd_share == pytest.approx(workers.size**-0.5)  # the noise of one, beside that of the mean
+    with_momentum = PRESETS["lean"].bind(MOMENTUM([torch.nn.Parameter(torch.zeros(2))]), workers)
+    assert with_momentum.sgd_share == (0.5 if workers.size > 1 else 1)
     adam = partial(torch.optim.Adam, lr=0.1)
     same(train(workers, shared, CHANGING, adam), train(workers, whole, CHANGING, adam))
 

@@ -120,4 +120,5 @@ def test_owners_have_equal_shares_of_gpt2_and_each_block_is_in_one_fragment(work
                 load[owners[p].pop(block.start)] += len(block) * p.numel() // len(p)
     assert not any(owners.values())
     assert np.ptp(loads.sum(0)) <= 32 * 3072  # the largest block
-    assert loads.max() < 1.5 * loads.mean()
+    # Owners are balanced over the model. In one fragment, the extra blocks of several sizes can meet at one owner.
+    assert loads.max() - loads.mean() < 2 * 32 * 3072
