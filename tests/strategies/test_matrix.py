@@ -52,7 +52,7 @@ FAMILIES = {
 """One preset of every family, with a period that ends often in these short runs."""
 
 # With the default outer_lr, a single worker would skip the syncs.
-LOSSLESS_LEAN = replace(FAMILIES["lean"], compressor=None, sgd_lr_scale=1.0, outer_lr=0.9)
+LOSSLESS_LEAN = replace(FAMILIES["lean"], compressor=None, sgd_lr_scale=1.0, outer_lr=0.9, match_progress=False)
 """Lean without what depends on the number of workers, if rows are also orthogonalized one by one."""
 
 ROUNDED = ("qprsgd", "choco_sgd", "apmsqueeze", "sketched_sgd")
