@@ -85,6 +85,15 @@ def test_accuracies_on_the_page_of_results_are_those_of_the_runs():
     assert not [accuracy for accuracy in accuracies if accuracy not in tables]
 
 
+@pytest.mark.parametrize(("folder", "column"), [("ten_tasks", 2), ("tenth_of_the_rate", 3)])
+def test_each_of_the_ten_tasks_has_its_own_result(folder, column):
+    rows = re.findall(r"^\| `(\w+)`: .*? \| (.*) \|$", (ROOT / "docs" / "results.md").read_text(), re.MULTILINE)
+    table = (ROOT / "recipes" / "results" / folder / "table.md").read_text()
+    measured = re.findall(r"^\| (\w+): .*\n\|  \| lean \| .*? \| .*? \| (.*?) \|", table, re.MULTILINE)
+    assert len(measured) == 10
+    assert {task: cells.split(" | ")[column] for task, cells in rows} == dict(measured)
+
+
 def messages() -> list[str]:
     """All texts in the package's code, with three dots where something is put in."""
     found = []
