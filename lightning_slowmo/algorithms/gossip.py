@@ -193,13 +193,14 @@ class PushSum(Runtime):
 
     def after_local_outer_step(self) -> None:
         """Shift z and the incoming messages by the worker-local outer step."""
-        if self.keeps_z:
-            for bucket in buckets(self.trained_groups(), self.bucket_numel):
-                _, move = self._split(bucket)
-                for w_increment, messages in self.in_flight:
-                    if tuple(bucket.parameters) in messages:
-                        messages[tuple(bucket.parameters)]().add_(move, alpha=float(w_increment[self.workers.rank]))
-                self.slow_bucket(bucket, "z").write(bucket.read())
+        if not self.keeps_z:
+            return
+        for bucket in buckets(self.trained_groups(), self.bucket_numel):
+            _, move = self._split(bucket)
+            for w_increment, messages in self.in_flight:
+                if wait := messages.get(tuple(bucket.parameters)):
+                    wait().add_(move, alpha=float(w_increment[self.workers.rank]))
+            self.slow_bucket(bucket, "z").write(bucket.read())
 
     def restart(self) -> None:
         """Reset w to 1, drain the messages in flight, and continue from the current parameters."""

@@ -59,11 +59,13 @@ class Constraints:
             for p, target in (*zip(hidden, hidden, strict=True), *copies):
                 if p in hidden:
                     local_tensor(target).add_(hidden[p])
-        if self._on_manifold:
-            for runtime in self.runtimes:
-                if not (runtime.in_lockstep or runtime.passive):  # otherwise only the optimizer has moved them
-                    for p in set(self._on_manifold).intersection(runtime.trained_parameters()):
-                        p.data.copy_(p.manifold.projx(p.data))
+        if not self._on_manifold:
+            return
+        for runtime in self.runtimes:
+            if runtime.in_lockstep or runtime.passive:  # only the optimizer has moved them
+                continue
+            for p in set(self._on_manifold).intersection(runtime.trained_parameters()):
+                p.data.copy_(p.manifold.projx(p.data))
 
     @torch.no_grad()
     def project_anchors(self, runtime: Runtime) -> None:
