@@ -4,6 +4,7 @@ These commands freeze a version's checkpoints of all cases that it knows, with t
 
     PYTHONPATH=<0.6> python tests/compat/runs.py FOLDER
     PYTHONPATH=<0.6> python tests/compat/runs.py FOLDER "sharded slow state"
+    PYTHONPATH=<0.6> python tests/compat/runs.py FOLDER "elastic lean"    # beside its slowmo-rendezvous 29400
     PYTHONPATH=<0.6> torchrun --nproc-per-node 4 tests/compat/runs.py FOLDER
     tar --sort=name -cJf tests/compat/saved_by_0.6.tar.xz -C FOLDER .
 """
@@ -98,6 +99,9 @@ HIERARCHICAL = {
 SHARDS = "slowmo_fsdp"
 """A further case: two workers of two processes each, with halves of the model."""
 
+ELASTIC = "elastic lean"
+"""A further case: one elastic worker, whose outer learning rate makes it sync although it is alone."""
+
 OPTIONS = {"sharded slow state": {"shard_slow_state": True}}
 """Options of the strategy, which simulated workers did not have: these cases have two processes."""
 
@@ -158,12 +162,15 @@ class Save(L.Callback):
             trainer.save_checkpoint(self.path)
 
 
-def fit(case, save=None, resume=None, workers=2, callbacks=()):
+def fit(case, save=None, resume=None, workers=2, callbacks=(), rendezvous="127.0.0.1:29400"):
     """Train; returns the loss of each worker at each step, and the weights at the end."""
     make, kind = (CASES | HIERARCHICAL).get(case, CASES["slowmo"])
     module = (Sharded if case == SHARDS else WithTable if "a table" in case else Net)(kind)
     if case == SHARDS:
         place = {"devices": 4, "strategy": ls.SlowMoModelParallelStrategy(make(), workers=2)}
+    elif case == ELASTIC:
+        lean = ls.Lean(sync_every=3, outer_lr=0.9)
+        place = {"devices": 1, "strategy": ls.SlowMoStrategy(lean, elastic=ls.Elastic(rendezvous))}
     elif case in HIERARCHICAL:
         renamed = "processes_per_worker" in inspect.signature(ls.SlowMoStrategy).parameters
         option = "processes_per_worker" if renamed else "workers_per_node"
@@ -174,8 +181,8 @@ def fit(case, save=None, resume=None, workers=2, callbacks=()):
         place = {"devices": 1, "strategy": ls.SimulatedStrategy(make(), workers=workers)}
     quiet = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
     trainer = L.Trainer(accelerator="cpu", max_steps=STEPS, callbacks=[Save(save), *callbacks], **place, **quiet)
-    # Sample i is for worker i % 2, and says so.
-    loader = torch.utils.data.DataLoader(torch.arange(4 * STEPS) % 2, batch_size=1)
+    # Sample i is for worker i % 2, and says so. An elastic worker shuffles its samples, so they are all the same.
+    loader = torch.utils.data.DataLoader(torch.arange(4 * STEPS) % (1 if case == ELASTIC else 2), batch_size=1)
     trainer.fit(module, loader, ckpt_path=resume)
     if place["devices"] > 1:
         told = [{}] * place["devices"]

@@ -12,10 +12,13 @@ import pytest
 import torch
 from torch.distributed.checkpoint import FileSystemReader
 
+from lightning_slowmo.algorithms.lean.all_reduce import BlockMean
 from lightning_slowmo.algorithms.slowmo import SlowMoLoop
+from lightning_slowmo.compat.lean import LeanMean
 from lightning_slowmo.runtime.base import Runtime
 from tests.compat import runs
 from tests.compat.archives import HERE, archive
+from tests.elastic.servers import rendezvous
 from tests.harness import run_trainers
 
 VERSIONS = sorted(path.name[len("saved_by_") : -len(".tar.xz")] for path in HERE.glob("saved_by_*.tar.xz"))
@@ -60,11 +63,11 @@ def folders(tmp_path_factory):
     return found
 
 
-def resume(folder, version, case):
+def resume(folder, version, case, **options):
     """Resume a checkpoint, which must not fall back to the averaged model, and return the results of the fit."""
     with warnings.catch_warnings(record=True) as caught, with_the_rate_of(version):
         warnings.simplefilter("always")
-        resumed = runs.fit(case, resume=f"{folder}/{case}.ckpt")
+        resumed = runs.fit(case, resume=f"{folder}/{case}.ckpt", **options)
     assert not [str(w.message) for w in caught if re.search(FALLBACK, str(w.message))]
     return resumed
 
@@ -105,6 +108,27 @@ def hierarchical(folders):
 def test_workers_of_two_processes_continue_as_in_the_version_that_saved_them(folders, hierarchical, version, case):
     for results in hierarchical:
         assert_continues(folders[version], version, case, results[version, case])
+
+
+class KindOfAllReduce(L.Callback):
+    """Records the all-reduce with which training ends. With a single worker, the losses do not show it."""
+
+    def on_train_end(self, trainer, module):
+        self.found = type(trainer.strategy.engine.runtimes[0].average)
+
+
+def resume_elastic(rank, folder, version):
+    kind = KindOfAllReduce()
+    with rendezvous() as (host, port):
+        return resume(folder, version, runs.ELASTIC, callbacks=[kind], rendezvous=f"{host}:{port}"), kind.found
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("version", "all_reduce"), [("0.7", LeanMean), ("0.8", BlockMean)])
+def test_an_elastic_worker_continues_as_in_the_version_that_saved_it(folders, version, all_reduce):
+    resumed, kind = run_trainers(1, resume_elastic, folders[version], version)[0]
+    assert kind is all_reduce
+    assert_continues(folders[version], version, runs.ELASTIC, resumed)
 
 
 def resume_shards(rank, paths):
