@@ -11,11 +11,9 @@ import sys
 import warnings
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache, partial
 from typing import Any
-from unittest import mock
 
 import lightning as L
 import pytest
@@ -33,7 +31,6 @@ from torch.utils.data import DataLoader
 
 from lightning_slowmo import PRESETS, Algorithm, SimulatedStrategy, SlowMoStrategy, Workers, local_steps, together
 from lightning_slowmo.compression import SignTopK
-from lightning_slowmo.runtime import orthogonalize
 from tests.harness import run_trainers
 from tests.strategies.models import trainer
 
@@ -53,7 +50,7 @@ FAMILIES = {
 
 # With the default outer_lr, a single worker would skip the syncs.
 LOSSLESS_LEAN = replace(FAMILIES["lean"], compressor=None, sgd_lr_scale=1.0, outer_lr=0.9, match_progress=False)
-"""Lean without what depends on the number of workers, if rows are also orthogonalized one by one."""
+"""Lean without what depends on the number of workers."""
 
 ROUNDED = ("qprsgd", "choco_sgd", "apmsqueeze", "sketched_sgd")
 """Those whose messages leave something out, which depends on the number of workers."""
@@ -220,12 +217,9 @@ def fitted(subject: str, algorithm: str | None, strategy: Any, data: Iterable[An
     return error(module.net)
 
 
-@contextmanager
-def configured(name: str, equal_batches: bool) -> Iterator[Algorithm]:
+def configured(name: str, equal_batches: bool) -> Algorithm:
     """A family's algorithm. With equal batches, on which any number of workers must agree, lean is lossless."""
-    lossless = name == "lean" and equal_batches
-    with mock.patch.object(orthogonalize, "BLOCK_ROWS", 1 if lossless else orthogonalize.BLOCK_ROWS):
-        yield LOSSLESS_LEAN if lossless else FAMILIES[name]
+    return LOSSLESS_LEAN if name == "lean" and equal_batches else FAMILIES[name]
 
 
 def fit_all(rank: int, subject: str) -> dict[tuple[str, int], float]:
@@ -235,8 +229,8 @@ def fit_all(rank: int, subject: str) -> dict[tuple[str, int], float]:
     for name in FAMILIES:
         for seed in (1, 2):
             data = batches(seed if rank else 1)
-            with configured(name, equal_batches=seed == 1) as algorithm:
-                ends[name, seed] = fitted(subject, name, SlowMoStrategy(algorithm), data, workers=2)
+            algorithm = configured(name, equal_batches=seed == 1)
+            ends[name, seed] = fitted(subject, name, SlowMoStrategy(algorithm), data, workers=2)
     return ends
 
 
@@ -277,7 +271,8 @@ def trained(subject: str, name: str, *seeds: int) -> float:
             train(net, optimizer, seeds[workers.rank])
         return error(net)
 
-    with warnings.catch_warnings(), configured(name, equal_batches=len(set(seeds)) == 1) as algorithm:
+    algorithm = configured(name, equal_batches=len(set(seeds)) == 1)
+    with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "All workers have taken the same steps")
         if subject in CALLBACKS and len(seeds) == 1:
             return fitted(subject, name, SimulatedStrategy(algorithm, workers=1), batches(*seeds))
