@@ -5,7 +5,7 @@ defaults:
   - override /strategy: slowmo_osgp
 
 optimizer:
-  lr: 0.32  # Local SGD's; not tuned for this row
+  lr: 0.16
 strategy:
   algorithm:
     sync_every: 12

@@ -5,7 +5,7 @@ defaults:
   - override /strategy: slowmo_sgp
 
 optimizer:
-  lr: 0.32  # Local SGD's; not tuned for this row
+  lr: 0.32
 strategy:
   algorithm:
     sync_every: 12
