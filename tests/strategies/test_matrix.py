@@ -131,7 +131,11 @@ LAYERS: dict[str, Callable[[], nn.Module]] = {
 }
 
 RATES = {"Adadelta": 1.0, "ASGD": 0.05, "LBFGS": 0.3, "SGD": 0.005, "Adafactor": 0.1, "Adagrad": 0.1, "Adamax": 0.05}
-OPTIONS: dict[str, dict[str, Any]] = {"SGD": {"momentum": 0.9}, "LBFGS": {"max_iter": 3}}
+OPTIONS: dict[str, dict[str, Any]] = {
+    "SGD": {"momentum": 0.9},
+    # Without a line search, a small batch now and then causes a step ten times too long, also under Local SGD.
+    "LBFGS": {"max_iter": 3, "line_search_fn": "strong_wolfe"},
+}
 OPTIMIZERS: dict[str, Callable[..., torch.optim.Optimizer]] = {
     name: partial(kind, lr=RATES.get(name, 0.02), **OPTIONS.get(name, {}))
     for name, kind in sorted(vars(torch.optim).items())
