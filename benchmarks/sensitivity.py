@@ -11,11 +11,13 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Mapping, Sequence
+from math import isfinite
 from pathlib import Path
 from statistics import fmean
 
 import torch
 from matplotlib import rc_context
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from tqdm import tqdm
 
@@ -44,16 +46,27 @@ def measure(runs: Runs, axis: str, points: Sequence[float], seeds: Sequence[int]
     return curve
 
 
+def draw_strategy(axes: Axes, points: Sequence[float], lines: Sequence[Line]) -> None:
+    """Plot one strategy's runs at each point."""
+    name, colour = lines[0].name, COLOURS[lines[0].name]
+    axes.plot(points, [fmean(line.values.values()) for line in lines], color=colour, label=name)
+    for point, line in zip(points, lines, strict=True):
+        values = [*line.values.values()]
+        axes.plot([point] * len(values), values, "o", color=colour, markersize=3)
+        if not all(map(isfinite, values)):
+            height = 0.97 if line.measure.lower else 0.03  # as a fraction of the panel
+            axes.plot(point, height, "x", color=colour, transform=axes.get_xaxis_transform(), markersize=8)
+
+
 @rc_context(STYLE)
 def draw(curves: Mapping[str, Curve], axis: str, path: Path) -> None:
-    """Plot one panel per task, with the mean over the seeds."""
+    """Plot one panel per task, with a dot per seed and a line through their means. A cross marks divergence."""
     figure = Figure(figsize=(4.5 * len(curves), 3.5), layout="constrained")
     panels = figure.subplots(1, len(curves), squeeze=False)[0]
     for axes, (task, curve) in zip(panels, curves.items(), strict=True):
         for lines in zip(*curve.values(), strict=True):
-            name, metric = lines[0].name, lines[0].measure
-            means = [fmean(line.values.values()) for line in lines]
-            axes.plot([*curve], means, "o-", color=COLOURS[name], markersize=4, label=name)
+            draw_strategy(axes, [*curve], lines)
+        metric = lines[0].measure
         label = metric.name.replace("/", " ").replace("_", " ") + (", lower is better" if metric.lower else ", %")
         axes.set(xscale="log", xlabel=LABELS[axis], ylabel=label)
         axes.set_xticks([*curve], [f"{point:g}" for point in curve])

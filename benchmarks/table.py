@@ -48,9 +48,12 @@ def markdown(tasks: Mapping[str, Sequence[Line]]) -> str:
             mean = f"{sum(values) / len(values):.{measure.digits}f}"
             mean += "" if half is None else f" ± {half:.{measure.digits}f}"
             versus, behind = ("", 0) if row is ddp else row.versus(ddp)
-            if behind or not all(map(isfinite, values)):
+            sent = f"{first.mb_sent:.3g}"
+            if diverged := sum(not isfinite(value) for value in values):
+                mean, versus, sent = f"{diverged} diverged", "", ""
+            if behind or diverged:
                 worse.setdefault(row.name, []).append(task)
-            cells = [title, row.name, f"{first.settings['optimizer.lr']:g}", mean, versus, f"{first.mb_sent:.3g}"]
+            cells = [title, row.name, f"{first.settings['optimizer.lr']:g}", mean, versus, sent]
             lines.append(f"| {' | '.join(cells)} | {len(values)} |")
             title = ""
     found = [f"* {name} is worse than ddp in {len(where)}: {', '.join(where)}" for name, where in worse.items()]
