@@ -26,6 +26,9 @@ globals().update(flags.EARLIER_NAMES)
 LARGE = 1e10
 """Bytes of algorithm state above which the command suggests offloading."""
 
+MANY_WORKERS = 32
+"""From this many workers on, DDP's best learning rate was too high for local steps in some benchmarks."""
+
 
 def advise(rows: dict[str, dict[str, float]]) -> tuple[str, str]:
     """Return the recommended preset and the reason."""
@@ -196,6 +199,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     rows = plan(**inputs, sync_every=given.sync_every)
     first = plan(**inputs, sync_every=given.sync_every, at_first=True)
     name, text = advise(rows)
+    if name == RECOMMENDED and inputs["workers"] >= MANY_WORKERS:
+        text += " With this many workers, also try half the rate."
     kept = dict(KEPT)  # by the row's name
     for own in given.algorithm:
         rows[own], first[own] = (plan_of(written(own), **inputs, at_first=begin) for begin in (False, True))

@@ -198,3 +198,9 @@ def test_the_command_measures_under_torchrun():
     assert (inputs["workers"], inputs["params"]) == (2, 10_100)
     assert 0 < inputs["latency"] < 1 < inputs["bandwidth"]
     assert 0 < inputs["step"] < 10
+
+
+@pytest.mark.parametrize(("workers", "advised"), [(8, False), (32, True)])
+def test_dozens_of_workers_are_advised_to_try_a_lower_rate(capsys, workers, advised):
+    main(f"--params 25.6e6 --step-ms 170 --workers {workers} --bandwidth 1gbit".split())
+    assert ("half the rate" in capsys.readouterr().out) == advised

@@ -34,7 +34,8 @@ from lightning_slowmo.runtime.schedules import NEVER, QSR, Ramp, Schedule, Stage
 class Lean(DiLoCo):
     """Local steps, and a quantized all-reduce of the pseudo-gradients that overlaps with the following steps.
 
-    It is meant to be used at DDP's learning rate. The defaults are the preset ``"lean"``. A single worker trains
+    It is meant to be used at DDP's learning rate. A rate that is scaled up for dozens of workers can be too high for a
+    worker's own batch: lower it, or ``sgd_lr_scale``. The defaults are the preset ``"lean"``. A single worker trains
     exactly as with DDP, unless the outer optimizer's settings or ``sgd_lr_scale`` are changed.
 
     Args:
