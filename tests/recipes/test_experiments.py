@@ -147,7 +147,7 @@ def test_a_sweep_runs_by_itself_over_keys_that_exist(experiment, tmp_path):
 @pytest.mark.parametrize("every", [False, pytest.param(True, marks=pytest.mark.faults)])
 def test_image_experiments_train(tmp_path, every):
     """Two of them; in ``make faults`` every one. Strategies have tests of their own."""
-    write_tree(tmp_path / "small", size=16)
+    write_tree(tmp_path / "small", size=32)
     write_tar(tmp_path / "small", tmp_path / "small.tar.xz")
     write_mnist(tmp_path / "mnist")
     write_tree(tmp_path / "large", size=40, split="val")
