@@ -1,4 +1,4 @@
-"""Warns if the workers' drift keeps growing, which it does long before a diverging run reaches NaN."""
+"""Warns if the workers' drift keeps growing, as in a run that diverges slowly. A sudden NaN is left to the guard."""
 
 from __future__ import annotations
 

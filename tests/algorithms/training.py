@@ -99,6 +99,7 @@ class Training:
         optimizer: Callable[..., Optimizer] = PLAIN,
         dtype: torch.dtype = torch.float64,
         start: Array | None = None,
+        as_tables: bool = False,
         **options,
     ) -> None:
         self.workers = workers
@@ -110,6 +111,10 @@ class Training:
         self.parameters = [Parameter(torch.tensor(value, dtype=dtype)) for value in initial]
         left = iter(self.parameters)
         self.optimizer = optimizer([{"params": [next(left) for _ in group]} for group in problem.groups])
+        if as_tables:
+            options["module"] = torch.nn.ModuleList(torch.nn.Embedding(0, 0) for _ in initial)
+            for layer, parameter in zip(options["module"], self.parameters, strict=True):
+                layer.weight = parameter
         self.engine = Engine(algorithm, [self.optimizer], workers, **options)
         self.steps = 0
 

@@ -12,7 +12,8 @@ from torch import Tensor
 from lightning_slowmo.algorithms.lean.blocks import blocks_of, row_count
 from lightning_slowmo.algorithms.lean.embedding_chunks import EmbeddingChunks, embedding_bytes
 from lightning_slowmo.algorithms.lean.embeddings import undo_elementwise_scaling
-from lightning_slowmo.communication.buckets import Bucket, precise, repeated, segment_norms
+from lightning_slowmo.algorithms.lean.progress_state import ProgressState
+from lightning_slowmo.communication.buckets import Bucket, precise, segment_norms
 from lightning_slowmo.communication.layout import WHOLE
 from lightning_slowmo.communication.workers import one_phase_bytes
 from lightning_slowmo.compression import Compressor, Uniform, seeded_generator
@@ -27,9 +28,6 @@ from lightning_slowmo.runtime.compressed_all_reduce import (
     reduce_by_width,
 )
 from lightning_slowmo.runtime.row_rules import embedding_step
-
-PROGRESS_KEYS = PREVIOUS_MEAN, PAUSE_LEFT = "previous mean", "pause"
-"""State keys of the progress rule's m' and pause for the blocks that a worker owns, by their first element."""
 
 
 class TableMean(CompressedMean):
@@ -61,11 +59,28 @@ class BlockMean(TableMean):
             return super().__call__(runtime, bucket, y.clone())
         return runtime.workers.launch_two_phases(_BlockAllReduce(self, runtime, bucket, y).reduce_scatter, y.device)
 
+    def chunks(self, runtime: Any, bucket: Bucket, y: Tensor, units: Sequence[int] = ()) -> Chunks:
+        """Return the chunks of a bucket. The progress rule treats an owner's rows of a table as one block."""
+        chunks = super().chunks(runtime, bucket, y, units)
+        if isinstance(chunks, EmbeddingChunks):
+            table, progress = bucket.parameters[0], ProgressState(runtime.progress_rule(), y)
+            start = (bucket.slices.get(table, WHOLE).start or 0) * chunks.width
+            owned = {start + offset: length for offset, length in chunks.owned.values()}
+            progress.collect(runtime.state[table], range(start, start + len(y)), owned)
+            chunks.rule = partial(_lengthened_embedding_step, progress)
+        return chunks
+
     def bytes_sent(self, runtime: Any, bucket: Bucket) -> int:
         """See :class:`CompressedMean`."""
         if bucket.parameters[0] in runtime.tables:
             return super().bytes_sent(runtime, bucket)
         return 2 * one_phase_bytes(sum(wire_format(self.compressor, runtime, bucket).sizes), runtime.workers.size)
+
+
+def _lengthened_embedding_step(progress: ProgressState, deltas: Tensor, rms: Tensor, shares: Sequence[float]) -> Tensor:
+    """Return :func:`embedding_step` times its gain, as a vector."""
+    step, flat = embedding_step(deltas, rms, shares).flatten(), deltas.flatten(1)
+    return progress.lengthen(step, flat.mean(0), torch.linalg.vector_norm(flat, dim=1, keepdim=True))
 
 
 def wire_format(compressor: Compressor, runtime: Any, bucket: Bucket) -> OwnerMessages:
@@ -89,7 +104,7 @@ class _BlockAllReduce:
     """The all-reduce of one bucket. The training thread only collects its tensors; the phases may run elsewhere."""
 
     def __init__(self, average: Any, runtime: Any, bucket: Bucket, values: Tensor) -> None:
-        self.workers, self.share, self.rule = runtime.senders, runtime.workers.share, runtime.progress_rule()
+        self.workers, self.share = runtime.senders, runtime.workers.share
         self.format = wire_format(average.compressor, runtime, bucket)
         self.reduce_matrix = partial(average.reduce_fn, shares=runtime.workers.shares)
         self.generator = None
@@ -102,8 +117,7 @@ class _BlockAllReduce:
         # For each block that this worker owns; a vector, which a matrix of one row is too, has the width 1.
         self.widths: list[int] = []
         self.own_residuals: list[Tensor] = []
-        self.previous_means: list[Tensor] = []
-        self.pauses: list[Tensor] = []
+        self.progress = ProgressState(runtime.progress_rule(), values)
         for p in bucket.parameters:
             self._collect_own_blocks(runtime, p, blocks_of(p, bucket.slices.get(p, WHOLE)))
 
@@ -113,21 +127,13 @@ class _BlockAllReduce:
         elements = range(blocks[0].start * width, blocks[-1].stop * width)
         owned = {rows.start * width: len(rows) * width for rows in blocks if owner_of[rows.start] == self.workers.rank}
         hand_over_residuals(runtime, p, elements, owned)
-        for at in [*state.get(PREVIOUS_MEAN, ())]:
-            if at in elements and at not in owned:
-                del state[PREVIOUS_MEAN][at], state[PAUSE_LEFT][at]
-
-        def entry(key: str, at: int, length: int, initial: float = 0) -> Tensor:
-            if at not in state.setdefault(key, {}):
-                state[key][at] = self.values.new_full([length], initial)
-            return state[key][at]
-
+        self.progress.collect(state, elements, owned)
         for at, length in owned.items():
+            residuals = state.setdefault(ERRORS[1], {})
+            if at not in residuals:
+                residuals[at] = self.values.new_zeros(length)
+            self.own_residuals.append(residuals[at])
             self.widths.append(width if p.dim() > 1 and len(p) > 1 else 1)
-            self.own_residuals.append(entry(ERRORS[1], at, length))
-            if self.rule:
-                self.previous_means.append(entry(PREVIOUS_MEAN, at, length))
-                self.pauses.append(entry(PAUSE_LEFT, at, 1, self.rule.first_pause))
 
     def reduce_scatter(self) -> Callable[[], Callable[[], Tensor]]:
         """Send the quantized pseudo-gradient to the owners, and return the function that launches the all-gather."""
@@ -143,7 +149,7 @@ class _BlockAllReduce:
         """Send the outer step of this worker's blocks, and return a function that waits for the new parameters."""
         if self.widths:
             own = self.format.of_owner(self.workers.rank)
-            step = self._outer_step(own.decode_blocks(received), own.lengths)
+            step = self._outer_step(own.decode_blocks(received))
             blocks = step.split(own.lengths)
             torch._foreach_add_(blocks, self.own_residuals)
             message = own.encode(step, self.generator)
@@ -153,15 +159,10 @@ class _BlockAllReduce:
         wait = self.workers.gather_from_owners(message, self.format.sizes)
         return lambda: self.anchor.add_to(self.format.decode(wait(), self.result))
 
-    def _outer_step(self, blocks: Iterable[Tensor], lengths: list[int]) -> Tensor:
+    def _outer_step(self, blocks: Iterable[Tensor]) -> Tensor:
         """Reduce each block, given as [workers, elements], and return the results as one vector."""
         step, mean, norms = self._reduce_together([*blocks]) if self.values.is_cuda else self._reduce_each(blocks)
-        if self.rule:
-            pauses = torch.cat(self.pauses)
-            gains = self.rule.gains(step, mean, torch.cat(self.previous_means), pauses, norms, lengths)
-            step.mul_(repeated(gains, lengths))
-            torch._foreach_copy_(self.previous_means + self.pauses, [*mean.split(lengths), *pauses.split(1)])
-        return step
+        return self.progress.lengthen(step, mean, norms)
 
     def _reduce_each(self, blocks: Iterable[Tensor]) -> tuple[Tensor, Tensor, Tensor]:
         """Return the outer steps, the means and the workers' norms, each block's while it is in a CPU's cache."""

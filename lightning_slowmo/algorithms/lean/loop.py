@@ -11,11 +11,12 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_slowmo.algorithms.diloco import DiLoCo
-from lightning_slowmo.algorithms.lean.all_reduce import PROGRESS_KEYS, BlockMean
+from lightning_slowmo.algorithms.lean.all_reduce import BlockMean
 from lightning_slowmo.algorithms.lean.blocks import block_owners, cut_between_blocks, snap_to_blocks
 from lightning_slowmo.algorithms.lean.damping import dense_momenta, prepare_damping
 from lightning_slowmo.algorithms.lean.embeddings import embedding_tables, undo_elementwise_scaling
 from lightning_slowmo.algorithms.lean.progress import ProgressRule, inner_momentum
+from lightning_slowmo.algorithms.lean.progress_state import PROGRESS_KEYS
 from lightning_slowmo.algorithms.lean.schedule import LeanSchedule, Stage
 from lightning_slowmo.communication.buckets import Bucket, buckets, cut_rows, local_tensor, precise, rows_of
 from lightning_slowmo.communication.layout import Slices

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from benchmarks.sizes import MODELS
-from lightning_slowmo import Engine, Lean
+from lightning_slowmo import Engine, Lean, Stages
 from lightning_slowmo.algorithms.lean.blocks import block_owners, blocks_of, snap_to_blocks
 from lightning_slowmo.runtime.fragments import equal_slices
 from tests.algorithms.training import Problem, Training, assert_resumes_bit_exactly, differ, normal, same, train
@@ -65,6 +65,18 @@ def test_a_resume_keeps_the_gains_whose_state_only_the_owners_store(workers):
     assert workers.gather_objects(sum(map(len, state.get("previous mean", {}).values()))) == [3000, 3000, 0]
 
 
+@taking_turns(3)
+def test_owners_keep_one_previous_mean_per_row_of_a_table_across_stages_and_a_resume(workers):
+    problem = Problem((((31, 4),),), ((0.002,),) * 42)
+    make = partial(Training, workers, Lean(Stages({0: 4, 24: 6})), problem, ADAM, as_tables=True)
+    assert_resumes_bit_exactly(make, at=19)
+    training = make()
+    training.trajectory()
+    (state,) = training.engine.local_state()["units"][0]["state"].values()
+    own = [at + index for at, mean in state.get("previous mean", {}).items() for index in range(len(mean))]
+    assert sorted(np.concatenate(workers.gather_objects(own))) == [*range(31 * 4)]
+
+
 @taking_turns(2)
 def test_the_gain_starts_a_period_after_the_warm_up(workers):
     warming = replace(SMALL_RATE, rates=tuple((0.0001 * min(step, 20),) for step in range(1, 31)))
@@ -73,13 +85,14 @@ def test_the_gain_starts_a_period_after_the_warm_up(workers):
     differ(with_gain, without)
 
 
-def descend(size, algorithm, gradient, steps):
-    """Return a matrix after steps of Adam with ``gradient(rank, step)``."""
+def descend(size, algorithm, gradient, steps, table=False):
+    """Return a matrix or an embedding table after steps of Adam with ``gradient(rank, step)``."""
 
     def run(workers):
-        p = nn.Parameter(torch.zeros(16, 24, dtype=torch.float64))
+        layer = nn.Embedding.from_pretrained(torch.zeros(16, 24, dtype=torch.float64), freeze=False)
+        p = layer.weight
         optimizer = torch.optim.Adam([p], 1e-4)
-        engine = Engine(algorithm, [optimizer], workers)
+        engine = Engine(algorithm, [optimizer], workers, layer if table else None)
         for step in range(steps):
             p.grad = torch.tensor(gradient(workers.rank, step))
             engine.after_backward()
@@ -91,23 +104,29 @@ def descend(size, algorithm, gradient, steps):
     return simulate(size, run)[0]
 
 
-@pytest.mark.parametrize("noise", [0.1, 4.0])
-def test_a_steady_descent_makes_the_progress_of_ddp_and_no_more(noise):
+@pytest.mark.parametrize(("noise", "table"), [(0.1, False), (4.0, False), (4.0, True)])
+def test_a_steady_descent_makes_the_progress_of_ddp_and_no_more(noise, table):
     slope = normal((16, 2), 0) @ normal((2, 24), 1)
+    if table:  # with one second moment per row, steeper elements move farther than under Adam
+        slope = np.sign(slope)
+
+    def gradient(rank, step):
+        return slope + noise * normal((16, 24), 2, rank, step)
 
     def progress(algorithm):
-        return -np.vdot(slope, descend(8, algorithm, lambda *seed: slope + noise * normal((16, 24), 2, *seed), 96))
+        return -np.vdot(slope, descend(8, algorithm, gradient, 96, table))
 
     ddp = progress("allreduce")
     assert 0.8 * ddp < progress(Lean()) < 1.1 * ddp
     assert progress(Lean(match_progress=False)) < 0.75 * ddp
 
 
-def test_an_oscillation_gets_no_gain_between_its_turning_points():
+@pytest.mark.parametrize("table", [False, True])
+def test_an_oscillation_gets_no_gain_between_its_turning_points(table):
     def gradient(rank, step):
         return np.cos(0.1 * step + 1.0) * (normal((16, 24), 0) + normal((16, 24), 1, rank))
 
-    same(descend(2, Lean(), gradient, 120), descend(2, Lean(match_progress=False), gradient, 120), 0)
+    same(descend(2, Lean(), gradient, 120, table), descend(2, Lean(match_progress=False), gradient, 120, table), 0)
 
 
 @pytest.mark.parametrize("workers", [2, 8, 32])
