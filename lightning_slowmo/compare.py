@@ -295,6 +295,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if plot:
         import matplotlib  # noqa: F401  (fail before training if it is missing)
     name = given.pop("function")
+    L.seed_everything(given.get("seed", 0), verbose=False)  # for the initial weights, and a random split of the data
     try:
         factory = quantities.function(name)
         made = factory()

@@ -128,6 +128,15 @@ def test_the_command_prints_a_table_and_draws(tmp_path, capsys):
     assert (tmp_path / "a.png").stat().st_size > 1000
 
 
+def test_the_seed_of_the_command_also_decides_the_initial_weights(capsys):
+    def loss_of_ddp(earlier_seed):
+        torch.manual_seed(earlier_seed)
+        main([f"{__name__}:make", "--steps=10", "--workers=2", "--seeds=1", "--algorithms=slowmo"])
+        return re.search(r"^ddp +(\S+)", capsys.readouterr().out, re.MULTILINE)[1]
+
+    assert loss_of_ddp(1) == loss_of_ddp(2)
+
+
 @pytest.mark.parametrize("terminal", [False, True])
 def test_progress_names_the_run_and_the_time_left_without_lightnings_banners(
     terminal, capsys, caplog, monkeypatch, recwarn
