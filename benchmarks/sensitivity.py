@@ -79,6 +79,7 @@ def draw(curves: Mapping[str, Curve], axis: str, path: Path) -> None:
 def main(arguments: Sequence[str] | None = None) -> None:
     """Train the missing runs, and write the plot and its table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.epilog = side_by_side.argument_parser().format_usage().replace("usage:", "as in:")
     parser.add_argument("axis", choices=POINTS)
     parser.add_argument("--at", help="comma-separated factors on the rate, or numbers of workers")
     given, others = parser.parse_known_args(arguments)
