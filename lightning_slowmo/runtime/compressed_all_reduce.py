@@ -245,6 +245,11 @@ def first_residual(runtime: Runtime, bucket: Bucket) -> Bucket:
     return runtime.slow_bucket(bucket, ERRORS[0], lambda x: x.new_zeros(x.shape))
 
 
+def no_longer_owned(stored: Mapping[int, Tensor], elements: range, owned: Mapping[int, int]) -> list[int]:
+    """Return the first element of each stored range that overlaps ``elements`` and is not one of the owned ranges."""
+    return [at for at, x in stored.items() if elements.start - len(x) < at < elements.stop and owned.get(at) != len(x)]
+
+
 def hand_over_residuals(runtime: Runtime, p: Tensor, elements: range, owned: Mapping[int, int]) -> None:
     """Add the all-gather's residuals of rows that have another owner now to those of the reduce-scatter.
 
@@ -255,10 +260,10 @@ def hand_over_residuals(runtime: Runtime, p: Tensor, elements: range, owned: Map
         owned: the length of each range of them that this worker owns, by its first element.
     """
     ranges = runtime.state[p].get(ERRORS[1], {})
-    for at, residual in [*ranges.items()]:
-        if elements.start - len(residual) < at < elements.stop and owned.get(at) != len(residual):
-            first = runtime.state[p][ERRORS[0]].view(-1)[at : at + len(residual)]
-            first.add_(ranges.pop(at), alpha=runtime.workers.size)
+    for at in no_longer_owned(ranges, elements, owned):
+        residual = ranges.pop(at)
+        first = runtime.state[p][ERRORS[0]].view(-1)[at : at + len(residual)]
+        first.add_(residual, alpha=runtime.workers.size)
 
 
 def residuals(runtime: Runtime, bucket: Bucket, chunks: Chunks) -> tuple[Bucket, Tensor]:

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from lightning_slowmo.algorithms.lean.progress import ProgressRule
 from lightning_slowmo.communication.buckets import repeated
+from lightning_slowmo.runtime.compressed_all_reduce import no_longer_owned
 
 PROGRESS_KEYS = PREVIOUS_MEAN, PAUSE_LEFT = "previous mean", "pause"
 """State keys of the rule's m' and pause for the blocks that a worker owns, by their first element."""
@@ -36,9 +37,8 @@ class ProgressState:
             elements: those of its elements that are about to be sent.
             owned: the length of each block of them that this worker owns, by its first element.
         """
-        for at, previous in [*state.get(PREVIOUS_MEAN, {}).items()]:
-            if elements.start - len(previous) < at < elements.stop and owned.get(at) != len(previous):
-                del state[PREVIOUS_MEAN][at], state[PAUSE_LEFT][at]
+        for at in no_longer_owned(state.get(PREVIOUS_MEAN, {}), elements, owned):
+            del state[PREVIOUS_MEAN][at], state[PAUSE_LEFT][at]
         if self._rule is None:
             return
         for at, length in owned.items():
