@@ -14,6 +14,7 @@ import pytest
 import torch
 from torch.optim.lr_scheduler import ChainedScheduler, ExponentialLR, LambdaLR, OneCycleLR, StepLR
 
+from benchmarks.processes import busy
 from lightning_slowmo import PRESETS, Elastic, LocalSGD, SlowMo, Stages, SyncError, local_steps
 from tests.elastic.servers import rendezvous
 
@@ -128,6 +129,8 @@ def test_a_worker_that_has_trained_provides_the_weights_for_new_ones(pool, resto
         for options in workers if not restored else reversed(workers):
             ends.append(pool.submit(train, address, note, min_workers=2, **options))
             wait()  # until the first one is there
+            if len(ends) == 1:
+                time.sleep(busy())  # the server knows a worker's start only to within the time of its handshake
         for end in ends:
             end.result(60)
     assert begun == [7 * 16] * 2
