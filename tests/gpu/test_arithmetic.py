@@ -194,16 +194,19 @@ def test_a_head_of_rank_one_trains_as_on_a_cpu(algorithm, outputs, arithmetic):
     assert found < 1.5 * together(Workers.simulated(2), partial(final_loss, device="cpu"))[0] < 0.5
 
 
-def test_blocks_that_are_reduced_together_take_the_outer_steps_of_the_cpu():
+@pytest.mark.parametrize("table", [False, True])
+def test_blocks_and_tables_take_the_lengthened_outer_steps_of_the_cpu(table):
     def descend(workers, device, **options):
         model = nn.ParameterList(torch.zeros(shape).to(device) for shape in [(200, 40), (9,), (6, 20), (5, 30)])
+        if table:
+            model = nn.Embedding.from_pretrained(torch.zeros(9, 8).to(device), freeze=False)
         optimizer = torch.optim.Adam(model.parameters(), 0.01, eps=1.0)  # steps of one size could cancel exactly
-        with local_steps(model, optimizer, Lean(2, compressor=None, **options), workers):
+        with local_steps(model, optimizer, Lean(2, compressor=Uniform(8) if table else None, **options), workers):
             for _ in range(22):  # the gain starts with the sixth sync
-                for p in model:
+                for p in model.parameters():
                     p.grad = (normal(*p.shape) + normal(*p.shape, seed=1 + workers.rank)).to(device)
                 optimizer.step()
-        return torch.cat([p.detach().flatten() for p in model]).cpu()
+        return torch.cat([p.detach().flatten() for p in model.parameters()]).cpu()
 
     def run(device, **options):
         return together(Workers.simulated(2), partial(descend, device=device, **options))[0]
