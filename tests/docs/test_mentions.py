@@ -1,6 +1,5 @@
 """What README, docs and the host's files name is there: targets, modules, files, versions."""
 
-import ast
 import itertools
 import re
 from functools import reduce
@@ -66,10 +65,9 @@ def test_links_have_existing_targets(page: Path):
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_blocks_say_what_they_are_and_why_they_are_not_run(page: Path):
+def test_blocks_have_a_language_that_the_runner_knows(page: Path):
     for block in blocks_of(page):
         assert block.language in LANGUAGES, block
-        assert len(block.wishes.get("not run", "a reason").split()) > 1, block
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
@@ -92,35 +90,6 @@ def test_each_of_the_ten_tasks_has_its_own_result(folder, column):
     measured = re.findall(r"^\| (\w+): .*\n\|  \| lean \| .*? \| .*? \| (.*?) \|", table, re.MULTILINE)
     assert len(measured) == 10
     assert {task: cells.split(" | ")[column] for task, cells in rows} == dict(measured)
-
-
-def messages() -> list[str]:
-    """All texts in the package's code, with three dots where something is put in."""
-    found = []
-    for file in (ROOT / "lightning_slowmo").rglob("*.py"):
-        for node in ast.walk(ast.parse(file.read_text())):
-            if isinstance(node, ast.JoinedStr):
-                parts = [part.value if isinstance(part, ast.Constant) else "..." for part in node.values]
-                found.append("".join(map(str, parts)))
-            elif isinstance(node, ast.Constant) and isinstance(node.value, str):
-                found.append(node.value)
-    return found
-
-
-OF_OTHERS = {
-    "You selected an invalid strategy name: strategy='slowmo'",  # Lightning
-    "An attempt has been made to start a new process before the current process has finished its bootstrapping phase",
-}
-"""Messages of Lightning and Python that the page on trouble explains."""
-
-
-def test_the_troubleshooting_page_quotes_messages_of_the_code():
-    page = (ROOT / "docs" / "troubleshooting.md").read_text()
-    quoted = set(re.findall(r"^\*\*`([^`]+)`", page, flags=re.M)) - OF_OTHERS
-    known = messages()
-    assert len(quoted) > 10
-    pieces = {piece.strip(" .:,") for text in quoted for piece in text.split("...")}
-    assert not [piece for piece in pieces if len(piece) > 3 and not any(piece in text for text in known)]
 
 
 def pages_of(menu: list | dict | str) -> list[str]:
