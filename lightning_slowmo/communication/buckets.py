@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_slowmo.communication.layout import WHOLE, Slices
+from lightning_slowmo.communication.layout import WHOLE, Slices, local_numel, local_shard
 
 T = TypeVar("T")
 
@@ -26,7 +26,7 @@ ON_GPU = 8
 
 def local_tensor(tensor: Tensor) -> Tensor:
     """Return a detached, real view of a tensor's memory in this process; for a ``DTensor``, of the local shard."""
-    tensor = getattr(tensor, "_local_tensor", tensor).detach()
+    tensor = local_shard(tensor).detach()
     return torch.view_as_real(tensor) if tensor.is_complex() else tensor
 
 
@@ -173,13 +173,13 @@ def buckets(
     for index, group in enumerate(groups):
         kinds: dict[tuple[torch.dtype, torch.device], list[Tensor]] = {}
         for p in group:
-            if p.numel() and (slices is None or p in slices):
+            if (slices is None or p in slices) and local_numel(p):
                 kinds.setdefault((p.dtype, p.device), []).append(p)
         for parameters in kinds.values():
             taken: list[Tensor] = []
             size = 0
             for p in parameters:
-                numel = rows_of(p, slices[p] if slices else WHOLE).numel()
+                numel = local_numel(p, slices[p] if slices else WHOLE)
                 if taken and size + numel > (most or LARGEST):
                     yield Bucket(taken, index, slices=slices)
                     taken, size = [], 0

@@ -8,7 +8,7 @@ from operator import or_
 
 from torch import Tensor
 
-from lightning_slowmo.communication.layout import WHOLE, Slices
+from lightning_slowmo.communication.layout import WHOLE, Slices, local_numel, matrix_shape
 from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.runtime.schedules import Schedule, shortest
 
@@ -43,6 +43,9 @@ def of_rows(shards: Iterable[Sequence[Tensor]], count: int) -> list[Slices]:
 def equal_slices(parameters: Sequence[Tensor], count: int) -> list[Slices]:
     """Cut the parameters between rows into ``count`` consecutive fragments of about equal size.
 
+    The cuts follow from the global shapes, and a shard is cut at the same fractions of its rows. So a tensor that is
+    replicated within a worker is in the same fragments on all of its processes, even if other shards are uneven.
+
     Example:
         >>> import torch
         >>> [[*fragment.values()] for fragment in equal_slices([torch.ones(9, 2), torch.ones(2)], 2)]
@@ -54,10 +57,11 @@ def equal_slices(parameters: Sequence[Tensor], count: int) -> list[Slices]:
         rows = len(p) if p.dim() else 1
         step = 1 if p.dim() > 1 else min(rows, VECTOR_UNIT)
         unit, first = step * p.numel() // rows, 0
+        local_rows = matrix_shape(p)[0] if local_numel(p) else 0
         for index, fragment in enumerate(fragments):
-            cut = step * round((total * (index + 1) / count - start) / unit)
-            if (end := rows if index == count - 1 else min(cut, rows)) > first:
-                fragment[p], first = WHOLE if end - first == rows else slice(first, end), end
+            cut = rows if index == count - 1 else step * round((total * (index + 1) / count - start) / unit)
+            if (end := min(cut, rows) * local_rows // rows) > first:
+                fragment[p], first = WHOLE if end - first == local_rows else slice(first, end), end
         start += p.numel()
     return fragments
 

@@ -9,12 +9,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_slowmo.algorithms.lean.blocks import blocks_of, row_count
+from lightning_slowmo.algorithms.lean.blocks import blocks_of
 from lightning_slowmo.algorithms.lean.embedding_chunks import EmbeddingChunks, embedding_bytes
 from lightning_slowmo.algorithms.lean.embeddings import undo_elementwise_scaling
 from lightning_slowmo.algorithms.lean.progress_state import ProgressState
 from lightning_slowmo.communication.buckets import Bucket, precise, segment_norms
-from lightning_slowmo.communication.layout import WHOLE
+from lightning_slowmo.communication.layout import WHOLE, matrix_shape
 from lightning_slowmo.communication.workers import one_phase_bytes
 from lightning_slowmo.compression import Compressor, Uniform, seeded_generator
 from lightning_slowmo.compression.owner_messages import OwnerMessages, owner_messages
@@ -97,7 +97,7 @@ def wire_format(compressor: Compressor, runtime: Any, bucket: Bucket) -> OwnerMe
 
 def _row_length(p: Tensor) -> int:
     """Return the number of real numbers in a row."""
-    return p.numel() // row_count(p) * (2 if p.is_complex() else 1)
+    return matrix_shape(p)[1] * (2 if p.is_complex() else 1)
 
 
 class _BlockAllReduce:
@@ -133,7 +133,7 @@ class _BlockAllReduce:
             if at not in residuals:
                 residuals[at] = self.values.new_zeros(length)
             self.own_residuals.append(residuals[at])
-            self.widths.append(width if p.dim() > 1 and len(p) > 1 else 1)
+            self.widths.append(width if p.dim() > 1 and matrix_shape(p)[0] > 1 else 1)
 
     def reduce_scatter(self) -> Callable[[], Callable[[], Tensor]]:
         """Send the quantized pseudo-gradient to the owners, and return the function that launches the all-gather."""

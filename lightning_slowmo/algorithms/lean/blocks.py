@@ -1,4 +1,4 @@
-"""Blocks: the ranges of rows that Lean reduces as a whole. They depend only on a tensor's shape."""
+"""Blocks: the ranges of rows that Lean reduces as a whole. They depend only on the shape of the local shard."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from itertools import pairwise
 from torch import Tensor
 
 from lightning_slowmo.communication.buckets import Bucket, precise
-from lightning_slowmo.communication.layout import WHOLE, Slices
+from lightning_slowmo.communication.layout import WHOLE, Slices, local_numel, matrix_shape
 from lightning_slowmo.runtime.orthogonalize import BLOCK_ROWS
 
 FEWEST_ROWS, MOST_ELEMENTS = 32, 2**16
@@ -18,11 +18,6 @@ FEWEST_ROWS, MOST_ELEMENTS = 32, 2**16
 
 FEWEST_ELEMENTS = 2**12
 """Vectors and narrow matrices have higher blocks, up to this size, because each block has a fixed cost."""
-
-
-def row_count(p: Tensor) -> int:
-    """Return the number of rows of a tensor; a scalar has one."""
-    return p.shape[0] if p.dim() else 1
 
 
 @cache
@@ -41,9 +36,9 @@ def block_rows(rows: int, width: int) -> tuple[range, ...]:
 
 def blocks_of(p: Tensor, rows: slice = WHOLE) -> Sequence[range]:
     """Return the blocks of a parameter, or those within some of its rows."""
-    if not p.numel():
+    if not local_numel(p):
         return ()
-    blocks = block_rows(row_count(p), p.numel() // row_count(p))
+    blocks = block_rows(*matrix_shape(p))
     return blocks if rows == WHOLE else [block for block in blocks if rows.start <= block.start < rows.stop]
 
 
@@ -67,7 +62,7 @@ def assign_owners(sizes: tuple[int, ...], workers: int) -> tuple[int, ...]:
 
 def block_owners(parameters: Sequence[Tensor], workers: int) -> dict[Tensor, dict[int, int]]:
     """Return for each parameter the owners of its blocks, by their first row."""
-    sizes = tuple(len(block) * p.numel() // row_count(p) for p in parameters for block in blocks_of(p))
+    sizes = tuple(len(block) * matrix_shape(p)[1] for p in parameters for block in blocks_of(p))
     owners = iter(assign_owners(sizes, workers))
     return {p: {block.start: next(owners) for block in blocks_of(p)} for p in parameters}
 
