@@ -3,7 +3,7 @@
 A host is a network namespace with one interface, ``eth0``. A veth pair connects it to a bridge in a further namespace.
 The machine's own network is not touched, and deleting the namespaces removes everything. A token bucket (``tc tbf``)
 at each end of a link limits both directions to the rate. With a round-trip time, :mod:`benchmarks.delaying_switch`
-replaces the bridge.
+replaces the bridge. The hosts have Linux's defaults: CUBIC, and frames of 1,500 bytes.
 
 Needs Linux, root, and iproute2. A process joins a host with :func:`enter`; its traffic to other hosts then crosses the
 rate-limited links::
@@ -30,8 +30,11 @@ PREFIX = "slowlinks"
 
 NAMESPACES = Path("/run/netns")
 
-MTU = 9000
-"""Jumbo frames: headers take under 1 % of the rate, and the kernel handles fewer packets."""
+MTU = 1500
+"""Ethernet's default frame size. Headers take 4.4 % of the rate."""
+
+CONGESTION_CONTROL = "cubic"
+"""Linux's default. It is set on each host's route, because a namespace inherits the machine's own choice."""
 
 QUEUE_SECONDS = 0.2
 """Queue length of a link, in seconds of traffic; further packets are dropped."""
@@ -103,6 +106,7 @@ def build_commands(tag: str, hosts: int, link: Link) -> list[list[str]]:
             f"ip -n {switch} link set {port} gso_max_size {link.largest} master bridge up",
             f"ip -n {name} link set eth0 gso_max_size {link.largest} up",
             f"ip -n {name} address add {address(host)}/16 dev eth0",
+            f"ip -n {name} route replace 10.77.0.0/16 dev eth0 congctl {CONGESTION_CONTROL}",
             f"tc -n {switch} qdisc add dev {port} root {shape}",
             f"tc -n {name} qdisc add dev eth0 root {shape}",
         ]
