@@ -116,6 +116,8 @@ class Transfer:
         self._join = self._run_in_background(self._run)
 
     def _run(self) -> None:
+        for gpu in self._gpus:  # a new thread starts on GPU 0, where restoring its stream would open a CUDA context
+            torch.cuda.set_device(gpu)
         self._wait_for_side_streams()  # queued training kernels are no part of the transfer's time
         start = time.perf_counter()
         with ExitStack() as streams:

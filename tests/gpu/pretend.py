@@ -1,4 +1,4 @@
-"""A GPU for machines without one: tensors that say ``cuda:0``, refuse to meet the CPU's, and are computed on the CPU.
+"""A GPU for machines without one: tensors that say ``cuda:3``, refuse to meet the CPU's, and are computed on the CPU.
 
     with Pretend() as card:
         model = Net().to(CARD)
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from threading import current_thread
 from typing import Any
 from unittest.mock import patch
 from weakref import WeakValueDictionary
@@ -27,8 +28,8 @@ from lightning_slowmo.communication.buckets import on_device
 from lightning_slowmo.communication.transfer import BackgroundThread
 from lightning_slowmo.compression.segments import sqrt_row_lengths
 
-CARD = torch.device("cuda", 0)
-"""With its number: torch asks the driver which GPU plain "cuda" is."""
+CARD = torch.device("cuda", 3)
+"""Not GPU 0, which is the current device of every new thread, and would hide a missing ``set_device``."""
 
 aten = torch.ops.aten
 COPIES = {aten._to_copy, aten.copy_, aten._foreach_copy_}
@@ -106,7 +107,7 @@ class OnCard(Tensor):
         return self.inner.data_ptr()
 
     def numpy(self, *_: Any, **__: Any) -> None:
-        raise TypeError("can't convert cuda:0 device type tensor to numpy. Use Tensor.cpu() first")
+        raise TypeError(f"can't convert {CARD} device type tensor to numpy. Use Tensor.cpu() first")
 
     __array__ = numpy
 
@@ -149,7 +150,7 @@ def compute(function: Any, args: tuple, kwargs: dict[str, Any]) -> tuple[Any, bo
     device = kwargs.get("device")
     to_card = bool(cards) if device is None else device.type != "cpu"
     if cards and others and kind not in COPIES and not (kind in INDEXED and isinstance(tensors[0], OnCard)):
-        raise RuntimeError(f"Expected all tensors to be on the same device, but found cuda:0 and cpu ({function})")
+        raise RuntimeError(f"Expected all tensors to be on the same device, but found {CARD} and cpu ({function})")
     if any(t.is_meta for t in others):
         raise NotImplementedError(f"torch makes a tensor of a list in C++, and leaves the pretend GPU out ({function})")
     for each in (GENERATORS.get(each._cdata) for each in given if isinstance(each, torch._C.Generator)):
@@ -206,10 +207,12 @@ class Pretend(TorchDispatchMode):
     Attributes:
         given: how many operations the GPU was given.
         waits: how often the host waited until the GPU had done all of them.
+        current_devices: the GPU of each thread that has chosen one.
     """
 
     def __enter__(self) -> Pretend:
         self.given = self.waits = 0
+        self.current_devices = {current_thread(): CARD}
         on_device.cache_clear(), sqrt_row_lengths.cache_clear()  # they hold tensors of another pretend GPU
         card, make = self, torch.tensor
 
@@ -230,6 +233,7 @@ class Pretend(TorchDispatchMode):
         changed = {"tensor": tensor, "Generator": Generator, "cuda._lazy_init": lambda: None, "cuda.Event": Event}
         changed["cuda.get_device_capability"] = lambda device: (8, 0)
         changed["cuda.current_stream"] = lambda device: device
+        changed["cuda.set_device"] = lambda device: card.current_devices.update({current_thread(): device})
         self.patches = [patch(f"torch.{name}", value) for name, value in changed.items()]
         run = BackgroundThread.run
 

@@ -16,6 +16,8 @@ from typing import Any
 from unittest.mock import patch
 from weakref import finalize
 
+import torch
+
 from lightning_slowmo.communication.transfer import BackgroundThread, side_stream
 from tests.gpu.pretend import CARD, OnCard, Pretend, leaves
 
@@ -60,12 +62,14 @@ class PretendWithStreams(Pretend):
 
     Attributes:
         races: a description of each race.
+        contexts: the GPUs on which the process has opened a CUDA context.
     """
 
     def __enter__(self) -> PretendWithStreams:
         super().__enter__()
         side_stream.cache_clear()
         self._default, self._chosen, self.races = Stream(), {}, []
+        self.contexts = {CARD}
         replaced = {"Stream": Stream, "stream": self.use, "current_stream": lambda device: self.current}
         for name, value in replaced.items():
             self.patches.insert(0, patch(f"torch.cuda.{name}", value))
@@ -93,6 +97,8 @@ class PretendWithStreams(Pretend):
             yield
         finally:
             self._chosen[current_thread()] = previous
+            # torch restores the stream of the thread's previous device with cudaSetDevice, which opens a context.
+            self.contexts.add(self.current_devices.get(current_thread(), torch.device("cuda", 0)))
 
     def __torch_dispatch__(self, function: Any, types: Any, args: tuple = (), kwargs: Any = None) -> Any:
         out = super().__torch_dispatch__(function, types, args, kwargs)

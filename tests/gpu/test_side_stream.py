@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from lightning_slowmo import Lean, Stages, Workers, local_steps
-from lightning_slowmo.communication.transfer import side_stream
+from lightning_slowmo.communication.transfer import Transfer, side_stream, single_phase
 from tests.gpu.pretend import CARD
 from tests.gpu.streams import PretendWithStreams, Stream
 from tests.harness import run
@@ -27,6 +27,14 @@ def test_the_race_detector_finds_a_missing_wait(mistake):
             del x
             torch.ones(2, device=CARD)
     assert [race.split(" ", 1)[1] for race in card.races] == [f"{mistake} too early"] * bool(mistake)
+
+
+def test_a_transfer_opens_no_cuda_context_on_another_gpu():
+    with PretendWithStreams() as card:
+        x = torch.ones(2, device=CARD)
+        wait = Transfer(Workers().run_in_background).add(single_phase(lambda: x.sum), CARD)
+        assert wait().item() == 2
+    assert card.contexts == {CARD}
 
 
 def train(workers, device, shard_syncs):
