@@ -56,6 +56,8 @@ class QPRSGD(Algorithm):
         Trainer(strategy=SlowMoStrategy(QPRSGD(sync_every=12, compressor=QSGD(bits=3, norm="max", bucket=512))))
     """
 
+    _works_on_shards = True
+
     sync_every: int | Schedule = 12
     compressor: Compressor = field(default_factory=lambda: QSGD(bits=4, norm="max", bucket=512))
     transport: Transport = "ring"

@@ -12,10 +12,10 @@ from torch.optim import SGD, Optimizer
 from lightning_slowmo.checks import check, check_integer, check_rate
 from lightning_slowmo.communication.buckets import Bucket
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.compression import ChunkedTopK, Compressor, check_compressor, seeded_generator
+from lightning_slowmo.compression import ChunkedTopK, Compressor, check_compressor
 from lightning_slowmo.cost_model import EXCHANGES
 from lightning_slowmo.runtime.base import Algorithm, Runtime
-from lightning_slowmo.runtime.compressed_all_reduce import first_residual, global_parameters
+from lightning_slowmo.runtime.compressed_all_reduce import bucket_generator, first_residual, global_parameters
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.schedules import Schedule, check_sync_every
 
@@ -40,7 +40,7 @@ class DecayedMean:
         """Launch the all-gather for a bucket; return a function that waits for x - mean_i q_i."""
         residual, workers = first_residual(runtime, bucket), runtime.workers
         x, e = global_parameters(runtime, bucket).read(), residual.read()
-        generator = seeded_generator(self.seed, workers.rank, runtime.syncs)
+        generator = bucket_generator(self.seed, runtime, bucket)
         x_i = x_i if workers.share == 1 else x.lerp(x_i, workers.share)  # scales D_i by this worker's weight
         e.mul_(self.beta).add_(x).sub_(x_i)  # e_i = beta e_i + D_i
         message = self.compressor.compress(e, bucket.sizes, generator)
@@ -79,6 +79,8 @@ class SparseLoCo(Algorithm):
 
         Trainer(strategy=SlowMoStrategy(SparseLoCo(sync_every=30)))
     """
+
+    _works_on_shards = True
 
     sync_every: int | Schedule = 30
     outer_lr: float = 1.0

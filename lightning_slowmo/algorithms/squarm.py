@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Literal, get_args
@@ -20,9 +20,11 @@ from torch.optim import Optimizer
 from lightning_slowmo.algorithms.gossip import to_peers
 from lightning_slowmo.checks import check, check_choice, check_integer, check_number
 from lightning_slowmo.communication.buckets import buckets, local_tensor, precise, trainable, wait_for
+from lightning_slowmo.communication.sharding import sharding_of
 from lightning_slowmo.communication.workers import SimulatedWorkers, Workers
-from lightning_slowmo.compression import Compressor, SignTopK, TopK, check_compressor, seeded_generator
+from lightning_slowmo.compression import Compressor, SignTopK, TopK, check_compressor
 from lightning_slowmo.runtime.base import Algorithm, Runtime, average
+from lightning_slowmo.runtime.compressed_all_reduce import bucket_generator
 from lightning_slowmo.runtime.schedules import Schedule, check_sync_every
 from lightning_slowmo.topology import freeze, make
 
@@ -109,11 +111,14 @@ class CompressedGossip(Runtime):
         triggered = self._triggered(groups)
         w_ii, sends, receives = self.W.exchange(i, self.syncs)
         to, sources = [j for j, _ in sends if triggered[i]], {j: w_ij for j, w_ij in receives if triggered[j]}
-        generator = seeded_generator(self.config.seed, i, self.syncs) if C.stochastic else None
+        generators: dict[Hashable, torch.Generator] = {}
         for bucket in buckets(groups):
+            sharding = sharding_of(bucket.parameters[0])
+            if C.stochastic and sharding not in generators:
+                generators[sharding] = bucket_generator(self.config.seed, self, bucket)
             x, estimate, mix = bucket.read(), self.slow_bucket(bucket, "h"), self.slow_bucket(bucket, "Wh")
             h, Wh = estimate.read().to(x.device), mix.read().to(x.device)
-            message = C.compress(x - h, bucket.sizes, generator) if triggered[i] else None
+            message = C.compress(x - h, bucket.sizes, generators.get(sharding)) if triggered[i] else None
             q = self._exchange(message, to, list(sources), bucket.sizes, x)
             if triggered[i]:
                 h += q[i]

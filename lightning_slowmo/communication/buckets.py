@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
 from itertools import pairwise
@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_slowmo.communication.layout import WHOLE, Slices, local_numel, local_shard
+from lightning_slowmo.communication.sharding import sharding_of
 
 T = TypeVar("T")
 
@@ -104,7 +105,7 @@ def rows_of(x: Tensor, rows: slice) -> Tensor:
 
 
 class Bucket:
-    """Parameters of one group, dtype and device, or a state tensor of each, read and written as one vector.
+    """Parameters of one group, dtype, device and sharding, or a state tensor of each, read and written as one vector.
 
     Args:
         parameters: the parameters in the bucket.
@@ -171,10 +172,10 @@ def buckets(
         slices: the parameters to include, each with its rows; by default all.
     """
     for index, group in enumerate(groups):
-        kinds: dict[tuple[torch.dtype, torch.device], list[Tensor]] = {}
+        kinds: dict[Hashable, list[Tensor]] = {}
         for p in group:
             if (slices is None or p in slices) and local_numel(p):
-                kinds.setdefault((p.dtype, p.device), []).append(p)
+                kinds.setdefault((p.dtype, p.device, sharding_of(p)), []).append(p)
         for parameters in kinds.values():
             taken: list[Tensor] = []
             size = 0

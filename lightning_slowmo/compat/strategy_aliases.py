@@ -122,7 +122,7 @@ if find_spec("pytorch_lightning"):  # 0.2 offered all strategies for this packag
     )
     for name in presets.PRESETS:
         registry.register(f"{name}_simulated", simulated, override=True, algorithm=name)
-    for name in ("slowmo", "local_sgd", "diloco"):
+    for name in sharded.SHARDED_PRESETS:
         registry.register(f"{name}_fsdp", sharded_strategy, override=True, algorithm=name)
 
 

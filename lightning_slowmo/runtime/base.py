@@ -44,6 +44,8 @@ class Algorithm(ABC):
     elementwise = False
     """Whether the algorithm treats each element independently, and so works on FSDP shards. Norms and top-k do not."""
 
+    _works_on_shards = False  # whether it may treat each shard as a tensor of its own, although it is not elementwise
+
     def messages(self, workers: int) -> tuple[float, float]:
         """Return the cost of one exchange: the number of sequential messages, and of payloads that a worker sends.
 

@@ -17,6 +17,7 @@ from torch.nn.functional import pad
 
 from lightning_slowmo.communication.buckets import Bucket, precise, wait_for
 from lightning_slowmo.communication.layout import WHOLE
+from lightning_slowmo.communication.sharding import shard_index
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, Uniform, seeded_generator, slice_segments
 from lightning_slowmo.compression.table import tables
@@ -71,7 +72,7 @@ class CompressedMean:
 
     def chunks(self, runtime: Runtime, bucket: Bucket, y: Tensor, units: Sequence[int] = ()) -> Chunks:
         """Return the chunk layout and message format for ``y``, the vector that is sent for a bucket."""
-        generator = seeded_generator(self.seed, runtime.workers.rank, runtime.syncs)
+        generator = bucket_generator(self.seed, runtime, bucket)
         batched = isinstance(self.compressor, Uniform) and self.compressor.bucket % 8 == 0
         kind = BatchedChunks if batched and self.transport == "two_shot" else Chunks
         return kind(runtime.senders, self.compressor, bucket.sizes, y.dtype, generator, self.rows(bucket), units)
@@ -85,6 +86,12 @@ class CompressedMean:
         """Return each tensor's row length, at whose multiples chunks may end; 1 if they may end anywhere."""
         pairs = zip(bucket.parameters, bucket.tensors, strict=True)  # a complex vector is stored as a matrix
         return [t[0].numel() if p.dim() > 1 and self.reduce_fn else 1 for p, t in pairs]
+
+
+def bucket_generator(seed: int, runtime: Runtime, bucket: Bucket) -> torch.Generator:
+    """Return the source of a compressor's noise at this sync, which differs between workers and between shards."""
+    stream = runtime.workers.rank + runtime.workers.size * shard_index(bucket.parameters[0])
+    return seeded_generator(seed, stream, runtime.syncs)
 
 
 def global_parameters(runtime: Runtime, bucket: Bucket) -> Bucket:

@@ -28,6 +28,7 @@ from lightning_slowmo.communication.buckets import (
     preserving,
 )
 from lightning_slowmo.communication.layout import WHOLE, Slices
+from lightning_slowmo.communication.sharding import is_sharded
 from lightning_slowmo.communication.transfer import Transfer
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.runtime import anchors, averaging
@@ -198,7 +199,8 @@ class OuterLoop(Runtime):
         average(self.workers, [[*restarted]])
         exact = uncompressed or self.average is None
         in_flight, self._transfer = averaging.all_reduce(self, slices, self._buckets, exact)
-        if self.blocking_sync or not any(p.numel() for p in slices):
+        is_empty = not any(p.numel() for p in slices) and not is_sharded(self.synced)  # other shards may have rows
+        if self.blocking_sync or is_empty:
             return sync
         return replace(sync, in_flight=in_flight, apply_at=self.steps + self.overlap, overlapped=True)
 
@@ -278,9 +280,11 @@ class OuterLoop(Runtime):
         trained = self.trained_parameters()
         self.shards.assign(trained)
         index = fragment_schedule.turn(self.fragment_index, self.fragments, count, self.row_fragments)
+        # New fragments may overlap those in flight on some shards only, and a worker's processes must act alike.
+        may_overlap = self.row_fragments and count != self.fragments and is_sharded(trained)
         self.fragments, self.fragment_index = count, (index + 1) % count
         fragment = self.layout(trained, count)[index]
-        if any(sync.overlaps(fragment) for sync in self.pending_syncs):
+        if may_overlap or any(sync.overlaps(fragment) for sync in self.pending_syncs):
             self.apply_now()
         restarted = {
             p: WHOLE

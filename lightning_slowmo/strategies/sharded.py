@@ -1,4 +1,4 @@
-"""``Trainer(strategy="slowmo_fsdp")``: FSDP2 and tensor parallelism inside a worker, an algorithm between workers.
+"""``Trainer(strategy="lean_fsdp")``: FSDP2 and tensor parallelism inside a worker, an algorithm between workers.
 
 Process k of each worker holds the same shards, and syncs only with process k of the other workers. Slow state is
 therefore sharded like the parameters.
@@ -33,6 +33,9 @@ from lightning_slowmo.strategies.qsdp import QSDP
 # Per-worker files of FSDP2 over tensor parallelism contain this placement, which torch 2.10 does not allow to load.
 torch.serialization.add_safe_globals([_StridedShard])
 
+SHARDED_PRESETS = "lean", "lean_auto", "slowmo", "local_sgd", "diloco"
+"""The presets that are registered with the suffix ``_fsdp``."""
+
 
 def for_shards(algorithm: Algorithm | str) -> Algorithm:
     """Return the configuration of an algorithm, after checking that it supports sharded parameters.
@@ -41,11 +44,18 @@ def for_shards(algorithm: Algorithm | str) -> Algorithm:
         ValueError: if it needs whole tensors.
     """
     chosen = configuration(algorithm)
-    for part in (chosen, *(getattr(chosen, name, None) for name in ("base", "compressor"))):
-        if part is not None and not getattr(part, "elementwise", False):
-            allowed = ", ".join(dict.fromkeys(type(other).__name__ for other in PRESETS.values() if other.elementwise))
-            raise ValueError(f"{part} needs whole tensors, not shards. Allowed are {allowed}, uncompressed.")
+    for part in (chosen, getattr(chosen, "base", None)):
+        if isinstance(part, Algorithm) and not _supports_shards(part):
+            supported = sorted({type(other).__name__ for other in PRESETS.values() if _supports_shards(other)})
+            raise ValueError(
+                f'{type(part).__name__} needs whole tensors, not shards. Use "lean", which compresses each shard by '
+                f"itself, or any of {', '.join(supported)}."
+            )
     return chosen
+
+
+def _supports_shards(algorithm: Algorithm) -> bool:
+    return algorithm.elementwise or algorithm._works_on_shards
 
 
 class ShardedEngine(Engine):
@@ -97,7 +107,7 @@ class ShardedMixin(EngineStrategy):
     ``self.device_mesh``, which has the processes of this worker alone.
 
     Args:
-        algorithm: a configuration such as ``SlowMo(sync_every=24)``, or the name of a preset; without compression.
+        algorithm: a configuration such as ``SlowMo(sync_every=24)``, or the name of a preset.
         workers: number of workers; None for one on each machine. Each has consecutive ranks.
         data_parallel_size: shards of a worker's FSDP modules; ``"auto"`` for all remaining processes.
         tensor_parallel_size: processes that share each tensor-parallel layer.
@@ -222,5 +232,5 @@ class SlowMoModelParallelStrategy(ShardedMixin, ModelParallelStrategy):  # type:
     package: ClassVar = lightning.pytorch
 
 
-for _name in ("slowmo", "local_sgd", "diloco"):
+for _name in SHARDED_PRESETS:
     StrategyRegistry.register(f"{_name}_fsdp", SlowMoModelParallelStrategy, override=True, algorithm=_name)

@@ -19,18 +19,18 @@ from torch.utils.data import DataLoader
 
 from lightning_slowmo import (
     DESLOC,
-    QPRSGD,
     QSDP,
     DiLoCo,
     Gossip,
     IsoLoCo,
+    Lean,
     LocalSGD,
     SlowMo,
     SlowMoModelParallelStrategy,
+    SQuARM,
     Workers,
     local_steps,
 )
-from lightning_slowmo.compression import QSGD
 from lightning_slowmo.engine.engine import Engine
 from tests.harness import busy, run, run_trainers
 from tests.on_workers import simulate
@@ -214,7 +214,9 @@ def train_plainly(rank):
     module._device_mesh = mesh["data_parallel", "tensor_parallel"]
     module.configure_model()
     optimizer = module.configure_optimizers()
-    with pytest.raises(ValueError, match="needs whole tensors, not shards"), local_steps(module, optimizer, "qprsgd"):
+    with pytest.raises(ValueError, match="needs whole tensors, not shards"), local_steps(module, optimizer, "iso_loco"):
+        pass
+    with pytest.raises(ValueError, match="sharded across workers"), local_steps(module, optimizer, "lean"):
         pass
     workers = Workers.from_world(per_node=2)
     with local_steps(module, optimizer, SLOWMO, workers) as steps:
@@ -310,13 +312,13 @@ def test_qsdp_trains_nearly_the_same_and_resumes_bit_for_bit(trained):
 
 
 def test_names_are_registered():
-    for name, algorithm in {"slowmo_fsdp": SlowMo(), "diloco_fsdp": DiLoCo()}.items():
+    for name, algorithm in {"slowmo_fsdp": SlowMo(), "diloco_fsdp": DiLoCo(), "lean_fsdp": Lean()}.items():
         strategy = L.Trainer(strategy=name, accelerator="cpu", devices=1, logger=False).strategy
         assert isinstance(strategy, SlowMoModelParallelStrategy)
         assert strategy.algorithm == algorithm
 
 
-@pytest.mark.parametrize("algorithm", ["qprsgd", IsoLoCo(), SlowMo(compressor=QSGD()), SlowMo(QPRSGD())], ids=str)
+@pytest.mark.parametrize("algorithm", ["apmsqueeze", "sketched_sgd", IsoLoCo(), SlowMo(SQuARM())], ids=str)
 def test_algorithms_that_need_whole_tensors_are_refused(algorithm):
     with pytest.raises(ValueError, match="needs whole tensors, not shards"):
         SlowMoModelParallelStrategy(algorithm)

@@ -16,12 +16,13 @@ from lightning_slowmo.algorithms.lean.progress_state import ProgressState
 from lightning_slowmo.communication.buckets import Bucket, precise, segment_norms
 from lightning_slowmo.communication.layout import WHOLE, matrix_shape
 from lightning_slowmo.communication.workers import one_phase_bytes
-from lightning_slowmo.compression import Compressor, Uniform, seeded_generator
+from lightning_slowmo.compression import Compressor, Uniform
 from lightning_slowmo.compression.owner_messages import OwnerMessages, owner_messages
 from lightning_slowmo.runtime.compressed_all_reduce import (
     ERRORS,
     Chunks,
     CompressedMean,
+    bucket_generator,
     first_residual,
     global_parameters,
     hand_over_residuals,
@@ -109,7 +110,7 @@ class _BlockAllReduce:
         self.reduce_matrix = partial(average.reduce_fn, shares=runtime.workers.shares)
         self.generator = None
         if not isinstance(average.compressor, Uniform):
-            self.generator = seeded_generator(average.seed, self.workers.rank, runtime.syncs)
+            self.generator = bucket_generator(average.seed, runtime, bucket)
         self.values, self.result = values, torch.empty_like(values)
         self.anchor, self.residual = global_parameters(runtime, bucket), first_residual(runtime, bucket)
         if any(hasattr(p, "manifold") for p in bucket.parameters):  # another fragment's outer step projects them

@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 from lightning_slowmo import period_tuner
 from lightning_slowmo.algorithms.lean.loop import LeanConfiguration, LeanLoop
 from lightning_slowmo.algorithms.lean.schedule import PERIODS, Stage
-from lightning_slowmo.communication.buckets import wait_for
+from lightning_slowmo.communication.buckets import local_tensor, wait_for
 from lightning_slowmo.communication.transfer import Transfer
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.period_tuner import SHORTEST, WINDOW, Timing
@@ -84,7 +84,7 @@ class AutoLeanLoop(LeanLoop):
     @cached_property
     def _latency(self) -> float:
         """Collective: the seconds that the two phases of an all-reduce take for one number, at best."""
-        x, durations = self.trained_parameters()[0].new_zeros(self.workers.size, 1), []
+        x, durations = local_tensor(self.trained_parameters()[0]).new_zeros(self.workers.size, 1), []
         with self.workers.overhead(), self.workers.in_background(self.max_overlap > 0):
             for _ in range(3):
                 start = time.perf_counter()

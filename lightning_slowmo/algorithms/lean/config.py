@@ -77,6 +77,7 @@ class Lean(DiLoCo):
     """
 
     elementwise = False
+    _works_on_shards = True
 
     sync_every: int | Schedule | Literal["auto"] = PERIODS  # type: ignore[assignment]
     outer_lr: float = 1.0

@@ -20,6 +20,7 @@ from lightning_slowmo.algorithms.lean.progress_state import PROGRESS_KEYS
 from lightning_slowmo.algorithms.lean.schedule import LeanSchedule, Stage
 from lightning_slowmo.communication.buckets import Bucket, buckets, cut_rows, local_tensor, precise, rows_of
 from lightning_slowmo.communication.layout import Slices
+from lightning_slowmo.communication.sharding import by_sharding
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Identity, Uniform
 from lightning_slowmo.runtime.base import learning_rates
@@ -149,7 +150,9 @@ class LeanLoop(OuterLoop):
         """Assign the blocks to owners if the workers or the parameters have changed, and launch the all-reduce."""
         trained = self.trained_parameters()
         if (key := (self.workers.size, *map(id, trained))) != self._owners_key:
-            self.owners = block_owners([p for p in trained if p not in self.tables], self.workers.size)
+            self.owners = {}
+            for alike in by_sharding(p for p in trained if p not in self.tables):
+                self.owners |= block_owners(alike, self.workers.size)
             self._owners_key = key
         return super()._average(slices, restarted, uncompressed)
 
