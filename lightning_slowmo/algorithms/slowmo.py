@@ -21,7 +21,7 @@ from functools import partial
 from typing import Any
 
 import torch
-from torch.optim import SGD, Optimizer
+from torch.optim import Optimizer
 
 from lightning_slowmo.algorithms.bmuf import BMUF
 from lightning_slowmo.algorithms.diloco import DiLoCo
@@ -32,6 +32,7 @@ from lightning_slowmo.compression import Compressor
 from lightning_slowmo.runtime.base import Algorithm, Runtime, learning_rates
 from lightning_slowmo.runtime.compressed_all_reduce import CompressedMean
 from lightning_slowmo.runtime.inner_state import InnerBuffers, check_buffers
+from lightning_slowmo.runtime.optimizer_probes import proportional
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.over_base import OverBase
 from lightning_slowmo.runtime.schedules import (
@@ -143,7 +144,7 @@ class SlowMo(Algorithm):
             None is 0.5, which over other optimizers than SGD is reached after 100 syncs.
         slow_lr: the paper's alpha. The paper always found 1 best.
         inner_buffers: treatment of the inner optimizer's state at a slow update: ``"reset"`` to zero, ``"maintain"``,
-            ``"average"``, or ``"auto"``: reset the momentum of SGD, and keep everything else.
+            ``"average"``, or ``"auto"``: reset the momentum of SGD and of Muon, and keep everything else.
         average: whether to run the exact average of line 6; without it, only the base algorithm mixes the workers.
         compressor: compressor of the pseudo-gradients in line 6, used with error feedback; needs ``LocalSGD`` as base.
             None sends them uncompressed.
@@ -214,8 +215,10 @@ class SlowMo(Algorithm):
 
     def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""
-        default = 0.5 if isinstance(optimizer, SGD) else momentum_warmup(0.5, self.sync_every)
-        beta, ramp = split_ramp(default if self.slow_momentum is None else self.slow_momentum)
+        momentum = self.slow_momentum
+        if momentum is None:
+            momentum = 0.5 if proportional(optimizer) else momentum_warmup(0.5, self.sync_every)
+        beta, ramp = split_ramp(momentum)
         average = CompressedMean(self.compressor) if self.compressor else None
         if not isinstance(self.base, LocalSGD):
             base = self.base.bind(optimizer, workers) if self.base else None

@@ -15,11 +15,12 @@ from lightning_slowmo.communication.buckets import (
 )
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.runtime.base import Runtime, average
-from lightning_slowmo.runtime.optimizer_probes import is_per_element_state
+from lightning_slowmo.runtime.optimizer_probes import innermost, is_per_element_state, proportional
 
 InnerBuffers = Literal["reset", "maintain", "average", "auto"]
 """What happens to the inner optimizer's state at a sync: it is cleared, kept per worker, or averaged. ``"auto"`` is the
-SlowMo paper's choice: it clears the momentum of SGD and keeps everything else."""
+SlowMo paper's choice: it clears the momentum of SGD and keeps Adam's moments. It also clears a momentum that is a
+parameter's only state, as Muon's is."""
 
 
 def check_buffers(value: Any) -> None:
@@ -80,16 +81,20 @@ def reset_state(optimizer: Optimizer, parameters: Sequence[Tensor], only_momentu
     Args:
         optimizer: the inner optimizer.
         parameters: the parameters whose state is reset.
-        only_momentum: whether to keep all state but SGD's momentum.
+        only_momentum: whether to keep all state but the momentum that ``"auto"`` of :data:`InnerBuffers` clears.
     """
+    if only_momentum:
+        optimizer = innermost(optimizer)
     initial, momenta = {} if only_momentum else initial_state(optimizer, parameters), []
     dampened = {id(p) for g in optimizer.param_groups if g.get("dampening") and not g.get("fused") for p in g["params"]}
     for p in parameters:
         state = optimizer.state.get(p, {})
-        momentum = state["momentum_buffer"] if set(state) == {"momentum_buffer"} else None
-        if momentum is not None and id(p) not in dampened:  # a first step is not dampened
+        momentum: Any = state.get("momentum_buffer")
+        alone = momentum is not None and len(state) == 1
+        of_sgd_variant = only_momentum and momentum is not None and not alone and proportional(optimizer)
+        if of_sgd_variant or (alone and id(p) not in dampened):  # a first step is not dampened
             momenta.append(momentum if momentum.is_sparse else local_tensor(momentum))
-        elif momentum is not None or not only_momentum:
+        elif alone or not only_momentum:
             state.clear()
             state.update(initial.get(p, {}))
     if momenta:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import warnings
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import copy
-from inspect import signature
+from inspect import signature, unwrap
 from threading import RLock
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -60,10 +61,14 @@ def _fresh_probe(optimizer: Any, **overrides: Any) -> tuple[Any, list[Parameter]
     options = {name: value for name, value in (given | overrides).items() if name in known}
     if wrapped:
         other, parameters = _fresh_probe(wrapped, **overrides)
-        return type(optimizer)(other, **options), parameters
-    kinds = dict.fromkeys((p.dtype, p.device) for group in optimizer.param_groups for p in group["params"])
-    parameters = [Parameter(torch.full((2, 2), 3.0, dtype=dtype, device=device)) for dtype, device in kinds]
-    return type(optimizer)(parameters, **options), parameters
+        probe = type(optimizer)(other, **options)
+    else:
+        kinds = dict.fromkeys((p.dtype, p.device) for group in optimizer.param_groups for p in group["params"])
+        parameters = [Parameter(torch.full((2, 2), 3.0, dtype=dtype, device=device)) for dtype, device in kinds]
+        probe = type(optimizer)(parameters, **options)
+    if hasattr(probe, "train"):  # schedule-free optimizers refuse to step in evaluation mode
+        probe.train()
+    return probe, parameters
 
 
 def _wrapped(optimizer: Any) -> Optimizer | None:
@@ -72,8 +77,6 @@ def _wrapped(optimizer: Any) -> Optimizer | None:
 
 
 def _find_copies(optimizer: Any, parameters: list[Parameter]) -> tuple[str, ...]:
-    if hasattr(optimizer, "train"):
-        optimizer.train()
     for _ in range(12):  # Lookahead creates its slow weights after 5 or 6 steps
         for p in parameters:
             p.grad = torch.zeros_like(p)
@@ -88,19 +91,46 @@ def _find_copies(optimizer: Any, parameters: list[Parameter]) -> tuple[str, ...]
 
 
 _proportional: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
+_TORCH_CLASSES = {kind for kind in vars(torch.optim).values() if isinstance(kind, type)} - {Optimizer}
 
 
 def proportional(optimizer: Any) -> bool:
-    """Return whether the step is proportional to the gradient, as for SGD but not for Adam."""
+    """Return whether the step is proportional to the gradient, as for SGD but not for Adam.
+
+    This decides for every algorithm whether an optimizer gets its rules for SGD. The class tells if the step is one of
+    torch's. Any other step is probed; if that fails, the base class or the wrapped optimizer tells.
+    """
     if optimizer not in _proportional:
-        try:
-            with _probing(), torch.enable_grad():
-                once, twice = (_last_step(*_fresh_probe(optimizer, lr=1.0, weight_decay=0.0), g) for g in (1.0, 2.0))
-            _proportional[optimizer] = bool(once) and abs(twice / once - 2) < 0.1
-        except Exception:  # it cannot be probed: use the wrapped optimizer, if any
-            wrapped = _wrapped(optimizer)
-            _proportional[optimizer] = wrapped is not None and proportional(wrapped)
+        _proportional[optimizer] = _classify(optimizer)
     return _proportional[optimizer]
+
+
+def _classify(optimizer: Any) -> bool:
+    known: Any = next((kind for kind in type(optimizer).__mro__ if kind in _TORCH_CLASSES), None)
+    by_class = known in (torch.optim.SGD, torch.optim.ASGD, torch.optim.LBFGS)
+    if known and unwrap(type(optimizer).step) is unwrap(known.step):  # torch wraps each class's step for the profiler
+        return by_class
+    try:
+        with _probing(), torch.enable_grad():
+            once, twice = (_last_step(*_fresh_probe(optimizer, lr=1.0, weight_decay=0.0), g) for g in (1.0, 2.0))
+    except Exception as error:
+        if wrapped := _wrapped(optimizer):
+            return proportional(wrapped)
+        if not known:
+            warnings.warn(
+                f"{type(optimizer).__name__} is treated like Adam, because a trial step on a new instance failed with "
+                f"{error!r}. If it is a variant of SGD, derive it from torch.optim.SGD, or let its constructor take "
+                "the parameters and the entries of its defaults.",
+                stacklevel=2,
+            )
+        return by_class
+    return bool(once) and abs(twice / once - 2) < 0.1
+
+
+def innermost(optimizer: Optimizer) -> Optimizer:
+    """Return the optimizer inside all wrappers, or the optimizer itself if it wraps none."""
+    wrapped = _wrapped(optimizer)
+    return innermost(wrapped) if wrapped else optimizer
 
 
 def has_sgd_momentum(optimizer: Optimizer) -> bool:

@@ -9,8 +9,9 @@ import torch.distributed as dist
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.utils._python_dispatch import is_in_torch_dispatch_mode
 
-from lightning_slowmo import SlowMo, local_steps
-from lightning_slowmo.runtime.optimizer_probes import runs_collectives
+from lightning_slowmo import Engine, SlowMo, local_steps
+from lightning_slowmo.runtime.optimizer_probes import proportional, runs_collectives
+from tests.on_workers import taking_turns
 
 
 class Averaging(torch.optim.SGD):
@@ -86,3 +87,84 @@ def test_probes_in_two_threads_leave_no_dispatch_mode_that_would_disable_torch_c
         assert not first.result()
         first_ended.set()
     assert not is_in_torch_dispatch_mode()
+
+
+class Preset(torch.optim.SGD):
+    """Has a constructor argument that its defaults lack, so it cannot be probed."""
+
+    def __init__(self, params, rate):
+        super().__init__(params, rate, momentum=0.9)
+
+
+class Counting(Preset):
+    """Also has its own step, and further state."""
+
+    def step(self, closure=None):
+        super().step(closure)
+        for state in self.state.values():
+            state["count"] = state.get("count", 0) + 1
+
+
+class Wrapping(torch.optim.Optimizer):
+    def __init__(self, params, rate):
+        super().__init__(params, {})
+        self.inner = Preset(self.param_groups, rate)
+
+    def step(self, closure=None):
+        self.inner.step(closure)
+
+
+@pytest.mark.filterwarnings("error:.*treated like Adam")
+@taking_turns(2, each=["lean", "iso_loco", "slowmo"])
+def test_subclasses_and_wrappers_of_sgd_train_as_sgd_does(workers, preset):
+    def train(make):
+        p = torch.nn.Parameter(torch.ones(3))
+        optimizer = make([p], 0.01)
+        engine = Engine(preset, [optimizer], workers)
+        for _ in range(30):
+            p.grad = p.detach() + workers.rank
+            engine.after_backward()
+            optimizer.step()
+            engine.after_step()
+        return p.tolist()
+
+    expected = train(lambda params, rate: torch.optim.SGD(params, rate, momentum=0.9))
+    assert [train(make) for make in (Preset, Counting, Wrapping)] == [expected] * 3
+
+
+def test_a_subclass_with_its_own_step_is_probed_in_training_mode():
+    class Signs(torch.optim.SGD):
+        training = False
+
+        def train(self):
+            self.training = True
+
+        def step(self, closure=None):
+            assert self.training
+            self.param_groups[0]["params"][0].grad.sign_()
+            super().step(closure)
+
+    assert not proportional(Signs([torch.zeros(2)]))
+
+
+def test_an_unknown_optimizer_that_cannot_be_probed_causes_one_warning():
+    class Opaque(torch.optim.Optimizer):
+        def __init__(self, params, settings):
+            super().__init__(params, settings)
+
+    optimizer = Opaque([torch.zeros(2)], {"lr": 0.1})
+    with pytest.warns(UserWarning, match="Opaque is treated like Adam.*TypeError.*settings") as caught:
+        assert [proportional(optimizer), proportional(optimizer)] == [False, False]
+    assert len(caught) == 1
+
+
+@taking_turns(2, each=["Muon", "RMSprop"])
+def test_slowmo_resets_the_momentum_of_muon_but_not_of_rmsprop(workers, name):
+    p = torch.nn.Parameter(torch.ones(2, 2))
+    optimizer = getattr(torch.optim, name)([p], momentum=0.9)
+    engine = Engine(SlowMo(sync_every=1), [optimizer], workers)
+    p.grad = torch.eye(2) + workers.rank
+    engine.after_backward()
+    optimizer.step()
+    engine.after_step()
+    assert optimizer.state[p]["momentum_buffer"].any() == (name == "RMSprop")
