@@ -45,6 +45,8 @@ class SyncReport:
         largest_drift: the maximum drift over these syncs.
         payload_bytes: the part of ``bytes_sent`` that is the algorithm's own messages, without control messages,
             buffers, the broadcast at the start, and the averages for validation and checkpoints.
+        drift_cosine: how far the workers' offsets from the average keep their direction: near 0 with shuffled data, and
+            up to 1 if their data differ. It is the largest of all optimizers, and None until it has been measured.
     """
 
     bytes_sent: int = 0
@@ -55,6 +57,7 @@ class SyncReport:
     count: int = 1
     largest_drift: float = LazyFloat()  # type: ignore[assignment]
     payload_bytes: int = 0
+    drift_cosine: float | None = None
 
     def __add__(self, later: SyncReport) -> SyncReport:
         """Return the totals of two reports, with the later report's drift."""
@@ -68,11 +71,13 @@ class SyncReport:
             self.count + later.count,
             reduce(_maximum, drifts),
             self.payload_bytes + later.payload_bytes,
+            later.drift_cosine,
         )
 
     def metrics(self) -> dict[str, float]:
         """Return the report as ``sync/...`` metrics for a logger."""
-        return {f"sync/{name}": float(value) for name, value in vars(self).items() if name != "largest_drift"}
+        known = {name: value for name, value in vars(self).items() if value is not None}
+        return {f"sync/{name}": float(value) for name, value in known.items() if name != "largest_drift"}
 
 
 def _maximum(a: float | Tensor, b: float | Tensor) -> float | Tensor:

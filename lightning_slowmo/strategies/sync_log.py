@@ -11,6 +11,9 @@ from lightning_slowmo.engine.engine import Engine, SyncReport
 from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.runtime.schedules import shortest
 
+NOT_SUMMED = "sync/count", "sync/drift", "sync/drift_cosine"
+"""The metrics whose latest value is logged."""
+
 
 class SyncLog:
     """Logs the syncs of one fit, as the first worker in this process sees them.
@@ -65,11 +68,12 @@ class SyncLog:
         due = every and (step + 1) % every == 0 and not trainer.fit_loop._should_accumulate()
         news = step >= 0 and total != logged if final else due and total.count > logged.count
         if self._strategy.log_syncs and every and news:
-            sums = {name: value - logged.metrics()[name] for name, value in total.metrics().items()}
+            before = {name: value for name, value in logged.metrics().items() if name not in NOT_SUMMED}
+            metrics = {name: value - before.get(name, 0.0) for name, value in total.metrics().items()}
             own = {name: value for runtime in self._engine.runtimes for name, value in runtime.metrics().items()}
-            self._logged, latest = total, {"sync/count": float(total.count), "sync/drift": total.drift}
+            self._logged = total
             for logger in trainer.loggers:
-                logger.log_metrics(metrics=sums | own | latest, step=step)
+                logger.log_metrics(metrics=metrics | own, step=step)
 
     def log_summary(self, steps: list[int], seconds: float) -> None:
         """Log the communication volume and time of a fit, given the step counts at its start and its duration."""
