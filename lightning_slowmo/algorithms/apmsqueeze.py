@@ -23,7 +23,8 @@ from torch.optim import Adam, Optimizer
 
 from lightning_slowmo.algorithms.all_reduce import GradientExchange, average_gradients, gather_gradient_summary
 from lightning_slowmo.checks import check_integer, check_number
-from lightning_slowmo.communication.buckets import Bucket, buckets, local_tensor, norms, wait_for
+from lightning_slowmo.communication.buckets import Bucket, buckets, local_tensor, wait_for
+from lightning_slowmo.communication.checksums import norms
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, Sign, check_compressor
 from lightning_slowmo.runtime.base import Algorithm, Runtime

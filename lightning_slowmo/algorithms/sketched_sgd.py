@@ -26,7 +26,8 @@ from torch.optim import SGD, Optimizer
 
 from lightning_slowmo.algorithms.all_reduce import GradientExchange, average_gradients, gather_gradient_summary
 from lightning_slowmo.checks import check, check_fraction, check_integer, check_number
-from lightning_slowmo.communication.buckets import Bucket, norms, wait_for
+from lightning_slowmo.communication.buckets import Bucket, wait_for
+from lightning_slowmo.communication.checksums import norms
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import seeded_generator, top_indices
 from lightning_slowmo.runtime.base import Algorithm, Runtime, average

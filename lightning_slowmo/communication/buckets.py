@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, 
 from contextlib import contextmanager
 from functools import lru_cache
 from itertools import pairwise
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -81,7 +81,7 @@ def repeated(values: Tensor, lengths: Sequence[int]) -> Tensor:
 
 def precise(dtype: torch.dtype) -> torch.dtype:
     """Return the dtype of averages and slow state: at least float32, because 1 - 0.001 rounds to 1 in bfloat16."""
-    return torch.promote_types(dtype.to_real(), torch.float32)
+    return torch.float64 if dtype.to_real() is torch.float64 else torch.float32
 
 
 def trainable(optimizer: Optimizer, excluded: Collection[int] = ()) -> list[list[Tensor]]:
@@ -213,71 +213,3 @@ def pipeline(transfers: Iterable[Callable[[], None]], depth: int = 2) -> None:
             wait_for(in_flight.popleft())
     for wait in in_flight:
         wait()
-
-
-WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
-"""Integer dtypes by size in bytes."""
-
-
-def launch_numbers(scalars: Sequence[Tensor]) -> Callable[[], list[Any]]:
-    """Copy scalar tensors to the CPU, once per dtype, and return a function that waits for their values."""
-    kinds: dict[tuple[torch.dtype, torch.device], list[Tensor]] = {}
-    for t in scalars:
-        kinds.setdefault((t.dtype, t.device), []).append(t)
-    copies = {kind: fetched(torch.stack(alike)) for kind, alike in kinds.items()}
-
-    def result() -> list[Any]:
-        values = {kind: iter(wait().tolist()) for kind, wait in copies.items()}
-        return [next(values[t.dtype, t.device]) for t in scalars]
-
-    return result
-
-
-def checksums(tensors: Iterable[Tensor]) -> Tensor:
-    """Return a checksum of each tensor, which changes if a bit flips or elements are swapped."""
-    wait = launch_checksums(tensors)
-    return wait()
-
-
-def launch_checksums(tensors: Iterable[Tensor]) -> Callable[[], Tensor]:
-    """Launch the computation of :func:`checksums`, and return a function that waits for them."""
-    wait = launch_numbers([_checksum(local_tensor(t)) for t in tensors])
-
-    def result() -> Tensor:
-        sums = torch.tensor(wait(), dtype=torch.int64)
-        return (sums ^ sums >> 32) % 2**52  # exact in float64; the fold keeps the high bits
-
-    return result
-
-
-def _checksum(x: Tensor) -> Tensor:
-    """Return the sum of all elements, reinterpreted as integers and weighted by their position."""
-    words = x.view(WORDS[x.itemsize])
-    words = words.view(1, -1) if words.dim() < 2 else words
-    lines = words.sum(0, dtype=torch.int64).flatten(), words.sum([*range(1, words.dim())], dtype=torch.int64)
-    columns, rows = ((torch.arange(len(line), device=x.device) * 2 + 1).mul_(line).sum() for line in lines)
-    return 8190 * columns + rows  # each element's weight is odd, so no bit is lost
-
-
-def norms(tensors: Iterable[Tensor], order: int = 1) -> Tensor:
-    """Return the norm of each tensor, a cheap test for non-finite values and for differences between workers."""
-    return wait_for(launch_norms(tensors, order))
-
-
-def launch_norms(tensors: Iterable[Tensor], order: int = 1) -> Callable[[], Tensor]:
-    """Launch the computation of :func:`norms`, and return a function that waits for them."""
-    found = [local_tensor(t.coalesce().values() if t.is_sparse else t) for t in tensors]
-    found = [t if t.is_floating_point() else t.double() for t in found]
-    parts = []
-    for kind in {(t.dtype, t.device) for t in found}:
-        alike = [index for index, t in enumerate(found) if (t.dtype, t.device) == kind]
-        some = torch._foreach_norm([found[index] for index in alike], order, dtype=precise(kind[0]))
-        parts.append((alike, fetched(torch.stack(some).double())))
-
-    def result() -> Tensor:
-        numbers = torch.zeros(len(found), dtype=torch.float64)
-        for alike, read in parts:
-            numbers[alike] = read()
-        return numbers
-
-    return result

@@ -31,6 +31,8 @@ from lightning_slowmo.strategies import trainer as strategy
 
 MOVED_NAMES = (
     ("algorithms.lean.loop", "compat.lean", "LeanMean UNSPLIT_ROWS"),
+    ("communication.buckets", "communication.checksums", "WORDS checksums launch_checksums launch_numbers"),
+    ("communication.buckets", "communication.checksums", "norms launch_norms"),
     ("communication.layout", "runtime.fragments", "VECTOR_UNIT equal_slices whole_tensors"),
     ("runtime.base", "runtime.base", "Running=Runtime"),
     ("runtime.outer_loop", "runtime.base", "Running=Runtime"),

@@ -25,7 +25,8 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_slowmo.communication.buckets import local_tensor, norms, wait_for
+from lightning_slowmo.communication.buckets import local_tensor, wait_for
+from lightning_slowmo.communication.checksums import norms
 from lightning_slowmo.communication.node_split import split_over_node
 from lightning_slowmo.communication.watchdog import nccl_groups
 from lightning_slowmo.communication.workers import SyncError, Workers

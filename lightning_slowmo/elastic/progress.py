@@ -16,6 +16,7 @@ from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPl
 from torch.utils.data import Sampler
 
 from lightning_slowmo.elastic.configuration import Elastic
+from lightning_slowmo.engine.names import by_name
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.state import parameter_names
 from lightning_slowmo.runtime.base import Runtime
@@ -183,7 +184,7 @@ class Layers:
         module, optimizers = self.replica.module, self.replica.optimizers
         names, frozen = (
             parameter_names(module, optimizers),
-            [n for n, p in module.named_parameters() if not p.requires_grad],
+            [n for n, p in by_name(module.named_parameters()).items() if not p.requires_grad],
         )
         groups = [[g | {"params": [names[p] for p in g["params"]]} for g in each.param_groups] for each in optimizers]
         return {"frozen": frozen, "groups": groups}
@@ -191,8 +192,9 @@ class Layers:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Freeze and group the parameters as the peer does."""
         module, optimizers = self.replica.module, self.replica.optimizers
-        named = {name: p for p, name in parameter_names(module, optimizers).items()} | dict(module.named_parameters())
-        for name, p in module.named_parameters():
+        parameters = by_name(module.named_parameters())
+        named = {name: p for p, name in parameter_names(module, optimizers).items()} | parameters
+        for name, p in parameters.items():
             if p.requires_grad == (name in state["frozen"]):
                 p.requires_grad_(not p.requires_grad)
         for optimizer, groups in zip(optimizers, state["groups"], strict=True):

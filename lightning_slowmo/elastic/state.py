@@ -14,6 +14,7 @@ from torch.nn import Parameter
 from torch.utils._pytree import tree_map_only
 
 from lightning_slowmo.communication.buckets import local_tensor
+from lightning_slowmo.communication.quantized import as_stored
 from lightning_slowmo.communication.workers import SyncError
 from lightning_slowmo.elastic.state_transfer import State
 from lightning_slowmo.engine.averaged_model import AveragedModel
@@ -43,7 +44,7 @@ def named_tensors(replica: Replica) -> dict[str, Tensor]:
     """Return the module's shared tensors and the parameters that only an optimizer holds, in a canonical order."""
     optimized = parameter_names(replica.module, replica.optimizers).items()
     others = {name: p for p, name in optimized if p.numel() and not hasattr(p, "_ddp_ignored")}
-    return shared_tensors(replica.module) | others
+    return shared_tensors(replica.module) | as_stored(others)
 
 
 def named_parameters(replica: Replica) -> dict[str, Tensor]:
@@ -103,7 +104,8 @@ def pack(model: LastAverage, objects: Sequence[Any], extra: Mapping[str, Any]) -
         extra: further plain data to transfer.
     """
     replica, tensors = model.replica, list[Tensor]()
-    constant = {*(id(p) for p in replica.module.parameters() if not p.requires_grad), *map(id, model.latest.values())}
+    frozen = as_stored({name: p for name, p in replica.module.named_parameters() if not p.requires_grad})
+    constant = {*map(id, frozen.values()), *map(id, model.latest.values())}
 
     def put(t: Tensor) -> Tensor:
         if hasattr(t, "_local_tensor"):  # a DTensor is serialized with its placement

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import compress
 from typing import Any
 
 import torch
@@ -11,8 +13,12 @@ from torch.nn import Parameter
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
-from lightning_slowmo.communication.buckets import checksums, local_tensor, wait_for
+from lightning_slowmo.communication.buckets import local_tensor, wait_for
+from lightning_slowmo.communication.checksums import checksums
+from lightning_slowmo.communication.layout import local_shard
 from lightning_slowmo.communication.workers import SyncError, Workers
+from lightning_slowmo.engine.frozen import FrozenWeights
+from lightning_slowmo.engine.names import listed
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.state import (
     average_weight_copies,
@@ -66,6 +72,8 @@ class AveragedModel:
         self._checksums = torch.zeros(0)  # of the swapped tensors, to detect edits while the average is loaded
         self._optimizer_managed = set[Tensor]()  # tensors that an optimizer's eval() may change
         self._train_modes: list[tuple[dict[str, Any], Any]] = []
+        self._frozen: FrozenWeights | None = None  # sampled once the average was loaded
+        self._warned_of_frozen = False
         self._sharded: list[Any] = [part for part in replica.module.modules() if hasattr(part, "reshard")]
 
     def reshard(self) -> None:
@@ -86,9 +94,13 @@ class AveragedModel:
             self._load_average(exact)
         self.replica.constraints.restore(hidden, self.local_values or ())
         self._checksums = checksums(t for t, _ in self.local_values or ())
+        self._frozen = None if self._warned_of_frozen else FrozenWeights(self.replica.module)
 
     def _save_local_values(self, tensors: Iterable[Tensor]) -> None:
-        self.local_values = [(t, t.detach().clone()) for t in dict.fromkeys(tensors)]
+        offload = self.replica.offload
+        self.local_values = [
+            (t, t.detach().to("cpu" if offload else t.device, copy=True)) for t in dict.fromkeys(tensors)
+        ]
 
     def _load_average(self, exact: Sequence[bool]) -> None:
         """Apply the rules of :mod:`lightning_slowmo.engine.state`. Tensors whose shapes differ stay local."""
@@ -100,8 +112,7 @@ class AveragedModel:
         synced = {r: r.with_bases()[-1].trained_parameters() for r in unequal}  # a base also mixes the idle parameters
         trained = {p for parameters in synced.values() for p in parameters}
         others = same_shape_tensors(self.workers, module, exclude={*trained, *self.replica.local_tensors().values()})
-        rows = wait_for(self.workers.gather_numbers(checksums(others).double()))
-        changed = [t for t, differs in zip(others, (rows != rows[0]).any(0).tolist(), strict=True) if differs]
+        changed = self._differing(others)
         self._optimizer_managed = {t for runtime in unequal for pair in weight_copies(runtime) for t in pair}
         self._train_modes = [(holder, holder["train_mode"]) for holder in train_mode_holders(unequal)]
         self._save_local_values((*trained, *changed, *self._optimizer_managed))
@@ -117,6 +128,13 @@ class AveragedModel:
         averaged = averaged_tensors(module)
         average(self.workers, [[t for t in changed if t in averaged]])
         broadcast_if_different(self.workers, [t for t in changed if t not in averaged])
+
+    def _differing(self, tensors: Sequence[Tensor]) -> list[Tensor]:
+        """Collective: return the tensors that differ between processes. A shard is compared with its peers alone."""
+        rows = wait_for(self.workers.gather_numbers(checksums(tensors).double()))
+        peers = rows[self.workers.peers] if 1 < self.workers.size < len(rows) else rows[: self.workers.size]
+        anywhere, between_peers = ((each != each[0]).any(0).tolist() for each in (rows, peers))
+        return [t for i, t in enumerate(tensors) if (anywhere[i] if local_shard(t) is t else between_peers[i])]
 
     def local_optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
         """Return an optimizer's ``state_dict()`` with this worker's local values, even while the average is loaded."""
@@ -141,8 +159,25 @@ class AveragedModel:
             if t not in edited:
                 local_tensor(t).copy_(local_tensor(saved))
         self.replica.overwrites.overwritten |= {t for t in edited if isinstance(t, Parameter)}
+        self._warn_if_frozen_weights_changed(edited)
         self.keep()
+
+    def _warn_if_frozen_weights_changed(self, edited: set[Tensor]) -> None:
+        """Warn once if frozen weights keep a change while trained weights have returned to other, local values."""
+        changed = self._frozen.changed() if self._frozen else []
+        if not changed:
+            return
+        tensors = [t for t, _ in self.local_values or ()]
+        restored = compress(tensors, (checksums(tensors) != self._checksums).tolist())
+        if any(t.requires_grad and t not in edited for t in restored):
+            self._warned_of_frozen = True
+            warnings.warn(
+                f"Frozen weights changed while the averaged model was loaded: {listed(changed)}. If an adapter was "
+                "merged into them, unmerging it now would subtract this worker's local adapter and corrupt them. Merge "
+                "and unmerge inside the same consensus(), for example by calling train() before it ends.",
+                stacklevel=2,
+            )
 
     def keep(self) -> None:
         """Discard the saved local values, so that the module keeps its current ones."""
-        self.local_values = None
+        self.local_values = self._frozen = None

@@ -13,14 +13,8 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
-from lightning_slowmo.communication.buckets import (
-    Bucket,
-    buckets,
-    launch_checksums,
-    launch_numbers,
-    local_tensor,
-    wait_for,
-)
+from lightning_slowmo.communication.buckets import Bucket, buckets, local_tensor, wait_for
+from lightning_slowmo.communication.checksums import launch_checksums, launch_numbers
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine.state import batch_norm_statistics, shared_buffers
 

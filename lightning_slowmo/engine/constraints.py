@@ -9,7 +9,9 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
-from lightning_slowmo.communication.buckets import local_tensor, norms
+from lightning_slowmo.communication.buckets import local_tensor
+from lightning_slowmo.communication.checksums import norms
+from lightning_slowmo.communication.quantized import is_quantized
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.runtime.base import Runtime
 
@@ -35,6 +37,7 @@ class Constraints:
     def inspect(self) -> None:
         """Find the constrained parameters, before training has changed them."""
         held = [p for r in self.runtimes for group in r.optimizer.param_groups for p in group["params"]]
+        held = [p for p in held if not is_quantized(p)]
         self._infinite = [p for p, infinite in zip(held, norms(held).isinf().tolist(), strict=True) if infinite]
         self._on_manifold: list[Any] = [p for p in held if hasattr(getattr(p, "manifold", None), "projx")]
 
@@ -58,7 +61,7 @@ class Constraints:
         if hidden:
             for p, target in (*zip(hidden, hidden, strict=True), *copies):
                 if p in hidden:
-                    local_tensor(target).add_(hidden[p])
+                    local_tensor(target).add_(hidden[p].to(target.device))
         if not self._on_manifold:
             return
         for runtime in self.runtimes:

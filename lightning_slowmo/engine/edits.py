@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves, tree_map
 
-from lightning_slowmo.communication.buckets import checksums
+from lightning_slowmo.communication.checksums import checksums
 
 
 def fingerprints(state: Any) -> Any:
@@ -21,8 +21,7 @@ def fingerprints(state: Any) -> Any:
     Float64 tensors are hashed as float32, because Lightning loads weights before it converts the model to double.
     """
     tensors = [leaf for leaf in tree_leaves(state) if isinstance(leaf, Tensor)]
-    tensors = [leaf.float() if leaf.dtype == torch.float64 else leaf for leaf in tensors]
-    sums = iter(checksums(tensors).tolist())
+    sums = iter(checksums(t.float() if t.dtype == torch.float64 else t for t in tensors).tolist())
     return tree_map(lambda leaf: f"{leaf.dtype} {next(sums)}" if isinstance(leaf, Tensor) else repr(leaf), state)
 
 

@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.utils._pytree import keystr, tree_leaves_with_path, tree_map_with_path
 
-from lightning_slowmo.communication.buckets import checksums
+from lightning_slowmo.communication.checksums import checksums
 from lightning_slowmo.communication.node_state import request_state, serve_state
 from lightning_slowmo.communication.workers import Workers
 

@@ -10,7 +10,7 @@ from torch import Tensor
 from lightning_slowmo.communication.buckets import buckets, wait_for
 from lightning_slowmo.communication.workers import SyncError
 from lightning_slowmo.engine.replica import Replica
-from lightning_slowmo.engine.state import same_shape_tensors
+from lightning_slowmo.engine.state import differing_tensors, same_shape_tensors
 from lightning_slowmo.runtime.inner_state import reset_state
 
 
@@ -46,7 +46,7 @@ def recover(replica: Replica, finite: Tensor, skip: bool) -> None:
     # Batch-norm statistics are NaN too: diverged workers copy all other tensors from the first finite worker.
     source = min(shares)
     others = same_shape_tensors(workers, replica.module, exclude=set(replica.parameters()))
-    for bucket in buckets([[t for t in others if t.is_floating_point()]]):
+    for bucket in buckets([differing_tensors(workers, [t for t in others if t.is_floating_point()])]):
         x = bucket.read()
         x = wait_for(workers.mean(x if workers.rank == source else torch.zeros_like(x)))
         if not ok:

@@ -10,7 +10,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_slowmo.communication.buckets import local_tensor, norms
+from lightning_slowmo.communication.buckets import local_tensor
+from lightning_slowmo.communication.checksums import norms
 
 HANDLES_SCALING = "_step_supports_amp_scaling"
 """With this attribute, a GradScaler always calls an optimizer's ``step``, and sets ``grad_scale`` and ``found_inf``."""

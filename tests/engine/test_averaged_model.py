@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from lightning_slowmo import DiLoCo, Engine, IsoLoCo, LocalSGD, SlowMo, SparseLoCo
-from lightning_slowmo.communication.buckets import checksums
+from lightning_slowmo.communication.checksums import checksums
 from lightning_slowmo.compression import Uniform
 from lightning_slowmo.engine.state import broadcast_if_different
 from tests.algorithms.training import Problem, Training, same, train

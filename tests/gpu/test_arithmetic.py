@@ -11,7 +11,7 @@ from torch import nn
 
 import lightning_slowmo
 from lightning_slowmo import Lean, Uniform, Workers, local_steps, together
-from lightning_slowmo.communication.buckets import norms
+from lightning_slowmo.communication.checksums import norms
 from lightning_slowmo.compression import Table, table
 from lightning_slowmo.engine.overwrites import WeightOverwriteDetector
 from lightning_slowmo.engine.report import relative_drift

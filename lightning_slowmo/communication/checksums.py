@@ -1,0 +1,112 @@
+"""Checksums and norms, with which workers compare tensors of any dtype and find non-finite values.
+
+torch converts a whole tensor before it reduces it in a wider dtype, so such reductions go tile by tile.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import reduce
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from lightning_slowmo.communication.buckets import fetched, precise, wait_for
+from lightning_slowmo.communication.quantized import stored_parts
+
+TILE, TILE_ON_GPU = 2**18, 2**22
+"""The number of elements that are converted at once."""
+
+WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+"""Integer dtypes by size in bytes."""
+
+
+def launch_numbers(scalars: Sequence[Tensor]) -> Callable[[], list[Any]]:
+    """Copy scalar tensors to the CPU, once per dtype, and return a function that waits for their values."""
+    kinds: dict[tuple[torch.dtype, torch.device], list[Tensor]] = {}
+    for t in scalars:
+        kinds.setdefault((t.dtype, t.device), []).append(t)
+    copies = {kind: fetched(torch.stack(alike)) for kind, alike in kinds.items()}
+
+    def result() -> list[Any]:
+        values = {kind: iter(wait().tolist()) for kind, wait in copies.items()}
+        return [next(values[t.dtype, t.device]) for t in scalars]
+
+    return result
+
+
+def checksums(tensors: Iterable[Tensor]) -> Tensor:
+    """Return a checksum of each tensor, which changes if a bit flips or elements are swapped."""
+    wait = launch_checksums(tensors)
+    return wait()
+
+
+def launch_checksums(tensors: Iterable[Tensor]) -> Callable[[], Tensor]:
+    """Launch the computation of :func:`checksums`, and return a function that waits for them."""
+    wait = launch_numbers([_checksum(t) for t in tensors])
+
+    def result() -> Tensor:
+        sums = torch.tensor(wait(), dtype=torch.int64)
+        return (sums ^ sums >> 32) % 2**52  # exact in float64; the fold keeps the high bits
+
+    return result
+
+
+def _tiles(x: Tensor) -> Iterator[tuple[Tensor, int, int]]:
+    """Cut a tensor, as a matrix, into tiles; yield each with its first row and column. A vector is one row."""
+    most = TILE_ON_GPU if x.is_cuda else TILE
+    x = x.reshape(1, x.numel()) if x.dim() < 2 or not x.numel() else x
+    height = max(1, most // max(1, x.shape[1:].numel()))
+    for row, band in enumerate(x.split(height)):
+        for column, tile in enumerate(band.flatten(1).split(most, 1)):
+            yield tile, row * height, column * most
+
+
+def _checksum(t: Tensor) -> Tensor:
+    """Return the sum of all elements, reinterpreted as integers and weighted by their position."""
+    sums = []
+    for x in stored_parts(t):
+        for tile, row, column in _tiles(x.view(WORDS[x.itemsize])):
+            words = tile.long()
+            columns, rows = _weighted_sum(words.sum(0), column), _weighted_sum(words.sum(1), row)
+            sums.append(8190 * columns + rows)  # each element's weight is odd, so no bit is lost
+    return reduce(torch.add, sums)
+
+
+def _weighted_sum(line: Tensor, first: int) -> Tensor:
+    """Return the sum of (2 i + 1) line[i], where i counts from ``first``."""
+    return torch.arange(2 * first + 1, 2 * (first + len(line)) + 1, 2, device=line.device).mul_(line).sum()
+
+
+def norms(tensors: Iterable[Tensor], order: int = 1) -> Tensor:
+    """Return the norm of each tensor, a cheap test for non-finite values and for differences between workers."""
+    return wait_for(launch_norms(tensors, order))
+
+
+def launch_norms(tensors: Iterable[Tensor], order: int = 1) -> Callable[[], Tensor]:
+    """Launch the computation of :func:`norms`, and return a function that waits for them."""
+    found = [_condensed(t.coalesce().values() if t.is_sparse else t, order) for t in tensors]
+    parts = []
+    for kind in {(t.dtype, t.device) for t in found}:
+        alike = [index for index, t in enumerate(found) if (t.dtype, t.device) == kind]
+        some = torch._foreach_norm([found[index] for index in alike], order, dtype=precise(kind[0]))
+        parts.append((alike, fetched(torch.stack(some).double())))
+
+    def result() -> Tensor:
+        numbers = torch.zeros(len(found), dtype=torch.float64)
+        for alike, read in parts:
+            numbers[alike] = read()
+        return numbers
+
+    return result
+
+
+def _condensed(t: Tensor, order: int) -> Tensor:
+    """Return a tensor with the same norm that torch reduces without a large copy: ``t``, or the norms of its tiles."""
+    x, *others = parts = stored_parts(t)
+    narrowest = 2 if x.is_cuda or x.numel() <= TILE else 4  # a GPU widens half precision as it reads
+    if not others and x.is_floating_point() and x.itemsize >= narrowest:
+        return x
+    tiles = (tile for part in parts for tile, _, _ in _tiles(part))
+    return torch.stack([torch.linalg.vector_norm(tile.double(), order).to(x.device) for tile in tiles])
