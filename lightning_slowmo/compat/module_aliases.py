@@ -33,6 +33,7 @@ MOVED_NAMES = (
     ("algorithms.lean.loop", "compat.lean", "LeanMean UNSPLIT_ROWS"),
     ("communication.buckets", "communication.checksums", "WORDS checksums launch_checksums launch_numbers"),
     ("communication.buckets", "communication.checksums", "norms launch_norms"),
+    ("engine.checkpoint", "engine.worker_files", "remove remove_unlisted"),
     ("communication.layout", "runtime.fragments", "VECTOR_UNIT equal_slices whole_tensors"),
     ("runtime.base", "runtime.base", "Running=Runtime"),
     ("runtime.outer_loop", "runtime.base", "Running=Runtime"),

@@ -98,10 +98,9 @@ def training(self: Any) -> Iterator[None]:
     self.finish()
 
 
-NO_OFFLOAD = (str | None, None, "It has no effect with Fabric.")
 overridable(plain_loop.LocalSteps, show_mean="load_averaged_model", silence="disable_ddp_sync")
 Fabric: Any = fabric.SlowMoFabricStrategy
-accept(Fabric, upgrade_fabric_arguments, **BOTH, offload_slow_state=NO_OFFLOAD)
+accept(Fabric, upgrade_fabric_arguments, **BOTH)
 moved(Fabric, per_node="processes_per_worker")
 Fabric.training, Fabric.start_epoch = training, Fabric.set_epoch
 

@@ -152,7 +152,7 @@ class WeightOverwriteDetector:
         if saved and parameters.keys() >= set(saved["watched"]):
             self._watch([parameters[name] for name in saved["watched"]])
             if len(saved["paths"][0]) == len(self._path):  # the sample of a convolution depends on its memory format
-                self._path, previous = (path.to(self._path.device) for path in saved["paths"])
+                self._path, previous = (path.to(self._path.device, copy=True) for path in saved["paths"])
                 self._previous_period, self._quiet_periods = (previous, [self._after]), saved["quiet"]
 
     def next_period(self) -> None:

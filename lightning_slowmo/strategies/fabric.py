@@ -16,6 +16,7 @@ from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings
 from lightning_slowmo.communication.startup import roll_call
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine import checkpoint as checkpoints
+from lightning_slowmo.engine.checkpoint_io import StreamsCheckpoints
 from lightning_slowmo.engine.engine import check_options
 from lightning_slowmo.presets import fork_in_notebooks, register, with_settings
 from lightning_slowmo.runtime.base import Algorithm
@@ -23,7 +24,7 @@ from lightning_slowmo.strategies.ddp_options import check_ddp_options, syncs_buf
 from lightning_slowmo.strategies.plain_loop import LocalSteps
 
 
-class SlowMoFabricStrategy(LocalSteps, DDPStrategy):
+class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, DDPStrategy):
     """Local steps in a loop with Fabric.
 
     ``fabric.save`` writes the averaged model, which stays loaded until the next training step.
@@ -34,6 +35,8 @@ class SlowMoFabricStrategy(LocalSteps, DDPStrategy):
             ``"all"``. ``workers_per_node`` is its deprecated name.
         on_nonfinite: what to do when a worker's parameters are NaN or infinite, as for
             :class:`~lightning_slowmo.SlowMoStrategy`.
+        offload_slow_state: as for :class:`~lightning_slowmo.SlowMoStrategy`.
+        save_worker_state: as for :class:`~lightning_slowmo.SlowMoStrategy`.
         options: settings of the algorithm, such as ``sync_every=6``, and options of Fabric's DDPStrategy.
 
     Example::
@@ -53,13 +56,17 @@ class SlowMoFabricStrategy(LocalSteps, DDPStrategy):
         algorithm: Algorithm | str = "slowmo",
         processes_per_worker: int | Literal["all"] = 1,
         on_nonfinite: Literal["raise", "skip"] = "raise",
+        *,
+        offload_slow_state: Literal["cpu"] | None = None,
+        save_worker_state: bool = True,
         **options: Any,
     ) -> None:
         takers = SlowMoFabricStrategy, DDPStrategy, DistributedDataParallel
         self.algorithm = with_settings(type(self).__name__, algorithm, options, *takers)
-        check_options(on_nonfinite)
+        check_options(on_nonfinite, offload_slow_state)
         check_ddp_options(options, hierarchical=processes_per_worker != 1)
         self.processes_per_worker, self.on_nonfinite = processes_per_worker, on_nonfinite
+        self._engine_options = {"offload_slow_state": offload_slow_state, "save_worker_state": save_worker_state}
         LocalSteps.__init__(self)
         DDPStrategy.__init__(self, **options)
         self._models: list[Module] = []
@@ -103,6 +110,7 @@ class SlowMoFabricStrategy(LocalSteps, DDPStrategy):
             self._optimizers = [o for o in self._optimizers if of_model.issuperset(o.param_groups[0]["params"])]
         self._optimizers.append(optimizer)
         options = {"on_nonfinite": self.on_nonfinite, "broadcast_buffers": syncs_buffers(self._ddp_kwargs)}
+        options |= self._engine_options
         self.attach(self._models, self._optimizers, self.algorithm, self._workers, shard_syncs=True, **options)
         self._take_over_scaling(False)
         return optimizer

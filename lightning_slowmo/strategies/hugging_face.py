@@ -9,12 +9,13 @@ from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
-from lightning.fabric.plugins import TorchCheckpointIO
 from lightning_utilities.core.rank_zero import rank_zero_warn
 
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine import checkpoint as checkpoints
+from lightning_slowmo.engine.checkpoint_io import StreamingCheckpointIO
 from lightning_slowmo.engine.engine import Engine, check_options
+from lightning_slowmo.engine.worker_files import SUFFIX, with_earlier_suffix
 from lightning_slowmo.presets import with_settings
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.strategies.plain_loop import LocalSteps
@@ -67,7 +68,9 @@ class SlowMoCallback(LocalSteps):
         options = {"broadcast_buffers": args.ddp_broadcast_buffers is not False} | self.options
         self.attach([model], [optimizer.optimizer], self.algorithm, workers, **options)
         if state.global_step:  # resumed
-            file, io = self._file(args, state), TorchCheckpointIO()
+            file, io = self._file(args, state), StreamingCheckpointIO()
+            if not Path(file).exists():
+                file = with_earlier_suffix(file)
             shared = io.load_checkpoint(file) if _belongs_to(file, state) else {}
             shared = shared if shared and checkpoints.matches_weights(self.engine, shared) else {}
             checkpoints.load(self.engine, shared, args.process_index, file, io, [optimizer.optimizer])
@@ -126,7 +129,7 @@ class SlowMoCallback(LocalSteps):
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Add the replicated and the per-worker state to the checkpoint's folder."""
         if not (args.save_only_model or state.is_hyper_param_search):  # trials save to other folders
-            file, io = self._file(args, state), TorchCheckpointIO()
+            file, io = self._file(args, state), StreamingCheckpointIO()
             shared: dict[str, Any] = {}
             checkpoints.save(self.engine, shared, file, args.process_index, io, {})
             if args.should_save:  # on each machine, with save_on_each_node
@@ -138,7 +141,7 @@ class SlowMoCallback(LocalSteps):
         self.engine.workers.close()
 
     def _file(self, args: Any, state: Any) -> str:
-        return f"{args.output_dir}/checkpoint-{state.global_step}/slowmo.ckpt"
+        return f"{args.output_dir}/checkpoint-{state.global_step}/slowmo{SUFFIX}"
 
 
 def _count_collectives() -> int:

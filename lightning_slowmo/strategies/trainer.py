@@ -39,7 +39,8 @@ class SlowMoMixin(EngineStrategy):
         processes_per_worker: how many processes of a machine form one worker, with DDP between them: a number, or
             ``"all"``. None makes every process a worker. ``workers_per_node`` is its deprecated name.
         ddp_kwargs: options of that DistributedDataParallel.
-        offload_slow_state: ``"cpu"`` to keep the global parameters and the slow momentum in CPU memory.
+        offload_slow_state: ``"cpu"`` to keep the global parameters, the slow momentum and the error-feedback residuals
+            in CPU memory, and the local weights during a validation.
         log_syncs: whether to log the syncs' metrics every ``log_every_n_steps`` steps, and a line after the fit.
         local_metrics: whether metrics that are logged in training steps with ``sync_dist=True`` stay local,
             which avoids a blocking all-reduce per step. They always do if workers may have different numbers of
@@ -56,6 +57,8 @@ class SlowMoMixin(EngineStrategy):
         start_method: how processes are started, as for DDPStrategy; in a notebook they are forked.
         weight: this worker's weight in the average, such as its number of samples.
         sync_every: steps between two syncs, or a schedule, overriding the algorithm's setting.
+        save_worker_state: whether a checkpoint includes a file per process. Without these, training resumes from the
+            averaged model, with the slow momentum and the first worker's optimizer state.
         settings: other settings of the algorithm, such as ``outer_lr=1.0`` beside ``"lean"``, and options of
             DDPStrategy, such as ``broadcast_buffers=False``.
 
@@ -86,6 +89,7 @@ class SlowMoMixin(EngineStrategy):
         *,
         weight: float = 1.0,
         sync_every: int | Schedule | Literal["auto"] | None = None,
+        save_worker_state: bool = True,
         **settings: Any,
     ) -> None:
         settings |= {} if sync_every is None else {"sync_every": sync_every}
@@ -112,6 +116,7 @@ class SlowMoMixin(EngineStrategy):
         self.processes_per_worker = processes_per_worker or 1
         options: dict[str, Any] = {"on_nonfinite": on_nonfinite, "offload_slow_state": offload_slow_state}
         options |= {"weight": weight} if weight != 1 else {}
+        options |= {} if save_worker_state else {"save_worker_state": False}
         self._configure(algorithm, log_syncs, local_metrics, elastic, **options)
 
     def __getstate__(self) -> dict[str, Any]:

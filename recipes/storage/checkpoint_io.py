@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import os
 import warnings
 from collections.abc import Callable
@@ -11,29 +10,15 @@ from pathlib import Path
 from typing import Any
 
 import lightning as L
-import torch
 from lightning.fabric.plugins import TorchCheckpointIO
 
+from lightning_slowmo.engine.checkpoint_io import StreamingCheckpointIO
 from recipes.storage import checkpoints, run_folder
-from recipes.storage.cache import atomic_write
 from recipes.storage.safe_loading import load_safely
 
 
-class AtomicCheckpointIO(TorchCheckpointIO):
-    """Writes a checkpoint beside its destination and renames it, so that a kill leaves the previous one intact.
-
-    Lightning writes to ``TMPDIR``, and copies over the destination if that is on another disk.
-    """
-
-    def save_checkpoint(self, checkpoint: dict[str, Any], path: Any, storage_options: Any = None) -> None:
-        """Write a checkpoint; URLs are left to Lightning."""
-        if "://" in str(path) or storage_options is not None:
-            super().save_checkpoint(checkpoint, path, storage_options)
-            return
-        content = io.BytesIO()  # torch would report a full disk as a RuntimeError
-        torch.save(checkpoint, content)
-        with atomic_write(Path(path), Path(f"{path}.part")) as file:
-            file.write(content.getbuffer())
+class AtomicCheckpointIO(StreamingCheckpointIO):
+    """Writes checkpoints atomically under any strategy, and reads them without running code."""
 
     def load_checkpoint(self, path: Any, map_location: Any = "cpu", weights_only: bool | None = None) -> dict[str, Any]:
         """Read a checkpoint, without the hyperparameters that ``weights_only`` forbids."""
@@ -45,7 +30,7 @@ class AtomicCheckpointIO(TorchCheckpointIO):
 def write_atomically(strategy: Any) -> None:
     """Replace a strategy's default checkpoint plugin, also inside an asynchronous one. A custom plugin stays."""
     owner = strategy.checkpoint_io if hasattr(strategy.checkpoint_io, "checkpoint_io") else strategy
-    if type(owner.checkpoint_io).__name__ == TorchCheckpointIO.__name__:
+    if type(owner.checkpoint_io).__name__ in (TorchCheckpointIO.__name__, StreamingCheckpointIO.__name__):
         owner._checkpoint_io = AtomicCheckpointIO()  # a wrapper's public setter keeps the plugin that it has
 
 

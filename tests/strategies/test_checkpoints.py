@@ -197,7 +197,7 @@ def test_a_missing_per_worker_file_resumes_from_the_averaged_model_with_a_warnin
         path = tmp_path / damage.__name__ / "model.ckpt"
         path.parent.mkdir()
         shutil.copy(folder / "ours" / "step=8.ckpt", path)
-        damage(Path(shutil.copytree(folder / "ours" / "step=8.ckpt.slowmo", f"{path}.slowmo"), f"rank{rank}.ckpt"))
+        damage(Path(shutil.copytree(folder / "ours" / "step=8.ckpt.slowmo", f"{path}.slowmo"), f"rank{rank}.state"))
         paths.append(str(path))
     first, second = run_trainers(2, go_on_from_each, paths)
     for (damage, rank), path, one, other in zip(DAMAGES.items(), paths, first, second, strict=True):

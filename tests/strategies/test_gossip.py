@@ -75,7 +75,7 @@ def mean_of_mass(folder: Path) -> dict[str, torch.Tensor]:
     """The sum of all x over n by parameter, from the files of all ranks, messages on their way included."""
     total: dict[str, Any] = {}
     for rank in range(SIZE):
-        own = torch.load(folder / f"rank{rank}.ckpt", weights_only=True)
+        own = torch.load(folder / f"rank{rank}.state", weights_only=True)
         state = own["state"]["units"][0]
         state = state.get("base", state)
         w = state["w"][rank]
@@ -115,7 +115,7 @@ def test_checkpoints_hold_the_average_including_messages_in_flight(trained: tupl
         saved = torch.load(folder / name / "step=8.ckpt", weights_only=True)["state_dict"]
         for key, expected in mean_of_mass(folder / name / "step=8.ckpt.slowmo").items():
             torch.testing.assert_close(saved[key], expected, rtol=0, atol=1e-6, msg=f"{name}: {key}")
-        own = torch.load(folder / name / "step=8.ckpt.slowmo" / "rank1.ckpt", weights_only=True)["tensors"]
+        own = torch.load(folder / name / "step=8.ckpt.slowmo" / "rank1.state", weights_only=True)["tensors"]
         assert max(float((own[key] - saved[key]).abs().max()) for key in own) > 1e-4  # the workers differ
 
 

@@ -491,7 +491,7 @@ def train_language_model(rank, folder):
     assert by_epoch.report.count == SYNCS_BY_EPOCH
     exporting = Exporting()
     train(Preempted(), slowmo(), enable_jit_checkpoint=True)
-    written = [path.parent.name for path in Path(folder).glob("run/*/slowmo.ckpt")]
+    written = [path.parent.name for path in Path(folder).glob("run/*/slowmo.state")]
     saved = {"save_strategy": "steps", "save_steps": 5, "gradient_accumulation_steps": 2}
     results = {
         "ddp": train(max_grad_norm=0),

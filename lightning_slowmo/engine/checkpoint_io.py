@@ -1,0 +1,74 @@
+"""The default checkpoint plugin, which needs no copy of a checkpoint in memory."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from secrets import token_hex
+from typing import Any
+
+import torch
+from fsspec.core import url_to_fs
+from lightning.fabric.plugins import TorchCheckpointIO
+
+
+def is_local(path: Any) -> bool:
+    """Return whether a path is on a mounted file system, and no URL."""
+    return "://" not in str(path)
+
+
+class StreamingCheckpointIO(TorchCheckpointIO):
+    """Writes tensor by tensor beside the destination, and renames the file, so a kill leaves the previous one intact.
+
+    Lightning's plugin first serializes the whole checkpoint in memory. URLs are left to it.
+    """
+
+    def save_checkpoint(self, checkpoint: dict[str, Any], path: Any, storage_options: Any = None) -> None:
+        """Write a checkpoint.
+
+        Raises:
+            OSError: if the disk is full or read-only.
+        """
+        if not is_local(path) or storage_options is not None:
+            super().save_checkpoint(checkpoint, path, storage_options)
+            return
+        path = Path(url_to_fs(str(path))[1])  # expands ~, as Lightning does
+        path.parent.mkdir(parents=True, exist_ok=True)
+        # Lightning takes any name that contains "hpc_ckpt_" for a checkpoint. Several nodes may write to one path.
+        partial = path.with_name(f"{path.stem.replace('ckpt', '')[:40]}.{token_hex(4)}.part")
+        try:
+            _write(checkpoint, partial)
+            os.replace(partial, path)
+        finally:
+            partial.unlink(missing_ok=True)
+
+
+def _write(checkpoint: dict[str, Any], path: Path) -> None:
+    with path.open("wb") as file:
+        try:
+            torch.save(checkpoint, file)
+        except RuntimeError as error:  # after a failed write, torch also fails to end its archive
+            if isinstance(error.__context__, OSError):
+                raise error.__context__ from None
+            raise
+        file.flush()
+        os.fsync(file.fileno())
+
+
+class StreamsCheckpoints:
+    """Makes :class:`StreamingCheckpointIO` a strategy's default plugin, also inside ``AsyncCheckpointIO``."""
+
+    _checkpoint_io: Any
+
+    @property
+    def checkpoint_io(self) -> Any:
+        """The plugin that reads and writes checkpoints."""
+        if self._checkpoint_io is None:
+            self._checkpoint_io = StreamingCheckpointIO()
+        elif not getattr(self._checkpoint_io, "_base_checkpoint_io_configured", True):
+            self._checkpoint_io.checkpoint_io = StreamingCheckpointIO()
+        return self._checkpoint_io
+
+    @checkpoint_io.setter
+    def checkpoint_io(self, io: Any) -> None:
+        self._checkpoint_io = io

@@ -1,0 +1,115 @@
+"""The per-worker files beside a checkpoint: their paths, and how they are written, read and removed."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import warnings
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import torch
+from fsspec.core import url_to_fs
+from torch import Tensor
+from torch.utils._pytree import tree_map_only
+
+from lightning_slowmo.engine.checkpoint_io import StreamingCheckpointIO, is_local
+
+SUFFIX = ".state"
+"""The suffix of our files, which a script's search for ``*.ckpt`` or ``*.pt`` must not find."""
+
+
+def worker_file(path: Any, rank: int | str) -> str:
+    """Return the path from which a rank reads its per-worker state, following a symlinked checkpoint."""
+    path = str(path)
+    return worker_file_to_write(os.path.realpath(path) if is_local(path) else path, rank)
+
+
+def worker_file_to_write(path: str, rank: int | str) -> str:
+    """Return the path to which a rank writes its per-worker state. Saving replaces a symlink, so none is followed."""
+    return f"{path}.slowmo/rank{rank}{SUFFIX}"
+
+
+def with_earlier_suffix(file: str) -> str:
+    """Return the name that one of our files had up to format 5."""
+    return f"{file.removesuffix(SUFFIX)}.ckpt"
+
+
+def remove(path: str, io: Any, rank: int = 0, processes: int = 1) -> None:
+    """Remove a checkpoint's per-worker files. With several processes, each removes its share.
+
+    Args:
+        path: path of Lightning's file.
+        io: Lightning's checkpoint I/O plugin.
+        rank: global rank of this process.
+        processes: number of processes that remove files. A node may hold only the files of its own ranks.
+    """
+    fs, folder = url_to_fs(f"{path}.slowmo")
+    fs.invalidate_cache()
+    if not fs.exists(folder):
+        return
+    for file in fs.ls(folder, detail=False):
+        name = os.path.basename(file)
+        if (number := re.match(r"rank(\d+)", name)) and int(number[1]) % processes == rank:
+            with suppress(OSError):  # a read-only disk, of which save() warns
+                io.remove_checkpoint(f"{path}.slowmo/{name}")
+    with suppress(OSError):  # other ranks still have files there, or have removed the folder
+        fs.rmdir(folder)
+
+
+def remove_unlisted(path: str, io: Any, rank: int | str) -> None:
+    """Remove one per-worker file by name: :func:`remove` cannot list those of a plugin that writes to other storage."""
+    try:
+        io.remove_checkpoint(file := worker_file_to_write(path, rank))
+    except (FileNotFoundError, KeyError):  # already removed, or the checkpoint had only weights
+        pass
+    except Exception as error:  # a plugin's storage has its own exceptions, and a leftover must not end training
+        warnings.warn(f"{file} cannot be removed ({error}). Remove it by hand if it still exists.", stacklevel=2)
+
+
+def write(io: Any, state: Mapping[str, Any], file: str) -> None:
+    """Write a per-worker file through a checkpoint plugin; in its thread, if it is asynchronous."""
+    if not hasattr(io, "_executor"):
+        _write_or_warn(io, state, file, OSError)
+        return
+    if is_local(file):  # keep other ranks from removing the folder meanwhile
+        with suppress(OSError):
+            Path(file).parent.mkdir(parents=True, exist_ok=True)
+            Path(file).touch()
+    snapshot = tree_map_only(Tensor, lambda t: t.detach().to("cpu", copy=True), state)
+    io._ensure_setup()  # its own save_checkpoint() would raise a write error at the next save
+    io._executor.submit(_write_or_warn, io.checkpoint_io, snapshot, file, Exception)
+
+
+def _write_or_warn(io: Any, state: Mapping[str, Any], file: str, tolerated: type[Exception]) -> None:
+    """Write a per-worker file. A full or read-only disk must not end training, which can resume without the file."""
+    try:
+        io.save_checkpoint(state, file)
+        if os.path.exists(replaced := with_earlier_suffix(file)):
+            os.remove(replaced)
+    except tolerated as error:
+        with suppress(OSError):
+            io.remove_checkpoint(file)  # a partial file would keep the disk full
+        warnings.warn(
+            f"The per-worker state cannot be written to {file} on {socket.gethostname()} ({error}). Training "
+            "continues, but this checkpoint will resume from the averaged model. Make the folder writable, or free "
+            "disk space.",
+            stacklevel=2,
+        )
+
+
+def can_map(io: Any, file: str) -> bool:
+    """Return whether :func:`read` maps a file into memory, which the kernel then pages in and out as needed."""
+    plugin = io.checkpoint_io if hasattr(io, "_executor") else io
+    return isinstance(plugin, StreamingCheckpointIO) and os.path.isfile(file)
+
+
+def read(io: Any, file: str, **options: Any) -> dict[str, Any]:
+    """Return the content of a per-worker file. Its tensors may be views of the file: copy those that are kept."""
+    if can_map(io, file):
+        with suppress(RuntimeError):  # some network file systems cannot map; a damaged file fails again below
+            return torch.load(file, map_location="cpu", mmap=True, **options)
+    return io.load_checkpoint(file, map_location="cpu", **options)
