@@ -1,12 +1,16 @@
-"""Settings and errors of the process groups that workers use."""
+"""Creates the process groups that workers use, and defines their settings and errors."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
+import sys
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
-from typing import Literal
+from typing import Any, Literal
+
+import torch
+import torch.distributed as dist
 
 TIMEOUT = timedelta(minutes=30)
 """How long a worker waits for the others by default."""
@@ -28,18 +32,46 @@ class SyncError(RuntimeError):
 @contextmanager
 def nccl_settings(*names: str) -> Iterator[None]:
     """Set the named :data:`NCCL_SETTINGS`, or all, while process groups are created. The user's own values stay."""
-    before = {name: os.environ.get(name) for name in names or NCCL_SETTINGS}
     defaults = TORCHRUN_DEFAULTS if "TORCHELASTIC_RUN_ID" in os.environ else {}
-    replaced = {name: value for name, value in before.items() if value in (None, defaults.get(name))}
-    os.environ.update({name: NCCL_SETTINGS[name] for name in replaced})
+    unset = [name for name in names or NCCL_SETTINGS if os.environ.get(name) in (None, defaults.get(name))]
+    with _environment({name: NCCL_SETTINGS[name] for name in unset}):
+        yield
+
+
+@contextmanager
+def _environment(variables: Mapping[str, str]) -> Iterator[None]:
+    before = {name: os.environ.get(name) for name in variables}
+    os.environ.update(variables)
     try:
         yield
     finally:
-        for name, value in replaced.items():
+        for name, value in before.items():
             if value is None:
                 os.environ.pop(name, None)
             else:
                 os.environ[name] = value
+
+
+def new_subgroup(partition: Sequence[Sequence[int]], backend: str, timeout: timedelta) -> Any:
+    """Collective: create a group for each list of ranks, and return this process's; None if it is in none."""
+    return dist.new_subgroups_by_enumeration([*map(list, partition)], timeout=timeout, backend=backend)[0]
+
+
+def new_lazy_group(timeout: timedelta) -> Any:
+    """Collective: create a gloo group of all processes, in which two of them connect only at their first message."""
+    supported = sys.platform == "linux" and os.environ.get("GLOO_DEVICE_TRANSPORT", "TCP") == "TCP"
+    with _environment({"TORCH_GLOO_LAZY_INIT": str(int(supported))}):
+        return dist.new_group(backend="gloo", timeout=timeout)
+
+
+def connect_to_first(lazy_group: Any, ranks: Sequence[int]) -> None:
+    """Connect these ranks to the first of them now: only a connection that exists notices a lost process."""
+    message = torch.zeros(1, device="cpu")
+    if dist.get_rank() == ranks[0]:
+        for rank in ranks[1:]:
+            dist.recv(message, rank, lazy_group)
+    else:
+        dist.send(message, ranks[0], lazy_group)
 
 
 def ranks_by_worker(machines: Sequence[float], per_worker: int | Literal["all"]) -> list[list[int]]:

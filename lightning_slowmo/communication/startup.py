@@ -22,7 +22,10 @@ from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
+from lightning_slowmo.communication.control_plane import ControlPlane
 from lightning_slowmo.communication.process_groups import SyncError
+from lightning_slowmo.communication.sockets import raise_file_limit
+from lightning_slowmo.communication.watchdog import best_effort
 
 log = logging.getLogger("lightning.pytorch")
 
@@ -70,12 +73,13 @@ def reporting(describe: Callable[[], str]) -> Iterator[None]:
 
 
 @contextmanager
-def roll_call(environment: Any, timeout: timedelta) -> Iterator[None]:
+def roll_call(environment: Any, timeout: timedelta, local_processes: int = 1) -> Iterator[None]:
     """Wait until all processes have started and agree on the job's layout, then run the block that connects them.
 
     Args:
         environment: Lightning's cluster environment, with its ranks set.
         timeout: how long to wait for the other processes.
+        local_processes: the number of processes on this machine.
 
     Raises:
         SyncError: if the port is in use, the processes contradict each other, or some are missing after ``timeout``.
@@ -83,7 +87,8 @@ def roll_call(environment: Any, timeout: timedelta) -> Iterator[None]:
     if dist.is_initialized() or environment.world_size() == 1:
         yield
         return
-    call = RollCall(environment, timeout)
+    raise_file_limit(environment.world_size())
+    call = RollCall(environment, timeout, local_processes)
     # torchrun has counted the nodes already, and its store keeps the keys of earlier attempts.
     launcher_has_store = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
     try:
@@ -104,12 +109,15 @@ class RollCall:
     Args:
         environment: Lightning's cluster environment, with its ranks set.
         timeout: how long to wait for the other processes.
+        local_processes: the number of processes on this machine.
     """
 
-    def __init__(self, environment: Any, timeout: timedelta) -> None:
+    def __init__(self, environment: Any, timeout: timedelta, local_processes: int = 1) -> None:
         self.address, self.port, self.timeout = environment.main_address, environment.main_port, timeout
         rank, size = environment.global_rank(), environment.world_size()
         self.own = Arrival(rank, size, socket.gethostname(), sys.modules["lightning_slowmo"].__version__)
+        first = rank - environment.local_rank()
+        self.local_ranks = set(range(first, first + local_processes))
         self.store: Any = None
         self.arrivals: list[Arrival] = []
         self.complete = False
@@ -117,6 +125,12 @@ class RollCall:
     def describe(self) -> str:
         """Return what this process waits for, and what to check."""
         rank, size, where = self.own.rank, self.own.world_size, f"{self.address}:{self.port}"
+        absent = set(range(size)) - {arrival.rank for arrival in self.arrivals}
+        if len(self.local_ranks) == size or (absent and absent <= self.local_ranks):
+            return (
+                f"Rank {rank} is waiting for the other processes on this machine. Each runs the script from its start, "
+                "including its imports and data loading."
+            )
         if self.complete:
             return (
                 f"Rank {rank} is waiting for {size} processes to connect to each other through {where}. Check that "
@@ -127,7 +141,7 @@ class RollCall:
                 f"Rank {rank} of {size} cannot reach rank 0 at {where}. Check that the node with NODE_RANK=0 is "
                 "running, that MASTER_ADDR and MASTER_PORT point to it, and that no firewall blocks the port."
             )
-        missing = [str(rank) for rank in sorted(set(range(size)) - {arrival.rank for arrival in self.arrivals})]
+        missing = [str(rank) for rank in sorted(absent)]
         return (
             f"Waiting for {len(missing)} of {size} processes at {where}; missing ranks: {', '.join(missing[:16])}"
             f"{', ...' if missing[16:] else ''}. Check that all nodes are running with the same MASTER_ADDR, "
@@ -219,20 +233,21 @@ def find_conflict(arrivals: Sequence[Arrival]) -> str | None:
 class FailureChannel:
     """Stop all ranks when one fails during start-up, and report its error on each. Collective: all ranks create one.
 
-    Creating a process group, or waiting in NCCL, does not notice that a peer has exited. A gloo barrier does, so
+    Creating a process group, or waiting in NCCL, does not notice that a peer has exited. A gloo collective does, so
     :meth:`barrier` precedes those waits. The first error's text travels through the default group's store.
 
     Args:
         timeout: how long :meth:`barrier` waits.
+        machine: the index of this process's machine.
     """
 
-    def __init__(self, timeout: timedelta) -> None:
-        group: Any = dist.new_group(backend="gloo", timeout=timeout)
-        self.group, self.rank, self.size = group, dist.get_rank(), dist.get_world_size()
-        token = [token_hex(8)]  # torchrun's store keeps the keys of earlier attempts
-        dist.broadcast_object_list(token, group=group)
+    def __init__(self, timeout: timedelta, machine: int = 0) -> None:
+        self.rank, self.size = dist.get_rank(), dist.get_world_size()
+        self._processes = ControlPlane(timeout=timeout)
+        self._processes._connect_control(machine, leader=-1)  # the first process has the workers' sockets already
+        token = self._processes.gather_objects(token_hex(8))  # torchrun's store keeps the keys of earlier attempts
         self.store = dist.PrefixStore(f"slowmo/failure/{token[0]}", dist.distributed_c10d._get_default_store())
-        self.failed = False
+        self.failed, self.starting = False, True
 
     def barrier(self) -> None:
         """Collective: wait for all ranks, unless start-up is over or has failed.
@@ -240,12 +255,20 @@ class FailureChannel:
         Raises:
             SyncError: if another rank has failed or exited.
         """
-        if self.group is None or self.failed:
-            return
+        if self.starting and not self.failed:
+            self.gather(None)
+
+    def gather(self, value: Any) -> list[Any]:
+        """Collective: gather a small object from each rank, independently of the workers' control messages.
+
+        Raises:
+            SyncError: if another rank has failed or exited.
+        """
         try:
-            dist.barrier(self.group)
+            return self._processes.gather_objects(value)
         except RuntimeError as error:
-            unknown = "Another process exited or timed out during start-up. Look for the first error in its output."
+            when = "during start-up" if self.starting else f"({error.__cause__})"
+            unknown = f"Another process exited or timed out {when}. Look for the first error in its output."
             raise SyncError(self._exchange("") or unknown) from error
 
     def report(self, error: Exception) -> None:
@@ -256,15 +279,13 @@ class FailureChannel:
             log.error("%s", first)
 
     def end_startup(self) -> None:
-        """Close the barrier's group. Ranks that still wait in it get an error."""
-        group, self.group = self.group, None
-        if group is not None:
-            with suppress(ValueError):  # the user has destroyed all groups
-                dist.destroy_process_group(group)
+        """Turn :meth:`barrier` off."""
+        self.starting = False
 
     def close(self) -> None:
         """Close the group. After a failure, rank 0 waits briefly until all ranks have read the cause."""
-        self.end_startup()
+        with suppress(ValueError):  # the user has destroyed all groups
+            self._processes.close()
         if self.failed and self.rank == 0:
             deadline = time.monotonic() + LINGER
 
@@ -288,21 +309,3 @@ class FailureChannel:
             return first
 
         return best_effort(exchange) or ""
-
-
-def best_effort(function: Callable[[], Any]) -> Any:
-    """Call a function that uses the store; return None if the store's host has exited or does not reply in time."""
-    results = [None]
-
-    def call() -> None:
-        with suppress(RuntimeError):
-            results[0] = function()
-
-    thread = Thread(target=call, daemon=True)
-    try:
-        thread.start()
-    except RuntimeError:  # Python 3.12 starts no thread while it exits
-        call()
-    else:
-        thread.join(LINGER + 1)
-    return results[0]

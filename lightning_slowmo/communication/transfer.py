@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import cache
-from threading import Thread
+from threading import Thread, current_thread
 from typing import Any
 
 import torch
@@ -58,6 +58,11 @@ class BackgroundThread(Thread):
         self.join()
         if self._error:
             raise self._error
+
+
+def on_background_thread() -> bool:
+    """Return whether the caller runs on a :class:`BackgroundThread`."""
+    return isinstance(current_thread(), BackgroundThread)
 
 
 @cache

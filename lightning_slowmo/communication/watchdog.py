@@ -5,12 +5,11 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from threading import Event, Thread
 from typing import Any
 
 import torch.distributed as dist
-
-from lightning_slowmo.communication.startup import best_effort
 
 log = logging.getLogger("lightning.pytorch")
 
@@ -22,6 +21,27 @@ GRACE_SECONDS = 3.0
 
 ABORT_SECONDS = 10.0
 """How long :func:`abort_groups` waits."""
+
+STORE_SECONDS = 4.0
+"""How long :func:`best_effort` waits."""
+
+
+def best_effort(function: Callable[[], Any]) -> Any:
+    """Call a function that uses the store; return None if the store's host has exited or does not reply in time."""
+    results = [None]
+
+    def call() -> None:
+        with suppress(RuntimeError):
+            results[0] = function()
+
+    thread = Thread(target=call, daemon=True)
+    try:
+        thread.start()
+    except RuntimeError:  # Python 3.12 starts no thread while it exits
+        call()
+    else:
+        thread.join(STORE_SECONDS)
+    return results[0]
 
 
 def nccl_groups() -> list[Any]:

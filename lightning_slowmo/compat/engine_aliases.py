@@ -169,7 +169,7 @@ moved(Workers, look_seconds="poll_seconds")
 
 # Up to 0.5, Elastic was a subclass of Workers.
 moved(Elastic, place="host_and_port")
-for name in {*vars(Workers), *vars(Workers())} - {*dir(Elastic)}:
+for name in {*dir(Workers), *vars(Workers())} - {*dir(Elastic)}:
     if not name.startswith("_"):
         removed(Elastic, **{name: f"Elastic is only a configuration: use engine.workers.{name} during training."})
 removed(Elastic, **dict.fromkeys(("engine", "unite"), "Pass it to local_steps(workers=...) or to a strategy instead."))

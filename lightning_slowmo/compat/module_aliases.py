@@ -35,6 +35,8 @@ MOVED_NAMES = (
     ("communication.buckets", "communication.checksums", "norms launch_norms"),
     ("engine.checkpoint", "engine.worker_files", "remove remove_unlisted"),
     ("communication.layout", "runtime.fragments", "VECTOR_UNIT equal_slices whole_tensors"),
+    ("communication.workers", "communication.connections", "JOIN_SECONDS"),
+    ("communication.workers", "communication.scheduling", "LANES"),
     ("runtime.base", "runtime.base", "Running=Runtime"),
     ("runtime.outer_loop", "runtime.base", "Running=Runtime"),
     ("runtime.base", "runtime.inner_state", "average_state initial_state reset_state"),

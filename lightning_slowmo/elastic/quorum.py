@@ -14,6 +14,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_slowmo.communication.buckets import local_tensor, wait_for
+from lightning_slowmo.communication.sockets import warning_of_slow_start
 from lightning_slowmo.communication.workers import SyncError, Workers
 from lightning_slowmo.elastic.state import from_bytes, to_bytes
 from lightning_slowmo.engine.replica import Replica
@@ -55,7 +56,8 @@ class Quorum(Workers):
             return dist.ProcessGroupGloo(dist.PrefixStore(key, store), self.rank, self.size, options)
 
         if self.group is None and self.size > 1:
-            self.group = self.control = self._in_thread(create)
+            with warning_of_slow_start():
+                self.group = self.control = self._in_thread(create)
 
     def mean(self, x: Tensor) -> Callable[[], Tensor]:
         """Overwrite a contiguous tensor with its weighted average over the workers."""

@@ -86,7 +86,7 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, DDPStrategy):
         """Join the process group, and group the processes into workers."""
         name_interface(getattr(self.cluster_environment, "main_address", None))
         self._set_world_ranks()
-        with roll_call(self.cluster_environment, self._timeout or TIMEOUT):
+        with roll_call(self.cluster_environment, self._timeout or TIMEOUT, self.num_processes):
             super().setup_environment()
         self._workers = Workers.from_world(
             self._timeout or TIMEOUT, self.root_device, per_node=self.processes_per_worker, machine=self.node_rank

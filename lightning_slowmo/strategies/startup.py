@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
+import torch
 import torch.distributed as dist
 
 from lightning_slowmo.communication.interfaces import name_interface
@@ -18,9 +19,16 @@ if TYPE_CHECKING:
 else:  # a subclass for each Lightning package adds its own
     Strategy = object
 
+LONGEST_PATH = 4096
+"""The length up to which a string is a small message: Lightning broadcasts the paths of logs and checkpoints."""
+
 
 class StartupHooks(Strategy):
-    """Run a roll call before the default process group, and check for failed ranks before each wait of start-up."""
+    """Run a roll call before the default process group, and check for failed ranks before each wait of start-up.
+
+    Lightning's barriers, votes and small broadcasts use the failure channel: unlike those of the default group, its
+    round trips do not grow with the number of processes.
+    """
 
     elastic: Any
     _failures: FailureChannel | None = None
@@ -33,25 +41,38 @@ class StartupHooks(Strategy):
             isolate_node(environment)
         self.set_world_ranks()
         name_interface(environment.main_address)
-        with roll_call(environment, timeout):
+        with roll_call(environment, timeout, self.num_processes):
             yield
             if 1 < self.world_size == dist.get_world_size():
-                self._failures = FailureChannel(timeout)
+                self._failures = FailureChannel(timeout, environment.node_rank())
 
     def _check_peers(self) -> None:
         """Collective: during start-up, wait for all ranks, and raise a SyncError if one has failed."""
         if self._failures:
             self._failures.barrier()
 
+    def _gather(self, value: Any) -> list[Any] | None:
+        """Collective: gather a small object from each rank; None without a working failure channel."""
+        return self._failures.gather(value) if self._failures and not self._failures.failed else None
+
     def barrier(self, *args: Any, **kwargs: Any) -> None:
         """Wait for all ranks."""
-        self._check_peers()
-        super().barrier(*args, **kwargs)
+        torch.zeros((), device=self.root_device).item()  # NCCL's barrier also waits for the GPU
+        if not self._gather(None):
+            super().barrier(*args, **kwargs)
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """Return the object of rank ``src``."""
-        self._check_peers()
-        return super().broadcast(obj, src)
+        small = isinstance(obj, int | float | None) or (isinstance(obj, str) and len(obj) <= LONGEST_PATH)
+        rows = self._gather([obj] if small and self.global_rank == src else [])
+        return rows[src][0] if rows and rows[src] else super().broadcast(obj, src)
+
+    def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
+        """All-reduce a tensor in place, such as the votes on whether to save a checkpoint."""
+        is_count = isinstance(tensor, torch.Tensor) and tensor.dtype == torch.int64 and not tensor.dim()
+        if is_count and group is None and reduce_op is dist.ReduceOp.SUM and (counts := self._gather(tensor.item())):
+            return tensor.fill_(sum(counts))
+        return super().reduce(tensor, group, reduce_op)
 
     def on_train_start(self) -> None:
         """End start-up. Lightning calls this after the hooks of the callbacks and the module."""

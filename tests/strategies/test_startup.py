@@ -20,6 +20,7 @@ from lightning.pytorch import LightningModule
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins import AsyncCheckpointIO
 from lightning.pytorch.plugins.environments import KubeflowEnvironment
+from lightning_utilities.core import rank_zero
 from torch.utils.data import DataLoader
 
 import lightning_slowmo
@@ -121,6 +122,25 @@ def test_a_late_node_is_reported_and_then_trains(tmp_path):
     assert "Waiting for 1 of 2 processes" in first
     assert first.endswith("trained")
     assert second.endswith("trained")
+
+
+def start_slowly(rank: int, file: Path) -> None:
+    """Rank 1 starts only once rank 0 has logged what it waits for."""
+    startup.REPORT_AFTER = 0.2
+    rank_zero.log = startup.log  # otherwise that of the Lightning package that was imported last
+    startup.log.addHandler(logging.FileHandler(file))
+    startup.log.setLevel(logging.INFO)
+    while rank and "so far" not in file.read_text():
+        time.sleep(0.02)
+    trainer(2, SlowMoStrategy(SlowMo(sync_every=4)), max_epochs=1).fit(Model(), batches())
+
+
+def test_a_slow_start_on_one_machine_blames_no_network_and_one_line_describes_the_run(tmp_path):
+    run_trainers(2, start_slowly, tmp_path / "log", environment={"NCCL_SOCKET_IFNAME": "lo"})
+    output = (tmp_path / "log").read_text()
+    assert "waiting for the other processes on this machine" in output
+    assert "firewall" not in output
+    assert output.count("SlowMo with sync_every=4 on 2 workers of 1 process; gloo uses lo") == 1
 
 
 def retry(rank: int, port: int, impatient: int) -> list[str]:

@@ -8,7 +8,7 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
-from lightning_slowmo import PRESETS, Lean
+from lightning_slowmo import PRESETS, Lean, Workers
 from lightning_slowmo.period_tuner import LONGEST, WINDOW, Timing, choose
 from lightning_slowmo.plan import written
 from tests.algorithms.training import CONSTANT, MOMENTUM, Training, assert_resumes_bit_exactly, same, train
@@ -81,7 +81,7 @@ def test_simulated_workers_have_no_link_and_take_the_shortest_schedule(workers):
 @on_workers(2)
 def test_a_validation_is_not_taken_for_link_time(workers):
     """Without lanes, no thread times the transfer. Steps take 0.1 s, the link no time, and one pause 30 s."""
-    workers.lanes, now = [], [0.0]
+    workers, now = Workers(workers.group, workers.control), [0.0]
     training = Training(workers, PRESETS["lean_auto"], CONSTANT)
     with patch("time.perf_counter", lambda: now[0]):
         for step in range(len(CONSTANT.rates)):

@@ -1,0 +1,180 @@
+"""Holds a worker's process groups: waits for their operations, detects lost workers, and closes them."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import socket
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from typing import Any
+from weakref import ref
+
+import torch.distributed as dist
+from torch import Tensor
+
+from lightning_slowmo.communication.byte_counts import ByteCounts
+from lightning_slowmo.communication.process_groups import (
+    TIMEOUT,
+    SyncError,
+)
+from lightning_slowmo.communication.relay import Relay
+from lightning_slowmo.communication.transfer import (
+    BackgroundThread,
+    on_background_thread,
+)
+from lightning_slowmo.communication.watchdog import Watchdog, abort_groups, nccl_groups
+
+log = logging.getLogger("lightning.pytorch")
+
+JOIN_SECONDS = 30.0
+"""How long :meth:`Workers.close` waits for a background transfer."""
+
+
+class Connections(ByteCounts):
+    """The part of :class:`Workers` that owns its process groups and threads, and handles their failures."""
+
+    def __init__(self, group: Any = None, control: Any = None, timeout: timedelta = TIMEOUT) -> None:
+        super().__init__()
+        self.group, self.control, self.timeout = group, control, timeout
+        self.rank, self.size = (dist.get_rank(group), dist.get_world_size(group)) if group else (0, 1)
+        self.processes = dist.get_world_size(control) if control else 1
+        self.node: Any = None
+        self.over_nccl = False
+        self.lanes: list[dict[Any, Any]] = []
+        self._relay: Relay | None = None  # carries the control messages between machines of several processes
+        self._threads: list[BackgroundThread] = []  # the latest one of each lane, oldest first
+        self._control_work: Any = None  # the latest control all-gather, which may still be in flight
+        self._works: dict[object, list[Any]] = {}  # the operations in flight, which keep their groups' sockets open
+        self._watchdog: Watchdog | None = None
+
+    @property
+    def peers(self) -> list[int]:
+        """The global ranks of the processes with which this one exchanges tensors, one per worker."""
+        return dist.get_process_group_ranks(self.group) if self.group else list(range(self.size))
+
+    def _start(self, operation: Callable[..., Any], group: Any, tensors: Sequence[Tensor]) -> Callable[[], None]:
+        """Call ``torch.distributed``. The returned function waits, and does not keep the group open after close()."""
+        with self.detecting_loss():
+            works = operation(*tensors, group=group, async_op=True)
+        if self.over_nccl and group is self.control:
+            self._control_work = works
+        key, in_flight = object(), {} if on_background_thread() else self._works  # close() joins the threads
+        in_flight[key] = works if isinstance(works, list) else [works]
+
+        def wait() -> None:
+            with self.detecting_loss():
+                for work in in_flight.get(key, ()):
+                    self._wait(work)
+            in_flight.pop(key, None)
+
+        return wait
+
+    def _wait(self, work: Any) -> None:
+        """Wait for an operation. With NCCL, poll on the host: the GPU would wait forever for a lost worker.
+
+        gloo detects a lost worker at once, so an in-flight control all-gather fails, and its error is raised here.
+        """
+        start, pause = time.monotonic(), 2e-5
+        while self.over_nccl and not on_background_thread() and not work.is_completed():
+            if self._watchdog and self._watchdog.cause:
+                raise RuntimeError(self._watchdog.cause)
+            if time.monotonic() - start > self.timeout.total_seconds():
+                raise RuntimeError(f"no answer within {self.timeout}")
+            if self._control_work is not None and self._control_work.is_completed():
+                self._control_work.wait()
+            time.sleep(pause)
+            pause = min(2 * pause, 1e-3)
+        work.wait()
+
+    @contextmanager
+    def detecting_loss(self) -> Iterator[None]:
+        """Raise SyncError if a call of ``torch.distributed`` fails in this context."""
+        try:
+            yield
+        except RuntimeError as error:
+            raise self._lost(error) from error
+
+    def _lost(self, error: RuntimeError) -> SyncError:
+        """Abort the NCCL groups, so that nothing waits for a blocked GPU, and return the error for a lost worker."""
+        if self.over_nccl and not on_background_thread():  # the training thread would get NCCL's error instead
+            self._abort_nccl()
+        return SyncError(
+            f"Worker {self.rank} lost the connection to another worker, or waited for it longer than {self.timeout}. "
+            f"Look for the first error in the output of the others. ({error})"
+        )
+
+    def _start_watchdog(self, store: Any) -> None:
+        self.over_nccl, self._watchdog = True, Watchdog(store, self._abort_nccl)
+        atexit.unregister(_abort_at_exit)  # all ranks have recovered from an earlier error
+        self._register_exit_handler()
+
+    def _register_exit_handler(self) -> None:
+        atexit.register(_close_at_exit, ref(self))
+
+    def abort(self, error: BaseException) -> None:
+        """Print an error that the other ranks may not share, and make sure that neither they nor :meth:`close` hang.
+
+        Destroying an NCCL group waits for the other ranks, which may be waiting for this one in DDP's all-reduce.
+        """
+        if self.control is None:
+            return
+        cause = f"Rank {self.control.rank()} on {socket.gethostname()} failed with {type(error).__name__}"
+        if isinstance(error, Exception) and not isinstance(error, SyncError):
+            log.error("%s: %s", cause, error, exc_info=error if self.over_nccl else None)
+        if self._watchdog:
+            self._watchdog.report_failure(cause)
+            self._watchdog.stop()
+        if self.over_nccl:
+            abort_groups([self.group, self.node])
+            atexit.register(_abort_at_exit)  # runs before Lightning's handler, which destroys the default group
+
+    def _abort_nccl(self) -> None:
+        abort_groups([self.group, self.node, *nccl_groups()])
+
+    def close(self) -> None:
+        """Destroy the process groups. Workers that still wait for this one get an error."""
+        if self._watchdog:
+            self._watchdog.stop()
+        # gloo closes its sockets with the last reference. These would also keep the store and its addresses alive.
+        self._watchdog = self._control_work = None
+        self._works.clear()
+        groups, self.control = [self.control], None
+        if self._relay:
+            groups += self._relay.release(JOIN_SECONDS)
+            self._relay = None
+        try:
+            _destroy(groups)  # first, as it wakes the workers that wait for a control message
+        finally:
+            while self._threads:  # a thread that is inside torch when the interpreter exits aborts the process
+                self._threads.pop().join(JOIN_SECONDS)
+        groups = [self.group, self.node, *(group for lane in self.lanes for group in lane.values())]
+        while self.lanes:
+            self.lanes.pop().clear()
+        self.group, self.node, self.size = None, None, 1
+        _destroy(groups)
+
+
+def _destroy(groups: list[Any]) -> None:
+    """Destroy process groups from the last to the first, and drop each reference at once."""
+    while groups:
+        if (group := groups.pop()) is not None:
+            dist.destroy_process_group(group)
+
+
+def _abort_at_exit() -> None:
+    abort_groups(nccl_groups())
+
+
+def _close_at_exit(reference: ref[Connections]) -> None:
+    """Close workers that a script has left open: their threads would abort the interpreter's exit."""
+    if (workers := reference()) is None:
+        return
+    if workers.over_nccl and (uncaught := getattr(sys, "last_value", None)):
+        workers.abort(uncaught)
+        _abort_at_exit()
+    with suppress(ValueError, AssertionError):  # the script has destroyed all process groups
+        workers.close()

@@ -1,0 +1,148 @@
+"""Small messages between all processes: all-gathers of one round trip, and agreement through the store."""
+
+from __future__ import annotations
+
+import json
+import pickle
+import socket
+import time
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from secrets import token_hex
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from lightning_slowmo.communication.buckets import wait_for
+from lightning_slowmo.communication.connections import Connections
+from lightning_slowmo.communication.direct import direct_all_gather
+from lightning_slowmo.communication.process_groups import (
+    new_lazy_group,
+)
+from lightning_slowmo.communication.relay import Relay
+from lightning_slowmo.communication.sockets import raise_file_limit, require_files
+
+LENGTH_BYTES, FIRST_BYTES = 8, 128
+"""The first message of :meth:`Workers.gather_objects` holds the length of a pickle and as much of it as fits."""
+
+
+class ControlPlane(Connections):
+    """The part of :class:`Workers` that exchanges control messages, over gloo and from CPU memory."""
+
+    poll_seconds = 1.0
+    """The interval at which a worker polls the store for a step that another worker has proposed."""
+
+    def _connect_control(self, machine: int, leader: int = 0) -> list[tuple[int, str]]:
+        """Collective: connect all processes of ``torch.distributed``; return each one's machine index and host name."""
+        self.processes = dist.get_world_size()
+        entries = _gather_through_store([machine, socket.gethostname(), raise_file_limit(self.processes)], self.timeout)
+        indices, hosts, spare_files = zip(*entries, strict=True)
+        places = list(zip(indices, hosts, strict=True))
+        machines = [[rank for rank, other in enumerate(places) if other == place] for place in dict.fromkeys(places)]
+        require_files(spare_files, [1, len(machines), max(map(len, machines))])
+        if 1 < len(machines) < self.processes:
+            self.control, self._relay = new_lazy_group(self.timeout), Relay(machines, hosts, self.timeout, leader)
+            self._register_exit_handler()
+        else:
+            self.control = dist.new_group(backend="gloo", timeout=self.timeout)
+        return places
+
+    def _reserve_files(self, group_sizes: Sequence[int]) -> None:
+        """Collective: make sure that all processes are alive, and can open the sockets of groups of these sizes."""
+        require_files(self.gather_objects(raise_file_limit(self.processes)), group_sizes)
+
+    def watch_nccl(self) -> None:
+        """Collective: declare that the groups for tensors use NCCL, and abort them if another rank fails."""
+        token = self.gather_objects(token_hex(8))[0]  # torchrun's store keeps the keys of earlier attempts
+        store, prefix = self._store_entry(token)
+        self._start_watchdog(dist.PrefixStore(prefix, store))
+
+    def gather_numbers(self, header: Tensor) -> Callable[[], Tensor]:
+        """Gather a small CPU tensor from each process, as the rows of the result."""
+        if self.control is None or self.processes == 1:
+            return lambda: header[None]
+        volume = header.nbytes * (self.processes - self.processes // self.size)
+        self._count(volume, volume, control=True)
+        return self._launch_gather(header)
+
+    def gather_objects(self, value: Any) -> list[Any]:
+        """Gather a small Python object from each process. This call blocks, for one round trip or two."""
+        if self.control is None:
+            return [value]
+        pickled = pickle.dumps(value)
+        message = (LENGTH_BYTES + len(pickled)).to_bytes(LENGTH_BYTES, "little") + pickled
+        rows = self._gather_bytes(message[:FIRST_BYTES], FIRST_BYTES)
+        longest = max(int.from_bytes(row[:LENGTH_BYTES], "little") for row in rows)
+        if longest > FIRST_BYTES:
+            rows = self._gather_bytes(message, longest)
+        return [pickle.loads(row[LENGTH_BYTES:]) for row in rows]  # pickle ignores the padding
+
+    def gather_from_peers(self, value: Any) -> list[Any]:
+        """Gather a small object from one process of each worker: those with which this process exchanges tensors."""
+        rows = self.gather_objects(value)
+        return [value] if self.size == 1 else rows if len(rows) == self.size else [rows[peer] for peer in self.peers]
+
+    def _gather_bytes(self, message: bytes, length: int) -> list[bytes]:
+        padded = torch.frombuffer(bytearray(message.ljust(length, b"\0")), dtype=torch.uint8)
+        return [row.tobytes() for row in wait_for(self._launch_gather(padded)).numpy()]
+
+    def _launch_gather(self, message: Tensor) -> Callable[[], Tensor]:
+        out = message.new_empty(self.processes, *message.shape)
+        operation = self._relay.all_gather if self._relay else direct_all_gather
+        wait = self._start(operation, self.control, [_as_bytes(out), _as_bytes(message)])
+
+        def result() -> Tensor:
+            wait()
+            return out
+
+        return result
+
+    # Agreement through the store, without a collective ----------------------------------------------------------------
+
+    def propose(self, name: int | str, value: int) -> int:
+        """Propose a value under a name, and return the value of the first process that has done so."""
+        if self.control is None:
+            return value
+        store, key = self._store_entry(name)
+        if store.add(f"{key}/proposals", 1) == 1:
+            store.set(key, str(value))
+        return int(store.get(key))
+
+    def proposed(self, name: int) -> int | None:
+        """Return the value that was proposed under a name; None if there is none yet."""
+        if self.control is None:
+            return None
+        store, key = self._store_entry(name)
+        return int(store.get(key)) if store.check([key]) else None
+
+    def timed_barrier(self, name: str, seconds: float) -> bool:
+        """Return whether all processes arrive before one of them has waited this long. All get the same answer."""
+        if self.control is None:
+            return True
+        store, key = self._store_entry(name)
+        arrived, deadline = store.add(f"{key}/arrived", 1), time.monotonic() + seconds
+        while arrived < self.processes and time.monotonic() < deadline and not store.check([key]):
+            time.sleep(0.01)
+            arrived = store.add(f"{key}/arrived", 0)
+        return bool(self.propose(name, int(arrived >= self.processes)))
+
+    def _store_entry(self, name: int | str) -> tuple[Any, str]:
+        return dist.distributed_c10d._get_default_store(), f"slowmo/{self.control.group_name}/{name}"
+
+
+def _as_bytes(x: Tensor) -> Tensor:
+    return x.contiguous().as_strided([x.numel()], [1]).view(torch.uint8)  # a dimension of size 1 may have any stride
+
+
+def _gather_through_store(value: Any, timeout: timedelta) -> list[Any]:
+    """Collective: gather a JSON value from each process, without connecting each to all others."""
+    group = new_lazy_group(timeout)
+    store = dist.PrefixStore(f"slowmo/{group.group_name}", dist.distributed_c10d._get_default_store())
+    store.set(str(group.rank()), json.dumps(value))
+    dist.barrier(group)  # torchrun's store keeps the values of earlier attempts
+    values = store.multi_get([str(rank) for rank in range(group.size())])
+    dist.barrier(group)  # the store ends with rank 0, which the values may cause to fail
+    dist.destroy_process_group(group)
+    return [json.loads(text) for text in values]
