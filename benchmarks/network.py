@@ -158,6 +158,7 @@ class Network:
         rate: bandwidth of each link and direction, in bits per second.
         burst_seconds: size of the token buckets, see :class:`Link`.
         round_trip: seconds that a message to another host and its reply take, besides their transfer.
+        slow_start_after_idle: the hosts' ``net.ipv4.tcp_slow_start_after_idle``; 1 is Linux's default.
 
     Raises:
         Unavailable: if a command fails; the message includes its error output.
@@ -167,6 +168,7 @@ class Network:
     rate: float
     burst_seconds: float = 1e-3
     round_trip: float = 0.0
+    slow_start_after_idle: int = 1
     tag: str = field(init=False)
 
     def __post_init__(self) -> None:
@@ -186,6 +188,9 @@ class Network:
         try:
             for command in build_commands(self.tag, self.hosts, Link(self.rate, self.burst_seconds)):
                 _run(command)
+            if not self.slow_start_after_idle:
+                for name in map(self.name, range(self.hosts)):
+                    _run(["ip", "netns", "exec", name, "sysctl", "-w", "net.ipv4.tcp_slow_start_after_idle=0"])
             if self.round_trip:
                 self._start_switch()
         except BaseException:

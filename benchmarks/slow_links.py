@@ -280,7 +280,9 @@ def hosts_and_data(given: argparse.Namespace) -> Iterator[tuple[Network, str]]:
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda number, _: sys.exit(128 + number))
     os.environ |= {"TORCH_CPP_LOG_LEVEL": "ERROR", "OMP_NUM_THREADS": "1"}
-    network = Network(given.hosts, given.rate, round_trip=given.round_trip)
+    network = Network(
+        given.hosts, given.rate, round_trip=given.round_trip, slow_start_after_idle=given.slow_start_after_idle
+    )
     try:
         check()
         with tempfile.TemporaryDirectory() as folder, network:
@@ -315,7 +317,7 @@ def run(network: Network, folder: str, given: argparse.Namespace) -> str:
         bar.set_description(name)
         alone = timings["compute"][-1].seconds if timings else given.step or 0.15
         params = sum(math.prod(shape) for shape in MODELS[given.model]) if given.model else 2.2e6
-        estimates = plan(params, alone, network.hosts, given.rate, max(1e-3, given.round_trip / 2), given.sync_every)
+        estimates = plan(params, alone, network.hosts, given.rate, max(1e-3, given.round_trip), given.sync_every)
         takes = alone if name == "compute" else estimates.get(name.removesuffix("_overlap"), estimates["ddp"])["step"]
         period, every = periods[name], 0
         if tested:
@@ -347,6 +349,7 @@ def parser() -> argparse.ArgumentParser:
     add("--rate", type=bandwidth, default=1e8, help="bandwidth of each link, such as 10mbit or 1gbit")
     add("--drop-to", type=bandwidth, help="bandwidth of each link after the warm-up")
     add("--round-trip-ms", dest="round_trip", type=duration, default=0.0, help="round-trip time between two hosts")
+    add("--slow-start-after-idle", type=int, choices=[0, 1], default=1, help="the hosts' TCP setting of that name")
     add("--hosts", type=int, default=4, help="number of hosts, with one worker each")
     add("--strategies", nargs="+", default=list(rows()), metavar="ROW", help="preset names or configurations")
     add("--sync-every", type=int, default=12, help="steps between syncs")
