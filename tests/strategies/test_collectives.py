@@ -8,6 +8,7 @@ import pytest
 import torch.distributed as dist
 
 from lightning_slowmo import LocalSGD, SlowMo, SlowMoStrategy
+from lightning_slowmo.communication import control_plane
 from tests.harness import run_trainers, waited
 from tests.strategies.models import Regression, data, trainer
 
@@ -55,6 +56,7 @@ def count(rank, strategy):
 
 
 def count_all(rank):
+    control_plane.FIRST_BYTES = 2**16  # so that no count depends on the length of a pickle
     return [count(rank, SlowMoStrategy(algorithm(sync_every=SYNC_EVERY))) for algorithm in (SlowMo, LocalSGD)] + [
         count(rank, "ddp")
     ]
@@ -66,12 +68,12 @@ def test_64_steps_of_which_every_16th_syncs_cost_4_syncs_plus_start_and_end():
         for counts, at_batches, left in ours:
             # At the start the workers compare buffers and parameters, and at the end they wait for one another and
             # compare them again. Each sync is one header, and one mean as the model fits one bucket. The first sync
-            # gathers two objects, and the guard one at syncs 1, 2 and 4 and at the end; a large object takes two
-            # gathers. One more ends the start-up checks.
+            # gathers two objects, and the guard one at syncs 1, 2 and 4 and at the end.
+            # One more ends the start-up checks.
             # Nothing else: Lightning's broadcast of its SIGTERM flag before every batch would be 64 more.
-            assert counts == {"gather": 23, "allreduce": 4}, counts
+            assert counts == {"gather": 2 + 4 + 5 + (2 + 4) + 1, "allreduce": 4}, counts
             for step, (before, after) in enumerate(pairwise(at_batches), start=2):
-                gathers = {16: 5, 32: 3, 48: 1, 64: 3}.get(step, 0)
+                gathers = {16: 4, 32: 2, 48: 1, 64: 2}.get(step, 0)
                 assert after - before == Counter(gather=gathers, allreduce=step % SYNC_EVERY == 0), step
             assert len(at_batches) == STEPS
             assert not left
