@@ -39,7 +39,7 @@ class DecayedMean:
     def __call__(self, runtime: Runtime, bucket: Bucket, x_i: Tensor) -> Callable[[], Tensor]:
         """Launch the all-gather for a bucket; return a function that waits for x - mean_i q_i."""
         residual, workers = first_residual(runtime, bucket), runtime.workers
-        x, e = global_parameters(runtime, bucket).read(), residual.read()
+        x, e = global_parameters(runtime, bucket).read().to(x_i.device), residual.read().to(x_i.device)
         generator = bucket_generator(self.seed, runtime, bucket)
         x_i = x_i if workers.share == 1 else x.lerp(x_i, workers.share)  # scales D_i by this worker's weight
         e.mul_(self.beta).add_(x).sub_(x_i)  # e_i = beta e_i + D_i

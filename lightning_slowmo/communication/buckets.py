@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, 
 from contextlib import contextmanager
 from functools import lru_cache
 from itertools import pairwise
+from math import gcd
 from typing import TypeVar
 
 import torch
@@ -54,29 +55,49 @@ def fetched(x: Tensor) -> Callable[[], Tensor]:
     return read
 
 
-@lru_cache(maxsize=1024)
+@lru_cache(maxsize=2**14)
 def on_device(numbers: tuple[float, ...], device: torch.device, dtype: torch.dtype = torch.int64) -> Tensor:
     """Return numbers as a cached tensor, which must not be changed: a copy to a GPU makes the host wait for it."""
     return torch.tensor(numbers, dtype=dtype, device=device)
 
 
+@lru_cache(maxsize=2**14)
+def _in_units(lengths: tuple[int, ...]) -> tuple[int, tuple[int, ...]]:
+    """Return the greatest common divisor of some positive lengths, and the lengths as multiples of it."""
+    unit = gcd(*lengths)
+    return unit, tuple(length // unit for length in lengths)
+
+
+def _segment_sums(x: Tensor, lengths: tuple[int, ...]) -> Tensor:
+    if len(x) == len(lengths):
+        return x
+    return torch.segment_reduce(x, "sum", lengths=on_device(lengths, x.device), unsafe=True)  # its checks would wait
+
+
 def segment_norms(x: Tensor, lengths: Sequence[int], order: int = 2) -> Tensor:
-    """Return the norm of each segment of a vector, with a number of kernels that does not grow with the segments."""
-    return torch.stack(torch._foreach_norm(x.split(list(lengths)), order))
+    """Return the norm of each segment of a vector. On a GPU, the host's work does not grow with the segments."""
+    if not x.is_cuda:
+        return torch.stack(torch._foreach_norm(x.split(list(lengths)), order))
+    unit, counts = _in_units(tuple(lengths))
+    return _segment_sums(torch.linalg.vector_norm(x.view(-1, unit), order, 1).pow_(order), counts).pow_(1 / order)
 
 
 def segment_dots(a: Tensor, b: Tensor, lengths: Sequence[int]) -> Tensor:
     """Return the dot product of each pair of segments of two vectors."""
-    if a.is_cpu:
+    if not a.is_cuda:
         return torch.stack([*map(torch.dot, a.split(list(lengths)), b.split(list(lengths)))])
-    products = a * b
-    magnitudes = segment_norms(products, lengths, 1)
-    return segment_norms(products.clamp_(min=0), lengths, 1).mul_(2).sub_(magnitudes)  # torch has no foreach sum
+    unit, counts = _in_units(tuple(lengths))
+    return _segment_sums((a * b).view(-1, unit).sum(1), counts)
 
 
 def repeated(values: Tensor, lengths: Sequence[int]) -> Tensor:
-    """Return ``values.repeat_interleave(lengths)``, without its index tensors and its wait for a GPU."""
-    return torch.cat([value.expand(length) for value, length in zip(values, lengths, strict=True)])
+    """Return ``values.repeat_interleave(lengths)``, with a shorter index and without waiting for a GPU."""
+    if not values.is_cuda:
+        return torch.cat([value.expand(length) for value, length in zip(values, lengths, strict=True)])
+    unit, counts = _in_units(tuple(lengths))
+    if sum(counts) > len(values):
+        values = values.repeat_interleave(on_device(counts, values.device), output_size=sum(counts))
+    return values[:, None].expand(-1, unit).flatten()
 
 
 def precise(dtype: torch.dtype) -> torch.dtype:
@@ -142,13 +163,26 @@ class Bucket:
         torch._foreach_copy_(self.tensors, self.pieces(x))
 
     def add(self, x: Tensor, alpha: float = 1) -> None:
-        """Add a vector to the values."""
-        torch._foreach_add_(self.tensors, self.pieces(x), alpha=alpha)
+        """Add a vector to the values, on the parameters' device, so that offloading does not change the rounding."""
+        device = self.parameters[0].device
+        pieces = self.pieces(x.to(device))
+        if self._is_on(device):
+            torch._foreach_add_(self.tensors, pieces, alpha=alpha)
+            return
+        for t, piece in zip(self.tensors, pieces, strict=True):
+            t.copy_(t.to(device).add_(piece, alpha=alpha))
 
     def add_to(self, x: Tensor, alpha: float = 1) -> Tensor:
-        """Add the values to a vector, in place: allocating takes longer than the arithmetic."""
-        torch._foreach_add_(self.pieces(x), self.tensors, alpha=alpha)
+        """Add the values to a vector on any device, in place: allocating takes longer than the arithmetic."""
+        if self._is_on(x.device):
+            torch._foreach_add_(self.pieces(x), self.tensors, alpha=alpha)
+            return x
+        for piece, t in zip(self.pieces(x), self.tensors, strict=True):
+            piece.add_(t.to(x.device), alpha=alpha)
         return x
+
+    def _is_on(self, device: torch.device) -> bool:
+        return all(t.device == device for t in self.tensors)
 
     def pieces(self, x: Tensor) -> list[Tensor]:
         """Return views of a vector in the shapes of the tensors."""

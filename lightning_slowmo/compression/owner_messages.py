@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
+from itertools import accumulate
 
 import torch
 from torch import Tensor
@@ -11,6 +12,7 @@ from torch import Tensor
 from lightning_slowmo.compression.base import Compressor
 from lightning_slowmo.compression.packing import GROUP, pack_groups, unpack_groups
 from lightning_slowmo.compression.quantizers import Uniform
+from lightning_slowmo.compression.rearrangement import Rearrangement
 from lightning_slowmo.compression.segments import row_counts
 from lightning_slowmo.compression.table import Table
 
@@ -68,10 +70,14 @@ class OwnerMessages:
 
     def decode_blocks(self, messages: Tensor) -> Iterable[Tensor]:
         """Decode [senders, bytes] into one [senders, elements] tensor per block."""
+        return self.decode_stack(messages).split(self.lengths, 1)
+
+    def decode_stack(self, messages: Tensor) -> Tensor:
+        """Decode [senders, bytes] into [senders, elements]."""
         out = messages.new_empty(len(messages), sum(self.lengths), dtype=self.dtype)
         for message, row in zip(messages, out, strict=True):
             self.decode(message, row)
-        return out.split(self.lengths, 1)
+        return out
 
 
 class UniformMessages(OwnerMessages):
@@ -87,17 +93,19 @@ class UniformMessages(OwnerMessages):
         self, compressor: Uniform, lengths: Sequence[int], owners: Sequence[int], workers: int, dtype: torch.dtype
     ) -> None:
         super().__init__(compressor, lengths, owners, workers, dtype)
-        self._rows = row_counts(lengths, compressor.bucket)
-        self._table = Table(compressor, [lengths], sum(self._rows))
-        self._by_owner = [index for own in self.blocks.values() for index in own]
-        self._by_position = sorted(range(len(lengths)), key=self._by_owner.__getitem__)
+        rows = row_counts(lengths, compressor.bucket)
+        first_rows = [*accumulate(rows, initial=0)]
+        self._table = Table(compressor, [lengths], sum(rows))
         self._parts = [size for segments in self.segments.values() for size in self._part_bytes(segments)]
-        # The length of each block, and of the gap that follows it: in the table, and in the messages.
-        self._table_runs = [run for length in lengths for run in (length, -length % compressor.bucket)]
-        self._message_runs: list[int] = []
-        for segments in self.segments.values():
-            self._message_runs += [run for length in segments for run in (length, 0)]
-            self._message_runs[-1] = -sum(segments) % GROUP
+        step_moves, code_moves, steps, codes = [], [], 0, 0
+        for own in self.blocks.values():
+            for index in own:
+                step_moves.append((first_rows[index], steps, rows[index]))
+                code_moves.append((first_rows[index] * compressor.bucket, codes, lengths[index]))
+                steps, codes = steps + rows[index], codes + lengths[index]
+            codes += -codes % GROUP
+        self._steps_by_owner = Rearrangement(step_moves, steps, steps)
+        self._codes_by_owner = Rearrangement(code_moves, steps * compressor.bucket, codes)
 
     def _part_bytes(self, segments: Sequence[int]) -> tuple[int, int]:
         """Return the bytes of a message's step sizes, and of its codes."""
@@ -110,9 +118,8 @@ class UniformMessages(OwnerMessages):
     def encode(self, x: Tensor, generator: torch.Generator | None) -> Tensor:
         """See :class:`OwnerMessages`."""
         w, codes = self._table.quantize(x, keep_residual=True)
-        steps = w.split(self._rows)
-        headers = torch.cat([steps[index] for index in self._by_owner]).view(torch.uint8)
-        codes = _reorder(codes.view(1, -1), self._table_runs, self._by_owner, self._message_runs)
+        headers = self._steps_by_owner.apply(w).view(torch.uint8)
+        codes = self._codes_by_owner.apply(codes.view(-1))
         packed = pack_groups(codes, self.compressor.bits)
         pairs = zip(headers.split(self._parts[::2]), packed.split(self._parts[1::2]), strict=True)
         return torch.cat([part for pair in pairs for part in pair])
@@ -126,24 +133,17 @@ class UniformMessages(OwnerMessages):
         """See :class:`OwnerMessages`."""
         return self._table.dequantize_segments(*self._unpack(messages))
 
+    def decode_stack(self, messages: Tensor) -> Tensor:
+        """See :class:`OwnerMessages`."""
+        w, codes = self._unpack(messages)
+        return self._table.dequantize(w, codes, w.new_empty(len(messages), sum(self.lengths)))
+
     def _unpack(self, messages: Tensor) -> tuple[Tensor, Tensor]:
         """Return the step sizes as [senders, rows], and the codes as [senders, rows, bucket]."""
         parts = messages.split(self._parts, 1)
-        steps = torch.cat(parts[::2], 1).view(self.dtype).split([self._rows[index] for index in self._by_owner], 1)
-        w = torch.cat([steps[index] for index in self._by_position], 1)
+        w = self._steps_by_owner.undo(torch.cat(parts[::2], 1).view(self.dtype))
         codes = unpack_groups(torch.cat(parts[1::2], 1), self.compressor.bits).view(len(messages), -1)
-        return w, _reorder(codes, self._message_runs, self._by_position, self._table_runs).view(*w.shape, -1)
-
-
-def _reorder(codes: Tensor, old: list[int], order: Sequence[int], new: list[int]) -> Tensor:
-    """Sort the blocks in each row. ``old`` and ``new`` are the alternating lengths of blocks and gaps."""
-    blocks, parts = codes.split(old, 1)[::2], []
-    zeros = codes.new_zeros(len(codes), max(new[1::2]))
-    for index, gap in zip(order, new[1::2], strict=True):
-        parts.append(blocks[index])
-        if gap:
-            parts.append(zeros[:, :gap])
-    return torch.cat(parts, 1)
+        return w, self._codes_by_owner.undo(codes).view(*w.shape, -1)
 
 
 _uniform_messages = lru_cache(maxsize=4096)(UniformMessages)

@@ -27,12 +27,14 @@ def pack(codes: Tensor, bits: int) -> Tensor:
     """
     packed = [codes.new_empty(*codes.shape[:-1], 0, dtype=torch.uint8)]
     for shift, width in _planes(bits):
-        plane = ((codes >> shift if shift else codes) & 2**width - 1).to(torch.uint8)
+        mask = 2**width - 1
+        plane = ((codes >> shift).bitwise_and_(mask) if shift else codes & mask).to(torch.uint8)
         if rest := codes.shape[-1] % (8 // width):
             plane = torch.nn.functional.pad(plane, (0, 8 // width - rest))
         slices = plane.unflatten(-1, (8 // width, -1)).unbind(-2)
         # On a CPU, multiply-add on bytes is three times as fast as shifts.
         packed.append(reduce(lambda above, field: torch.add(field, above, alpha=2**width), reversed(slices)))
+        del plane, slices  # before the next plane is allocated
     return torch.cat(packed, -1)
 
 

@@ -9,6 +9,8 @@ from itertools import accumulate
 import torch
 from torch import Tensor
 
+from lightning_slowmo.communication.buckets import on_device
+
 
 def slice_segments(segments: Sequence[int], start: int, stop: int) -> tuple[int, ...]:
     """Return the non-empty segment lengths of ``vector[start:stop]``.
@@ -27,11 +29,8 @@ def row_counts(segments: Sequence[int], width: int) -> list[int]:
     return [-(-length // width) for length in segments]
 
 
-@lru_cache(maxsize=1024)
 def sqrt_row_lengths(parts: tuple[tuple[int, ...], ...], width: int, rows: int, device: torch.device) -> Tensor:
     """Return the root of the number of elements in each row of :func:`to_rows`, without padding.
-
-    The result is cached, because a copy to a GPU makes the host wait for it.
 
     Args:
         parts: the segment lengths of one or more vectors.
@@ -39,11 +38,21 @@ def sqrt_row_lengths(parts: tuple[tuple[int, ...], ...], width: int, rows: int, 
         rows: the number of rows to which each vector is padded, with the value 1.
         device: the device of the result.
     """
-    lengths: list[int] = []
+    lengths, counts = _row_runs(parts, width, rows)
+    roots = on_device(lengths, device, torch.float32).sqrt()
+    return roots.repeat_interleave(on_device(counts, device), output_size=sum(counts))
+
+
+@lru_cache(maxsize=4096)
+def _row_runs(parts: tuple[tuple[int, ...], ...], width: int, rows: int) -> tuple[tuple[int, ...], tuple[int, ...]]:
+    """Return the lengths of the rows of :func:`sqrt_row_lengths`, and how often each is repeated."""
+    runs = []
     for segments in parts:
-        own = [min(width, length - start) for length in segments for start in range(0, length, width)]
-        lengths += own + [1] * (rows - len(own))
-    return torch.tensor(lengths, dtype=torch.float32).sqrt().to(device)
+        for full, rest in (divmod(length, width) for length in segments):
+            runs += [(width, full), (rest, 1)] if rest else [(width, full)]
+        runs.append((1, max(0, rows - sum(row_counts(segments, width)))))
+    lengths, counts = zip(*runs, strict=True)
+    return lengths, counts
 
 
 def to_rows(x: Tensor, segments: Sequence[int], width: int, fill: float = 0) -> Tensor:

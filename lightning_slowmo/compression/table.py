@@ -12,11 +12,17 @@ from torch import Tensor
 
 from lightning_slowmo.compression.packing import pack, unpack
 from lightning_slowmo.compression.quantizers import Uniform
+from lightning_slowmo.compression.rearrangement import Rearrangement
 from lightning_slowmo.compression.segments import row_counts, sqrt_row_lengths
 
 TILE = 2**17
-"""The number of elements that a CPU processes at a time: they stay in its cache, and temporaries cause no page faults.
-A GPU processes the whole table at once."""
+"""The number of elements that a CPU processes at a time: they stay in its cache, and cause no page faults."""
+
+GPU_TILE = 2**23
+"""The number of elements that a GPU processes at a time, which bounds the temporaries of a large tensor."""
+
+Tile = tuple[slice, slice, Rearrangement]
+"""Some rows of a table, their elements in the vector, and the padding that makes rows of these."""
 
 
 class Table:
@@ -45,17 +51,17 @@ class Table:
         for segments in parts:
             runs += [(length, -length % compressor.bucket) for length in segments]
             runs.append((0, (rows - sum(row_counts(segments, compressor.bucket))) * compressor.bucket))
-        self.bounds, self.longest_padding = [*accumulate(chain(*runs), initial=0)], max(gap for _, gap in runs)
-        self._runs = [*chain(*runs)]
-        self._message_runs = [
-            n for segments in parts for n in (*chain(*((n, 0) for n in segments)), 0, self.longest - sum(segments))
-        ]
+        self.bounds = [*accumulate(chain(*runs), initial=0)]
+        in_messages = chain(*(accumulate(own, initial=index * self.longest) for index, own in enumerate(parts)))
+        moves = zip(self.bounds[:-1:2], in_messages, (length for length, _ in runs), strict=True)
+        self._to_messages = Rearrangement(moves, self.bounds[-1], len(parts) * self.longest)
+        self._tilings: dict[int, list[Tile]] = {}
 
     def encode(self, x: Tensor, keep_residual: bool) -> Tensor:
         """Return one message per chunk. With ``keep_residual``, also subtract their decoded values from ``x``."""
         chunks = self.shape[0]
         w, codes = self.quantize(x, keep_residual)
-        codes = _repad(codes.view(1, -1), self._runs, self._message_runs).view(chunks, self.longest)
+        codes = self._to_messages.apply(codes.view(-1)).view(chunks, self.longest)
         return torch.cat([w.view(chunks, -1).view(torch.uint8), pack(codes, self.compressor.bits)], 1)
 
     def quantize(self, x: Tensor, keep_residual: bool) -> tuple[Tensor, Tensor]:
@@ -63,14 +69,11 @@ class Table:
         chunks, height, width = self.shape
         sqrt_lengths = sqrt_row_lengths(self.parts, width, height, x.device)
         w, codes = x.new_empty(chunks * height), x.new_empty(chunks * height, width, dtype=torch.uint8)
-        zeros = x.new_zeros(self.longest_padding)
-        for rows, pieces, lengths in self._tiles(x):
-            pairs = zip(pieces, lengths[1::2], strict=True)
-            tile = torch.cat([part for piece, gap in pairs for part in (piece, zeros[:gap]) if len(part)])
-            w[rows], codes[rows] = self.compressor.codes(tile.view(-1, width), sqrt_lengths[rows])
+        for rows, elements, padding in self._tiles(x):
+            tile = padding.apply(x[elements], copy=True).view(-1, width)
+            w[rows], codes[rows] = self.compressor.codes(tile, sqrt_lengths[rows])
             if keep_residual:
-                self.compressor.values(w[rows], codes[rows], out=tile.view(-1, width))
-                torch._foreach_sub_(pieces, tile.split(lengths)[::2])
+                x[elements].sub_(padding.undo(self.compressor.values(w[rows], codes[rows], out=tile).view(-1)))
         return w, codes
 
     def decode(self, messages: Tensor, out: Tensor) -> Tensor:
@@ -79,10 +82,16 @@ class Table:
         return self.dequantize(w, codes, out)
 
     def dequantize(self, w: Tensor, codes: Tensor, out: Tensor) -> Tensor:
-        """Write the values of the result of :meth:`quantize` into the vector ``out``, and return it."""
-        for rows, pieces, lengths in self._tiles(out):
-            torch._foreach_copy_(pieces, self.compressor.values(w[rows], codes[rows]).view(-1).split(lengths)[::2])
+        """Write the values of a result of :meth:`quantize`, or of a stack of them, into ``out``, and return it."""
+        for rows, elements, padding in self._tiles(out):
+            values = self.compressor.values(w[..., rows], codes[..., rows, :])
+            out[..., elements] = padding.undo(values.flatten(-2))
         return out
+
+    def decode_stack(self, messages: Tensor, dtype: torch.dtype) -> Tensor:
+        """Decode several messages for a table of one chunk, as [messages, elements]."""
+        w, codes = self._unpack(messages, dtype)
+        return self.dequantize(w, codes, w.new_empty(len(messages), sum(self.parts[0])))
 
     def decode_segments(self, messages: Tensor, dtype: torch.dtype) -> Iterator[Tensor]:
         """Decode several messages for a table of one chunk, as one [messages, elements] tensor per segment."""
@@ -91,13 +100,12 @@ class Table:
     def dequantize_segments(self, w: Tensor, codes: Tensor) -> Iterator[Tensor]:
         """Return the values of stacked results of :meth:`quantize`, as :meth:`decode_segments` does."""
         lengths = self.parts[0] or [0]
+        if not codes.is_cpu:
+            return iter(self.dequantize(w, codes, w.new_empty(len(w), sum(lengths))).split(lengths, 1))
         counts = row_counts(lengths, self.shape[2])
         counts.append(self.shape[1] - sum(counts))
-        tables: Iterator[Tensor]
-        if codes.is_cpu:  # lazily, so that the caller finds each segment in the cache
-            tables = map(self.compressor.values, w.split(counts, 1), codes.split(counts, 1))
-        else:
-            tables = iter(self.compressor.values(w, codes).split(counts, 1))
+        # Lazily, so that the caller finds each segment in the cache.
+        tables = map(self.compressor.values, w.split(counts, 1), codes.split(counts, 1))
         return (table.flatten(1)[:, :length] for length, table in zip(lengths, tables, strict=False))
 
     def message_layout(self, dtype: torch.dtype) -> list[int]:
@@ -109,31 +117,28 @@ class Table:
         chunks, rows, width = self.shape
         w, packed = messages.split(self.message_layout(dtype), 1)
         codes = unpack(packed, self.longest, self.compressor.bits).view(len(messages) // chunks, chunks * self.longest)
-        codes = _repad(codes, self._message_runs, self._runs).view(len(messages), rows, width)
+        codes = self._to_messages.undo(codes).view(len(messages), rows, width)
         return w.clone(memory_format=torch.contiguous_format).view(dtype), codes
 
-    def _tiles(self, x: Tensor) -> Iterator[tuple[slice, tuple[Tensor, ...], list[int]]]:
-        """Yield each tile's rows, its pieces of ``x``, and the alternating lengths of these and of their padding."""
+    def _tiles(self, x: Tensor) -> list[Tile]:
+        """Return the tiles for a vector, or for a stack of vectors."""
+        rows = max(1, (TILE if x.is_cpu else GPU_TILE) // self.shape[2] // x.shape[:-1].numel())
+        if rows not in self._tilings:
+            self._tilings[rows] = [*self._cut_into_tiles(rows * self.shape[2])]
+        return self._tilings[rows]
+
+    def _cut_into_tiles(self, size: int) -> Iterator[Tile]:
         width, total, consumed = self.shape[2], self.bounds[-1], 0
-        size = TILE // width * width if x.is_cpu else max(total, 1)
         for start in range(0, total, size):
             end = min(start + size, total)
             # The bounds of all segments that the tile touches: an even index is the start of a segment.
             first, last = bisect_right(self.bounds, start) - 1, bisect_left(self.bounds, end)
             touched = self.bounds[first - first % 2 : last + last % 2 + 1]
-            lengths = [b - a for a, b in pairwise(min(max(bound, start), end) for bound in touched)]
-            count = sum(lengths[::2])
-            yield slice(start // width, end // width), x[consumed : consumed + count].split(lengths[::2]), lengths
-            consumed += count
-
-
-def _repad(codes: Tensor, old: Sequence[int], new: Sequence[int]) -> Tensor:
-    """Change the padding in the last dimension; ``old`` and ``new`` are alternating lengths of segments and padding."""
-    padding = codes.new_zeros(len(codes), max(new[1::2]))
-    pairs = zip(codes.split(list(old), 1)[::2], new[1::2], strict=True)
-    return torch.cat(
-        [codes[:, :0], *(part for piece, gap in pairs for part in (piece, padding[:, :gap]) if part.shape[1])], 1
-    )
+            bounds = [min(max(bound, start), end) for bound in touched]
+            lengths = [b - a for a, b in pairwise(bounds)][::2]
+            padding = Rearrangement.padding(lengths, [b - a for a, b in pairwise(bounds[::2])])
+            yield slice(start // width, end // width), slice(consumed, consumed + sum(lengths)), padding
+            consumed += sum(lengths)
 
 
 @lru_cache(maxsize=1024)

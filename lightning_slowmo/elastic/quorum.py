@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
 from datetime import timedelta
+from functools import partial
 from threading import Thread
 from typing import Any, TypeVar
 
@@ -153,7 +154,8 @@ def backup(replica: Replica) -> Callable[[], None]:
         dictionaries.append((vars(runtime), vars(runtime) | counters))
         # Only the outer step changes these.
         unchanged = runtime.replicated_keys if isinstance(runtime, OuterLoop) else ()
-        state = {p: {k: v if k in unchanged else deepcopy(v) for k, v in e.items()} for p, e in runtime.state.items()}
+        copy = partial(deepcopy, memo={})  # the entries of several parameters may be views of one vector
+        state = {p: {k: v if k in unchanged else copy(v) for k, v in e.items()} for p, e in runtime.state.items()}
         slow_states.append((runtime.state, state))
 
     def roll_back() -> None:

@@ -19,6 +19,7 @@ from lightning_slowmo.communication.workers import all_reduce_bytes
 from lightning_slowmo.compression import Identity, Uniform
 from lightning_slowmo.runtime.anchors import write_average
 from lightning_slowmo.runtime.compressed_all_reduce import ERRORS, CompressedMean
+from lightning_slowmo.runtime.offload import at_rest
 from lightning_slowmo.runtime.pending_sync import InFlight
 
 EVAL_AVERAGE = CompressedMean(Uniform(), error_feedback=False)
@@ -53,7 +54,8 @@ def _launch(loop: Any, bucket: Bucket, exact: bool, in_flight: list[InFlight]) -
     """Launch the all-reduce of a bucket. The returned function waits for it, unless it joins ``in_flight``."""
     x = bucket.read()
     changes = exact or loop.overwritten or getattr(loop.average, "overwrites_input", True)
-    sent = x.clone() if changes and not loop.blocking_sync else x
+    sent = x if loop.blocking_sync else at_rest(loop, x, copy=bool(changes))
+    x = x if changes else sent
     for index, p in enumerate(bucket.parameters):
         if p in loop.overwritten:  # the other workers do not know yet: send a pseudo-gradient of zero
             bucket.pieces(x)[index].copy_(loop.slow_bucket(bucket, "anchor").tensors[index])
@@ -87,7 +89,7 @@ def _eval_average(loop: Any, bucket: Bucket) -> CompressedMean | None:
 
 def _launch_eval_average(loop: Any, bucket: Bucket) -> Callable[[], None]:
     compressed = _eval_average(loop, bucket)
-    mean = compressed(loop, bucket, bucket.read()) if compressed else loop.senders.mean(bucket.read())
+    mean = compressed(loop, bucket, at_rest(loop, bucket.read())) if compressed else loop.senders.mean(bucket.read())
     return lambda: bucket.write(mean())
 
 

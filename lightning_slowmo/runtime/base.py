@@ -185,6 +185,7 @@ class Runtime(ABC):
     sgd_share = 1.0
     """The learning-rate multiplier of local steps, if the inner optimizer's step is proportional to the gradient."""
 
+    _offload = False  # whether offloadable state and the vectors in flight are kept in host memory
     _unscaled_rates: list[Any] | None = None  # the user's learning rates, during a step with sgd_share
 
     def __init__(self, optimizer: Optimizer, workers: Workers, sync_every: int | Schedule = 1) -> None:
@@ -425,7 +426,9 @@ class Runtime(ABC):
     def slow_state(self, p: Tensor, name: str, start: Callable[[Tensor], Tensor] = torch.clone) -> Tensor:
         """Return one slow-state tensor of a parameter, initialized with ``start(p)`` on first use."""
         if name not in self.state[p]:
-            self.state[p][name] = start(local_tensor(p)).to(precise(p.dtype))
+            x = local_tensor(p)
+            offloaded = self._offload and name in self.offloadable_keys
+            self.state[p][name] = start(x).to("cpu" if offloaded else x.device).to(precise(p.dtype))
         return self.state[p][name]
 
     def slow_bucket(self, bucket: Bucket, name: str, start: Callable[[Tensor], Tensor] = torch.clone) -> Bucket:

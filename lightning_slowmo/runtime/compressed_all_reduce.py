@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from bisect import bisect
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from inspect import signature
-from itertools import accumulate, pairwise
+from itertools import accumulate, chain, pairwise
 from math import ceil, log2
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -21,6 +21,8 @@ from lightning_slowmo.communication.sharding import shard_index
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, Uniform, seeded_generator, slice_segments
 from lightning_slowmo.compression.table import tables
+from lightning_slowmo.runtime.offload import at_rest, scratch, write_back
+from lightning_slowmo.runtime.owned_ranges import OwnedRanges, Ownership
 
 if TYPE_CHECKING:
     from lightning_slowmo.runtime.base import Runtime
@@ -58,16 +60,20 @@ class CompressedMean:
     reduce_fn: Callable[..., Tensor] | None = None
 
     def __call__(self, runtime: Runtime, bucket: Bucket, y: Tensor) -> Callable[[], Tensor]:
-        """Launch the all-reduce of ``y``, this worker's values of a bucket, which are overwritten."""
+        """Launch the all-reduce of ``y``, this worker's values of a bucket, which are overwritten.
+
+        The result is in host memory if the runtime offloads its state.
+        """
         x = global_parameters(runtime, bucket) if self.message == "difference" else None
         y = runtime.workers.weigh(x.add_to(y, -1) if x else y)
-        chunks = self.chunks(runtime, bucket, y)
+        chunks, device = self.chunks(runtime, bucket, y), bucket.tensors[0].device
         if self.transport == "ring":
-            mean = ring(chunks, y)
+            mean = ring(chunks, at_rest(runtime, y), device)
         else:
             errors = residuals(runtime, bucket, chunks) if self.error_feedback else None
             reduce_fn = partial(self.reduce_fn, shares=runtime.workers.shares) if self.reduce_fn else None
-            mean = runtime.workers.launch_two_phases(partial(two_shots, chunks, y, errors, reduce_fn), y.device)
+            phases = partial(two_shots, chunks, at_rest(runtime, y), errors, reduce_fn, device)
+            mean = runtime.workers.launch_two_phases(phases, device)
         return lambda: x.add_to(mean()) if x else mean()
 
     def chunks(self, runtime: Runtime, bucket: Bucket, y: Tensor, units: Sequence[int] = ()) -> Chunks:
@@ -95,9 +101,9 @@ def bucket_generator(seed: int, runtime: Runtime, bucket: Bucket) -> torch.Gener
 
 
 def global_parameters(runtime: Runtime, bucket: Bucket) -> Bucket:
-    """Return the global parameters of a bucket, in the dtype and on the device of the model."""
+    """Return the global parameters of a bucket, in the dtype of the model. Offloaded ones stay in host memory."""
     x, like = runtime.slow_bucket(bucket, "anchor"), bucket.tensors[0]
-    x.tensors = [t.to(like.device, like.dtype) for t in x.tensors]
+    x.tensors = [t.to(like.dtype) for t in x.tensors]
     return x
 
 
@@ -155,10 +161,9 @@ class Chunks:
 
     def reduce(self, messages: Tensor, reduce_fn: Callable[[Tensor], Tensor] | None = None) -> Tensor:
         """Decode every worker's message for this worker's chunk, and return their mean; for matrices, ``reduce_fn``."""
-        pieces = self.decode_segments(messages)
         if reduce_fn is None or not self.rows:
-            return torch.cat([*pieces], dim=1).mean(0)
-        pairs = zip(pieces, self.rows, strict=True)
+            return self.decode_stack(messages).mean(0)
+        pairs = zip(self.decode_segments(messages), self.rows, strict=True)
         if messages.is_cuda and "heights" in signature(reduce_fn).parameters:
             return reduce_by_width([*pairs], reduce_fn)
         return torch.cat([reduce_fn(x.unflatten(1, (-1, row))).flatten() if row > 1 else x.mean(0) for x, row in pairs])
@@ -180,8 +185,11 @@ class Chunks:
 
     def decode_segments(self, messages: Tensor) -> Iterable[Tensor]:
         """Decode every worker's message for this worker's chunk, as one [workers, elements] tensor per segment."""
-        decoded = torch.stack([self.decode(message, self.workers.rank) for message in messages])
-        return decoded.split(self.segments[self.workers.rank] or [0], dim=1)
+        return self.decode_stack(messages).split(self.segments[self.workers.rank] or [0], dim=1)
+
+    def decode_stack(self, messages: Tensor) -> Tensor:
+        """Decode every worker's message for this worker's chunk, as [workers, elements]."""
+        return torch.stack([self.decode(message, self.workers.rank) for message in messages])
 
     def decode_all(self, messages: Tensor, out: Tensor) -> Tensor:
         """Decode one message per chunk into the vector ``out``, and return it."""
@@ -197,10 +205,13 @@ class Chunks:
         return self.compressor.decompress(message[: self.bytes[owner]], self.segments[owner], self.dtype)
 
 
-def reduce_by_width(pieces: Sequence[tuple[Tensor, int]], reduce_fn: Callable[..., Tensor]) -> Tensor:
+def reduce_by_width(
+    pieces: Sequence[tuple[Tensor, int]], reduce_fn: Callable[..., Tensor], blocks: Sequence[Sequence[int]] = ()
+) -> Tensor:
     """Reduce [workers, elements] tensors, each given with its row length, in few calls: a GPU's cost is per kernel.
 
-    Matrices whose widths round up to the same power of 4 are padded with zeros to one width, and reduced together.
+    Matrices whose widths round up to the same power of 4 are padded with zeros to one width, and reduced together. If
+    the tensors consist of several matrices each, ``blocks`` has the heights of these.
     """
     batches: dict[int, dict[int, Tensor]] = {}
     for index, (x, width) in enumerate(pieces):
@@ -210,7 +221,8 @@ def reduce_by_width(pieces: Sequence[tuple[Tensor, int]], reduce_fn: Callable[..
         heights, widths = ([x.shape[dim] for x in batch.values()] for dim in (1, 2))
         padded = [x if x.shape[2] == max(widths) else pad(x, (0, max(widths) - x.shape[2])) for x in batch.values()]
         deltas = torch.cat(padded, 1) if padded[1:] else padded[0]
-        reduced = reduce_fn(deltas, heights=heights) if max(widths) > 1 else deltas.mean(0)
+        matrices = [*chain(*(blocks[index] for index in batch))] if blocks else heights
+        reduced = reduce_fn(deltas, heights=matrices) if max(widths) > 1 else deltas.mean(0)
         for index, rows, width in zip(batch, reduced.split(heights), widths, strict=True):
             results[index] = rows[:, :width]
     return torch.cat([results[index].flatten() for index in range(len(pieces))])
@@ -242,6 +254,10 @@ class BatchedChunks(Chunks):
         """See :class:`Chunks`."""
         return self.own.decode_segments(messages, self.dtype)
 
+    def decode_stack(self, messages: Tensor) -> Tensor:
+        """See :class:`Chunks`."""
+        return self.own.decode_stack(messages, self.dtype)
+
     def decode_all(self, messages: Tensor, out: Tensor) -> Tensor:
         """See :class:`Chunks`."""
         return self.all.decode(messages, out)
@@ -252,43 +268,32 @@ def first_residual(runtime: Runtime, bucket: Bucket) -> Bucket:
     return runtime.slow_bucket(bucket, ERRORS[0], lambda x: x.new_zeros(x.shape))
 
 
-def no_longer_owned(stored: Mapping[int, Tensor], elements: range, owned: Mapping[int, int]) -> list[int]:
-    """Return the first element of each stored range that overlaps ``elements`` and is not one of the owned ranges."""
-    return [at for at, x in stored.items() if elements.start - len(x) < at < elements.stop and owned.get(at) != len(x)]
+def second_residual(runtime: Runtime, ranges: OwnedRanges, first: Bucket) -> Tensor:
+    """Return the error-feedback residual of the ranges that this worker sends in the all-gather, as a vector.
 
-
-def hand_over_residuals(runtime: Runtime, p: Tensor, elements: range, owned: Mapping[int, int]) -> None:
-    """Add the all-gather's residuals of rows that have another owner now to those of the reduce-scatter.
-
-    Args:
-        runtime: the runtime, whose layout or workers may have changed.
-        p: a parameter.
-        elements: those of its elements that are about to be sent.
-        owned: the length of each range of them that this worker owns, by its first element.
+    Residuals of ranges that have another owner now are added to ``first``, the bucket's :func:`first_residual`.
     """
-    ranges = runtime.state[p].get(ERRORS[1], {})
-    for at in no_longer_owned(ranges, elements, owned):
-        residual = ranges.pop(at)
-        first = runtime.state[p][ERRORS[0]].view(-1)[at : at + len(residual)]
-        first.add_(residual, alpha=runtime.workers.size)
+    for p, at in ranges.given_up(runtime.state, ERRORS[1]):
+        residual = runtime.state[p][ERRORS[1]].pop(at)
+        elements = runtime.state[p][ERRORS[0]].view(-1)[at : at + len(residual)]
+        Bucket([p], tensors=[elements]).add(residual, runtime.workers.size)
+    return ranges.pack(runtime.state, ERRORS[1], first.tensors[0])
+
+
+def chunk_ranges(bucket: Bucket, chunks: Chunks) -> OwnedRanges:
+    """Return the ranges of a bucket's parameters that are in this worker's chunk."""
+    ownerships = []
+    for index, (p, x) in enumerate(zip(bucket.parameters, bucket.tensors, strict=True)):
+        start = (bucket.slices.get(p, WHOLE).start or 0) * x.shape[1:].numel()
+        offset, length = chunks.owned.get(index, (0, 0))
+        ownerships.append(Ownership(p, range(start, start + x.numel()), {start + offset: length} if length else {}))
+    return OwnedRanges(ownerships)
 
 
 def residuals(runtime: Runtime, bucket: Bucket, chunks: Chunks) -> tuple[Bucket, Tensor]:
     """Return the error-feedback residuals of the whole bucket, and as a vector of this worker's reduced chunk."""
-    whole, owned = first_residual(runtime, bucket), []
-    for index, (p, x) in enumerate(zip(bucket.parameters, whole.tensors, strict=True)):
-        start = (bucket.slices.get(p, WHOLE).start or 0) * (x[0].numel() if x.dim() else 1)
-        offset, length = chunks.owned.get(index, (0, 0))
-        hand_over_residuals(runtime, p, range(start, start + x.numel()), {start + offset: length})
-        if length:
-            owned.append((runtime.state[p].setdefault(ERRORS[1], {}), start + offset, length))
-    like = whole.tensors[0]
-    chunk = torch.cat(
-        [like.new_empty(0), *(ranges[at] if at in ranges else like.new_zeros(n) for ranges, at, n in owned)]
-    )
-    for (ranges, at, _), piece in zip(owned, chunk.split([n for *_, n in owned]), strict=True):
-        ranges[at] = piece
-    return whole, chunk
+    whole = first_residual(runtime, bucket)
+    return whole, second_residual(runtime, chunk_ranges(bucket, chunks), whole)
 
 
 def two_shots(
@@ -296,6 +301,7 @@ def two_shots(
     x: Tensor,
     errors: tuple[Bucket, Tensor] | None = None,
     reduce_fn: Callable[[Tensor], Tensor] | None = None,
+    device: torch.device | None = None,
 ) -> Callable[[], Callable[[], Tensor]]:
     """Launch the reduce-scatter of a two-shot all-reduce, and return a function that launches its all-gather.
 
@@ -304,22 +310,27 @@ def two_shots(
         x: this worker's values, which the result overwrites.
         errors: error-feedback residuals of the two phases, updated in place.
         reduce_fn: reduction of matrix rows, see :class:`CompressedMean`.
+        device: the device that computes, if ``x`` is offloaded.
     """
-    workers = chunks.workers
-    incoming = workers.all_to_all(chunks.encode_all(errors[0].add_to(x) if errors else x, keep_residual=bool(errors)))
+    workers, device = chunks.workers, device or x.device
+    values = errors[0].add_to(x.to(device)) if errors else x.to(device)
+    incoming = workers.all_to_all(chunks.encode_all(values, keep_residual=bool(errors)))
     if errors:
-        errors[0].write(x)
+        errors[0].write(values)
 
     def reduce_and_gather() -> Callable[[], Tensor]:
         mean = chunks.reduce(incoming(), reduce_fn)
-        message = chunks.encode_own(errors[1].add_(mean) if errors else mean, keep_residual=bool(errors))
+        own = errors[1].to(device).add_(mean) if errors else mean
+        message = chunks.encode_own(own, keep_residual=bool(errors))
+        if errors:
+            write_back(errors[1], own)
         outgoing = workers.all_gather(message)
-        return lambda: chunks.decode_all(outgoing(), out=x)
+        return lambda: write_back(x, chunks.decode_all(outgoing(), out=scratch(x, device)))
 
     return reduce_and_gather
 
 
-def ring(chunks: Chunks, x: Tensor) -> Callable[[], Tensor]:
+def ring(chunks: Chunks, x: Tensor, device: torch.device | None = None) -> Callable[[], Tensor]:
     """Return a function that runs a ring all-reduce, recompressing each chunk's partial sum at every hop.
 
     The arguments are those of :func:`two_shots`; ``x`` is overwritten. The error grows with the number of workers.
@@ -330,7 +341,8 @@ def ring(chunks: Chunks, x: Tensor) -> Callable[[], Tensor]:
         return wait_for(workers.send(message, [(rank + 1) % n], [(rank - 1) % n]))[0]
 
     def result() -> Tensor:
-        mine = chunks.of(x.div_(n))
+        values = x.to(device or x.device).div_(n)
+        mine = chunks.of(values)
         owner = (rank - 1) % n  # after n - 1 hops this worker has the whole sum of its own chunk
         message = chunks.encode(mine[owner], owner)
         for _ in range(n - 1):
@@ -341,6 +353,6 @@ def ring(chunks: Chunks, x: Tensor) -> Callable[[], Tensor]:
             owner = (owner - 1) % n
             message = hop(message)
             mine[owner].copy_(chunks.decode(message, owner))
-        return x
+        return write_back(x, values)
 
     return result

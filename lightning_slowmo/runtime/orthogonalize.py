@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from functools import lru_cache
 
 import torch
 from torch import Tensor
+
+from lightning_slowmo.compression.rearrangement import Rearrangement
 
 BLOCK_ROWS = 128
 """Largest number of rows that :func:`in_blocks` processes together. The cost per element is proportional to it."""
@@ -58,8 +62,10 @@ def orthogonal_factor(matrices: Tensor) -> Tensor:
     rows, columns = matrices.shape[-2:]
     if rows > columns:
         return orthogonal_factor(matrices.mT).mT
-    # An eigendecomposition is faster than Newton-Schulz on a CPU, and much slower on a GPU.
-    with torch.autocast(matrices.device.type, enabled=False):  # this may run inside the forward pass
+    # This may run inside the forward pass. Elsewhere, leaving an autocast context would clear the cache of all threads.
+    device = matrices.device.type
+    with torch.autocast(device, enabled=False) if torch.is_autocast_enabled(device) else nullcontext():
+        # An eigendecomposition is faster than Newton-Schulz on a CPU, and much slower on a GPU.
         return newton_schulz(matrices) if matrices.is_cuda else polar(matrices)
 
 
@@ -81,18 +87,26 @@ def in_blocks(function: Callable[[Tensor], Tensor], matrix: Tensor, heights: Seq
         matrix: the rows of one matrix, or of several.
         heights: the number of rows of each matrix. Their blocks are then padded with zeros to one batch.
     """
-    sizes = []
-    for height in heights or [len(matrix)]:
-        count = -(-height // BLOCK_ROWS)
-        length, longer = divmod(height, count)
-        sizes += [length + 1] * longer + [length] * (count - longer)
-    if len(set(sizes)) == 1:
+    if heights:
+        count, padding = _padded_batch(tuple(heights), matrix.shape[1])
+        results = function(padding.apply(matrix.flatten()).view(count, -1, matrix.shape[1]))
+        return padding.undo(results.flatten()).view_as(matrix)
+    sizes = _block_heights(len(matrix))
+    if sizes[0] == sizes[-1]:
         return function(matrix.unflatten(0, (len(sizes), -1))).flatten(0, 1)
-    if not heights:
-        batches = matrix.split([size * sizes.count(size) for size in dict.fromkeys(sizes)])
-        pairs = zip(batches, dict.fromkeys(sizes), strict=True)
-        return torch.cat([function(rows.unflatten(0, (-1, size))).flatten(0, 1) for rows, size in pairs])
-    zeros = matrix.new_zeros(max(sizes), matrix.shape[1])
-    padded = torch.cat([part for block in matrix.split(sizes) for part in (block, zeros[len(block) :])])
-    results = function(padded.unflatten(0, (len(sizes), -1)))
-    return torch.cat([block[:size] for block, size in zip(results, sizes, strict=True)])
+    batches = matrix.split([size * sizes.count(size) for size in dict.fromkeys(sizes)])
+    pairs = zip(batches, dict.fromkeys(sizes), strict=True)
+    return torch.cat([function(rows.unflatten(0, (-1, size))).flatten(0, 1) for rows, size in pairs])
+
+
+def _block_heights(rows: int) -> list[int]:
+    count = -(-rows // BLOCK_ROWS)
+    height, higher = divmod(rows, count)
+    return [height + 1] * higher + [height] * (count - higher)
+
+
+@lru_cache(maxsize=4096)
+def _padded_batch(heights: tuple[int, ...], width: int) -> tuple[int, Rearrangement]:
+    """Return the number of blocks of some matrices, and the padding that gives them one height."""
+    lengths = [height * width for rows in heights for height in _block_heights(rows)]
+    return len(lengths), Rearrangement.padding(lengths, [max(lengths)] * len(lengths))

@@ -75,7 +75,7 @@ class OuterLoop(Runtime):
     """
 
     replicated_keys: tuple[str, ...] = ("anchor", "outer", "mean")
-    offloadable_keys = replicated_keys
+    offloadable_keys = (*replicated_keys, *ERRORS)
     counters = (*Runtime.counters, "fragment_index", "fragments", "bucket_numel")
 
     _residual_keys: tuple[str, ...] = ERRORS  # the state that belongs to earlier pseudo-gradients
@@ -206,6 +206,14 @@ class OuterLoop(Runtime):
 
     def _reset_inner_state(self, parameters: Collection[Tensor]) -> None:
         treat_inner_state(self, self.inner_buffers, parameters)
+
+    def set_synced(self, parameters: Sequence[Tensor]) -> None:
+        """See :class:`Runtime`. The owned ranges of a parameter that leaves no longer keep their bucket's vector."""
+        for p in set(self.synced).difference(parameters):
+            for key in self._residual_keys:
+                if isinstance(ranges := self.state.get(p, {}).get(key), dict):
+                    self.state[p][key] = {at: x.clone() for at, x in ranges.items()}
+        super().set_synced(parameters)
 
     def _is_overwritten(self, p: Tensor) -> bool:
         return self.externally_modified and p in self.overwritten

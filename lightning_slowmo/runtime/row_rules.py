@@ -42,7 +42,7 @@ def norm_matched_mean(deltas: Tensor, shares: Sequence[float] = (), heights: Seq
     """Return the mean, orthogonalized if it is dense, with each row rescaled to the workers' norm for that row."""
     mean, (target, contributors) = deltas.mean(0), row_norms(deltas, shares)
     if heights:  # select on the device, so that the host does not wait for it
-        least = on_device(tuple(DENSE * len(deltas) * height for height in heights), mean.device, mean.dtype)
+        least = on_device(tuple(heights), mean.device, mean.dtype) * (DENSE * len(deltas))
         dense = segment_norms(contributors, heights, 1) > least
         direction = torch.where(repeated(dense, heights)[:, None], in_blocks(orthogonal_factor, mean, heights), mean)
     else:

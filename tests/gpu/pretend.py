@@ -26,7 +26,6 @@ from torch.utils._python_dispatch import TorchDispatchMode, _pop_mode, _push_mod
 
 from lightning_slowmo.communication.buckets import on_device
 from lightning_slowmo.communication.transfer import BackgroundThread
-from lightning_slowmo.compression.segments import sqrt_row_lengths
 
 CARD = torch.device("cuda", 3)
 """Not GPU 0, which is the current device of every new thread, and would hide a missing ``set_device``."""
@@ -213,7 +212,7 @@ class Pretend(TorchDispatchMode):
     def __enter__(self) -> Pretend:
         self.given = self.waits = 0
         self.current_devices = {current_thread(): CARD}
-        on_device.cache_clear(), sqrt_row_lengths.cache_clear()  # they hold tensors of another pretend GPU
+        on_device.cache_clear()  # it holds tensors of another pretend GPU
         card, make = self, torch.tensor
 
         class Event:

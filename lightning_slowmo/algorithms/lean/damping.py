@@ -35,18 +35,20 @@ def prepare_damping(optimizer: Optimizer, bucket: Bucket, sent: Tensor, anchor: 
     Args:
         optimizer: the inner optimizer.
         bucket: the parameters.
-        sent: their values at the sync.
+        sent: their values at the sync, in host memory if they are offloaded.
         anchor: their global parameters.
     """
     if not (momenta := dense_momenta(optimizer, bucket.parameters)):
         return lambda: None
     momentum = bucket.of(momenta[p] if p in momenta else torch.zeros_like(p) for p in bucket.parameters)
     # The update before the sync, negated, and the one since.
-    unsteady = cosines(anchor.read().to(sent).sub_(sent), bucket.read().sub_(sent), bucket.sizes) > -STEADY
-    before = bucket.read()
+    device = bucket.tensors[0].device
+    start = sent.to(device)
+    unsteady = cosines(anchor.read().to(start).sub_(start), bucket.read().sub_(start), bucket.sizes) > -STEADY
+    before = bucket.read().to(sent.device)
 
     def damp() -> None:
-        opposition = cosines(bucket.add_to(before, -1), m := momentum.read(), bucket.sizes).clamp_(max=0)
+        opposition = cosines(bucket.add_to(before.to(device), -1), m := momentum.read(), bucket.sizes).clamp_(max=0)
         momentum.write(m.mul_(repeated(1 - opposition.square_() * unsteady, bucket.sizes)))
 
     return damp

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Literal, Protocol
@@ -13,13 +13,14 @@ from torch.optim import Optimizer
 from lightning_slowmo.algorithms.diloco import DiLoCo
 from lightning_slowmo.algorithms.lean.all_reduce import BlockMean
 from lightning_slowmo.algorithms.lean.blocks import block_owners, cut_between_blocks, snap_to_blocks
+from lightning_slowmo.algorithms.lean.bucket_layout import BucketLayout
 from lightning_slowmo.algorithms.lean.damping import dense_momenta, prepare_damping
 from lightning_slowmo.algorithms.lean.embeddings import embedding_tables, undo_elementwise_scaling
 from lightning_slowmo.algorithms.lean.progress import ProgressRule, inner_momentum
 from lightning_slowmo.algorithms.lean.progress_state import PROGRESS_KEYS
 from lightning_slowmo.algorithms.lean.schedule import LeanSchedule, Stage
 from lightning_slowmo.communication.buckets import Bucket, buckets, cut_rows, local_tensor, precise, rows_of
-from lightning_slowmo.communication.layout import Slices
+from lightning_slowmo.communication.layout import WHOLE, Slices
 from lightning_slowmo.communication.sharding import by_sharding
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Identity, Uniform
@@ -59,9 +60,11 @@ class LeanLoop(OuterLoop):
         owners: for each parameter, the workers that reduce its blocks, by their first row.
         last_rate: the largest learning rate of the last step.
         rising_until: the step at which the learning rate will not have risen for a period.
+        bounded_blocks: False in a run that 0.8 has started, which keeps that version's blocks.
     """
 
-    counters = (*OuterLoop.counters, "overlap", "last_rate", "rising_until")
+    counters = (*OuterLoop.counters, "overlap", "last_rate", "rising_until", "bounded_blocks")
+    offloadable_keys = (*OuterLoop.offloadable_keys, *PROGRESS_KEYS)
     _residual_keys = (*OuterLoop._residual_keys, *PROGRESS_KEYS)
     _mean_class: type[CompressedMean] = BlockMean
 
@@ -77,9 +80,11 @@ class LeanLoop(OuterLoop):
         self._has_outer_state = loop.outer_momentum != 0 or loop.outer_optimizer is not None
         self._plain_outer_step = loop.outer_lr == 1 and not self._has_outer_state
         self.passive = workers.size == 1 and self._plain_outer_step
-        self.last_rate, self.rising_until = 0.0, 0
+        self.last_rate, self.rising_until, self.bounded_blocks = 0.0, 0, True
         self.owners: dict[Tensor, dict[int, int]] = {}
-        self._owners_key: tuple[int, ...] = ()  # the number of workers, and id() of the parameters
+        self._owners_key: tuple[int, ...] = ()  # this worker's rank, the number of workers, and id() of the parameters
+        self._bucket_layouts: dict[tuple[Any, ...], BucketLayout] = {}
+        self._compressor = average.compressor
 
     def _automatic_lr_scale(self) -> float:
         if self.workers.size > 1 and has_sgd_momentum(self.optimizer):
@@ -143,16 +148,33 @@ class LeanLoop(OuterLoop):
             return super().rows_sent_next()
         return [rows_of(local_tensor(p), rows) for p, rows in fragments[self.fragment_index].items()]
 
+    def layout(self, parameters: Sequence[Tensor], count: int) -> list[Slices]:
+        """Return the fragments of these parameters, and forget the buckets of earlier fragments."""
+        previous, fragments = self._layout[1], super().layout(parameters, count)
+        if fragments is not previous:
+            self._bucket_layouts = {}  # not in place: an elastic rollback restores the attributes
+        return fragments
+
+    def bucket_layout(self, bucket: Bucket) -> BucketLayout:
+        """Return the layout of a bucket of blocks, which is kept until the fragments or the owners change."""
+        starts = (bucket.slices.get(p, WHOLE).start for p in bucket.parameters)
+        key = bucket.tensors[0].dtype, *map(id, bucket.parameters), *starts, *bucket.sizes
+        if key not in self._bucket_layouts:
+            layout = BucketLayout(bucket, self.owners, self._compressor, self.senders, self.bounded_blocks)
+            self._bucket_layouts[key] = layout
+        return self._bucket_layouts[key]
+
     def _divide_rows(self, parameters: Sequence[Tensor], count: int) -> list[Slices]:
-        return [snap_to_blocks(fragment, self.tables) for fragment in super()._divide_rows(parameters, count)]
+        fragments = super()._divide_rows(parameters, count)
+        return [snap_to_blocks(fragment, self.tables, self.bounded_blocks) for fragment in fragments]
 
     def _average(self, slices: Slices, restarted: Slices, uncompressed: bool) -> PendingSync:
         """Assign the blocks to owners if the workers or the parameters have changed, and launch the all-reduce."""
         trained = self.trained_parameters()
-        if (key := (self.workers.size, *map(id, trained))) != self._owners_key:
-            self.owners = {}
+        if (key := (self.workers.rank, self.workers.size, *map(id, trained))) != self._owners_key:
+            self.owners, self._bucket_layouts = {}, {}
             for alike in by_sharding(p for p in trained if p not in self.tables):
-                self.owners |= block_owners(alike, self.workers.size)
+                self.owners |= block_owners(alike, self.workers.size, self.bounded_blocks)
             self._owners_key = key
         return super()._average(slices, restarted, uncompressed)
 
@@ -167,8 +189,9 @@ class LeanLoop(OuterLoop):
             yield from self._cut(bucket) if self.row_fragments else [bucket]
 
     def _cut(self, bucket: Bucket) -> Iterable[Bucket]:
-        cut = cut_rows if bucket.parameters[0] in self.tables else cut_between_blocks
-        return cut(bucket, self.bucket_numel)
+        if bucket.parameters[0] in self.tables:
+            return cut_rows(bucket, self.bucket_numel)
+        return cut_between_blocks(bucket, self.bucket_numel, self.bounded_blocks)
 
     def _takes_outer_step(self, sync: PendingSync) -> bool:
         """Return False if the result simply becomes the global parameters; in half precision those have more digits."""
@@ -199,11 +222,17 @@ class LeanLoop(OuterLoop):
         keep = self.config.keep_local if steps else 1.0
         if keep == "auto":
             keep = self._automatic_keep_local()
+        minus_progress = minus_progress.to(bucket.tensors[0].device)
         bucket.add(minus_progress, -keep)
         if keep < 1:
             if bucket.parameters[0] in self.tables:
                 undo_elementwise_scaling(self.optimizer, bucket, minus_progress.view(bucket.tensors[0].shape))
             first_residual(self, bucket).add(minus_progress, (keep - 1) * self.workers.share)
+
+    def load_state_dict(self, names: Mapping[Tensor, str], saved: Mapping[str, Any]) -> None:
+        """Restore the result of :meth:`state_dict`."""
+        self.bounded_blocks, self._owners_key = False, ()  # the value of checkpoints that do not store it
+        super().load_state_dict(names, saved)
 
     def restart(self) -> None:
         """Continue from the current parameters, and drop the residuals, which contain earlier progress."""

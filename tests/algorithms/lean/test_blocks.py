@@ -10,7 +10,7 @@ from torch import nn
 
 from benchmarks.sizes import MODELS
 from lightning_slowmo import Engine, Lean, Stages
-from lightning_slowmo.algorithms.lean.blocks import block_owners, blocks_of, snap_to_blocks
+from lightning_slowmo.algorithms.lean.blocks import LARGEST_BLOCK, block_owners, block_shape, blocks_of, snap_to_blocks
 from lightning_slowmo.runtime.fragments import equal_slices
 from tests.algorithms.training import Problem, Training, assert_resumes_bit_exactly, differ, normal, same, train
 from tests.on_workers import simulate, taking_turns
@@ -141,3 +141,66 @@ def test_owners_have_equal_shares_of_gpt2_and_each_block_is_in_one_fragment(work
     assert np.ptp(loads.sum(0)) <= 32 * 3072  # the largest block
     # Owners are balanced over the model. In one fragment, the extra blocks of several sizes can meet at one owner.
     assert loads.max() - loads.mean() < 2 * 32 * 3072
+
+
+@pytest.mark.parametrize(
+    "shape", [(8, 28672, 4096), (4, 2, 512, 512), (64, 10**6), (3, 5 * 10**6), (1, 4, 96, 96, 96), (2, 2, 2**22)]
+)
+def test_blocks_cover_a_tensor_with_long_rows_and_have_a_bounded_size(shape):
+    p = torch.empty(shape, device="meta")
+    width = block_shape(p).width
+    pieces = [rows for fragment in equal_slices([p], 3) for rows in snap_to_blocks(fragment).values()]
+    blocks = [block for rows in pieces for block in blocks_of(p, rows)]
+    assert [0, *(block.stop for block in blocks)] == [*(block.start for block in blocks), p.numel() // width]
+    assert max(map(len, blocks)) * width <= LARGEST_BLOCK
+
+
+@pytest.mark.parametrize(
+    "shape",
+    [
+        (1280, 2560, 3, 3),  # Stable Diffusion
+        (1024, 1024, 3, 3, 3),  # a video autoencoder
+        (1024, 3, 32, 32),  # a vision transformer's patches
+        (1, 577, 1024),  # and its positions
+        (1024, 64, 128),  # wav2vec 2.0's positional convolution
+        (16384, 53248),  # Llama with 405 billion parameters
+    ],
+)
+def test_convolutions_and_ordinary_matrices_are_not_cut_further(shape):
+    p = torch.empty(shape, device="meta")
+    assert blocks_of(p) == blocks_of(p, bounded=False)
+
+
+@taking_turns(3)
+def test_stacked_experts_train_as_separate_matrices_do(workers):
+    def run(shapes):
+        experts = [nn.Parameter(torch.zeros(shape, dtype=torch.float64)) for shape in shapes]
+        optimizer = ADAM(experts, 0.002)
+        engine = Engine(Lean(), [optimizer], workers)
+        slope = torch.tensor(normal((3, 259, 64), 0) + normal((3, 259, 64), 1, workers.rank))
+        for _ in range(20):
+            for p, gradient in zip(experts, slope.chunk(len(experts)), strict=True):
+                p.grad = gradient.view_as(p) + p.detach()
+            engine.after_backward()
+            optimizer.step()
+            engine.after_step()
+        engine.finish()
+        return torch.cat([p.detach().flatten() for p in experts]).numpy()
+
+    same(run([(3, 259, 64)]), run([(259, 64)] * 3))
+
+
+def test_freezing_layers_one_by_one_leaves_no_unused_memory_in_the_slow_state():
+    def run(workers):
+        training = Training(workers, Lean(2), Problem((((8, 8),) * 6,), ((0.01,),) * 36), ADAM)
+        for p in reversed(training.parameters):
+            for _ in range(6):
+                training.step()
+            p.requires_grad_(False)
+        means = [
+            x for state in training.engine.runtimes[0].state.values() for x in state.get("previous mean", {}).values()
+        ]
+        storages = {x.untyped_storage().data_ptr(): x.untyped_storage().nbytes() for x in means}
+        assert sum(storages.values()) == sum(x.nbytes for x in means) > 0
+
+    simulate(2, run, largest=1000)

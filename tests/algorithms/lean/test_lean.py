@@ -32,7 +32,7 @@ def blocks_of_one_row(monkeypatch):
     """Let fragments end after any row of a column, so that a tiny one is cut."""
     usual = lean_blocks.block_rows
     single = {(rows, 1): tuple(range(row, row + 1) for row in range(rows)) for rows in (4, 8, 14)}
-    monkeypatch.setattr(lean_blocks, "block_rows", lambda *shape: single.get(shape) or usual(*shape))
+    monkeypatch.setattr(lean_blocks, "block_rows", lambda *shape: single.get(shape[:2]) or usual(*shape))
 
 
 def cosines(a, b):
