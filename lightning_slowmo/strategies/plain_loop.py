@@ -29,6 +29,7 @@ from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.inner_state import average_state
 from lightning_slowmo.runtime.schedules import Stages
 from lightning_slowmo.strategies.ddp_options import check_ddp_options, initial_tensors, options_of, syncs_buffers
+from lightning_slowmo.strategies.ddp_wrappers import as_models, called_modules, other_wrappers, wrappers_in
 from lightning_slowmo.strategies.loss_scaling import ScaledSteps
 from lightning_slowmo.strategies.sharded import for_shards
 
@@ -83,6 +84,12 @@ class LocalSteps:
             workers: the workers that train together.
             options: options of :class:`~lightning_slowmo.Engine`.
         """
+        for optimizer in optimizers:
+            if not hasattr(optimizer, "_optimizer_step_pre_hooks"):
+                raise TypeError(
+                    f"{type(optimizer).__name__} has no step hooks, because it does not call Optimizer.__init__: pass "
+                    "the optimizer that it wraps."
+                )
         self.detach()
         inner = [model.module if isinstance(model, DistributedDataParallel) else model for model in models]
         module = inner[0] if len(inner) == 1 else ModuleList(inner)
@@ -91,7 +98,7 @@ class LocalSteps:
         chosen = for_shards(algorithm) if in_shards else configuration(algorithm)
         self.engine = Engine(chosen, optimizers, workers, module, defer_outer_step=True, **options)
         broadcast_if_different(self.engine.replica.workers, tensors)
-        self._hook_forward(model for model in models if not isinstance(model, ScriptModule))
+        self._hook_forward(model for model in called_modules(models) if not isinstance(model, ScriptModule))
         self._exchanges_gradients = any(runtime.in_lockstep for runtime in self.engine.replica.all_runtimes())
         self._needs_epoch = counts_epochs(chosen)
         self._scaled_steps = [ScaledSteps(optimizer, self._exchanges_gradients) for optimizer in optimizers]
@@ -213,8 +220,30 @@ class LocalSteps:
 
 
 @contextmanager
+def _reporting_other_wrappers(models: Sequence[Module], workers: Workers) -> Iterator[None]:
+    """Warn once of each further DDP wrapper that all-reduces gradients between workers in this context."""
+    unreported = set(other_wrappers(called_modules(models)) if workers.control is not None else ())
+
+    @torch.compiler.disable
+    def report(wrapper: Any, _: Any) -> None:
+        all_reduces = torch.is_grad_enabled() and wrapper.require_backward_grad_sync
+        if wrapper in unreported and all_reduces and wrapper.process_group.size() > workers.processes // workers.size:
+            unreported.remove(wrapper)
+            rank_zero_warn(
+                f"The DDP wrapper of {type(wrapper.module).__name__} still all-reduces its gradients at every step. "
+                "Pass all models and their optimizers: local_steps([first, second], ...)."
+            )
+
+    with ExitStack() as hooks:
+        for wrapper in unreported:
+            if not vars(wrapper._forward_pre_hooks):  # else an enclosing local_steps has hooked it
+                hooks.enter_context(hook_forward(wrapper, report))
+        yield
+
+
+@contextmanager
 def local_steps(
-    model: Module,
+    model: Module | Sequence[Module],
     optimizer: Optimizer | Sequence[Optimizer],
     algorithm: Algorithm | str = "slowmo",
     workers: Workers | Elastic | None = None,
@@ -226,7 +255,7 @@ def local_steps(
     algorithm exchanges are exchanged when the optimizer steps, after they were clipped.
 
     Args:
-        model: the model, which may be wrapped in DDP.
+        model: one model or a list of several, each of which may be wrapped in DDP.
         optimizer: one optimizer or several.
         algorithm: a configuration, or the name of a preset.
         workers: the workers that train together; None makes every process a worker.
@@ -255,23 +284,25 @@ def local_steps(
         raise TypeError(
             f"workers must be a Workers, such as Workers.from_world(), an Elastic, or None, got {workers!r}."
         )
-    model = getattr(model, "_orig_mod", model)  # of torch.compile
-    wrapper = model if isinstance(model, DistributedDataParallel) else None
-    if wrapper:
+    models = as_models(model)
+    wrappers = wrappers_in(models)
+    for wrapper in wrappers:
         options = {"broadcast_buffers": syncs_buffers(given := options_of(wrapper, workers is None))} | options
         check_ddp_options(given, hierarchical=isinstance(workers, Elastic) or bool(workers and workers.node))
-    optimizers = [optimizer] if isinstance(optimizer, Optimizer) else optimizer
+    optimizers = [optimizer] if not isinstance(optimizer, Iterable) else optimizer
     optimizers = [vars(o)["optimizer"] if hasattr(o, "accelerator_state") else o for o in optimizers]  # Accelerate's
     if isinstance(workers, Elastic):
         participants = processes_as_one_worker()
     else:
-        participants = workers or Workers.from_world(device=next(model.parameters()).device)
+        participants = workers or Workers.from_world(device=next(ModuleList(models).parameters()).device)
     membership = ElasticMembership(workers, participants) if isinstance(workers, Elastic) else participants
     steps = LocalSteps()
     try:
-        steps.attach([model], optimizers, algorithm, membership, **options)
-        steps.disable_ddp_sync(wrapper)  # before its first forward pass, which DDP counts
-        yield steps
+        steps.attach(models, optimizers, algorithm, membership, **options)
+        for wrapper in wrappers:
+            steps.disable_ddp_sync(wrapper)  # before its first forward pass, which DDP counts
+        with _reporting_other_wrappers(models, participants):
+            yield steps
         steps.finish()
         for each in optimizers:  # so that workers stay equal if the loop continues with DDP
             average_state(participants, each, trainable(each))

@@ -1,0 +1,44 @@
+"""Finds the models and the DDP wrappers of a plain training loop."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Iterable, Sequence
+
+from torch.nn import Module, ModuleDict, ModuleList
+from torch.nn.parallel import DistributedDataParallel
+
+
+def as_models(given: Module | Sequence[Module]) -> list[Module]:
+    """Return one model or several as a list, without the wrappers of ``torch.compile``.
+
+    Raises:
+        TypeError: if they are no modules.
+    """
+    models = [*given] if isinstance(given, Sequence) and not isinstance(given, Module) else [given]
+    if not models or not all(isinstance(model, Module) for model in models):
+        raise TypeError(f"model must be a torch.nn.Module or a list of them, got a {type(given).__name__}.")
+    return [getattr(model, "_orig_mod", model) for model in models]
+
+
+def wrappers_in(models: Iterable[Module]) -> list[DistributedDataParallel]:
+    """Return the DDP wrappers among some models and their submodules."""
+    return [part for model in models for part in model.modules() if isinstance(part, DistributedDataParallel)]
+
+
+def called_modules(models: Iterable[Module]) -> list[Module]:
+    """Return the modules whose forward pass a loop calls: the models, a container's members, and any DDP wrapper."""
+    called = []
+    for model in models:
+        if type(model) in (ModuleList, ModuleDict):
+            called += called_modules(model.children())
+        else:
+            called += [getattr(model, "_orig_mod", model), *wrappers_in([model])]
+    return [*dict.fromkeys(called)]
+
+
+def other_wrappers(called: Iterable[Module]) -> list[DistributedDataParallel]:
+    """Return the DDP wrappers of this process that contain none of these modules. torch keeps no list of them."""
+    known = set(called)
+    wrappers = (each for each in gc.get_objects() if DistributedDataParallel in type(each).__mro__)
+    return [each for each in wrappers if hasattr(each, "reducer") and known.isdisjoint(each.modules())]
