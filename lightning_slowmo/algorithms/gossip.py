@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import cache
 from typing import Any, Literal, get_args
 
 import numpy as np
@@ -234,6 +234,7 @@ class PushSum(Runtime):
         for w_increment, messages in saved.get("on_their_way", ()):
             arrived = {tuple(parameters[name] for name in members): total for members, total in messages}
             delayed: Messages = {
-                members: cache(partial(total.to, local_tensor(members[0]).device)) for members, total in arrived.items()
+                members: total.to(local_tensor(members[0]).device, copy=True).detach
+                for members, total in arrived.items()
             }
             self.in_flight.append((np.array(w_increment), delayed))

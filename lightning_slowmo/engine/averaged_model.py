@@ -90,7 +90,7 @@ class AveragedModel:
         """
         self.reshard()
         hidden = self.replica.constraints.hide_infinite()
-        with self.workers.overhead():
+        with self.workers.overhead(), self.replica.advising_offload():
             self._load_average(exact)
         self.replica.constraints.restore(hidden, self.local_values or ())
         self._checksums = checksums(t for t, _ in self.local_values or ())

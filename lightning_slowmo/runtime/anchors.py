@@ -6,7 +6,8 @@ A parameter's slow state has them under ``anchor``, and the optimizer's state un
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -14,10 +15,11 @@ from torch.optim import Optimizer
 
 from lightning_slowmo.communication.buckets import (
     Bucket,
+    bucket_numel,
     local_tensor,
     rows_of,
 )
-from lightning_slowmo.communication.layout import WHOLE, Slices
+from lightning_slowmo.communication.layout import WHOLE, Slices, local_numel
 from lightning_slowmo.runtime.base import Runtime, learning_rates
 
 
@@ -26,7 +28,7 @@ def write_average(runtime: Runtime, bucket: Bucket, mean: Tensor, keep_digits: b
     bucket.write(mean)
     if keep_digits and mean.dtype != bucket.tensors[0].dtype:
         for p, x in zip(bucket.parameters, bucket.pieces(mean), strict=True):
-            runtime.state[p]["mean"] = x
+            runtime.state[p]["mean"] = x.cpu() if runtime._offload else x
 
 
 def adopt_parameters(runtime: Runtime, slices: Slices) -> None:
@@ -41,9 +43,50 @@ def adopt_parameters(runtime: Runtime, slices: Slices) -> None:
 
 @torch.no_grad()
 def step(runtime: Runtime, outer: Optimizer, slices: Slices, momentum: float | None) -> None:
-    """Step the outer optimizer along the pseudo-gradient, and copy the new global parameters to the model."""
+    """Step the outer optimizer along the pseudo-gradient, and copy the new global parameters to the model.
+
+    In half precision and with offloaded state, the step needs temporary tensors, and goes bucket by bucket. Offloaded
+    buckets visit the parameters' device, so the result is the same. Only an unknown optimizer, which may couple its
+    tensors, takes them all at once, where its state is.
+    """
+    needs_temporaries = runtime._offload or any(p.dtype.to_real().itemsize < 4 for p in slices)
+    if not needs_temporaries or not type(outer).__module__.startswith(("torch.optim.", "lightning_slowmo.")):
+        _step(runtime, outer, slices, momentum, staged=False)
+        return
+    place_step_counts(runtime, outer)
+    for group in runtime.optimizer.param_groups:
+        parameters = [p for p in dict.fromkeys(group["params"]) if p in slices]
+        if not parameters:
+            continue
+        # SlowMomentum keeps a group's previous learning rate with the first parameter that it is given.
+        rate = runtime.state[parameters[0]].get("outer", {}).get("inner_lr")
+        for index, bucket in enumerate(_consecutive(parameters, slices)):
+            first = runtime.state[bucket[0]].setdefault("outer", {})
+            if rate is not None:
+                first["inner_lr"] = rate
+            _step(runtime, outer, {p: slices[p] for p in bucket}, momentum, staged=runtime._offload)
+            if index:
+                first.pop("inner_lr", None)
+
+
+def _consecutive(parameters: Sequence[Tensor], slices: Slices) -> Iterator[list[Tensor]]:
+    """Split parameters into runs of a bucket's size, whatever their dtypes."""
+    most, taken, size = bucket_numel([parameters]), list[Tensor](), 0
+    for p in parameters:
+        numel = local_numel(p, slices[p])
+        if taken and size + numel > most:
+            yield taken
+            taken, size = [], 0
+        taken.append(p)
+        size += numel
+    yield taken
+
+
+def _step(runtime: Runtime, outer: Optimizer, slices: Slices, momentum: float | None, staged: bool) -> None:
+    """Step some rows at once; if ``staged``, on copies of their slow state on the parameters' device."""
     x = {p: rows_of(local_tensor(p), rows) for p, rows in slices.items()}
-    x0 = {p: rows_of(runtime.slow_state(p, "anchor"), rows) for p, rows in slices.items()}
+    anchors = {p: rows_of(runtime.slow_state(p, "anchor"), rows) for p, rows in slices.items()}
+    x0 = {p: anchor.to(x[p].device) if staged else anchor for p, anchor in anchors.items()}
     in_place = []
     for p in x:
         mean = runtime.state[p].pop("mean", x[p])
@@ -51,23 +94,48 @@ def step(runtime: Runtime, outer: Optimizer, slices: Slices, momentum: float | N
             x0[p].grad = x[p]  # reuses the parameter's memory, which is overwritten below
             in_place.append(p)
         else:  # the workers started from the global parameters rounded to the model's precision
-            x0[p].grad = x0[p].to(x[p].dtype).to(x0[p].dtype) - mean.to(x0[p])
+            x0[p].grad = x0[p].to(x[p].dtype).to(x0[p].dtype, copy=True).sub_(mean.to(x0[p]))
     if in_place:
         torch._foreach_neg_([x[p] for p in in_place])
         torch._foreach_add_([x[p] for p in in_place], [x0[p] for p in in_place])
     _set_outer_groups(runtime, outer, x0, momentum)
-    states = {p: runtime.state[p].setdefault("outer", {}) for p in x}
     outer.state.clear()
     for p, rows in slices.items():
-        outer.state[x0[p]] = states[p] if rows == WHOLE else {name: t[rows] for name, t in states[p].items()}
+        state = runtime.state[p].setdefault("outer", {})
+        state = state if rows == WHOLE else {name: t[rows] for name, t in state.items()}
+        outer.state[x0[p]] = state if x0[p] is anchors[p] else _moved(state, x0[p].device)
     outer.step()
-    for p, rows in slices.items():
-        x0[p].grad = None
-        for name in outer.state[x0[p]].keys() - states[p].keys():  # SGD has created the momentum of some rows
-            states[p][name] = torch.zeros_like(runtime.state[p]["anchor"])
-            states[p][name][rows] = outer.state[x0[p]][name]
     if x:
         torch._foreach_copy_([*x.values()], [*x0.values()])
+    for p, rows in slices.items():
+        x0[p].grad = None
+        _store(runtime.state[p], rows, outer.state[x0[p]])
+        if x0[p] is not anchors[p]:
+            anchors[p].copy_(x0[p])
+    if staged:  # or the optimizer would keep the last bucket on the device
+        outer.state.clear()
+        _set_outer_groups(runtime, outer, anchors, momentum)
+
+
+def _moved(state: Mapping[str, Any], device: torch.device) -> dict[str, Any]:
+    """Return an optimizer's state for one parameter on a device. The step count stays where the optimizer put it."""
+    return {name: t.to(device) if isinstance(t, Tensor) and name != "step" else t for name, t in state.items()}
+
+
+def _store(entries: dict[str, Any], rows: slice, stepped: Mapping[str, Any]) -> None:
+    """Keep the optimizer's state for some rows in a parameter's slow state, unless it was updated there."""
+    anchor, state = entries["anchor"], entries["outer"]
+    if stepped is state:
+        return
+    if rows == WHOLE:
+        state |= _moved(stepped, anchor.device)
+        return
+    for name, t in stepped.items():
+        new = name not in state  # SGD has created the momentum of some rows
+        if new:
+            state[name] = torch.zeros_like(anchor)
+        if new or t.device != anchor.device:
+            state[name][rows].copy_(t)
 
 
 def _set_outer_groups(

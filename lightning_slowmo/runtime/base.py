@@ -474,14 +474,15 @@ class Runtime(ABC):
             frozenset(map(id, idle)),
         )
         for p, name in names.items():
-            entries = saved["state"].get(name)
-            if entries:
-                self.state[p] |= tree_map_only(Tensor, partial(_to_device_of, p), entries)
+            for key, value in saved["state"].get(name, {}).items():
+                offloaded = self._offload and key in self.offloadable_keys
+                self.state[p][key] = tree_map_only(Tensor, partial(_to_device_of, p, offloaded), value)
 
 
-def _to_device_of(p: Tensor, saved: Tensor) -> Tensor:
+def _to_device_of(p: Tensor, offloaded: bool, saved: Tensor) -> Tensor:
     """Copy saved state to the device of its parameter; scalars, such as Adam's step, stay on the CPU."""
-    return saved.to(local_tensor(p).device if saved.dim() or not p.dim() else "cpu", copy=True)
+    on_cpu = offloaded or (p.dim() and not saved.dim())
+    return saved.to("cpu" if on_cpu else local_tensor(p).device, copy=True)
 
 
 def average(workers: Workers, groups: Sequence[Sequence[Tensor]]) -> None:

@@ -369,7 +369,11 @@ class OuterLoop(Runtime):
         if self.outer:
             anchors.place_step_counts(self, self.outer)
         parameters = {name: p for p, name in names.items()}
-        self.pending_syncs = tuple(PendingSync.from_state_dict(s, parameters) for s in saved.get("pending_syncs", ()))
+        self.pending_syncs = tuple(
+            PendingSync.from_state_dict(sync, parameters, self._offload)
+            for sync in saved.get("pending_syncs", ())
+            if not sync.get("overlapped") or sync["slices"].keys() <= parameters.keys()  # its vectors need all of them
+        )
 
     def _drop_residuals(self) -> None:
         for entries in self.state.values():

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from functools import cache, partial
 from itertools import zip_longest
 from typing import Any, NamedTuple
 
@@ -66,15 +65,17 @@ class PendingSync:
         }
 
     @classmethod
-    def from_state_dict(cls, saved: Mapping[str, Any], parameters: Mapping[str, Tensor]) -> PendingSync:
-        """Restore the result of :meth:`state_dict`, given the parameters by name."""
+    def from_state_dict(
+        cls, saved: Mapping[str, Any], parameters: Mapping[str, Tensor], offload: bool = False
+    ) -> PendingSync:
+        """Restore the result of :meth:`state_dict`, given the parameters by name; ``offload`` keeps it on the CPU."""
         slices = {parameters[name]: slice(*rows) for name, rows in saved["slices"].items() if name in parameters}
         in_flight = []
         for (members, group, sent, mean), rows in zip_longest(saved["in_flight"], saved.get("first_rows", ())):
             first = {parameters[members[0]]: slice(*rows)} if rows else {}
             bucket = Bucket([parameters[name] for name in members], group, slices=slices | first)
-            device = bucket.tensors[0].device
-            in_flight.append(InFlight(bucket, sent.to(device, copy=True), cache(partial(mean.to, device, copy=True))))
+            device = "cpu" if offload else bucket.tensors[0].device
+            in_flight.append(InFlight(bucket, sent.to(device, copy=True), mean.to(device, copy=True).detach))
         overlapped = saved.get("overlapped", bool(in_flight))
         return cls(slices, tuple(in_flight), saved["step"], saved["apply_at"], overlapped=overlapped)
 
