@@ -18,6 +18,7 @@ import warnings
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
+from mmap import MAP_PRIVATE, mmap
 from pathlib import Path
 from threading import current_thread
 from typing import Any
@@ -90,6 +91,8 @@ def caller() -> str | None:
 class CountingGPU(PretendWithStreams):
     """An emulated GPU that computes only shapes, and counts what the package asks of it."""
 
+    counts_all_tensors = False  # or only the memory that the package allocates
+
     def __enter__(self) -> CountingGPU:
         super().__enter__()
         self.counts, self.live, self.peak = Counter[tuple[str, str]](), Counter[Any](), Counter[Any]()
@@ -121,7 +124,12 @@ class CountingGPU(PretendWithStreams):
         crosses = kind in COPIES and (bool(known) != on_gpu or not all(isinstance(t, OnCard) for t in tensors))
         self.count("drains", kind in READ or (crosses and not kwargs.get("non_blocking")))
         out = without_values(function, mapped(bare, args), {k: mapped(bare, v) for k, v in kwargs.items()}, on_gpu)
-        if on_gpu and not function.is_view and not function._schema.is_mutable and caller():
+        if (
+            on_gpu
+            and not function.is_view
+            and not function._schema.is_mutable
+            and (self.counts_all_tensors or caller())
+        ):
             mapped(self.allocate, out)
         return mapped(lambda t: known[id(t)] if id(t) in known else OnCard(t), out) if on_gpu else out
 
@@ -147,24 +155,34 @@ def without_values(function: Any, args: Any, kwargs: dict[str, Any], on_gpu: boo
         *mapped(lambda t: t.to(device) if t.dim() else t, args),
         **kwargs | {name: value for name, value in {"device": device, "pin_memory": False}.items() if name in kwargs},
     )
-    return out if on_gpu or not meta else torch.zeros(out.shape, dtype=out.dtype)
+    return out if on_gpu or not meta else untouched_zeros(out)
+
+
+def untouched_zeros(like: Tensor) -> Tensor:
+    """Return zeros on the host. If they are many, they take no memory until they are written."""
+    if like.nbytes < 2**20:
+        return torch.zeros(like.shape, dtype=like.dtype)
+    return torch.frombuffer(mmap(-1, like.nbytes, MAP_PRIVATE), dtype=like.dtype).view(like.shape)
 
 
 class SilentWorkers(Workers):
     """One of several identical workers over NCCL, whose collectives send nothing."""
 
-    def __init__(self, gpu: CountingGPU, rank: int) -> None:
+    def __init__(self, gpu: Any, rank: int, size: int | None = None) -> None:
         super().__init__()
-        self.gpu, self.group, self.rank, self.size, self.processes = gpu, object(), rank, WORKERS, WORKERS
+        self.gpu, self.group, self.rank = gpu, object(), rank
+        self.size = self.processes = size or WORKERS
         self.lanes = [{self.group: object()}]
 
-    peers = [*range(WORKERS)]  # noqa: RUF012
+    @property
+    def peers(self) -> list[int]:
+        return [*range(self.size)]
 
     def gather_numbers(self, header: Tensor) -> Callable[[], Tensor]:
-        return lambda: header.expand(WORKERS, -1)
+        return lambda: header.expand(self.size, -1)
 
     def gather_objects(self, value: Any) -> list[Any]:
-        return [value] * WORKERS
+        return [value] * self.size
 
     def run_in_background(self, function: Callable[[], None]) -> Callable[[], None]:
         join = super().run_in_background(function)

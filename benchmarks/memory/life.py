@@ -1,0 +1,130 @@
+"""The life of a Trainer, with the peak memory of each phase."""
+
+from __future__ import annotations
+
+import gc
+import logging
+import tempfile
+import warnings
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import lightning as L
+import torch
+
+from benchmarks import processes
+from benchmarks.memory.meters import DeviceMeter, ProcessMeter
+from benchmarks.memory.models import QLoRA, Shapes
+from benchmarks.memory.stand_ins import InHostMemory, OneRankOfDDP, OneWorker
+from lightning_slowmo import SlowMoStrategy
+from lightning_slowmo.communication.checksums import checksums
+from tests.gpu.pretend import CARD, PretendAccelerator
+
+PHASES = "start", "steps", "validation", "save", "end", "resume"
+
+SAVED_AT, STEPS = 26, 29
+"""The checkpoint follows two of slowmo's syncs, and lean has an all-reduce in flight."""
+
+
+@dataclass(frozen=True)
+class Setting:
+    """A row of the benchmark; the fields are its options."""
+
+    device: str
+    model: str
+    workers: int
+    strategy: str
+    shrink: int = 1
+
+    @property
+    def has_real_peers(self) -> bool:
+        return self.device == "cpu" and self.workers == 2
+
+    def make_model(self) -> L.LightningModule:
+        return QLoRA() if self.model == "qlora" else Shapes(self.shrink, lora=self.model == "lora")
+
+    def make_strategy(self) -> Any:
+        name, _, offload = self.strategy.partition("+")
+        options: dict[str, Any] = {"offload_slow_state": "cpu" if offload else None}
+        if self.has_real_peers:
+            return name if name == "ddp" else SlowMoStrategy(name, **options)
+        device = CARD if self.device == "gpu" else torch.device("cpu")
+        return OneRankOfDDP(device) if name == "ddp" else OneWorker(device, name, self.workers, **options)
+
+
+class Phases(L.Callback):
+    """Saves a checkpoint after the first epoch, and attributes the meter's peaks to the phases."""
+
+    def __init__(self, meter: Any, path: Path) -> None:
+        self.meter, self.path, self.peaks, self.phase = meter, path, dict.fromkeys(PHASES, 0), "start"
+
+    def begin(self, phase: str) -> None:
+        self.peaks[self.phase] = max(self.peaks[self.phase], self.meter.take_peak())
+        self.phase = phase
+
+    def on_train_epoch_start(self, *_: Any) -> None:
+        self.begin("steps")
+
+    def on_train_batch_end(self, trainer: L.Trainer, *_: Any) -> None:
+        self.begin({SAVED_AT: "validation", STEPS: "end"}.get(trainer.global_step, "steps"))
+
+    def on_train_epoch_end(self, trainer: L.Trainer, _: Any) -> None:
+        if trainer.global_step == SAVED_AT and not trainer.ckpt_path:
+            self.begin("save")
+            trainer.save_checkpoint(self.path)
+
+
+def _fit(setting: Setting, phases: Phases, plugins: list[Any], resume: bool) -> list[int]:
+    """Train a new model, and return the checksums of its weights."""
+    model = setting.make_model()
+    trainer = L.Trainer(
+        strategy=setting.make_strategy(),
+        accelerator=PretendAccelerator() if setting.device == "gpu" else "cpu",
+        devices=2 if setting.has_real_peers else 1,
+        precision="bf16-true" if setting.model == "bf16-true" else "32-true",
+        max_steps=STEPS,
+        callbacks=[phases],
+        plugins=plugins,
+        num_sanity_val_steps=0,
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+    )
+    trainer.fit(model, range(SAVED_AT), range(1), ckpt_path=phases.path if resume else None)
+    return checksums(model.parameters()).tolist() if setting.has_real_peers else []
+
+
+def _live(rank: int, setting: Setting, folder: str) -> dict[str, int]:
+    """Train, validate, save, end and resume in this process, and return each phase's peak in bytes."""
+    warnings.simplefilter("ignore")
+    warnings.filterwarnings("error", ".*resum(e|ing) from the (averaged|edited)")
+    logging.disable(logging.WARNING)
+    if setting.model == "qlora":
+        setting.make_model()  # its imports do not count
+        gc.collect()
+    plugins = [InHostMemory()] if setting.device == "gpu" else []
+    with DeviceMeter() if setting.device == "gpu" else ProcessMeter() as meter:
+        phases = Phases(meter, Path(folder, "model.ckpt"))
+        uninterrupted = _fit(setting, phases, plugins, resume=False)
+        gc.collect()
+        phases.begin("resume")
+        if _fit(setting, phases, plugins, resume=True) != uninterrupted:
+            raise RuntimeError("The resumed run has ended with other weights than the uninterrupted one.")
+        phases.begin("end")
+    return phases.peaks
+
+
+def measure(setting: Setting) -> dict[str, float]:
+    """Return the largest process's peak of each phase and of ``all``, and a checkpoint's size, in copies of GPT-2."""
+    with torch.device("meta"):
+        shapes = Shapes(1 if setting.model == "qlora" else setting.shrink, lora=False)
+    with tempfile.TemporaryDirectory() as folder:
+        ranks = processes.run_trainers(2 if setting.has_real_peers else 1, _live, setting, folder, limit=1800)
+        found = {phase: max(peaks[phase] for peaks in ranks) for phase in PHASES}
+        found["all"] = max(found.values())
+        if setting.has_real_peers:
+            found["disk"] = sum(file.stat().st_size for file in Path(folder).rglob("*") if file.is_file())
+    copy = 4 * sum(p.numel() for p in shapes.parameters())
+    return {name: size / copy for name, size in found.items()}
