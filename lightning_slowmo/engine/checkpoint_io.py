@@ -42,6 +42,10 @@ class StreamingCheckpointIO(TorchCheckpointIO):
         finally:
             partial.unlink(missing_ok=True)
 
+    def load_checkpoint(self, path: Any, map_location: Any = "cpu", weights_only: bool | None = None) -> dict[str, Any]:
+        """Read a checkpoint into CPU memory. With Lightning's default ``map_location``, tensor subclasses fail."""
+        return super().load_checkpoint(path, map_location, weights_only)
+
 
 def _write(checkpoint: dict[str, Any], path: Path) -> None:
     with path.open("wb") as file:
