@@ -150,6 +150,7 @@ def without_values(function: Any, args: Any, kwargs: dict[str, Any], on_gpu: boo
         if function.overloadpacket is aten._local_scalar_dense:
             return 0
     large = not tensors and isinstance(args[0], list) and torch.Size(args[0]).numel() > 4  # optimizer probes are tiny
+    large |= function.overloadpacket is aten._to_copy and on_gpu and args[0].is_floating_point() and args[0].numel() > 4
     device = torch.device("meta" if meta or large else "cpu")
     out = function(
         *mapped(lambda t: t.to(device) if t.dim() else t, args),

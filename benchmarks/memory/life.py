@@ -6,7 +6,7 @@ import gc
 import logging
 import tempfile
 import warnings
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -19,12 +19,13 @@ from benchmarks.memory.models import QLoRA, Shapes
 from benchmarks.memory.stand_ins import InHostMemory, OneRankOfDDP, OneWorker
 from lightning_slowmo import SlowMoStrategy
 from lightning_slowmo.communication.checksums import checksums
+from lightning_slowmo.presets import configuration
 from tests.gpu.pretend import CARD, PretendAccelerator
 
 PHASES = "start", "steps", "validation", "save", "end", "resume"
 
-SAVED_AT, STEPS = 26, 29
-"""The checkpoint follows two of slowmo's syncs, and lean has an all-reduce in flight."""
+LONGEST_PERIOD, SAVED_AT, STEPS = 6, 14, 17
+"""Periods are shortened so that two outer steps precede the checkpoint, at which lean has an all-reduce in flight."""
 
 
 @dataclass(frozen=True)
@@ -47,17 +48,22 @@ class Setting:
     def make_strategy(self) -> Any:
         name, _, offload = self.strategy.partition("+")
         options: dict[str, Any] = {"offload_slow_state": "cpu" if offload else None}
-        if self.has_real_peers:
-            return name if name == "ddp" else SlowMoStrategy(name, **options)
         device = CARD if self.device == "gpu" else torch.device("cpu")
-        return OneRankOfDDP(device) if name == "ddp" else OneWorker(device, name, self.workers, **options)
+        if name == "ddp":
+            return name if self.has_real_peers else OneRankOfDDP(device)
+        algorithm: Any = configuration(name)
+        if isinstance(period := getattr(algorithm, "sync_every", None), int):
+            algorithm = replace(algorithm, sync_every=min(period, LONGEST_PERIOD))
+        if self.has_real_peers:
+            return SlowMoStrategy(algorithm, **options)
+        return OneWorker(device, algorithm, self.workers, **options)
 
 
 class Phases(L.Callback):
     """Saves a checkpoint after the first epoch, and attributes the meter's peaks to the phases."""
 
-    def __init__(self, meter: Any, path: Path) -> None:
-        self.meter, self.path, self.peaks, self.phase = meter, path, dict.fromkeys(PHASES, 0), "start"
+    def __init__(self, meter: Any, path: Path, peaks: dict[str, int], first: str) -> None:
+        self.meter, self.path, self.peaks, self.phase = meter, path, peaks, first
 
     def begin(self, phase: str) -> None:
         self.peaks[self.phase] = max(self.peaks[self.phase], self.meter.take_peak())
@@ -75,7 +81,7 @@ class Phases(L.Callback):
             trainer.save_checkpoint(self.path)
 
 
-def _fit(setting: Setting, phases: Phases, plugins: list[Any], resume: bool) -> list[int]:
+def _fit(setting: Setting, phases: Phases, plugins: list[Any]) -> list[int]:
     """Train a new model, and return the checksums of its weights."""
     model = setting.make_model()
     trainer = L.Trainer(
@@ -92,7 +98,8 @@ def _fit(setting: Setting, phases: Phases, plugins: list[Any], resume: bool) -> 
         enable_progress_bar=False,
         enable_model_summary=False,
     )
-    trainer.fit(model, range(SAVED_AT), range(1), ckpt_path=phases.path if resume else None)
+    trainer.fit(model, range(SAVED_AT), range(1), ckpt_path=phases.path if phases.phase == "resume" else None)
+    phases.begin("end")
     return checksums(model.parameters()).tolist() if setting.has_real_peers else []
 
 
@@ -106,14 +113,13 @@ def _live(rank: int, setting: Setting, folder: str) -> dict[str, int]:
         gc.collect()
     plugins = [InHostMemory()] if setting.device == "gpu" else []
     with DeviceMeter() if setting.device == "gpu" else ProcessMeter() as meter:
-        phases = Phases(meter, Path(folder, "model.ckpt"))
-        uninterrupted = _fit(setting, phases, plugins, resume=False)
+        path, peaks = Path(folder, "model.ckpt"), dict.fromkeys(PHASES, 0)
+        uninterrupted = _fit(setting, Phases(meter, path, peaks, "start"), plugins)
         gc.collect()
-        phases.begin("resume")
-        if _fit(setting, phases, plugins, resume=True) != uninterrupted:
+        meter.take_peak()
+        if _fit(setting, Phases(meter, path, peaks, "resume"), plugins) != uninterrupted:
             raise RuntimeError("The resumed run has ended with other weights than the uninterrupted one.")
-        phases.begin("end")
-    return phases.peaks
+    return peaks
 
 
 def measure(setting: Setting) -> dict[str, float]:

@@ -36,7 +36,7 @@ class OneWorker(EngineStrategy, SingleDeviceStrategy):
 
     package = lightning.pytorch
 
-    def __init__(self, device: torch.device, algorithm: str, size: int, **options: Any) -> None:
+    def __init__(self, device: torch.device, algorithm: Any, size: int, **options: Any) -> None:
         super().__init__(device)
         self.size = size
         self._configure(algorithm, log_syncs=False, **options)
