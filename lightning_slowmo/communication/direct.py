@@ -6,24 +6,57 @@ sender waits until the receiver is ready.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import torch.distributed as dist
 from torch import Tensor
 
-SEGMENT_BYTES = 2**20
-"""The largest segment of gloo's ring all-reduce."""
+from lightning_slowmo.communication.transfer import on_background_thread
+
+RING_BYTES = 2 * 2**20
+"""The two segments that gloo's ring all-reduce keeps in flight. With less per rank, it mostly waits for round trips."""
+
+
+def all_to_all(
+    out: Tensor,
+    messages: Tensor,
+    group: Any,
+    async_op: bool = False,
+    sent: Sequence[int] = (),
+    received: Sequence[int] = (),
+) -> Any:
+    """Exchange parts of the lengths ``sent`` and ``received``, or equal ones; return the work, or a list of works."""
+    if on_background_thread() and async_op and messages.is_cpu:
+        incoming = out.split(list(received)) if received else out.tensor_split(group.size())
+        outgoing = messages.split(list(sent)) if sent else messages.tensor_split(group.size())
+        return _receive_and_send(incoming, outgoing, group)
+    splits = {"output_split_sizes": list(received), "input_split_sizes": list(sent)}
+    return dist.all_to_all_single(out, messages, group=group, async_op=async_op, **splits)
+
+
+def _receive_and_send(incoming: Sequence[Tensor], outgoing: Sequence[Tensor], group: Any) -> list[Any]:
+    """Launch an all-to-all over gloo that uses both directions of each connection at once.
+
+    gloo's own all-to-all sends first. The later of two ranks then reports that it is ready to receive only behind its
+    data, so the two directions take turns, and the exchange takes up to twice as long.
+    """
+    rank, size = group.rank(), group.size()
+    peers = [(rank + distance) % size for distance in range(1, size)]
+    works = [group.recv([incoming[peer]], peer, 0) for peer in peers if incoming[peer].numel()]
+    works += [group.send([outgoing[peer]], peer, 0) for peer in peers if outgoing[peer].numel()]
+    incoming[rank].copy_(outgoing[rank])
+    return works
 
 
 def direct_all_gather(out: Tensor, message: Tensor, group: Any, async_op: bool = False) -> Any:
     """Gather each rank's vector into ``out`` in one round trip; the arguments are those of ``torch.distributed``."""
-    return dist.all_to_all_single(out, message.repeat(group.size()), group=group, async_op=async_op)
+    return all_to_all(out, message.repeat(group.size()), group, async_op)
 
 
 def ring_chunks(x: Tensor, ranks: int) -> list[int]:
-    """Return the number of elements whose sum each rank completes in gloo's ring all-reduce."""
-    segments_per_rank = max(2, -(-x.nbytes // (SEGMENT_BYTES * ranks)))
-    chunk = segments_per_rank * -(-x.numel() // (segments_per_rank * ranks))
+    """Return the elements whose sum each rank completes in gloo's ring all-reduce of up to ``RING_BYTES`` per rank."""
+    chunk = 2 * -(-x.numel() // (2 * ranks))
     return [max(0, min(chunk, x.numel() - rank * chunk)) for rank in range(ranks)]
 
 

@@ -9,10 +9,9 @@ from threading import Event, Thread
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 
-from lightning_slowmo.communication.direct import direct_all_gather
+from lightning_slowmo.communication.direct import all_to_all, direct_all_gather
 from lightning_slowmo.communication.process_groups import new_subgroup
 
 CAUSE_BYTES = 512
@@ -124,8 +123,7 @@ class Relay:
         own, width = torch.cat([local.new_tensor([complete]), local.view(-1)]), local.shape[1]
         sizes = [1 + len(ranks) * width for ranks in self._machines]
         received = own.new_empty(sum(sizes))
-        splits = {"output_split_sizes": sizes, "input_split_sizes": [len(own)] * len(sizes)}
-        dist.all_to_all_single(received, own.repeat(len(sizes)), group=self._leaders, **splits)
+        all_to_all(received, own.repeat(len(sizes)), self._leaders, sent=[len(own)] * len(sizes), received=sizes)
         parts = received.split(sizes)
         for ranks, part in zip(self._machines, parts, strict=True):
             if not part[0]:
@@ -138,5 +136,4 @@ class Relay:
         own, size = reply[:0] if self._leaders is None else reply, self._local.size()
         sizes = [0] * size
         sizes[self._leader] = len(reply)
-        splits = {"output_split_sizes": sizes, "input_split_sizes": [len(own)] * size}
-        dist.all_to_all_single(reply, own.repeat(size), group=self._local, **splits)
+        all_to_all(reply, own.repeat(size), self._local, sent=[len(own)] * size, received=sizes)

@@ -97,8 +97,8 @@ class Quorum(Workers):
         self, outgoing: list[tuple[Tensor, int]], incoming: list[tuple[Tensor, int]], group: Any
     ) -> list[Any]:
         """Launch point-to-point transfers on the group itself, which ``torch.distributed`` has not registered."""
-        sends = [group.send([x], peer, 0) for x, peer in outgoing]
-        return sends + [group.recv([x], peer, 0) for x, peer in incoming]
+        receives = [group.recv([x], peer, 0) for x, peer in incoming]
+        return receives + [group.send([x], peer, 0) for x, peer in outgoing]
 
     def _wait(self, work: Any) -> None:
         self._in_thread(work.wait)

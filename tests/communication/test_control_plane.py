@@ -5,6 +5,7 @@ import os
 import signal
 import threading
 from itertools import pairwise
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -15,6 +16,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from lightning_slowmo import Lean, SlowMoStrategy, SyncError, Workers
+from lightning_slowmo.communication import direct
 from lightning_slowmo.communication.buckets import wait_for
 from lightning_slowmo.communication.control_plane import FIRST_BYTES
 from lightning_slowmo.communication.sockets import open_sockets
@@ -81,15 +83,17 @@ def record_round_trips(per_machine):
     recorded = []
 
     def recording(name, original):
-        def launch(group, *arguments, **options):
+        def launch(*arguments, **options):
+            group = next(each for each in arguments if isinstance(each, dist.ProcessGroup))
             if len({rank // per_machine for rank in dist.get_process_group_ranks(group)}) > 1:
                 recorded.append(ring_round_trips(name, group.size()))
-            return original(group, *arguments, **options)
+            return original(*arguments, **options)
 
         return launch
 
     for name in [name for name in vars(dist.ProcessGroup) if ring_round_trips(name, 2)]:
         setattr(dist.ProcessGroup, name, recording(name, getattr(dist.ProcessGroup, name)))
+    direct._receive_and_send = recording("alltoall", direct._receive_and_send)
     return recorded
 
 
@@ -143,7 +147,7 @@ def average_in_background(rank):
     workers, recorded = Workers.from_world(timeout()), record_round_trips(per_machine=1)
     torch.manual_seed(rank)
     for dtype in (torch.float32, torch.float64, torch.bfloat16):
-        for numel in (1, 7, 1001, 1_600_001):
+        for numel in (1, 7, 1001, 3 * direct.RING_BYTES // dtype.itemsize - 1):
             x = torch.randn(numel).to(dtype)
             with workers.in_background():
                 workers.traffic(), recorded.clear()
@@ -156,3 +160,9 @@ def average_in_background(rank):
 
 def test_an_overlapped_all_reduce_takes_two_round_trips_and_has_the_bits_and_bytes_of_the_ring():
     run(3, average_in_background)
+
+
+def test_a_transfer_is_ready_to_receive_from_all_peers_before_it_sends():
+    group = Mock(rank=lambda: 1, size=lambda: 3)
+    wait_for(Workers().run_in_background(lambda: direct.all_to_all(torch.empty(3), torch.ones(3), group, True)))
+    assert [name for name, *_ in group.method_calls] == ["recv", "recv", "send", "send"]
