@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from math import gcd, inf
 from typing import Any
 
@@ -54,6 +55,7 @@ class WeightOverwriteDetector:
         self._of_convolutions = {p for part in convolutions for p in part.parameters(recurse=False)}
         tables = (part for part in module.modules() if isinstance(part, Embedding | EmbeddingBag))
         self._renormalized = {table.weight for table in tables if table.max_norm is not None}
+        self._may_be_edited = True
         self.reset(())
 
     @property
@@ -77,10 +79,19 @@ class WeightOverwriteDetector:
         self._largest_edit = self._edits = self._path = self._zeros = torch.zeros_like(self._owners).float()
         self._previous_period, self._edited, self._quiet_periods = (self._path, [self._after]), False, 0
 
+    @contextmanager
+    def without_edits(self) -> Iterator[None]:
+        """Take no sample before an update in this context, which follows an update and runs no code of the user."""
+        self._may_be_edited = False
+        try:
+            yield
+        finally:
+            self._may_be_edited = True
+
     def before_update(self) -> None:
         """Record the edits since the last update. Further calls do nothing until :meth:`after_update`."""
         if len(self._pending) % 2 and self._parameters:
-            now = self._sample()
+            now = self._sample() if self._may_be_edited else self._after
             self._pending.append(now)
             self._edited |= not isinstance(now, bytes) or now != self._after  # comparing tensors would wait for a GPU
             self._outer_step += [now] if len(self._outer_step) == 3 else []
