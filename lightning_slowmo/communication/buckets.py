@@ -226,7 +226,7 @@ def buckets(
 def cut_rows(bucket: Bucket, most: int) -> list[Bucket]:
     """Cut a bucket of one large matrix between rows, into buckets of about ``most`` elements at most."""
     p, x = bucket.parameters[0], bucket.tensors[0]
-    if p.dim() < 2 or x.numel() <= most or x.dtype != precise(x.dtype):  # half precision keeps one mean per tensor
+    if p.dim() < 2 or x.numel() <= most:
         return [bucket]
     count, first = min(len(x), -(-x.numel() // most)), bucket.slices.get(p, WHOLE).start or 0
     bounds = [first + len(x) * index // count for index in range(count + 1)]

@@ -75,8 +75,8 @@ class _LoopOf07(LeanLoop):
     def _automatic_keep_local(self) -> float:
         return 0.5
 
-    def _cut(self, bucket: Bucket) -> list[Bucket]:
-        return cut_rows(bucket, self.bucket_numel)
+    def _cut(self, bucket: Bucket, most: int) -> list[Bucket]:
+        return cut_rows(bucket, most)
 
 
 class _AutoLoopOf07(_LoopOf07, AutoLeanLoop):

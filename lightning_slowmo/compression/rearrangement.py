@@ -1,4 +1,4 @@
-"""Moves and pads the segments of a vector, with a number of operators that does not grow with the segments."""
+"""Moves and pads the segments of a vector, on a GPU with a number of operators that does not grow with them."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ class _Gather:
     def __call__(self, x: Tensor, copy: bool) -> Tensor:
         if self._shifts == (0,) and x.shape[-1] == self._extent:
             return x.clone() if copy else x
-        if self._by_index:
+        if self._by_index and x.is_cuda:  # a CPU copies slices faster
             return self._select(x)
         parts = self._slices(x) or [x[..., :0]]
         return torch.cat(parts, -1) if copy or len(parts) > 1 else parts[0]

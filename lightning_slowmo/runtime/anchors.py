@@ -23,12 +23,24 @@ from lightning_slowmo.communication.layout import WHOLE, Slices, local_numel
 from lightning_slowmo.runtime.base import Runtime, learning_rates
 
 
-def write_average(runtime: Runtime, bucket: Bucket, mean: Tensor, keep_digits: bool) -> None:
-    """Write an average to the parameters; with ``keep_digits``, keep what rounding loses for the outer step."""
+def write_average(
+    runtime: Runtime, bucket: Bucket, mean: Tensor, keep_digits: bool, slices: Slices | None = None
+) -> None:
+    """Write an average to the parameters; with ``keep_digits``, keep what rounding loses for the outer step.
+
+    ``slices`` are the rows of the whole sync, in which a large tensor may have several consecutive buckets.
+    """
     bucket.write(mean)
     if keep_digits and mean.dtype != bucket.tensors[0].dtype:
         for p, x in zip(bucket.parameters, bucket.pieces(mean), strict=True):
-            runtime.state[p]["mean"] = x.cpu() if runtime._offload else x
+            rows, synced = bucket.slices.get(p, WHOLE), (slices or bucket.slices).get(p, WHOLE)
+            if rows == synced:
+                runtime.state[p]["mean"] = x.cpu() if runtime._offload else x
+                continue
+            offset = rows.start - (synced.start or 0)
+            if offset == 0:
+                runtime.state[p]["mean"] = torch.empty_like(runtime.state[p]["anchor"][synced])
+            runtime.state[p]["mean"][offset : offset + len(x)].copy_(x)
 
 
 def adopt_parameters(runtime: Runtime, slices: Slices) -> None:

@@ -44,13 +44,13 @@ def all_reduce(
     in_flight: list[InFlight] = []
     counted = _counted_for_node(loop, slices, buckets_of, lambda _: None if exact else loop.average)
     with counted, loop.workers.in_background(loop.overlap > 0 and not loop.blocking_sync) as transfer:
-        pipeline(_launch(loop, bucket, exact, in_flight) for bucket in buckets_of(loop.shards.owned(slices)))
+        pipeline(_launch(loop, slices, bucket, exact, in_flight) for bucket in buckets_of(loop.shards.owned(slices)))
     if loop.blocking_sync:
         loop.shards.broadcast(slices)
     return tuple(in_flight), transfer
 
 
-def _launch(loop: Any, bucket: Bucket, exact: bool, in_flight: list[InFlight]) -> Callable[[], None]:
+def _launch(loop: Any, slices: Slices, bucket: Bucket, exact: bool, in_flight: list[InFlight]) -> Callable[[], None]:
     """Launch the all-reduce of a bucket. The returned function waits for it, unless it joins ``in_flight``."""
     x = bucket.read()
     changes = exact or loop.overwritten or getattr(loop.average, "overwrites_input", True)
@@ -62,7 +62,7 @@ def _launch(loop: Any, bucket: Bucket, exact: bool, in_flight: list[InFlight]) -
             loop.state[p].pop(ERRORS[0], None)
     mean = cache(loop.senders.mean(x) if exact else loop.average(loop, bucket, x))
     if loop.blocking_sync:
-        return lambda: write_average(loop, bucket, mean(), keep_digits=bool(loop.outer))
+        return lambda: write_average(loop, bucket, mean(), keep_digits=bool(loop.outer), slices=slices)
     in_flight.append(InFlight(bucket, sent, mean))
     return lambda: None
 

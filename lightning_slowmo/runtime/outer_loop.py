@@ -171,7 +171,7 @@ class OuterLoop(Runtime):
             for bucket, sent, wait in sync.in_flight:  # the end of an overlapped line 6
                 mean = wait()
                 bucket.add_to(sent, -1)  # now the negative of the progress
-                anchors.write_average(self, bucket, mean, keep_digits=bool(self.outer))
+                anchors.write_average(self, bucket, mean, keep_digits=bool(self.outer), slices=sync.slices)
             owned = self.shards.owned(sync.slices)
             if self.outer and self._takes_outer_step(sync):
                 anchors.step(self, self.outer, owned, self._outer_momentum(sync.step))  # lines 7 and 8

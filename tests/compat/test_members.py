@@ -169,7 +169,7 @@ def test_a_subclass_of_0_6_extends_the_keys_of_its_base_and_overrides_begin():
     (saved,) = engine.shared_state()["units"]
     assert (saved["state"]["weight"], saved["counters"]["pending"]) == ({"outer steps": 2}, 1)
     assert engine.defer_outer_step
-    assert engine.runtimes[0].offloadable_keys == ("anchor", "outer", "mean", "outer steps")
+    assert engine.runtimes[0].offloadable_keys == ("anchor", "outer", "mean", "error", "error of means", "outer steps")
 
 
 def test_overrides_under_the_names_of_0_5_take_effect():

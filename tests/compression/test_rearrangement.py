@@ -5,6 +5,7 @@ import pytest
 import torch
 
 from lightning_slowmo.compression.rearrangement import Rearrangement
+from tests.gpu.pretend import CARD, Pretend
 
 
 @pytest.mark.parametrize("count", [0, 1, 3, 40])
@@ -25,6 +26,9 @@ def test_segments_reach_their_places_and_return_with_zeros_between_them(count, u
     for source, target, length in moves:
         moved[:, target : target + length] = returned[:, source : source + length] = x[:, source : source + length]
     rearrangement = Rearrangement(moves, source_length, target_length)
-    rearrangement.apply(x, copy=True).zero_()
-    assert torch.equal(rearrangement.apply(x), moved)
-    assert torch.equal(rearrangement.undo(moved), returned)
+    with Pretend():
+        for device in ("cpu", CARD):
+            source = x.to(device)
+            rearrangement.apply(source, copy=True).zero_()
+            assert torch.equal(rearrangement.apply(source).cpu(), moved)
+            assert torch.equal(rearrangement.undo(moved.to(device)).cpu(), returned)

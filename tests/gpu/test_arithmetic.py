@@ -25,6 +25,7 @@ BRANCHES = {
     "algorithms/lean/all_reduce.py": "test_blocks_that_are_reduced_together_take_the_outer_steps_of_the_cpu",
     "runtime/orthogonalize.py": "test_newton_schulz_gives_singular_values_of_at_most_one",
     "runtime/compressed_all_reduce.py": "test_matrices_of_similar_widths_are_reduced_together_as_they_are_alone",
+    "compression/rearrangement.py": "tests/compression/test_rearrangement.py",
     "compression/table.py": "test_a_table_in_one_tile_gives_the_bits_of_many_tiles",
     "communication/buckets.py": "test_norms_and_drift_are_those_of_the_cpu",
     "engine/report.py": "test_norms_and_drift_are_those_of_the_cpu",

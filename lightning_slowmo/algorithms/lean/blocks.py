@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from lightning_slowmo.communication.buckets import Bucket, cut_rows, precise
+from lightning_slowmo.communication.buckets import Bucket, cut_rows
 from lightning_slowmo.communication.layout import WHOLE, Slices, local_numel, local_shard, matrix_shape
 from lightning_slowmo.runtime.orthogonalize import BLOCK_ROWS
 
@@ -139,7 +139,7 @@ def snap_to_blocks(fragment: Slices, tables: Container[Tensor] = (), bounded: bo
 def cut_between_blocks(bucket: Bucket, most: int, bounded: bool = True) -> Iterator[Bucket]:
     """Cut a bucket of one large tensor into buckets of whole blocks, with about ``most`` elements at most."""
     p, x = bucket.parameters[0], bucket.tensors[0]
-    if x.numel() <= most or x.dtype != precise(x.dtype):  # half precision keeps one mean per tensor
+    if x.numel() <= most:
         yield bucket
         return
     if _has_blocks_within_rows(p, bounded):

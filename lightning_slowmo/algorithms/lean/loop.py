@@ -24,12 +24,16 @@ from lightning_slowmo.communication.layout import WHOLE, Slices
 from lightning_slowmo.communication.sharding import by_sharding
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Identity, Uniform
+from lightning_slowmo.runtime.averaging import is_separable
 from lightning_slowmo.runtime.base import learning_rates
 from lightning_slowmo.runtime.compressed_all_reduce import CompressedMean, first_residual
 from lightning_slowmo.runtime.optimizer_probes import has_sgd_momentum, proportional
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.pending_sync import PendingSync
 from lightning_slowmo.runtime.row_rules import norm_matched_mean, orthogonalized_mean
+
+FEWEST_BUCKETS, SMALLEST_BUCKET = 8, 3 * 2**22
+"""A model's blocks fill this many buckets, unless they would be smaller: an owner's temporaries take three buckets."""
 
 
 @dataclass(frozen=True, match_args=False)
@@ -46,6 +50,10 @@ class LeanConfiguration(Protocol):
     def outer_loop(self) -> DiLoCo: ...  # noqa: D102
 
     def schedule(self) -> LeanSchedule: ...  # noqa: D102
+
+
+def _is_half_precision(p: Tensor) -> bool:
+    return p.dtype.to_real() != precise(p.dtype)
 
 
 class LeanLoop(OuterLoop):
@@ -181,21 +189,26 @@ class LeanLoop(OuterLoop):
     def _buckets(self, slices: Slices) -> Iterator[Bucket]:
         """Return the buckets of a fragment. Each embedding table has its own, after the other tensors.
 
-        A large matrix is cut into several, so that one is on the link while the next is encoded.
+        A large matrix is cut into several, so that one is on the link while the next is encoded. Where results depend
+        on the buckets, as a table's do, these keep the size ``bucket_numel``, and half precision is not cut.
         """
-        groups = self.trained_groups()
-        dense = buckets([[p for p in group if p not in self.tables] for group in groups], self.bucket_numel, slices)
-        for bucket in (*dense, *buckets([[p for p in group if p in self.tables] for group in groups], 1, slices)):
-            yield from self._cut(bucket) if self.row_fragments else [bucket]
+        groups, most = self.trained_groups(), self.bucket_numel
+        independent = self.bounded_blocks and is_separable(self.average) and not self.config.damp_momentum
+        if independent and most > SMALLEST_BUCKET:
+            most = min(most, max(SMALLEST_BUCKET, sum(p.numel() for group in groups for p in group) // FEWEST_BUCKETS))
+        for bucket in buckets([[p for p in group if p not in self.tables] for group in groups], most, slices):
+            cut = self.row_fragments and (independent or not _is_half_precision(bucket.parameters[0]))
+            yield from self._cut(bucket, most) if cut else [bucket]
+        for bucket in buckets([[p for p in group if p in self.tables] for group in groups], 1, slices):
+            cut = self.row_fragments and not _is_half_precision(bucket.parameters[0])
+            yield from cut_rows(bucket, self.bucket_numel) if cut else [bucket]
 
-    def _cut(self, bucket: Bucket) -> Iterable[Bucket]:
-        if bucket.parameters[0] in self.tables:
-            return cut_rows(bucket, self.bucket_numel)
-        return cut_between_blocks(bucket, self.bucket_numel, self.bounded_blocks)
+    def _cut(self, bucket: Bucket, most: int) -> Iterable[Bucket]:
+        return cut_between_blocks(bucket, most, self.bounded_blocks)
 
     def _takes_outer_step(self, sync: PendingSync) -> bool:
         """Return False if the result simply becomes the global parameters; in half precision those have more digits."""
-        return not self._plain_outer_step or any(p.dtype.to_real() != precise(p.dtype) for p in sync.slices)
+        return not self._plain_outer_step or any(map(_is_half_precision, sync.slices))
 
     def _apply_oldest(self) -> None:
         """Apply an outer step, and damp the momentum that opposes the resulting correction."""

@@ -204,3 +204,19 @@ def test_freezing_layers_one_by_one_leaves_no_unused_memory_in_the_slow_state():
         assert sum(storages.values()) == sum(x.nbytes for x in means) > 0
 
     simulate(2, run, largest=1000)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_cutting_a_large_tensor_into_buckets_changes_no_bit(dtype):
+    problem = Problem((((700, 40), (4, 256, 64)),), ((0.02,),) * 12)
+
+    def run(workers):
+        make = partial(Training, workers, Lean(4), problem, ADAM, dtype)
+        training = make()
+        trajectory = training.trajectory()
+        assert_resumes_bit_exactly(make, at=7, expected=trajectory)
+        return trajectory, len(training.engine.runtimes[0].in_flight)
+
+    (cut, many), (whole, one) = (simulate(2, run, largest=largest)[0] for largest in (6000, 10**6))
+    assert (many, one) == (3, 1)
+    same(cut, whole, 0)
