@@ -22,7 +22,7 @@ from lightning_slowmo.algorithms.all_reduce import AllReduce
 from lightning_slowmo.checks import check_integer
 from lightning_slowmo.colours import COLOURS
 from lightning_slowmo.communication.workers import SyncError
-from lightning_slowmo.cost_model import HIDDEN, RECOMMENDED, seconds
+from lightning_slowmo.cost_model import RECOMMENDED, hidden_by_ddp, seconds
 from lightning_slowmo.presets import configuration
 from lightning_slowmo.progress_bar import RunsProgress, quiet_lightning
 from lightning_slowmo.runtime.base import Algorithm
@@ -257,9 +257,10 @@ def compare(
             ddp_seconds = ddp_seconds or watch.step
             slower = max(1, watch.step / ddp_seconds)  # due to compression and outer steps
             computing = slower * (alone or ddp_seconds / workers)
-            hidden = HIDDEN["ddp"] if name == "ddp" else algorithm.overlap_steps
+            params = sum(p.numel() for p in copy.parameters())
+            hidden = hidden_by_ddp(params) if name == "ddp" else algorithm.overlap_steps
             how = algorithm.messages(workers)[0], made / max(total.count, 1), hidden
-            link = sum(p.numel() for p in copy.parameters()), workers, rate, delay
+            link = params, workers, rate, delay
             minutes = made * seconds(computing, total.bytes_sent / made, *how, *link) / 60
             curve = {step: fmean(each[step] for each in curves) for step in watch.curve}
             results[name] = Result(curve, total.bytes_sent / 1e6, minutes, [each[max(each)] for each in curves])

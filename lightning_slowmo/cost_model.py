@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from math import log2
 
 from lightning_slowmo.period_tuner import Timing, choose, sync_interval
 
 EXCHANGES: dict[str, Callable[[int], tuple[float, float]]] = {
     "all-reduce": lambda n: (2 * (n - 1), 2 * (n - 1) / n),
-    "all-gather": lambda n: (n - 1, n - 1),
+    "two-shot": lambda n: (2 * min(1, n - 1), 2 * (n - 1) / n),
+    "all-gather": lambda n: (min(1, n - 1), n - 1),
     "one peer": lambda n: (min(1, n - 1), min(1, n - 1)),
     "two peers": lambda n: (min(1, n - 1), min(2, n - 1)),
 }
@@ -22,9 +24,9 @@ ROWS = {
     "bmuf": (50, "all-reduce", 4.0, 2.0),
     "diloco": (500, "all-reduce", 4.0, 2.0),
     "muloco": (30, "all-reduce", 4.0, 2.0),
-    "iso_loco": (4, "all-reduce", 0.508, 2.25),
-    "lean": (24, "all-reduce", 0.383, 2.83),
-    "lean_auto": (2, "all-reduce", 0.383, 3.5),
+    "iso_loco": (4, "two-shot", 0.508, 2.25),
+    "lean": (24, "two-shot", 0.383, 2.83),
+    "lean_auto": (2, "two-shot", 0.383, 3.5),
     "noloco": (50, "one peer", 4.0, 2.0),
     "sparse_loco": (30, "all-gather", 0.0198, 2.0),
     "des_loc": (64, "all-reduce", 6.0, 0.0),
@@ -39,9 +41,9 @@ ROWS = {
     "choco_sgd": (1, "two peers", 0.0121, 2.0),
     "sparq_sgd": (5, "two peers", 0.0121, 2.0),
     "squarm_sgd": (5, "two peers", 0.0121, 2.0),
-    "apmsqueeze": (1, "all-reduce", 0.125, 1.25),
+    "apmsqueeze": (1, "two-shot", 0.125, 1.25),
     "sketched_sgd": (1, "all-reduce", 0.56, 2.0),
-    "sensed_sgd": (1, "all-reduce", 0.252, 0.0),
+    "sensed_sgd": (1, "two-shot", 0.252, 0.0),
 }
 """Per preset: steps between exchanges, kind of exchange, payload bytes per parameter, and extra memory in float32
 copies of the parameters (beyond weights, gradients and the inner optimizer's state)."""
@@ -61,6 +63,17 @@ AT_FIRST = {"lean": (6, 1200)}
 RECOMMENDED = "lean"
 """The preset to try first; :doc:`choosing` says why."""
 
+INITIAL_WINDOW, LARGEST_WINDOW = 14_480, 2 * 2**20
+"""The bytes in flight on a connection: after a pause, when TCP restarts its slow start, and at most."""
+
+DDP_BUCKET = 25 * 2**20
+"""The bytes of gradients that DDP collects before it launches an all-reduce."""
+
+
+def hidden_by_ddp(params: float) -> float:
+    """Return the fraction of a step that overlaps with DDP's all-reduces: the backward pass after one full bucket."""
+    return HIDDEN["ddp"] * max(0.0, 1 - DDP_BUCKET / (4 * params))
+
 
 def seconds(
     step: float,
@@ -74,7 +87,7 @@ def seconds(
     latency: float,
     fragments: float | None = None,
 ) -> float:
-    """Estimate the step time in seconds.
+    """Estimate the step time in seconds, with gloo and Linux's default TCP settings.
 
     Args:
         step: compute time of a step, in seconds.
@@ -85,13 +98,19 @@ def seconds(
         params: number of parameters.
         workers: number of workers.
         bandwidth: bandwidth of each worker's link, in bits per second.
-        latency: latency of a short message, in seconds.
+        latency: round-trip time, in seconds.
         fragments: the number of fragments of a streamed algorithm, which does not wait for control messages.
     """
     waves = -(-params // (fragments or 1) // 2**23)  # two buckets of 2**22 elements are in flight at a time
-    messages = waves * messages + (workers - 1) * (every > 1 and not fragments)  # a control all-gather
-    sending = 8 * sent / bandwidth
-    return max(step + max(0.0, sending + (messages * latency - hidden * step) / every), sending)
+    connections = max(1, workers - 1) if messages == 2 else 1  # a two-shot all-reduce sends to all workers at once
+    per_connection, sending = sent * every / connections, 8 * sent / bandwidth
+    exchange = max(every * sending + waves * messages * latency, per_connection / LARGEST_WINDOW * latency)
+    if every > 1 and messages:
+        window = min(per_connection / messages, bandwidth / 8 * latency / connections, LARGEST_WINDOW)
+        slow_start = log2(max(1.0, window / INITIAL_WINDOW))  # the window doubles in each round trip
+        control = 0 if fragments else 1
+        exchange += (slow_start + control) * latency
+    return max(step + max(0.0, exchange - hidden * step) / every, sending)
 
 
 def plan(
@@ -120,7 +139,7 @@ def plan(
             every = min(every, AT_FIRST[name][0])
         messages, payloads = EXCHANGES[exchange](workers)
         between = max(1, default // PARTS[name]) if name in PARTS else every  # the same in all stages
-        hidden = HIDDEN.get(name, 0)
+        hidden = hidden_by_ddp(params) if name == "ddp" else HIDDEN.get(name, 0)
         if name == "lean_auto":  # without the sync's own computation, which can lengthen the period
             transfer = seconds(0, payloads * payload * params, messages, 1, 0, *link)
             every, hidden = choose([Timing(step, transfer, 0, messages * latency)], 0, 0)

@@ -160,10 +160,11 @@ def measure(given: argparse.Namespace) -> int:
         given.params = given.params or sum(p.numel() for p in model.parameters() if p.requires_grad)
         given.step = given.step or time_of(step)
     number, bucket = torch.zeros(1, device=device), torch.zeros(2**22, device=device)
-    messages, payloads = EXCHANGES["all-reduce"](workers.size)
+    round_trip = time_of(lambda: workers.gather_objects(None))
+    _, payloads = EXCHANGES["all-reduce"](workers.size)
     short, long = (time_of(lambda x=x: wait_for(workers.mean(x))) for x in (number, bucket))  # type: ignore[misc]
     given.workers = given.workers or workers.size
-    given.latency = short / messages if given.latency is None else given.latency
+    given.latency = round_trip if given.latency is None else given.latency
     given.bandwidth = given.bandwidth or 8 * payloads * bucket.nbytes / (long - short)
     destroy_process_group()
     return workers.rank

@@ -122,12 +122,27 @@ def test_the_plan_mentions_memory_only_if_it_is_large(capsys):
 def test_a_step_waits_for_its_share_of_bytes_and_messages():
     rows = plan(1e6, step=0.1, workers=4, bandwidth=1e8, latency=1e-3)
     ring = 6 * 1e-3 + 8 * 6e6 / 1e8
-    assert rows["slowmo"]["step"] == pytest.approx(0.1 + (ring + 3e-3) / 12)
+    assert rows["slowmo"]["step"] == pytest.approx(0.1 + (ring + 1e-3) / 12)
     assert rows["allreduce"]["step"] == pytest.approx(0.1 + ring)
-    assert rows["ddp"]["step"] == pytest.approx(0.1 + ring - HIDDEN["ddp"] * 0.1)
+    assert rows["ddp"]["step"] == pytest.approx(0.1 + ring)  # the model fits into one bucket
     assert list(rows) == sorted(rows, key=lambda name: rows[name]["step"])
     assert plan(1e6, 0.1, 4, 1e8, 0, counted={"slowmo": 1e6})["slowmo"]["step"] == pytest.approx(0.1 + 0.08)
     assert {row["step"] for row in plan(1e6, 0.1, 1, 1e8, 1e-3).values()} == {0.1}
+
+
+def test_ddp_overlaps_the_backward_pass_after_its_first_bucket():
+    rows = plan(25 * 2**20, step=1.0, workers=2, bandwidth=1e8, latency=0)  # four buckets
+    assert rows["allreduce"]["step"] - rows["ddp"]["step"] == pytest.approx(0.75 * HIDDEN["ddp"])
+
+
+def test_a_distant_link_costs_round_trips_for_rings_slow_start_and_full_windows():
+    def round_trips(name, params, workers, steps):
+        return steps * plan(params, 0, workers, bandwidth=1e18, latency=1.0)[name]["step"]
+
+    assert [round_trips("lean", 100, workers, 2) for workers in (2, 32)] == pytest.approx([2, 2])
+    assert round_trips("slowmo", 100, 32, 12) == pytest.approx(1 + 62)
+    assert round_trips("slowmo", 8 * 14_480, 4, 12) == pytest.approx(1 + 6 + 3)  # eight initial windows per message
+    assert round_trips("allreduce", 2**23, 2, 1) == pytest.approx(16)
 
 
 def test_the_command_starts_without_torch_and_prints_three_rows():

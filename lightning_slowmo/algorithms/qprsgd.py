@@ -13,6 +13,7 @@ from lightning_slowmo.algorithms.squarm import CompressedGossip
 from lightning_slowmo.checks import check_choice
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import QSGD, Compressor, check_compressor
+from lightning_slowmo.cost_model import EXCHANGES
 from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.compressed_all_reduce import CompressedMean, Message
 from lightning_slowmo.runtime.outer_loop import OuterLoop
@@ -83,6 +84,8 @@ class QPRSGD(Algorithm):
 
     def messages(self, workers: int) -> tuple[float, float]:
         """Return the message counts of the all-reduce, or one message per neighbour for gossip."""
+        if self.transport == "ring":
+            return EXCHANGES["all-reduce"](workers)
         gossips = self.transport == "gossip"
         return to_peers(self.topology, self.mixing, workers) if gossips else super().messages(workers)
 

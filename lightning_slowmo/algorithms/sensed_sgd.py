@@ -27,6 +27,7 @@ from lightning_slowmo.checks import check, check_fraction, check_integer, check_
 from lightning_slowmo.communication.buckets import Bucket, wait_for
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import TopK, seeded_generator
+from lightning_slowmo.cost_model import EXCHANGES
 from lightning_slowmo.runtime.base import Algorithm, Runtime
 
 CORRECTIONS = 2
@@ -76,6 +77,10 @@ class SensedSGD(Algorithm):
         check_integer("block", self.block)
         check("block", self.block, not self.block & (self.block - 1), "a power of two")
         check_integer("uncompressed_below", self.uncompressed_below, least=0)
+
+    def messages(self, workers: int) -> tuple[float, float]:
+        """Return the message counts of an all-to-all and an all-gather."""
+        return EXCHANGES["two-shot"](workers)
 
     def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""

@@ -49,9 +49,9 @@ class Algorithm(ABC):
     def messages(self, workers: int) -> tuple[float, float]:
         """Return the cost of one exchange: the number of sequential messages, and of payloads that a worker sends.
 
-        The default is the cost of a ring all-reduce.
+        The default is the cost of a ring all-reduce, or of a two-shot one for an algorithm with a ``compressor``.
         """
-        return EXCHANGES["all-reduce"](workers)
+        return EXCHANGES["two-shot" if getattr(self, "compressor", None) else "all-reduce"](workers)
 
     @property
     def overlap_steps(self) -> float:
