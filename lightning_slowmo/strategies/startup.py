@@ -39,8 +39,9 @@ class StartupHooks(Strategy):
         environment, timeout = self.cluster_environment, self._timeout or TIMEOUT
         if self.elastic and self.num_nodes == 1:
             isolate_node(environment)
+        else:  # an elastic node reaches the others by its route to the rendezvous, whatever NCCL uses within it
+            name_interface(environment.main_address)
         self.set_world_ranks()
-        name_interface(environment.main_address)
         with roll_call(environment, timeout, self.num_processes):
             yield
             if 1 < self.world_size == dist.get_world_size():
