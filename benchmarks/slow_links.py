@@ -3,7 +3,7 @@
     sudo python -m benchmarks.slow_links                                        # 4 hosts, 100 Mbit/s, every row
     sudo python -m benchmarks.slow_links --rate 10mbit --hosts 8 --strategies ddp slowmo
     sudo python -m benchmarks.slow_links --late 65 --strategies slowmo sgp osgp # one host is a straggler
-    sudo python -m benchmarks.slow_links --strategies ddp slowmo --seconds 300 --data cifar10.tar.xz
+    sudo python -m benchmarks.slow_links --strategies ddp slowmo --seconds 300 --data data/cifar10-jpeg
     sudo python -m benchmarks.slow_links --model gpt2 --step-ms 800 --strategies lean lean_at_first
 
 Hosts are network namespaces on this machine (:mod:`benchmarks.network`). Every strategy trains the same LightningModule

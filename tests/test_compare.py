@@ -55,7 +55,7 @@ def test_trains_copies_counts_bytes_and_estimates_the_time_on_the_link(monkeypat
     model = 1.5 * 4 * 4160 / 1e6  # a ring of four
     assert ddp.megabytes == pytest.approx(20 * model, rel=0.1)
     assert local.megabytes == pytest.approx(12 * model, rel=0.1)  # 4 syncs, and 8 validations between two of them
-    assert 3 * ddp.minutes == pytest.approx(0.01 + 8 * model - 0.006, rel=0.1)
+    assert 3 * ddp.minutes == pytest.approx(0.01 + 8 * model, rel=0.1)
     assert 3 * local.minutes == pytest.approx(0.01 + 8 * model * 12 / 20, rel=0.1)
 
 
