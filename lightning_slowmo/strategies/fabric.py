@@ -109,7 +109,10 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, DDPStrategy):
             of_model = {p for model in self._models if trained & set(model.parameters()) for p in model.parameters()}
             self._optimizers = [o for o in self._optimizers if of_model.issuperset(o.param_groups[0]["params"])]
         self._optimizers.append(optimizer)
-        options = {"on_nonfinite": self.on_nonfinite, "broadcast_buffers": syncs_buffers(self._ddp_kwargs)}
+        options: dict[str, Any] = {
+            "on_nonfinite": self.on_nonfinite,
+            "broadcast_buffers": syncs_buffers(self._ddp_kwargs),
+        }
         options |= self._engine_options
         self.attach(self._models, self._optimizers, self.algorithm, self._workers, shard_syncs=True, **options)
         self._take_over_scaling(False)

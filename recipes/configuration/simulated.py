@@ -13,7 +13,7 @@ from recipes.configuration.machines import number_of, share_out
 from recipes.configuration.project import normalize
 from recipes.configuration.replaced import use_ddp_for_baseline, with_replaced_strategy
 
-SUPPORTED = ("algorithm", "on_nonfinite", "offload_slow_state", "log_syncs", "sync_every")
+SUPPORTED = ("algorithm", "on_nonfinite", "offload_slow_state", "log_syncs", "sync_every", "save_worker_state")
 """Strategy options that carry over to ``SimulatedStrategy``."""
 
 INERT = (

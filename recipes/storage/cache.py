@@ -32,15 +32,10 @@ def cache_file(cache: Path, source: Path, settings: str, suffix: str, names: Ite
 
 
 @contextmanager
-def atomic_write(path: Path, partial: Path | None = None) -> Iterator[IO[bytes]]:
-    """Open a file that appears complete or not at all.
-
-    Args:
-        path: the file.
-        partial: its path while it is written. The default is random, so several processes may write concurrently.
-    """
+def atomic_write(path: Path) -> Iterator[IO[bytes]]:
+    """Open a file that appears complete or not at all. Several processes may write it concurrently."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    partial = partial or path.with_suffix(f".{token_hex(8)}")
+    partial = path.with_suffix(f".{token_hex(8)}")
     try:
         with partial.open("wb") as file:
             yield file
