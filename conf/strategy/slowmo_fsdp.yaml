@@ -1,12 +1,14 @@
 # SlowMo between workers that are several processes each, with FSDP2 and tensor parallelism inside.
 defaults:
-  - /compressor@algorithm.compressor: null  # none; lets it replace the strategy of an experiment that selects one
+  - _self_
+  - /compressor@algorithm.compressor: null  # or qsgd, sign, ...
 
 _target_: lightning_slowmo.SlowMoModelParallelStrategy
 workers: null  # null: one per node
 data_parallel_size: auto  # processes / (workers * tensor_parallel_size)
 tensor_parallel_size: 1
 save_distributed_checkpoint: true  # false: one file with whole tensors
+save_worker_state: true  # false: no file per process, and a resume starts from the averaged model
 on_nonfinite: raise
 offload_slow_state: null
 log_syncs: true
@@ -22,6 +24,6 @@ algorithm:
   slow_lr: 1.0
   inner_buffers: auto
   average: true
-  compressor: null  # not supported with shards
+  compressor: null
   overlap: 0
   fragments: 1

@@ -10,11 +10,14 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from datetime import timedelta
+from pathlib import Path
 from typing import Any, ClassVar, Literal
 
 import lightning.pytorch
 import torch
+import torch.distributed as dist
 from lightning.pytorch.strategies import ModelParallelStrategy, StrategyRegistry
+from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch import Tensor
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor.placement_types import _StridedShard
@@ -23,12 +26,15 @@ from torch.nn.utils import get_total_norm
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings
 from lightning_slowmo.elastic.configuration import Elastic
+from lightning_slowmo.engine import checkpoint as checkpoints
 from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.engine.state import broadcast_if_different, shared_tensors
 from lightning_slowmo.presets import PRESETS, configuration, with_settings
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
 from lightning_slowmo.strategies.qsdp import QSDP
+from lightning_slowmo.strategies.sharded_checkpoint import ShardedCheckpoint, load_whole_weights
+from lightning_slowmo.strategies.sharded_folder import finish_save
 
 # Per-worker files of FSDP2 over tensor parallelism contain this placement, which torch 2.10 does not allow to load.
 torch.serialization.add_safe_globals([_StridedShard])
@@ -59,7 +65,7 @@ def _supports_shards(algorithm: Algorithm) -> bool:
 
 
 class ShardedEngine(Engine):
-    """An engine whose slow state is sharded like the parameters, and so saved per process.
+    """An engine for one process's shards, which also saves the state of QSDP's noise.
 
     Args:
         setting: as for :class:`Engine`.
@@ -73,17 +79,14 @@ class ShardedEngine(Engine):
         if qsdp:  # noise that workers shared would not average out
             self.noise = replace(qsdp, seed=qsdp.seed + (self.membership.worker_id << 32)).apply(self.module)
 
-    def shared_state(self, whole: bool = True) -> dict[str, Any]:
-        """Return an empty state: no process holds all of it."""
-        return {"units": []}
-
     def local_state(self) -> dict[str, Any]:
-        """Return the state of this process's shards."""
-        return {"common": super().shared_state(), "own": super().local_state(), "noise": self.noise.get_state()}
+        """Return the per-worker state of this process's shards."""
+        return {"own": super().local_state(), "noise": self.noise.get_state()}
 
     def load_local_state(self, state: Mapping[str, Any]) -> None:
         """Restore the state that :meth:`local_state` returned."""
-        self.load_state(state["common"])
+        if "common" in state:  # up to 0.8, each process's file also had its shards of the shared state
+            self.load_state(state["common"])
         self.load_state(state["own"])
         self.noise.set_state(state["noise"])
 
@@ -111,8 +114,8 @@ class ShardedMixin(EngineStrategy):
         workers: number of workers; None for one on each machine. Each has consecutive ranks.
         data_parallel_size: shards of a worker's FSDP modules; ``"auto"`` for all remaining processes.
         tensor_parallel_size: processes that share each tensor-parallel layer.
-        save_distributed_checkpoint: whether a checkpoint is a folder to which each process writes its shards, or one
-            file with whole tensors.
+        save_distributed_checkpoint: whether a checkpoint is a folder to which worker 0's processes write their
+            shards, or one file with whole tensors.
         sync_timeout: as for :class:`~lightning_slowmo.SlowMoStrategy`.
         on_nonfinite: as for :class:`~lightning_slowmo.SlowMoStrategy`.
         offload_slow_state: as for :class:`~lightning_slowmo.SlowMoStrategy`.
@@ -121,6 +124,7 @@ class ShardedMixin(EngineStrategy):
         elastic: configuration of elastic training, as for :class:`~lightning_slowmo.SlowMoStrategy`.
         process_group_backend: as for ModelParallelStrategy.
         timeout: timeout of Lightning's own process group, in seconds or as a timedelta.
+        save_worker_state: as for :class:`~lightning_slowmo.SlowMoStrategy`.
         settings: settings of the algorithm, such as ``sync_every=24`` beside its name.
 
     Raises:
@@ -155,6 +159,8 @@ class ShardedMixin(EngineStrategy):
         elastic: Elastic | None = None,
         process_group_backend: str | None = None,
         timeout: timedelta | float = TIMEOUT,
+        *,
+        save_worker_state: bool = True,
         **settings: Any,
     ) -> None:
         algorithm = for_shards(with_settings(type(self).__name__, algorithm, settings, ShardedMixin))
@@ -169,7 +175,7 @@ class ShardedMixin(EngineStrategy):
         self._single_file = not save_distributed_checkpoint
         self.sync_timeout = limit if sync_timeout is None else as_timeout("sync_timeout", sync_timeout)
         engine: dict[str, Any] = {"on_nonfinite": on_nonfinite, "offload_slow_state": offload_slow_state, "qsdp": qsdp}
-        self._configure(algorithm, log_syncs, elastic=elastic, **engine)
+        self._configure(algorithm, log_syncs, elastic=elastic, save_worker_state=save_worker_state, **engine)
 
     # Set-up -----------------------------------------------------------------------------------------------------------
 
@@ -188,6 +194,7 @@ class ShardedMixin(EngineStrategy):
         mesh = init_device_mesh(self.root_device.type, (workers, data, tensor), mesh_dim_names=names)
         module: Any = self.lightning_module
         self._device_mesh = module._device_mesh = mesh[names[1:]]
+        self._writers = dist.new_group(list(range(data * tensor)), self.sync_timeout)  # of checkpoints: worker 0
 
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
@@ -214,16 +221,51 @@ class ShardedMixin(EngineStrategy):
         """The rank followed by the sizes of the device mesh, which determine its shards."""
         return "-".join(map(str, (self.global_rank, *self.device_mesh.shape)))
 
-    def optimizer_state(self, optimizer: Any) -> dict[str, Any]:
-        """Return the full state for a single-file checkpoint. The per-worker files always hold the shards."""
-        return super().optimizer_state(optimizer) if self._single_file else {}
+    def _sharded_checkpoint(self) -> ShardedCheckpoint:
+        optimizers = self.engine.replica.optimizers if self.engine else self.optimizers
+        return ShardedCheckpoint(self._trainer.lightning_module, optimizers, self._writers)
 
-    def load_checkpoint(self, checkpoint_path: Any, *args: Any, **kwargs: Any) -> dict[str, Any]:
-        """Read the weights; :meth:`load_optimizer_state_dict` follows."""
-        optimizers, self.optimizers = self.optimizers, []
-        checkpoint = super().load_checkpoint(checkpoint_path, *args, **kwargs)
-        self.optimizers = optimizers
+    def optimizer_state(self, optimizer: Any) -> dict[str, Any]:
+        """Return an optimizer's state as ModelParallelStrategy does, but without stepping one that has no state."""
+        optimizer = getattr(optimizer, "_optimizer", optimizer)  # of a LightningOptimizer
+        return self._sharded_checkpoint().optimizer_state(optimizer, self._single_file)
+
+    def _write_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any) -> None:
+        """Collective: let worker 0 write the averaged model, its optimizers and the shared state."""
+        if self._single_file:
+            self._sharded_checkpoint().gather_slow_state(checkpoint)
+            super()._write_checkpoint(checkpoint, filepath, storage_options)
+        elif storage_options is not None:
+            raise TypeError("A sharded checkpoint does not use the CheckpointIO plugin: remove storage_options.")
+        else:
+            self._sharded_checkpoint().save_folder(checkpoint, Path(self.broadcast(filepath)))
+
+    def _read_checkpoint(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
+        """Load the weights, and return the rest. :meth:`load_optimizer_state_dict` reads a folder's other tensors."""
+        path = self._checkpoint_path = Path(self.broadcast(self._checkpoint_path))
+        if path.is_file():
+            checkpoint = torch.load(path, map_location="cpu", mmap=True, **self._load_options)
+            module = self._trainer.lightning_module
+            load_whole_weights(module, checkpoint.pop("state_dict"), module.strict_loading)
+        else:
+            finish_save(path)
+            optimizers, self.optimizers = self.optimizers, []
+            checkpoint = super()._read_checkpoint(*args, **kwargs)
+            self.optimizers = optimizers
         return {"optimizer_states": [], **checkpoint}
+
+    def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
+        """Read this process's shards of the optimizers and the slow state, whichever device mesh has saved them."""
+        checkpoints.prepare(self.engine, checkpoint)
+        checkpoint = self._sharded_checkpoint().load(checkpoint, self._checkpoint_path)
+        for optimizer, state in zip(self.optimizers, checkpoint["optimizer_states"], strict=False):
+            optimizer.load_state_dict(state)
+        super().load_optimizer_state_dict(checkpoint)
+        if checkpoints.KEY in checkpoint and not checkpoint["optimizer_states"] and not self.engine.replica.steps:
+            rank_zero_warn(
+                "The optimizer state and the slow momentum are reset: a sharded checkpoint of 0.8 or earlier has them "
+                "only for its own device mesh. To keep them, resume on that mesh and save again."
+            )
 
 
 class SlowMoModelParallelStrategy(ShardedMixin, ModelParallelStrategy):  # type: ignore[misc]  # noqa: D101

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from lightning.fabric.utilities.load import _load_distributed_checkpoint
 from torch.distributed.checkpoint import CheckpointException
 
+from lightning_slowmo.strategies.sharded_folder import finish_save, read_folder
 from recipes.storage.safe_loading import load_safely
 
 AVERAGED = "averaged_steps"
@@ -36,7 +36,7 @@ def load(path: Path, tensors: bool = True, weights_only: bool = True) -> dict[st
 
     Args:
         path: checkpoint file, or the directory of a sharded checkpoint.
-        tensors: whether to consolidate the shards of a directory; False returns its metadata only.
+        tensors: whether to consolidate the weights of a directory; False returns its metadata only.
         weights_only: False unpickles any object, which can run code.
 
     Raises:
@@ -49,9 +49,9 @@ def load(path: Path, tensors: bool = True, weights_only: bool = True) -> dict[st
         if not path.is_dir():
             read: Any = load_safely if weights_only else partial(torch.load, weights_only=False)
             return read(path, map_location="cpu", mmap=True)
-        if tensors:
-            return _load_distributed_checkpoint(path)
-        return torch.load(path / "meta.pt", map_location="cpu", weights_only=weights_only)
+        finish_save(path)
+        rest = torch.load(path / "meta.pt", map_location="cpu", weights_only=weights_only)
+        return rest | read_folder(path, ["state_dict"]) if tensors else rest
     except pickle.UnpicklingError as error:
         raise ValueError(
             f"{path} cannot be loaded with weights_only=True: {error}. If you trust the file, add weights_only=false "

@@ -1,0 +1,116 @@
+"""Writes and reads a sharded checkpoint: a folder of ``torch.distributed.checkpoint``, with Lightning's ``meta.pt``.
+
+A kill during a save never damages a checkpoint. A new folder is written under another name, and renamed. No rename can
+replace an existing folder, so its new files are written to a subfolder, committed by renaming that, and then moved up.
+The next save or load finishes moves that were interrupted.
+"""
+
+from __future__ import annotations
+
+import shutil
+import warnings
+from collections.abc import Callable, Container, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch import Tensor
+from torch.distributed.checkpoint._nested_dict import unflatten_state_dict
+
+PARTIAL, COMMITTED = ".partial", ".committed"
+"""The names of a folder that is being written, and of a complete one whose files have yet to be moved."""
+
+
+def write_folder(path: Path, sharded: dict[str, Any], rest: Mapping[str, Any], writers: Any) -> None:
+    """Collective: write a checkpoint, or replace one.
+
+    Args:
+        path: the folder.
+        sharded: nested dictionaries of the tensors, of which each writer saves its shards.
+        rest: everything else, which rank 0 saves.
+        writers: the process group that writes, which includes rank 0.
+    """
+    is_first, staging = dist.get_rank() == 0, [path]
+    with _failing_together(path):
+        if is_first:
+            finish_save(path)
+            staging = [path / PARTIAL if path.is_dir() else path.with_name(path.name + PARTIAL)]
+            shutil.rmtree(staging[0], ignore_errors=True)
+    dist.broadcast_object_list(staging)
+    with _failing_together(path):
+        if dist.get_rank(writers) >= 0:
+            dcp.save(sharded, checkpoint_id=staging[0], process_group=writers)
+        if is_first:
+            torch.save(rest, staging[0] / "meta.pt")
+            _commit(staging[0], path)
+
+
+def _commit(staging: Path, path: Path) -> None:
+    """Make a complete folder the checkpoint at a path."""
+    if not path.is_dir():
+        path.unlink(missing_ok=True)  # a single-file checkpoint
+        staging.rename(path)
+        return
+    of_larger_mesh = [file for file in path.glob("*.distcp") if not (staging / file.name).exists()]
+    staging.rename(path / COMMITTED)
+    finish_save(path)
+    for file in of_larger_mesh:
+        file.unlink()
+
+
+def finish_save(path: Path) -> None:
+    """Move the committed files of a checkpoint into place, if there are any. Several processes may do so at once."""
+    for file in sorted((path / COMMITTED).glob("*")):
+        with suppress(FileNotFoundError):
+            file.replace(path / file.name)
+    with suppress(OSError):
+        (path / COMMITTED).rmdir()
+
+
+@contextmanager
+def _failing_together(path: Path) -> Iterator[None]:
+    """Collective: raise on all ranks if this context raises on any."""
+    errors, failure = [""] * dist.get_world_size(), None
+    try:
+        yield
+    except (Exception, dcp.CheckpointException) as error:
+        failure = error
+    dist.all_gather_object(errors, repr(failure) if failure else "")
+    if failure:
+        raise failure
+    if any(errors):
+        raise RuntimeError(f"Another rank cannot write the checkpoint {path}: {next(filter(None, errors))}")
+
+
+def allocate_whole(keys: tuple[Any, ...], saved: Tensor) -> Tensor:
+    """Return a CPU tensor for all shards of a saved one."""
+    return torch.empty_like(saved, device="cpu")
+
+
+def read_folder(
+    path: Path, entries: Container[str], allocate: Callable[[tuple[Any, ...], Tensor], Tensor] = allocate_whole
+) -> dict[str, Any]:
+    """Read a part of what :func:`write_folder` was given as ``sharded``, without communication.
+
+    Args:
+        path: the folder.
+        entries: the top-level keys to read, if they exist.
+        allocate: returns the tensor to read into, given the keys that lead to a saved tensor, and a meta tensor with
+            its shape and dtype. Of a ``DTensor`` only the local shard is read.
+    """
+    metadata, flat = dcp.FileSystemReader(path).read_metadata(), dict[str, Any]()
+    for name, entry in metadata.state_dict_metadata.items():
+        keys = metadata.planner_data[name]
+        if keys[0] not in entries:
+            continue
+        if isinstance(entry, dcp.TensorStorageMetadata):
+            flat[name] = allocate(keys, torch.empty(entry.size, dtype=entry.properties.dtype, device="meta"))
+        else:
+            flat[name] = None
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "torch.distributed is disabled")  # each process reads by itself
+        dcp.load(flat, checkpoint_id=path, no_dist=True)
+    return unflatten_state_dict(flat, metadata.planner_data)

@@ -1,0 +1,139 @@
+"""Sharded checkpoints keep their state on another device mesh, and survive a kill while they are saved."""
+
+import shutil
+from functools import cache, partial
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+import torch
+from lightning.pytorch.strategies import ModelParallelStrategy
+
+from lightning_slowmo import Lean, SlowMo, SlowMoStrategy
+from lightning_slowmo.strategies import sharded_folder
+from tests.harness import run, run_trainers
+from tests.strategies.sharded_fits import BATCHES, assert_equal, fit, sharded
+
+pytestmark = pytest.mark.processes
+
+SLOWMO, LEAN = SlowMo(sync_every=3, slow_momentum=0.5), Lean(outer_momentum=0.5)
+FILE = {"save_distributed_checkpoint": False}
+LIGHTNING, TWO_SHARDS = partial(ModelParallelStrategy, 2, 1), partial(sharded, SLOWMO, 1)
+TWO_DIMENSIONS = partial(sharded, SLOWMO, 1, tensor_parallel_size=2)
+CHECKPOINTED = {"features": ["activation checkpointing", "tied"]}
+
+CHANGES = {
+    "to two workers": (2, TWO_SHARDS, partial(sharded, SLOWMO, 2), {}),
+    "from Lightning's folder": (2, LIGHTNING, TWO_SHARDS, CHECKPOINTED),
+    "from Lightning's file": (2, partial(LIGHTNING, **FILE), TWO_SHARDS, {}),
+    "folder to Lightning": (2, TWO_SHARDS, LIGHTNING, {}),
+    "file to Lightning": (2, partial(TWO_SHARDS, **FILE), LIGHTNING, {}),
+    "file to whole models": (2, partial(TWO_SHARDS, **FILE), partial(SlowMoStrategy, SLOWMO), {}),
+    "from whole models": (2, partial(SlowMoStrategy, SLOWMO), TWO_SHARDS, CHECKPOINTED),
+    "from two dimensions": (4, TWO_DIMENSIONS, partial(sharded, SLOWMO), {}),
+    "file to two dimensions": (4, partial(sharded, SLOWMO, **FILE), TWO_DIMENSIONS, {}),
+}
+"""The number of processes, the strategy that saves, the one that resumes, and options of both runs."""
+
+QUICK = "to two workers", "from Lightning's folder"
+
+
+def save(rank, processes, make_strategy, folder, **options):
+    return fit(rank, processes, make_strategy(), save=folder, max_epochs=1, **options)
+
+
+def resume(rank, processes, make_strategy, folder, **options):
+    return fit(rank, processes, make_strategy(), resume=folder / f"step={BATCHES}.ckpt", **options)
+
+
+def assert_state_carries_over(first, resumed):
+    saved = first[BATCHES]
+    assert all(saved["optimizer"].values())
+    assert not saved["slow"] or any(momentum.any() for _, momentum in saved["slow"].values())
+    for part in ("weights", "optimizer", "slow"):
+        if saved[part] and resumed["start"][part]:  # Lightning's strategy has no slow state
+            assert_equal(resumed["start"][part], saved[part])
+    assert resumed["losses"][-1] < first["losses"][-1]
+
+
+@pytest.mark.slow
+def test_lean_on_2_by_2_resumes_on_2_by_3_and_on_3_by_2_with_the_saved_state(tmp_path):
+    first = run_trainers(4, save, 4, partial(sharded, LEAN), tmp_path)[0]
+    for workers in (2, 3):
+        for resumed in run_trainers(6, resume, 6, partial(sharded, LEAN, workers), tmp_path):
+            assert_state_carries_over(first, resumed)
+
+
+def change_strategies(rank, names, folder):
+    return {
+        name: (save(rank, n, before, folder / name, **options), resume(rank, n, after, folder / name, **options))
+        for name, (n, before, after, options) in CHANGES.items()
+        if name in names
+    }
+
+
+@pytest.fixture(scope="module")
+def changed(tmp_path_factory):
+    """Runs several changes in the same processes, because a process's first fit is slow."""
+    return cache(lambda n, names: run_trainers(n, change_strategies, names, tmp_path_factory.mktemp("changes")))
+
+
+@pytest.mark.parametrize("name", [pytest.param(n, marks=[pytest.mark.slow] * (n not in QUICK)) for n in CHANGES])
+def test_another_mesh_or_strategy_resumes_with_the_saved_state(changed, name):
+    processes = CHANGES[name][0]
+    slow = tuple(other for other in CHANGES if CHANGES[other][0] == processes and other not in QUICK)
+    ranks = changed(processes, QUICK if name in QUICK else slow)
+    for results in ranks:
+        assert_state_carries_over(ranks[0][name][0], results[name][1])
+
+
+def save_and_copy_at_each_change(rank, folder):
+    """Save twice to one path, and return the steps in copies of what a kill would have left at each moment."""
+    live, copies = folder / "live", []
+    live.mkdir()
+
+    def copying_first(function):
+        def call(*arguments, **options):
+            copies.append(shutil.copytree(live, folder / str(len(copies))) / "last.ckpt")
+            return function(*arguments, **options)
+
+        return call
+
+    def write(path, step):
+        sharded_folder.write_folder(path, {"step": torch.full([step], step)}, {"step": step}, None)
+
+    def read(path):
+        sharded_folder.finish_save(path)
+        state = sharded_folder.read_folder(path, ["step"])
+        return torch.load(path / "meta.pt")["step"], state["step"].tolist()
+
+    renames = {name: copying_first(getattr(Path, name)) for name in ("rename", "replace", "rmdir")}
+    with patch.multiple(Path, **renames), patch.object(torch, "save", copying_first(torch.save)):
+        write(live / "last.ckpt", 1)
+        (live / "last.ckpt/notes.txt").touch()
+        write(live / "last.ckpt", 2)
+    assert (live / "last.ckpt/notes.txt").exists()
+    found = [read(path) if path.exists() else (0, []) for path in copies]
+    for path in copies:
+        write(path, 3)
+        assert read(path) == (3, [3, 3, 3])
+        assert [each for each in path.parent.rglob("*") if each.is_dir()] == [path]
+    return found
+
+
+def test_a_kill_during_a_save_leaves_the_previous_or_the_new_checkpoint(tmp_path):
+    (found,) = run(1, save_and_copy_at_each_change, tmp_path)
+    assert found == sorted(found)
+    assert {step for step, _ in found} == {0, 1, 2}
+    assert all(tensor == [step] * step for step, tensor in found)
+
+
+def save_below_a_file(rank, folder):
+    (folder / "file").touch()
+    sharded_folder.write_folder(folder / "file/last.ckpt", {"x": torch.ones(1)}, {}, torch.distributed.new_group([0]))
+
+
+def test_a_failed_save_is_an_error_on_all_ranks(tmp_path):
+    writer, other = run(2, save_below_a_file, tmp_path, expect_failure=True)
+    assert "NotADirectoryError" in writer
+    assert "Another rank cannot write the checkpoint" in other
