@@ -29,6 +29,9 @@ LARGE = 1e10
 MANY_WORKERS = 32
 """From this many workers on, DDP's best learning rate was too high for local steps in some benchmarks."""
 
+NEED_WHOLE_TENSORS = "iso_loco", "choco_sgd", "sparq_sgd", "squarm_sgd", "apmsqueeze", "sketched_sgd", "sensed_sgd"
+"""The presets that do not work on shards."""
+
 
 def advise(rows: dict[str, dict[str, float]]) -> tuple[str, str]:
     """Return the recommended preset and the reason."""
@@ -177,6 +180,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     add("--params", type=count, help="number of trainable parameters, such as 25.6e6 or 25.6M")
     add("--step-ms", dest="step", type=duration, help="step time of a single worker, such as 170 or 0.17s")
     add("--workers", type=count, help="number of workers; in hierarchical training, the number of nodes")
+    add("--shards", type=count, default=1, help="processes that shard each worker's model; memory is per process")
     add("--bandwidth", type=bandwidth, help="bandwidth per worker, such as 1gbit, 10GbE or 12.5MB/s (B is a byte)")
     add("--latency", type=latency, help="round-trip time as ping shows it, such as 50us or 0 (default: 0.2ms)")
     add("--sync-every", type=count, help="sync interval in steps, for presets whose default is 12 or more")
@@ -197,19 +201,29 @@ def main(arguments: Sequence[str] | None = None) -> None:
     inputs = {name: getattr(given, name) for name in ("params", "step", "workers", "bandwidth", "latency")}
     if None in inputs.values():
         parser.error("--params, --step-ms, --workers and --bandwidth must be given, or measured with --measure")
-    rows = plan(**inputs, sync_every=given.sync_every)
-    first = plan(**inputs, sync_every=given.sync_every, at_first=True)
+    # Each process syncs its shard over its share of the worker's link.
+    of_process = inputs | {"params": given.params / given.shards, "bandwidth": given.bandwidth / given.shards}
+    rows = plan(**of_process, sync_every=given.sync_every)
+    first = plan(**of_process, sync_every=given.sync_every, at_first=True)
+    if given.shards > 1:
+        rows = {row: found for row, found in rows.items() if row not in NEED_WHOLE_TENSORS}
     name, text = advise(rows)
+    strategy = f'"{name}"'
+    if given.shards > 1 and name == "ddp":
+        text, strategy = text.replace("DDP", "FSDP2's hybrid sharding"), "ModelParallelStrategy()"
+    elif given.shards > 1:
+        strategy = f'"{name}_fsdp"'
     if name == RECOMMENDED and inputs["workers"] >= MANY_WORKERS:
         text += " With this many workers, also try half the rate."
     kept = dict(KEPT)  # by the row's name
     for own in given.algorithm:
-        rows[own], first[own] = (plan_of(written(own), **inputs, at_first=begin) for begin in (False, True))
+        rows[own], first[own] = (plan_of(written(own), **of_process, at_first=begin) for begin in (False, True))
         kept[own] = max(rows[own]["kept"], first[own]["kept"])
     for row, found in rows.items():
-        found |= {"first": first[row]["step"], "kept": 4 * kept[row] * given.params}
+        found |= {"first": first[row]["step"], "kept": 4 * kept[row] * of_process["params"]}
+        found["sent"] *= given.shards
     if given.json:
-        advice = {"recommended": name, "strategy": f'"{name}"', "recommendation": text}
+        advice = {"recommended": name, "strategy": strategy, "recommendation": text}
         print(json.dumps({"inputs": inputs, "predicted": rows, **advice}, indent=2))
         return
     shown = list(rows) if given.all else ["ddp", "slowmo", RECOMMENDED, *given.algorithm]
@@ -220,12 +234,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if len(row) > 13:
             print(row)
         print(f"{row if len(row) < 14 else '':14}{numbers}{more / 1e9:10.3g}")
-    print(f'\n{text}\n\n    Trainer(strategy="{name}")')
+    print(f"\n{text}\n\n    Trainer(strategy={strategy})")
     if rows[name]["kept"] > LARGE:
-        needs, elsewhere = rows[name]["kept"] / 1e9, 4 * given.params / 1e9  # the global parameters
+        needs, elsewhere = rows[name]["kept"] / 1e9, 4 * of_process["params"] / 1e9  # the global parameters
+        kind = "SlowMoModelParallelStrategy" if given.shards > 1 else "SlowMoStrategy"
         print(
             f"\n{name} keeps {needs:.0f} GB in addition to weights, gradients and optimizer state. With\n"
-            f'SlowMoStrategy("{name}", offload_slow_state="cpu") {elsewhere:.0f} GB of it move to CPU memory.'
+            f'{kind}("{name}", offload_slow_state="cpu") {elsewhere:.0f} GB of it move to CPU memory.'
         )
 
 

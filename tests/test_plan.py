@@ -15,6 +15,7 @@ from lightning_slowmo import PRESETS, Engine, Stages, Workers, together
 from lightning_slowmo.cost_model import AT_FIRST, EXCHANGES, HIDDEN, KEPT, PARTS, TRAFFIC, plan
 from lightning_slowmo.plan import main, plan_of, written
 from lightning_slowmo.runtime.schedules import fragment_count
+from lightning_slowmo.strategies.sharded import _supports_shards
 
 QUICK = ("slowmo", "iso_loco", "lean", "qprsgd", "sparse_loco", "apmsqueeze")
 """What `make test` counts; `make faults` counts all."""
@@ -31,6 +32,18 @@ def test_the_cost_table_agrees_with_the_presets():
         assert PARTS.get(name, 1) == fragment_count(periods, last or getattr(algorithm, "fragments", 1)), name
         if isinstance(periods, Stages):
             assert AT_FIRST[name] == (periods.shortest, max(periods.stages)), name
+
+
+def test_shards_divide_the_state_but_not_the_bytes_and_limit_the_presets(capsys):
+    def printed(*options):
+        main([*COMMAND, "--json", *options])
+        return json.loads(capsys.readouterr().out)
+
+    whole, sharded = printed(), printed("--shards", "8")
+    assert sharded["strategy"] == '"lean_fsdp"'
+    assert sharded["predicted"]["lean"]["kept"] == pytest.approx(whole["predicted"]["lean"]["kept"] / 8)
+    assert sharded["predicted"]["lean"]["sent"] == pytest.approx(whole["predicted"]["lean"]["sent"])
+    assert set(sharded["predicted"]) == {"ddp", *(name for name in PRESETS if _supports_shards(PRESETS[name]))}
 
 
 def count_control_messages(workers: Workers) -> list[int]:

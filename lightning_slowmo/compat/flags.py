@@ -11,8 +11,7 @@ EARLIER_NAMES = {"HIDDEN": HIDDEN, "PRESETS": TRAFFIC, "TRAFFIC": TRAFFIC}
 
 DEPRECATED = {
     "--bucket-cap-mb": "messages have one size",
-    "--shards": "the plan is for whole models",
-    "--qsdp": "the plan is for whole models",
+    "--qsdp": "the plan covers only the links between workers",
 }
 """Flags that no longer have an effect, with the reason."""
 
