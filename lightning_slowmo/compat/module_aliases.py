@@ -1,19 +1,22 @@
-"""Keeps the module paths of earlier versions importable, for programs and pickles. Importing it registers them."""
+"""Keeps the module paths of earlier versions importable, for programs and pickles.
+
+An import hook resolves each old module on its first use, and a module-level ``__getattr__`` each name that has moved.
+"""
 
 from __future__ import annotations
 
 import sys
 from functools import partial
 from importlib import import_module
-from importlib.util import find_spec
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
 import lightning.pytorch
 
-import lightning_slowmo as package
-from lightning_slowmo import compression, presets, topology
-from lightning_slowmo.communication import workers
+from lightning_slowmo import compression, presets
+from lightning_slowmo.algorithms import local_sgd
 from lightning_slowmo.communication.buckets import precise
 from lightning_slowmo.compat import topologies
 from lightning_slowmo.compat.callbacks import callbacks
@@ -21,13 +24,10 @@ from lightning_slowmo.compat.compressors import CountSketch, ErrorFeedback, Reco
 from lightning_slowmo.compat.deprecated import deprecated, renamed_argument
 from lightning_slowmo.compat.outer_loop import RunningOuterLoop, add, multiply, subtract
 from lightning_slowmo.elastic import rendezvous
-from lightning_slowmo.engine import engine, overwrites
+from lightning_slowmo.engine import overwrites
 from lightning_slowmo.runtime import outer_loop as outer
-from lightning_slowmo.runtime import schedules
 from lightning_slowmo.strategies import plain_loop as loops
-from lightning_slowmo.strategies import qsdp, sharded
-from lightning_slowmo.strategies import simulated as simulated_strategy
-from lightning_slowmo.strategies import trainer as strategy
+from lightning_slowmo.strategies import qsdp
 
 MOVED_NAMES = (
     ("algorithms.lean.loop", "compat.lean", "LeanMean UNSPLIT_ROWS"),
@@ -49,12 +49,6 @@ MOVED_NAMES = (
     ("strategies.lightning_patches", "strategies.base", "LightningPatches=EngineStrategy"),
 )
 """Names of 0.7: the module that had them, the one that defines them, and each as ``name`` or ``old=new``."""
-
-for had, has, names in MOVED_NAMES:
-    for name in names.split():
-        old, _, new = name.partition("=")
-        content = getattr(import_module(f"lightning_slowmo.{has}"), new or old)
-        setattr(import_module(f"lightning_slowmo.{had}"), old, content)
 
 FLAT = {
     "algorithm": "runtime.base algorithms.all_reduce",
@@ -90,14 +84,6 @@ FLAT = {
 }
 """The top-level modules of 0.3 and 0.4, and the modules that now define their names."""
 
-for old, places in FLAT.items():
-    first, *others = [import_module(f"lightning_slowmo.{place}") for place in places.split()]
-    for other in others:
-        for name, content in vars(other).items():
-            vars(first).setdefault(name, content)
-    sys.modules[f"lightning_slowmo.{old}"] = first
-    setattr(package, old, first)
-
 RENAMED = {
     "algorithms.trials": "runtime.optimizer_probes",
     "communication.links": "cost_model",
@@ -130,15 +116,12 @@ RENAMED = {
 }
 """Modules of 0.5 and 0.7 that programs, pickles or deprecation warnings refer to, and their current names."""
 
-for old, new in RENAMED.items():
-    parent, _, last = f"lightning_slowmo.{old}".rpartition(".")
-    sys.modules[f"{parent}.{last}"] = import_module(f"lightning_slowmo.{new}")
-    setattr(sys.modules[parent], last, sys.modules[f"{parent}.{last}"])
-
 MOVED = {
     "algorithms": "all_reduce base block_momentum compressed_gossip consensus_step des_loc diloco gossip local_sgd"
     " noloco outer_loop quantized_averaging ramp schedules sensed_sgd sketched_sgd slow_momentum sparse_loco "
     "squeezed_adam",
+    "arithmetic": "",
+    "callbacks": "",
     "communication": "in_process workers",
     "fabric": "mixin standalone strategy",
     "traffic": "",
@@ -146,41 +129,89 @@ MOVED = {
 }
 """Packages and modules of 0.2 whose contents have moved. Pickled configurations also refer to them."""
 
-SEARCHED = (package, presets, engine, workers, schedules, topology, compression, outer, strategy, sharded, loops)
+SEARCHED = (
+    *("", "presets", "engine.engine", "communication.workers", "runtime.schedules", "topology", "compression"),
+    *("runtime.outer_loop", "strategies.trainer", "strategies.sharded", "strategies.plain_loop"),
+    "strategies.simulated",
+)
+"""The modules that now define the names of 0.2. The empty path is the package itself."""
+
+ALIASES = {old: places.split()[0] for old, places in FLAT.items()} | RENAMED
+"""The current module that importing each old one returns."""
+
+SPLIT_OFF = {places.split()[0]: places.split()[1:] for places in FLAT.values() if " " in places}
+"""The modules that define the remaining names of a module that was split."""
+
+OF_0_2 = {*MOVED, *(f"{parent}.{name}" for parent, names in MOVED.items() for name in names.split())}
 
 
-class MovedModule(ModuleType):
-    """A removed module, whose attributes are looked up in the current modules."""
-
-    def __getattr__(self, name: str) -> Any:
-        """Return the attribute from the module that now defines it, with a deprecation warning."""
-        for module in (*SEARCHED, simulated_strategy):
-            if not name.startswith("__") and name in vars(module):
-                deprecated(f"{self.__name__}.{name}", f"Import it from {module.__name__}.")
-                return getattr(module, name)
-        raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
+def full_name(path: str) -> str:
+    """Return the absolute name of a module of the package."""
+    return f"lightning_slowmo.{path}" if path else "lightning_slowmo"
 
 
-def register_module(name: str, **contents: Any) -> None:
-    """Make a module of 0.2 importable. If a module of that name exists, add the moved names to it."""
-    path, (parent, _, last) = f"lightning_slowmo.{name}", f"lightning_slowmo.{name}".rpartition(".")
-    if path in sys.modules or find_spec(path):
-        module: Any = import_module(path)
-        vars(module).setdefault("__getattr__", partial(MovedModule.__getattr__, module))
-    else:
-        module = sys.modules[path] = MovedModule(path)
-        vars(module)["__path__"] = []
-        setattr(sys.modules[parent], last, module)
-    vars(module).update(contents)
+OLD_MODULES = {full_name(path): path for path in (*ALIASES, *OF_0_2) if full_name(path) not in sys.modules}
+"""The modules that no longer have a file, by their absolute names."""
+
+DEPRECATING = {ALIASES.get(path, path) for path in OF_0_2}
+"""The modules that look up names of 0.2, with a warning."""
 
 
-for parent, modules in MOVED.items():
-    for name in (parent, *(f"{parent}.{each}" for each in modules.split())):
-        register_module(name)
-register_module("arithmetic", add=add, multiply=multiply, subtract=subtract)
-register_module("algorithms.local_sgd", local_steps=lambda *_, **__: None)  # the base of an outer loop
-register_module("algorithms.outer_loop", RunningOuterLoop=RunningOuterLoop)
-register_module("callbacks", **callbacks(lightning.pytorch))
+def names_of(path: str) -> dict[str, Any]:
+    """Return a current module's names, together with those that have moved out of it since 0.3."""
+    found: dict[str, Any] = {}
+    for place in (path, *SPLIT_OFF.get(path, ())):
+        found = vars(import_module(full_name(place))) | found
+    for had, has, names in MOVED_NAMES:
+        if had == path:
+            for old, _, new in (name.partition("=") for name in names.split()):
+                found[old] = getattr(import_module(full_name(has)), new or old)
+    return found
+
+
+def old_attribute(path: str, name: str) -> Any:
+    """Return a submodule or a name that a module had in an earlier version. This is the module's ``__getattr__``."""
+    qualified = f"{full_name(path)}.{name}"
+    if qualified in OLD_MODULES:
+        return import_module(qualified)
+    if name == "__all__":  # for `from ... import *`
+        return [each for each in names_of(path) if not each.startswith("_")]
+    if not name.startswith("__"):
+        if name in (names := names_of(path)):
+            return names[name]
+        if path in DEPRECATING:
+            for place in SEARCHED:
+                if name in (names := names_of(place)):
+                    deprecated(qualified, f"Import it from {full_name(place)}.")
+                    return names[name]
+    raise AttributeError(f"module {full_name(path)!r} has no attribute {name!r}")
+
+
+class OldModuleFinder(MetaPathFinder, Loader):
+    """Imports the modules of :data:`OLD_MODULES`."""
+
+    def find_spec(self, fullname: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        """Claim a module if it is an old one."""
+        return ModuleSpec(fullname, self, is_package=True) if fullname in OLD_MODULES else None
+
+    def exec_module(self, module: ModuleType) -> None:
+        """Replace a module by its successor. A module without one looks up each of its names."""
+        path = OLD_MODULES[module.__name__]
+        if path in ALIASES:
+            sys.modules[module.__name__] = import_module(full_name(ALIASES[path]))
+        elif path == "arithmetic":
+            vars(module).update(add=add, multiply=multiply, subtract=subtract)
+        elif path == "callbacks":
+            vars(module).update(callbacks(lightning.pytorch))
+        vars(module)["__getattr__"] = partial(old_attribute, path)
+
+
+sys.meta_path.insert(0, OldModuleFinder())  # first, or the files of a renamed package would be loaded a second time
+
+PARENTS = {path.rpartition(".")[0] for path in OLD_MODULES.values()}
+for path in sorted({*PARENTS, *SPLIT_OFF, *DEPRECATING, *(had for had, _, _ in MOVED_NAMES)}):
+    if full_name(path) not in OLD_MODULES:
+        vars(import_module(full_name(path)))["__getattr__"] = partial(old_attribute, path)
 
 
 def listen_at(*_: Any, **__: Any) -> None:
@@ -195,6 +226,8 @@ class InertHook:
         """Do nothing."""
 
 
+vars(local_sgd)["local_steps"] = lambda *_, **__: None  # the base of an outer loop in 0.2
+vars(outer)["RunningOuterLoop"] = RunningOuterLoop
 vars(rendezvous)["listen_at"] = listen_at
 vars(import_module("lightning_slowmo.engine.state"))["BeforeLoading"] = InertHook  # 0.5
 vars(overwrites)["LoadHook"] = InertHook  # 0.6

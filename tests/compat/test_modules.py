@@ -1,6 +1,8 @@
 """The paths from before the layout of 0.8 still lead to their classes, in imports, pickles and YAML files."""
 
 import pickle
+import subprocess
+import sys
 from importlib import import_module
 from pathlib import Path
 
@@ -29,3 +31,23 @@ def test_an_earlier_target_builds_the_same_class_and_is_the_same_setting():
     key, earlier = "callbacks.native._target_", "recipes.callbacks.NativeConvolutions"
     assert get_object(earlier) is NativeConvolutions
     assert with_current_names({key: earlier}) == {key: "recipes.training.callbacks.NativeConvolutions"}
+
+
+FIRST_USE = """
+import sys
+sys.argv[0] = "slowmo-plan"
+import lightning_slowmo as ls
+
+assert all(name in vars(ls) for name in ls.__all__)
+own = {name: module for name, module in sys.modules.items() if name.startswith("lightning_slowmo.")}
+assert all(module.__name__ == name and module.__file__ for name, module in own.items())
+assert ls.outer.DiLoCo is ls.DiLoCo and "DiLoCo" not in vars(ls.runtime.outer_loop)
+from lightning_slowmo.gossip import *
+from lightning_slowmo.earlier.compressors import Sensing
+
+assert NoLoCo is ls.NoLoCo and Sensing is ls.compat.compressors.Sensing
+"""
+
+
+def test_under_any_program_name_all_exports_exist_and_old_modules_load_on_first_use():
+    subprocess.run([sys.executable, "-c", FIRST_USE], check=True, timeout=600)
