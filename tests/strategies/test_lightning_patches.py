@@ -8,6 +8,7 @@ import lightning
 import pytest
 from lightning.fabric.strategies import DDPStrategy as FabricDDPStrategy
 from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint, WeightAveraging
+from lightning.pytorch.loops import _FitLoop, _TrainingEpochLoop
 from lightning.pytorch.plugins import AsyncCheckpointIO
 from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy, StrategyRegistry
 
@@ -40,18 +41,22 @@ def test_the_installed_lightning_has_every_private_attribute_that_is_used():
         assert missing(kind, each()) == [], kind
 
 
-@pytest.mark.filterwarnings("error:This version of Lightning has no")
-def test_another_kind_of_checkpoint_callback_gives_no_warning(tmp_path):
+def test_another_kind_of_checkpoint_callback_is_accepted(tmp_path):
     fitting = trainer(1, "slowmo", max_epochs=1, callbacks=[OnExceptionCheckpoint(tmp_path)], enable_checkpointing=True)
     fitting.fit(Regression(), data(0))
     assert isinstance(fitting.checkpoint_callback, OnExceptionCheckpoint)
 
 
-def test_a_missing_private_attribute_of_lightning_gives_a_warning(monkeypatch):
-    fitting = trainer(1, "slowmo", max_epochs=1)
-    monkeypatch.delattr(type(fitting.fit_loop.epoch_loop), "_broadcast_sigterm_tensor")
-    with pytest.warns(UserWarning, match="no fit_loop.epoch_loop._broadcast_sigterm_tensor.* wait for one another"):
-        fitting.fit(Regression(), data(0))
+@pytest.mark.parametrize(
+    ("owner", "name"),
+    [(_FitLoop, "setup_data"), (_TrainingEpochLoop, "_broadcast_sigterm_tensor"), (DDPStrategy, "_setup_model")],
+)
+def test_a_missing_private_attribute_is_an_error_with_the_tested_versions(owner, name, monkeypatch):
+    for cls in owner.__mro__:
+        if name in vars(cls):
+            monkeypatch.delattr(cls, name)
+    with pytest.raises(RuntimeError, match=rf"has no \S+{name} .* tested with 2\.6\.6.*pip install lightning=="):
+        trainer(1, "slowmo", max_epochs=1).fit(Regression(), data(0))
 
 
 def test_the_table_lists_every_private_attribute_that_is_used():
