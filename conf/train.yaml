@@ -29,6 +29,13 @@ run:  # filled in from Hydra; do not override
   overrides: ${hydra:overrides.task}
 
 hydra:
+  help:
+    app_name: slowmo-train
+    header: |
+      slowmo-train trains one experiment, or a sweep. Arguments select the files and override the keys below:
+
+          slowmo-train experiment=digits/slowmo
+          slowmo-train --multirun experiment=digits/slowmo seed=1,2,3 strategy.algorithm.slow_momentum=0,0.6
   run:  # named after the date and time; in a SLURM job after the job, so that all ranks and all starts share it
     dir: outputs/${oc.env:LIGHTNING_SLOWMO_FOLDER,${now:%Y-%m-%d}/${now:%H-%M-%S}}
   sweep:

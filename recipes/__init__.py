@@ -1,3 +1,3 @@
-"""The papers' experiments: what ``conf/`` configures and ``python -m recipes.train`` runs."""
+"""The papers' experiments: what ``conf/`` configures and ``slowmo-train`` runs."""
 
 import recipes.compat.modules  # noqa: F401

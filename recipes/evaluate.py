@@ -1,11 +1,11 @@
 """Evaluates the saved weights of a run, or the average of its last checkpoints, on one device.
 
-    python -m recipes.evaluate outputs/wmt16
-    python -m recipes.evaluate outputs/wmt16 --average 5 model.generation.beam=4 model.generation.lenpen=0.6
-    python -m recipes.evaluate outputs/multi30k/checkpoints/last.ckpt data.text.test=test2017
-    python -m recipes.evaluate weights.ckpt experiment=cifar10/sgp data.root=data/cifar10
+    slowmo-evaluate outputs/wmt16
+    slowmo-evaluate outputs/wmt16 --average 5 model.generation.beam=4 model.generation.lenpen=0.6
+    slowmo-evaluate outputs/multi30k/checkpoints/last.ckpt data.text.test=test2017
+    slowmo-evaluate weights.ckpt experiment=cifar10/sgp data.root=data/cifar10
 
-The model and the data are built from the configuration in the run's folder. Overrides change it as in recipes.train;
+The model and the data are built from the configuration in the run's folder. Overrides change it as in slowmo-train;
 data=NAME replaces the whole data set. A checkpoint outside its run's folder needs experiment=NAME, or model=NAME and
 data=NAME. callbacks=average makes a training run keep the checkpoints for --average. weights_only=false loads a
 trusted checkpoint that contains Python objects.
@@ -160,7 +160,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         SystemExit: if the checkpoints, the configuration or the data cannot be used.
     """
     parser = argparse.ArgumentParser(
-        prog="python -m recipes.evaluate", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+        prog="slowmo-evaluate", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("path", type=Path, help="a run's folder (its newest checkpoint is used), or a checkpoint")
     parser.add_argument("overrides", nargs="*", help="config overrides, such as model.generation.beam=4")

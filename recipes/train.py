@@ -1,7 +1,7 @@
 """Trains one experiment, or a sweep of experiments.
 
-    python -m recipes.train experiment=cifar10/slowmo_local_sgd seed=1 data.root=data/cifar10
-    python -m recipes.train --multirun experiment=digits/slowmo seed=1,2,3 strategy.algorithm.slow_momentum=0,0.4,0.6
+    slowmo-train experiment=cifar10/slowmo_local_sgd seed=1 data.root=data/cifar10
+    slowmo-train --multirun experiment=digits/slowmo seed=1,2,3 strategy.algorithm.slow_momentum=0,0.4,0.6
 
 Hydra composes ``conf/``; ``--help`` lists the groups, and ``--cfg job`` prints the configuration. Each run writes its
 configuration, log, metrics and ``result.json`` to its own folder, and resumes from that folder if it was interrupted.
@@ -20,10 +20,12 @@ if __name__ == "__main__":
 import math
 import os
 import sys
+from argparse import ArgumentParser
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import hydra
 from hydra.conf import HydraConf
@@ -41,7 +43,8 @@ from recipes.configuration.paper import departures
 from recipes.configuration.preflight import prepare_data
 from recipes.configuration.search_path import project_first, replacement_notice
 from recipes.configuration.simulated import is_simulated, resolved
-from recipes.launching.processes import is_first_process, processes_of, start_workers, started_outside
+from recipes.launching.processes import processes_of, start_workers
+from recipes.launching.ranks import is_first_process, started_outside
 from recipes.launching.sweeps import check_choice, is_search
 from recipes.reproduce.jobs import with_legacy_settings
 from recipes.storage import run_folder
@@ -52,7 +55,18 @@ from recipes.tracking.logs import in_table, logged, note
 # torch and Lightning are imported only when a run starts, so that --help and --cfg are fast.
 
 
+@contextmanager
+def unchecked_help() -> Iterator[None]:
+    """Disable Python 3.14's check that each help text is a string, which one of Hydra 1.3's options fails.
+
+    See https://github.com/facebookresearch/hydra/issues/3121.
+    """
+    with patch.object(ArgumentParser, "_check_help", lambda *_: None, create=True):
+        yield
+
+
 @ignoring_removed_options
+@unchecked_help()
 @hydra.main(version_base="1.3", config_path="../conf", config_name="train")
 def main(config: DictConfig) -> float | None:
     """Run the configuration that Hydra composed.

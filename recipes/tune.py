@@ -1,13 +1,13 @@
 r"""Tunes the learning rate, slow momentum and treatment of inner buffers for each row of a table by grid search.
 
-    python -m recipes.tune cifar10_small --workers 16 --processes 2 data.root=data/cifar10 trainer.max_epochs=3
-    python -m recipes.reproduce cifar10_small --launch simulated --workers 16 \
+    slowmo-tune cifar10_small --workers 16 --processes 2 data.root=data/cifar10 trainer.max_epochs=3
+    slowmo-reproduce cifar10_small --launch simulated --workers 16 \
         --tuned outputs/tune/cifar10_small/tuned.json data.root=data/cifar10
 
 Each row is trained with every applicable combination of the grid and scored on held-out training data, or for
 translation on the validation set. Test data are not used. If the best learning rate is at the edge of the grid, the
 search continues with half or twice that rate. tuned.json lists each row's best overrides, all scores, the cost and the
-command; `recipes.reproduce --tuned` trains the rows with it. An interrupted search skips its finished runs, and a
+command; `slowmo-reproduce --tuned` trains the rows with it. An interrupted search skips its finished runs, and a
 search of some --rows keeps the results of the others, so each row can have its own grid. Further arguments are
 config overrides for every run.
 """
@@ -168,9 +168,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
         SystemExit: if every choice of a row failed.
     """
     parser = argparse.ArgumentParser(
-        prog="python -m recipes.tune", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+        prog="slowmo-tune", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("table", help="see python -m recipes.reproduce --list")
+    parser.add_argument("table", help="see slowmo-reproduce --list")
     parser.add_argument("overrides", nargs="*", help="config overrides for every run")
     parser.add_argument("--config-dir", metavar="FOLDER", help="a folder with your own table/, experiment/, ...")
     parser.add_argument("--rows", help="comma-separated names of rows, or regular expressions")
@@ -221,7 +221,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             found += new
     finally:  # an interrupted search also writes its results so far
         words = sys.argv[1:] if arguments is None else arguments
-        command = shlex.join(["python", "-m", "recipes.tune", *repeatable(words)])
+        command = shlex.join(["slowmo-tune", *repeatable(words)])
         best_of = {name: {**best, "command": command} for name, best in summary(found).items()}
         folder.mkdir(parents=True, exist_ok=True)
         earlier = read_json(file) if file.exists() else {}  # only now: another search may have ended meanwhile

@@ -13,12 +13,13 @@ import pytest
 import lightning_slowmo
 
 
-def import_graph():
-    """Return the package's modules that each of its modules imports, lazily and for type checking included."""
-    root = Path(lightning_slowmo.__file__).parent
+def import_graph(packages=("lightning_slowmo",)):
+    """Return the project's modules that each of its modules imports, lazily and for type checking included."""
+    root = Path(lightning_slowmo.__file__).parents[1]
     files = {
-        ".".join(f.relative_to(root.parent).with_suffix("").parts).removesuffix(".__init__"): f
-        for f in root.rglob("*.py")
+        ".".join(f.relative_to(root).with_suffix("").parts).removesuffix(".__init__"): f
+        for package in packages
+        for f in (root / package).rglob("*.py")
     }
     graph = {}
     for module, file in files.items():
@@ -34,9 +35,12 @@ def import_graph():
     return graph
 
 
-def test_imports_have_no_cycles_and_the_core_does_not_import_the_compatibility_layer():
+def test_imports_have_no_cycles():
+    TopologicalSorter(import_graph(["lightning_slowmo", "lightning_slowmo_commands", "recipes"])).prepare()
+
+
+def test_the_core_does_not_import_the_compatibility_layer():
     graph = {module: imported for module, imported in import_graph().items() if ".compat" not in module}
-    TopologicalSorter(graph).prepare()
     importers = {module for module, imported in graph.items() if any(".compat" in name for name in imported)}
     assert importers == {"lightning_slowmo", "lightning_slowmo.plan"}  # the entry points, which install it
 

@@ -111,13 +111,11 @@ def test_the_recipes_and_their_configuration_are_in_the_wheel(installed: Path, t
 
 
 def test_a_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    from lightning_slowmo import commands
+    import lightning_slowmo_commands as commands
 
     monkeypatch.setattr(commands, "find_spec", lambda name: None)
     monkeypatch.setattr(sys, "argv", ["/somewhere/slowmo-train"])
-    with pytest.raises(
-        SystemExit, match=r"slowmo-train needs hydra, .* extra: pip install 'lightning-slowmo\[recipes\]'"
-    ):
+    with pytest.raises(SystemExit, match=r"slowmo-train needs hydra, .* extra: pip install 'hydra-core.* torchvision"):
         commands.train()
 
 

@@ -1,4 +1,4 @@
-# As `checkpoint`, plus the weights of the last five epochs, for `python -m recipes.evaluate RUN --average 5`.
+# As `checkpoint`, plus the weights of the last five epochs, for `slowmo-evaluate RUN --average 5`.
 defaults:
   - default
   - _self_

@@ -10,5 +10,5 @@ wandb:
   save_dir: ${run.folder}
   offline: true
   name: null  # null: the row, the swept values and the seed
-  group: ${sweep_name}  # null: the sweep's folder, or the table of recipes.reproduce
+  group: ${sweep_name}  # null: the sweep's folder, or the table of slowmo-reproduce
   tags: ["${run.strategy}", "${run.data}", "${run.model}"]

@@ -5,7 +5,7 @@
 #
 # Overrides common to all runs go into `command`; an agent appends one value of each parameter.
 name: tau-beta
-program: recipes/train.py
+program: slowmo-train
 method: grid
 metric:  # on held-out training images, so that the test set does not influence the selection
   name: val/accuracy
@@ -19,9 +19,7 @@ parameters:
     values: [1, 2, 3]
 command:
   - ${env}
-  - python
-  - -m
-  - recipes.train
+  - slowmo-train
   - strategy=slowmo
   - metric=val/accuracy
   - data.held_out=0.1

@@ -4,7 +4,7 @@
     slowmo-train --config-dir my_conf --multirun experiment=search   # the sweep of my_conf/experiment/search.yaml
     slowmo-report multirun --out report                              # report/index.html
 
-The last two commands need ``pip install 'lightning-slowmo[sweeps]'``, and no change to this file.
+The last two commands need the package's ``sweeps`` extra, and no change to this file.
 """  # noqa: D415
 
 import lightning as L

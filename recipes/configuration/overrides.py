@@ -60,9 +60,8 @@ def task_overrides(hydra: HydraConf) -> dict[str, Override]:
 
 
 def repeatable(overrides: Iterable[str]) -> list[str]:
-    """Return overrides for another machine: paths are shortened, and options without effect on the result dropped."""
-    parts = (override.rpartition("=") for override in overrides)
-    return [f"{name}{sign}{shorten_path(value)}" for name, sign, value in parts if name.lstrip("+") not in IRRELEVANT]
+    """Return the overrides that repeat a run, without those that have no effect on its result."""
+    return [each for each in overrides if each.partition("=")[0].lstrip("+") not in IRRELEVANT]
 
 
 def shorten_path(value: str) -> str:

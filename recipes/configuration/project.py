@@ -18,9 +18,7 @@ def normalize(config: dict[str, Any], set_by_user: Collection[str]) -> None:
         ValueError: if a setting cannot be honoured.
     """
     if config.get("train") is False:
-        raise ValueError(
-            "train=false cannot be honoured by a training command. Use recipes.evaluate (slowmo-evaluate)."
-        )
+        raise ValueError("train=false cannot be honoured by a training command. Use slowmo-evaluate.")
     for group in ("optimizer", "schedule", "logger", "callbacks"):
         config.setdefault(group, None)
     trainer = config["trainer"]

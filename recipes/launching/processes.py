@@ -20,36 +20,11 @@ from typing import TYPE_CHECKING
 from omegaconf import DictConfig, OmegaConf
 
 from recipes.configuration.hydra_context import hydra_job, with_current_hydra
-from recipes.launching import slurm
+from recipes.launching.ranks import is_first_process, started_outside  # noqa: F401  (re-exported)
 from recipes.tracking.logs import LOG
 
 if TYPE_CHECKING:
     from recipes.storage.record import Record
-
-
-def started_outside(config: DictConfig | None = None) -> bool:
-    """Return whether torchrun, srun or a similar launcher started this process as one of the workers.
-
-    Args:
-        config: the resolved configuration. With it, the only task of an srun step counts as the worker of a
-            single-process run, so that it receives SLURM's time-out signal itself.
-    """
-    from lightning.fabric.plugins.environments import LightningEnvironment, TorchElasticEnvironment
-
-    if TorchElasticEnvironment.detect() or LightningEnvironment().creates_processes_externally:
-        return True
-    tasks = slurm.srun_tasks()
-    single = config is not None and (config.trainer.num_nodes, config.trainer.devices) == (1, 1)
-    return tasks > 1 or (tasks == 1 and single)
-
-
-def is_first_process() -> bool:
-    """Return whether this process will have global rank 0, before there is a Trainer to ask."""
-    if "RANK" in os.environ:
-        return os.environ["RANK"] == "0"
-    if slurm.srun_tasks() > 1:
-        return os.environ["SLURM_PROCID"] == "0"
-    return all(os.environ.get(name, "0") == "0" for name in ("LOCAL_RANK", "NODE_RANK", "GROUP_RANK"))
 
 
 def processes_of(trainer: DictConfig) -> int:
@@ -62,9 +37,9 @@ def processes_of(trainer: DictConfig) -> int:
         raise ValueError(
             f"trainer.num_nodes={trainer.num_nodes} needs a launcher on each node: put srun before the command, or use "
             f"`torchrun --nnodes {trainer.num_nodes} --nproc-per-node {trainer.devices} --rdzv-backend c10d "
-            "--rdzv-endpoint HOST:PORT -m recipes.train ...`. To train on this node only, simulate all workers on one "
-            "device (trainer=simulated), or use one worker per device and adjust the learning rate (trainer=gpu, "
-            "trainer=cpu)."
+            "--rdzv-endpoint HOST:PORT --no-python slowmo-train ...`. To train on this node only, simulate all workers "
+            "on one device (trainer=simulated), or use one worker per device and adjust the learning rate "
+            "(trainer=gpu, trainer=cpu)."
         )
     devices = trainer.devices
     if isinstance(devices, int) and devices > 0:

@@ -48,7 +48,7 @@ def check_slurm_sweep(hydra: HydraConf) -> dict[str, int | None]:
         if len(needed) > 1 and key != "cpus_per_task":
             raise ValueError(
                 f"The jobs of this sweep need {key}={' and '.join(map(str, sorted(needed)))}, but a sweep makes one "
-                "request for all of them. Submit one sweep per size, or a table with recipes.reproduce."
+                "request for all of them. Submit one sweep per size, or a table with slowmo-reproduce."
             )
         request[key] = max(needed) or None
     for config in configs:

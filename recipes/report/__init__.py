@@ -1,1 +1,1 @@
-"""Reports of finished runs: ``python -m recipes.report outputs/...`` writes tables, plots and an HTML page."""
+"""Reports of finished runs: ``slowmo-report outputs/...`` writes tables, plots and an HTML page."""

@@ -1,8 +1,8 @@
 """Write tables and plots of finished runs.
 
-    python -m recipes.report outputs/cifar10_small
-    python -m recipes.report outputs/simulated --bandwidth 100mbit --latency 1ms --step-ms 20 --target 95
-    python -m recipes.report multirun outputs/2025-01-31 --out report --title "Digits" --metric val/loss
+    slowmo-report outputs/cifar10_small
+    slowmo-report outputs/simulated --bandwidth 100mbit --latency 1ms --step-ms 20 --target 95
+    slowmo-report multirun outputs/2025-01-31 --out report --title "Digits" --metric val/loss
 
 Reads every ``result.json`` and ``csv/metrics.csv`` below the folders, and groups runs that differ only in their seed.
 Writes ``table.md``, ``table.csv``, ``table.tex``, plots as PNG and PDF, and ``index.html``, which contains everything.
@@ -41,7 +41,7 @@ def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> 
         SystemExit: if there is no finished run, or the report cannot be written.
     """
     parser = argparse.ArgumentParser(
-        prog="python -m recipes.report", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+        prog="slowmo-report", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
     add("folders", nargs="+", type=Path, help="folders that are searched recursively for runs")

@@ -283,7 +283,7 @@ def commands(problem: Problem) -> list[str]:
         if record.command is not None:
             lines.append(record.command)
             continue
-        words = ["python", "-m", "recipes.train", *record.options, *(["--multirun"] if len(group.runs) > 1 else [])]
+        words = ["slowmo-train", *record.options, *(["--multirun"] if len(group.runs) > 1 else [])]
         words += repeatable(o for o in record.overrides if o.partition("=")[0] not in ("seed", "ckpt_path"))
         words += [f"++{PLACES.get(key, key)}={_for_hydra(value)}" for key, value in problem.edited(group).items()]
         lines.append(f"{shlex.join(words)} seed={','.join(map(str, group.values))}")

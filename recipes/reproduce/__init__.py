@@ -1,1 +1,1 @@
-"""Trains all runs of a table, one after another or as cluster jobs: ``python -m recipes.reproduce --help``."""
+"""Trains all runs of a table, one after another or as cluster jobs: ``slowmo-reproduce --help``."""

@@ -1,11 +1,11 @@
 """Trains every row of a table with every seed, skipping the runs that have finished, are queued or are running.
 
-    python -m recipes.reproduce --list
-    python -m recipes.reproduce cifar10_small data.root=data/cifar10
-    python -m recipes.reproduce cifar10_small --launch simulated --workers 32 --parallel 2 data.root=data/cifar10
-    python -m recipes.reproduce cifar10 --dry-run --launch torchrun --rendezvous node0:29500 data.root=/data/cifar10
-    python -m recipes.reproduce imagenet --launch slurm --sbatch=--partition=long
-    python -m recipes.reproduce mine --config-dir my_conf
+    slowmo-reproduce --list
+    slowmo-reproduce cifar10_small data.root=data/cifar10
+    slowmo-reproduce cifar10_small --launch simulated --workers 32 --parallel 2 data.root=data/cifar10
+    slowmo-reproduce cifar10 --dry-run --launch torchrun --rendezvous node0:29500 data.root=/data/cifar10
+    slowmo-reproduce imagenet --launch slurm --sbatch=--partition=long
+    slowmo-reproduce mine --config-dir my_conf
 
 A table is a file in conf/table, or in table/ of the folder that --config-dir names.
 
@@ -13,7 +13,7 @@ A table is a file in conf/table, or in table/ of the folder that --config-dir na
 workers of a run in one process on one device. With --launch torchrun, start the same command on every node at about the
 same time, in a shared folder. --launch slurm checks all rows and queues one job per run, which requeues itself at its
 time limit; repeat the command to see each run's state, queue the failed ones again, or get the report. On a cluster
-other than the paper's, give --nodes and --processes. Further arguments are config overrides for recipes.train.
+other than the paper's, give --nodes and --processes. Further arguments are config overrides for slowmo-train.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from recipes.tracking.logs import IN_TABLE
 def make_parser() -> argparse.ArgumentParser:
     """Return the parser of the command line."""
     parser = argparse.ArgumentParser(
-        prog="python -m recipes.reproduce", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+        prog="slowmo-reproduce", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("table", nargs="?", help="name of the table, see --list")
     parser.add_argument("overrides", nargs="*", help="config overrides for every run, such as data.root=...")
@@ -54,7 +54,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--processes", type=int, help="processes per node (default: the experiment's)")
     parser.add_argument("--workers", default="auto", help="simulated workers per run (default: the experiment's)")
     parser.add_argument("--parallel", type=int, metavar="RUNS", help="simulated runs at a time (default: one per GPU)")
-    parser.add_argument("--tuned", type=Path, help="tuned.json from recipes.tune, with each row's hyperparameters")
+    parser.add_argument("--tuned", type=Path, help="tuned.json from slowmo-tune, with each row's hyperparameters")
     parser.add_argument("--rendezvous", default="", help="HOST:PORT of one node, for torchrun")
     parser.add_argument(
         "--sbatch", action="append", default=[], metavar="OPTION", help="an option for sbatch, repeatable"
@@ -126,7 +126,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if all(job.done for job in jobs):
         if a.launch == "torchrun":  # every node reaches this point, and one report is enough
             options = ["--title", table.title, *shlex.split(table.report)]
-            print(f"All have finished: python -m recipes.report {shlex.join([str(folder), *options])}")
+            print(f"All have finished: slowmo-report {shlex.join([str(folder), *options])}")
         else:
             from recipes.report.__main__ import main as report  # imports torch
 
@@ -186,11 +186,11 @@ def made_by(table: Table, finished: Sequence[Path], words: Sequence[str]) -> str
             kept.append(word)
     kept += [] if made == every else ["--rows", ",".join(f"^{row}$" for row in made)]
     kept += [] if seeds == sorted(table.seeds) else ["--seeds", ",".join(map(str, seeds))]
-    return shlex.join(["python", "-m", "recipes.reproduce", *repeatable(kept)])
+    return shlex.join(["slowmo-reproduce", *repeatable(kept)])
 
 
 def read_tuned(path: Path) -> dict[str, list[str]]:
-    """Return the overrides that ``recipes.tune`` selected, by row name.
+    """Return the overrides that ``slowmo-tune`` selected, by row name.
 
     Raises:
         OSError: if the file cannot be read.
@@ -199,7 +199,7 @@ def read_tuned(path: Path) -> dict[str, list[str]]:
     try:
         return {name: [str(each) for each in choice["overrides"]] for name, choice in read_json(path).items()}
     except (AttributeError, KeyError, TypeError):
-        raise ValueError(f'{path} must have {{"overrides": [...]}} for each row, as recipes.tune writes it.') from None
+        raise ValueError(f'{path} must have {{"overrides": [...]}} for each row, as slowmo-tune writes it.') from None
 
 
 def launcher(options: argparse.Namespace, row: Row) -> Launcher:

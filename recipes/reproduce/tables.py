@@ -33,7 +33,7 @@ class Table:
         experiments: ``rows`` in the table's file. Each is a file of ``conf/experiment``, optionally followed by config
             overrides. An experiment that is a sweep makes several rows.
         seeds: default seeds of each row.
-        report: options of ``recipes.report``, such as ``--target 95``.
+        report: options of ``slowmo-report``, such as ``--target 95``.
         config_dir: a custom config folder, in which experiments are searched as well.
     """
 
@@ -110,7 +110,7 @@ class Row:
 
     Attributes:
         name: name used for folders and jobs.
-        overrides: config overrides for ``recipes.train``.
+        overrides: config overrides for ``slowmo-train``.
         nodes: number of nodes that the experiment is meant for.
         processes: processes per node; None for one per GPU.
         workers: number of workers on any cluster; None if each process is a worker.
@@ -186,7 +186,7 @@ def composed(experiment: str) -> DictConfig:
 
 
 def compose_train(overrides: Sequence[str]) -> DictConfig:
-    """Compose as ``recipes.train`` would, including the ``hydra`` section. Safe to call while that command runs."""
+    """Compose as ``slowmo-train`` would, including the ``hydra`` section. Safe to call while that command runs."""
     options = [word for word in overrides if word.startswith("--")]
     words = [word for word in overrides if word not in options]
     running = GlobalHydra.instance().hydra

@@ -115,7 +115,7 @@ class Record:
         overrides: config overrides of the command line.
         options: Hydra's own command-line options, such as ``--config-dir=mine``.
         settings: see :func:`settings`; None in older records.
-        command: the command that made the run, if it was not ``recipes.train``.
+        command: the command that made the run, if it was not ``slowmo-train``.
         seed: random seed.
         metric: name of the metric.
         mode: ``"max"`` if higher is better, ``"min"`` if lower is.

@@ -200,7 +200,7 @@ def _check_resumable(path: Path, weights_only: bool) -> None:
     if not checkpoints.is_resumable(path, checkpoints.load(path, False, weights_only)):
         raise ValueError(
             f"ckpt_path={path} has weights but no optimizer state, so training cannot resume from it. Score it with "
-            "`python -m recipes.evaluate` (slowmo-evaluate); callbacks=checkpoint saves resumable checkpoints."
+            "`slowmo-evaluate`; callbacks=checkpoint saves resumable checkpoints."
         )
 
 

@@ -26,7 +26,7 @@ from lightning_slowmo.progress_bar import LIGHTNING_LOGGERS
 from recipes.configuration import arguments
 from recipes.configuration.config import instantiated
 from recipes.launching import slurm
-from recipes.launching.processes import is_first_process
+from recipes.launching.ranks import is_first_process
 from recipes.storage import run_folder
 from recipes.storage.lock import holding
 from recipes.storage.record import Record, settings

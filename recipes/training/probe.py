@@ -14,7 +14,7 @@ import lightning as L
 import torch.distributed as dist
 from omegaconf import DictConfig, OmegaConf
 
-from recipes.launching.processes import is_first_process
+from recipes.launching.ranks import is_first_process
 from recipes.tracking.loggers import scratch_loggers
 from recipes.training.callbacks import EPOCH_LOSS
 from recipes.training.packages import local_environment, package_of

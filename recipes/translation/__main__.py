@@ -1,7 +1,7 @@
 r"""Preprocess parallel text for ``data=wmt16_en_de``.
 
-    python -m recipes.translation TEXT data/wmt16_en_de
-    python -m recipes.translation wmt16_en_de_bpe32k data/wmt16_en_de --encoded --train train.tok.clean.bpe.32000 \
+    slowmo-binarize TEXT data/wmt16_en_de
+    slowmo-binarize wmt16_en_de_bpe32k data/wmt16_en_de --encoded --train train.tok.clean.bpe.32000 \
         --valid newstest2013.tok.bpe.32000 --test newstest2014.tok.bpe.32000
 
 The first command reads raw text (``train.en``, ``train.de``, ``valid.en`` and so on, optionally ``.gz``), tokenizes it,
@@ -14,10 +14,12 @@ from __future__ import annotations
 
 import argparse
 import os
+import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
 from lightning_slowmo.quantities import count
+from recipes.configuration.overrides import override
 from recipes.translation.text import RawText
 
 
@@ -28,7 +30,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         arguments: the command-line arguments.
     """
     parser = argparse.ArgumentParser(
-        prog="python -m recipes.translation", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+        prog="slowmo-binarize", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
     add("text", type=Path, help="folder of the text files")
@@ -54,8 +56,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
             "No raw references were found, so BLEU will use detokenized ones and differ from published scores. Copy "
             f"the raw test references to {references}."
         )
+    root = shlex.quote(override("data.root", folder))
     languages = "" if (a.source, a.target) == ("en", "de") else f" data.source={a.source} data.target={a.target}"
-    print(f"Written. To train with it: python -m recipes.reproduce wmt16 data.root={folder}{languages}")
+    print(f"Written. To train with it: slowmo-reproduce wmt16 --launch slurm {root}{languages}")
 
 
 if __name__ == "__main__":

@@ -158,7 +158,7 @@ class TranslationData(L.LightningDataModule):
         missing = [name for name in names if not (folder / name).is_file()]
         if missing:
             raise FileNotFoundError(
-                f"No {', '.join(missing)} in {folder}. `python -m recipes.translation TEXT {folder} --source "
+                f"No {', '.join(missing)} in {folder}. `slowmo-binarize TEXT {folder} --source "
                 f"{self.source} --target {self.target}` creates them from the text in a folder TEXT. "
                 "examples/scaling_nmt in fairseq's repository links to the WMT'16 English-German text, which is "
                 "already encoded, so add --encoded."
@@ -189,7 +189,7 @@ class TranslationData(L.LightningDataModule):
         except (AssertionError, ValueError, struct.error) as error:
             raise ValueError(
                 f"The files {prefix}.* are truncated or not line-aligned ({error}). Copy them again, or preprocess "
-                "the text with `python -m recipes.translation`."
+                "the text with `slowmo-binarize`."
             ) from None
 
     @property

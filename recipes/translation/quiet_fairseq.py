@@ -16,6 +16,8 @@ import numpy
 import torch
 from hydra.core.config_store import ConfigStore
 
+from lightning_slowmo_commands import install_command
+
 for _name in ("fairseq", "fairseq_cli"):
     logging.getLogger(_name).setLevel(logging.WARNING)
 
@@ -39,7 +41,7 @@ except Exception as error:
     if isinstance(error, ModuleNotFoundError) and "." not in str(error.name):
         raise ImportError(
             f"Translation needs fairseq, sacrebleu, sacremoses and subword-nmt, but {error.name!r} cannot be imported. "
-            "Install them with: pip install 'lightning-slowmo[translation]'"
+            f"Install them with: {install_command('translation')}"
         ) from error
     raise ImportError(  # for example, fairseq imports a submodule that a newer torch has removed
         f"Translation needs fairseq, which is incompatible with torch {torch.__version__} and numpy "

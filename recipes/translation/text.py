@@ -79,7 +79,7 @@ class RawText:
                 f"No {', '.join(missing)} in {Path(root).absolute()}, which has {', '.join(there[:12]) or 'no files'}. "
                 "Multi30k's text is in data/task1/raw of the repository multi30k/dataset on GitHub; set data.root to "
                 "its folder, and names that differ as data.text.train, data.text.valid and data.text.test, or, for "
-                "`python -m recipes.translation`, as --train, --valid and --test. The files "
+                "`slowmo-binarize`, as --train, --valid and --test. The files "
                 "may be compressed (.gz) or not."
             )
         return found

@@ -101,7 +101,7 @@ def test_callbacks_and_loggers_inside_the_trainer_file_are_used():
     [
         (["trainer=ddp"], "trainer.strategy=ddp conflicts .* Select one explicitly"),
         (["+trainer.strategy=fsdp", "strategy=lean"], "Remove it with '~trainer.strategy'"),
-        (["train=false"], "Use recipes.evaluate"),
+        (["train=false"], "Use slowmo-evaluate"),
         (["+tag=a"], "tag is not known"),
         (["data.batch_size=null"], "data.batch_size must be int"),
         ([*SIMULATED, "+strategy.weight=2"], "cannot honour strategy.weight"),

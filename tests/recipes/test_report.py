@@ -81,7 +81,7 @@ def test_the_table_says_what_the_records_say(outputs, tmp_path, capsys):
     assert float(cells[2]) == pytest.approx(sgp[0].mb_sent, abs=6e-5)
     assert float(cells[3]) == pytest.approx(24 * 4 * sgp[0].parameters / 1e6, abs=6e-5)  # one model per step
     assert cells[5:] == ["24", "2", "2"]
-    assert "python -m recipes.train --multirun strategy=ddp trainer.max_epochs=2" in text
+    assert "slowmo-train --multirun strategy=ddp trainer.max_epochs=2" in text
     assert "```bash\npython -m this_one\n" in text
     latex = (tmp_path / "table.tex").read_text()
     assert latex.startswith("% python -m this_one\n")
@@ -330,7 +330,7 @@ def test_runs_are_grouped_by_their_settings_and_not_by_their_command_line(tmp_pa
     (problem,), _ = group(runs(tmp_path, **made))
     found = {problem.name(each): list(each.values) for each in problem.groups}
     assert found == {"mine, outer_lr=0.05": [1], "mine, outer_lr=0.7": [0, 2, 3]}
-    python = "python -m recipes.train --config-dir=c"
+    python = "slowmo-train --config-dir=c"
     assert f"{python} strategy=mine trainer.max_epochs=3 ++strategy.algorithm.outer_lr=0.05 seed=1" in (
         summary.commands(problem)
     )

@@ -391,7 +391,7 @@ def test_errors_say_what_to_do(folder, tmp_path):
 
     with pytest.raises(FileNotFoundError, match=r"No train\.en\.gz, .*multi30k/dataset.*data\.root"):
         TranslationData(tmp_path, text=RawText()).prepare_data()
-    with pytest.raises(FileNotFoundError, match=r"No dict\.en\.txt, .*python -m recipes\.translation TEXT"):
+    with pytest.raises(FileNotFoundError, match=r"No dict\.en\.txt, .*slowmo-binarize TEXT"):
         TranslationData(tmp_path).prepare_data()
     with pytest.raises(ValueError, match="merges must be a whole number"):
         RawText(merges=0)
@@ -559,7 +559,7 @@ def test_importing_fairseq_leaves_hydra_logging_and_torch_as_they_were(tmp_path)
 
 
 def train_with(rank: int, folder: str, fairseq: str) -> str:
-    """What ``recipes.train`` writes where the module fairseq is another one."""
+    """What ``slowmo-train`` writes where the module fairseq is another one."""
     from contextlib import redirect_stderr
     from io import StringIO
     from runpy import run_module

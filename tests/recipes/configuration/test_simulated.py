@@ -171,7 +171,7 @@ def test_tuned_rows_are_trained_and_reported(tmp_path, capsys, monkeypatch):
     tune.main(["digits", "--rows", "local", *grid, "--workers", "4", "--held-out", "200", "--folder", "tune", *few])
     tuned = json.loads((tmp_path / "tune/digits/tuned.json").read_text())
     assert tuned["digits_local_sgd"]["overrides"] == ["optimizer.lr=0.3"]
-    assert tuned["digits_local_sgd"]["command"].startswith("python -m recipes.tune digits --rows local --grid")
+    assert tuned["digits_local_sgd"]["command"].startswith("slowmo-tune digits --rows local --grid")
     arguments = [
         "digits",
         "--rows",

@@ -81,7 +81,7 @@ def test_a_truncated_checkpoint_is_named_and_removing_it_helps(tmp_path):
 
 def test_resuming_from_weights_only_points_to_the_evaluation_command(tmp_path):
     train_here(tmp_path / "a", "callbacks=weights", "trainer.max_epochs=1")
-    with pytest.raises(ValueError, match=r"no optimizer state.*recipes\.evaluate"):
+    with pytest.raises(ValueError, match=r"no optimizer state.*slowmo-evaluate"):
         train_here(tmp_path / "b", f"ckpt_path={tmp_path}/a/checkpoints/weights.ckpt")
 
 
@@ -130,7 +130,7 @@ def test_hydra_reads_any_path_back_unchanged(path):
 def test_only_paths_that_hydra_cannot_parse_are_quoted_on_the_command_line():
     kept = ["data.root=a,b", "data.root='x (1)'", "hydra.run.dir=runs/${seed}", "optimizer.lr=(", "--multirun"]
     assert quote_paths([*kept, "data.root=Läufe (2)"]) == [*kept, "data.root='Läufe (2)'"]
-    assert repeatable(quote_paths(["data.root=/home/Läufe"])) == ["data.root='.../Läufe'"]
+    assert repeatable(quote_paths(["data.root=/home/Läufe"])) == ["data.root='/home/Läufe'"]
 
 
 def test_a_run_resumes_in_a_folder_with_special_characters(tmp_path):

@@ -87,7 +87,7 @@ def test_wandb_knows_the_configuration_the_code_and_the_paper(records):
 
 
 def test_a_resumed_run_is_the_same_run_of_wandb_and_a_table_is_a_group(tmp_path, monkeypatch):
-    monkeypatch.setenv("WANDB_RUN_GROUP", "digits")  # as recipes.reproduce sets it
+    monkeypatch.setenv("WANDB_RUN_GROUP", "digits")  # as slowmo-reproduce sets it
     overrides = ("experiment=digits/ddp", "seed=2", "trainer=simulated", "trainer.workers=2", "logger=wandb")
     job = Job("", tmp_path, (*overrides, "callbacks=checkpoint", "trainer.limit_train_batches=2"))
     for epochs in (1, 2):
@@ -131,12 +131,12 @@ def test_tensorboard_has_the_numbers_of_the_csv_file(tmp_path):
 def test_the_sweep_of_wandb_makes_command_lines_that_hydra_takes():
     sweep = yaml.safe_load((CONF / "sweep" / "wandb.yaml").read_text())
     assert (CONF.parent / sweep["program"]).is_file()
-    assert sweep["command"][:4] == ["${env}", "python", "-m", "recipes.train"]
+    assert sweep["command"][:2] == ["${env}", "slowmo-train"]
     for pick in (0, -1):
         chosen = {name: {"value": values["values"][pick]} for name, values in sweep["parameters"].items()}
         appended = create_sweep_command_args({"args": chosen})["args_no_hyphens"]
         words = [
-            word for each in sweep["command"][4:] for word in (appended if each == "${args_no_hyphens}" else [each])
+            word for each in sweep["command"][2:] for word in (appended if each == "${args_no_hyphens}" else [each])
         ]
         with initialize_config_dir(str(CONF), version_base="1.3"):
             config = compose("train", words)

@@ -1,0 +1,34 @@
+"""Reads a process's role from the environment that its launcher has set."""
+
+from __future__ import annotations
+
+import os
+
+from omegaconf import DictConfig
+
+from recipes.launching import slurm
+
+
+def started_outside(config: DictConfig | None = None) -> bool:
+    """Return whether torchrun, srun or a similar launcher started this process as one of the workers.
+
+    Args:
+        config: the resolved configuration. With it, the only task of an srun step counts as the worker of a
+            single-process run, so that it receives SLURM's time-out signal itself.
+    """
+    from lightning.fabric.plugins.environments import LightningEnvironment, TorchElasticEnvironment
+
+    if TorchElasticEnvironment.detect() or LightningEnvironment().creates_processes_externally:
+        return True
+    tasks = slurm.srun_tasks()
+    single = config is not None and (config.trainer.num_nodes, config.trainer.devices) == (1, 1)
+    return tasks > 1 or (tasks == 1 and single)
+
+
+def is_first_process() -> bool:
+    """Return whether this process will have global rank 0, before there is a Trainer to ask."""
+    if "RANK" in os.environ:
+        return os.environ["RANK"] == "0"
+    if slurm.srun_tasks() > 1:
+        return os.environ["SLURM_PROCID"] == "0"
+    return all(os.environ.get(name, "0") == "0" for name in ("LOCAL_RANK", "NODE_RANK", "GROUP_RANK"))
