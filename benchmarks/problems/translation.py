@@ -6,7 +6,6 @@ import re
 from collections import Counter
 from dataclasses import dataclass
 from functools import cached_property
-from pathlib import Path
 from typing import ClassVar
 
 import torch
@@ -15,6 +14,7 @@ from torch import Tensor, nn
 from benchmarks.problems.problem import Measure, Split
 from benchmarks.problems.text import SHARE, Text
 from recipes.storage.lines import read_pairs
+from recipes.storage.sources import text_folder
 from recipes.text.gpt import GPT
 
 PADDING, UNKNOWN, END, KNOWN = range(4)
@@ -27,7 +27,7 @@ class Translation(Text):
     """Word-level translation, with a joint vocabulary of the most frequent words.
 
     Attributes:
-        path: a folder with ``train.en.gz`` and ``train.de.gz``.
+        path: a clone or archive of Multi30k, or a folder with ``train.en.gz`` and ``train.de.gz``.
         length: maximum sentence length in words; longer pairs are dropped.
         words: vocabulary size.
     """
@@ -49,7 +49,7 @@ class Translation(Text):
     @cached_property
     def _pairs(self) -> Split:
         """All sentence pairs, shuffled."""
-        files = (Path(self.path, f"train.{language}.gz") for language in ("en", "de"))
+        files = (text_folder(self.path) / f"train.{language}.gz" for language in ("en", "de"))
         pairs = [tuple(re.findall(r"\w+|[^\w\s]", side.lower()) for side in pair) for pair in read_pairs(*files)]
         pairs = [pair for pair in pairs if max(map(len, pair)) <= self.length]
         frequent = Counter(word for pair in pairs for side in pair for word in side).most_common(self.words - KNOWN)

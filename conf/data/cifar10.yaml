@@ -1,4 +1,4 @@
-# CIFAR-10: torchvision's files or their archive, or train/<class> and test/<class> in a folder or a tar.
+# CIFAR-10: torchvision's files or their archive, or train/<class> and test/<class> in a folder, tar or zip.
 _target_: recipes.images.Cifar10
 root: data/cifar10
 download: false  # whether torchvision may fetch its files into root

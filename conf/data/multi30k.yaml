@@ -1,4 +1,5 @@
-# Multi30k: raw text, train.en.gz, train.de.gz, valid.en.gz and so on; tokenized and binarized once into the cache.
+# Multi30k: a clone or archive of github.com/multi30k/dataset, or a folder with train.en.gz, train.de.gz and so on.
+# The text is tokenized and binarized once, into the cache.
 _target_: recipes.translation.TranslationData
 root: data/multi30k
 source: en
@@ -6,8 +7,8 @@ target: de
 text:
   _target_: recipes.translation.RawText
   train: train
-  valid: valid
-  test: test2016
+  valid: valid  # also found as val
+  test: test2016  # also found as test_2016_flickr
   merges: 3000
   cache: ${oc.env:XDG_CACHE_HOME,${oc.env:HOME,.}/.cache}/lightning-slowmo
 max_tokens: 512  # per batch of one worker

@@ -1,6 +1,6 @@
 # Any text file; the last tenth of it is for evaluation.
 _target_: recipes.text.TextFile
-path: CHANGELOG.md
+path: null  # null: Act I of Shakespeare's Coriolanus, 35 kB, which is installed with the recipes
 cache: ${oc.env:XDG_CACHE_HOME,${oc.env:HOME,.}/.cache}/lightning-slowmo  # for the tokens of files above 1 MB
 tokens: character  # or byte_pair
 vocabulary: 256

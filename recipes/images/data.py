@@ -210,7 +210,13 @@ class MNIST(InMemoryImages):
         if self.download and not (self.root / "MNIST").exists():
             self.root.mkdir(parents=True, exist_ok=True)
             with TemporaryDirectory(dir=self.root) as partial:
-                datasets.MNIST(partial, download=True)
+                try:
+                    datasets.MNIST(partial, download=True)
+                except RuntimeError as error:
+                    raise OSError(
+                        f"MNIST (LeCun, Cortes and Burges) cannot be downloaded. Copy torchvision's MNIST/raw into "
+                        f"{self.root} from a machine with internet access. {error}"
+                    ) from None
                 with suppress(OSError):  # another run was faster
                     Path(partial, "MNIST").rename(self.root / "MNIST")
         self.read()
@@ -242,7 +248,7 @@ class Cifar10(InMemoryImages):
     The arguments from ``batch_size`` on are described in :class:`InMemoryImages`.
 
     Args:
-        root: the folder of torchvision's files, their archive, or a folder or tar archive with ``train/<class>/`` and
+        root: the folder of torchvision's files, their archive, or a folder or archive with ``train/<class>/`` and
             ``test/<class>/``, ``val/<class>/`` or both.
         download: whether torchvision may download missing files into ``root``.
         cache: the folder for the decoded images.

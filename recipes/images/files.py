@@ -1,24 +1,19 @@
-"""Read image data sets from disk: class folders, tar archives of them, and CIFAR-10's own files.
+"""Read image data sets from disk: class folders, archives of them, and CIFAR-10's own files.
 
 A data set that is read into memory is cached as one file of tensors, which all workers of a machine memory-map.
 """
 
 from __future__ import annotations
 
-import gzip
-import io
-import lzma
-import os
 import pickle
 import tarfile
 import tempfile
 import unicodedata
-import zlib
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path, PurePath
-from typing import IO, NamedTuple, NoReturn, TypeVar
+from typing import NamedTuple, TypeVar
 
 import torch
 from lightning.fabric.utilities.rank_zero import rank_zero_warn
@@ -27,7 +22,9 @@ from torchvision.transforms.v2.functional import pil_to_tensor
 from tqdm import tqdm
 
 from recipes.images.decoding import decoded, load, to_rgb, white_level  # noqa: F401  (decoded is re-exported)
+from recipes.storage.archives import files_in, listed, names_in, reading_archive
 from recipes.storage.cache import atomic_write, cache_file, warn_unwritable
+from recipes.storage.sources import GET_CIFAR10_JPEG
 
 FORMAT = 3
 """Version of the cached tensors; raising it invalidates older cache files."""
@@ -49,9 +46,9 @@ BATCHES, ARCHIVE = "cifar-10-batches-py", "cifar-10-python.tar.gz"
 """The folder from which torchvision reads CIFAR-10, and the archive that contains it."""
 
 GET_CIFAR10 = (
-    f"Set data.root= to one of: a folder with torchvision's files ({BATCHES}/) or their {ARCHIVE}, a folder or a .tar, "
-    ".tar.gz or .tar.xz of train/<class>/*.jpg and test/<class>/*.jpg. With data.download=true torchvision fetches "
-    f"https://www.cs.toronto.edu/~kriz/{ARCHIVE} (170 MB) into data.root."
+    f"{GET_CIFAR10_JPEG}, for data.root=data/cifar10-jpeg. The papers use the original: with data.download=true "
+    f"torchvision fetches https://www.cs.toronto.edu/~kriz/{ARCHIVE} (170 MB) into data.root. Or set data.root= to a "
+    f"folder with that archive or its {BATCHES}/, or to a folder, tar or zip of train/<class>/ and test/<class>/."
 )
 
 TINY_IMAGENET = (
@@ -69,20 +66,6 @@ class Found(NamedTuple):
     split: str
     label: str
     name: str
-
-
-def listed(root: Path) -> list[str]:
-    """Return the sorted relative paths of all files below a folder, following symbolic links."""
-
-    def fail(error: OSError) -> NoReturn:
-        raise error
-
-    found: list[str] = []
-    for folder, _, names in os.walk(root, onerror=fail, followlinks=True):
-        relative = os.path.relpath(folder, root)
-        prefix = "" if relative == os.curdir else f"{PurePath(relative).as_posix()}/"
-        found += [prefix + name for name in names]
-    return sorted(found)
 
 
 def images_among(files: Iterable[tuple[str, Content]], names: Iterable[str]) -> Iterator[tuple[Found, Content]]:
@@ -222,7 +205,7 @@ def read_cifar10(root: Path) -> Images:
     if source.name == BATCHES:
         return read_batches(source.parent)
     if source.name == ARCHIVE:
-        with tempfile.TemporaryDirectory() as folder, _open_tar(source) as archive:
+        with tempfile.TemporaryDirectory() as folder, reading_archive(source), tarfile.open(source) as archive:
             archive.extractall(folder, filter="data")
             return read_batches(Path(folder))
     if source.exists():
@@ -249,7 +232,7 @@ def read_tree(root: Path, advice: str = "") -> Images:
     """Read all images of a tree ``<split>/<class>/<image>``, ordered by class and path.
 
     Args:
-        root: a folder or tar archive with a training split, and a validation split, a test split or both. A single
+        root: a folder or archive with a training split, and a validation split, a test split or both. A single
             evaluation split is returned as ``test``.
         advice: a sentence that is appended to the error if a split is missing.
 
@@ -258,8 +241,8 @@ def read_tree(root: Path, advice: str = "") -> Images:
         ValueError: if the images differ in size, an image is damaged, or a class has no training images.
     """
     found: dict[str, list[Found]] = {}
-    files = tqdm(_files(root), desc=f"reading {root.name}", unit=" images", mininterval=1)
-    images = {image: load(f"{root}/{image.name}", file) for image, file in images_among(files, _names(root))}
+    files = tqdm(files_in(root), desc=f"reading {root.name}", unit=" images", mininterval=1)
+    images = {image: load(f"{root}/{image.name}", file) for image, file in images_among(files, names_in(root))}
     for image in sorted(images):
         found.setdefault(image.split, []).append(image)
     folders = assign_splits(root, {folder: {image.label for image in found[folder]} for folder in found})
@@ -302,41 +285,3 @@ def numbered(labels: Sequence[str], of_training: Sequence[str], folder: str = "T
             f"{folder} has classes without training images: {', '.join(sorted(unknown))}. Rename or remove them."
         )
     return [numbers[label] for label in labels]
-
-
-@contextmanager
-def _open_tar(path: Path) -> Iterator[tarfile.TarFile]:
-    """Open a tar archive; errors while it is read name the file."""
-    try:
-        with tarfile.open(path) as archive:
-            yield archive
-    except (tarfile.ReadError, EOFError, lzma.LZMAError, zlib.error, gzip.BadGzipFile):
-        raise ValueError(
-            f"{path} is neither a folder nor a tar archive, or it is truncated. Copy or download it again; extract "
-            "other kinds of archive first."
-        ) from None
-
-
-def _names(root: Path) -> list[str]:
-    """Return the paths of all files in a folder or a tar archive."""
-    if root.is_dir():
-        return listed(root)
-    with _open_tar(root) as archive:
-        return [member.name for member in archive if not member.isdir()]
-
-
-def _files(root: Path) -> Iterator[tuple[str, IO[bytes]]]:
-    """Yield the path and content of each file in a folder or a tar archive."""
-    if root.is_dir():
-        for name in listed(root):
-            with (root / name).open("rb") as file:
-                yield name, file
-        return
-    with _open_tar(root) as archive:
-        for member in archive:
-            try:
-                content = archive.extractfile(member)  # follows links; None for folders
-            except KeyError as error:
-                raise ValueError(f"{root}: {error}. Pack it with tar's option --dereference.") from None
-            if content is not None:
-                yield member.name, io.BytesIO(content.read())

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from secrets import token_hex
+from tempfile import TemporaryDirectory
 from typing import IO
 
 from lightning.fabric.utilities.rank_zero import rank_zero_warn
@@ -44,6 +45,21 @@ def atomic_write(path: Path) -> Iterator[IO[bytes]]:
         os.replace(partial, path)
     finally:
         partial.unlink(missing_ok=True)
+
+
+@contextmanager
+def atomic_folder(path: Path) -> Iterator[Path]:
+    """Provide a folder that appears at a path complete or not at all. Its temporary parent is for scratch files."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with TemporaryDirectory(dir=path.parent, prefix=".unfinished-") as scratch:
+        unfinished = Path(scratch, "result")
+        unfinished.mkdir()
+        yield unfinished
+        try:
+            unfinished.rename(path)
+        except OSError:
+            if not path.is_dir():  # otherwise another process has written the same result first
+                raise
 
 
 def warn_unwritable(cache: Path, error: Exception) -> None:

@@ -16,6 +16,9 @@ from recipes.storage.cache import atomic_write, cache_file, warn_unwritable
 from recipes.storage.lines import read_chunks
 from recipes.text.tokens import BytePairs, Characters, Kind
 
+CORPUS = Path(__file__).with_name("coriolanus.txt")
+"""The default text: Act I of Shakespeare's Coriolanus (public domain), from Karpathy's Tiny Shakespeare."""
+
 FORMAT = 1
 """Version of the cached tokens; raising it invalidates older cache files."""
 
@@ -30,7 +33,8 @@ class TextFile(L.LightningDataModule):
     takes one byte if ``vocabulary`` is at most 256, two up to 32,768, and four above.
 
     Args:
-        path: the file, in UTF-8 or with a byte-order mark, optionally compressed with gzip.
+        path: the file, in UTF-8 or with a byte-order mark, optionally compressed with gzip; None for
+            :data:`CORPUS`.
         tokens: the tokenizer, ``"character"`` or ``"byte_pair"``.
         vocabulary: the maximum size of the vocabulary.
         length: the context length in tokens.
@@ -50,7 +54,7 @@ class TextFile(L.LightningDataModule):
 
     def __init__(
         self,
-        path: str,
+        path: str | None = None,
         tokens: Kind = "character",
         vocabulary: int = 256,
         length: int = 64,
@@ -64,7 +68,7 @@ class TextFile(L.LightningDataModule):
         super().__init__()
         if tokens not in ("character", "byte_pair"):
             raise ValueError(f"tokens must be 'character' or 'byte_pair', got {tokens!r}.")
-        self.path, self.kind, self.vocabulary = Path(path).expanduser(), tokens, vocabulary
+        self.path, self.kind, self.vocabulary = Path(path or CORPUS).expanduser(), tokens, vocabulary
         self.length, self.test_share, self.seed, self.held_out = length, test_share, seed, held_out
         self.batch_size, self.test_batch_size = batch_size, test_batch_size
         self.cache = Path(cache).expanduser()

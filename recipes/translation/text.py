@@ -10,7 +10,6 @@ import hashlib
 import json
 import logging
 import re
-import tempfile
 from dataclasses import dataclass
 from io import StringIO
 from pathlib import Path
@@ -21,7 +20,9 @@ from lightning.fabric.utilities.rank_zero import rank_zero_info
 from subword_nmt.apply_bpe import BPE
 from subword_nmt.learn_bpe import learn_bpe
 
+from recipes.storage.cache import atomic_folder
 from recipes.storage.lines import read_pairs, read_text
+from recipes.storage.sources import GET_MULTI30K, MULTI30K_SPLITS, text_folder
 from recipes.translation.languages import language_code
 
 FORMAT = 3
@@ -62,25 +63,24 @@ class RawText:
             FileNotFoundError: if files are missing; the message names them.
             ValueError: if a file exists both compressed and uncompressed, with different text.
         """
+        folder = text_folder(root, self.cache)
         found, missing = {}, []
         for split in ("train", "valid", "test"):
+            given = getattr(self, split)
+            names = (given, MULTI30K_SPLITS.get(given, given))
+            name = next((name for name in names if _text_file(folder, f"{name}.{source}")), given)
             for language in (source, target):
-                name = f"{getattr(self, split)}.{language}"
-                paths = [path for path in (Path(root, name + ".gz"), Path(root, name)) if path.is_file()]
-                if len(paths) == 2 and read_text(paths[0]) != read_text(paths[1]):
-                    raise ValueError(f"{paths[0]} and {name} beside it have different text. Remove the wrong one.")
-                if paths:
-                    found[f"{split}.{language}"] = paths[0]
+                if path := _text_file(folder, f"{name}.{language}"):
+                    found[f"{split}.{language}"] = path
                 else:
-                    missing.append(name + ".gz")
+                    missing.append(f"{name}.{language}.gz")
         if missing:
-            there = sorted(path.name for path in Path(root).glob("*.*"))
+            there = sorted(path.name for end in ("", ".gz") for path in folder.glob(f"*.{source}{end}"))
             raise FileNotFoundError(
-                f"No {', '.join(missing)} in {Path(root).absolute()}, which has {', '.join(there[:12]) or 'no files'}. "
-                "Multi30k's text is in data/task1/raw of the repository multi30k/dataset on GitHub; set data.root to "
-                "its folder, and names that differ as data.text.train, data.text.valid and data.text.test, or, for "
-                "`slowmo-binarize`, as --train, --valid and --test. The files "
-                "may be compressed (.gz) or not."
+                f"No {', '.join(missing)} in {folder.absolute()}, which has {', '.join(there) or 'no text'} in "
+                f"{source}. {GET_MULTI30K}, for data.root=data/multi30k. For other text, compressed or not, give the "
+                "files' names as data.text.train, data.text.valid and data.text.test, or to slowmo-binarize as "
+                "--train, --valid and --test."
             )
         return found
 
@@ -108,7 +108,7 @@ class RawText:
         """Preprocess the text unless it is cached. Several processes may call this concurrently.
 
         Args:
-            root: the folder of the raw files.
+            root: the folder of the raw files, or a clone or archive of Multi30k.
             source: the source language, which is the suffix of its files.
             target: the target language.
 
@@ -133,7 +133,7 @@ class RawText:
         """Preprocess the text into a new folder.
 
         Args:
-            root: the folder of the raw files.
+            root: the folder of the raw files, or a clone or archive of Multi30k.
             source: the source language, which is the suffix of its files.
             target: the target language.
             folder: the output folder, which is created atomically.
@@ -144,20 +144,13 @@ class RawText:
             f"{split}.{target}": _aligned(path, files[f"{split}.{source}"], files[f"{split}.{target}"])
             for split, path in self.raw_references(root, target).items()
         }
-        folder.parent.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=folder.parent, prefix=".unfinished-") as unfinished:
-            made = self._make(files, Path(unfinished), source, target, processes)
+        with atomic_folder(folder) as made:
+            self._make(files, made, source, target, processes)
             for name, lines in references.items():
                 _write(made / name, lines)
-            try:
-                made.rename(folder)
-            except OSError:
-                if not folder.is_dir():  # otherwise another process has written the same result first
-                    raise
 
-    def _make(self, files: dict[str, Path], folder: Path, source: str, target: str, processes: int) -> Path:
-        made = folder / "binarized"
-        made.mkdir()
+    def _make(self, files: dict[str, Path], made: Path, source: str, target: str, processes: int) -> None:
+        folder = made.parent  # for the encoded text
         pieces = {}
         for split in ("train", "valid", "test"):
             pairs = read_pairs(files[f"{split}.{source}"], files[f"{split}.{target}"])
@@ -182,7 +175,14 @@ class RawText:
             *("--trainpref", str(folder / "train"), "--validpref", str(folder / "valid")),
             *("--testpref", str(folder / "test"), "--workers", str(processes)),
         )
-        return made
+
+
+def _text_file(folder: Path, name: str) -> Path | None:
+    """Return a file, compressed or not; None if there is neither."""
+    paths = [path for path in (folder / f"{name}.gz", folder / name) if path.is_file()]
+    if len(paths) == 2 and read_text(paths[0]) != read_text(paths[1]):
+        raise ValueError(f"{paths[0]} and {name} beside it have different text. Remove the wrong one.")
+    return paths[0] if paths else None
 
 
 def _aligned(references: Path, source: Path, target: Path) -> list[str]:

@@ -133,7 +133,7 @@ def session(tmp_path_factory: pytest.TempPathFactory) -> dict[Path, Path]:
     folders = {}
     for page in PAGES:
         folders[page] = folder = tmp_path_factory.mktemp(page.stem)
-        for name in ("CHANGELOG.md", "conf", "docs", "examples", "benchmarks", "recipes"):
+        for name in ("conf", "docs", "examples", "benchmarks", "recipes"):
             (folder / name).symlink_to(ROOT / name)
         for block in blocks_of(page):
             if "file" in block.wishes:
