@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from difflib import get_close_matches
 from typing import Any
 
@@ -58,3 +58,17 @@ def nearest(name: Any, names: Iterable[str]) -> str | None:
         'slowmo'
     """
     return next(iter(get_close_matches(name, list(names), n=1, cutoff=0.75)), None) if isinstance(name, str) else None
+
+
+PAPER_SYMBOLS = {
+    "tau": ("sync_every",),
+    "H": ("sync_every",),
+    "alpha": ("slow_lr", "outer_lr", "block_lr"),
+    "beta": ("slow_momentum", "outer_momentum", "block_momentum"),
+}
+"""The arguments that the papers' symbols stand for."""
+
+
+def argument_for(symbol: str, arguments: Collection[str]) -> str | None:
+    """Return the argument that a paper's symbol stands for, or None if there is none among these."""
+    return next((name for name in PAPER_SYMBOLS.get(symbol, ()) if name in arguments), None)

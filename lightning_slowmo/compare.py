@@ -7,11 +7,13 @@ returns a LightningModule and its data. :func:`compare` does the same from Pytho
 from __future__ import annotations
 
 import argparse
+import sys
 import time
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
+from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any, Literal
 
@@ -23,6 +25,7 @@ from lightning_slowmo.checks import check_integer
 from lightning_slowmo.colours import COLOURS
 from lightning_slowmo.communication.workers import SyncError
 from lightning_slowmo.cost_model import RECOMMENDED, hidden_by_ddp, seconds
+from lightning_slowmo.plot_labels import literal
 from lightning_slowmo.presets import configuration
 from lightning_slowmo.progress_bar import RunsProgress, quiet_lightning
 from lightning_slowmo.runtime.base import Algorithm
@@ -130,8 +133,8 @@ class Comparison:
         axes = figure.subplots()
         for name, result in self.results.items():
             minutes = [step * result.minutes / max(result.curve) for step in result.curve]
-            axes.plot(minutes, [*result.curve.values()], color=COLOURS.get(name), label=name)
-        axes.set(xlabel="minutes on the link", ylabel=self.monitor, xscale="log")
+            axes.plot(minutes, [*result.curve.values()], color=COLOURS.get(name), label=literal(name))
+        axes.set(xlabel="minutes on the link", ylabel=literal(self.monitor), xscale="log")
         axes.legend()
         figure.savefig(path)
 
@@ -274,6 +277,13 @@ def _check_validated(watch: Watch, steps: int, workers: int) -> None:
         raise ValueError(f"The data must have {wanted}: pass a training and a validation loader.")
 
 
+def _seed_count(text: str) -> int:
+    """Parse the value of ``--seeds``."""
+    if not text.isdecimal() or int(text) < 1:
+        raise argparse.ArgumentTypeError(f"give a count instead of {text!r}: --seeds 3 --seed 1 runs seeds 1, 2 and 3.")
+    return int(text)
+
+
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command; ``arguments`` default to ``sys.argv``."""
     parser = argparse.ArgumentParser("slowmo-compare", description="Compare algorithms on your own model and data.")
@@ -288,15 +298,18 @@ def main(arguments: Sequence[str] | None = None) -> None:
     add("--latency", type=quantities.latency, help="round-trip time as ping shows it (default: 0.2ms)")
     add("--step-ms", dest="step_seconds", type=quantities.duration,
         help="step time of a single worker on your hardware (default: as measured here)")  # fmt: skip
-    add("--seeds", type=int, help="number of runs per algorithm (default: 3)")
-    add("--seed", type=int, help="the first seed (default: 0)")
+    add("--seeds", type=_seed_count, default=3, help="number of runs per algorithm (default: 3)")
+    add("--seed", type=int, default=0, help="the first seed (default: 0)")
     add("--plot", help="file for a plot of the metric against time, such as compare.png; needs matplotlib")
     given = {name: value for name, value in vars(parser.parse_args(arguments)).items() if value is not None}
     plot = given.pop("plot", None)
     if plot:
         import matplotlib  # noqa: F401  (fail before training if it is missing)
+
+        if not Path(plot).parent.is_dir():
+            parser.error(f"--plot {plot}: create the folder {Path(plot).parent} first.")
     name = given.pop("function")
-    L.seed_everything(given.get("seed", 0), verbose=False)  # for the initial weights, and a random split of the data
+    L.seed_everything(given["seed"], verbose=False)  # for the initial weights, and a random split of the data
     try:
         factory = quantities.function(name)
         made = factory()
@@ -304,6 +317,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         parser.error(str(error))
     if not isinstance(made, Sequence) or len(made) != 2:
         parser.error(f"{name} must return your LightningModule and its data, got {type(made).__name__}")
+    seeds = range(given["seed"], given["seed"] + given["seeds"])
+    print(f"Seeds of each algorithm: {', '.join(map(str, seeds))}", file=sys.stderr)
     comparison = compare(*made, **given)
     print(comparison)
     if plot:

@@ -30,10 +30,12 @@ from hydra.errors import HydraException
 from omegaconf import OmegaConf
 
 from recipes.configuration.overrides import quote_paths, repeatable
+from recipes.configuration.preflight import ERRORS
+from recipes.reproduce.checks import check_data, checked_rows
 from recipes.reproduce.jobs import Job, composed, settings_of
 from recipes.reproduce.launchers import Simulated, fitted
 from recipes.reproduce.pool import train_all
-from recipes.reproduce.tables import Row, chosen, compose_train, table_named
+from recipes.reproduce.tables import Row, chosen, compose_train, seed_list, table_named
 from recipes.storage.lines import read_json
 from recipes.storage.record import Record, validation_counterpart
 
@@ -176,7 +178,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--rows", help="comma-separated names of rows, or regular expressions")
     parser.add_argument("--grid", action="append", metavar="KEY=VALUES", help=f"repeatable; default: {' '.join(GRID)}")
     parser.add_argument("--workers", default="auto", help="number of simulated workers (default: the experiment's)")
-    parser.add_argument("--seeds", default="101", help="comma-separated seeds, other than those of the final runs")
+    parser.add_argument("--seeds", type=seed_list, default="101", help="comma-separated; not those of the final runs")
     parser.add_argument("--held-out", type=float, default=0.1, help="number or fraction of held-out training samples")
     parser.add_argument("--processes", type=int, help="runs at a time (default: one per GPU)")
     parser.add_argument("--beyond", type=int, default=4, help="maximum number of learning rates beyond the grid")
@@ -190,7 +192,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         parser.error(str(error))
     if not wanted:
         parser.error(f"--rows {a.rows}: no row matches.")
-    seeds = [int(seed) for seed in a.seeds.split(",")]
+    print(f"# Seeds of each trial: {', '.join(map(str, a.seeds))}", flush=True)
 
     def tried(row: Row, grid: Sequence[str]) -> list[Trial]:
         given = quote_paths(a.overrides)
@@ -198,14 +200,17 @@ def main(arguments: Sequence[str] | None = None) -> None:
         common.append(f"data.held_out={a.held_out}")
         if compose_train(row.overrides).hydra.runtime.choices.callbacks in SAVING:
             common.append("callbacks=default")
-        return trials(row, grid, seeds, folder, (*common, *rating(row), *given))
+        return trials(row, grid, a.seeds, folder, (*common, *rating(row), *given))
 
-    choices = {row.name: tried(row, a.grid or GRID) for row in wanted}
-    for name, (first, *_) in choices.items():
+    choices = {}
+    for row in wanted:
         try:
-            settings_of(first.jobs[0].overrides)
-        except ValueError as error:
-            parser.error(f"{name} cannot be tuned: {error} Or exclude it with --rows.")
+            choices[row.name] = tried(row, a.grid or GRID)
+            settings_of(choices[row.name][0].jobs[0].overrides)
+        except ERRORS as error:
+            parser.error(f"{row.name} cannot be tuned: {error} Or exclude it with --rows.")
+    unfinished = ([job for trial in of_row for job in trial.jobs if not job.done] for of_row in choices.values())
+    check_data(checked_rows(jobs[0] for jobs in unfinished if jobs))
     if len({len(of_row) for of_row in choices.values()}) > 1:
         numbers = ", ".join(f"{name} {len(of_row)}" for name, of_row in choices.items())
         print(f"The rows get unequal numbers of trials: {numbers}. With only --grid optimizer.lr=... they are equal.")

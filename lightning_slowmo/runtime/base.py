@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
+from inspect import signature
 from typing import Any
 
 import torch
@@ -14,6 +15,7 @@ from torch.nn import Module
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
+from lightning_slowmo.checks import PAPER_SYMBOLS, argument_for
 from lightning_slowmo.communication.buckets import (
     Bucket,
     bucket_numel,
@@ -45,6 +47,15 @@ class Algorithm(ABC):
     """Whether the algorithm treats each element independently, and so works on FSDP shards. Norms and top-k do not."""
 
     _works_on_shards = False  # whether it may treat each shard as a tensor of its own, although it is not elementwise
+
+    def __new__(cls, *args: Any, **kwargs: Any) -> Any:
+        """Name the right argument if a paper's symbol is given instead, as in ``SlowMo(tau=12)``."""
+        for symbol in kwargs.keys() & PAPER_SYMBOLS:
+            accepted = signature(cls.__init__).parameters
+            takes_any = any(each.kind is each.VAR_KEYWORD for each in accepted.values())
+            if symbol not in accepted and not takes_any and (name := argument_for(symbol, accepted)):
+                raise TypeError(f"{cls.__name__} has no argument {symbol}: write {name}={kwargs[symbol]!r}.")
+        return super().__new__(cls)
 
     def messages(self, workers: int) -> tuple[float, float]:
         """Return the cost of one exchange: the number of sequential messages, and of payloads that a worker sends.

@@ -89,7 +89,9 @@ class SyncLog:
                 * gradients
                 * (runtime.steps - before)
             )
-        lines = [describe(self._engine.total, ddp, seconds), *(runtime.summary() for runtime in self._engine.runtimes)]
+        runtimes = self._engine.runtimes
+        fragments = max((getattr(runtime, "fragments", 1) for runtime in runtimes), default=1)
+        lines = [describe(self._engine.total, ddp, seconds, fragments), *(runtime.summary() for runtime in runtimes)]
         logging.getLogger(self._strategy.package.__name__).info("\n".join(filter(None, lines)))
 
     def warn_of_blocking_steps(self, runtime: Runtime) -> None:
@@ -104,13 +106,14 @@ class SyncLog:
         self.blocking_steps.clear()
 
 
-def describe(total: SyncReport, ddp_bytes: float, seconds: float) -> str:
+def describe(total: SyncReport, ddp_bytes: float, seconds: float, fragments: int = 1) -> str:
     """Summarize the syncs of a fit in one line.
 
     Args:
         total: the totals of one worker's syncs.
         ddp_bytes: the bytes that DDP would have sent in the same steps.
         seconds: the duration of the fit.
+        fragments: the number of parts of the model that take turns to sync, at the end of the fit.
 
     Example:
         >>> describe(SyncReport(21_800_000, 21_800_000, 0.12, 0.01, count=24, largest_drift=0.034), 261_800_000, 4.0)
@@ -120,8 +123,11 @@ def describe(total: SyncReport, ddp_bytes: float, seconds: float) -> str:
     def megabytes(count: float) -> str:
         return f"{count / 1e6:.1f}" if count >= 1e6 or not count else f"{count / 1e6:.3g}"
 
+    sent = f"{megabytes(total.bytes_sent)} MB sent per worker (DDP would have sent {megabytes(ddp_bytes)})"
+    if not total.count:
+        return f"0 syncs, {sent}: the fit ended before its first sync, so train for longer or lower sync_every"
+    each = f" (each of one fragment, at the end 1/{fragments} of the model)" if fragments > 1 else ""
     return (
-        f"{total.count} sync{'' if total.count == 1 else 's'}, {megabytes(total.bytes_sent)} MB sent per worker "
-        f"(DDP would have sent {megabytes(ddp_bytes)}), {min(100, 100 * total.seconds / seconds):.0f} % of the time in "
-        f"syncs, largest drift {total.largest_drift:.2g}"
+        f"{total.count} sync{'' if total.count == 1 else 's'}{each}, {sent}, "
+        f"{min(100, 100 * total.seconds / seconds):.0f} % of the time in syncs, largest drift {total.largest_drift:.2g}"
     )

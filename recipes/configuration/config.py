@@ -19,7 +19,7 @@ from hydra.utils import get_object, instantiate
 from omegaconf import DictConfig, OmegaConf
 from yaml import YAMLError
 
-from recipes.configuration.search_path import config_options
+from recipes.configuration.search_path import CONF, config_options
 
 SPECIAL = {"_target_", "_partial_", "_args_", "_convert_", "_recursive_"}
 
@@ -53,6 +53,23 @@ def instantiated(node: DictConfig, **overrides: Any) -> Any:
     return instantiate(node, _convert_=node.get("_convert_", "all"), **overrides)
 
 
+def check_choice_of_file(group: str, name: str, config_dir: str | None) -> None:
+    """Detect two mistakes for which Hydra's message is misleading: a folder's name, and a file that ends in ``.yml``.
+
+    Raises:
+        ValueError: with the fix.
+    """
+    folders = [Path(top, group) for top in (config_dir, CONF) if top]
+    if not name or any(os.path.isfile(folder / f"{name}.yaml") for folder in folders):
+        return
+    for folder in folders:
+        if os.path.isfile(path := folder / f"{name.removesuffix('.yml')}.yml"):
+            raise ValueError(f"Hydra reads only .yaml files: rename {path} to {path.stem}.yaml.")
+        if os.path.isdir(folder / name):
+            choices = [str(Path(name, path.stem)) for path in sorted((folder / name).glob("[!_]*.yaml"))]
+            raise ValueError(f"{group}={name} is a folder: choose one of {', '.join(choices)}.")
+
+
 def check_files(arguments: Sequence[str]) -> None:
     """Check that the custom config files on a command line are readable; Hydra's error would not name the file.
 
@@ -63,9 +80,15 @@ def check_files(arguments: Sequence[str]) -> None:
         SystemExit: with the file's name and the problem.
     """
     folder, _ = config_options(arguments)
-    if folder is None:
-        return
     for group, _, choice in (argument.partition("=") for argument in arguments):
+        try:
+            if group in (*GROUPS, "experiment"):
+                for name in choice.split(","):
+                    check_choice_of_file(group, name, folder)
+        except ValueError as error:
+            sys.exit(str(error))
+        if folder is None:
+            continue
         path = os.path.join(folder, group, f"{choice}.yaml")
         try:
             if os.path.isfile(path):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -32,10 +33,14 @@ def checked(config: DictConfig) -> DictConfig:
     return config
 
 
-def check_values(config: DictConfig) -> None:
+def check_values(config: DictConfig, metrics: Iterable[str] = ()) -> None:
     """Build the strategy and a built-in model, whose constructors check their values, and look up the metric.
 
     A custom model is not built, because it may not fit a login node.
+
+    Args:
+        config: a resolved configuration.
+        metrics: the metrics that a report asks for. A callback may log them too, so an unknown one is only a warning.
     """
     import torch
 
@@ -45,7 +50,11 @@ def check_values(config: DictConfig) -> None:
     if config.model._target_.startswith("recipes."):
         with torch.device("meta"):
             model, data = job.build(config)
-        probe.check_logged(config.metric, getattr(model, "logged_metrics", ()), model, data)
+        logged = getattr(model, "logged_metrics", ())
+        probe.check_logged(config.metric, logged, model, data)
+        for name in metrics:
+            if name not in (*logged, probe.EPOCH_LOSS, "train/lr") and not name.startswith(("sync/", "progress/")):
+                warnings.warn(f"The report asks for {name}, but the model logs {', '.join(logged)}.", stacklevel=1)
 
 
 def prepare_data(configs: Iterable[DictConfig]) -> None:

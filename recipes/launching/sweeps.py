@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import os
+import shlex
 import shutil
 import sys
 from collections.abc import Sequence
@@ -20,8 +21,11 @@ from omegaconf import DictConfig, OmegaConf, read_write
 
 from recipes.configuration.overrides import task_overrides
 from recipes.configuration.preflight import ERRORS
+from recipes.launching.ranks import is_first_process, started_outside
 from recipes.launching.slurm_sweeps import check_slurm_sweep
-from recipes.storage.record import mode_of, validation_counterpart
+from recipes.launching.sweep_jobs import checked_jobs, is_predictable
+from recipes.reproduce.checks import check_data
+from recipes.storage.record import FILE, mode_of, validation_counterpart
 from recipes.tracking.logs import LOG, append
 
 DIRECTIONS: dict[str, dict[str, Any]] = {
@@ -67,6 +71,8 @@ class Sweep(Callback):
             if hydra.launcher._target_.endswith("submitit_launcher.SlurmLauncher"):
                 for key, value in check_slurm_sweep(hydra).items():
                     _override(config, f"launcher.{key}", value)
+            elif is_predictable(hydra) and not started_outside():
+                check_data(checked_jobs(hydra))
         except ERRORS as error:
             sys.exit(str(error))
         folder = Path(hydra.sweep.dir).absolute()
@@ -74,6 +80,8 @@ class Sweep(Callback):
         self._failed = folder / FAILED
         shutil.rmtree(self._failed, ignore_errors=True)
         atexit.register(print_failures, self._failed)  # Hydra skips on_multirun_end if a job has failed
+        if is_first_process():
+            atexit.register(print_report_command, folder)
 
     def on_job_end(self, config: DictConfig, job_return: JobReturn, **kwargs: Any) -> None:
         """Write a failed job's error to its log and to the sweep's list."""
@@ -148,6 +156,12 @@ def check_launcher(hydra: HydraConf) -> None:
             f"hydra.launcher.tasks_per_node={tasks} would train {tasks} copies of each run in one folder. With "
             f"submitit_local a job starts its own workers: remove that override and set trainer.devices={tasks}."
         )
+
+
+def print_report_command(folder: Path) -> None:
+    """Print the command for a report on a sweep, if any of its jobs has finished."""
+    if any(folder.rglob(FILE)):
+        print(f"For a table and plots of the sweep: slowmo-report {shlex.quote(os.path.relpath(folder))}")
 
 
 def print_failures(folder: Path) -> None:

@@ -13,6 +13,7 @@ cost model of ``slowmo-plan``; --bandwidth also adds the predicted step time and
 from __future__ import annotations
 
 import argparse
+import shlex
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
@@ -20,7 +21,7 @@ from itertools import zip_longest
 from pathlib import Path
 
 from lightning_slowmo.quantities import bandwidth, duration, latency
-from recipes.report import summary
+from recipes.report import escapes, summary
 from recipes.report.page import page
 from recipes.report.plots import Picture, draw
 from recipes.report.predicted import Network
@@ -30,16 +31,8 @@ from recipes.reproduce.tables import compose_train, rows, table_named
 from recipes.storage.record import validation_counterpart
 
 
-def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> None:
-    """Read the runs, print the tables and write the report.
-
-    Args:
-        arguments: the command-line arguments.
-        made_by: the command that started all the runs, if there was one.
-
-    Raises:
-        SystemExit: if there is no finished run, or the report cannot be written.
-    """
+def make_parser() -> argparse.ArgumentParser:
+    """Return the parser of the command line."""
     parser = argparse.ArgumentParser(
         prog="slowmo-report", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -54,7 +47,38 @@ def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> 
     add("--bandwidth", type=bandwidth, help="bandwidth of each worker's link (default: 100mbit)")
     add("--latency", type=latency, default=2e-4, help="latency of a message (default: 0.2ms)")
     add("--step-ms", type=duration, help="step time of a single worker (default: as measured in simulated runs)")
-    a = parser.parse_args(arguments)
+    add("--skip-missing", action="store_true", help="leave out the metrics that no run has logged, instead of failing")
+    return parser
+
+
+def check_options(options: str, table: str) -> list[str]:
+    """Check the ``report`` line of a table's file, and return the metrics that it names.
+
+    Raises:
+        SystemExit: if an option is unknown, or its value is invalid.
+    """
+    parser = make_parser()
+    parser.prog, parser.usage = f"`report` of the table {table}", "the options of slowmo-report --help"
+    try:
+        a = parser.parse_args([table, *shlex.split(options)])
+        if a.paper:
+            paper_figures(a.paper)
+    except ValueError as error:
+        parser.error(str(error))
+    return [*a.also, *filter(None, [a.metric])]
+
+
+def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> None:
+    """Read the runs, print the tables and write the report.
+
+    Args:
+        arguments: the command-line arguments.
+        made_by: the command that started all the runs, if there was one.
+
+    Raises:
+        SystemExit: if there is no finished run, or the report cannot be written.
+    """
+    a = make_parser().parse_args(arguments)
     link = Network(a.bandwidth or 1e8, a.latency, a.step_ms)
     network = link if a.bandwidth else None
     try:
@@ -68,24 +92,36 @@ def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> 
         print(line, file=sys.stderr)
     if not problems:
         sys.exit(f"No finished run in {', '.join(map(str, a.folders))}: a finished run has a result.json.")
+
+    def missing(message: str) -> None:
+        if not a.skip_missing:
+            sys.exit(message)
+        remarks.append(f"Left out of the report: {message}")
+        print(remarks[-1], file=sys.stderr)
+
     final = sorted({name for run in runs for name in run.record.metrics})
     if unknown := [name for name in a.also if name not in final]:
-        sys.exit(f"--also {unknown[0]}: no run has its final value. They have: {', '.join(final) or 'none'}.")
-    problems = [replace(problem, also=tuple(a.also), paper=paper) for problem in problems]
+        missing(f"{', '.join(unknown)}: no run has its final value. They have: {', '.join(final) or 'none'}.")
+    also = tuple(name for name in a.also if name in final)
+    problems = [replace(problem, also=also, paper=paper) for problem in problems]
     targets = [choose_target(problem, a.metric or curve_metric(problem), a.target, link) for problem in problems]
     if a.target is not None and not any(targets):
-        sys.exit("--target needs the curve of a metric that the runs logged during training: name one with --metric.")
+        missing("--target needs the curve of a metric that the runs logged during training: name one with --metric.")
     drawn = [(problem, draw(problem, a.metric or curve_metric(problem), network)) for problem in problems]
     if a.metric and not any(name.name.startswith("over_") for _, pictures in drawn for name in pictures):
         logged = sorted({name for run in runs for row in run.history.values() for name in row})
-        sys.exit(f"No run logged {a.metric!r}. They logged: {', '.join(logged) or 'nothing'}.")
+        missing(f"No run logged {a.metric!r}. They logged: {', '.join(logged) or 'nothing'}.")
     out = a.out or a.folders[0] / "report"
     title = a.title or default_title(runs)
     try:
         text = write(out, title, drawn, remarks, network, made_by, targets)
     except OSError as error:
         sys.exit(f"The report cannot be written to {out} ({error}). Choose a writable folder with --out.")
-    text += f"\n\nWritten to {out}: table.md, table.csv, table.tex, plots, and index.html with everything."
+    has_plots = any(pictures for _, pictures in drawn)
+    plots = "plots, " if has_plots else ""
+    text += f"\n\nWritten to {out}: table.md, table.csv, table.tex, {plots}and index.html with everything."
+    if not has_plots:
+        text += " There are no plots, because no run logged a validation curve."
     encoding = sys.stdout.encoding or "utf-8"
     print(text.encode(encoding, "replace").decode(encoding))  # the locale may lack some characters
 
@@ -148,11 +184,12 @@ def write(
         record = problem.record
         prefix = f"{record.data}_{record.model}_" if len(drawn) > 1 else ""
         for picture in pictures:
-            (out / f"{prefix}{picture.name}.png").write_bytes(picture.png)
-            (out / f"{prefix}{picture.name}.pdf").write_bytes(picture.pdf)
+            name = escapes.file_name(prefix + picture.name)
+            (out / f"{name}.png").write_bytes(picture.png)
+            (out / f"{name}.pdf").write_bytes(picture.pdf)
         lines = [*summary.slowmo_lines(problem), *summary.order_lines(problem)]
-        common = [f"All with {', '.join(problem.common)}."] if problem.common else []
-        heading = f"## {record.model} on {record.data}, {record.parameters:,} parameters"
+        common = [f"All with {escapes.markdown(', '.join(problem.common))}."] if problem.common else []
+        heading = "## " + escapes.markdown(f"{record.model} on {record.data}, {record.parameters:,} parameters")
         note = [f"{summary.NOTE}."] if any(group.half is not None for group in problem.groups) else []
         sections.append("\n\n".join([heading, *common, summary.markdown(problem, network), *note]))
         if by_base := summary.slowmo_table(problem):
@@ -163,7 +200,7 @@ def write(
                 summary.as_markdown(summary.target_table(problem, target)),
                 summary.target_note(problem, target),
             ]
-    text = "\n\n".join([f"# {title}", *sections])
+    text = "\n\n".join([f"# {escapes.markdown(title)}", *sections])
     lines = [*([made_by, ""] if made_by else []), *(c for problem, _ in drawn for c in summary.commands(problem))]
     extra = [
         *_named("Rows of the papers", [line for problem, _ in drawn for line in summary.paper_lines(problem)]),
@@ -183,7 +220,7 @@ def write(
 
 
 def _bullets(lines: Sequence[str]) -> list[str]:
-    return ["\n".join(f"* {line}" for line in lines)] if lines else []
+    return ["\n".join(f"* {escapes.markdown(line)}" for line in lines)] if lines else []
 
 
 def _named(name: str, lines: Sequence[str]) -> list[str]:

@@ -18,6 +18,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator, NullLocator
 
 from lightning_slowmo.colours import COLOURS
+from lightning_slowmo.plot_labels import literal
 from recipes.report.intervals import half_interval
 from recipes.report.predicted import Network, is_simulated
 from recipes.report.runs import EVERY_STEP, PAYLOAD, Group, Problem, with_unit
@@ -235,7 +236,7 @@ def _curve_plot(
             xs, ys, bands = zip(*points, strict=True)
             look = looks[group]
             # The baseline is thicker, so that it stays visible under a line that coincides with it.
-            axes.plot(xs, ys, color=look.colour, linestyle=look.dashes, label=problem.name(group),
+            axes.plot(xs, ys, color=look.colour, linestyle=look.dashes, label=literal(problem.name(group)),
                       linewidth=3.2 if group.record.label in EVERY_STEP else 1.8,
                       marker=look.marker if len(xs) <= 30 else "", markersize=3.5 if len(xs) > 1 else 7,
                       fillstyle="full" if look.dashes == "-" else "none")  # fmt: skip
@@ -258,7 +259,7 @@ def _curve_plot(
             axes.set_xlabel(f"{label} (log scale)")
         else:
             axes.set_xlabel(label)
-        axes.set_ylabel(with_unit(metric, problem))
+        axes.set_ylabel(literal(with_unit(metric, problem)))
 
     return plot
 
@@ -281,7 +282,7 @@ def _sweep_plot(problem: Problem, lines: dict[str, list[Group]], name: str, labe
                 marker="osD^vP"[i % 6],
                 markersize=5,
                 capsize=4,
-                label=called,
+                label=literal(called),
             )
         if log:
             axes.set_xscale("log", base=2)
@@ -289,9 +290,11 @@ def _sweep_plot(problem: Problem, lines: dict[str, list[Group]], name: str, labe
         axes.set_xticks(ticks, [f"{tick:g}" for tick in ticks])
         for group in _references(problem, lines):
             dashes = (0, (1, 1.5)) if group.record.label in EVERY_STEP else (0, (5, 2))
-            axes.axhline(group.mean, color="#808080", linestyle=dashes, linewidth=1.6, label=problem.name(group))
+            axes.axhline(
+                group.mean, color="#808080", linestyle=dashes, linewidth=1.6, label=literal(problem.name(group))
+            )
         axes.set_xlabel(label)
-        axes.set_ylabel(with_unit(problem.record.metric, problem))
+        axes.set_ylabel(literal(with_unit(problem.record.metric, problem)))
 
     return plot
 
@@ -342,7 +345,7 @@ def _picture(name: str, caption: str, plot: Callable[[Axes], None]) -> Picture:
         figure = Figure(figsize=(5.6, 3.6), layout="constrained")
         axes = figure.subplots()
         plot(axes)
-        axes.set_title("\n".join(wrap(caption, 62)), loc="left")
+        axes.set_title(literal("\n".join(wrap(caption, 62))), loc="left")
         names = axes.get_legend_handles_labels()[1]
         columns = max(1, min(3, 60 // (max(map(len, names)) + 10)))
         figure.set_figheight(3.6 + 0.24 * -(-len(names) // columns))  # the legend is below, never on the lines

@@ -12,6 +12,7 @@ from statistics import fmean
 from typing import Any
 
 from recipes.configuration.overrides import repeatable
+from recipes.report import escapes
 from recipes.report.intervals import Difference, difference, half_interval, spread
 from recipes.report.predicted import Network, is_simulated
 from recipes.report.runs import EVERY_STEP, Group, Problem, with_unit
@@ -28,6 +29,7 @@ PLACES = {"strategy.workers": "trainer.workers"}
 LATEX = str.maketrans(
     {sign: f"\\{sign}" for sign in "&%$#_{}"}
     | {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}"}
+    | {"<": r"\textless{}", ">": r"\textgreater{}", "|": r"\textbar{}"}
     | {"±": r"$\pm$", "β": r"$\beta$", "τ": r"$\tau$", "–": "--"}
 )
 """Escapes for LaTeX."""
@@ -105,7 +107,7 @@ def as_markdown(table: Sequence[Sequence[str]]) -> str:
     """Return a header and rows as Markdown."""
     first, *rest = table
     marks = ["---", *["---:"] * (len(first) - 1)]
-    return "\n".join(f"| {' | '.join(line)} |" for line in [first, marks, *rest])
+    return "\n".join(f"| {' | '.join(map(escapes.markdown, line))} |" for line in [first, marks, *rest])
 
 
 def latex(problem: Problem, network: Network | None = None) -> str:
@@ -121,7 +123,7 @@ def latex(problem: Problem, network: Network | None = None) -> str:
         [
             r"\begin{table}",
             rf"  \caption{{{caption.translate(LATEX)}}}",
-            rf"  \label{{tab:{record.data}-{record.model}}}",
+            rf"  \label{{tab:{escapes.file_name(record.data)}-{escapes.file_name(record.model)}}}",
             r"  \centering",
             rf"  \begin{{tabular}}{{l{'r' * (len(kept) - 1)}}}",
             *(f"    {line}" for line in (r"\toprule", cells[0], r"\midrule", *cells[1:], r"\bottomrule")),
@@ -142,7 +144,7 @@ def as_csv(problems: Sequence[Problem], targets: Sequence[Target | None] = ()) -
     ]
     file = io.StringIO()
     writer = csv.DictWriter(file, names, lineterminator="\n")
-    writer.writeheader()
+    writer.writerow({name: escapes.spreadsheet(name) for name in names})
     for problem, target in zip_longest(problems, targets):
         for group in problem.groups:
             r = group.record
@@ -150,6 +152,7 @@ def as_csv(problems: Sequence[Problem], targets: Sequence[Target | None] = ()) -
             row |= {name: getattr(r, name) for name in ("sync_every", "slow_momentum", "workers")}
             row |= {name: group.average(name) for name in ("mb_sent", "ms_per_step", "steps")}
             row |= {"run": problem.name(group), "strategy": r.label, "settings": " ".join(group.changed)}
+            row = {name: escapes.spreadsheet(cell) for name, cell in row.items()}
             row |= {"mean": group.mean, "spread": spread(list(group.values.values())), "half_interval": group.half}
             if group is not problem.groups[0] and (versus := difference(group.values, problem.groups[0].values)):
                 row |= {"difference": versus.mean, "difference_half_interval": versus.half}

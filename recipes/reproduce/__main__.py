@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import shlex
 import sys
 from collections.abc import Sequence
@@ -34,7 +35,7 @@ from recipes.reproduce import start
 from recipes.reproduce.jobs import Job, legacy_overrides, settings_of
 from recipes.reproduce.launchers import Launcher, Local, Simulated, Slurm, Torchrun, fitted
 from recipes.reproduce.pool import train_all
-from recipes.reproduce.tables import Row, Table, chosen, rows, table_named, tables
+from recipes.reproduce.tables import Row, Table, chosen, rows, seed_list, table_named, tables
 from recipes.storage.lines import read_json
 from recipes.storage.record import FILE
 from recipes.tracking.logs import IN_TABLE
@@ -60,7 +61,7 @@ def make_parser() -> argparse.ArgumentParser:
         "--sbatch", action="append", default=[], metavar="OPTION", help="an option for sbatch, repeatable"
     )
     parser.add_argument("--rows", help="comma-separated names of rows, or regular expressions")
-    parser.add_argument("--seeds", help="comma-separated seeds (default: the table's)")
+    parser.add_argument("--seeds", type=seed_list, help="the seeds themselves, such as 1,2,3 (default: the table's)")
     parser.add_argument("--folder", type=Path, default=Path("outputs/reproduce"), help="parent folder of the runs")
     parser.add_argument("--dry-run", action="store_true", help="only print each run's state and command")
     return parser
@@ -89,7 +90,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         parser.error(str(error))
     if a.launch == "torchrun" and not a.rendezvous:
         parser.error("--launch torchrun needs --rendezvous HOST:PORT, the same on every node.")
-    seeds = [int(seed) for seed in a.seeds.split(",")] if a.seeds else table.seeds
+    seeds = a.seeds or table.seeds
     if not wanted:
         parser.error(f"--rows {a.rows}: no row matches; the rows are {', '.join(row.name for row in rows(table))}.")
     try:
@@ -101,6 +102,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
         parser.error(f"{a.tuned} has no choice for {', '.join(missing)}. Tune them too, or exclude them with --rows.")
     if a.config_dir and (notice := replacement_notice(a.config_dir)):
         print(f"# {notice}")
+    from recipes.report import __main__ as report  # imports torch, which --list and --help do not need
+
+    metrics = report.check_options(table.report, a.table)
+    print(f"# Seeds of each row: {', '.join(map(str, seeds))}", flush=True)
     jobs: dict[Job, Launcher] = {}
     for row in wanted:
         own = launcher(a, row)
@@ -115,25 +120,23 @@ def main(arguments: Sequence[str] | None = None) -> None:
         a.launch == "local" and not own_trainer and all(r.simulated for r in wanted)
     )
     if a.dry_run:
-        start.print_commands(jobs)
+        start.print_commands(jobs, metrics)
         return
     if a.launch == "slurm":
-        start.queue(jobs, folder)
+        start.queue(jobs, folder, metrics)
     else:
+        start.check_unfinished(jobs, metrics)
         failed = train_all(start.idle(jobs), a.parallel) if simulated else start.one_by_one(jobs)
         if failed:
             sys.exit(f"Failed: {', '.join(failed)}. See train.log in their folders; the same command retries them.")
     if all(job.done for job in jobs):
+        options = [f"--title={table.title}", "--skip-missing", *shlex.split(table.report)]
         if a.launch == "torchrun":  # every node reaches this point, and one report is enough
-            options = ["--title", table.title, *shlex.split(table.report)]
             print(f"All have finished: slowmo-report {shlex.join([str(folder), *options])}")
         else:
-            from recipes.report.__main__ import main as report  # imports torch
-
             finished = [run.parent for row in rows(table) for run in (folder / row.name).glob(f"seed_*/{FILE}")]
             command = made_by(table, finished, sys.argv[1:] if arguments is None else arguments)
-            options = ["--out", str(folder / "report"), "--title", table.title, *shlex.split(table.report)]
-            report([*map(str, finished), *options], command)
+            report.main([*map(str, finished), "--out", str(folder / "report"), *options], command)
 
 
 def jobs_of(row: Row, seeds: Sequence[int], folder: Path, overrides: Sequence[str], launcher: Launcher) -> list[Job]:
@@ -184,7 +187,7 @@ def made_by(table: Table, finished: Sequence[Path], words: Sequence[str]) -> str
     for before, word in zip(["", *words], words, strict=False):
         if before not in left_out and word.partition("=")[0] not in left_out:
             kept.append(word)
-    kept += [] if made == every else ["--rows", ",".join(f"^{row}$" for row in made)]
+    kept += [] if made == every else ["--rows", ",".join(f"^{re.escape(row)}$" for row in made)]
     kept += [] if seeds == sorted(table.seeds) else ["--seeds", ",".join(map(str, seeds))]
     return shlex.join(["slowmo-reproduce", *repeatable(kept)])
 

@@ -3,38 +3,39 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
-from omegaconf import DictConfig
-
 from recipes.configuration import preflight
-from recipes.reproduce.jobs import Job, composed
-from recipes.reproduce.launchers import Launcher, launch
+from recipes.launching.ranks import started_outside
+from recipes.reproduce.checks import check_data, checked_rows
+from recipes.reproduce.jobs import Job
+from recipes.reproduce.launchers import Launcher, Local, launch
 from recipes.reproduce.states import states_of
 from recipes.storage.lock import FolderInUse, holding
 
 
-def print_commands(jobs: Mapping[Job, Launcher]) -> None:
+def print_commands(jobs: Mapping[Job, Launcher], metrics: Sequence[str] = ()) -> None:
     """Print each run's state and the commands that would start, and warn of missing data.
 
     Raises:
         SystemExit: if a row's configuration is invalid.
     """
     startable = _print_states(jobs)
-    missing = {path for config in _checked_rows(startable) for path in preflight.missing_data(config)}
+    missing = {path for config in checked_rows(startable, metrics).values() for path in preflight.missing_data(config)}
     for job in startable:
         launch(job, jobs[job], dry_run=True)
     for path in sorted(missing):
         print(f"Warning: {path} does not exist on this machine.", file=sys.stderr)
 
 
-def queue(jobs: Mapping[Job, Launcher], folder: Path) -> None:
+def queue(jobs: Mapping[Job, Launcher], folder: Path, metrics: Sequence[str] = ()) -> None:
     """Print each run's state, check all rows and their data, and then submit the runs to SLURM.
 
     Args:
         jobs: the runs, with their launchers.
         folder: the table's folder, which is held so that simultaneous commands do not both submit.
+        metrics: the metrics that the report will need.
 
     Raises:
         SystemExit: if a check fails, or SLURM refuses a job.
@@ -42,12 +43,24 @@ def queue(jobs: Mapping[Job, Launcher], folder: Path) -> None:
     try:
         with holding(folder):
             startable = _print_states(jobs)
-            preflight.prepare_data(_checked_rows(startable))
+            check_data(checked_rows(startable, metrics))
             refused = [job.name for job in startable if not launch(job, jobs[job])]
     except (FolderInUse, *preflight.ERRORS) as error:
         sys.exit(str(error))
     if refused:
         sys.exit(f"sbatch refused {', '.join(refused)}. Correct the --sbatch options; the same command retries them.")
+
+
+def check_unfinished(jobs: Mapping[Job, Launcher], metrics: Sequence[str] = ()) -> None:
+    """Check the rows and the data of the runs that this machine will train, or exit with the first mistake."""
+    configs = checked_rows((job for job in jobs if not job.done), metrics)
+    for job, config in configs.items():
+        if isinstance(jobs[job], Local) and config.trainer.num_nodes > 1 and not started_outside():
+            sys.exit(
+                f"{job.folder.parent.name} needs {config.trainer.num_nodes} nodes: add --launch slurm or --launch "
+                "torchrun, or --launch simulated to train all workers on one device."
+            )
+    check_data(configs)
 
 
 def idle(jobs: Iterable[Job]) -> list[Job]:
@@ -82,15 +95,3 @@ def _print_states(jobs: Iterable[Job]) -> list[Job]:
     for job, state in states.items():
         print(f"# {job.name}: {state.text}", flush=True)
     return [job for job, state in states.items() if state.startable]
-
-
-def _checked_rows(jobs: Iterable[Job]) -> list[DictConfig]:
-    """Return the checked configuration of one run of each row, or exit with the first mistake."""
-    configs = []
-    for row, job in {job.folder.parent.name: job for job in jobs}.items():
-        try:
-            configs.append(preflight.checked(composed(job)))
-            preflight.check_values(configs[-1])
-        except preflight.ERRORS as error:
-            sys.exit(f"{row}: {error}")
-    return configs

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
+from argparse import ArgumentTypeError
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from functools import cache
@@ -14,10 +15,12 @@ from typing import Any, get_type_hints
 
 from hydra import compose, initialize_config_dir
 from hydra.core.global_hydra import GlobalHydra
+from hydra.core.override_parser.overrides_parser import OverridesParser
+from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 from yaml import YAMLError
 
-from recipes.configuration.config import check_value
+from recipes.configuration.config import check_choice_of_file, check_value
 from recipes.configuration.search_path import CONF, config_options, project_first
 
 CONFIG_DIR = "--config-dir="
@@ -71,9 +74,30 @@ def read_table(path: Path, config_dir: str | None = None) -> Table:
         for key, kind in (("rows", str), ("seeds", int)):
             for value in getattr(file, key):
                 check_value(f"each of its {key}", value, kind)
-    except (ValueError, YAMLError) as error:
+        for row in file.rows:
+            _check_row(row)
+    except (ValueError, YAMLError, HydraException) as error:
         raise ValueError(f"{path} is not a table: {error}") from None
     return Table(file.title or path.stem, tuple(file.rows), tuple(file.seeds), file.report, config_dir)
+
+
+def _check_row(row: str) -> None:
+    """Raise a ValueError with the fix unless a row is an experiment's name, followed by overrides of single values."""
+    experiment, *overrides = shlex.split(row) or [""]
+    if not experiment or "=" in experiment:
+        name = experiment.removeprefix("experiment=") if experiment.startswith("experiment=") else "digits/slowmo"
+        raise ValueError(f"the row {row!r} must start with the bare name of an experiment, such as {name}.")
+    for each in OverridesParser.create().parse_overrides([word for word in overrides if not word.startswith("--")]):
+        if each.is_sweep_override():
+            raise ValueError(f"{each.input_line} has several values, so write one row for each of them.")
+
+
+def seed_list(text: str) -> list[int]:
+    """Parse the value of ``--seeds``."""
+    try:
+        return list(dict.fromkeys(int(seed) for seed in text.split(",")))
+    except ValueError:
+        raise ArgumentTypeError(f"list each seed, as in --seeds 1,2,3, instead of {text!r}.") from None
 
 
 def tables(config_dir: str | None = None) -> dict[str, Table]:
@@ -96,6 +120,7 @@ def table_named(name: str, config_dir: str | None = None) -> Table:
     """
     found = tables(config_dir)
     if name not in found:
+        check_choice_of_file("table", name, config_dir)
         raise ValueError(f"There is no table {name!r}: choose from {', '.join(found)}, or give --config-dir.")
     return found[name]
 
@@ -142,6 +167,7 @@ def rows(table: Table) -> list[Row]:
     found: list[Row] = []
     for experiment, *own in map(shlex.split, table.experiments):
         given = (*([CONFIG_DIR + table.config_dir] if table.config_dir else []), f"experiment={experiment}", *own)
+        check_choice_of_file("experiment", experiment, table.config_dir)
         config = compose_train(given)
         nodes, devices = config.trainer.get("num_nodes", 1), config.trainer.get("devices")
         processes = devices if isinstance(devices, int) else None

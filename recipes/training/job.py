@@ -19,6 +19,8 @@ from typing import Any
 
 import lightning as L
 import torch
+from hydra.core.hydra_config import HydraConfig
+from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 
 import lightning_slowmo
@@ -223,11 +225,13 @@ def summary(record: Record, metrics: Mapping[str, float], folder: str) -> str:
     ]
     took = f"{record.steps} steps on {record.workers} worker{'s' if record.workers > 1 else ''}"
     where = os.path.relpath(folder)
+    in_sweep = HydraConfig.initialized() and HydraConfig.get().mode == RunMode.MULTIRUN  # it prints its own command
+    report = "" if in_sweep else f" For a table and plots: slowmo-report {shlex.quote(where)}"
     return "\n".join(
         [
             ", ".join(shown),
             f"{took}, {record.ms_per_step:.1f} ms per step, {record.mb_sent:.4g} MB sent per worker",
-            f"Results are in {where}. For a table and plots: slowmo-report {shlex.quote(where)}",
+            f"Results are in {where}.{report}",
         ]
     )
 

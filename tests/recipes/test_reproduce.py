@@ -238,8 +238,8 @@ def test_a_misspelt_key_is_named_with_its_row(tmp_path):
 
 def test_a_run_that_fails_is_named(tmp_path, capfd):
     with pytest.raises(SystemExit, match=r"Failed: digits_ddp_seed_1\. See train\.log"):
-        main(["digits", "--rows", "dp", "--seeds", "1", "--folder", str(tmp_path), "+sead=1"])
-    assert capfd.readouterr().err.count("sead is not known") == 1
+        main(["digits", "--rows", "dp", "--seeds", "1", "--folder", str(tmp_path), "ckpt_path=absent.ckpt"])
+    assert "absent.ckpt" in capfd.readouterr().err
 
 
 def test_an_unknown_row_is_refused(capsys):

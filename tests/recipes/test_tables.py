@@ -51,7 +51,8 @@ def test_a_table_prints_one_line_per_run_and_one_report(launch, my_conf, tmp_pat
     words = ["mine", "--config-dir", my_conf, "--folder", str(tmp_path), "logger=wandb", *launch]
     main(words)
     output = capfd.readouterr()
-    first, second, title, *_ = output.out.splitlines()
+    seeds, first, second, title, *_ = output.out.splitlines()
+    assert seeds == "# Seeds of each row: 5"
     assert re.fullmatch(r"# 1/2 small_seed_5: test/accuracy [\d.]+ after 12 steps, \d+ s", first)
     assert second.startswith("# 2/2 small_sgp_seed_5: ")
     assert title == "# Mine"
@@ -60,7 +61,7 @@ def test_a_table_prints_one_line_per_run_and_one_report(launch, my_conf, tmp_pat
     assert [path.parent.name for path in tmp_path.rglob("index.html")] == ["report"]
     assert len(list(tmp_path.glob("mine/*/seed_5/wandb/offline-run-*"))) == 2
     main(words)
-    assert capfd.readouterr().out.startswith("# 2 of 2 runs have already finished\n# Mine")
+    assert capfd.readouterr().out.startswith(f"{seeds}\n# 2 of 2 runs have already finished\n# Mine")
 
 
 @pytest.mark.parametrize(
@@ -70,6 +71,8 @@ def test_a_table_prints_one_line_per_run_and_one_report(launch, my_conf, tmp_pat
         ("rows: [a]\nseed: 1", "may have only the keys rows, title, seeds, report"),
         ("rows: digits/ddp", r"rows must be list\[str\]"),
         ("rows: [a]\nseeds: [one]", "each of its seeds must be int"),
+        ("rows: [experiment=digits/sgp]", "bare name of an experiment, such as digits/sgp"),
+        ("rows: ['a optimizer.lr=0.1,0.2']", "write one row for each"),
         ("rows: [a", "while parsing"),
     ],
 )

@@ -139,6 +139,18 @@ def test_the_direction_of_nevergrad_and_ax_is_checked(sweeper, fix):
         sweeps.check_choice(config, config.hydra)
 
 
+def test_missing_data_of_a_later_job_stop_a_local_sweep_before_the_first(sweep_here, tmp_path, monkeypatch):
+    monkeypatch.delenv("LOCAL_RANK")
+    code, _ = sweep_here("data=digits,cifar10", "seed=${hydra:job.num}")
+    assert "There is no data/cifar10" in code
+    assert not (tmp_path / "runs").exists()
+
+
+def test_a_sweep_suggests_one_report_of_all_its_jobs(sweep_here):
+    _, output = sweep_here("seed=1,2")
+    assert re.findall("slowmo-report .*", output) == ["slowmo-report runs/a"]
+
+
 # Failed jobs and W&B --------------------------------------------------------------------------------------------------
 
 
