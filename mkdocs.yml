@@ -68,11 +68,19 @@ nav:
       - Comparing strategies: how-to/compare.md
       - Sync schedules and overlap: how-to/when-to-sync.md
       - Other training loops: how-to/other-loops.md
+      - Ray Train: how-to/ray.md
       - Fault-tolerant elastic training: how-to/elastic.md
       - FSDP and large models: how-to/sharding.md
       - Security: security.md
-      - Recipes, sweeps and W&B: recipes/README.md
       - Troubleshooting: troubleshooting.md
+  - Recipes:
+      - Overview: recipes/README.md
+      - Train, resume and evaluate: recipes/train.md
+      - Run a sweep: recipes/sweeps.md
+      - Reproduce a table: recipes/tables.md
+      - Get the data: recipes/data.md
+      - Run recipes on a cluster: recipes/cluster.md
+      - Use your own model and configurations: recipes/own-model.md
   - Algorithms:
       - Overview: algorithms/index.md
       - Lean: algorithms/lean.md

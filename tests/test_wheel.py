@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import shutil
 import site
 import subprocess
@@ -20,7 +21,7 @@ import pytest
 import torch
 
 from recipes.storage import checkpoints
-from tests.docs.pages import blocks_of
+from tests.docs.pages import SCRIPTS, blocks_of
 
 pytestmark = pytest.mark.faults
 
@@ -98,8 +99,6 @@ def test_a_new_user_trains_in_an_empty_folder_and_reads_what_was_saved(installed
 def test_the_recipes_and_their_configuration_are_in_the_wheel(installed: Path, tmp_path: Path) -> None:
     shown = run(installed / "slowmo-train", "--cfg", "job", "experiment=digits/slowmo", folder=tmp_path).stdout
     assert "_target_: lightning_slowmo.SlowMo\n" in shown
-    commands = {f"slowmo-{name}" for name in ("train", "evaluate", "report", "plan", "reproduce")}
-    assert commands <= {path.name for path in installed.iterdir()}
     [packages] = installed.parent.glob("lib/python*/site-packages")
     assert not {"recipes", "conf", "tests", "benchmarks"} & {path.name for path in packages.iterdir()}
     own = {str(path.relative_to(ROOT)) for name in ("conf", "recipes") for path in (ROOT / name).rglob("*.[py][ya]*")}
@@ -108,6 +107,27 @@ def test_the_recipes_and_their_configuration_are_in_the_wheel(installed: Path, t
     assert {path for path in own if "__pycache__" not in path and not path.startswith("recipes/results")} == {
         path for path in there if "__pycache__" not in path
     }
+
+
+def test_the_wheel_has_its_typing_markers_licence_and_corpus(installed: Path) -> None:
+    [packages] = installed.parent.glob("lib/python*/site-packages")
+    assert len(list(packages.glob("lightning_slowmo*/py.typed"))) == 2
+    assert list(packages.glob("lightning_slowmo-*.dist-info/licenses/LICENSE"))
+    assert (packages / "lightning_slowmo/bundled/recipes/text/coriolanus.txt").is_file()
+
+
+@pytest.mark.parametrize("command", SCRIPTS)
+def test_the_help_of_each_command_names_only_installed_commands(command: str, installed: Path, tmp_path: Path) -> None:
+    if command == "slowmo-binarize" and not find_spec("fairseq"):
+        pytest.skip("needs the translation extra")
+    shown = run(installed / command, "--help", folder=tmp_path).stdout
+    assert {command} <= set(re.findall(r"\bslowmo-[a-z]+", shown)) <= set(SCRIPTS)
+    assert "-m recipes" not in shown
+
+
+def test_the_command_of_a_dry_run_works_outside_a_clone(installed: Path, tmp_path: Path) -> None:
+    printed = run(installed / "slowmo-reproduce", "digits", "--rows", "slowmo", "--dry-run", folder=tmp_path).stdout
+    assert "\nseed: 3\n" in run(*shlex.split(printed.splitlines()[-1]), "--cfg", "job", folder=tmp_path).stdout
 
 
 def test_a_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -186,7 +206,9 @@ def test_an_existing_project_is_swept_resumed_evaluated_and_reported(installed: 
 
 @pytest.mark.processes
 def test_the_trainer_file_of_the_docs_works_in_a_projects_own_script(installed: Path, project: Path) -> None:
-    [text] = [block.body for block in blocks_of(ROOT / "recipes/README.md") if "trainer/lean.yaml" in block.body]
+    [text] = [
+        block.body for block in blocks_of(ROOT / "docs/recipes/own-model.md") if "trainer/lean.yaml" in block.body
+    ]
     (project / "configs/trainer/lean.yaml").write_text(text)
     done = run(installed / "python", "-m", "src.train", "trainer=lean", "seed=1", folder=project)
     assert "MB sent per worker" in done.stdout + done.stderr

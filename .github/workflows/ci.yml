@@ -33,6 +33,7 @@ jobs:
           - {python: "3.12", torch: "2.12.*"}
           - {python: "3.11"}
           - {python: "3.13"}
+          - {python: "3.14"}
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
@@ -89,6 +90,24 @@ jobs:
       - uses: actions/setup-python@v5
         with: {python-version: "3.11"}
       - run: make faults FAULTS=${{ matrix.target }} SEED=${{ github.run_number }} DRAWS=2000
+
+  upstream:
+    name: make ${{ matrix.target }}
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-22.04  # later images deny the user namespaces that Ray's test needs
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [lightning-dev, ray]
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with: {python-version: "3.12"}
+      - run: make lightning-dev
+        if: matrix.target == 'lightning-dev'
+      - run: make ray
+        if: matrix.target == 'ray'
 
   slurm:
     name: Tables and sweeps under SLURM

@@ -1,4 +1,4 @@
-# Multi-node training; torchrun or srun starts the processes, see recipes/README.md.
+# Multi-node training; torchrun or srun starts the processes, see docs/recipes/cluster.md.
 defaults:
   - gpu
 

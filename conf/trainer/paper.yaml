@@ -1,4 +1,4 @@
-# The experiment's cluster, from its `machines`; torchrun or srun starts the processes, see recipes/README.md.
+# The experiment's cluster, from its `machines`; torchrun or srun starts the processes, see docs/recipes/cluster.md.
 defaults:
   - multi_node
 

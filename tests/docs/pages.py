@@ -2,7 +2,7 @@ r"""README and docs as a list of blocks of code, each with what a comment above 
 
 A comment right above a block speaks to the tests and to nobody else::
 
-    <!-- docs-test: with recipes.train: trainer.max_epochs=1 -->  adds to this module's commands in the block
+    <!-- docs-test: with slowmo-train: trainer.max_epochs=1 -->   adds to the calls of this command in the block
     <!-- docs-test: instead: python cheap.py -->                  runs this for the block's one command
     <!-- docs-test: script: torchrun ... script.py -->            makes the block of Python a file, and runs this
     <!-- docs-test: file: digits.py -->                           makes the block this file, for the page's commands
@@ -31,6 +31,9 @@ PAGES = sorted(
     if page.name != "CHANGELOG.md"
 )
 """Every page with something to run. The changelog speaks of versions that are gone."""
+
+SCRIPTS = dict(re.findall(r'^(slowmo-\w+) = "(.+)"$', (ROOT / "pyproject.toml").read_text(), re.MULTILINE))
+"""The installed commands, with their entry points."""
 
 WORDS = {"instead", "together", "script", "file", "masked", "not run", "before"}
 FENCE = re.compile(

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.docs.pages import PAGES, ROOT, Block, blocks_of, commands_in_prose, words_of
+from tests.docs.pages import PAGES, ROOT, SCRIPTS, Block, blocks_of, commands_in_prose, words_of
 
 pytestmark = pytest.mark.docs
 
@@ -177,7 +177,9 @@ def options() -> dict[str, set[str]]:
     commands = [command for block in blocks for command, _ in block.commands()]
     for command in [*commands, *(command for page in PAGES for command in commands_in_prose(page))]:
         words = words_of(command)
-        if "-m" in words and words[0] in {"python", "torchrun"}:
+        if words and words[0] in SCRIPTS:
+            named.setdefault(words[0], set()).update(word.split("=")[0] for word in words if word.startswith("--"))
+        elif "-m" in words and words[0] in {"python", "torchrun"}:
             at = words.index("-m") + 1
             if words[at].split(".")[0] in {"lightning_slowmo", "benchmarks", "recipes"}:
                 given = {word.split("=")[0] for word in words[at + 1 :] if word.startswith("--")}
@@ -189,8 +191,8 @@ def options() -> dict[str, set[str]]:
     ("module", "given"), sorted(options().items()), ids=lambda value: value if isinstance(value, str) else ""
 )
 def test_options_that_pages_name_exist(module: str, given: set[str], tmp_path: Path):
-    help_of = "--hydra-help" if module == "recipes.train" else "--help"
-    known = shell(f"python -m {module} {help_of}", tmp_path)
+    help_of = "--hydra-help" if module == "slowmo-train" else "--help"
+    known = shell(f"{module} {help_of}" if module in SCRIPTS else f"python -m {module} {help_of}", tmp_path)
     assert not [option for option in given if option not in known]
 
 

@@ -13,7 +13,7 @@ import yaml
 
 import lightning_slowmo
 from lightning_slowmo import compression
-from tests.docs.pages import PAGES, ROOT, Block, blocks_of, commands_in_prose, prose, words_of
+from tests.docs.pages import PAGES, ROOT, SCRIPTS, Block, blocks_of, commands_in_prose, prose, words_of
 
 LANGUAGES = {"python", "bash", "console", "yaml", "ini", "text", "diff", ""}
 MAKE = set(re.findall(r"^([a-z][\w-]*):", (ROOT / "Makefile").read_text(), flags=re.M))
@@ -29,6 +29,8 @@ def missing(command: str) -> str | None:
         targets = itertools.takewhile(lambda word: "=" not in word, words[1:])
         wrong = [word for word in targets if word not in MAKE]
         return f"no target {wrong}" if wrong else None
+    if words[0].startswith("slowmo-"):
+        return None if words[0] in SCRIPTS else f"no command {words[0]}"
     if "-m" in words:
         module = words[words.index("-m") + 1]
         own = module.split(".")[0] in {"lightning_slowmo", "recipes", "benchmarks", "tests"}
@@ -75,10 +77,11 @@ def test_tables_have_rows(page: Path):
     assert not re.findall(r"^(\|.*\|)\n\|[-:| ]+\|\n(?!\|)", prose(page), flags=re.M)
 
 
-def test_accuracies_on_the_page_of_results_are_those_of_the_runs():
-    rows = [line for line in (ROOT / "docs" / "results.md").read_text().splitlines() if line.startswith("|")]
+@pytest.mark.parametrize("page", ["README.md", "docs/results.md"])
+def test_published_accuracies_are_those_of_the_runs(page):
+    rows = [line for line in (ROOT / page).read_text().splitlines() if line.startswith("|")]
     accuracies = re.findall(r"[-+]?\d+\.\d+ ± \d+\.\d+", "\n".join(rows))
-    tables = "".join(path.read_text() for path in (ROOT / "recipes" / "results").glob("*/table.md"))
+    tables = "".join(path.read_text() for path in (ROOT / "recipes" / "results").glob("*/[a-z]*.md"))
     assert len(accuracies) > 2
     assert not [accuracy for accuracy in accuracies if accuracy not in tables]
 
@@ -142,6 +145,7 @@ def test_a_mention_of_a_missing_name_fails():
     assert missing("make nothing-of-this-name") == "no target ['nothing-of-this-name']"
     assert missing("sudo python -m benchmarks.nothing --fast") == "no module benchmarks.nothing"
     assert missing("OMP_NUM_THREADS=1 python examples/nothing.py") == "no file examples/nothing.py"
+    assert missing("slowmo-nothing --help") == "no command slowmo-nothing"
     assert missing("make test COUNT=3") is None
 
 

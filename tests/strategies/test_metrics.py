@@ -1,6 +1,8 @@
 """The syncs' metrics follow ``log_every_n_steps``, and their sums are the totals."""
 
 import csv
+import logging
+import re
 import warnings
 
 import pytest
@@ -88,6 +90,17 @@ def test_the_summary_line_has_syncs_bytes_time_and_drift():
     assert describe(report, 900, 2.0) == (
         "1 sync, 2.5 MB sent per worker (DDP would have sent 0.0009), 25 % of the time in syncs, largest drift 0.12"
     )
+
+
+@pytest.mark.parametrize(
+    ("preset", "line"),
+    [("slowmo", r"0 syncs, .*: the fit ended before its first sync"), ("lean", r"syncs \(each of one fragment, .*1/3")],
+)
+def test_the_summary_explains_a_fit_without_a_sync_and_syncs_of_fragments(preset, line, caplog, monkeypatch):
+    monkeypatch.setattr(logging.getLogger("lightning.pytorch"), "handlers", [caplog.handler])
+    with caplog.at_level(logging.INFO, "lightning.pytorch"):
+        trainer(1, SimulatedStrategy(preset, workers=2), max_steps=6).fit(Regression(), data(0))
+    assert re.search(line, caplog.text)
 
 
 def test_the_largest_drift_is_that_of_all_syncs():

@@ -15,7 +15,7 @@ optimizer:
 schedule:
   warmup_epochs: 0
   drops: [0.5]
-machines:  # not checked against the paper; other clusters keep these workers and global batch, see recipes/README.md
+machines:  # not checked against the paper; other clusters keep these workers and global batch, see docs/recipes/tables.md
   workers: 8
   batch: 1024  # global batch size, in images
   num_nodes: 1

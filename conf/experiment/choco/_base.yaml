@@ -24,7 +24,7 @@ schedule:
   warmup_epochs: 5
   warmup_from: 0.0625  # 0.1
   drops: [0.5, 0.75]  # epochs 150 and 225 of 300
-machines:  # the paper's setup; other clusters keep its workers and global batch, see recipes/README.md
+machines:  # the paper's setup; other clusters keep its workers and global batch, see docs/recipes/tables.md
   workers: 8
   batch: 1024  # global batch size, in images
   num_nodes: 1

@@ -19,7 +19,7 @@ schedule:
   warmup_epochs: 5
   warmup_from: 0.0625  # the rate for 256 images
   drops: [0.5, 0.75, 0.875]  # epochs 100, 150 and 175 of 200
-machines:  # the paper's setup; other clusters keep its workers and global batch, see recipes/README.md
+machines:  # the paper's setup; other clusters keep its workers and global batch, see docs/recipes/tables.md
   workers: 32
   batch: 4096  # global batch size, in images
   num_nodes: 32

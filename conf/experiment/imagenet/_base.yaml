@@ -21,7 +21,7 @@ schedule:
   drops: [0.333334, 0.666667, 0.888889]  # epochs 30, 60 and 80 of 90
 strategy:
   processes_per_worker: all
-machines:  # the paper's setup; other clusters keep its workers and global batch, see recipes/README.md
+machines:  # the paper's setup; other clusters keep its workers and global batch, see docs/recipes/tables.md
   workers: 32
   batch: 8192  # global batch size, in images
   num_nodes: 32

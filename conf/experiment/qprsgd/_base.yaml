@@ -20,7 +20,7 @@ schedule:
 strategy:
   algorithm:
     sync_every: 12
-machines:  # not checked against the paper; other clusters keep these workers and global batch, see recipes/README.md
+machines:  # not checked against the paper; other clusters keep these workers and global batch, see docs/recipes/tables.md
   workers: 8
   batch: 256  # global batch size, in images
   num_nodes: 1

@@ -19,7 +19,7 @@ schedule:
   warmup_epochs: 5
   drops: [0.5, 0.75]
   factor: 0.2
-machines:  # not checked against the paper; other clusters keep these workers and global batch, see recipes/README.md
+machines:  # not checked against the paper; other clusters keep these workers and global batch, see docs/recipes/tables.md
   workers: 8
   batch: 256  # global batch size, in images
   num_nodes: 1

@@ -16,7 +16,7 @@ optimizer:
   betas: [0.9, 0.98]
 schedule:
   warmup_steps: 4000
-machines:  # the paper's setup; other clusters keep its workers and global batch, see recipes/README.md
+machines:  # the paper's setup; other clusters keep its workers and global batch, see docs/recipes/tables.md
   workers: 8
   batch: 229376  # 64 x 3,584 tokens including padding, which is an eighth: about 200,000 real tokens
   num_nodes: 8

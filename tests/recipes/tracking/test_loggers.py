@@ -149,7 +149,7 @@ def test_the_sweep_of_wandb_makes_command_lines_that_hydra_takes():
 def test_the_documented_wandb_sync_leaves_out_superseded_runs(tmp_path):
     for rate in (0.1, 0.2):
         train_here(tmp_path / "outputs/run", "logger=wandb", "trainer.max_epochs=1", f"optimizer.lr={rate}")
-    (find,) = re.findall(r"wandb sync \$\((.*)\)", (CONF.parent / "recipes/README.md").read_text())
+    (find,) = re.findall(r"wandb sync \$\((.*)\)", (CONF.parent / "docs/recipes/sweeps.md").read_text())
     found = subprocess.run(find, shell=True, cwd=tmp_path, capture_output=True, text=True, check=True, timeout=60)
     assert len(list(tmp_path.rglob("offline-run-*"))) == 2
     assert [tmp_path / line for line in found.stdout.split()] == list(tmp_path.glob("outputs/run/wandb/offline-run-*"))
