@@ -6,11 +6,13 @@ import os
 import re
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Any
 
 from hydra.conf import HydraConf
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.core.override_parser.types import Override, Quote, QuotedString
 from hydra.errors import HydraException
+from omegaconf import OmegaConf
 
 from recipes.storage.record import IRRELEVANT
 
@@ -55,7 +57,8 @@ def options(hydra: HydraConf) -> list[str]:
 def task_overrides(hydra: HydraConf) -> dict[str, Override]:
     """Return the parsed overrides of ``hydra.sweeper.params`` and of the command line, the last for each key."""
     params = [f"{key}={value}" for key, value in (hydra.sweeper.get("params") or {}).items()]
-    overrides = OverridesParser.create().parse_overrides([*params, *hydra.overrides.task])
+    given: Any = OmegaConf.to_container(hydra.overrides.task)  # unresolved: each job resolves its own interpolations
+    overrides = OverridesParser.create().parse_overrides([*params, *given])
     return {each.get_key_element().lstrip("+~"): each for each in overrides}
 
 

@@ -6,6 +6,7 @@ import sys
 from importlib import import_module
 from pathlib import Path
 
+import pytest
 from hydra.utils import get_object
 
 from lightning_slowmo import Lean
@@ -49,5 +50,6 @@ assert NoLoCo is ls.NoLoCo and Sensing is ls.compat.compressors.Sensing
 """
 
 
+@pytest.mark.slow
 def test_under_any_program_name_all_exports_exist_and_old_modules_load_on_first_use():
     subprocess.run([sys.executable, "-c", FIRST_USE], check=True, timeout=600)

@@ -236,6 +236,7 @@ def test_a_misspelt_key_is_named_with_its_row(tmp_path):
         main(["digits", "--rows", "dp", "--seeds", "1", "--folder", str(tmp_path), "trainer.max_epoch=1"])
 
 
+@pytest.mark.slow
 def test_a_run_that_fails_is_named(tmp_path, capfd):
     with pytest.raises(SystemExit, match=r"Failed: digits_ddp_seed_1\. See train\.log"):
         main(["digits", "--rows", "dp", "--seeds", "1", "--folder", str(tmp_path), "ckpt_path=absent.ckpt"])
