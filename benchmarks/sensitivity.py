@@ -1,7 +1,7 @@
 """Plot the test metric of ddp, slowmo and lean over the learning rate, or over the number of workers.
 
-    python -m benchmarks.sensitivity rate --task images_adamw --no-search --data cifar10.tar.xz
-    python -m benchmarks.sensitivity workers --task images_adamw images_sgd --data cifar10.tar.xz
+    python -m benchmarks.sensitivity rate --task images_adamw --no-search --data data/cifar10-jpeg
+    python -m benchmarks.sensitivity workers --task images_adamw images_sgd --data data/cifar10-jpeg
 
 The other options are those of :mod:`benchmarks.side_by_side`, whose finished runs are reused. With each number of
 workers, all strategies take the best rate of ``ddp``. Writes ``over_AXIS.png`` and ``over_AXIS.md`` to ``--out``.

@@ -1,6 +1,6 @@
 """Train one network with DDP, SlowMo and Lean over slow links, and measure step time, traffic and accuracy together.
 
-    sudo python -m benchmarks.trade_off --data cifar10.tar.xz
+    sudo python -m benchmarks.trade_off --data data/cifar10-jpeg
 
 All strategies take the same steps on the same samples, at the same learning rate, with the Trainer on the hosts of
 :mod:`benchmarks.network`. Times and bytes are those of the whole training after its first step, without evaluations.

@@ -21,6 +21,7 @@ from lightning_slowmo.engine.engine import check_options
 from lightning_slowmo.presets import fork_in_notebooks, register, with_settings
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.strategies.ddp_options import check_ddp_options, syncs_buffers
+from lightning_slowmo.strategies.lightning_patches import require_internals
 from lightning_slowmo.strategies.plain_loop import LocalSteps
 
 
@@ -69,6 +70,7 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, DDPStrategy):
         self._engine_options = {"offload_slow_state": offload_slow_state, "save_worker_state": save_worker_state}
         LocalSteps.__init__(self)
         DDPStrategy.__init__(self, **options)
+        require_internals(self)
         self._models: list[Module] = []
         self._optimizers: list[Optimizer] = []
 

@@ -77,7 +77,7 @@ def test_a_report_shows_the_target_and_further_metrics_in_each_format(tmp_path, 
     with (tmp_path / "report/table.csv").open(newline="") as file:
         _, row = csv.DictReader(file)
     assert (float(row["steps_to_target"]), float(row["test/loss"])) == (4, made.metrics["test/loss"])
-    with pytest.raises(SystemExit, match=r"--also loss: no run has its final value\. They have: .*test/loss"):
+    with pytest.raises(SystemExit, match=r"^loss: no run has its final value\. They have: .*test/loss"):
         main([str(tmp_path), "--also", "loss"])
     with pytest.raises(SystemExit, match="--target needs the curve of a metric"):
         main([str(tmp_path), "--target", "1", "--metric", "test/loss"])
