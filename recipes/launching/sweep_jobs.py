@@ -12,9 +12,10 @@ from hydra.core.override_parser.types import ValueType
 from omegaconf import DictConfig
 
 from recipes.configuration import preflight
+from recipes.configuration.hydra_context import hydra_job
 from recipes.configuration.overrides import options, task_overrides
 from recipes.configuration.search_path import CONF
-from recipes.reproduce.jobs import Job, composed
+from recipes.reproduce.jobs import Job, composed, with_hydra_section
 from recipes.storage.record import PLACES
 
 SIZING_KEYS = ("trainer.num_nodes", "trainer.devices", "trainer.accelerator", "trainer.workers", "data.num_workers")
@@ -44,8 +45,10 @@ def checked_jobs(hydra: HydraConf) -> dict[Job, DictConfig]:
     configs = {}
     for words in _distinct_jobs(hydra):
         job = Job("", Path(hydra.sweep.dir), (*options(hydra), *words, *context))
-        configs[job] = preflight.checked(composed(job))
-        preflight.check_values(configs[job])
+        config = composed(job)
+        with hydra_job(with_hydra_section(job)):
+            configs[job] = preflight.checked(config)
+            preflight.check_values(configs[job])
     return configs
 
 

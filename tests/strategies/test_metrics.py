@@ -2,8 +2,8 @@
 
 import csv
 import logging
-import re
 import warnings
+from unittest.mock import patch
 
 import pytest
 from lightning.pytorch.loggers import CSVLogger
@@ -92,15 +92,19 @@ def test_the_summary_line_has_syncs_bytes_time_and_drift():
     )
 
 
-@pytest.mark.parametrize(
-    ("preset", "line"),
-    [("slowmo", r"0 syncs, .*: the fit ended before its first sync"), ("lean", r"syncs \(each of one fragment, .*1/3")],
-)
-def test_the_summary_explains_a_fit_without_a_sync_and_syncs_of_fragments(preset, line, caplog, monkeypatch):
-    monkeypatch.setattr(logging.getLogger("lightning.pytorch"), "handlers", [caplog.handler])
-    with caplog.at_level(logging.INFO, "lightning.pytorch"):
-        trainer(1, SimulatedStrategy(preset, workers=2), max_steps=6).fit(Regression(), data(0))
-    assert re.search(line, caplog.text)
+def summaries(rank):
+    with patch.object(logging.getLogger("lightning.pytorch"), "info") as info:
+        for preset in ("slowmo", "lean"):
+            trainer(2, preset, max_steps=6).fit(Regression(), data(rank))
+    return [call.args[0] for call in info.call_args_list]
+
+
+@pytest.mark.processes
+def test_the_summary_explains_a_fit_without_a_sync_and_syncs_of_fragments():
+    (slowmo, lean), _ = run_trainers(2, summaries)
+    assert "the fit ended before its first sync" in slowmo
+    assert "drift" not in slowmo
+    assert "3 syncs (each of one fragment, at the end 1/3 of the model)" in lean
 
 
 def test_the_largest_drift_is_that_of_all_syncs():
