@@ -37,6 +37,7 @@ MOVED_NAMES = (
     ("communication.layout", "runtime.fragments", "VECTOR_UNIT equal_slices whole_tensors"),
     ("communication.workers", "communication.connections", "JOIN_SECONDS"),
     ("communication.workers", "communication.scheduling", "LANES"),
+    ("runtime.compressed_all_reduce", "runtime.owned_ranges", "no_longer_owned"),
     ("runtime.base", "runtime.base", "Running=Runtime"),
     ("runtime.outer_loop", "runtime.base", "Running=Runtime"),
     ("runtime.base", "runtime.inner_state", "average_state initial_state reset_state"),

@@ -9,8 +9,9 @@ import torch
 from torch import nn
 
 from benchmarks.sizes import MODELS
-from lightning_slowmo import Engine, Lean, Stages
+from lightning_slowmo import Engine, Lean, Stages, Workers
 from lightning_slowmo.algorithms.lean.blocks import LARGEST_BLOCK, block_owners, block_shape, blocks_of, snap_to_blocks
+from lightning_slowmo.communication.buckets import ON_GPU
 from lightning_slowmo.runtime.fragments import equal_slices
 from tests.algorithms.training import Problem, Training, assert_resumes_bit_exactly, differ, normal, same, train
 from tests.on_workers import simulate, taking_turns
@@ -220,3 +221,12 @@ def test_cutting_a_large_tensor_into_buckets_changes_no_bit(dtype):
     (cut, many), (whole, one) = (simulate(2, run, largest=largest)[0] for largest in (6000, 10**6))
     assert (many, one) == (3, 1)
     same(cut, whole, 0)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_no_bucket_on_a_gpu_has_more_than_an_eighth_of_gpt2(dtype):
+    model = [nn.Parameter(torch.empty(shape, dtype=dtype, device="meta")) for shape in MODELS["gpt2"]]
+    runtime = Lean().bind(ADAM(model), Workers())
+    runtime.bucket_numel *= ON_GPU
+    sizes = [sum(bucket.sizes) for fragment in runtime.layout(model, 3) for bucket in runtime._buckets(fragment)]
+    assert 8 * max(sizes) <= sum(sizes) == sum(p.numel() for p in model)
