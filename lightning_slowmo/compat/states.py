@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import cache, partial
 from itertools import accumulate
 from typing import Any
 
@@ -12,11 +13,13 @@ import torch
 from torch import Tensor
 
 from lightning_slowmo.algorithms.apmsqueeze import SqueezedAdam
+from lightning_slowmo.algorithms.gossip import PushSum
 from lightning_slowmo.algorithms.iso_loco import IsoLoCo
 from lightning_slowmo.algorithms.lean import Lean
 from lightning_slowmo.algorithms.noloco import Pairs
-from lightning_slowmo.communication.buckets import Bucket, buckets, precise
-from lightning_slowmo.communication.layout import WHOLE
+from lightning_slowmo.communication.buckets import Bucket, buckets, precise, wait_for
+from lightning_slowmo.communication.layout import WHOLE, local_shard
+from lightning_slowmo.communication.sharding import is_sharded
 from lightning_slowmo.compat.lean import LeanOf07, lean_of_0_5, lean_of_0_6, with_rules_of
 from lightning_slowmo.compression import QSGD, Uniform
 from lightning_slowmo.engine.replica import Replica
@@ -72,6 +75,9 @@ def loading(replica: Replica, state: Mapping[str, Any]) -> Iterator[None]:
                     for name in (*ERRORS, "m"):
                         entries.pop(name, None)
     yield
+    for runtime in replica.all_runtimes():
+        if isinstance(runtime, PushSum) and is_sharded(runtime.held_parameters()):
+            regroup_messages(runtime)
     if not old:
         return
     parameters = {name: p for p, name in parameter_names(replica.module, replica.optimizers).items()}
@@ -101,8 +107,30 @@ def convert(runtime: Runtime, saved: Mapping[str, Any], parameters: Mapping[str,
         for bucket in buckets([[p for p in g if p.numel() >= below and "v" in runtime.state[p]] for g in groups]):
             split_residuals(runtime, bucket, runtime.average)
     elif isinstance(runtime, Pairs):
-        for bucket in buckets(runtime.trained_groups()):
+        for bucket in earlier_buckets(runtime.trained_groups()):
             split_vector(runtime, bucket, "m")
+
+
+def earlier_buckets(groups: Sequence[Sequence[Tensor]], most: int | None = None) -> list[Bucket]:
+    """Return the buckets of versions up to 0.8, which divided a sharded model as if its tensors were whole."""
+    wholes = {p: local_shard(p).new_empty(()).expand(p.shape) for group in groups for p in group}
+    parameters = {whole: p for p, whole in wholes.items()}
+    divided = buckets([[wholes[p] for p in group] for group in groups], most)
+    return [Bucket([parameters[whole] for whole in bucket.parameters], bucket.group) for bucket in divided]
+
+
+def regroup_messages(runtime: PushSum) -> None:
+    """Move the gossip messages in flight to today's buckets, if they are in :func:`earlier_buckets`."""
+    layout = runtime.trained_groups(), runtime.bucket_numel
+    earlier = {tuple(bucket.parameters): bucket.sizes for bucket in earlier_buckets(*layout)}
+    for _, messages in runtime.in_flight:
+        if messages.keys() != earlier.keys():
+            continue
+        pieces: dict[Tensor, Tensor] = {}
+        for members, sizes in earlier.items():
+            pieces |= zip(members, wait_for(messages.pop(members)).split(sizes), strict=True)
+        for bucket in buckets(*layout):
+            messages[tuple(bucket.parameters)] = cache(partial(torch.cat, [pieces[p] for p in bucket.parameters]))
 
 
 def queue_outer_step(runtime: OuterLoop, saved: Mapping[str, Any], parameters: Mapping[str, Tensor]) -> None:

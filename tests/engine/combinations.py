@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import io
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from random import Random
 from typing import NamedTuple
 
 import torch
 from torch import nn
+from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 
 from lightning_slowmo import (
     BMUF,
     DESLOC,
     PRESETS,
     QPRSGD,
+    QSGD,
     AllReduce,
     DiLoCo,
     Engine,
@@ -26,6 +28,7 @@ from lightning_slowmo import (
     LocalSGD,
     NoLoCo,
     PostLocal,
+    RandomK,
     SlowMo,
     SparseLoCo,
     SQuARM,
@@ -35,6 +38,7 @@ from lightning_slowmo import (
     Workers,
     together,
 )
+from lightning_slowmo.communication.layout import local_shard
 from lightning_slowmo.engine import checkpoint as checkpoints
 from tests.gpu.pretend import CARD, Pretend, tf32
 
@@ -66,6 +70,14 @@ ALGORITHMS = {
     "slowmo_osgp": SlowMo(Gossip(overlap=1), sync_every=6),
     "allreduce": AllReduce(),
 }
+
+NOISY = {
+    "lean, stochastic": Lean(STAGES, compressor=QSGD(6, norm="max"), overlap=5),
+    "slowmo, random-k": SlowMo(sync_every=4, compressor=RandomK(0.8)),
+    "qprsgd, ring": QPRSGD(3),
+    "qprsgd, gossip": QPRSGD(3, transport="gossip"),
+}
+"""In sharded runs, these replace the algorithms that need whole tensors, and the one that depends on timing."""
 
 EVERY_STEP = {"lean, post-local", "slowmo_osgp", "allreduce"}
 """The algorithms that communicate at every step, and so need each change on all workers at once, as DDP does."""
@@ -134,6 +146,13 @@ def draw(seed: int) -> Draw:
     )
 
 
+def draw_for_shards(seed: int) -> Draw:
+    """Return the combination of a seed for two workers of two processes."""
+    case = replace(draw(seed), workers=2, gpu=False, default_dtype=torch.float32, overflows=())
+    instead = dict(zip(("lean_auto", "iso_loco", "iso_loco, uncompressed", "squarm"), NOISY, strict=True))
+    return replace(case, algorithm=instead.get(case.algorithm, case.algorithm))
+
+
 def normal(*shape: int, seed: int) -> torch.Tensor:
     return torch.randn(shape, generator=torch.Generator().manual_seed(seed), dtype=torch.float32)
 
@@ -154,6 +173,21 @@ class Net(nn.Module):
         x = self.first(x.softmax(1) @ self.table.weight)
         x = self.norm(x).tanh()
         return self.head(self.second(x).tanh() + 0 * self.constant(x))
+
+
+PLACEMENTS = {"second.weight": Shard(1), "first.weight": Replicate(), "first.bias": Replicate()}
+"""How a sharded run distributes some parameters. The others are sharded by rows: the table and the head unevenly."""
+
+
+def distribute(model: nn.Module, mesh) -> None:
+    for name, p in [*model.named_parameters()]:
+        x = distribute_tensor(p.detach(), mesh, [PLACEMENTS.get(name, Shard(0))], src_data_rank=None)
+        layer, _, attribute = name.rpartition(".")
+        setattr(model.get_submodule(layer), attribute, nn.Parameter(x))
+
+
+def forward_on_shards(model: nn.Module, x: torch.Tensor) -> torch.Tensor:
+    return torch.func.functional_call(model, {name: p.full_tensor() for name, p in model.named_parameters()}, x)
 
 
 class Files(dict):
@@ -183,7 +217,7 @@ class History:
 
 
 def on_cpu(tensors):
-    return {name: t.detach().to("cpu", copy=True) for name, t in dict(tensors).items()}
+    return {name: local_shard(t).detach().to("cpu", copy=True) for name, t in dict(tensors).items()}
 
 
 def replicated_state(engine: Engine, model: nn.Module) -> dict[tuple[str, str], bytes]:
@@ -205,30 +239,35 @@ def happen(event: Event, model: nn.Module, engine: Engine) -> None:
         for p in model.parameters():
             p.data = p.data.clone()
     elif event.action == "overwrite" and event.rank in (None, engine.workers.rank):
-        layer.weight.data.copy_(3 * normal(*layer.weight.shape, seed=event.step))
+        weight = local_shard(layer.weight).data
+        weight.copy_(3 * normal(*weight.shape, seed=event.step))
     elif event.action == "validate":
         with engine.consensus():
             pass
 
 
-def train(workers: Workers, case: Draw, files: Files, resume: bool) -> History:
-    """Train one worker, and save a checkpoint on the way; or resume from that checkpoint."""
+def train(workers: Workers, case: Draw, files: Files, resume: bool, mesh=None) -> History:
+    """Train one worker or its shard in a mesh, and save a checkpoint on the way; or resume from that checkpoint."""
     device, history, start = CARD if case.gpu else "cpu", History(), case.checkpoint if resume else 0
     model = Net(case.batch_norm).to(device)
+    forward, rank = model, workers.rank
+    if mesh:
+        distribute(model, mesh)
+        forward, rank = partial(forward_on_shards, model), "shard"  # each process has its own files
     parameters = [*model.parameters()]
     make = partial(torch.optim.Adam, lr=0.01) if case.adam else partial(torch.optim.SGD, lr=0.02, momentum=0.9)
     optimizers = [make(own) for own in ([parameters] if case.optimizers == 1 else [parameters[:4], parameters[4:]])]
     for layer in case.frozen:
         getattr(model, layer).requires_grad_(False)
-    engine = Engine(
-        ALGORITHMS[case.algorithm], optimizers, workers, model, defer_outer_step=case.defer_outer_step, shard_syncs=True
-    )
+    algorithm = (ALGORITHMS | NOISY)[case.algorithm]
+    engine = Engine(algorithm, optimizers, workers, model, defer_outer_step=case.defer_outer_step, shard_syncs=True)
     if resume:
         checkpoint = files.load_checkpoint("main")
-        model.load_state_dict(checkpoint["model"])
+        for name, t in model.state_dict().items():
+            local_shard(t).copy_(checkpoint["model"][name])
         for optimizer, state in zip(optimizers, checkpoint["optimizers"], strict=True):
             optimizer.load_state_dict(state)
-        checkpoints.load(engine, checkpoint, workers.rank, "memory://", files, optimizers)
+        checkpoints.load(engine, checkpoint, rank, "memory://", files, optimizers)
         for p, trained in zip(parameters, checkpoint["trained"], strict=True):
             p.requires_grad_(trained)
     for step in range(start, STEPS):
@@ -236,8 +275,8 @@ def train(workers: Workers, case: Draw, files: Files, resume: bool) -> History:
             with engine.consensus():
                 checkpoint = {"model": on_cpu(model.state_dict()), "trained": [p.requires_grad for p in parameters]}
                 checkpoint["optimizers"] = [optimizer.state_dict() for optimizer in optimizers]
-                checkpoints.save(engine, checkpoint, "memory://", workers.rank, files, {})
-                files.save_checkpoint(checkpoint, "elsewhere" if workers.rank else "main")
+                checkpoints.save(engine, checkpoint, "memory://", rank, files, {})
+                files.save_checkpoint(checkpoint, "elsewhere" if workers.rank and not mesh else "main")
         engine.before_batch()
         history.parameters[step] = on_cpu(model.named_parameters())
         if not resume and case.checkpoint < STEPS:  # only the first run's is compared
@@ -245,7 +284,7 @@ def train(workers: Workers, case: Draw, files: Files, resume: bool) -> History:
         x = normal(6, 7, seed=100 * step + workers.rank).to(device)
         model.zero_grad()
         scaler = torch.amp.GradScaler("cpu", init_scale=1.0, enabled=step in dict(case.overflows))
-        if (loss := (model(x) - x[:, :1]).square().mean()).requires_grad:
+        if (loss := (forward(x) - x[:, :1]).square().mean()).requires_grad:
             scaler.scale(loss.half().float() * 2**17 if (step, workers.rank) in case.overflows else loss).backward()
         for index, optimizer in enumerate(optimizers):
             engine.after_backward(index=index)

@@ -10,10 +10,25 @@ from dataclasses import replace
 
 import pytest
 import torch
+from torch.distributed.device_mesh import init_device_mesh
 from tqdm import tqdm
 
+from lightning_slowmo import Workers
 from lightning_slowmo.engine.guard import DivergenceWarning
-from tests.engine.combinations import SETTLED, STEPS, STILL, Files, differences, disagreements, draw, run
+from tests import harness
+from tests.engine.combinations import (
+    SETTLED,
+    STEPS,
+    STILL,
+    Files,
+    differences,
+    disagreements,
+    draw,
+    draw_for_shards,
+    run,
+    train,
+)
+from tests.on_workers import timeout
 
 
 def moves_without_gradient(case, history):
@@ -56,10 +71,39 @@ def test_workers_agree_and_runs_repeat_in_a_random_combination(seed):
     assert not findings(seed), draw(seed)
 
 
+def findings_of_a_shard(rank, seeds):
+    mesh, found = init_device_mesh("cpu", (2, 2), mesh_dim_names=("worker", "shard"))["shard"], []
+    warnings.simplefilter("error", DivergenceWarning)
+    for seed in tqdm(seeds, unit="sharded draw", disable=bool(rank) or None):
+        case, files, workers = draw_for_shards(seed), Files(), Workers.from_world(timeout(), per_node=2)
+        history, resumed = (train(workers, case, files, resume, mesh) for resume in (False, True))
+        histories = workers.gather_objects(history)
+        kinds = [
+            disagreements(case, histories[rank % 2 :: 2]),
+            differences("the resumed run", [history], [resumed]),
+            (text for text in differences("the replica", [history], [histories[rank ^ 1]]) if " first." in text),
+        ]
+        found += [f"seed {seed}, sharded {case.algorithm}: {text}" for kind in kinds if (text := next(kind, None))]
+        workers.close()
+    return found
+
+
+def sharded_findings(seeds):
+    """Return the findings of draws on two workers of two shards, which need real processes."""
+    return sorted(set().union(*harness.run(4, findings_of_a_shard, seeds, limit=60 + 10 * len(seeds))))
+
+
+@pytest.mark.processes
+def test_sharded_workers_and_their_replicas_agree_in_random_combinations():
+    first_seeds = {draw_for_shards(seed).algorithm: seed for seed in reversed(range(200))}
+    assert not sharded_findings([first_seeds[name] for name in ("lean, stochastic", "qprsgd, ring")])
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=1, help="the first seed")
     parser.add_argument("--count", type=int, default=2000, help="the number of draws")
+    parser.add_argument("--sharded", type=int, default=40, help="the number of further draws with sharded workers")
     arguments, failed = parser.parse_args(), 0
     for seed in tqdm(range(arguments.seed, arguments.seed + arguments.count), unit="draw", disable=None):
         try:
@@ -70,7 +114,10 @@ def main():
             failed += 1
             tqdm.write(f"seed {seed}, {draw(seed).algorithm}: {'; '.join(found)}")
     print(f"{failed} of {arguments.count} draws have a finding")
-    sys.exit(bool(failed))
+    seeds = range(arguments.seed, arguments.seed + arguments.sharded)
+    found = sharded_findings(seeds)
+    print(*found, f"{len(found)} findings in {len(seeds)} sharded draws", sep="\n")
+    sys.exit(bool(failed or found))
 
 
 if __name__ == "__main__":
