@@ -117,6 +117,18 @@ def test_a_pretrained_network_learns_in_120_steps(tmp_path: Path):
     assert sent[0] > 10 * sent[1] > 30 * sent[2]  # a third of what lean sends is the exact mean at the end
 
 
+def test_a_sharded_language_model_learns(tmp_path: Path):
+    """With a narrow GPT-2, because four processes of the example's default need 11 GB."""
+    transformers = pytest.importorskip("transformers")
+    transformers.set_seed(0)
+    transformers.GPT2LMHeadModel(transformers.GPT2Config(n_embd=24, n_layer=2)).save_pretrained(tmp_path)
+    transformers.AutoTokenizer.from_pretrained("distilbert/distilgpt2").save_pretrained(tmp_path)
+    printed = run(tmp_path, "sharded_fine_tuning.py", "--model", str(tmp_path), "--steps", "12")
+    before, after, sent = numbers(printed.splitlines()[-1])
+    assert after < before
+    assert sent == pytest.approx(2 * 1.25 * 3 / 8, rel=0.1)  # two periods, 1.25 million parameters, 3 bits
+
+
 def test_the_gan_comes_nearer_to_the_data(tmp_path: Path):
     before, after, syncs, sent = numbers(run(tmp_path, "gan.py"))
     assert after < 0.5 * before
