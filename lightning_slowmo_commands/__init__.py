@@ -15,6 +15,8 @@ from importlib import metadata
 from importlib.util import find_spec
 from pathlib import Path
 
+FAIRSEQ_NEEDS_OLDER_PYTHON = "Translation needs fairseq, which does not import on Python 3.14: use Python 3.10 to 3.13."
+
 
 def train() -> None:
     """Train one experiment, or a sweep."""
@@ -43,6 +45,8 @@ def tune() -> None:
 
 def binarize() -> None:
     """Preprocess parallel text for translation."""
+    if sys.version_info >= (3, 14):
+        sys.exit(FAIRSEQ_NEEDS_OLDER_PYTHON)
     _run("recipes.translation", "hydra", "fairseq", extra="translation")
 
 

@@ -16,7 +16,7 @@ import numpy
 import torch
 from hydra.core.config_store import ConfigStore
 
-from lightning_slowmo_commands import install_command
+from lightning_slowmo_commands import FAIRSEQ_NEEDS_OLDER_PYTHON, install_command
 
 for _name in ("fairseq", "fairseq_cli"):
     logging.getLogger(_name).setLevel(logging.WARNING)
@@ -38,6 +38,8 @@ try:
         import sacremoses
         import subword_nmt
 except Exception as error:
+    if sys.version_info >= (3, 14):
+        raise ImportError(FAIRSEQ_NEEDS_OLDER_PYTHON) from error
     if isinstance(error, ModuleNotFoundError) and "." not in str(error.name):
         raise ImportError(
             f"Translation needs fairseq, sacrebleu, sacremoses and subword-nmt, but {error.name!r} cannot be imported. "
