@@ -4,6 +4,7 @@
 """
 
 import argparse
+import logging
 import sys
 import warnings
 from dataclasses import replace
@@ -73,6 +74,7 @@ def test_workers_agree_and_runs_repeat_in_a_random_combination(seed):
 
 def findings_of_a_shard(rank, seeds):
     mesh, found = init_device_mesh("cpu", (2, 2), mesh_dim_names=("worker", "shard"))["shard"], []
+    logging.disable(logging.INFO)
     warnings.simplefilter("error", DivergenceWarning)
     for seed in tqdm(seeds, unit="sharded draw", disable=bool(rank) or None):
         case, files, workers = draw_for_shards(seed), Files(), Workers.from_world(timeout(), per_node=2)
