@@ -153,20 +153,19 @@ class AveragedModel:
         same = (checksums(t for t, _ in self.local_values) == self._checksums).tolist()
         edited = {t for (t, _), equal in zip(self.local_values, same, strict=True) if not equal}
         edited -= self._optimizer_managed
+        changed = self._frozen.changed() if self._frozen else []
         for holder, mode in self._train_modes:
             holder["train_mode"] = mode
         for t, saved in self.local_values:
             if t not in edited:
                 local_tensor(t).copy_(local_tensor(saved))
         self.replica.overwrites.overwritten |= {t for t in edited if isinstance(t, Parameter)}
-        self._warn_if_frozen_weights_changed(edited)
+        if changed:
+            self._warn_of_frozen_weights(changed, edited)
         self.keep()
 
-    def _warn_if_frozen_weights_changed(self, edited: set[Tensor]) -> None:
+    def _warn_of_frozen_weights(self, changed: Sequence[str], edited: set[Tensor]) -> None:
         """Warn once if frozen weights keep a change while trained weights have returned to other, local values."""
-        changed = self._frozen.changed() if self._frozen else []
-        if not changed:
-            return
         tensors = [t for t, _ in self.local_values or ()]
         restored = compress(tensors, (checksums(tensors) != self._checksums).tolist())
         if any(t.requires_grad and t not in edited for t in restored):

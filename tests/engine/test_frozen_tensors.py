@@ -65,11 +65,14 @@ def test_a_frozen_base_is_broadcast_once_and_never_copied(kind, preset):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float8_e4m3fn])
+@pytest.mark.filterwarnings("error:Frozen weights changed")
 def test_a_teacher_that_changes_is_averaged(dtype):
     def train(workers):
         model = nn.Linear(4, 1)
         model.teacher = nn.Parameter(torch.zeros(8).to(dtype), requires_grad=False)
         with local_steps(model, torch.optim.SGD([model.weight, model.bias]), "slowmo", workers) as steps:
+            model(torch.randn(4)).backward()
+            steps.engine.replica.optimizers[0].step()
             model.teacher.fill_(2.0 * workers.rank)
             with steps.consensus():
                 assert model.teacher.float().tolist() == [1] * 8
