@@ -7,6 +7,7 @@ import logging
 import tempfile
 import warnings
 from dataclasses import dataclass, replace
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -109,8 +110,8 @@ def _live(rank: int, setting: Setting, folder: str) -> dict[str, int]:
     warnings.filterwarnings("error", ".*resum(e|ing) from the (averaged|edited)")
     logging.disable(logging.WARNING)
     if setting.model == "qlora":
-        setting.make_model()  # its imports do not count
-        gc.collect()
+        for library in ("bitsandbytes", "peft", "transformers.models.gpt2.modeling_gpt2"):
+            import_module(library)  # before the meter starts
     plugins = [InHostMemory()] if setting.device == "gpu" else []
     with DeviceMeter() if setting.device == "gpu" else ProcessMeter() as meter:
         path, peaks = Path(folder, "model.ckpt"), dict.fromkeys(PHASES, 0)
