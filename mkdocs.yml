@@ -70,6 +70,7 @@ nav:
       - Other training loops: how-to/other-loops.md
       - Ray Train: how-to/ray.md
       - Fault-tolerant elastic training: how-to/elastic.md
+      - Memory: how-to/memory.md
       - FSDP and large models: how-to/sharding.md
       - Security: security.md
       - Troubleshooting: troubleshooting.md

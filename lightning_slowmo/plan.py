@@ -18,7 +18,7 @@ from statistics import fmean
 from typing import Any
 
 from lightning_slowmo.compat import flags
-from lightning_slowmo.cost_model import EXCHANGES, KEPT, RECOMMENDED, plan, seconds
+from lightning_slowmo.cost_model import EXCHANGES, KEPT, PEAK, RECOMMENDED, plan, seconds
 from lightning_slowmo.quantities import bandwidth, count, duration, latency
 
 globals().update(flags.EARLIER_NAMES)
@@ -221,26 +221,28 @@ def main(arguments: Sequence[str] | None = None) -> None:
         kept[own] = max(rows[own]["kept"], first[own]["kept"])
     for row, found in rows.items():
         found |= {"first": first[row]["step"], "kept": 4 * kept[row] * of_process["params"]}
+        found["peak"] = 4 * PEAK.get(row, PEAK["slowmo"] - KEPT["slowmo"] + kept[row]) * of_process["params"]
         found["sent"] *= given.shards
     if given.json:
         advice = {"recommended": name, "strategy": strategy, "recommendation": text}
         print(json.dumps({"inputs": inputs, "predicted": rows, **advice}, indent=2))
         return
     shown = list(rows) if given.all else ["ddp", "slowmo", RECOMMENDED, *given.algorithm]
-    print(f"{'':14}{'ms/step':>10}{'at start':>10}{'speed-up':>10}{'MB sent/step':>16}{'state, GB':>10}")
+    times = f"{'ms/step':>10}{'at start':>10}{'speed-up':>10}"
+    print(f"{'':14}{times}{'MB sent/step':>16}{'state, GB':>10}{'peak, GB':>10}")
     for row in shown:
         step, sent, begins, more = (rows[row][column] for column in ("step", "sent", "first", "kept"))
         numbers = f"{1e3 * step:10.0f}{1e3 * begins:10.0f}{rows['ddp']['step'] / step:10.1f}{sent / 1e6:16.2f}"
         if len(row) > 13:
             print(row)
-        print(f"{row if len(row) < 14 else '':14}{numbers}{more / 1e9:10.3g}")
+        print(f"{row if len(row) < 14 else '':14}{numbers}{more / 1e9:10.3g}{rows[row]['peak'] / 1e9:10.3g}")
     print(f"\n{text}\n\n    Trainer(strategy={strategy})")
     if rows[name]["kept"] > LARGE:
-        needs, elsewhere = rows[name]["kept"] / 1e9, 4 * of_process["params"] / 1e9  # the global parameters
+        needs = rows[name]["kept"] / 1e9
         kind = "SlowMoModelParallelStrategy" if given.shards > 1 else "SlowMoStrategy"
         print(
             f"\n{name} keeps {needs:.0f} GB in addition to weights, gradients and optimizer state. With\n"
-            f'{kind}("{name}", offload_slow_state="cpu") {elsewhere:.0f} GB of it move to CPU memory.'
+            f'{kind}("{name}", offload_slow_state="cpu") they move to CPU memory, and the peak is about that of ddp.'
         )
 
 
