@@ -98,7 +98,7 @@ def test_three_bits_send_ninety_percent_less_than_local_sgd(workers):
     for algorithm in (LocalSGD(2), QPRSGD(2, THREE_BITS), QPRSGD(2, THREE_BITS, "two_shot")):
         training = Training(workers, algorithm, big, dtype=torch.float32)
         training.trajectory()
-        sent.append(training.engine.total.bytes_sent)
+        sent.append(training.engine.total.payload_bytes)
     assert 0 < max(sent[1:]) <= 0.1 * sent[0], sent
 
 
