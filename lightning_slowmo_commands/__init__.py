@@ -1,7 +1,7 @@
-"""Entry points of the recipes, such as ``slowmo-train``.
+"""Entry points of the commands, such as ``slowmo-train``.
 
 They are outside ``lightning_slowmo`` because importing that package imports torch. This can take minutes on a cluster's
-file system, and a SLURM job must install its signal handlers first.
+file system, and a SLURM job must install its signal handlers first. The rendezvous server needs no torch at all.
 """
 
 from __future__ import annotations
@@ -11,9 +11,10 @@ import re
 import runpy
 import shlex
 import sys
-from importlib import metadata
-from importlib.util import find_spec
+from importlib import import_module, metadata
+from importlib.util import find_spec, module_from_spec
 from pathlib import Path
+from typing import Any
 
 FAIRSEQ_NEEDS_OLDER_PYTHON = "Translation needs fairseq, which does not import on Python 3.14: use Python 3.10 to 3.13."
 
@@ -48,6 +49,36 @@ def binarize() -> None:
     if sys.version_info >= (3, 14):
         sys.exit(FAIRSEQ_NEEDS_OLDER_PYTHON)
     _run("recipes.translation", "hydra", "fairseq", extra="translation")
+
+
+def plan() -> None:
+    """Estimate step times and memory."""
+    _import_without_torch("lightning_slowmo.plan").main()
+
+
+def rendezvous() -> None:
+    """Serve elastic workers."""
+    _import_without_torch("lightning_slowmo.elastic.rendezvous").main()
+
+
+def _import_without_torch(module: str) -> Any:
+    """Import a module, and defer the package's ``__init__`` until one of its exports is used.
+
+    ``importlib.util.LazyLoader`` would run it as soon as a submodule is imported.
+    """
+    if "lightning_slowmo" not in sys.modules:
+        spec: Any = find_spec("lightning_slowmo")
+        package = sys.modules[spec.name] = module_from_spec(spec)
+
+        def initialize(name: str) -> Any:
+            if name.startswith("__") and name not in ("__all__", "__version__"):  # inspect probes every module
+                raise AttributeError(name)
+            del vars(package)["__getattr__"]
+            spec.loader.exec_module(package)
+            return getattr(package, name)
+
+        vars(package)["__getattr__"] = initialize
+    return import_module(module)
 
 
 def install_command(extra: str) -> str:

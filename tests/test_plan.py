@@ -159,6 +159,11 @@ def test_a_distant_link_costs_round_trips_for_rings_slow_start_and_full_windows(
     assert round_trips("allreduce", 2**23, 2, 1) == pytest.approx(16)
 
 
+def test_the_command_needs_no_torch_and_leaves_the_exports_available():
+    code = "import sys; from lightning_slowmo_commands import plan; plan(); assert 'torch' not in sys.modules"
+    subprocess.run([sys.executable, "-c", f"{code}; from lightning_slowmo import SlowMo", *COMMAND], check=True)
+
+
 def test_the_command_prints_three_rows(capsys):
     main(COMMAND)
     printed = capsys.readouterr().out
