@@ -215,6 +215,7 @@ def test_the_largest_connected_group_continues():
         assert replies[3] == {"apart": ["10.0.0.1", "10.0.0.2"]}
         assert [len(reply["members"]) for reply in replies[:3]] == [3] * 3
         asked = pool.submit(clients[3].request, sent[3])
+        time.sleep(0.5)  # the request must reach the server before the others' results
         results = [{"sync": replies[0]["sync"], "ok": True, "unreached": []}] * 3
         assert all(
             reply == {"ok": True, "joining": 1} for reply in pool.map(RendezvousClient.request, clients[:3], results)
