@@ -241,6 +241,8 @@ def test_names_have_the_arguments_and_defaults_that_they_had(interface):
         )  # aliased
         before = [argument for argument in (bracket + arguments)[1:-1].split("; ") if argument[:1] != "*"]
         now = parameters(find(name)).replace("; workers_per_node=None", "")  # the alias is keyword-only
+        if name == "Algorithm":  # the abstract class passes on its subclasses' arguments
+            now = now.replace("*args; **kwargs", "")
         if name == "Lean" and interface.stem < "interface_of_0.8":
             # 0.8 has corrected two defaults, and added an argument before the keyword-only aliases.
             now = now.replace("keep_local='auto'", "keep_local=0.5")

@@ -11,7 +11,7 @@ from torch import nn
 
 import lightning_slowmo
 from lightning_slowmo import Lean, Uniform, Workers, local_steps, together
-from lightning_slowmo.communication.checksums import norms
+from lightning_slowmo.communication.checksums import checksums, norms
 from lightning_slowmo.compression import Table, table
 from lightning_slowmo.engine.overwrites import WeightOverwriteDetector
 from lightning_slowmo.engine.report import relative_drift
@@ -28,6 +28,9 @@ BRANCHES = {
     "compression/rearrangement.py": "tests/compression/test_rearrangement.py",
     "compression/table.py": "test_a_table_in_one_tile_gives_the_bits_of_many_tiles",
     "communication/buckets.py": "test_norms_and_drift_are_those_of_the_cpu",
+    "communication/checksums.py": "test_a_tensor_of_several_tiles_has_the_checksum_and_norm_of_the_cpu",
+    "communication/direct.py": "test_side_stream.py, and tests/communication/test_control_plane.py for the CPU",
+    "communication/scheduling.py": "test_nodes.py: it copies a transfer's messages through host memory",
     "engine/report.py": "test_norms_and_drift_are_those_of_the_cpu",
     "engine/engine.py": "test_nodes.py: it only waits",
     "engine/overwrites.py": "test_an_overwrite_is_detected_and_a_step_is_not",
@@ -142,6 +145,14 @@ def test_norms_and_drift_are_those_of_the_cpu(name, arithmetic):
     with gpu(arithmetic) as dtype:
         found = measure(MATRICES[name].to(CARD, dtype))
     assert found == measure(MATRICES[name].to(dtype))
+
+
+@pytest.mark.parametrize("dtype", [torch.uint8, torch.float8_e4m3fn, torch.bfloat16])
+def test_a_tensor_of_several_tiles_has_the_checksum_and_norm_of_the_cpu(dtype):
+    x = normal(700, 900).abs().round().to(dtype)  # small integers, whose sum is exact
+    with Pretend():
+        found = checksums([x.to(CARD)]).item(), norms([x.to(CARD)]).item()
+    assert found == (checksums([x]).item(), norms([x]).item())
 
 
 @every_arithmetic
