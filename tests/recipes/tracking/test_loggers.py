@@ -130,7 +130,7 @@ def test_tensorboard_has_the_numbers_of_the_csv_file(tmp_path):
 
 def test_the_sweep_of_wandb_makes_command_lines_that_hydra_takes():
     sweep = yaml.safe_load((CONF / "sweep" / "wandb.yaml").read_text())
-    assert (CONF.parent / sweep["program"]).is_file()
+    assert f"\n{sweep['program']} = " in (CONF.parent / "pyproject.toml").read_text()  # an installed command
     assert sweep["command"][:2] == ["${env}", "slowmo-train"]
     for pick in (0, -1):
         chosen = {name: {"value": values["values"][pick]} for name, values in sweep["parameters"].items()}
