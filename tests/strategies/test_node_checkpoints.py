@@ -69,7 +69,9 @@ def runs(folder):
 
 @pytest.mark.parametrize("name", NAMES)
 def test_a_checkpoint_does_not_grow_with_the_processes_of_a_node(runs, folder, name):
-    one, four = (sum(file.stat().st_size for file in Path(folder, name, size).rglob("*.ckpt")) for size in "14")
+    one, four = (
+        sum(file.stat().st_size for file in Path(folder, name, size).rglob("*") if file.is_file()) for size in "14"
+    )
     assert four <= 1.1 * one
 
 
