@@ -82,7 +82,11 @@ class ControlPlane(Connections):
     def gather_from_peers(self, value: Any) -> list[Any]:
         """Gather a small object from one process of each worker: those with which this process exchanges tensors."""
         rows = self.gather_objects(value)
-        return [value] if self.size == 1 else rows if len(rows) == self.size else [rows[peer] for peer in self.peers]
+        return [value] if self.size == 1 else [rows[index] for index in self._peer_rows(len(rows))]
+
+    def _peer_rows(self, rows: int) -> list[int]:
+        """Return the peers' rows in a control all-gather. In a subgroup, these are not their global ranks."""
+        return [*range(rows)] if rows == self.size else self.peers
 
     def _gather_bytes(self, message: bytes, length: int) -> list[bytes]:
         padded = torch.frombuffer(bytearray(message.ljust(length, b"\0")), dtype=torch.uint8)

@@ -132,7 +132,7 @@ class AveragedModel:
     def _differing(self, tensors: Sequence[Tensor]) -> list[Tensor]:
         """Collective: return the tensors that differ between processes. A shard is compared with its peers alone."""
         rows = wait_for(self.workers.gather_numbers(checksums(tensors).double()))
-        peers = rows[self.workers.peers] if 1 < self.workers.size < len(rows) else rows[: self.workers.size]
+        peers = rows[self.workers._peer_rows(len(rows))]
         anywhere, between_peers = ((each != each[0]).any(0).tolist() for each in (rows, peers))
         return [t for i, t in enumerate(tensors) if (anywhere[i] if local_shard(t) is t else between_peers[i])]
 
