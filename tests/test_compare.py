@@ -6,6 +6,7 @@ import logging
 import re
 import sys
 import time
+from math import log2
 from statistics import fmean
 
 import lightning as L
@@ -17,6 +18,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_slowmo import IsoLoCo, LocalSGD, SlowMo
 from lightning_slowmo.compare import Comparison, Result, Watch, compare, main
+from lightning_slowmo.cost_model import INITIAL_WINDOW
 from lightning_slowmo.progress_bar import LIGHTNING_LOGGERS
 
 
@@ -221,7 +223,10 @@ def test_the_latency_counts_at_each_sync():
     module, data = make()
     options = {"steps": 10, "workers": 2, "seeds": 1, "bandwidth": 1e12, "latency": 1, "step_seconds": 1e-3}
     found = compare(module, data, {"often": LocalSGD(1), "rarely": LocalSGD(10)}, **options, enable_progress_bar=False)
-    assert found.results["often"].minutes > 5 * found.results["rarely"].minutes
+    often, rarely = found.results["often"], found.results["rarely"]
+    assert 60 * often.minutes == pytest.approx(10 * 2, abs=0.5)  # a ring of two workers takes two round trips
+    slow_start = log2(1e6 * rarely.megabytes / 2 / INITIAL_WINDOW)  # of a connection that was idle
+    assert 60 * rarely.minutes == pytest.approx(2 + 1 + slow_start, abs=0.5)  # one more for the control message
 
 
 class Adversaries(L.LightningModule):
