@@ -40,6 +40,7 @@ def gather_on_uneven_machines(rank):
     assert total == 6
     workers.close()
     assert (open_sockets(), threading.active_count()) == (sockets, threads)
+    dist.barrier()  # a rank that exits would close its peers' sockets of the default group
 
 
 def test_messages_arrive_by_rank_from_uneven_and_interleaved_machines():
