@@ -15,6 +15,6 @@ algorithm:
   keep_local: auto  # of the progress during the overlap: all over SGD with momentum, otherwise half
   match_row_norms: true
   embedding_step: true
-  sgd_lr_scale: auto  # local SGD steps take half of the rate; without momentum 1/sqrt(workers), if that is more
+  sgd_lr_scale: auto  # local SGD steps take about half of the rate; beyond 8 workers 1/sqrt(workers), down to 1/8
   damp_momentum: null  # off
   match_progress: true  # longer outer steps during a steady descent, up to DDP's progress

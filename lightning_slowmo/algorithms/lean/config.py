@@ -34,8 +34,8 @@ from lightning_slowmo.runtime.schedules import NEVER, QSR, Ramp, Schedule, Stage
 class Lean(DiLoCo):
     """Local steps, and a quantized all-reduce of the pseudo-gradients that overlaps with the following steps.
 
-    It is meant to be used at DDP's learning rate. A rate that is scaled up for dozens of workers can be too high for a
-    worker's own batch: lower it, or ``sgd_lr_scale``. The defaults are the preset ``"lean"``. A single worker trains
+    It is meant to be used at DDP's learning rate. Over Adam, a rate that is scaled up for dozens of workers can be too
+    high for a worker's own batch: lower it. The defaults are the preset ``"lean"``. A single worker trains
     exactly as with DDP, unless the outer optimizer's settings or ``sgd_lr_scale`` are changed.
 
     Args:
@@ -60,7 +60,8 @@ class Lean(DiLoCo):
             another kind of layer.
         sgd_lr_scale: learning-rate multiplier for inner optimizers whose step is proportional to the gradient, such as
             SGD. A worker's gradient has √n times the noise of DDP's, so ``"auto"`` is 1/√n, and at least 0.5; with
-            momentum it is 0.5 from two workers on.
+            momentum it is 0.5 from two workers on. With more than eight workers it is 1/√n down to 1/8, and the outer
+            step is longer, unless ``match_progress`` or the outer optimizer's settings are changed.
         damp_momentum: whether the momentum buffer of such an optimizer is reduced when an overlapped result moves the
             parameters against it, unless the worker is descending steadily. None is False, except in a run that 0.7
             or an earlier version has started.

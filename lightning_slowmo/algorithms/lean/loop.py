@@ -16,7 +16,7 @@ from lightning_slowmo.algorithms.lean.blocks import block_owners, cut_between_bl
 from lightning_slowmo.algorithms.lean.bucket_layout import BucketLayout
 from lightning_slowmo.algorithms.lean.damping import dense_momenta, prepare_damping
 from lightning_slowmo.algorithms.lean.embeddings import embedding_tables, undo_elementwise_scaling
-from lightning_slowmo.algorithms.lean.progress import ProgressRule, inner_momentum
+from lightning_slowmo.algorithms.lean.progress import MAX_GAIN, ProgressRule, inner_momentum
 from lightning_slowmo.algorithms.lean.progress_state import PROGRESS_KEYS
 from lightning_slowmo.algorithms.lean.schedule import LeanSchedule, Stage
 from lightning_slowmo.communication.buckets import Bucket, buckets, cut_rows, local_tensor, precise, rows_of
@@ -34,6 +34,9 @@ from lightning_slowmo.runtime.row_rules import norm_matched_mean, orthogonalized
 
 FEWEST_BUCKETS, SMALLEST_BUCKET = 8, 3 * 2**22
 """A model's blocks fill this many buckets, unless they would be smaller: an owner's temporaries take three buckets."""
+
+FEW_WORKERS = 8
+"""Up to this many workers take at least half of SGD's learning rate."""
 
 
 @dataclass(frozen=True, match_args=False)
@@ -69,9 +72,10 @@ class LeanLoop(OuterLoop):
         last_rate: the largest learning rate of the last step.
         rising_until: the step at which the learning rate will not have risen for a period.
         bounded_blocks: False in a run that 0.8 has started, which keeps that version's blocks.
+        may_shorten_steps: False in a run that 0.8 has started, in which SGD keeps at least half of its rate.
     """
 
-    counters = (*OuterLoop.counters, "overlap", "last_rate", "rising_until", "bounded_blocks")
+    counters = (*OuterLoop.counters, "overlap", "last_rate", "rising_until", "bounded_blocks", "may_shorten_steps")
     offloadable_keys = (*OuterLoop.offloadable_keys, *PROGRESS_KEYS)
     _residual_keys = (*OuterLoop._residual_keys, *PROGRESS_KEYS)
     _mean_class: type[CompressedMean] = BlockMean
@@ -84,9 +88,10 @@ class LeanLoop(OuterLoop):
         self.config, self.schedule, self.blocking_sync = config, config.schedule(), False
         self.uses_previous_control = self.row_fragments = self.schedule.streamed
         self.period, self.fragments, _ = self.schedule.stage(0, 0, max(self.rates, default=0.0))
-        self.sgd_share = self._automatic_lr_scale() if config.sgd_lr_scale == "auto" else config.sgd_lr_scale
         self._has_outer_state = loop.outer_momentum != 0 or loop.outer_optimizer is not None
         self._plain_outer_step = loop.outer_lr == 1 and not self._has_outer_state
+        self.may_shorten_steps = True
+        self.sgd_share = self._lr_scale()
         self.passive = workers.size == 1 and self._plain_outer_step
         self.last_rate, self.rising_until, self.bounded_blocks = 0.0, 0, True
         self.owners: dict[Tensor, dict[int, int]] = {}
@@ -94,7 +99,17 @@ class LeanLoop(OuterLoop):
         self._bucket_layouts: dict[tuple[Any, ...], BucketLayout] = {}
         self._compressor = average.compressor
 
+    def _shortens_steps(self) -> bool:
+        """Return whether SGD takes less than half of its rate, for which the progress rule has to make up."""
+        automatic = self.config.sgd_lr_scale == "auto" and self.config.match_progress and self._plain_outer_step
+        return automatic and self.may_shorten_steps and self.workers.size > FEW_WORKERS
+
+    def _lr_scale(self) -> float:
+        return self._automatic_lr_scale() if self.config.sgd_lr_scale == "auto" else self.config.sgd_lr_scale
+
     def _automatic_lr_scale(self) -> float:
+        if self._shortens_steps():
+            return max(1 / MAX_GAIN, self.workers.size**-0.5)
         if self.workers.size > 1 and has_sgd_momentum(self.optimizer):
             return 0.5
         return max(0.5, self.workers.size**-0.5)
@@ -117,8 +132,9 @@ class LeanLoop(OuterLoop):
             return None
         shares = self.workers.shares or [1.0] * self.workers.size
         lr_scale = self.sgd_share if proportional(self.optimizer) else None
-        rising = self.steps < self.rising_until
-        return ProgressRule(self.period * self.fragments, inner_momentum(self.optimizer), shares, lr_scale, rising)
+        max_base_gain = (0.5 / lr_scale) ** 0.5 if lr_scale and self._shortens_steps() else 1.0
+        period, rising = self.period * self.fragments, self.steps < self.rising_until
+        return ProgressRule(period, inner_momentum(self.optimizer), shares, lr_scale, rising, max_base_gain)
 
     @cached_property
     def tables(self) -> set[Tensor]:
@@ -244,8 +260,11 @@ class LeanLoop(OuterLoop):
 
     def load_state_dict(self, names: Mapping[Tensor, str], saved: Mapping[str, Any]) -> None:
         """Restore the result of :meth:`state_dict`."""
-        self.bounded_blocks, self._owners_key = False, ()  # the value of checkpoints that do not store it
+        self.bounded_blocks = self.may_shorten_steps = False  # the values of checkpoints that do not store them
         super().load_state_dict(names, saved)
+        self._owners_key = ()
+        if self.workers.size > FEW_WORKERS:
+            self.sgd_share = self._lr_scale()
 
     def restart(self) -> None:
         """Continue from the current parameters, and drop the residuals, which contain earlier progress."""

@@ -5,10 +5,12 @@ progress: a worker's steps are shorter than DDP's, and orthogonalizing shortens 
 block's mean pseudo-gradients of this sync and of the previous one, and d its outer step::
 
     gain = G <m, m'> / <d, m'>                      G m estimates DDP's update, and m' the gradient
-    d *= 1 + steadiness(cos(m, m')) (gain - 1)      with the gain limited to [1, MAX_GAIN]
+    d *= b + steadiness(cos(m, m')) (gain - b)      with the gain limited to [b, MAX_GAIN]
 
 An oscillation also looks steady, from rest and between its turning points, and a gain would feed it. So the rule pauses
 at the start, and after a negative cosine. It also pauses during a warm-up, where it costs accuracy with many workers.
+
+The base gain b is 1, except where many workers take shortened steps of SGD: see :meth:`ProgressRule.base_gains`.
 """
 
 from __future__ import annotations
@@ -63,6 +65,7 @@ class ProgressRule:
         shares: each worker's weight, with a mean of 1.
         lr_scale: the factor on the learning rate of an optimizer like SGD; None for one that normalizes, like Adam.
         rising: whether the learning rate has risen within the last period.
+        max_base_gain: the base gain of a block in which the workers disagree.
     """
 
     period: int
@@ -70,6 +73,7 @@ class ProgressRule:
     shares: Sequence[float]
     lr_scale: float | None
     rising: bool
+    max_base_gain: float = 1.0
 
     @property
     def first_pause(self) -> int:
@@ -95,10 +99,21 @@ class ProgressRule:
         floor = noise_cosine(self.period, self.beta)
         steadiness = ((cosine - floor) / (STEADY * (1 - floor))).clamp_(0, 1) * (pause == 0)
         pause.sub_(1).clamp_(min=0).masked_fill_(cosine < 0, PAUSE)
+        relative_norms = norms / mean_norms
+        base = self.base_gains(relative_norms)
         if self.rising:
-            return torch.ones_like(cosine)
-        gain = self.ddp_ratio(norms / mean_norms) * agreement / segment_dots(step, previous, lengths)
-        return (steadiness * (gain.clamp_(1, MAX_GAIN) - 1)).nan_to_num_(0.0) + 1  # NaN if m or m' is 0
+            return base
+        gain = self.ddp_ratio(relative_norms) * agreement / segment_dots(step, previous, lengths)
+        excess = (gain.clamp_(max=MAX_GAIN) - base).clamp_(min=0)
+        return (steadiness * excess).nan_to_num_(0.0) + base  # NaN if m or m' is 0
+
+    def base_gains(self, norms: Tensor) -> Tensor:
+        """Return each block's base gain b, given the workers' norms over the mean's.
+
+        A constant b would resonate with the inner momentum, and diverge even on a quadratic. So b is at most that
+        ratio, which is √n for noise, but 1 for an oscillation that all workers share.
+        """
+        return norms.mean(0).nan_to_num_(1.0).clamp_(1, self.max_base_gain)
 
     def ddp_ratio(self, norms: Tensor) -> Tensor | float:
         """Return G, the length of DDP's update over that of the workers' mean, given their norms over the mean's.
