@@ -5,12 +5,14 @@ from __future__ import annotations
 import atexit
 from typing import Any, Literal
 
+import torch.distributed as dist
 from lightning.fabric.strategies import STRATEGY_REGISTRY, DDPStrategy
 from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from lightning_slowmo.communication.control_plane import ControlPlane
 from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings
 from lightning_slowmo.communication.startup import roll_call
@@ -23,9 +25,10 @@ from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.strategies.ddp_options import check_ddp_options, syncs_buffers
 from lightning_slowmo.strategies.lightning_patches import require_internals
 from lightning_slowmo.strategies.plain_loop import LocalSteps
+from lightning_slowmo.strategies.small_messages import SmallMessages
 
 
-class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, DDPStrategy):
+class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStrategy):
     """Local steps in a loop with Fabric.
 
     ``fabric.save`` writes the averaged model, which stays loaded until the next training step.
@@ -52,6 +55,8 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, DDPStrategy):
         fabric.strategy.finish()
     """
 
+    _processes: ControlPlane | None = None  # not the workers', whose control messages may be in flight at a barrier
+
     def __init__(
         self,
         algorithm: Algorithm | str = "slowmo",
@@ -76,7 +81,8 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, DDPStrategy):
 
     def __getstate__(self) -> dict[str, Any]:
         """Omit the state of training: Fabric's wrapper refers to its strategy, and so do its pickles and copies."""
-        return vars(self) | vars(LocalSteps()) | {"engine": None, "_workers": None, "_models": [], "_optimizers": []}
+        connections = dict.fromkeys(("engine", "_workers", "_processes"))
+        return vars(self) | vars(LocalSteps()) | connections | {"_models": [], "_optimizers": []}
 
     def _configure_launcher(self) -> None:
         """Fork in a notebook."""
@@ -95,7 +101,13 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, DDPStrategy):
         )
         if self._workers.node:
             self._ddp_kwargs["process_group"] = self._workers.node
+        if self.num_nodes > 1:
+            self._processes = ControlPlane(timeout=self._timeout or TIMEOUT)
+            self._processes._connect_control(self.node_rank, leader=-1)  # the first process has the workers' sockets
         atexit.register(self._warn_if_unfinished)
+
+    def _gather(self, value: Any) -> list[Any] | None:
+        return self._processes.gather_objects(value) if self._processes and dist.is_initialized() else None
 
     def setup_module(self, module: Module) -> DistributedDataParallel:
         """Wrap a model in DDP, so that its training methods are called as under ``ddp``."""

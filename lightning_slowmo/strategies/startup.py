@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -13,17 +13,10 @@ import torch.distributed as dist
 from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.communication.process_groups import TIMEOUT
 from lightning_slowmo.communication.startup import FailureChannel, roll_call
-
-if TYPE_CHECKING:
-    Strategy = Any
-else:  # a subclass for each Lightning package adds its own
-    Strategy = object
-
-LONGEST_PATH = 4096
-"""The length up to which a string is a small message: Lightning broadcasts the paths of logs and checkpoints."""
+from lightning_slowmo.strategies.small_messages import SmallMessages
 
 
-class StartupHooks(Strategy):
+class StartupHooks(SmallMessages):
     """Run a roll call before the default process group, and check for failed ranks before each wait of start-up.
 
     Lightning's barriers, votes and small broadcasts use the failure channel: unlike those of the default group, its
@@ -55,18 +48,6 @@ class StartupHooks(Strategy):
     def _gather(self, value: Any) -> list[Any] | None:
         """Collective: gather a small object from each rank; None without a working failure channel."""
         return self._failures.gather(value) if self._failures and not self._failures.failed else None
-
-    def barrier(self, *args: Any, **kwargs: Any) -> None:
-        """Wait for all ranks."""
-        torch.zeros((), device=self.root_device).item()  # NCCL's barrier also waits for the GPU
-        if not self._gather(None):
-            super().barrier(*args, **kwargs)
-
-    def broadcast(self, obj: Any, src: int = 0) -> Any:
-        """Return the object of rank ``src``."""
-        small = isinstance(obj, int | float | None) or (isinstance(obj, str) and len(obj) <= LONGEST_PATH)
-        rows = self._gather([obj] if small and self.global_rank == src else [])
-        return rows[src][0] if rows and rows[src] else super().broadcast(obj, src)
 
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         """All-reduce a tensor in place, such as the votes on whether to save a checkpoint."""

@@ -10,12 +10,13 @@ from unittest.mock import Mock
 import pytest
 import torch
 import torch.distributed as dist
+from lightning.fabric import Fabric
 from lightning.pytorch import LightningModule
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import nn
 from torch.utils.data import DataLoader
 
-from lightning_slowmo import Lean, SlowMoStrategy, SyncError, Workers
+from lightning_slowmo import Lean, SlowMoFabricStrategy, SlowMoStrategy, SyncError, Workers
 from lightning_slowmo.communication import direct
 from lightning_slowmo.communication.buckets import wait_for
 from lightning_slowmo.communication.control_plane import FIRST_BYTES
@@ -142,6 +143,22 @@ def test_syncs_validations_and_checkpoints_take_one_round_trip_per_message(per_w
         assert not steps[8]
         assert 0 < len(steps[9]) <= 6  # a sync: two control messages, and two phases each for the table and the rest
         assert 0 < len(steps[6]) <= 25  # the validation and the checkpoints
+
+
+def round_trips_of_fabric(rank):
+    os.environ.update(GROUP_RANK=str(rank // 2), LOCAL_RANK=str(rank % 2), LOCAL_WORLD_SIZE="2")
+    fabric = Fabric(accelerator="cpu", devices=2, num_nodes=2, strategy=SlowMoFabricStrategy())
+    fabric.launch()
+    recorded = record_round_trips(per_machine=2)
+    fabric.barrier()
+    assert fabric.broadcast(f"path {rank}", src=2) == "path 2"
+    round_trips = sum(recorded)
+    assert fabric.broadcast({"any object": rank}) == {"any object": 0}
+    return round_trips
+
+
+def test_a_barrier_and_a_small_broadcast_of_fabric_take_one_round_trip_each():
+    assert max(run_trainers(4, round_trips_of_fabric)) == 2
 
 
 def average_in_background(rank):

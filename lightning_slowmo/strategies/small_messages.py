@@ -1,0 +1,35 @@
+"""Lightning's barriers and small broadcasts, in round trips that do not grow with the number of processes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+if TYPE_CHECKING:
+    Strategy = Any
+else:  # a subclass adds the strategy of a Trainer or of Fabric
+    Strategy = object
+
+LONGEST_PATH = 4096
+"""The length up to which a string is a small message: Lightning broadcasts the paths of logs and checkpoints."""
+
+
+class SmallMessages(Strategy):
+    """Send a strategy's barriers and small broadcasts through :meth:`_gather`, instead of the default group."""
+
+    def _gather(self, value: Any) -> list[Any] | None:
+        """Collective: gather a small object from each rank; None if the default group has to be used."""
+        raise NotImplementedError
+
+    def barrier(self, *args: Any, **kwargs: Any) -> None:
+        """Wait for all ranks."""
+        torch.zeros((), device=self.root_device).item()  # NCCL's barrier also waits for the GPU
+        if not self._gather(None):
+            super().barrier(*args, **kwargs)
+
+    def broadcast(self, obj: Any, src: int = 0) -> Any:
+        """Return the object of rank ``src``."""
+        small = isinstance(obj, int | float | None) or (isinstance(obj, str) and len(obj) <= LONGEST_PATH)
+        rows = self._gather([obj] if small and self.global_rank == src else [])
+        return rows[src][0] if rows and rows[src] else super().broadcast(obj, src)
