@@ -7,6 +7,7 @@ from copy import deepcopy
 
 import pytest
 import torch
+import torch.distributed as dist
 from lightning.pytorch import LightningModule
 from lightning.pytorch.loggers import CSVLogger
 from torch.distributed.device_mesh import init_device_mesh
@@ -143,3 +144,16 @@ def test_the_trainer_logs_the_cosine_once_it_is_known(tmp_path):
         logged = [row["sync/drift_cosine"] for row in csv.DictReader(file)]
     assert not logged[0]
     assert float(logged[-1]) == strategy.report.drift_cosine
+
+
+def train_without_rank_0(rank):
+    group, control = dist.new_group([1, 2]), dist.new_group([1, 2])
+    if rank:
+        with warns(1 if rank == 1 else 0):
+            MeanEstimation(Workers(group, control), "slowmo", skew=1).train()
+    dist.barrier()
+
+
+@pytest.mark.processes
+def test_the_first_process_of_a_subgroup_warns():
+    run(3, train_without_rank_0)
