@@ -127,8 +127,8 @@ class Runs:
         return scores
 
     def rate(self, name: str) -> float:
-        """Return the best learning rate for a row, or ``ddp``'s if all rows share one."""
-        name = "ddp" if self.table.one_rate else name
+        """Return the best learning rate for a row, or ``ddp``'s if the row shares it."""
+        name = self.table.tuned_row(name)
         if not self.tuning:
             return self.base_rate(name)
         scores = self.search(name)
