@@ -9,7 +9,7 @@ from typing import Any
 
 from lightning.pytorch import Callback
 from lightning.pytorch.strategies import DDPStrategy
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook, fp16_compress_hook
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 
 from benchmarks import torchft_peer
@@ -108,6 +108,7 @@ def rows(sync_every: int = 12, warmup: int = 2) -> dict[str, Row]:
         "compute": Row(lambda: SlowMoStrategy(LocalSGD(10**9)), sync_every),
         "ddp": Row(DDPStrategy),
         "ddp_bf16": Row(lambda: HookedDDP(lambda: (None, bf16_compress_hook))),
+        "ddp_fp16": Row(lambda: HookedDDP(lambda: (None, fp16_compress_hook))),
         "ddp_powersgd": Row(partial(powersgd, 1)),
         "ddp_powersgd_rank_2": Row(partial(powersgd, 2)),
         "ddp_powersgd_rank_4": Row(partial(powersgd, 4)),

@@ -275,21 +275,28 @@ def draw(curves: dict[str, Any], path: Path) -> None:
 
 
 @contextmanager
-def hosts_and_data(given: argparse.Namespace) -> Iterator[tuple[Network, str]]:
-    """Create the network and a folder with the images, and remove both afterwards, also on a signal."""
+def running(network: Network) -> Iterator[Path]:
+    """Create the network and a temporary folder, and remove both afterwards, also on a signal."""
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda number, _: sys.exit(128 + number))
     os.environ |= {"TORCH_CPP_LOG_LEVEL": "ERROR", "OMP_NUM_THREADS": "1"}
-    network = Network(
-        given.hosts, given.rate, round_trip=given.round_trip, slow_start_after_idle=given.slow_start_after_idle
-    )
     try:
         check()
         with tempfile.TemporaryDirectory() as folder, network:
-            images.save(given.data, Path(folder))
-            yield network, folder
+            yield Path(folder)
     except Unavailable as error:
         sys.exit(f"error: {error}")
+
+
+@contextmanager
+def hosts_and_data(given: argparse.Namespace) -> Iterator[tuple[Network, str]]:
+    """Create the command line's network and a folder with its images."""
+    network = Network(
+        given.hosts, given.rate, round_trip=given.round_trip, slow_start_after_idle=given.slow_start_after_idle
+    )
+    with running(network) as folder:
+        images.save(given.data, folder)
+        yield network, str(folder)
 
 
 def train_on(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable
+from dataclasses import dataclass
 from datetime import timedelta
 from importlib.util import find_spec
 from typing import Any
@@ -18,7 +19,7 @@ PORT = 29400
 MISSING = "torchft is not installed: pip install torchft==0.2.0 'opentelemetry-sdk==1.39.*'"
 
 PERIOD, FRAGMENTS = 24, 4
-"""The schedule of :class:`StreamingDiLoCo`, which is that of ``lean`` from step 1,200 on."""
+"""The default schedule of :class:`StreamingDiLoCo`, which is that of ``lean`` from step 1,200 on."""
 
 
 def installed() -> bool:
@@ -78,15 +79,23 @@ def start_manager(
     return manager
 
 
+@dataclass(eq=False)
 class StreamingDiLoCo(L.Callback):
     """Syncs with torchft's Streaming DiLoCo, at its longest overlap. The Trainer's own strategy must never sync.
 
     Args:
         addresses: the address of each rank's host.
+        period: steps between two syncs of a fragment.
+        outer_lr: the learning rate of the outer optimizer.
+        outer_momentum: its Nesterov momentum.
+        keep_local: the weight of the local parameters when a result arrives.
     """
 
-    def __init__(self, addresses: list[str]) -> None:
-        self.addresses = addresses
+    addresses: list[str]
+    period: int = PERIOD
+    outer_lr: float = 0.7
+    outer_momentum: float = 0.9
+    keep_local: float = 0.0
 
     def on_train_start(self, trainer: L.Trainer, module: L.LightningModule) -> None:
         """Start the lighthouse on rank 0, and register torchft's hooks on the optimizer."""
@@ -100,9 +109,10 @@ class StreamingDiLoCo(L.Callback):
         groups: list[list[Tensor]] = [[] for _ in range(FRAGMENTS)]
         for p in sorted(module.parameters(), key=lambda p: -p.numel()):
             min(groups, key=lambda group: sum(map(torch.numel, group))).append(p)
-        outer = [torch.optim.SGD(group, lr=0.7, momentum=0.9, nesterov=True) for group in groups]
-        options = {"pin_memory": False, "use_bucketization": True, "fragment_sync_delay": PERIOD // FRAGMENTS - 1}
-        self.diloco = DiLoCo(self.manager, [*map(nn.ParameterList, groups)], optimizer, outer, PERIOD, **options)
+        outer = [torch.optim.SGD(group, self.outer_lr, self.outer_momentum, nesterov=True) for group in groups]
+        options = {"pin_memory": False, "use_bucketization": True, "fragment_update_alpha": self.keep_local}
+        options["fragment_sync_delay"] = self.period // FRAGMENTS - 1
+        self.diloco = DiLoCo(self.manager, [*map(nn.ParameterList, groups)], optimizer, outer, self.period, **options)
         self.diloco.__enter__()
 
     def on_train_end(self, trainer: L.Trainer, module: L.LightningModule) -> None:
@@ -110,5 +120,5 @@ class StreamingDiLoCo(L.Callback):
         self.diloco.__exit__(None, None, None)
         trainer.strategy.barrier()
         self.manager.shutdown(wait=False)
-        if (committed := self.manager.current_step()) != (due := trainer.global_step * FRAGMENTS // PERIOD):
+        if (committed := self.manager.current_step()) != (due := trainer.global_step * FRAGMENTS // self.period):
             raise RuntimeError(f"torchft committed {committed} of {due} syncs, so its step time is not valid.")

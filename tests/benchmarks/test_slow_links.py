@@ -14,11 +14,11 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import network, node_bytes, trade_off
+from benchmarks import network, node_bytes
 from benchmarks.contenders import LATE, rows
-from benchmarks.images import Classifier
 from benchmarks.network import MTU, Link, Network, Unavailable, build_commands, check, interface_bytes, stale
 from benchmarks.slow_links import Mark, Outcome, curve, measure, table
+from benchmarks.trade_off.tasks import ImageTask
 from lightning_slowmo import PRESETS
 from tests.harness import WorkerFailed, run_trainers
 
@@ -180,36 +180,27 @@ def test_two_hosts_send_the_predicted_bytes_and_sigterm_removes_the_network(righ
 
 @pytest.mark.faults
 @pytest.mark.processes
-def test_the_trade_off_has_time_bytes_and_accuracy_of_the_same_runs(rights, tmp_path):
-    options = [
-        "--hosts",
-        "2",
-        "--steps",
-        "24",
-        "--batch",
-        "2",
-        "--seeds",
-        "2",
-        "--test-images",
-        "40",
-        "--rate",
-        "1gbit",
-        "--out",
-    ]
-    command = [sys.executable, "-m", "benchmarks.trade_off", *options, str(tmp_path / "out")]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=500)
+def test_the_trade_off_tunes_tests_and_times_each_method_and_reuses_its_runs(rights, tmp_path):
+    options = "--hosts 2 --steps 8 --batch 2 --seeds 1 --trials 2 --runs 1 --cycles 1 --test-images 40 --rate 1gbit"
+    command = [sys.executable, "-m", "benchmarks.trade_off", *options.split(), "--out", str(tmp_path / "out")]
+    command += ["--methods", "ddp, accumulate 4", "ddp, float16", "slowmo", "lean"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=900)
     assert done.returncode == 0, done.stderr[-3000:]
-    saved = json.loads((tmp_path / "out.json").read_text())
-    runs = {name: [trade_off.Run(*run) for run in each] for name, each in saved.items()}
     assert (tmp_path / "out.png").read_bytes().startswith(b"\x89PNG")
-    assert (tmp_path / "out.md").read_text() == trade_off.table(runs)
-    network_bytes = sum(p.nbytes for p in Classifier(medium_cnn=True, width=trade_off.WIDTH).parameters())
-    assert runs["ddp"][0].mb == pytest.approx(network_bytes / 1e6, rel=0.05)
-    assert runs["lean"][0].mb < runs["slowmo"][0].mb < runs["ddp"][0].mb / 10
-    for run in (run for name in trade_off.ROWS for run in runs[name]):
-        steps, seconds, _ = zip(*run.curve, strict=True)
-        assert steps == (4, 8, 12, 16, 20, 24)
-        assert 23 * run.ms / 1e3 < seconds[-1]  # which includes the first step
+    assert (tmp_path / "out.md").read_text() in done.stdout
+    cnn, gpt = (task["results"] for task in json.loads((tmp_path / "out.json").read_text()))
+    for results in (gpt, cnn):
+        del results["no communication"]
+        assert {len(result["trials"]) for result in results.values()} == {2}
+        sent = {name: result["usage"][str(1e9)][0][1] for name, result in results.items()}
+        assert sent["lean"] < sent["slowmo"] < sent["ddp"] / 10
+        assert sent["ddp, float16"] == pytest.approx(sent["ddp"] / 2, rel=0.05)
+        assert sent["ddp, accumulate 4"] == pytest.approx(sent["ddp"] / 4, rel=0.05)
+    assert sent["ddp"] == pytest.approx(sum(p.nbytes for p in ImageTask(None).network(0).parameters()), rel=0.05)
+    assert gpt["ddp, float16"]["metrics"]["8"] == pytest.approx(gpt["ddp"]["metrics"]["8"], abs=0.01)
+    again = subprocess.run([*command, "--rate"], capture_output=True, text=True, timeout=500, check=True)
+    assert "Run(" in done.stdout
+    assert "Run(" not in again.stdout
 
 
 @pytest.mark.faults

@@ -1,0 +1,1 @@
+"""Time to DDP's accuracy over slow links, against what people would use instead."""

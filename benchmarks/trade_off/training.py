@@ -1,0 +1,131 @@
+"""Trains one run with the Trainer, with a process on each emulated host."""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import warnings
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+import lightning as L
+import torch
+from torch import Tensor, nn
+from tqdm import tqdm
+
+from benchmarks import images
+from benchmarks.network import Network, enter
+from benchmarks.processes import run_trainers
+from benchmarks.slow_links import FAST, Mark, Outcome, measure
+from benchmarks.stacked import rate_at
+from benchmarks.trade_off.methods import METHODS
+from benchmarks.trade_off.tasks import HELD_OUT, Task
+
+CYCLE = 24
+"""The batches after which every method's communication repeats."""
+
+
+@dataclass(frozen=True)
+class Run:
+    """The settings of one run. The learning-rate schedule spans its ``batches``, which each worker trains on."""
+
+    method: str
+    variant: str
+    lr: float
+    batches: int
+    seed: int
+    held_out: bool = False
+
+
+class Learner(L.LightningModule):
+    """Trains a classifier with Adam, a warm-up and a cosine decay, and records the usage after each batch."""
+
+    def __init__(self, network: nn.Module, lr: float, steps: int) -> None:
+        super().__init__()
+        self.network, self.lr, self.steps = network, lr, steps
+        self.outcome = Outcome()
+
+    def training_step(self, batch: list[Tensor], batch_idx: int) -> Tensor:
+        inputs, labels = batch
+        return nn.functional.cross_entropy(self.network(inputs).flatten(0, -2), labels.flatten())
+
+    def on_train_batch_end(self, *_: Any) -> None:
+        self.outcome.marks.append(Mark.now())
+
+    def configure_optimizers(self) -> Any:
+        optimizer = torch.optim.Adam(self.parameters(), self.lr, fused=True)
+        factor = partial(rate_at, steps=self.steps, warmup=self.steps // 20)
+        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, factor)
+        return {"optimizer": optimizer, "lr_scheduler": {"scheduler": scheduler, "interval": "step"}}
+
+
+@dataclass(frozen=True)
+class Testbed:
+    """A task on a network of hosts.
+
+    Attributes:
+        task: the model and its metric.
+        network: the hosts.
+        data: the folder into which the task has saved its data.
+        batch: the batch size per worker.
+        test_samples: the number of samples per evaluation.
+        cache: the JSON file with the metrics of the finished runs.
+    """
+
+    task: Task
+    network: Network
+    data: Path
+    batch: int
+    test_samples: int
+    cache: Path
+
+    def metric(self, run: Run) -> float:
+        """Return the final metric of a run, and train it unless it is cached. It does not depend on the link."""
+        setup = f"{self.task}, {self.network.hosts} hosts, batch {self.batch}, {self.test_samples} test samples"
+        cached = json.loads(self.cache.read_text()) if self.cache.exists() else {}
+        metrics = cached.setdefault(setup, {})
+        if repr(run) not in metrics:
+            metrics[repr(run)] = fmean(score for _, scores in self._train(run, FAST) for score in scores)
+            self.cache.write_text(json.dumps(cached, indent=1))
+            tqdm.write(f"{self.task.name}, {run}: {metrics[repr(run)]:.{self.task.measure.digits}f}")
+        return metrics[repr(run)]
+
+    def usage(self, run: Run, rate: float, cycles: int) -> Mark:
+        """Return the seconds and bytes per batch on links of this rate, over some cycles that follow the first."""
+        results = replace(self, test_samples=1)._train(replace(run, batches=(1 + cycles) * CYCLE), rate)
+        return measure([outcome for outcome, _ in results], CYCLE)
+
+    def _train(self, run: Run, rate: float) -> list[tuple[Outcome, list[float]]]:
+        self.network.set_rate(rate)
+        environment = {"MASTER_ADDR": self.network.address(0), "GLOO_SOCKET_IFNAME": "eth0"}
+        limit = 120 + 10 * run.batches
+        return run_trainers(self.network.hosts, self._train_on_host, run, environment=environment, limit=limit)
+
+    def _train_on_host(self, rank: int, run: Run) -> tuple[Outcome, list[float]]:
+        """Return this worker's usage, and the final model's metric on each of this worker's test samples."""
+        enter(self.network.name(rank))
+        warnings.simplefilter("ignore")
+        logging.disable(logging.INFO)
+        method, hosts = METHODS[run.method], self.network.hosts
+        row, steps = method.variants[run.variant], math.ceil(run.batches / method.accumulate)
+        trainer = L.Trainer(
+            accelerator="cpu",
+            devices=hosts,
+            strategy=row.strategy(),
+            max_steps=steps,
+            accumulate_grad_batches=method.accumulate,
+            barebones=True,
+            callbacks=row.callback([*map(self.network.address, range(hosts))]) if row.callback else None,
+        )
+        data = self.data / HELD_OUT if run.held_out else self.data
+        learner = Learner(self.task.network(run.seed), run.lr, steps)
+        trainer.fit(learner, images.loader(images.Batches(data, rank, hosts, self.batch, run.seed)))
+        network, scores = learner.network.eval(), []
+        with torch.no_grad():
+            for inputs, labels in images.TestShare(data, rank, hosts, max(hosts, self.test_samples)):
+                scores += self.task.scores(network(inputs), labels).tolist()
+        return learner.outcome, scores
