@@ -6,6 +6,7 @@ These commands freeze a version's checkpoints of all cases that it knows, with t
     PYTHONPATH=<0.6> python tests/compat/runs.py FOLDER "sharded slow state"
     PYTHONPATH=<0.6> python tests/compat/runs.py FOLDER "elastic lean"    # beside its slowmo-rendezvous 29400
     PYTHONPATH=<0.6> torchrun --nproc-per-node 4 tests/compat/runs.py FOLDER
+    PYTHONPATH=<0.9> torchrun --nproc-per-node 4 tests/compat/runs.py FOLDER lean_fsdp
     tar --sort=name -cJf tests/compat/saved_by_0.6.tar.xz -C FOLDER .
 """
 
@@ -96,8 +97,8 @@ HIERARCHICAL = {
 }
 """Cases of two workers with two processes each. All but the plain SlowMo are saved with an all-reduce in flight."""
 
-SHARDS = "slowmo_fsdp"
-"""A further case: two workers of two processes each, with halves of the model."""
+SHARDS, LEAN_SHARDS = "slowmo_fsdp", "lean_fsdp"
+"""Further cases: two workers of two processes each, with halves of the model."""
 
 ELASTIC = "elastic lean"
 """A further case: one elastic worker, whose outer learning rate makes it sync although it is alone."""
@@ -164,9 +165,10 @@ class Save(L.Callback):
 
 def fit(case, save=None, resume=None, workers=2, callbacks=(), rendezvous="127.0.0.1:29400"):
     """Train; returns the loss of each worker at each step, and the weights at the end."""
-    make, kind = (CASES | HIERARCHICAL).get(case, CASES["slowmo"])
-    module = (Sharded if case == SHARDS else WithTable if "a table" in case else Net)(kind)
-    if case == SHARDS:
+    make, kind = (CASES | HIERARCHICAL).get(case, CASES["lean" if case == LEAN_SHARDS else "slowmo"])
+    sharded = case in (SHARDS, LEAN_SHARDS)
+    module = (Sharded if sharded else WithTable if "a table" in case else Net)(kind)
+    if sharded:
         place = {"devices": 4, "strategy": ls.SlowMoModelParallelStrategy(make(), workers=2)}
     elif case == ELASTIC:
         lean = ls.Lean(sync_every=3, outer_lr=0.9)

@@ -124,33 +124,34 @@ def resume_elastic(rank, folder, version):
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize(("version", "all_reduce"), [("0.7", LeanMean), ("0.8", BlockMean)])
+@pytest.mark.parametrize(("version", "all_reduce"), [("0.7", LeanMean), ("0.8", BlockMean), ("0.9", BlockMean)])
 def test_an_elastic_worker_continues_as_in_the_version_that_saved_it(folders, version, all_reduce):
     resumed, kind = run_trainers(1, resume_elastic, folders[version], version)[0]
     assert kind is all_reduce
     assert_continues(folders[version], version, runs.ELASTIC, resumed)
 
 
-def resume_shards(rank, paths):
+def resume_shards(rank, case, paths):
     losses = []
     for version, path in paths.items():
         with with_the_rate_of(version):
-            losses.append(runs.fit(runs.SHARDS, resume=path)["losses"])
+            losses.append(runs.fit(case, resume=path)["losses"])
     return losses
 
 
 @pytest.mark.processes
-def test_shards_continue_as_in_the_version_that_saved_them(folders):
-    went = {version: file for version, folder in folders.items() for file in folder.glob(f"{runs.SHARDS}.json")}
+@pytest.mark.parametrize(("case", "since"), [(runs.SHARDS, "0.2"), (runs.LEAN_SHARDS, "0.9")])
+def test_shards_continue_as_in_the_version_that_saved_them(folders, case, since):
+    went = {version: file for version, folder in folders.items() for file in folder.glob(f"{case}.json")}
     try:
-        FileSystemReader(went["0.2"].with_suffix(".ckpt")).read_metadata()
+        FileSystemReader(went[since].with_suffix(".ckpt")).read_metadata()
     except ValueError as error:  # TensorProperties has gained a field, strides
         if torch.__version__ >= SHARDS_TORCH or "too many values to unpack (expected 5" not in str(error):
             raise
         pytest.skip(f"torch {torch.__version__} cannot read the distributed checkpoints of torch {SHARDS_TORCH}")
     paths = {version: str(file.with_suffix(".ckpt")) for version, file in went.items()}
-    goes = run_trainers(4, resume_shards, paths)[0]
-    assert len(went) == len(VERSIONS) - 1  # 0.1 had no shards
+    goes = run_trainers(4, resume_shards, case, paths)[0]
+    assert [*went] == VERSIONS[VERSIONS.index(since) :]
     for file, losses in zip(went.values(), goes, strict=True):
         before = json.loads(file.read_text())["losses"]
         assert losses == pytest.approx({name: before[name] for name in losses}, rel=1e-9)
