@@ -184,7 +184,7 @@ class WeightOverwriteDetector:
         """Point the views of the watched elements at the parameters' current memory, and return them."""
         views = self._views = [_sample_view(local_tensor(p), p in self._of_convolutions) for p in self._parameters]
         plain = all(type(view) is Tensor and view.is_cpu and view.dtype is torch.float32 for view in views)
-        self._memory = [np.from_dlpack(view).data for view in views] if plain else None
+        self._memory = [np.from_dlpack(view) for view in views] if plain else None
         self._addresses = self._current_addresses()
         return views
 
@@ -199,7 +199,7 @@ class WeightOverwriteDetector:
 
     def _read(self) -> Sample:
         if self._memory is not None:
-            return b"".join(map(memoryview.tobytes, self._memory))
+            return np.concatenate(self._memory).tobytes() if self._memory else b""
         if len({layout[2] for layout in self._layouts}) > 1:
             return torch.cat([view.to(self._owners.device) for view in self._views])
         return torch.cat(self._views)
