@@ -48,7 +48,7 @@ def approach_time_limit(job: str) -> None:
 
 def restart_when_requeued(job: str) -> None:
     """Wait until a job is in the queue again, and spare it SLURM's delay of two minutes."""
-    wait_until(lambda: field(job, "State") not in ("RUNNING", "COMPLETING"), pause=0.5)
+    wait_until(lambda: field(job, "State") not in ("RUNNING", "SIGNALING", "COMPLETING"), pause=0.5)
     assert field(job, "State") == "PENDING"
     # A node refuses a job that restarts in the second in which its credential was revoked.
     call("scontrol", "update", f"JobId={job}", "TimeLimit=60", "StartTime=now+3")
