@@ -115,10 +115,10 @@ def markdown(comparisons: Sequence[Comparison], rates: Sequence[float]) -> str:
 @rc_context(STYLE)
 def draw(comparisons: Sequence[Comparison], rates: Sequence[float], path: Path) -> None:
     """Plot the seconds to the target, in one panel per link and task."""
-    figure = Figure(figsize=(1.5 + 3.7 * len(comparisons), 0.4 + 2.4 * len(rates)), layout="constrained")
-    panels = figure.subplots(len(rates), len(comparisons), squeeze=False, sharey=True)
-    for row, rate in zip(panels, rates, strict=True):
-        for axes, comparison in zip(row, comparisons, strict=True):
+    figure = Figure(figsize=(1.5 + 3.7 * len(rates), 0.4 + 2.4 * len(comparisons)), layout="constrained")
+    panels = figure.subplots(len(comparisons), len(rates), squeeze=False, sharey=True)
+    for row, comparison in zip(panels, comparisons, strict=True):
+        for axes, rate in zip(row, rates, strict=True):
             _draw_bars(axes, comparison, rate)
     panels[0, 0].invert_yaxis()
     for axes in panels[-1]:
@@ -134,5 +134,5 @@ def _draw_bars(axes: Axes, comparison: Comparison, rate: float) -> None:
         bars = axes.barh(name, seconds, xerr=interval, color=METHODS[name].colour, error_kw={"linewidth": 0.8})
         axes.bar_label(bars, [_seconds(need, per_batch)], padding=3)
     axes.set_title(f"{comparison.task}, {_link(rate)}", loc="left")
-    axes.margins(x=0.15)
+    axes.margins(x=0.18)
     axes.grid(False)
