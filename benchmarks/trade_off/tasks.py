@@ -11,8 +11,8 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks import images
-from benchmarks.problems import Text
 from benchmarks.problems.problem import Measure
+from benchmarks.rows import CHARACTERS
 from recipes.images.networks import small_cnn
 
 HELD_OUT = "held_out"
@@ -55,19 +55,16 @@ class TextTask:
     lr: ClassVar[float] = 8e-3
     measure: ClassVar[Measure] = Measure("bits per character", 3, lower=True)
 
-    def _problem(self) -> Text:
-        return Text(str(self.path), length=48, layers=2, width=64)
-
     def save(self, folder: Path) -> None:
         """Write the inputs and labels of each split."""
-        problem = self._problem()
+        problem = CHARACTERS(str(self.path))
         for held_out, target in ((False, folder), (True, folder / HELD_OUT)):
             for split, (sequences,) in zip(images.SPLITS, problem.data(held_out), strict=True):
                 torch.save((sequences[:, :-1], sequences[:, 1:]), target / f"{split}.pt")
 
     def network(self, seed: int) -> nn.Module:
         """Return the initial network."""
-        problem = self._problem()
+        problem = CHARACTERS(str(self.path))
         gpt = problem.module().get_submodule("gpt")
         for parameter, value in zip(gpt.parameters(), problem.initial(seed), strict=True):
             parameter.detach().copy_(value)
