@@ -21,6 +21,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from recipes.configuration.hydra_context import hydra_job, with_current_hydra
 from recipes.launching.ranks import is_first_process, started_outside  # noqa: F401  (re-exported)
+from recipes.launching.slurm import Requeued
 from recipes.tracking.logs import LOG
 
 if TYPE_CHECKING:
@@ -109,7 +110,13 @@ def _run_worker(config: DictConfig, hydra: DictConfig | None) -> Record | None:
     from recipes.training import job
 
     with hydra_job(hydra) if hydra is not None else nullcontext():
-        return job.run(config)
+        try:
+            return job.run(config)
+        except SystemExit as stop:
+            if stop.code or isinstance(stop, Requeued):
+                raise
+            # After exit code 0, the elastic agent would wait for this worker's result without a limit.
+            raise RuntimeError("SIGTERM or a call of sys.exit() ended it before the run had finished.") from stop
 
 
 @contextmanager

@@ -125,7 +125,7 @@ class Requeue(L.Callback):
             return
         error = trainer.strategy.broadcast(_requeue_job() if trainer.is_global_zero else None)
         if not error:
-            sys.exit(0)
+            raise slurm.Requeued(0)
         rank_zero_warn(f"The job cannot be requeued ({error}). It trains until its time limit; then submit it again.")
 
 

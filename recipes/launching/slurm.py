@@ -18,6 +18,10 @@ received: set[int] = set()
 """The signals that have arrived since :func:`record_signals`."""
 
 
+class Requeued(SystemExit):
+    """Ends a worker whose job has been requeued. SLURM then terminates the job's other processes."""
+
+
 def in_job() -> bool:
     """Return whether this process is part of a SLURM job that is not interactive, by Lightning's convention."""
     return "SLURM_JOB_ID" in os.environ and os.environ.get("SLURM_JOB_NAME") not in ("bash", "interactive")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import subprocess
 import sys
 from itertools import pairwise
@@ -15,6 +16,7 @@ import yaml
 from hydra import compose, initialize_config_dir
 from hydra.errors import ConfigCompositionException
 from hydra.utils import instantiate
+from lightning import Callback
 from omegaconf import OmegaConf
 
 from lightning_slowmo import PRESETS
@@ -246,6 +248,20 @@ def test_a_worker_that_fails_ends_the_run_with_its_message(tmp_path):
     last = done.stderr[done.stderr.index("Error executing job") :]
     assert "of 2 failed with exit code 1. ValueError: drops must be ascending fractions" in last
     assert not (tmp_path / "run" / "result.json").exists()
+
+
+class Terminate(Callback):
+    def on_train_batch_start(self, *_):
+        signal.raise_signal(signal.SIGTERM)  # Lightning then exits with code 0
+
+
+@pytest.mark.faults
+@pytest.mark.processes
+def test_a_worker_that_exits_with_code_0_and_no_result_ends_the_run(tmp_path):
+    terminate = f"+callbacks.terminate._target_={__name__}.Terminate"
+    done = command_line(tmp_path, *SHORT, "trainer.devices=1", "strategy=ddp", terminate)
+    assert done.returncode == 1
+    assert "SIGTERM or a call of sys.exit() ended it before the run had finished" in done.stderr
 
 
 @pytest.mark.processes
