@@ -116,7 +116,7 @@ def _classify(optimizer: Any) -> bool:
     except Exception as error:
         if wrapped := _wrapped(optimizer):
             return proportional(wrapped)
-        if not known:
+        if not known and optimizer.param_groups:  # Lightning's placeholder for no optimizer has no groups
             warnings.warn(
                 f"{type(optimizer).__name__} is treated like Adam, because a trial step on a new instance failed with "
                 f"{error!r}. If it is a variant of SGD, derive it from torch.optim.SGD, or let its constructor take "

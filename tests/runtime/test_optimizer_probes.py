@@ -6,6 +6,7 @@ from threading import Event
 import pytest
 import torch
 import torch.distributed as dist
+from lightning.pytorch.core.optimizer import _MockOptimizer
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.utils._python_dispatch import is_in_torch_dispatch_mode
 
@@ -168,3 +169,8 @@ def test_slowmo_resets_the_momentum_of_muon_but_not_of_rmsprop(workers, name):
     optimizer.step()
     engine.after_step()
     assert optimizer.state[p]["momentum_buffer"].any() == (name == "RMSprop")
+
+
+@pytest.mark.filterwarnings("error:.*treated like Adam")
+def test_lightnings_placeholder_for_no_optimizer_causes_no_warning():
+    assert not proportional(_MockOptimizer())
