@@ -20,7 +20,8 @@ from tests.recipes.small_runs import CONF, configuration, configured, run_all
 
 FOLDER = CONF / "experiment"
 EXPERIMENTS = sorted(str(path.relative_to(FOLDER).with_suffix("")) for path in FOLDER.rglob("[!_]*.yaml"))
-OWN = {"cifar10_small", "cifar10_scaled", "digits", "multi30k", "multi30k_scaled", "text"}
+MULTI30K = {"multi30k", "multi30k_scaled", "multi30k_long"}
+OWN = {"cifar10_small", "cifar10_scaled", "cifar10_gossip", "digits", "text", *MULTI30K}
 OWN |= {f"mnist_{paper}" for paper in ("slowmo", "squarm", "qprsgd", "apmsqueeze")}
 """Folders of experiments that are no paper's."""
 
@@ -47,7 +48,7 @@ def test_every_row_of_the_slowmo_papers_table_has_an_experiment():
 
 @pytest.mark.parametrize("experiment", EXPERIMENTS)
 def test_every_experiment_composes_and_matches_the_signatures_of_its_targets(experiment, tmp_path):
-    if folder_of(experiment) in ("multi30k", "multi30k_scaled", "wmt16") and find_spec("fairseq") is None:
+    if folder_of(experiment) in (*MULTI30K, "wmt16") and find_spec("fairseq") is None:
         pytest.skip("fairseq is not installed: pip install 'lightning-slowmo[translation]'")
     composed = configured(tmp_path, [f"experiment={experiment}"])
     configuration_check.check_names(composed)
@@ -154,7 +155,7 @@ def test_image_experiments_train(tmp_path, every):
     runs: dict[Path, list[str]] = {}
     folders: set[str] = set()
     for experiment in EXPERIMENTS if every else ("cifar10/slowmo_sgp", "imagenet/slowmo_local_sgd"):
-        if folder_of(experiment) in ("multi30k", "multi30k_scaled", "wmt16", "text"):
+        if folder_of(experiment) in (*MULTI30K, "wmt16", "text"):
             continue  # in test_translation.py and test_text.py
         overrides = [f"experiment={experiment}", "trainer=cpu", "trainer.devices=2", "callbacks=default"]
         overrides += ["trainer.max_epochs=1", "trainer.limit_train_batches=2", "data.batch_size=2"]

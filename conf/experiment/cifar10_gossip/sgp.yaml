@@ -1,0 +1,8 @@
+# @package _global_
+# SGP: gossip with one peer at every step.
+defaults:
+  - cifar10_scaled/_base
+  - override /strategy: sgp
+
+optimizer:
+  lr: 0.64

@@ -1,0 +1,13 @@
+# @package _global_
+# SGP with SlowMo. Each worker's momentum is maintained.
+defaults:
+  - cifar10_scaled/_base
+  - override /strategy: slowmo_sgp
+
+optimizer:
+  lr: 0.32
+strategy:
+  algorithm:
+    sync_every: 12
+    slow_momentum: 0.5
+    inner_buffers: maintain

@@ -1,0 +1,8 @@
+title: "SlowMo, Table 1 at small scale: CIFAR-10 over gossip"
+seeds: [11, 12, 13, 14, 15]
+rows:
+  - cifar10_gossip/sgp
+  - cifar10_gossip/slowmo_sgp
+  - cifar10_gossip/osgp
+  - cifar10_gossip/slowmo_osgp
+report: --also train/epoch_loss --paper cifar10
