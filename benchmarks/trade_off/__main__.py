@@ -41,11 +41,11 @@ from lightning_slowmo.quantities import bandwidth
 TUNING_SEED = 101
 
 
-def tuned(testbed: Testbed, name: str, given: argparse.Namespace) -> Result:
+def tuned(testbed: Testbed, name: str, steps: int, given: argparse.Namespace) -> Result:
     """Run a method's trials."""
 
     def trial(variant: str, lr: float) -> Run:
-        return Run(name, variant, lr, given.steps, TUNING_SEED, held_out=True)
+        return Run(name, variant, lr, steps, TUNING_SEED, held_out=True)
 
     def score(variant: str, lr: float) -> float:
         return testbed.task.measure.merit(testbed.metric(trial(variant, lr)))
@@ -70,15 +70,16 @@ def final_metrics(testbed: Testbed, best: Run, seeds: int, target: float | None)
 def compare(testbed: Testbed, given: argparse.Namespace) -> Comparison:
     """Tune, test and time all methods on one task."""
     task, target = testbed.task, None
-    results = {ALONE: Result(Run(ALONE, DEFAULT, task.lr, given.steps, TUNING_SEED))}
+    steps = given.steps or task.steps
+    results = {ALONE: Result(Run(ALONE, DEFAULT, task.lr, steps, TUNING_SEED))}
     for name in tqdm(dict.fromkeys(["ddp", *given.methods]), desc=f"{task.name}, training", unit="method"):
-        result = results[name] = tuned(testbed, name, given)
+        result = results[name] = tuned(testbed, name, steps, given)
         result.metrics = final_metrics(testbed, result.tuned, given.seeds, target)
-        target = fmean(results["ddp"].metrics[given.steps])
+        target = fmean(results["ddp"].metrics[steps])
     turns = [*product(range(given.runs), given.rate, results.values())]
     for _, rate, result in tqdm(turns, desc=f"{task.name}, timing", unit="run"):
         result.usage.setdefault(rate, []).append(testbed.usage(result.tuned, rate, given.cycles))
-    return Comparison(task.name, task.measure, given.steps, results)
+    return Comparison(task.name, task.measure, steps, results)
 
 
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
@@ -95,7 +96,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         "--rate", nargs="*", type=bandwidth, default=[1e8, 1e9], help="bandwidths, such as 1gbit; none skips the timing"
     )
     add("--hosts", type=int, default=4, help="number of hosts, with one worker each")
-    add("--steps", type=int, default=600, help="steps of DDP, whose result is the target")
+    add("--steps", type=int, help="steps of DDP, whose result is the target (default: the task's)")
     add("--batch", type=int, default=8, help="batch size per worker")
     add("--lr", type=float, help="peak learning rate of each method's first trial")
     add("--trials", type=int, default=6, help="trials per method")
@@ -106,7 +107,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--out", type=Path, default=Path("trade_off"), help="output path, without a suffix")
     given = parser.parse_args(arguments)
     for name, least in {"hosts": 2, "steps": 2**DOUBLINGS, "trials": 1, "seeds": 1, "runs": 1, "cycles": 1}.items():
-        if getattr(given, name) < least:
+        if getattr(given, name) is not None and getattr(given, name) < least:
             parser.error(f"--{name} must be at least {least}.")
     for path in (given.data, given.text, given.out.parent):
         if path and not path.exists():

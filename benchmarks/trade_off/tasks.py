@@ -26,6 +26,7 @@ class ImageTask:
     path: Path | None
     name: ClassVar[str] = "CNN"
     lr: ClassVar[float] = 4e-3
+    steps: ClassVar[int] = 600
     measure: ClassVar[Measure] = Measure("accuracy, %", 1)
 
     def save(self, folder: Path) -> None:
@@ -53,6 +54,7 @@ class TextTask:
     path: Path
     name: ClassVar[str] = "GPT"
     lr: ClassVar[float] = 8e-3
+    steps: ClassVar[int] = 400
     measure: ClassVar[Measure] = Measure("bits per character", 3, lower=True)
 
     def save(self, folder: Path) -> None:
