@@ -3,7 +3,6 @@ seeds: [11, 12, 13, 14, 15]
 rows:
   - multi30k_long/local_adam
   - multi30k_long/slowmo_local_adam
-  - multi30k_long/slowmo_default
   - multi30k_long/sgp
   - multi30k_long/slowmo_sgp
 report: --also train/epoch_loss --also val/nll --paper wmt16

@@ -65,7 +65,7 @@ def test_the_cnn_trains_as_with_the_simulated_strategy(row, images, float64, tmp
     assert_same_run(tmp_path, f"experiment=cifar10_gossip/{row}", *images)
 
 
-@pytest.mark.parametrize("row", ["local_adam", "slowmo_local_adam", "slowmo_default", "sgp", "slowmo_sgp"])
+@pytest.mark.parametrize("row", ["local_adam", "slowmo_local_adam", "sgp", "slowmo_sgp"])
 def test_the_transformer_trains_as_with_the_simulated_strategy(row, sentences, float64, tmp_path):
     with torch.compiler.set_stance("force_eager"):  # compiling takes minutes
         assert_same_run(tmp_path, f"experiment=multi30k_long/{row}", *sentences)

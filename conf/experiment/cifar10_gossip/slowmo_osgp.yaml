@@ -5,7 +5,7 @@ defaults:
   - override /strategy: slowmo_osgp
 
 optimizer:
-  lr: 0.16
+  lr: 0.64
 strategy:
   algorithm:
     sync_every: 12

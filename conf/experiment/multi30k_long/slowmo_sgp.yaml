@@ -5,9 +5,9 @@ defaults:
   - override /strategy: slowmo_sgp
 
 optimizer:
-  lr: 0.01
+  lr: 0.02
 strategy:
   algorithm:
     sync_every: 12
-    slow_momentum: 0.4
+    slow_momentum: null  # the default: it rises to 0.5 within 100 slow updates
     inner_buffers: maintain
