@@ -22,7 +22,7 @@ FIXED_OPTIONS = {"precision": "32-true", "accumulate_grad_batches": 1, "gradient
 
 
 def trainer(strategy: SimulatedStrategy, callbacks: list[L.Callback], **options: Any) -> L.Trainer:
-    """Return a recipe's Trainer, with :class:`FlatWorkers` in place of its simulated strategy.
+    """Return a recipe's Trainer on the CPU, with :class:`FlatWorkers` in place of its simulated strategy.
 
     Raises:
         ValueError: if the algorithm or an option of the Trainer would give other results here.
@@ -33,6 +33,7 @@ def trainer(strategy: SimulatedStrategy, callbacks: list[L.Callback], **options:
         require(options[name] == value, f"trainer.{name}={value}")
     kept = [each for each in callbacks if not isinstance(each, NativeConvolutions)]
     kept = [_Progress() if isinstance(each, Progress) else each for each in kept]
+    options["accelerator"] = "cpu"
     return L.Trainer(strategy=FlatWorkers(strategy.algorithm, strategy.num_workers), callbacks=kept, **options)
 
 
