@@ -2,7 +2,7 @@
 
     slowmo-reproduce multi30k_long trainer._target_=benchmarks.fast_simulation.trainer
 
-The networks of these tables are so small that ``SimulatedStrategy`` spends most of its time in Python. Here each
+The networks of these tables are so small that ``SimulatedStrategy`` spends much of its time on overhead. Here each
 worker's model is one flat vector, and functions that are written for these two networks compute the gradients. The
 package's algorithms, and the recipes' initial weights, batches, optimizer, schedule and evaluation stay the same.
 The results differ by rounding, and in the random crops and flips. Runs cannot be resumed.
