@@ -11,7 +11,6 @@ import multiprocessing
 import os
 import signal
 import sys
-import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
@@ -66,10 +65,9 @@ def start_workers(config: DictConfig, processes: int) -> Record:
         RuntimeError: with the error of the first worker that failed. The others have been terminated.
         SystemExit: on SIGTERM or SIGINT, which must end a whole sweep and not only its current job.
     """
-    from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, SignalException
-    from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
-    from torch.distributed.launcher.api import LaunchConfig, elastic_launch
+    from torch.distributed.elastic.multiprocessing import SignalException
 
+    from recipes.launching.agent import _run_in_workers, _WorkerError
     from recipes.training import job
 
     if multiprocessing.get_start_method() not in multiprocessing.get_all_start_methods():
@@ -78,32 +76,15 @@ def start_workers(config: DictConfig, processes: int) -> Record:
     multiprocessing.get_context("forkserver").set_forkserver_preload([job.__name__, *sorted(modules)])
     if os.environ.get("HYDRA_FULL_ERROR") != "1":  # the agent would print the traceback that is in the run's log
         logging.getLogger("torch.distributed.elastic.multiprocessing.api").setLevel(logging.CRITICAL)
-    with tempfile.TemporaryDirectory() as error_files, _restoring_signal_handlers():
-        launch = LaunchConfig(
-            min_nodes=1,
-            max_nodes=1,
-            nproc_per_node=processes,
-            run_id="run",
-            rdzv_backend="c10d",
-            rdzv_endpoint="127.0.0.1:0",
-            local_addr="127.0.0.1",
-            max_restarts=0,
-            monitor_interval=0.5,
-            start_method="forkserver",
-            logs_specs=DefaultLogsSpecs(log_dir=error_files),
-        )
+    with _restoring_signal_handlers():
         try:
-            return elastic_launch(launch, _run_worker)(config, with_current_hydra(config))[0]
+            return _run_in_workers(_run_worker, (config, with_current_hydra(config)), processes)
         except SignalException as received:
             print(f"Stopped by {received.sigval.name}.", file=sys.stderr)
             sys.exit(128 + received.sigval)
-        except ChildFailedError as error:
-            rank, failure = error.get_first_failure()
-            message = failure.message["message"] if isinstance(failure.message, dict) else failure.message
-            raise RuntimeError(
-                f"Worker {rank} of {processes} failed with exit code {failure.exitcode}. {message}\n"
-                f"The workers' output and tracebacks are in {os.path.join(config.run.folder, LOG)}."
-            ) from None
+        except _WorkerError as error:
+            log = os.path.join(config.run.folder, LOG)
+            raise RuntimeError(f"{error}\nThe workers' output and tracebacks are in {log}.") from None
 
 
 def _run_worker(config: DictConfig, hydra: DictConfig | None) -> Record | None:
@@ -115,7 +96,7 @@ def _run_worker(config: DictConfig, hydra: DictConfig | None) -> Record | None:
         except SystemExit as stop:
             if stop.code or isinstance(stop, Requeued):
                 raise
-            # After exit code 0, the elastic agent would wait for this worker's result without a limit.
+            # After exit code 0, the agent would report the other workers' lost connections as the cause.
             raise RuntimeError("SIGTERM or a call of sys.exit() ended it before the run had finished.") from stop
 
 

@@ -255,13 +255,26 @@ class Terminate(Callback):
         signal.raise_signal(signal.SIGTERM)  # Lightning then exits with code 0
 
 
+class ExitWithoutUnwinding(Callback):
+    def on_train_batch_start(self, *_):
+        os._exit(0)
+
+
 @pytest.mark.faults
 @pytest.mark.processes
-def test_a_worker_that_exits_with_code_0_and_no_result_ends_the_run(tmp_path):
-    terminate = f"+callbacks.terminate._target_={__name__}.Terminate"
-    done = command_line(tmp_path, *SHORT, "trainer.devices=1", "strategy=ddp", terminate)
+@pytest.mark.parametrize(
+    ("callback", "message"),
+    [
+        ("Terminate", "SIGTERM or a call of sys.exit() ended it before the run had finished"),
+        ("ExitWithoutUnwinding", "Worker 0 of 1 exited with code 0 before the run had finished"),
+    ],
+    ids=["SIGTERM", "os._exit"],
+)
+def test_a_worker_that_exits_with_code_0_and_no_result_ends_the_run(tmp_path, callback, message):
+    exiting = f"+callbacks.exiting._target_={__name__}.{callback}"
+    done = command_line(tmp_path, *SHORT, "trainer.devices=1", "strategy=ddp", exiting)
     assert done.returncode == 1
-    assert "SIGTERM or a call of sys.exit() ended it before the run had finished" in done.stderr
+    assert message in done.stderr
 
 
 @pytest.mark.processes
