@@ -496,7 +496,7 @@ def count_steps(port: int, pause: float, rates: Any) -> None:
 @pytest.mark.faults
 @pytest.mark.processes
 def test_workers_do_not_wait_for_a_straggler_of_half_the_speed():
-    speeds = []
+    trainings = []  # both run at the same time, so that the machine's load slows them alike
     for slowest in (0.03, 0.06):
         port, rates = free_port(), _context.Queue()
         server = _context.Process(target=serve, args=(port,), daemon=True)
@@ -505,6 +505,9 @@ def test_workers_do_not_wait_for_a_straggler_of_half_the_speed():
         ]
         for process in (server, *workers):
             process.start()
+        trainings.append((server, workers, rates))
+    speeds = []
+    for server, workers, rates in trainings:
         speeds.append(np.mean([rate for _, rate in sorted(rates.get(timeout=90) for _ in workers)[:3]]))
         for process in workers:
             process.join(30)
