@@ -1,4 +1,4 @@
-"""Fault-tolerant elastic training: during a minute on this machine, workers are killed, suspended and added.
+"""Fault-tolerant elastic training: during a minute or two on this machine, workers are killed, suspended and added.
 
 Plots every worker's loss over time, with these events, to elastic.png.
 """
@@ -58,11 +58,11 @@ def train(name):
         trainer.fit(Digits(file), DataLoader(data, 32, shuffle=True))
 
 
-def wait_for(name):
-    """Wait until a worker has logged its first step."""
-    limit = time.time() + 300
-    while not (Path(f"{name}.txt").exists() and Path(f"{name}.txt").stat().st_size):
-        assert time.time() < limit, f"{name} has not started training."
+def wait_for(name, steps=1):
+    """Wait until a worker has logged this many steps."""
+    log, limit = Path(f"{name}.txt"), time.time() + 300
+    while not log.exists() or log.read_text().count("\n") < steps:
+        assert time.time() < limit, f"{name} has not reached step {steps}."
         time.sleep(0.1)
 
 
@@ -108,6 +108,7 @@ def main():
         after(5, "the rendezvous restarts")
         rendezvous = subprocess.Popen(command, stdout=subprocess.DEVNULL)
         time.sleep(10)
+        wait_for("C", steps=4000)  # a slow machine needs longer to learn the digits
     finally:
         for process in (rendezvous, *processes.values()):
             process.kill()

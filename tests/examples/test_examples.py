@@ -59,7 +59,7 @@ def test_elastic_training_survives_failures_and_plots_them(tmp_path: Path):
         "B resumes",
     ]
     losses = [float(line.split()[1]) for line in (tmp_path / "D.txt").read_text().splitlines()[:-1]]
-    assert losses[-1] < 1  # 2.3 by guessing
+    assert sum(losses[-20:]) / 20 < 1  # 2.3 by guessing
     assert (tmp_path / "elastic.png").exists()
 
 
