@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 from lightning_slowmo.communication.buckets import (
     Bucket,
     bucket_numel,
+    copy_each,
     local_tensor,
     rows_of,
 )
@@ -48,7 +49,7 @@ def adopt_parameters(runtime: Runtime, slices: Slices) -> None:
     if not slices:
         return
     parameters = Bucket([*slices], slices=slices)
-    torch._foreach_copy_(runtime.slow_bucket(parameters, "anchor").tensors, parameters.tensors)
+    copy_each(runtime.slow_bucket(parameters, "anchor").tensors, parameters.tensors)
     for p in slices:
         runtime.state[p].pop("mean", None)
 
@@ -117,8 +118,7 @@ def _step(runtime: Runtime, outer: Optimizer, slices: Slices, momentum: float | 
         state = state if rows == WHOLE else {name: t[rows] for name, t in state.items()}
         outer.state[x0[p]] = state if x0[p] is anchors[p] else _moved(state, x0[p].device)
     outer.step()
-    if x:
-        torch._foreach_copy_([*x.values()], [*x0.values()])
+    copy_each([*x.values()], [*x0.values()])
     for p, rows in slices.items():
         x0[p].grad = None
         _store(runtime.state[p], rows, outer.state[x0[p]])
