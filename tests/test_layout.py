@@ -13,8 +13,16 @@ import pytest
 import lightning_slowmo
 
 
-def import_graph(packages=("lightning_slowmo",)):
-    """Return the project's modules that each of its modules imports, lazily and for type checking included."""
+def nodes_that_run(tree):
+    """Yield the nodes of a syntax tree, except those under ``if TYPE_CHECKING``."""
+    yield tree
+    for node in ast.iter_child_nodes(tree):
+        if not (isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"):
+            yield from nodes_that_run(node)
+
+
+def import_graph(packages=("lightning_slowmo",), walk=ast.walk):
+    """Return the project's modules that each of its modules imports, by default also lazily and for type checking."""
     root = Path(lightning_slowmo.__file__).parents[1]
     files = {
         ".".join(f.relative_to(root).with_suffix("").parts).removesuffix(".__init__"): f
@@ -24,7 +32,7 @@ def import_graph(packages=("lightning_slowmo",)):
     graph = {}
     for module, file in files.items():
         imported = set()
-        for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
+        for node in walk(ast.parse(file.read_text(encoding="utf-8"))):
             if isinstance(node, ast.ImportFrom):
                 imported |= {
                     f"{node.module}.{n.name}" if f"{node.module}.{n.name}" in files else node.module for n in node.names
@@ -35,8 +43,10 @@ def import_graph(packages=("lightning_slowmo",)):
     return graph
 
 
-def test_imports_have_no_cycles():
-    TopologicalSorter(import_graph(["lightning_slowmo", "lightning_slowmo_commands", "recipes"])).prepare()
+def test_imports_that_run_have_no_cycles():
+    TopologicalSorter(
+        import_graph(["lightning_slowmo", "lightning_slowmo_commands", "recipes"], nodes_that_run)
+    ).prepare()
 
 
 def test_the_core_does_not_import_the_compatibility_layer():

@@ -27,8 +27,8 @@ from lightning_slowmo.communication.buckets import Bucket, buckets, local_tensor
 from lightning_slowmo.communication.checksums import norms
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, Sign, check_compressor
+from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean
 from lightning_slowmo.runtime.base import Algorithm, Runtime
-from lightning_slowmo.runtime.compressed_all_reduce import CompressedMean
 
 
 @dataclass(frozen=True)

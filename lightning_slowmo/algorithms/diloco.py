@@ -11,8 +11,8 @@ from torch.optim import SGD, Optimizer
 from lightning_slowmo.checks import check_rate
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, check_compressor
+from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean
 from lightning_slowmo.runtime.base import Algorithm, Runtime
-from lightning_slowmo.runtime.compressed_all_reduce import CompressedMean
 from lightning_slowmo.runtime.outer_loop import OuterLoop, OuterOptimizer
 from lightning_slowmo.runtime.schedules import (
     Ramp,

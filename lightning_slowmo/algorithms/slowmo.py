@@ -29,8 +29,8 @@ from lightning_slowmo.algorithms.local_sgd import LocalSGD
 from lightning_slowmo.checks import check_rate
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor
+from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean
 from lightning_slowmo.runtime.base import Algorithm, Runtime, learning_rates
-from lightning_slowmo.runtime.compressed_all_reduce import CompressedMean
 from lightning_slowmo.runtime.inner_state import InnerBuffers, check_buffers
 from lightning_slowmo.runtime.optimizer_probes import proportional
 from lightning_slowmo.runtime.outer_loop import OuterLoop

@@ -14,14 +14,16 @@ from lightning_slowmo.communication.buckets import Bucket
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import ChunkedTopK, Compressor, check_compressor
 from lightning_slowmo.cost_model import EXCHANGES
+from lightning_slowmo.runtime.all_reduce.base import BucketMean
+from lightning_slowmo.runtime.all_reduce.compressed import bucket_generator
+from lightning_slowmo.runtime.all_reduce.residuals import first_residual, global_parameters
 from lightning_slowmo.runtime.base import Algorithm, Runtime
-from lightning_slowmo.runtime.compressed_all_reduce import bucket_generator, first_residual, global_parameters
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.schedules import Schedule, check_sync_every
 
 
 @dataclass(frozen=True)
-class DecayedMean:
+class DecayedMean(BucketMean):
     """Averages by all-gathering the compressed messages q_i, with a decaying error-feedback residual e_i.
 
     Args:
@@ -29,8 +31,6 @@ class DecayedMean:
         beta: decay factor of the residual per sync.
         seed: seed of the compressor's randomness.
     """
-
-    weighted = True  # by Workers.shares
 
     compressor: Compressor
     beta: float

@@ -23,8 +23,8 @@ from lightning_slowmo.communication.buckets import buckets, local_tensor, precis
 from lightning_slowmo.communication.sharding import sharding_of
 from lightning_slowmo.communication.workers import SimulatedWorkers, Workers
 from lightning_slowmo.compression import Compressor, SignTopK, TopK, check_compressor
+from lightning_slowmo.runtime.all_reduce.compressed import bucket_generator
 from lightning_slowmo.runtime.base import Algorithm, Runtime, average
-from lightning_slowmo.runtime.compressed_all_reduce import bucket_generator
 from lightning_slowmo.runtime.schedules import Schedule, check_sync_every
 from lightning_slowmo.topology import freeze, make
 

@@ -21,8 +21,8 @@ from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compat.deprecated import accept, attribute, deprecated
 from lightning_slowmo.compression import Uniform
 from lightning_slowmo.engine.checkpoint import KEY
+from lightning_slowmo.runtime.all_reduce.chunks import Chunks
 from lightning_slowmo.runtime.base import Algorithm, Runtime
-from lightning_slowmo.runtime.compressed_all_reduce import Chunks
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.schedules import shortest
 

@@ -31,17 +31,18 @@ from lightning_slowmo.strategies import qsdp
 
 MOVED_NAMES = (
     ("algorithms.lean.loop", "compat.lean", "LeanMean UNSPLIT_ROWS"),
+    ("algorithms.lean.loop", "algorithms.lean.config", "LeanConfiguration=Lean"),
     ("communication.buckets", "communication.checksums", "WORDS checksums launch_checksums launch_numbers"),
     ("communication.buckets", "communication.checksums", "norms launch_norms"),
     ("engine.checkpoint", "engine.worker_files", "remove remove_unlisted"),
     ("communication.layout", "runtime.fragments", "VECTOR_UNIT equal_slices whole_tensors"),
     ("communication.workers", "communication.connections", "JOIN_SECONDS"),
     ("communication.workers", "communication.scheduling", "LANES"),
-    ("runtime.compressed_all_reduce", "runtime.owned_ranges", "no_longer_owned"),
+    ("runtime.all_reduce.compressed", "runtime.all_reduce.owned_ranges", "no_longer_owned"),
     ("runtime.base", "runtime.base", "Running=Runtime"),
     ("runtime.outer_loop", "runtime.base", "Running=Runtime"),
     ("runtime.base", "runtime.inner_state", "average_state initial_state reset_state"),
-    ("runtime.outer_loop", "runtime.averaging", "EVAL_AVERAGE"),
+    ("runtime.outer_loop", "runtime.all_reduce.evaluation", "EVAL_AVERAGE"),
     ("runtime.outer_loop", "runtime.inner_state", "check_buffers"),
     ("runtime.outer_loop", "runtime.schedules", "growing=momentum_warmup split_ramp"),
     ("runtime.schedules", "runtime.schedules", "in_phase=with_constant_period parts=fragment_count"),
@@ -65,7 +66,7 @@ FLAT = {
     "workers": "communication.workers",
     "simulated": "communication.simulated communication.workers",
     "buckets": "communication.buckets",
-    "means": "runtime.compressed_all_reduce",
+    "means": "runtime.all_reduce.compressed runtime.all_reduce.chunks runtime.all_reduce.residuals",
     "packing": "compression.packing",
     "links": "cost_model",
     "engine": "engine engine.engine engine.report",
@@ -88,7 +89,7 @@ FLAT = {
 RENAMED = {
     "algorithms.trials": "runtime.optimizer_probes",
     "communication.links": "cost_model",
-    "communication.means": "runtime.compressed_all_reduce",
+    "communication.means": "runtime.all_reduce.compressed",
     "elastic.engine": "elastic.rendezvous",  # for its main()
     "earlier": "compat",
     "earlier.compressors": "compat.compressors",
@@ -107,15 +108,19 @@ RENAMED = {
     "algorithms.pending_sync": "runtime.pending_sync",
     "algorithms.row_rules": "runtime.row_rules",
     "algorithms.schedules": "runtime.schedules",
-    "communication.compressed_all_reduce": "runtime.compressed_all_reduce",
+    "communication.compressed_all_reduce": "runtime.all_reduce.compressed",
     "communication.cost_model": "cost_model",
     "communication.embedding_chunks": "algorithms.lean.embedding_chunks",
     "communication.node_shards": "runtime.node_shards",
     "communication.packing": "compression.packing",
     "communication.period_tuner": "period_tuner",
     "strategies.loops": "strategies.plain_loop",
+    # Of 0.9:
+    "runtime.averaging": "runtime.all_reduce.evaluation",
+    "runtime.compressed_all_reduce": "runtime.all_reduce.compressed",
+    "runtime.owned_ranges": "runtime.all_reduce.owned_ranges",
 }
-"""Modules of 0.5 and 0.7 that programs, pickles or deprecation warnings refer to, and their current names."""
+"""Modules of 0.5, 0.7 and 0.9 that programs, pickles or deprecation warnings refer to, and their current names."""
 
 MOVED = {
     "algorithms": "all_reduce base block_momentum compressed_gossip consensus_step des_loc diloco gossip local_sgd"

@@ -25,8 +25,9 @@ from lightning_slowmo.compression import QSGD, Uniform
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.state import parameter_names, trained_as_agreed
 from lightning_slowmo.presets import PRESETS
+from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean
+from lightning_slowmo.runtime.all_reduce.residuals import ERRORS
 from lightning_slowmo.runtime.base import Algorithm, Runtime
-from lightning_slowmo.runtime.compressed_all_reduce import ERRORS, CompressedMean
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.pending_sync import PendingSync
 from lightning_slowmo.runtime.schedules import PostLocal, Stages

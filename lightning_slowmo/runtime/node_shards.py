@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from itertools import permutations
 from typing import Any
 
@@ -54,6 +55,12 @@ class NodeShards:
         if self.owners is None:
             return [parameters]
         return [[p for p in parameters if self.owners.get(p, 0) == rank] for rank in range(self.node.size)]
+
+    def counting(self, slices: Slices, volume: Callable[[Slices], int]) -> AbstractContextManager[None]:
+        """Return a context that counts the bytes of the whole node for some rows, given a function for one shard's."""
+        if self.owners is None:
+            return nullcontext()
+        return self._workers.counted_as(sum(volume({p: slices[p] for p in shard}) for shard in self.split([*slices])))
 
     def broadcast(self, slices: Slices, tensors: Mapping[Tensor, Tensor] | None = None) -> None:
         """Collective in the node: copy these rows from their owners, of the parameters or of one tensor for each."""

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -25,16 +26,19 @@ from lightning_slowmo.communication.buckets import (
     bucket_numel,
     buckets,
     local_tensor,
+    pipeline,
     preserving,
 )
 from lightning_slowmo.communication.layout import WHOLE, Slices
 from lightning_slowmo.communication.sharding import is_sharded
 from lightning_slowmo.communication.transfer import Transfer
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.runtime import anchors, averaging
+from lightning_slowmo.runtime import anchors
 from lightning_slowmo.runtime import fragments as fragment_schedule
+from lightning_slowmo.runtime.all_reduce.base import EXACT, Average, FragmentMean, as_fragment_mean
+from lightning_slowmo.runtime.all_reduce.evaluation import load_eval_average
+from lightning_slowmo.runtime.all_reduce.residuals import ERRORS
 from lightning_slowmo.runtime.base import Runtime, average
-from lightning_slowmo.runtime.compressed_all_reduce import ERRORS
 from lightning_slowmo.runtime.inner_state import InnerBuffers, treat_inner_state
 from lightning_slowmo.runtime.node_shards import NodeShards
 from lightning_slowmo.runtime.pending_sync import InFlight, PendingSync
@@ -42,9 +46,6 @@ from lightning_slowmo.runtime.schedules import PostLocal, Ramp, Schedule, as_sch
 
 OuterOptimizer = Callable[[Iterable[Any]], Optimizer]
 """Creates an optimizer from parameter groups, as ``functools.partial(torch.optim.Adam, lr=1e-3)`` does."""
-
-Average = Callable[["OuterLoop", Bucket, Tensor], Callable[[], Tensor]]
-"""Launches the all-reduce of a bucket, given its local values, and returns a function that waits for the average."""
 
 
 class OuterLoop(Runtime):
@@ -55,7 +56,7 @@ class OuterLoop(Runtime):
         workers: the workers that train together.
         sync_every: the number of inner steps between two outer steps (tau or H in the papers), or a schedule.
         outer: creates the outer optimizer. With None the average becomes the global parameters, which is Local SGD.
-        average: a compressed all-reduce; None averages exactly.
+        average: a compressed all-reduce, as an object or as a function of each bucket; None averages exactly.
         base: for :class:`~lightning_slowmo.runtime.over_base.OverBase`, which a loop with this argument becomes.
         inner_buffers: what happens to the inner optimizer's state at a sync.
         overlap: the number of steps of the next period during which the all-reduce is in flight.
@@ -90,7 +91,7 @@ class OuterLoop(Runtime):
         sync_every: int | Schedule,
         outer: OuterOptimizer | None = None,
         *,
-        average: Average | None = None,
+        average: FragmentMean | Average | None = None,
         base: Runtime | None = None,
         inner_buffers: InnerBuffers = "maintain",
         overlap: int = 0,
@@ -113,7 +114,7 @@ class OuterLoop(Runtime):
         self.pending_syncs: tuple[PendingSync, ...] = ()
         self._layout: tuple[list[int], list[Slices]] = [], []  # id() of the trained parameters, and their fragments
         self._transfer: Transfer | None = None  # of the last sync, if that ran in the background
-        self.shards = NodeShards(workers, shardable and averaging.is_separable(average) and not (base or skip_average))
+        self.shards = NodeShards(workers, shardable and self._all_reduce.separable and not (base or skip_average))
         if skip_average:
             self.replicated_keys, self.needs_fixed_workers = (), True
 
@@ -145,6 +146,10 @@ class OuterLoop(Runtime):
         """See :class:`Runtime`."""
         return self.workers if self.shards.owners is None else self.workers.between_nodes  # type: ignore[attr-defined]
 
+    @property
+    def _all_reduce(self) -> FragmentMean:
+        return as_fragment_mean(self.average)
+
     def start(self) -> None:
         """Initialize the global parameters x[t,0] from the current parameters."""
         self.shards.assign(self.trained_parameters())
@@ -165,21 +170,26 @@ class OuterLoop(Runtime):
         self.syncs += 1
 
     def _apply_oldest(self) -> None:
-        """Apply one sync's outer step, on top of the progress made during its overlap."""
-        sync, self.pending_syncs = self.pending_syncs[0].located(), self.pending_syncs[1:]
+        """Apply the oldest sync's outer step to all parameters that have not been overwritten since."""
+        sync, self.pending_syncs = self.pending_syncs[0], self.pending_syncs[1:]
         with preserving(self.overwritten.intersection(sync.slices)):
-            for bucket, sent, wait in sync.in_flight:  # the end of an overlapped line 6
-                mean = wait()
-                bucket.add_to(sent, -1)  # now the negative of the progress
-                anchors.write_average(self, bucket, mean, keep_digits=bool(self.outer), slices=sync.slices)
-            owned = self.shards.owned(sync.slices)
-            if self.outer and self._takes_outer_step(sync):
-                anchors.step(self, self.outer, owned, self._outer_momentum(sync.step))  # lines 7 and 8
-            elif self._has_anchors:
-                anchors.adopt_parameters(self, owned)
-            for bucket, minus_progress, _ in sync.in_flight:
-                self._restore_progress(bucket, minus_progress, self.steps - sync.step)
+            self._apply(sync)
             self.shards.broadcast(sync.slices)
+
+    def _apply(self, sync: PendingSync) -> None:
+        """Apply a sync's outer step to this process's rows, on top of the progress made during its overlap."""
+        sync = sync.located()
+        for bucket, sent, mean in sync.in_flight:  # the end of an overlapped line 6
+            mean()  # its transfer may read the values that were sent
+            bucket.add_to(sent, -1)  # now the negative of the progress
+            self._write_average(sync.slices, bucket, mean)
+        owned = self.shards.owned(sync.slices)
+        if self.outer and self._takes_outer_step(sync):
+            anchors.step(self, self.outer, owned, self._outer_momentum(sync.step))  # lines 7 and 8
+        elif self._has_anchors:
+            anchors.adopt_parameters(self, owned)
+        for bucket, minus_progress, _ in sync.in_flight:
+            self._restore_progress(bucket, minus_progress, self.steps - sync.step)
 
     # The average ------------------------------------------------------------------------------------------------------
 
@@ -197,12 +207,25 @@ class OuterLoop(Runtime):
         if self.skip_average:
             return sync
         average(self.workers, [[*restarted]])
-        exact = uncompressed or self.average is None
-        in_flight, self._transfer = averaging.all_reduce(self, slices, self._buckets, exact)
+        in_flight = self._launch(EXACT if uncompressed else self._all_reduce, slices)
         is_empty = not any(p.numel() for p in slices) and not is_sharded(self.synced)  # other shards may have rows
         if self.blocking_sync or is_empty:
             return sync
         return replace(sync, in_flight=in_flight, apply_at=self.steps + self.overlap, overlapped=True)
+
+    def _launch(self, all_reduce: FragmentMean, slices: Slices) -> tuple[InFlight, ...]:
+        """Collective: return the all-reduces of some rows that stay in flight. A blocking sync writes the average."""
+        launches = all_reduce.launch(self, self.shards.owned(slices))
+        with self.shards.counting(slices, partial(all_reduce.fragment_bytes, self)):
+            if not self.blocking_sync:
+                with self.workers.in_background(self.overlap > 0) as self._transfer:
+                    return tuple(launches)
+            pipeline(partial(self._write_average, slices, each.bucket, each.result) for each in launches)
+        self.shards.broadcast(slices)
+        return ()
+
+    def _write_average(self, slices: Slices, bucket: Bucket, mean: Callable[[], Tensor]) -> None:
+        anchors.write_average(self, bucket, mean(), keep_digits=bool(self.outer), slices=slices)
 
     def _reset_inner_state(self, parameters: Collection[Tensor]) -> None:
         treat_inner_state(self, self.inner_buffers, parameters)
@@ -312,7 +335,7 @@ class OuterLoop(Runtime):
 
     def load_eval_average(self) -> None:
         """See :class:`Runtime`."""
-        averaging.load_eval_average(self)
+        load_eval_average(self)
 
     def finish(self) -> None:
         """End training: discard the results of the all-reduces in flight, and gather a sharded state."""

@@ -33,7 +33,8 @@ from lightning_slowmo import (
 from lightning_slowmo.communication.buckets import Bucket
 from lightning_slowmo.elastic.client import RendezvousClient
 from lightning_slowmo.elastic.quorum import Quorum
-from lightning_slowmo.runtime.compressed_all_reduce import Chunks, residuals
+from lightning_slowmo.runtime.all_reduce.chunks import Chunks
+from lightning_slowmo.runtime.all_reduce.residuals import residuals
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from tests.elastic.servers import rendezvous, serve, start
 

@@ -15,7 +15,7 @@ from lightning_slowmo.communication.checksums import checksums, norms
 from lightning_slowmo.compression import Table, table
 from lightning_slowmo.engine.overwrites import WeightOverwriteDetector
 from lightning_slowmo.engine.report import relative_drift
-from lightning_slowmo.runtime.compressed_all_reduce import reduce_by_width
+from lightning_slowmo.runtime.all_reduce.chunks import reduce_by_width
 from lightning_slowmo.runtime.orthogonalize import orthogonal_factor
 from lightning_slowmo.runtime.row_rules import norm_matched_mean, orthogonalized_mean
 from tests.gpu.cases import CASES, train
@@ -24,7 +24,7 @@ from tests.gpu.pretend import CARD, Pretend, tf32
 BRANCHES = {
     "algorithms/lean/all_reduce.py": "test_blocks_that_are_reduced_together_take_the_outer_steps_of_the_cpu",
     "runtime/orthogonalize.py": "test_newton_schulz_gives_singular_values_of_at_most_one",
-    "runtime/compressed_all_reduce.py": "test_matrices_of_similar_widths_are_reduced_together_as_they_are_alone",
+    "runtime/all_reduce/chunks.py": "test_matrices_of_similar_widths_are_reduced_together_as_they_are_alone",
     "compression/rearrangement.py": "tests/compression/test_rearrangement.py",
     "compression/table.py": "test_a_table_in_one_tile_gives_the_bits_of_many_tiles",
     "communication/buckets.py": "test_norms_and_drift_are_those_of_the_cpu",

@@ -16,14 +16,12 @@ from lightning_slowmo.communication.buckets import Bucket, segment_norms
 from lightning_slowmo.communication.workers import one_phase_bytes
 from lightning_slowmo.compression import Uniform
 from lightning_slowmo.compression.owner_messages import OwnerMessages
-from lightning_slowmo.runtime.compressed_all_reduce import (
-    Chunks,
-    CompressedMean,
-    bucket_generator,
+from lightning_slowmo.runtime.all_reduce.chunks import Chunks, reduce_by_width
+from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean, bucket_generator
+from lightning_slowmo.runtime.all_reduce.residuals import (
     chunk_ranges,
     first_residual,
     global_parameters,
-    reduce_by_width,
     second_residual,
 )
 from lightning_slowmo.runtime.offload import at_rest, scratch, write_back

@@ -9,18 +9,22 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache, cached_property
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_slowmo import period_tuner
-from lightning_slowmo.algorithms.lean.loop import LeanConfiguration, LeanLoop
+from lightning_slowmo.algorithms.lean.loop import LeanLoop
 from lightning_slowmo.algorithms.lean.schedule import PERIODS, Stage
 from lightning_slowmo.communication.buckets import local_tensor, wait_for
 from lightning_slowmo.communication.transfer import Transfer
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.period_tuner import SHORTEST, WINDOW, Timing
+
+if TYPE_CHECKING:
+    from lightning_slowmo.algorithms.lean.config import Lean
 
 
 class AutoLeanLoop(LeanLoop):
@@ -33,7 +37,7 @@ class AutoLeanLoop(LeanLoop):
 
     counters = (*LeanLoop.counters, "stages", "timings")
 
-    def __init__(self, config: LeanConfiguration, optimizer: Optimizer, workers: Workers) -> None:
+    def __init__(self, config: Lean, optimizer: Optimizer, workers: Workers) -> None:
         super().__init__(config, optimizer, workers)
         limit = self.schedule.overlap
         self.max_overlap = limit if isinstance(limit, int) else period_tuner.LONGEST

@@ -13,7 +13,7 @@ from lightning_slowmo.communication.layout import WHOLE
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor
 from lightning_slowmo.compression.owner_messages import owner_messages
-from lightning_slowmo.runtime.owned_ranges import OwnedRanges, Ownership
+from lightning_slowmo.runtime.all_reduce.owned_ranges import OwnedRanges, Ownership
 
 
 class BucketLayout:

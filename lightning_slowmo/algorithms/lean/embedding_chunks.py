@@ -12,7 +12,7 @@ from torch.nn.utils.rnn import pad_sequence
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Uniform
 from lightning_slowmo.compression.packing import pack, packed_bytes, unpack
-from lightning_slowmo.runtime.compressed_all_reduce import Chunks
+from lightning_slowmo.runtime.all_reduce.chunks import Chunks
 
 HEADER = torch.bfloat16
 """The dtype of the per-row numbers."""

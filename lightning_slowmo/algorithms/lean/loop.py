@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, Literal, Protocol
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_slowmo.algorithms.diloco import DiLoCo
 from lightning_slowmo.algorithms.lean.all_reduce import BlockMean
 from lightning_slowmo.algorithms.lean.blocks import block_owners, cut_between_blocks, snap_to_blocks
 from lightning_slowmo.algorithms.lean.bucket_layout import BucketLayout
@@ -18,41 +16,28 @@ from lightning_slowmo.algorithms.lean.damping import dense_momenta, prepare_damp
 from lightning_slowmo.algorithms.lean.embeddings import embedding_tables, undo_elementwise_scaling
 from lightning_slowmo.algorithms.lean.progress import MAX_GAIN, ProgressRule, inner_momentum
 from lightning_slowmo.algorithms.lean.progress_state import PROGRESS_KEYS
-from lightning_slowmo.algorithms.lean.schedule import LeanSchedule, Stage
+from lightning_slowmo.algorithms.lean.schedule import Stage
 from lightning_slowmo.communication.buckets import Bucket, buckets, cut_rows, local_tensor, precise, rows_of
 from lightning_slowmo.communication.layout import WHOLE, Slices
 from lightning_slowmo.communication.sharding import by_sharding
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Identity, Uniform
-from lightning_slowmo.runtime.averaging import is_separable
+from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean
+from lightning_slowmo.runtime.all_reduce.residuals import first_residual
 from lightning_slowmo.runtime.base import learning_rates
-from lightning_slowmo.runtime.compressed_all_reduce import CompressedMean, first_residual
 from lightning_slowmo.runtime.optimizer_probes import has_sgd_momentum, proportional
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.pending_sync import PendingSync
 from lightning_slowmo.runtime.row_rules import norm_matched_mean, orthogonalized_mean
+
+if TYPE_CHECKING:
+    from lightning_slowmo.algorithms.lean.config import Lean
 
 FEWEST_BUCKETS, SMALLEST_BUCKET = 8, 3 * 2**22
 """A model's blocks fill this many buckets, unless they would be smaller: an owner's temporaries take three buckets."""
 
 FEW_WORKERS = 8
 """Up to this many workers take at least half of SGD's learning rate."""
-
-
-@dataclass(frozen=True, match_args=False)
-class LeanConfiguration(Protocol):
-    """What the runtime reads of :class:`~lightning_slowmo.Lean`, which imports this module."""
-
-    keep_local: float | Literal["auto"]
-    match_row_norms: bool
-    embedding_step: bool
-    sgd_lr_scale: float | Literal["auto"]
-    damp_momentum: bool | None
-    match_progress: bool
-
-    def outer_loop(self) -> DiLoCo: ...  # noqa: D102
-
-    def schedule(self) -> LeanSchedule: ...  # noqa: D102
 
 
 def _is_half_precision(p: Tensor) -> bool:
@@ -80,7 +65,7 @@ class LeanLoop(OuterLoop):
     _residual_keys = (*OuterLoop._residual_keys, *PROGRESS_KEYS)
     _mean_class: type[CompressedMean] = BlockMean
 
-    def __init__(self, config: LeanConfiguration, optimizer: Optimizer, workers: Workers) -> None:
+    def __init__(self, config: Lean, optimizer: Optimizer, workers: Workers) -> None:
         loop, reduce_fn = config.outer_loop(), norm_matched_mean if config.match_row_norms else orthogonalized_mean
         average = self._mean_class(loop.compressor or Identity(), reduce_fn=reduce_fn)
         arguments: dict[str, Any] = loop.loop_arguments() | {"average": average}
@@ -209,7 +194,7 @@ class LeanLoop(OuterLoop):
         on the buckets, as a table's do, these keep the size ``bucket_numel``, and half precision is not cut.
         """
         groups, most = self.trained_groups(), self.bucket_numel
-        independent = self.bounded_blocks and is_separable(self.average) and not self.config.damp_momentum
+        independent = self.bounded_blocks and self._all_reduce.separable and not self.config.damp_momentum
         if independent and most > SMALLEST_BUCKET:
             most = min(most, max(SMALLEST_BUCKET, sum(p.numel() for group in groups for p in group) // FEWEST_BUCKETS))
         for bucket in buckets([[p for p in group if p not in self.tables] for group in groups], most, slices):

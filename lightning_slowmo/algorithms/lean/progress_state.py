@@ -6,8 +6,8 @@ from torch import Tensor
 
 from lightning_slowmo.algorithms.lean.progress import ProgressRule
 from lightning_slowmo.communication.buckets import repeated
+from lightning_slowmo.runtime.all_reduce.owned_ranges import OwnedRanges, State
 from lightning_slowmo.runtime.offload import write_back
-from lightning_slowmo.runtime.owned_ranges import OwnedRanges, State
 
 PROGRESS_KEYS = PREVIOUS_MEAN, PAUSE_LEFT = "previous mean", "pause"
 """State keys of the rule's m' and pause for the blocks that a worker owns, by their first element."""

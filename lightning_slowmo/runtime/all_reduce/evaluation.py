@@ -1,0 +1,47 @@
+"""The all-reduce of an outer loop's whole model, for validation and checkpoints between two syncs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from lightning_slowmo.communication.buckets import Bucket, buckets, pipeline
+from lightning_slowmo.communication.layout import WHOLE, Slices
+from lightning_slowmo.compression import Uniform
+from lightning_slowmo.runtime.all_reduce.base import EXACT, BucketMean
+from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean
+from lightning_slowmo.runtime.offload import at_rest
+
+if TYPE_CHECKING:
+    from lightning_slowmo.runtime.outer_loop import OuterLoop
+
+EVAL_AVERAGE = CompressedMean(Uniform(), error_feedback=False)
+"""The quantized all-reduce that is used if the algorithm itself compresses."""
+
+
+def load_eval_average(loop: OuterLoop) -> None:
+    """Collective: average the parameters, reusing the result of a sync at this step where there is one."""
+    known = set(loop.averaged_parameters() if loop.blocking_sync else ())
+    if not loop.steps_since_sync and loop._all_reduce.yields_mean:
+        for bucket, _, mean in loop.in_flight:
+            bucket.of().write(mean())
+        known.update(p for sync in loop.pending_syncs if sync.overlapped for p in sync.slices)
+    rest, groups = {p: WHOLE for p in loop.trained_parameters() if p not in known}, loop.trained_groups()
+
+    def volume(slices: Slices) -> int:
+        return sum(_all_reduce_of(loop, b).bytes_sent(loop, b) for b in buckets(groups, loop.bucket_numel, slices))
+
+    with loop.shards.counting(rest, volume):
+        pipeline(_launch(loop, bucket) for bucket in buckets(groups, loop.bucket_numel, loop.shards.owned(rest)))
+    loop.shards.broadcast(dict.fromkeys(loop.trained_parameters(), WHOLE))
+
+
+def _all_reduce_of(loop: OuterLoop, bucket: Bucket) -> BucketMean:
+    quantize = loop.average is not None and all("anchor" in loop.state[p] for p in bucket.parameters)
+    return EVAL_AVERAGE if quantize else EXACT
+
+
+def _launch(loop: OuterLoop, bucket: Bucket) -> Callable[[], None]:
+    all_reduce = _all_reduce_of(loop, bucket)
+    mean = all_reduce(loop, bucket, bucket.read() if all_reduce is EXACT else at_rest(loop, bucket.read()))
+    return lambda: bucket.write(mean())
