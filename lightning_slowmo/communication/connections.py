@@ -7,6 +7,7 @@ import logging
 import socket
 import sys
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
@@ -46,7 +47,7 @@ class Connections(ByteCounts):
         self.over_nccl = False
         self.lanes: list[dict[Any, Any]] = []
         self._relay: Relay | None = None  # carries the control messages between machines of several processes
-        self._threads: list[BackgroundThread] = []  # the latest one of each lane, oldest first
+        self._threads: deque[BackgroundThread] = deque()  # one for each lane; the first takes the next transfer
         self._control_work: Any = None  # the latest control all-gather, which may still be in flight
         self._works: dict[object, list[Any]] = {}  # the operations in flight, which keep their groups' sockets open
         self._watchdog: Watchdog | None = None
@@ -150,7 +151,9 @@ class Connections(ByteCounts):
             _destroy(groups)  # first, as it wakes the workers that wait for a control message
         finally:
             while self._threads:  # a thread that is inside torch when the interpreter exits aborts the process
-                self._threads.pop().join(JOIN_SECONDS)
+                thread = self._threads.pop()
+                thread.stop()
+                thread.join(JOIN_SECONDS)
         groups = [self.group, self.node, *(group for lane in self.lanes for group in lane.values())]
         while self.lanes:
             self.lanes.pop().clear()

@@ -9,6 +9,7 @@ from datetime import timedelta
 from functools import partial
 from threading import current_thread
 from typing import Any, TypeVar
+from weakref import finalize
 
 import torch
 from torch import Tensor
@@ -21,6 +22,7 @@ from lightning_slowmo.communication.process_groups import (
 from lightning_slowmo.communication.transfer import (
     BackgroundThread,
     FirstPhase,
+    Job,
     Transfer,
     on_background_thread,
     single_phase,
@@ -119,23 +121,30 @@ class Scheduling(ControlPlane):
             launch()
 
     def run_in_background(self, function: Callable[[], None]) -> Callable[[], None]:
-        """Run a function that launches collectives in a thread, and return a function that joins it.
+        """Run a function that launches collectives on a background thread, and return a function that waits for it.
 
-        Successive threads take the :attr:`lanes` in turn, so each group sees the same order on all workers.
+        Successive functions take the :attr:`lanes` in turn, so each group sees the same order on all workers.
         """
         if not self._threads:
-            self._open_lanes()
-            self._register_exit_handler()
-        previous = self._threads.pop(0) if len(self._threads) >= max(1, len(self.lanes)) else None
-        groups = previous.groups if previous else self.lanes[len(self._threads)] if self.lanes else {}
-        self._threads.append(thread := BackgroundThread(function, groups, after=previous))
-        thread.start()
-        return partial(self._join, thread, self._counting)
+            self._start_threads()
+        thread = self._threads[0]
+        self._threads.rotate(-1)
+        return partial(self._join, thread.submit(function), self._counting)
 
-    def _join(self, thread: BackgroundThread, counting: bool) -> None:
-        self._timed(thread.wait)
-        while counting and thread.volumes:
-            self._add_bytes(*thread.volumes.pop(), payload=True)
+    def _start_threads(self) -> None:
+        """Collective: start the thread of each lane, which lasts until these workers are closed or dropped."""
+        self._open_lanes()
+        self._register_exit_handler()
+        for groups in self.lanes or [{}]:
+            thread = BackgroundThread(groups)
+            thread.start()
+            finalize(self, thread.stop).atexit = False  # at exit, close() also joins it
+            self._threads.append(thread)
+
+    def _join(self, job: Job, counting: bool) -> None:
+        self._timed(job.wait)
+        while counting and job.volumes:
+            self._add_bytes(*job.volumes.pop(), payload=True)
 
     def _timed(self, wait: Callable[[], None]) -> None:
         start = time.perf_counter()

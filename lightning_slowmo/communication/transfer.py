@@ -11,7 +11,8 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import cache
-from threading import Thread, current_thread
+from queue import SimpleQueue
+from threading import Event, Thread, current_thread
 from typing import Any
 
 import torch
@@ -23,41 +24,78 @@ FirstPhase = Callable[[], Callable[[], Callable[[], Any]]]
 """Launches a reduce-scatter. Calling its result launches the all-gather, and calling that one's waits for the mean."""
 
 
-class BackgroundThread(Thread):
-    """A thread with its own process groups. The timeouts of its collectives end it.
-
-    Args:
-        function: the code to run.
-        groups: for each process group of the training thread, the one that this thread uses instead.
-        after: the thread that has used these groups before, for which this one waits.
+class Job:
+    """A function that a :class:`BackgroundThread` runs. The timeouts of its collectives end it.
 
     Attributes:
         volumes: the bytes sent and received in each of its collectives, until :class:`Workers` has counted them.
+        error: the reason for which it has failed, if it has.
     """
 
-    def __init__(self, function: Callable[[], None], groups: Mapping[Any, Any], after: BackgroundThread | None) -> None:
+    def __init__(self, function: Callable[[], None]) -> None:
+        self.volumes: list[tuple[int, int]] = []
+        self.error: BaseException | None = None
+        self._function: Callable[[], None] | None = function
+        self._inference_mode = torch.is_inference_mode_enabled()
+        self._ended = Event()
+
+    def run(self) -> None:
+        """Call the function in the inference mode of the thread that has created the job, and keep its error."""
+        function, self._function = self._function, None  # its tensors are freed when it returns
+        try:
+            if function and not self.error:
+                with torch.inference_mode(self._inference_mode):
+                    function()
+        except BaseException as error:  # if the thread ended, the next job would be awaited forever
+            self.error = error
+
+    def end(self) -> None:
+        """Wake the threads that wait for the job."""
+        self._ended.set()
+
+    def wait(self) -> None:
+        """Wait until the job has ended, and raise its error if it has failed."""
+        self._ended.wait()
+        if self.error:
+            raise self.error
+
+
+class BackgroundThread(Thread):
+    """The thread of one lane, which runs jobs one after another until it is stopped.
+
+    After a job has failed, the lane's groups are in an unknown state, so all later jobs fail with the same error.
+
+    Args:
+        groups: for each process group of the training thread, the one that this thread uses instead.
+
+    Attributes:
+        volumes: those of the job that is running.
+    """
+
+    def __init__(self, groups: Mapping[Any, Any]) -> None:
         super().__init__(name="slowmo-transfer", daemon=True)
         self.groups = groups
         self.volumes: list[tuple[int, int]] = []
-        self._functions = [after.wait, function] if after else [function]
-        self._inference_mode = torch.is_inference_mode_enabled()
-        self._error: Exception | None = None
+        self._jobs: SimpleQueue[Job | None] = SimpleQueue()
+
+    def submit(self, function: Callable[[], None]) -> Job:
+        """Queue a function behind the earlier ones."""
+        job = Job(function)
+        self._jobs.put(job)
+        return job
+
+    def stop(self) -> None:
+        """Let the thread end after the jobs that have been submitted."""
+        self._jobs.put(None)
 
     def run(self) -> None:
-        """Run the function, and keep its error for :meth:`wait`."""
-        try:
-            with torch.inference_mode(self._inference_mode):
-                while self._functions:
-                    function = self._functions.pop(0)
-                    function()
-        except Exception as error:
-            self._error = error
-
-    def wait(self) -> None:
-        """Join the thread, and raise its error if it has failed."""
-        self.join()
-        if self._error:
-            raise self._error
+        """Run the jobs."""
+        error = None
+        while job := self._jobs.get():
+            self.volumes, job.error = job.volumes, error
+            job.run()
+            error = job.error
+            job.end()
 
 
 def on_background_thread() -> bool:
@@ -82,10 +120,10 @@ class Transfer:
     and results are tensors of the training stream, which the thread keeps until the side stream has finished with them.
 
     Args:
-        run_in_background: starts a thread, and returns a function that joins it.
+        run_in_background: hands a function to a background thread, and returns a function that waits for it.
 
     Attributes:
-        started: whether the thread has been started.
+        started: whether the transfer has been handed to its thread.
         seconds: time from the first launch until the last result was decoded; None until then.
     """
 
@@ -112,7 +150,7 @@ class Transfer:
         return cache(result)
 
     def start(self) -> None:
-        """Collective: start the thread, unless it has been started."""
+        """Collective: hand the transfer to its thread, unless it has been started."""
         if self.started:
             return
         self.started = True
@@ -121,7 +159,7 @@ class Transfer:
         self._join = self._run_in_background(self._run)
 
     def _run(self) -> None:
-        for gpu in self._gpus:  # a new thread starts on GPU 0, where restoring its stream would open a CUDA context
+        for gpu in self._gpus:  # a thread starts on GPU 0, where restoring its stream would open a CUDA context
             torch.cuda.set_device(gpu)
         self._wait_for_side_streams()  # queued training kernels are no part of the transfer's time
         start = time.perf_counter()

@@ -109,8 +109,10 @@ class Marking(LightningModule):
 
     def training_step(self, batch, _):
         for thread in threading.enumerate():
-            if thread.name in ("slowmo-control", "slowmo-transfer"):
+            if thread.name == "slowmo-control":
                 thread.join()
+            elif thread.name == "slowmo-transfer":
+                thread.submit(lambda: None).wait()
         self.marks.append(len(self.recorded))
         return self.layers(batch).square().mean()
 

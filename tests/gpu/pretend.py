@@ -25,7 +25,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode, _pop_mode, _push_mode
 
 from lightning_slowmo.communication.buckets import on_device
-from lightning_slowmo.communication.transfer import BackgroundThread
+from lightning_slowmo.communication.transfer import Job
 
 CARD = torch.device("cuda", 3)
 """Not GPU 0, which is the current device of every new thread, and would hide a missing ``set_device``."""
@@ -234,16 +234,16 @@ class Pretend(TorchDispatchMode):
         changed["cuda.current_stream"] = lambda device: device
         changed["cuda.set_device"] = lambda device: card.current_devices.update({current_thread(): device})
         self.patches = [patch(f"torch.{name}", value) for name, value in changed.items()]
-        run = BackgroundThread.run
+        run = Job.run
 
-        def run_on_this_gpu(thread: BackgroundThread) -> None:  # a dispatch mode belongs to one thread
+        def run_on_this_gpu(job: Job) -> None:  # a dispatch mode belongs to one thread
             _push_mode(card)
             try:
-                run(thread)
+                run(job)
             finally:
                 _pop_mode()
 
-        self.patches.append(patch.object(BackgroundThread, "run", run_on_this_gpu))
+        self.patches.append(patch.object(Job, "run", run_on_this_gpu))
         for each in self.patches:
             each.start()
         return super().__enter__()

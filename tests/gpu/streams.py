@@ -3,7 +3,7 @@
 Kernels still run at once and in order. Each stream has a vector clock, and an access is a race unless the stream has
 waited for the conflicting accesses of other streams. Like CUDA's caching allocator, a stream reuses the memory of the
 tensors that it has allocated as soon as they are freed. A thread's kernels also follow all that it has waited for on
-the host, itself or by joining another thread.
+the host, itself or by waiting for a job of another thread.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from weakref import finalize
 
 import torch
 
-from lightning_slowmo.communication.transfer import BackgroundThread, side_stream
+from lightning_slowmo.communication.transfer import Job, side_stream
 from tests.gpu.pretend import CARD, OnCard, Pretend, leaves
 
 LOCK = RLock()
 
 
 def finished(thread: Any) -> Counter[Stream]:
-    """Return for each stream the number of its kernels that a thread knows to have ended."""
+    """Return for each stream the number of its kernels that a thread or its job knows to have ended."""
     return vars(thread).setdefault("finished_kernels", Counter())
 
 
@@ -74,14 +74,18 @@ class PretendWithStreams(Pretend):
         for name, value in replaced.items():
             self.patches.insert(0, patch(f"torch.cuda.{name}", value))
             self.patches[0].start()
-        wait = BackgroundThread.wait
+        end, wait = Job.end, Job.wait
 
-        def join(thread: BackgroundThread) -> None:
-            wait(thread)
+        def end_with_knowledge(job: Job) -> None:
+            finished(job).update(finished(current_thread()))
+            end(job)
+
+        def wait_and_learn(job: Job) -> None:
+            wait(job)
             known = finished(current_thread())
-            known |= finished(thread)
+            known |= finished(job)
 
-        self.patches.insert(0, patch.object(BackgroundThread, "wait", join))
+        self.patches.insert(0, patch.multiple(Job, end=end_with_knowledge, wait=wait_and_learn))
         self.patches[0].start()
         return self
 

@@ -1,0 +1,58 @@
+"""The lasting threads that run background transfers."""
+
+import gc
+import threading
+from weakref import ref
+
+import pytest
+import torch
+
+from lightning_slowmo import Workers
+from lightning_slowmo.communication.buckets import wait_for
+from lightning_slowmo.communication.scheduling import LANES
+from tests.harness import run
+from tests.on_workers import timeout
+
+
+def threads_of(workers, transfers):
+    threads = []
+    for _ in range(transfers):
+        wait_for(workers.run_in_background(lambda: threads.append(threading.current_thread())))
+    return threads
+
+
+def use_each_lane_twice(rank):
+    workers = Workers.from_world(timeout())
+    threads = threads_of(workers, 2 * LANES)
+    assert len(set(threads)) == LANES
+    assert threads[:LANES] == threads[LANES:]
+    workers.close()
+    assert not any(thread.is_alive() for thread in threads)
+
+
+@pytest.mark.processes
+def test_each_lane_keeps_its_thread_until_the_workers_are_closed():
+    run(2, use_each_lane_twice)
+
+
+def test_the_thread_of_workers_that_are_dropped_ends():
+    (thread,) = threads_of(Workers(), 1)
+    gc.collect()
+    thread.join(timeout().total_seconds())
+    assert not thread.is_alive()
+
+
+def test_a_finished_transfer_keeps_no_tensor():
+    workers, x = Workers(), torch.ones(1)
+    wait, tensor = workers.run_in_background(x.zero_), ref(x)
+    del x
+    wait()
+    assert tensor() is None
+
+
+def test_each_transfer_has_the_inference_mode_in_which_it_was_launched():
+    workers, modes = Workers(), []
+    for mode in (True, False, True):
+        with torch.inference_mode(mode):
+            wait_for(workers.run_in_background(lambda: modes.append(torch.is_inference_mode_enabled())))
+    assert modes == [True, False, True]
