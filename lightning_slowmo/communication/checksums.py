@@ -6,11 +6,13 @@ torch converts a whole tensor before it reduces it in a wider dtype, so such red
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import reduce
+from functools import cache, reduce
+from math import isfinite
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.nn import Parameter
 
 from lightning_slowmo.communication.buckets import fetched, precise, wait_for
 from lightning_slowmo.communication.quantized import stored_parts
@@ -86,24 +88,41 @@ def norms(tensors: Iterable[Tensor], order: int = 1) -> Tensor:
 
 def launch_norms(tensors: Iterable[Tensor], order: int = 1) -> Callable[[], Tensor]:
     """Launch the computation of :func:`norms`, and return a function that waits for them."""
-    found = [_condensed(t.coalesce().values() if t.is_sparse else t, order) for t in tensors]
-    parts = []
-    for kind in {(t.dtype, t.device) for t in found}:
-        alike = [index for index, t in enumerate(found) if (t.dtype, t.device) == kind]
-        some = torch._foreach_norm([found[index] for index in alike], order, dtype=precise(kind[0]))
-        parts.append((alike, fetched(torch.stack(some).double())))
+    wait = _launch_norm_list(tensors, order)
+    return lambda: torch.tensor(wait(), dtype=torch.float64, device="cpu")
 
-    def result() -> Tensor:
-        numbers = torch.zeros(len(found), dtype=torch.float64)
-        for alike, read in parts:
-            numbers[alike] = read()
-        return numbers
+
+def launch_finite_check(tensors: Sequence[Tensor]) -> Callable[[], bool]:
+    """Launch a search for NaN and infinity, and return a function that waits for whether all elements are finite."""
+    # A CPU computes the 2-norm several times as fast as the 1-norm, but it also overflows for large finite values.
+    if all(t.is_cpu for t in tensors) and isfinite(sum(wait_for(_launch_norm_list(tensors, 2)))):
+        return lambda: True
+    wait = _launch_norm_list(tensors, 1)
+    return cache(lambda: isfinite(sum(wait())))
+
+
+@torch.no_grad()
+def _launch_norm_list(tensors: Iterable[Tensor], order: int) -> Callable[[], list[float]]:
+    found = [_condensed(t.coalesce().values() if t.is_sparse else t, order) for t in tensors]
+    kinds: dict[tuple[torch.dtype, torch.device], list[int]] = {}
+    for index, t in enumerate(found):
+        kinds.setdefault((t.dtype, t.device), []).append(index)
+    parts = []
+    for (dtype, _), alike in kinds.items():
+        some = torch._foreach_norm([found[index] for index in alike], order, dtype=precise(dtype))
+        parts.append((alike, fetched(torch.stack(some))))
+
+    def result() -> list[float]:
+        by_index = {index: norm for alike, read in parts for index, norm in zip(alike, read().tolist(), strict=True)}
+        return [by_index[index] for index in range(len(by_index))]
 
     return result
 
 
 def _condensed(t: Tensor, order: int) -> Tensor:
     """Return a tensor with the same norm that torch reduces without a large copy: ``t``, or the norms of its tiles."""
+    if type(t) in (Tensor, Parameter) and t.dtype in (torch.float32, torch.float64):
+        return t
     x, *others = parts = stored_parts(t)
     narrowest = 2 if x.is_cuda or x.numel() <= TILE else 4  # a GPU widens half precision as it reads
     if not others and x.is_floating_point() and x.itemsize >= narrowest:

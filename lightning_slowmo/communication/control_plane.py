@@ -137,7 +137,9 @@ class ControlPlane(Connections):
 
 
 def _as_bytes(x: Tensor) -> Tensor:
-    return x.contiguous().as_strided([x.numel()], [1]).view(torch.uint8)  # a dimension of size 1 may have any stride
+    if x.stride() != (1,):
+        x = x.contiguous().as_strided([x.numel()], [1])  # a dimension of size 1 may have any stride
+    return x.view(torch.uint8)
 
 
 def _gather_through_store(value: Any, timeout: timedelta) -> list[Any]:

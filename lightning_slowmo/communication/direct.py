@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch import Tensor
 
@@ -51,7 +52,7 @@ def _receive_and_send(incoming: Sequence[Tensor], outgoing: Sequence[Tensor], gr
 
 def direct_all_gather(out: Tensor, message: Tensor, group: Any, async_op: bool = False) -> Any:
     """Gather each rank's vector into ``out`` in one round trip; the arguments are those of ``torch.distributed``."""
-    return all_to_all(out, message.repeat(group.size()), group, async_op)
+    return all_to_all(out, torch.cat([message] * group.size()), group, async_op)
 
 
 def ring_chunks(x: Tensor, ranks: int) -> list[int]:

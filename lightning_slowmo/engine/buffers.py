@@ -88,7 +88,8 @@ def launch_buffer_sync(
 
     with workers.overhead():
         for bucket in buckets([[buffers[name] for name in statistics]]):
-            mean, sent = bucket.read(), bucket.read()
+            sent = bucket.read()
+            mean = sent.clone()
             waits.append(workers.mean(mean))
             expect(bucket, mean, sent)
         for bucket in buckets([[buffers[name] for name in differing]]):

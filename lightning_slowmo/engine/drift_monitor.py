@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 
 from lightning_slowmo.communication.buckets import fetched
+from lightning_slowmo.engine.drift_sample import DriftSample
 from lightning_slowmo.engine.guard import DivergenceWarning
-from lightning_slowmo.engine.report import drift_sample
 from lightning_slowmo.runtime.base import Runtime, learning_rates
 
 INTERVAL = 12
@@ -29,12 +29,15 @@ class DriftMonitor:
     The reported drift is relative to the parameters, which diverge with it, so this uses the absolute distance. That is
     divided by the largest product of learning rate and period so far, because a warm-up also lets it grow.
 
+    Args:
+        sample: the sample of that optimizer's parameters.
+
     Attributes:
         warned: whether it has warned.
     """
 
-    def __init__(self) -> None:
-        self.warned = False
+    def __init__(self, sample: DriftSample) -> None:
+        self.warned, self._sample = False, sample
         self._next_step, self._doublings = INTERVAL, 0
         self._scale = self._level = 0.0
         self._observation: Callable[[], Tensor] | None = None  # read at the next one, so as not to wait for a GPU
@@ -49,7 +52,7 @@ class DriftMonitor:
         if self._observation and self._scale:
             self._count(*self._observation().tolist())
         self._scale = max(self._scale, rate * period)
-        norm = drift_sample(runtime).norm()
+        norm = self._sample.read(runtime).norm()
         self._observation = fetched(torch.stack([torch.ones_like(norm), norm]) * drift)
         if self._doublings >= DOUBLINGS:
             self.warned = True

@@ -55,7 +55,7 @@ class WeightOverwriteDetector:
         self._of_convolutions = {p for part in convolutions for p in part.parameters(recurse=False)}
         tables = (part for part in module.modules() if isinstance(part, Embedding | EmbeddingBag))
         self._renormalized = {table.weight for table in tables if table.max_norm is not None}
-        self._may_be_edited = True
+        self._may_be_edited, self._merges_updates, self._merged_outer_step = True, False, False
         self.reset(())
 
     @property
@@ -73,8 +73,10 @@ class WeightOverwriteDetector:
         self._layouts = [(x.shape, x.stride(), x.device, x.dtype) for x in map(local_tensor, parameters)]
         lengths = torch.tensor([len(view) for view in self._locate()], dtype=torch.long)
         self._owners = torch.repeat_interleave(lengths).to(self._layouts[0][2] if parameters else "cpu")
+        self._most_pending = min(MAX_PENDING, MAX_PENDING_NUMEL // max(1, len(self._owners)))
         self._after = self._after_outer_step = self._read()
         self._pending = [self._after]  # alternately after an update and before the next
+        self._unchecked: list[Sample] = []  # pairs of tensors that differ if there was an edit between them
         self._outer_step: list[Sample] = []  # four consecutive samples, with the last outer step in the middle
         self._largest_edit = self._edits = self._path = self._zeros = torch.zeros_like(self._owners).float()
         self._previous_period, self._edited, self._quiet_periods = (self._path, [self._after]), False, 0
@@ -88,12 +90,29 @@ class WeightOverwriteDetector:
         finally:
             self._may_be_edited = True
 
+    @contextmanager
+    def one_update(self) -> Iterator[None]:
+        """Take a single sample after all updates in this context, which runs no code of the user."""
+        self._merges_updates, self._merged_outer_step = True, False
+        try:
+            yield
+        finally:
+            self._merges_updates = False
+        self.after_update()
+        if self._merged_outer_step:
+            self._after_outer_step = self._after
+
     def before_update(self) -> None:
         """Record the edits since the last update. Further calls do nothing until :meth:`after_update`."""
         if len(self._pending) % 2 and self._parameters:
             now = self._sample() if self._may_be_edited else self._after
             self._pending.append(now)
-            self._edited |= not isinstance(now, bytes) or now != self._after  # comparing tensors would wait for a GPU
+            if isinstance(now, bytes):
+                self._edited |= now != self._after
+            elif len(self._unchecked) > self._most_pending:
+                self._edited = True
+            elif now is not self._after:  # comparing tensors now would wait for a GPU
+                self._unchecked += [self._after, now]
             self._outer_step += [now] if len(self._outer_step) == 3 else []
 
     def after_update(self, outer_step: bool = False) -> None:
@@ -102,13 +121,15 @@ class WeightOverwriteDetector:
         Args:
             outer_step: whether it was a deferred outer step, which a later edit might undo.
         """
-        if self._parameters:
+        if self._merges_updates:
+            self._merged_outer_step |= outer_step
+        elif self._parameters:
             now = self._sample()
             self._pending += [self._after, now] if len(self._pending) % 2 else [now]
             if outer_step or len(self._outer_step) == 3:
                 self._outer_step = [self._after, self._pending[-2], now] if outer_step else []
             self._after = now
-            if len(self._pending) > min(MAX_PENDING, MAX_PENDING_NUMEL // len(self._owners)):
+            if len(self._pending) > self._most_pending:
                 self._accumulate()
 
     def _accumulate(self) -> None:
@@ -121,6 +142,10 @@ class WeightOverwriteDetector:
 
     def evaluate(self) -> None:
         """Add the parameters that the recorded edits have overwritten to :attr:`overwritten`."""
+        if self._unchecked and not self._edited:
+            pairs = self._stack(self._unchecked)
+            self._edited = bool((pairs[::2] != pairs[1::2]).any())
+        self._unchecked = []
         if self._edited:
             self._accumulate()
             self._judge_edits()

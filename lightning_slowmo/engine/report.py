@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from functools import reduce
+from math import dist, hypot
 from typing import Any
 
 import torch
 from torch import Tensor
-
-from lightning_slowmo.communication.buckets import fetched, local_tensor, precise
-from lightning_slowmo.runtime.base import Runtime
 
 
 class LazyFloat:
@@ -87,34 +84,12 @@ def _maximum(a: float | Tensor, b: float | Tensor) -> float | Tensor:
     return torch.maximum(a, b) if isinstance(b, Tensor) else a.clamp(min=b)
 
 
-def relative_drift(local: Tensor, mean: Tensor) -> Any:
-    """Return the distance between local values and their average, relative to the average's norm."""
+def relative_drift(local: Any, mean: Any) -> Any:
+    """Return the distance between local values and their average, relative to the average's norm.
+
+    They are tensors or numpy arrays. The result is a tensor if they are on a GPU, and otherwise a float.
+    """
+    if not isinstance(local, Tensor):
+        return dist(local.tolist(), mean.tolist()) / max(hypot(*mean.tolist()), 1e-30)
     drift = (local - mean).norm() / mean.norm().clamp(min=1e-30)
     return drift if drift.is_cuda else float(drift)
-
-
-def drift_sample(runtime: Runtime) -> Tensor:
-    """Return a fixed sample of the elements of a runtime's parameters."""
-    parameters = [p for p in runtime.trained_parameters() if p.numel()]
-    chosen = [local_tensor(p) for p in parameters[:: len(parameters) // 32 + 1]]
-    # Views of the memory: flattening would copy channels_last tensors. An odd stride crosses the columns of a matrix.
-    strides = (x.numel() // 64 | 1 for x in chosen)
-    views = [x.as_strided([-(-x.numel() // stride)], [stride]) for x, stride in zip(chosen, strides, strict=True)]
-    return (
-        torch.cat([view.to(chosen[0].device) for view in views]).to(precise(chosen[0].dtype))
-        if views
-        else torch.zeros(1)
-    )
-
-
-def launch_short_drift_sample(runtime: Runtime) -> Callable[[], Tensor]:
-    """Copy 24 elements of the drift sample to the CPU, for a control message; return a function that waits for them."""
-    wait = fetched(drift_sample(runtime))
-
-    def result() -> Tensor:
-        sample = wait().double()
-        sample = sample[:: len(sample) // 24 + 1]
-        sample = sample.where(~sample.isinf(), 0.0)  # some weights are infinite by design
-        return torch.nn.functional.pad(sample, (0, 24 - len(sample)))
-
-    return result

@@ -198,6 +198,7 @@ class Runtime(ABC):
 
     _offload = False  # whether offloadable state and the vectors in flight are kept in host memory
     _unscaled_rates: list[Any] | None = None  # the user's learning rates, during a step with sgd_share
+    _groups_in_sync: list[list[Tensor]] | None = None  # the result of trained_groups(), while the engine runs sync()
 
     def __init__(self, optimizer: Optimizer, workers: Workers, sync_every: int | Schedule = 1) -> None:
         self.optimizer, self.workers, self.sync_every = optimizer, workers, sync_every
@@ -218,6 +219,8 @@ class Runtime(ABC):
 
     def trained_groups(self) -> list[list[Tensor]]:
         """Return the parameters that this runtime syncs, by parameter group."""
+        if self._groups_in_sync is not None:
+            return [group.copy() for group in self._groups_in_sync]
         groups = trainable(self.optimizer, {*self.excluded, *self.idle} if self.idle else self.excluded)
         if order := self.order:
             return [sorted(group, key=lambda p: order.get(id(p), len(order))) for group in groups]
@@ -327,8 +330,8 @@ class Runtime(ABC):
         return as_schedule(self.sync_every).period(self.steps, rate, self.epoch)
 
     def _note_gradients(self) -> None:
-        if len(self.stepped) < len(held := self.held_parameters()):
-            self.stepped.update(id(p) for p in held if p.grad is not None)
+        if len(self.stepped) < sum(len(group["params"]) for group in self.optimizer.param_groups):
+            self.stepped.update(id(p) for p in self.held_parameters() if p.grad is not None)
 
     def merge_progress(self, steps: int, steps_since_sync: int, period: int) -> None:
         """Adopt the step counts on which the workers have agreed: some may have taken fewer steps."""

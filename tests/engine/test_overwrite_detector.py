@@ -93,6 +93,21 @@ def test_manual_weight_decay_is_not_an_overwrite(dtype):
     assert overwrites(net, lambda _: [p.data.mul_(0.9999) for p in net.parameters()]) == {}
 
 
+def test_updates_that_are_merged_are_no_edit_and_hide_no_later_one(dtype):
+    net = Net(dtype)
+    detector = WeightOverwriteDetector(net)
+    detector.reset(net.parameters())
+    with detector.one_update():
+        for p in (net.head.bias, net.head.weight):
+            detector.before_update()
+            p.data.add_(5)
+            detector.after_update(outer_step=True)
+    net.routing_bias.data.add_(5)
+    detector.before_update()
+    detector.evaluate()
+    assert detector.overwritten == {net.routing_bias}
+
+
 def test_a_step_launches_at_most_two_operations_and_reads_nothing_back(dtype):
     class Operations(TorchDispatchMode):
         def __torch_dispatch__(self, function, _, args=(), kwargs=None):
