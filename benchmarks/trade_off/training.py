@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import json
-import logging
 import math
-import warnings
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-import lightning as L
 import torch
-from torch import Tensor, nn
+from torch import nn
 from tqdm import tqdm
 
 from benchmarks import images
@@ -24,6 +21,7 @@ from benchmarks.slow_links import FAST, Mark, Outcome, measure
 from benchmarks.stacked import rate_at
 from benchmarks.trade_off.methods import METHODS
 from benchmarks.trade_off.tasks import HELD_OUT, Task
+from benchmarks.training import Learner, fit
 
 CYCLE = 24
 """The batches after which every method's communication repeats."""
@@ -41,17 +39,13 @@ class Run:
     held_out: bool = False
 
 
-class Learner(L.LightningModule):
+class ScheduledLearner(Learner):
     """Trains a classifier with Adam, a warm-up and a cosine decay, and records the usage after each batch."""
 
     def __init__(self, network: nn.Module, lr: float, steps: int) -> None:
-        super().__init__()
-        self.network, self.lr, self.steps = network, lr, steps
+        super().__init__(network)
+        self.lr, self.steps = lr, steps
         self.outcome = Outcome()
-
-    def training_step(self, batch: list[Tensor], batch_idx: int) -> Tensor:
-        inputs, labels = batch
-        return nn.functional.cross_entropy(self.network(inputs).flatten(0, -2), labels.flatten())
 
     def on_train_batch_end(self, *_: Any) -> None:
         self.outcome.marks.append(Mark.now())
@@ -108,22 +102,12 @@ class Testbed:
     def _train_on_host(self, rank: int, run: Run) -> tuple[Outcome, list[float]]:
         """Return this worker's usage, and the final model's metric on each of this worker's test samples."""
         enter(self.network.name(rank))
-        warnings.simplefilter("ignore")
-        logging.disable(logging.INFO)
         method, hosts = METHODS[run.method], self.network.hosts
         row, steps = method.variants[run.variant], math.ceil(run.batches / method.accumulate)
-        trainer = L.Trainer(
-            accelerator="cpu",
-            devices=hosts,
-            strategy=row.strategy(),
-            max_steps=steps,
-            accumulate_grad_batches=method.accumulate,
-            barebones=True,
-            callbacks=row.callback([*map(self.network.address, range(hosts))]) if row.callback else None,
-        )
         data = self.data / HELD_OUT if run.held_out else self.data
-        learner = Learner(self.task.network(run.seed), run.lr, steps)
-        trainer.fit(learner, images.loader(images.Batches(data, rank, hosts, self.batch, run.seed)))
+        learner = ScheduledLearner(self.task.network(run.seed), run.lr, steps)
+        loader = images.loader(images.Batches(data, rank, hosts, self.batch, run.seed))
+        fit(learner, loader, row, [*map(self.network.address, range(hosts))], steps, method.accumulate)
         network, scores = learner.network.eval(), []
         with torch.no_grad():
             for inputs, labels in images.TestShare(data, rank, hosts, max(hosts, self.test_samples)):
