@@ -205,6 +205,19 @@ def test_the_trade_off_tunes_tests_and_times_each_method_and_reuses_its_runs(rig
 
 @pytest.mark.faults
 @pytest.mark.processes
+def test_the_timed_steps_with_real_compute_cross_the_limited_link(rights, tmp_path):
+    options = "--models tiny_gpt --rate 20mbit --strategies ddp lean_at_first --steps 6 --rounds 1"
+    command = [sys.executable, "-m", "benchmarks.step_time", *options.split(), "--out", str(tmp_path / "out")]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=900)
+    assert done.returncode == 0, done.stderr[-3000:]
+    alone, ddp, lean = json.loads((tmp_path / "out.json").read_text())
+    assert ddp["bytes_sent"] == pytest.approx(4 * 114_432, rel=0.15)  # the gradients, and headers
+    assert alone["bytes_sent"] < lean["bytes_sent"] < ddp["bytes_sent"] / 10
+    assert ddp["seconds"] > 0.9 * 8 * ddp["bytes_sent"] / 20e6
+
+
+@pytest.mark.faults
+@pytest.mark.processes
 def test_a_node_of_two_processes_sends_one_copy_and_reports_it(rights):
     (alone, _), (sent, reported) = (node_bytes.measure(processes, ["lean"])[0] for processes in (1, 2))
     assert reported < sent < 1.1 * min(alone, reported)

@@ -1,0 +1,1 @@
+"""Step time with real compute; see ``python -m benchmarks.step_time --help``."""

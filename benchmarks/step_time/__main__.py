@@ -1,0 +1,108 @@
+"""Measure the step time with real compute, for our strategies and for what people would use instead.
+
+    sudo python -m benchmarks.step_time                           # three models, three links, eight rows
+    python -m benchmarks.step_time --models tiny_gpt --rate free --strategies ddp lean_at_first
+    sudo python -m benchmarks.step_time --models gpt_10m --hosts 4 --rate 10mbit --strategies ddp osgp qprsgd
+    python -m benchmarks.step_time --report first.json second.json --out both
+
+Every run trains with the Trainer, in a new process for each host of :mod:`benchmarks.network`. Each has one thread for
+its kernels, and a core of its own if there are enough; a sync's background threads share that core. A free link is the
+loopback. Only the other links and torchft need root. The machine must be idle.
+
+The rows take turns in each round, and the tables show the medians over the rounds. A run times whole periods after a
+warm-up of more than one period, which leaves out compilation. ``lean_at_first`` is the first stage of ``lean``, and
+``lean`` is its last. torchft runs its Streaming DiLoCo with the period of the latter. Presets with a period above 12
+steps get one of 12.
+
+Writes the measurements (``.json``) after each run, and at the end tables (``.md``) and a plot (``.png``).
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+from collections.abc import Sequence
+from contextlib import nullcontext
+from itertools import product
+from pathlib import Path
+
+from tqdm import tqdm
+
+from benchmarks import torchft_peer
+from benchmarks.network import Network
+from benchmarks.processes import preload
+from benchmarks.slow_links import FAST, running
+from benchmarks.step_time import report
+from benchmarks.step_time.models import MODELS
+from benchmarks.step_time.timing import ALONE, Run, Timing, measure, row_named
+from lightning_slowmo.quantities import bandwidth
+
+ROWS = "ddp", "ddp_fp16", "ddp_powersgd_rank_4", "torchft", "slowmo", "lean_at_first", "lean"
+
+
+def link(text: str) -> float | None:
+    """Parse a bandwidth, or return None for ``free``."""
+    return None if text == "free" else bandwidth(text)
+
+
+def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
+    """Parse and validate the command line."""
+    parser = argparse.ArgumentParser(
+        "python -m benchmarks.step_time", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add = parser.add_argument
+    add("--models", nargs="+", choices=MODELS, default=[*MODELS])
+    add("--rate", nargs="+", type=link, default=[None, 1e9, 1e8], help="bandwidths, such as free, 1gbit or 100mbit")
+    add("--strategies", nargs="+", default=ROWS, metavar="ROW", help=f"presets, configurations, or {', '.join(ROWS)}")
+    add("--hosts", type=int, default=2, help="number of hosts, with one worker each")
+    add("--rounds", type=int, default=3, help="runs per model, link and row")
+    add("--steps", type=int, help="the fewest steps that a run times (default: the model's)")
+    add("--report", nargs="+", type=Path, metavar="JSON", help="measure nothing, and report these earlier measurements")
+    add("--out", type=Path, default=Path("step_time"), help="output path, without a suffix")
+    given = parser.parse_args(arguments)
+    for name, least in {"hosts": 2, "rounds": 1, "steps": 1}.items():
+        if getattr(given, name) is not None and getattr(given, name) < least:
+            parser.error(f"--{name} must be at least {least}.")
+    for path in (*(given.report or ()), given.out.parent):
+        if not path.exists():
+            parser.error(f"{path} does not exist.")
+    for name in given.strategies:
+        try:
+            row_named(name)
+        except (SyntaxError, TypeError, ValueError) as error:
+            parser.error(f"--strategies {name}: {error}")
+    if not given.report and "torchft" in given.strategies and not torchft_peer.installed():
+        parser.error(f"{torchft_peer.MISSING}, or leave it out of --strategies.")
+    return given
+
+
+def measure_all(given: argparse.Namespace) -> list[Timing]:
+    """Time every row on every model and link, and save the measurements after each run."""
+    cores, rows = min(given.hosts, len(os.sched_getaffinity(0))), dict.fromkeys([ALONE, *given.strategies])
+    turns = product(given.models, given.rate, range(given.rounds), rows)
+    runs = [
+        Run(model, given.hosts, cores, rate, row, given.steps or MODELS[model].steps) for model, rate, _, row in turns
+    ]
+    network = Network(given.hosts, FAST) if any(given.rate) or "torchft" in rows else None
+    timings = []
+    with running(network) if network else nullcontext():
+        for run in (bar := tqdm(runs, unit="run", dynamic_ncols=True)):
+            bar.set_description(f"{run.model}, {report.link_name(run.rate)}, {run.row}")
+            timings.append(measure(run, network))
+            report.save(timings, given.out.with_suffix(".json"))
+    return timings
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Measure or load the timings, and write the tables and the plot."""
+    given = parse(arguments)
+    timings = [timing for path in given.report for timing in report.load(path)] if given.report else measure_all(given)
+    report.save(timings, given.out.with_suffix(".json"))
+    given.out.with_suffix(".md").write_text(report.markdown(timings))
+    report.draw(timings, given.out.with_suffix(".png"))
+    print(report.markdown(timings))
+
+
+if __name__ == "__main__":
+    preload("benchmarks.step_time.timing")
+    main()

@@ -1,0 +1,45 @@
+"""The benchmark of step times with real compute. ``test_slow_links.py`` runs it on an emulated link."""
+
+import pytest
+
+from benchmarks.step_time import report
+from benchmarks.step_time.__main__ import ROWS, main
+from benchmarks.step_time.timing import Run, Timing, Window, row_named
+
+
+@pytest.mark.parametrize("name", [*ROWS, "osgp", "squarm_sgd", "DiLoCo(7)"])
+@pytest.mark.parametrize("steps", [1, 25])
+def test_whole_periods_are_timed_after_the_first_outer_step(name, steps):
+    period = row_named(name).period
+    window = Window.of(period, steps)
+    assert period <= window.lead_in < window.warm_up
+    assert (window.end - window.warm_up) % period == 0
+    assert steps <= window.end - window.warm_up < steps + period
+
+
+def test_runs_on_several_links_are_reported_together_by_their_medians(tmp_path, capsys):
+    links = {1e8: {"alone": [10, 90, 10], "ddp": [50, 40, 0], "sgp": [20] * 3}, None: {"alone": [8], "sgp": [12]}}
+    for rate, rows in links.items():
+        timings = [Timing(Run("m", 4, 2, rate, row, 1), ms / 1e3, 0, 2e6) for row in rows for ms in rows[row]]
+        report.save(timings, tmp_path / f"{rate}.json")
+    main(["--report", *(str(tmp_path / f"{rate}.json") for rate in links), "--out", str(tmp_path / "both")])
+    lines = capsys.readouterr().out.splitlines()
+    assert lines[0] == "## m, 4 hosts on 2 cores"
+    assert "| sgp | 2.000 | 12.0 | 1.50 |  | 20.0 | 2.00 | 0.50 |" in lines
+    assert "| ddp | 2.000 |  |  |  | 40.0 | 4.00 | 1.00 |" in lines
+    assert (tmp_path / "both.png").read_bytes().startswith(b"\x89PNG")
+
+
+@pytest.mark.processes
+def test_a_free_link_needs_no_network_and_the_rows_take_turns(tmp_path):
+    options = "--models tiny_gpt --rate free --strategies ddp --steps 1 --rounds 2"
+    main([*options.split(), "--out", str(tmp_path / "out")])
+    timings = report.load(tmp_path / "out.json")
+    assert [timing.run.row for timing in timings] == ["alone", "ddp"] * 2
+    assert all(timing.seconds > 0 and timing.cpu_seconds > 0 for timing in timings)
+
+
+def test_an_unknown_strategy_is_refused_before_any_run(capsys):
+    with pytest.raises(SystemExit):
+        main(["--strategies", "ddp", "laen"])
+    assert "--strategies laen" in capsys.readouterr().err
