@@ -7,24 +7,39 @@ at z = x / w, which the parameters hold::
 
 Overlap-SGP applies a message several steps after it was sent. D-PSGD has doubly stochastic weights, with which w stays
 1, and adds the step afterwards: x_i = sum_j p_ij x_j - gamma_t d_i(x_i).
+
+Every worker knows all of w. So the code substitutes x = w z, and a round becomes a weighted mean, in place::
+
+    z_i½ = z_i - gamma_t d_i(z_i) / w_i;    z_i = sum_j p_ij w_j z_j½ / sum_j p_ij w_j
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from functools import cache
+from functools import partial
 from typing import Any, Literal, get_args
 
 import numpy as np
+import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_slowmo.checks import check, check_choice, check_integer
-from lightning_slowmo.communication.buckets import LARGEST, Bucket, bucket_numel, buckets, local_tensor, pipeline
+from lightning_slowmo.communication.buckets import (
+    LARGEST,
+    Bucket,
+    bucket_numel,
+    buckets,
+    copy_each,
+    local_tensor,
+    pipeline,
+    precise,
+)
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.runtime.base import Algorithm, Runtime
+from lightning_slowmo.runtime.peer_exchange import PeerExchange
 from lightning_slowmo.runtime.schedules import Schedule
 from lightning_slowmo.topology import freeze, make
 
@@ -32,7 +47,7 @@ Order = Literal["adapt_then_combine", "combine_while_adapt"]
 """Whether workers mix their models after the optimizer's step, or mix the earlier models and add the step."""
 
 Messages = dict[tuple[Tensor, ...], Callable[[], Tensor]]
-"""For the parameters of each bucket, a function that waits for sum_j p_ij x_j over the other workers j."""
+"""For the parameters of each bucket, a function that waits for the mean of the peers' z_j, weighted by p_ij w_j."""
 
 
 @dataclass(frozen=True)
@@ -97,8 +112,8 @@ def to_peers(topology: Any, mixing: str, workers: int) -> tuple[float, float]:
 class PushSum(Runtime):
     """Runtime of SGP, OSGP and D-PSGD.
 
-    If w stays 1 and the step precedes mixing, the parameters are x. Otherwise ``z`` in :attr:`state` is the model after
-    the last round: x is w z, and the parameters minus z are the inner optimizer's step.
+    If w stays 1 and the step precedes mixing, the parameters are z. Otherwise ``z`` in :attr:`state` is the model after
+    the last round, and the parameters minus z are the inner optimizer's step.
 
     Attributes:
         w: push-sum weights of all workers. They follow from the mixing matrices, so they are never sent.
@@ -124,71 +139,109 @@ class PushSum(Runtime):
         )
         self.w, self.bucket_numel = np.ones(workers.size), bucket_numel(self.trained_groups())
         self.in_flight: deque[tuple[np.ndarray, Messages]] = deque()
+        self._peers = PeerExchange()
 
     def start(self) -> None:
         """Initialize z from the parameters."""
-        for bucket in buckets(self.trained_groups(), self.bucket_numel):
-            self._split(bucket)
+        if self.keeps_z:
+            for bucket in buckets(self.trained_groups(), self.bucket_numel):
+                self.slow_bucket(bucket, "z")
 
     def sync(self) -> None:
         """Run one gossip round."""
-        P = self.topology.weights(self.syncs)
-        p_ii, to, sources = self.topology.exchange(self.workers.rank, self.syncs)
+        i, P = self.workers.rank, self.topology.weights(self.syncs)
+        _, to, sources = self.topology.exchange(i, self.syncs)
+        to_ranks, weights = [j for j, _ in to], {j: p_ij * self.w[j] for j, p_ij in sources}
         w, outgoing = P.diagonal() * self.w, Messages()
         self.in_flight.append((P @ self.w - w, outgoing))
         w_increment, incoming = self.in_flight.popleft() if len(self.in_flight) > self.overlap else (0 * w, {})
         w += w_increment  # w_i = sum_j p_ij w_j
+        share = w_increment[i] / w[i]  # of the other workers in z_i
+
+        def combine(bucket: Bucket, z: Bucket) -> None:
+            z_j = self._received(incoming, bucket)
+            if self.adapt_first:  # z_i = sum_j p_ij w_j z_j½ / w_i
+                torch._foreach_lerp_(z.tensors, z.pieces(z_j), share)
+            else:  # z_i = (sum_j p_ij w_j z_j - gamma_t d_i) / w_i
+                difference = z.add_to(z_j, -1)
+                self._adapt(bucket, z, w[i])
+                z.add(difference, share)
+            self._adopt(bucket, z)
+            self._peers.recycle(z_j)
+            incoming.pop(tuple(bucket.parameters), None)
 
         def mix(bucket: Bucket) -> Callable[[], None]:
-            key, (x, d) = tuple(bucket.parameters), self._split(bucket)
+            z = self._z(bucket)
             if self.adapt_first:
-                x, d = x.add_(d), 0.0  # x_i½
-            sent = self.workers.send(x, [j for j, _ in to], [j for j, _ in sources])
-            outgoing[key] = cache(lambda: sum((p * x_j for (_, p), x_j in zip(sources, sent(), strict=True)), 0 * x))
+                self._adapt(bucket, z, self.w[i])  # z_i½
+            message = self._peers.message(z)
+            if self.overlap:  # with an earlier round's messages, whose memory then receives this round's
+                combine(bucket, z)
+            outgoing[tuple(bucket.parameters)] = self._peers.launch(self.workers, message, to_ranks, weights)
+            return (lambda: None) if self.overlap else partial(combine, bucket, z)
 
-            def end() -> None:
-                x_i = self._received(w_increment, incoming, bucket).add(x, alpha=p_ii).add_(d)
-                self._adopt(bucket, x_i.div_(w[self.workers.rank]))
-                incoming.pop(key, None)
-
-            return end
-
-        sends: Iterable[Callable[[], None]] = map(mix, buckets(self.trained_groups(), self.bucket_numel))
-        if self.overlap:
-            with self.workers.in_background():
-                sends = list(sends)
-        pipeline(sends)
-        for total in incoming.values():  # of parameters that are no longer trained
-            total()
+        for wait in incoming.values():  # frees the memory of the messages that were sent in their round
+            wait()
+        with self.workers.in_background(self.overlap > 0):
+            pipeline(map(mix, buckets(self.trained_groups(), self.bucket_numel)))
+        self._discard(incoming)  # of parameters that are no longer trained
         self.w, self.syncs, self.steps_since_sync = w, self.syncs + 1, 0
 
-    def _adopt(self, bucket: Bucket, z: Tensor) -> None:
-        """Write the result of a round to the parameters and to z."""
-        bucket.write(z)
+    def _z(self, bucket: Bucket) -> Bucket:
+        """Return z_i on the parameters' device and in at least float32: its own memory if possible, or else a copy."""
+        z = self.slow_bucket(bucket, "z") if self.keeps_z else bucket
+        return z if self._mixes_in_place(bucket) else bucket.of(bucket.pieces(z.read().to(bucket.tensors[0].device)))
+
+    def _mixes_in_place(self, bucket: Bucket) -> bool:
+        x = bucket.tensors[0]
         if self.keeps_z:
-            self.slow_bucket(bucket, "z").write(z)
+            return all(self.state[p]["z"].device == x.device for p in bucket.parameters)
+        return x.dtype == precise(x.dtype)
 
-    def _split(self, bucket: Bucket) -> tuple[Tensor, Tensor | float]:
-        """Return x_i and the optimizer's step, - gamma_t d_i(z_i); or their sum and 0 where no z is kept."""
-        x, w = bucket.read(), self.w[self.workers.rank]
+    def _adapt(self, bucket: Bucket, z: Bucket, w_i: float) -> None:
+        """Add the optimizer's step, divided by w_i, to z_i. Where no z is kept, the parameters contain it already."""
         if not self.keeps_z:
-            return x.mul_(w), 0.0
-        z = self.slow_bucket(bucket, "z").read().to(x.device)
-        return z * w, x.sub_(z.to(bucket.tensors[0].dtype))
+            return
+        if bucket.tensors[0].dtype != z.tensors[0].dtype:
+            z.add(self._step(bucket), 1 / w_i)
+        elif w_i == 1:
+            copy_each(z.tensors, bucket.tensors)
+        else:
+            torch._foreach_lerp_(z.tensors, bucket.tensors, 1 / w_i)
 
-    def _received(self, w_increment: np.ndarray, messages: Messages, bucket: Bucket) -> Tensor:
-        """Return the weighted sum of the messages, or this worker's share if the bucket layout has changed."""
+    def _step(self, bucket: Bucket) -> Tensor:
+        """Return the optimizer's step, - gamma_t d_i(z_i). It has started from z_i in the parameters' precision."""
+        x = bucket.read()
+        return x.sub_(self.slow_bucket(bucket, "z").read().to(x.device).to(bucket.tensors[0].dtype))
+
+    def _adopt(self, bucket: Bucket, z: Bucket) -> None:
+        """Make the result of a round the parameters and the z of :attr:`state`."""
+        if z is not bucket:
+            copy_each(bucket.tensors, z.tensors)
+        if self.keeps_z and not self._mixes_in_place(bucket):
+            self.slow_bucket(bucket, "z").write(z.read())
+
+    def _received(self, messages: Messages, bucket: Bucket) -> Tensor:
+        """Return the mean of the messages, or this worker's values if there are none with today's bucket layout."""
         wait = messages.get(tuple(bucket.parameters))
-        return wait() if wait else bucket.read() * w_increment[self.workers.rank]
+        return wait() if wait else bucket.read()
+
+    def _discard(self, messages: Messages) -> None:
+        for wait in messages.values():
+            self._peers.recycle(wait())
 
     def mean(self) -> None:
         """Set the parameters to the exact average of x, including the messages in flight."""
-        unfrozen = [p for p in self.trained_parameters() if self.keeps_z and "z" not in self.state[p]]
-        for bucket in buckets(self.trained_groups(), self.bucket_numel):
-            x, d = self._split(bucket)
-            bucket.write(sum((self._received(*delayed, bucket) for delayed in self.in_flight), x.add_(d)))
-        for p in unfrozen:  # their next round initializes z: a validation must not change the run
-            self.state[p].pop("z", None)
+        if self.keeps_z:
+            i, unfrozen = self.workers.rank, [p for p in self.trained_parameters() if "z" not in self.state[p]]
+            for bucket in buckets(self.trained_groups(), self.bucket_numel):
+                x = self.slow_bucket(bucket, "z").read().to(bucket.tensors[0].device)
+                x.mul_(self.w[i]).add_(self._step(bucket))
+                for w_increment, messages in self.in_flight:
+                    x.add_(self._received(messages, bucket), alpha=w_increment[i])
+                bucket.write(x)
+            for p in unfrozen:  # their next round initializes z: a validation must not change the run
+                self.state[p].pop("z", None)
         super().mean()
 
     def after_local_outer_step(self) -> None:
@@ -196,32 +249,33 @@ class PushSum(Runtime):
         if not self.keeps_z:
             return
         for bucket in buckets(self.trained_groups(), self.bucket_numel):
-            _, move = self._split(bucket)
-            for w_increment, messages in self.in_flight:
+            move = self._step(bucket)
+            for _, messages in self.in_flight:
                 if wait := messages.get(tuple(bucket.parameters)):
-                    wait().add_(move, alpha=float(w_increment[self.workers.rank]))
+                    wait().add_(move)
             self.slow_bucket(bucket, "z").write(bucket.read())
 
     def restart(self) -> None:
         """Reset w to 1, drain the messages in flight, and continue from the current parameters."""
         for _, messages in self.in_flight:
-            for total in messages.values():
-                total()
+            self._discard(messages)
         self.w, self.in_flight = np.ones(self.workers.size), deque()
         self.syncs += min(self.steps_since_sync, 1)  # an all-reduce that replaces a round counts as one
         super().restart()
 
-    finish = restart
+    def finish(self) -> None:
+        """End training, and free the memory of the messages."""
+        self.restart()
+        self._peers.release()
 
     def state_dict(self, names: Mapping[Tensor, str], replicated: bool) -> dict[str, Any]:
         """Return the checkpoint state. Without the per-worker part, any number of workers resumes at w = 1."""
         saved = super().state_dict(names, replicated)
         if not replicated:
-            saved["w"] = self.w.tolist()
-            saved["on_their_way"] = [
-                (w_increment.tolist(), [([names[p] for p in members], total()) for members, total in messages.items()])
-                for w_increment, messages in self.in_flight
-            ]
+            saved |= {"w": self.w.tolist(), "messages_are_means": True, "on_their_way": []}
+            for w_increment, messages in self.in_flight:  # copies, because later rounds reuse the memory
+                means = [([names[p] for p in members], wait().clone()) for members, wait in messages.items()]
+                saved["on_their_way"].append((w_increment.tolist(), means))
         return saved
 
     def load_state_dict(self, names: Mapping[Tensor, str], saved: Mapping[str, Any]) -> None:
@@ -232,9 +286,10 @@ class PushSum(Runtime):
         self.w = np.array(saved.get("w", self.w))
         parameters = {name: p for p, name in names.items()}
         for w_increment, messages in saved.get("on_their_way", ()):
-            arrived = {tuple(parameters[name] for name in members): total for members, total in messages}
+            # Checkpoints without the flag have sum_j p_ij x_j.
+            weight = 1.0 if saved.get("messages_are_means") else w_increment[self.workers.rank] or 1.0
+            arrived = {tuple(parameters[name] for name in members): x / weight for members, x in messages}
             delayed: Messages = {
-                members: total.to(local_tensor(members[0]).device, copy=True).detach
-                for members, total in arrived.items()
+                members: x.to(local_tensor(members[0]).device).detach for members, x in arrived.items()
             }
             self.in_flight.append((np.array(w_increment), delayed))

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 import torch
-from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_slowmo.algorithms.gossip import Gossip, PushSum
@@ -76,11 +75,15 @@ class Pairs(PushSum):
         super().__init__(pairs, optimizer, workers, config.sync_every)
         self.eta, self.mu, self.keeps_z = config.outer_lr, config.outer_momentum, True
 
-    def _adopt(self, bucket: Bucket, mean: Tensor) -> None:
-        momentum = self.slow_bucket(bucket, "m", torch.zeros_like)
+    def _mixes_in_place(self, bucket: Bucket) -> bool:
+        """Return False: the outer step needs phi_i after the round."""
+        return False
+
+    def _adopt(self, bucket: Bucket, z: Bucket) -> None:
+        mean, momentum = z.read(), self.slow_bucket(bucket, "m", torch.zeros_like)
         phi, m = self.slow_bucket(bucket, "z").read().to(mean.device), momentum.read()
         for p, phi_p, m_p, mean_p in zip(bucket.parameters, *map(bucket.pieces, (phi, m, mean)), strict=True):
             if p in self.overwritten:  # phi may be far from weights that the user has overwritten
                 phi_p.copy_(mean_p), m_p.zero_()
         momentum.write(m.mul_(self.mu).add_(mean.sub_(phi), alpha=self.eta))  # m_i = mu m_i + eta (mean_G x_j - phi_i)
-        super()._adopt(bucket, phi.add_(m))  # phi_i = phi_i + m_i and x_i = phi_i
+        super()._adopt(bucket, bucket.of(bucket.pieces(phi.add_(m))))  # phi_i = phi_i + m_i and x_i = phi_i

@@ -55,7 +55,9 @@ class NodeSplit:
         wait = self._launch(partial(self.between_nodes.broadcast, source=source), x.view(-1))
         return lambda: x.copy_(wait().view_as(x))
 
-    def send(self, message: Tensor, to: Sequence[int], sources: Sequence[int]) -> Callable[[], list[Tensor]]:
+    def send(
+        self, message: Tensor, to: Sequence[int], sources: Sequence[int], *, out: Sequence[Tensor] = ()
+    ) -> Callable[[], list[Tensor]]:
         """See :class:`Workers`."""
 
         def launch(part: Tensor) -> Callable[[], Tensor]:

@@ -3,6 +3,7 @@
 import pickle
 from dataclasses import replace
 from functools import partial
+from unittest.mock import patch
 
 import networkx as nx
 import numpy as np
@@ -14,7 +15,7 @@ from lightning_slowmo import PRESETS, Engine, Gossip, LocalSGD, SlowMo, Workers,
 from tests.algorithms import gossip_reference
 from tests.algorithms.reference import gradients, rates
 from tests.algorithms.training import CHANGING, MOMENTUM, Training, assert_resumes_bit_exactly, same, train
-from tests.on_workers import simulate, taking_turns
+from tests.on_workers import on_workers, simulate, taking_turns
 
 SHORT = replace(CHANGING, rates=CHANGING.rates[:7])
 
@@ -171,6 +172,38 @@ def test_mass_is_kept_in_float32_though_models_are_rounded(workers):
     x = workers.gather_objects((z.double() * running.w[workers.rank]).tolist())
     np.testing.assert_allclose(np.sum(x, axis=0), 6, rtol=1e-6)
     assert half[0] == 2
+
+
+def rounds_in_buckets(workers, algorithm):
+    """Return the parameters after some rounds with buckets of several sizes, and the vectors that each round used."""
+    parameters = [Parameter(torch.arange(float(size))) for size in (5, 9, 3, 7)]
+    optimizer = torch.optim.SGD([{"params": [p]} for p in parameters], lr=0.1)
+    engine, send, used = Engine(algorithm, [optimizer], workers), workers.send, []
+
+    def record(message, *arguments, out):
+        used[-1] += [message, *out]  # and keeps them, so that a new vector has a new address
+        return send(message, *arguments, out=out)
+
+    with patch.object(workers, "send", record):
+        for _ in range(8):
+            used.append([])
+            for p in parameters:
+                p.grad = (p.detach() + workers.rank).sin()
+            engine.after_backward()
+            optimizer.step()
+            engine.after_step()
+    values = torch.cat(parameters).detach()
+    engine.finish()
+    return values, [{x.data_ptr() for x in vectors} for vectors in used]
+
+
+@on_workers(3)
+def test_rounds_reuse_their_vectors_and_no_message_in_flight_is_overwritten(workers):
+    for algorithm, vectors in ((PRESETS["sgp"], 2 * 2), (PRESETS["dpsgd"], 2 * 3), (Gossip(overlap=2), 2 * 2 * 4)):
+        values, addresses = rounds_in_buckets(workers, algorithm)
+        assert len(set().union(*addresses[3:])) == vectors
+        expected = simulate(3, lambda workers, algorithm=algorithm: rounds_in_buckets(workers, algorithm)[0])
+        assert torch.equal(values, expected[workers.rank])
 
 
 # Configuration --------------------------------------------------------------------------------------------------------

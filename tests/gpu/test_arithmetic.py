@@ -31,6 +31,7 @@ BRANCHES = {
     "communication/checksums.py": "test_a_tensor_of_several_tiles_has_the_checksum_and_norm_of_the_cpu",
     "communication/direct.py": "test_side_stream.py, and tests/communication/test_control_plane.py for the CPU",
     "communication/scheduling.py": "test_nodes.py: it copies a transfer's messages through host memory",
+    "runtime/peer_exchange.py": "test_on_pretend.py: it only reuses memory on the CPU",
     "engine/report.py": "test_norms_and_drift_are_those_of_the_cpu",
     "engine/engine.py": "test_nodes.py: it only waits",
     "engine/overwrites.py": "test_an_overwrite_is_detected_and_a_step_is_not",

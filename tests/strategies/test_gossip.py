@@ -82,11 +82,11 @@ def mean_of_mass(folder: Path) -> dict[str, torch.Tensor]:
         for name, p in own["tensors"].items():
             z = state["state"].get(name, {}).get("z")
             total[name] = total.get(name, 0) + (w * p if z is None else w * z + p - z)
-        for _, messages in state["on_their_way"]:
+        for w_increment, messages in state["on_their_way"]:
             for names, message in messages:
                 parts = message.split([own["tensors"][name].numel() for name in names])
                 for name, part in zip(names, parts, strict=True):
-                    total[name] = total[name] + part.view_as(own["tensors"][name])
+                    total[name] = total[name] + w_increment[rank] * part.view_as(own["tensors"][name])
     return {name: x / SIZE for name, x in total.items()}
 
 

@@ -1,0 +1,79 @@
+"""The messages of gossip: copies of buckets that go to a few peers, in vectors that are reused from round to round."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache
+
+import torch
+from torch import Tensor
+
+from lightning_slowmo.communication.buckets import Bucket, copy_each
+from lightning_slowmo.communication.workers import Workers
+
+
+class PeerExchange:
+    """Sends and receives one runtime's messages. It keeps only as many vectors as have been in use at once.
+
+    On a CPU, a new vector costs more in page faults than the mixing. A GPU's allocator reuses memory by itself.
+    """
+
+    def __init__(self) -> None:
+        self._free: list[Tensor] = []
+        self._lent: dict[int, Tensor] = {}  # the whole vectors of those in use, by address
+
+    def message(self, bucket: Bucket) -> Tensor:
+        """Return a copy of a bucket of float32 or float64 values, for :meth:`launch`."""
+        if not bucket.tensors[0].is_cpu:
+            return bucket.read()
+        x = self._take(sum(bucket.sizes), bucket.tensors[0].dtype)
+        copy_each(bucket.pieces(x), bucket.tensors)
+        return x
+
+    def launch(
+        self, workers: Workers, message: Tensor, to: Sequence[int], sources: Mapping[int, float]
+    ) -> Callable[[], Tensor]:
+        """Collective: send a message, and return a function that waits for the weighted mean of those received.
+
+        Args:
+            workers: the workers that train together.
+            message: the result of :meth:`message`.
+            to: the workers that receive it.
+            sources: the positive weight of each worker that sends to this one. Without any, the mean is ``message``.
+        """
+        buffers = [self._take(len(message), message.dtype) for _ in sources] if message.is_cpu else []
+        wait = workers.send(message, to, [*sources], out=buffers)
+
+        def weighted_mean() -> Tensor:
+            mean, *others = wait() or [message]
+            total, *weights = sources.values() or [1.0]
+            for other, weight in zip(others, weights, strict=True):
+                total += weight
+                mean.lerp_(other, weight / total)
+            for x in (message, *buffers):
+                if x is not mean:
+                    self.recycle(x)
+            return mean
+
+        return cache(weighted_mean)
+
+    def recycle(self, x: Tensor) -> None:
+        """Let later messages reuse a vector, if it is one of this object's."""
+        if (vector := self._lent.pop(x.data_ptr(), None)) is not None:
+            self._free.append(vector)
+
+    def release(self) -> None:
+        """Free the vectors that are not in use."""
+        self._free.clear()
+
+    def _take(self, numel: int, dtype: torch.dtype) -> Tensor:
+        """Return a part of the shortest free vector that is long enough. If all are too short, one is replaced."""
+        self._free.sort(key=len)
+        alike = [index for index, vector in enumerate(self._free) if vector.dtype == dtype]
+        fitting = [index for index in alike if len(self._free[index]) >= numel]
+        vector = self._free.pop(fitting[0] if fitting else alike[-1]) if alike else None
+        with torch.inference_mode(False):  # a worker may take part in a round while it waits for a validation
+            if vector is None or not fitting:
+                vector = torch.empty(numel, dtype=dtype, device="cpu")
+            self._lent[vector.data_ptr()] = vector
+            return vector[:numel]
