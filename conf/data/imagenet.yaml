@@ -1,4 +1,4 @@
-# ImageNet: train/<class>/*.JPEG and val/<class>/*.JPEG.
+# ImageNet: train/<class>/ with val/<class>/ or with a flat val/ and its list of labels, Kaggle's download, or Tiny ImageNet.
 _target_: recipes.images.ImageNet
 root: data/imagenet
 batch_size: 32  # per process

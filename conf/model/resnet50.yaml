@@ -1,6 +1,6 @@
 _target_: recipes.images.ImageClassifier
 network:
-  _target_: torchvision.models.resnet50
+  _target_: recipes.images.networks.imagenet_resnet50  # torchvision's, with the last layer of Goyal et al.
   num_classes: 1000
   zero_init_residual: true  # initialize the last norm's scale in each residual block to 0
 label_smoothing: 0.0

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -23,6 +22,7 @@ from recipes.images import files
 from recipes.images.batches import Batch, Batches, CropAndFlip, Normalize, TensorBatches, skewed
 from recipes.images.decoding import WHITE_16_BIT, decoded, load, white_level
 from recipes.images.files import Images
+from recipes.images.layouts import find_images
 
 FIELDS = ("images", "labels")
 
@@ -323,11 +323,11 @@ class ImageFiles(Dataset):
 
 
 class ImageNet(L.LightningDataModule):
-    """Images of any size in ``<split>/<class>/``, decoded by DataLoader workers.
+    """Images of any size in ``<split>/<class>/`` or in the layouts of ImageNet's downloads, decoded on access.
 
     Args:
         root: the folder with ``train`` and with ``val``, ``test`` or both. A single evaluation split serves for both
-            validation and test. Class indices come from ``train``.
+            validation and test. Class indices come from ``train``. See :func:`recipes.images.layouts.find_images`.
         batch_size: the number of images per process and training step.
         test_batch_size: the number of images per process and evaluation step.
         size: the side in pixels of the random training crop and of the centre crop in evaluation.
@@ -339,7 +339,7 @@ class ImageNet(L.LightningDataModule):
 
     Raises:
         FileNotFoundError: from :meth:`prepare_data`, if a split is missing; the message says how to get the data.
-        ValueError: from :meth:`prepare_data`, if a class has no training images.
+        ValueError: from :meth:`prepare_data`, if a class has no training images, or an image has no label.
     """
 
     shards_itself = True
@@ -381,28 +381,7 @@ class ImageNet(L.LightningDataModule):
     def found(self) -> dict[str, list[tuple[str, int]]]:
         """Return the paths and class indices of ``train`` and ``val``, and of ``test`` if that is a third split."""
         if not self._found:
-            images = files.images_by_class(files.listed(self.root) if self.root.is_dir() else [])
-            labels: dict[str, list[str]] = {}
-            for folder, label in sorted(images):
-                labels.setdefault(folder, []).append(label)
-            folders = files.assign_splits(self.root, labels)
-            if "val" not in folders and "test" in folders:
-                folders["val"] = folders.pop("test")
-            for split in ("train", "val"):
-                if split not in folders:
-                    raise FileNotFoundError(
-                        f"{self.root} has no images in {split}/<class>/. Set data.root= to a folder with "
-                        "train/<class>/*.JPEG and val/<class>/*.JPEG. ImageNet (ILSVRC2012) is at "
-                        "https://image-net.org/download after registration; its validation images have to be sorted "
-                        "into folders by class."
-                    )
-            found: dict[str, list[tuple[str, int]]] = {split: [] for split in folders}
-            prefix = os.path.join(self.root, "")
-            for split, folder in folders.items():
-                numbers = files.numbered(labels[folder], labels[folders["train"]], f"{self.root}/{folder}")
-                for label, number in zip(labels[folder], numbers, strict=True):
-                    found[split] += [(prefix + name, number) for name in sorted(images[folder, label])]
-            self._found = found
+            self._found = find_images(self.root)
         return self._found
 
     @cached_property

@@ -54,7 +54,7 @@ GET_CIFAR10 = (
 TINY_IMAGENET = (
     "The evaluation images are all in one folder, images/, as in Tiny-ImageNet, where val_annotations.txt lists their "
     "classes. In the folder of that file, `while read -r name label _; do mkdir -p $label; mv images/$name $label; "
-    "done < val_annotations.txt; rmdir images` sorts them."
+    "done < val_annotations.txt; rmdir images` sorts them. With that file, data=imagenet reads them as they are."
 )
 
 Content = TypeVar("Content")
@@ -282,6 +282,12 @@ def numbered(labels: Sequence[str], of_training: Sequence[str], folder: str = "T
         raise ValueError(f"{folder}: {TINY_IMAGENET}")
     if unknown:
         raise ValueError(
-            f"{folder} has classes without training images: {', '.join(sorted(unknown))}. Rename or remove them."
+            f"{folder} has classes without training images: {some(sorted(unknown))}. If the training split is "
+            "incomplete, copy or extract it again; otherwise rename or remove these classes."
         )
     return [numbers[label] for label in labels]
+
+
+def some(names: Sequence[str], shown: int = 5) -> str:
+    """List the first few names, and count the others."""
+    return ", ".join(names[:shown]) + (f" and {len(names) - shown:,} more" if len(names) > shown else "")

@@ -1,12 +1,14 @@
-"""Networks for small images that torchvision does not have."""
+"""Networks that torchvision does not have, or initializes differently."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import pairwise
+from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torchvision import models
 from torchvision.models import resnet18
 
 
@@ -81,6 +83,18 @@ def cifar_resnet18(classes: int = 10, zero_init_residual: bool = False) -> nn.Mo
     network = resnet18(num_classes=classes, zero_init_residual=zero_init_residual)
     network.conv1 = nn.Conv2d(3, 64, 3, padding=1, bias=False)
     network.maxpool = nn.Identity()
+    return network
+
+
+def imagenet_resnet50(**options: Any) -> nn.Module:
+    """Build torchvision's ResNet-50 with the last layer drawn from N(0, 0.01²), as Goyal et al. and SGP's authors do.
+
+    Args:
+        options: the arguments of ``torchvision.models.resnet50``. Pretrained ``weights`` are kept as they are.
+    """
+    network = models.resnet50(**options)
+    if not (options.get("weights") or options.get("pretrained")):
+        nn.init.normal_(network.fc.weight, std=0.01)
     return network
 
 

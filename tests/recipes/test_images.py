@@ -616,12 +616,11 @@ def test_photographs_that_are_held_out_are_not_trained_on(tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore:.*test/ has none of the training classes")
-def test_the_original_layout_of_tiny_imagenet_is_named_in_the_error(tmp_path):
+def test_the_reader_of_small_images_says_how_to_sort_tiny_imagenet(tmp_path):
     write_images(tmp_path, ["train/n01/images/n01_0.png", "val/images/val_0.png", "test/images/test_0.png"])
     (tmp_path / "val/val_annotations.txt").write_text("val_0.png\tn01\t0\t0\t7\t7\n")
-    for read in (lambda: files.read_tree(tmp_path), ImageNet(str(tmp_path)).found):
-        with pytest.raises(ValueError, match="as in Tiny-ImageNet") as error:
-            read()
+    with pytest.raises(ValueError, match="as in Tiny-ImageNet") as error:
+        files.read_tree(tmp_path)
     sort = str(error.value).split("`")[1]
     subprocess.run(["bash", "-ec", sort], cwd=tmp_path / "val", check=True)
     assert ImageNet(str(tmp_path)).found()["val"] == [(str(tmp_path / "val/n01/val_0.png"), 0)]

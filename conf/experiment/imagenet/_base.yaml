@@ -18,7 +18,7 @@ optimizer:
 schedule:
   warmup_epochs: 5
   warmup_from: 0.03125  # the rate for 256 images
-  drops: [0.333334, 0.666667, 0.888889]  # epochs 30, 60 and 80 of 90
+  drops: [0.3333333, 0.6666666, 0.8888888]  # epochs 30, 60 and 80 of 90; rounded up, they would be a step late
 strategy:
   processes_per_worker: all
 machines:  # the paper's setup; other clusters keep its workers and global batch, see docs/recipes/tables.md
@@ -38,6 +38,6 @@ paper:
   unstated:
     - learning rate, inner momentum and weight decay (here those of the SGP authors' code)
     - augmentation (here crops of any size, and flips)
-    - first weights (here the last norm of a residual block begins at 0, as in the SGP authors' code and Goyal et al.)
+    - first weights (here a residual block's last norm is 0 and the last layer has a deviation of 0.01, as in the SGP authors' code)
     - slow momentum (tuned for each row, from 0.4 to 0.8; here 0.7 over Local SGD, else 0.6)
     - statistics of BatchNorm in evaluation (here their mean over the workers)
