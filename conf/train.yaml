@@ -27,6 +27,7 @@ run:  # filled in from Hydra; do not override
   data: ${hydra:runtime.choices.data}
   model: ${hydra:runtime.choices.model}
   overrides: ${hydra:overrides.task}
+  wandb_offline: {online: false, shared: false, disabled: false}  # by WANDB_MODE, for logger/wandb.yaml
 
 hydra:
   help:
@@ -36,10 +37,10 @@ hydra:
 
           slowmo-train experiment=digits/slowmo
           slowmo-train --multirun experiment=digits/slowmo seed=1,2,3 strategy.algorithm.slow_momentum=0,0.6
-  run:  # named after the date and time; in a SLURM job after the job, so that all ranks and all starts share it
-    dir: outputs/${oc.env:LIGHTNING_SLOWMO_FOLDER,${now:%Y-%m-%d}/${now:%H-%M-%S}}
+  run:  # named after the time in microseconds; under torchrun or SLURM so that all ranks share it
+    dir: outputs/${oc.env:LIGHTNING_SLOWMO_FOLDER,${now:%Y-%m-%d}/${now:%H-%M-%S}_${oc.env:LIGHTNING_SLOWMO_LAUNCH,${now:%f}}}
   sweep:
-    dir: multirun/${oc.env:LIGHTNING_SLOWMO_FOLDER,${now:%Y-%m-%d}/${now:%H-%M-%S}}
+    dir: multirun/${oc.env:LIGHTNING_SLOWMO_FOLDER,${now:%Y-%m-%d}/${now:%H-%M-%S}_${oc.env:LIGHTNING_SLOWMO_LAUNCH,${now:%f}}}
   callbacks:
     sweep:  # sets a search's direction, groups a sweep's W&B runs, and lists failed jobs
       _target_: recipes.launching.sweeps.Sweep

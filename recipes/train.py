@@ -44,7 +44,7 @@ from recipes.configuration.preflight import prepare_data
 from recipes.configuration.search_path import project_first, replacement_notice
 from recipes.configuration.simulated import is_simulated, resolved
 from recipes.launching.processes import processes_of, start_workers
-from recipes.launching.ranks import is_first_process, started_outside
+from recipes.launching.ranks import is_first_process, name_launch, started_outside
 from recipes.launching.sweeps import check_choice, is_search
 from recipes.reproduce.jobs import with_legacy_settings
 from recipes.storage import run_folder
@@ -164,5 +164,6 @@ if __name__ == "__main__":
     sys.argv[1:] = quote_paths(sys.argv[1:])
     configuration.check_files(sys.argv[1:])
     slurm.name_default_folder(sys.argv[1:])
+    name_launch()
     with project_first(sys.argv[1:]):
         main()

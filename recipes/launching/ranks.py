@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 
 from omegaconf import DictConfig
 
 from recipes.launching import slurm
+
+LAUNCH_NAME = "LIGHTNING_SLOWMO_LAUNCH"
+"""Environment variable that replaces the microseconds in the default output folders of ``conf/train.yaml``."""
 
 
 def started_outside(config: DictConfig | None = None) -> bool:
@@ -32,3 +36,14 @@ def is_first_process() -> bool:
     if slurm.srun_tasks() > 1:
         return os.environ["SLURM_PROCID"] == "0"
     return all(os.environ.get(name, "0") == "0" for name in ("LOCAL_RANK", "NODE_RANK", "GROUP_RANK"))
+
+
+def name_launch() -> None:
+    """If a launcher started this process as one of a run's ranks, give all of them one name for their default folder."""
+    if "LOCAL_RANK" in os.environ or "RANK" in os.environ:
+        keys = ("MASTER_ADDR", "MASTER_PORT")
+    elif int(os.environ.get("SLURM_STEP_NUM_TASKS", 1)) > 1:  # srun in an interactive allocation
+        keys = ("SLURM_JOB_ID", "SLURM_STEP_ID")
+    else:
+        return
+    os.environ[LAUNCH_NAME] = hashlib.sha256(repr([os.environ.get(key) for key in keys]).encode()).hexdigest()[:6]

@@ -23,6 +23,7 @@ from lightning.fabric.utilities.rank_zero import rank_zero_warn
 from lightning_slowmo.strategies.base import EngineStrategy
 from recipes.launching import slurm
 from recipes.storage.run_folder import RESUME
+from recipes.tracking.wandb_runs import mark_preempting
 from recipes.training.callbacks import Progress, from_all_ranks
 
 MIN_INTERVAL = 60.0
@@ -67,6 +68,7 @@ class Requeue(L.Callback):
         """Exit as terminated if SIGTERM has killed a DataLoader worker or a peer; a sweep would record a failure."""
         if signal.SIGTERM in slurm.received and isinstance(exception, Exception):
             print(f"Stopped by SIGTERM before a checkpoint could be saved: {exception}", file=sys.stderr)
+            mark_preempting(trainer.loggers)
             sys.exit(128 + signal.SIGTERM)
 
     def _agree(self, *_: Any) -> None:
@@ -118,6 +120,8 @@ class Requeue(L.Callback):
             return
         if trainer.is_global_zero:
             print(f"Saved step {trainer.global_step} on {signal.Signals(max(signals)).name}.", flush=True)
+        if signal.SIGTERM in signals or self._requeues:
+            mark_preempting(trainer.loggers)  # before the requeue, which also terminates W&B's own process
         if signal.SIGTERM in signals:  # after preemption SLURM requeues the job itself, and after scancel nobody should
             sys.exit(128 + signal.SIGTERM)
         slurm.received.difference_update(signals)

@@ -1,7 +1,8 @@
-"""Names a W&B run, keeps its id when training resumes, and closes it with the right status."""
+"""Names a W&B run, keeps its id when training resumes, and closes it with its summary and the right status."""
 
 from __future__ import annotations
 
+import os
 import signal
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -11,27 +12,41 @@ from typing import Any
 from omegaconf import DictConfig
 
 from recipes.configuration.overrides import rounded
+from recipes.storage.record import Record
 
 ID_FILE = "wandb/run_id"
 """The file in a run's folder with its W&B id, for loggers whose ``save_dir`` is elsewhere."""
 
+VARIABLES = {"name": "WANDB_NAME", "id": "WANDB_RUN_ID"}
+"""W&B's environment variables for the arguments that the recipes derive. W&B reads them if no argument is given."""
 
-def logger_arguments(config: DictConfig, continues: bool, given: DictConfig | None = None) -> dict[str, str]:
-    """Return the ``name`` and ``id`` for a ``WandbLogger``, except those that the configuration sets.
+SUMMARY = ("ms_per_step", "seconds", "steps", "epochs", "workers", "parameters", "mb_sent", "payload_mb")
+"""The fields of a record that a run's summary has, besides the final metrics."""
+
+
+def logger_arguments(config: DictConfig, continues: bool, given: DictConfig | None = None) -> dict[str, Any]:
+    """Return the ``name`` and ``id`` for a ``WandbLogger``, except those that the configuration or W&B's variables set.
+
+    With ``WANDB_TAGS``, the result also removes the default ``tags``.
 
     Args:
         config: the resolved configuration.
         continues: whether the run continues the one in its folder, and therefore reuses its W&B id.
         given: the logger's configuration; None for ``logger.wandb``.
     """
-    arguments = {"name": run_name(config)}
+    arguments: dict[str, Any] = {"name": run_name(config)}
     parts = Path(config.run.folder, "wandb").glob("*run-*-*")  # such as offline-run-20250131_120000-1a2b3c4d
     if continues and (started := sorted(path.name.partition("run-")[2] for path in parts)):
         arguments["id"] = started[-1].partition("-")[2]
     elif continues and (file := Path(config.run.folder, ID_FILE)).is_file():
         arguments["id"] = file.read_text()
     given = given or (config.logger or {}).get("wandb") or DictConfig({})
-    return {key: value for key, value in arguments.items() if given.get(key) is None}
+    chosen = [key for key, variable in VARIABLES.items() if given.get(key) is not None or os.environ.get(variable)]
+    arguments = {key: value for key, value in arguments.items() if key not in chosen}
+    has_default_tags = list(given.get("tags") or ())[1:] == [config.run.data, config.run.model]  # after the strategy
+    if has_default_tags and os.environ.get("WANDB_TAGS"):
+        arguments["tags"] = None
+    return arguments
 
 
 def run_name(config: DictConfig) -> str:
@@ -61,9 +76,21 @@ def save_id(loggers: Sequence[Any], folder: str) -> None:
         Path(folder, ID_FILE).write_text(logger.experiment.id)
 
 
+def summarize(loggers: Sequence[Any], record: Record) -> None:
+    """Put a finished run's metrics and total cost into its W&B summary, which fills the table of runs. Rank 0 only."""
+    for logger in _of_wandb(loggers):
+        logger.experiment.summary.update(record.metrics | {name: getattr(record, name) for name in SUMMARY})
+
+
+def mark_preempting(loggers: Sequence[Any]) -> None:
+    """Make W&B show a run as preempted, and not as failed, if it ends before it has finished."""
+    for logger in _of_wandb(loggers):
+        logger.experiment.mark_preempting()
+
+
 @contextmanager
 def closing(loggers: Sequence[Any]) -> Iterator[None]:
-    """Finish the W&B runs among a Trainer's loggers on exit, as failed if there is an exception.
+    """Finish the W&B runs among a Trainer's loggers on exit, as failed or preempted if there is an exception.
 
     Lightning leaves them open, and worker processes exit without running W&B's ``atexit`` hook.
     """

@@ -207,6 +207,7 @@ def _conclude(
         **measured,
     )
     record.write(about.folder)
+    wandb_runs.summarize(trainer.loggers, record)
     run_folder.remove_job_checkpoint(Path(about.folder))
     note(summary(record, metrics, about.folder), about.folder)
     return record

@@ -1,7 +1,7 @@
 # @package _global_
 # Adam for 15 % of the steps, then compressed momentum.
 defaults:
-  - apmsqueeze/_base
+  - /experiment/apmsqueeze/_base
   - override /strategy: apmsqueeze
 
 strategy:

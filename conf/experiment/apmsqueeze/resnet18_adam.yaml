@@ -1,7 +1,7 @@
 # @package _global_
 # Baseline: Adam with all-reduced gradients.
 defaults:
-  - apmsqueeze/_base
+  - /experiment/apmsqueeze/_base
   - override /strategy: allreduce
 
 strategy:

@@ -1,7 +1,7 @@
 # @package _global_
 # Baseline: gradients are all-reduced at every step.
 defaults:
-  - choco/_base
+  - /experiment/choco/_base
   - override /strategy: allreduce
 
 strategy:

@@ -1,7 +1,7 @@
 # @package _global_
 # QSGD with 8 bits, rescaled to be contractive; one norm for each tensor.
 defaults:
-  - choco/_base
+  - /experiment/choco/_base
   - override /strategy: choco_sgd
   - override /compressor@strategy.algorithm.compressor: qsgd
 

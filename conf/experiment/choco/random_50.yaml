@@ -1,7 +1,7 @@
 # @package _global_
 # Random-k sparsification: 50 % of each tensor.
 defaults:
-  - choco/_base
+  - /experiment/choco/_base
   - override /strategy: choco_sgd
   - override /compressor@strategy.algorithm.compressor: random_k
 

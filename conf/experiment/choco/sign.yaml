@@ -1,7 +1,7 @@
 # @package _global_
 # Signs, and the mean magnitude of each tensor. The authors' scripts have consensus steps of 0.45 to 0.5.
 defaults:
-  - choco/_base
+  - /experiment/choco/_base
   - override /strategy: choco_sgd
   - override /compressor@strategy.algorithm.compressor: sign
 

@@ -1,7 +1,7 @@
 # @package _global_
 # Top-k sparsification: 1 % of each tensor.
 defaults:
-  - choco/_base
+  - /experiment/choco/_base
   - override /strategy: choco_sgd
   - override /compressor@strategy.algorithm.compressor: top_k
 

@@ -1,7 +1,7 @@
 # @package _global_
 # AR-SGD: gradients are all-reduced at every step.
 defaults:
-  - cifar10/_base
+  - /experiment/cifar10/_base
   - override /strategy: allreduce
 
 strategy:

@@ -1,7 +1,7 @@
 # @package _global_
 # OSGP: SGP whose communication overlaps with the next step.
 defaults:
-  - cifar10/_base
+  - /experiment/cifar10/_base
   - override /strategy: osgp
 
 paper:

@@ -1,7 +1,7 @@
 # @package _global_
 # SGP: gossip with one peer at every step.
 defaults:
-  - cifar10/_base
+  - /experiment/cifar10/_base
   - override /strategy: sgp
 
 paper:

@@ -1,7 +1,7 @@
 # @package _global_
 # Local SGD with SlowMo.
 defaults:
-  - cifar10/_base
+  - /experiment/cifar10/_base
   - override /strategy: slowmo
 
 strategy:

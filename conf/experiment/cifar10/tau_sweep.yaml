@@ -2,7 +2,7 @@
 # Effect of the sync interval on Local SGD with and without SlowMo, on the task of SlowMo's Table 1. Not a row of any
 # paper. This experiment is a sweep over hydra.sweeper.params.
 defaults:
-  - cifar10/_base
+  - /experiment/cifar10/_base
   - override /strategy: slowmo
 
 hydra:

@@ -1,7 +1,7 @@
 # @package _global_
 # The lean preset, at the learning rate of the all-reduce row.
 defaults:
-  - cifar10_scaled/_base
+  - /experiment/cifar10_scaled/_base
   - override /strategy: lean
 
 optimizer:

@@ -1,7 +1,7 @@
 # @package _global_
 # Local SGD: the parameters are averaged every 12 steps.
 defaults:
-  - cifar10_scaled/_base
+  - /experiment/cifar10_scaled/_base
   - override /strategy: local_sgd
 
 optimizer:

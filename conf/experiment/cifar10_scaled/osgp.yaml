@@ -1,7 +1,7 @@
 # @package _global_
 # OSGP: SGP whose communication overlaps with the next step.
 defaults:
-  - cifar10_scaled/_base
+  - /experiment/cifar10_scaled/_base
   - override /strategy: osgp
 
 optimizer:

@@ -1,7 +1,7 @@
 # @package _global_
 # SGP: gossip with one peer at every step.
 defaults:
-  - cifar10_scaled/_base
+  - /experiment/cifar10_scaled/_base
   - override /strategy: sgp
 
 optimizer:

@@ -1,7 +1,7 @@
 # @package _global_
 # SGP with SlowMo.
 defaults:
-  - cifar10_scaled/_base
+  - /experiment/cifar10_scaled/_base
   - override /strategy: slowmo_sgp
 
 optimizer:

@@ -1,7 +1,7 @@
 # @package _global_
 # DistributedDataParallel: gradients are all-reduced at every step.
 defaults:
-  - cifar10_small/_base
+  - /experiment/cifar10_small/_base
   - override /strategy: ddp
 
 optimizer:

@@ -1,5 +1,5 @@
 # @package _global_
 # IsoLoCo with a sync every 4 steps and 4-bit quantization: more syncs than the other rows, but fewer bytes.
 defaults:
-  - cifar10_small/_base
+  - /experiment/cifar10_small/_base
   - override /strategy: iso_loco

@@ -1,5 +1,5 @@
 # @package _global_
 # The lean preset: local steps with a 3-bit all-reduce that overlaps with training.
 defaults:
-  - cifar10_small/_base
+  - /experiment/cifar10_small/_base
   - override /strategy: lean

@@ -1,7 +1,7 @@
 # @package _global_
 # Local SGD.
 defaults:
-  - cifar10_small/_base
+  - /experiment/cifar10_small/_base
   - override /strategy: local_sgd
 
 strategy:

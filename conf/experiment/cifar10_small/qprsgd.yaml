@@ -1,5 +1,5 @@
 # @package _global_
 # QPRSGD: local steps, then an all-reduce of pseudo-gradients quantized to 4 bits.
 defaults:
-  - cifar10_small/_base
+  - /experiment/cifar10_small/_base
   - override /strategy: qprsgd

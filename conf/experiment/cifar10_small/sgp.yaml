@@ -1,5 +1,5 @@
 # @package _global_
 # SGP.
 defaults:
-  - cifar10_small/_base
+  - /experiment/cifar10_small/_base
   - override /strategy: sgp

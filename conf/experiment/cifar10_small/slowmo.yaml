@@ -1,7 +1,7 @@
 # @package _global_
 # SlowMo over local steps.
 defaults:
-  - cifar10_small/_base
+  - /experiment/cifar10_small/_base
   - override /strategy: slowmo
 
 strategy:

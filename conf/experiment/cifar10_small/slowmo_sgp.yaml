@@ -1,7 +1,7 @@
 # @package _global_
 # SlowMo over SGP.
 defaults:
-  - cifar10_small/_base
+  - /experiment/cifar10_small/_base
   - override /strategy: slowmo_sgp
 
 strategy:

@@ -1,7 +1,7 @@
 # @package _global_
 # Effect of the sync interval, with and without SlowMo. This experiment is a sweep over hydra.sweeper.params.
 defaults:
-  - cifar10_small/_base
+  - /experiment/cifar10_small/_base
   - override /strategy: slowmo
 
 hydra:

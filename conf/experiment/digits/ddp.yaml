@@ -1,5 +1,5 @@
 # @package _global_
 # DistributedDataParallel: gradients are all-reduced at every step.
 defaults:
-  - digits/_base
+  - /experiment/digits/_base
   - override /strategy: ddp

@@ -1,7 +1,7 @@
 # @package _global_
 # Local SGD.
 defaults:
-  - digits/_base
+  - /experiment/digits/_base
   - override /strategy: local_sgd
 
 strategy:

@@ -1,5 +1,5 @@
 # @package _global_
 # SGP.
 defaults:
-  - digits/_base
+  - /experiment/digits/_base
   - override /strategy: sgp

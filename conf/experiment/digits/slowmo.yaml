@@ -1,7 +1,7 @@
 # @package _global_
 # SlowMo over local steps.
 defaults:
-  - digits/_base
+  - /experiment/digits/_base
   - override /strategy: slowmo
 
 strategy:

@@ -1,7 +1,7 @@
 # @package _global_
 # Effect of the sync interval, with and without SlowMo. This experiment is a sweep over hydra.sweeper.params.
 defaults:
-  - digits/_base
+  - /experiment/digits/_base
   - override /strategy: slowmo
 
 hydra:

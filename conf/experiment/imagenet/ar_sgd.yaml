@@ -1,7 +1,7 @@
 # @package _global_
 # AR-SGD: gradients are all-reduced at every step.
 defaults:
-  - imagenet/_base
+  - /experiment/imagenet/_base
   - override /strategy: allreduce
 
 strategy:

@@ -2,7 +2,7 @@
 # Double averaging (Yu et al., 2019a, https://arxiv.org/abs/1905.03817): over Local SGD, parameters and momentum buffers
 # are averaged every 12 steps. This is SlowMo without slow momentum and with averaged inner buffers.
 defaults:
-  - imagenet/_base
+  - /experiment/imagenet/_base
   - override /strategy: slowmo
 
 strategy:

@@ -1,7 +1,7 @@
 # @package _global_
 # Local SGD: the parameters are averaged every 12 steps.
 defaults:
-  - imagenet/_base
+  - /experiment/imagenet/_base
   - override /strategy: local_sgd
 
 strategy:

@@ -1,7 +1,7 @@
 # @package _global_
 # OSGP: SGP whose communication overlaps with the next step.
 defaults:
-  - imagenet/_base
+  - /experiment/imagenet/_base
   - override /strategy: osgp
 
 paper:

@@ -1,7 +1,7 @@
 # @package _global_
 # SGP: gossip with one peer at every step.
 defaults:
-  - imagenet/_base
+  - /experiment/imagenet/_base
   - override /strategy: sgp
 
 paper:

@@ -1,7 +1,7 @@
 # @package _global_
 # AR-SGD with SlowMo. The paper has no figure: it says that SlowMo gives no benefit over AR-SGD.
 defaults:
-  - imagenet/_base
+  - /experiment/imagenet/_base
   - override /strategy: slowmo
 
 strategy:

@@ -1,7 +1,7 @@
 # @package _global_
 # OSGP with SlowMo.
 defaults:
-  - imagenet/_base
+  - /experiment/imagenet/_base
   - override /strategy: slowmo_osgp
 
 strategy:

@@ -1,7 +1,7 @@
 # @package _global_
 # SGP with SlowMo, without the exact average before the slow update: the workers only gossip.
 defaults:
-  - imagenet/_base
+  - /experiment/imagenet/_base
   - override /strategy: slowmo_sgp
 
 strategy:

@@ -1,7 +1,7 @@
 # @package _global_
 # Adam with all-reduced gradients.
 defaults:
-  - mnist_apmsqueeze/_base
+  - /experiment/mnist_apmsqueeze/_base
   - override /strategy: allreduce
 
 strategy:

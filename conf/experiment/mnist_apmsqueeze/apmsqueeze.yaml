@@ -1,7 +1,7 @@
 # @package _global_
 # Adam for 15 % of the steps, as DeepSpeed recommends; then one bit per element of the momentum.
 defaults:
-  - mnist_apmsqueeze/_base
+  - /experiment/mnist_apmsqueeze/_base
   - override /strategy: apmsqueeze
 
 optimizer:

@@ -1,7 +1,7 @@
 # @package _global_
 # The lean preset, for comparison.
 defaults:
-  - mnist_apmsqueeze/_base
+  - /experiment/mnist_apmsqueeze/_base
   - override /strategy: lean
 
 optimizer:

@@ -1,7 +1,7 @@
 # @package _global_
 # Parallel SGD: gradients are all-reduced at every step.
 defaults:
-  - mnist_qprsgd/_base
+  - /experiment/mnist_qprsgd/_base
   - override /strategy: allreduce
 
 strategy:

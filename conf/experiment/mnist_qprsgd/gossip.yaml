@@ -1,7 +1,7 @@
 # @package _global_
 # QPRSGD with quantized gossip on a ring.
 defaults:
-  - mnist_qprsgd/_base
+  - /experiment/mnist_qprsgd/_base
   - override /strategy: qprsgd_gossip
 
 optimizer:

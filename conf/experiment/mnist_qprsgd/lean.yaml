@@ -1,7 +1,7 @@
 # @package _global_
 # The lean preset, for comparison.
 defaults:
-  - mnist_qprsgd/_base
+  - /experiment/mnist_qprsgd/_base
   - override /strategy: lean
 
 optimizer:

@@ -1,7 +1,7 @@
 # @package _global_
 # Parallel restarted SGD: full-precision averages.
 defaults:
-  - mnist_qprsgd/_base
+  - /experiment/mnist_qprsgd/_base
   - override /strategy: local_sgd
 
 optimizer:

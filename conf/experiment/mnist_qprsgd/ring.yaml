@@ -1,7 +1,7 @@
 # @package _global_
 # QPRSGD with a ring all-reduce of quantized pseudo-gradients.
 defaults:
-  - mnist_qprsgd/_base
+  - /experiment/mnist_qprsgd/_base
   - override /strategy: qprsgd
 
 optimizer:

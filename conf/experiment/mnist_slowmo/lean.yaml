@@ -1,7 +1,7 @@
 # @package _global_
 # The lean preset, for comparison.
 defaults:
-  - mnist_slowmo/_base
+  - /experiment/mnist_slowmo/_base
   - override /strategy: lean
 
 optimizer:

@@ -1,7 +1,7 @@
 # @package _global_
 # Local SGD.
 defaults:
-  - mnist_slowmo/_base
+  - /experiment/mnist_slowmo/_base
   - override /strategy: local_sgd
 
 optimizer:

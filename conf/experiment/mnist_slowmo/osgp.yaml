@@ -1,7 +1,7 @@
 # @package _global_
 # OSGP.
 defaults:
-  - mnist_slowmo/_base
+  - /experiment/mnist_slowmo/_base
   - override /strategy: osgp
 
 optimizer:

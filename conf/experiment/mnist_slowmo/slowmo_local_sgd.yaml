@@ -1,7 +1,7 @@
 # @package _global_
 # Local SGD with SlowMo.
 defaults:
-  - mnist_slowmo/_base
+  - /experiment/mnist_slowmo/_base
   - override /strategy: slowmo
 
 optimizer:

@@ -1,7 +1,7 @@
 # @package _global_
 # SGP with SlowMo.
 defaults:
-  - mnist_slowmo/_base
+  - /experiment/mnist_slowmo/_base
   - override /strategy: slowmo_sgp
 
 optimizer:

@@ -1,7 +1,7 @@
 # @package _global_
 # CHOCO-SGD: a compressed message at every step, without momentum.
 defaults:
-  - mnist_squarm/_base
+  - /experiment/mnist_squarm/_base
   - override /strategy: choco_sgd
 
 optimizer:

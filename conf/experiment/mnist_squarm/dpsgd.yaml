@@ -1,7 +1,7 @@
 # @package _global_
 # D-PSGD with momentum: the whole model to both neighbours at every step.
 defaults:
-  - mnist_squarm/_base
+  - /experiment/mnist_squarm/_base
   - override /strategy: dpsgd
 
 optimizer:

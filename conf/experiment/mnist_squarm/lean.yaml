@@ -1,7 +1,7 @@
 # @package _global_
 # The lean preset, for comparison. It all-reduces instead of gossiping.
 defaults:
-  - mnist_squarm/_base
+  - /experiment/mnist_squarm/_base
   - override /strategy: lean
 
 optimizer:

@@ -1,7 +1,7 @@
 # @package _global_
 # SPARQ-SGD: a compressed message every 5 steps if the trigger fires, without momentum.
 defaults:
-  - mnist_squarm/_base
+  - /experiment/mnist_squarm/_base
   - override /strategy: sparq_sgd
 
 optimizer:

@@ -1,7 +1,7 @@
 # @package _global_
 # SQuARM-SGD: as SPARQ-SGD, with Nesterov momentum.
 defaults:
-  - mnist_squarm/_base
+  - /experiment/mnist_squarm/_base
   - override /strategy: squarm_sgd
 
 optimizer:

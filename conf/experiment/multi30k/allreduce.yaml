@@ -1,7 +1,7 @@
 # @package _global_
 # Baseline: Adam with gradients all-reduced at every step.
 defaults:
-  - multi30k/_base
+  - /experiment/multi30k/_base
   - override /strategy: allreduce
 
 strategy:

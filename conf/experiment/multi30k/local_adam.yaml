@@ -1,7 +1,7 @@
 # @package _global_
 # Local Adam: Local SGD over Adam.
 defaults:
-  - multi30k/_base
+  - /experiment/multi30k/_base
   - override /strategy: local_sgd
 
 strategy:

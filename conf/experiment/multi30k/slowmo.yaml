@@ -1,7 +1,7 @@
 # @package _global_
 # SlowMo over Local Adam.
 defaults:
-  - multi30k/_base
+  - /experiment/multi30k/_base
   - override /strategy: slowmo
 
 strategy:

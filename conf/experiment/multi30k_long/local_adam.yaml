@@ -1,7 +1,7 @@
 # @package _global_
 # Local Adam: the parameters are averaged every 12 steps.
 defaults:
-  - multi30k_long/_base
+  - /experiment/multi30k_long/_base
   - override /strategy: local_sgd
 
 optimizer:

@@ -1,7 +1,7 @@
 # @package _global_
 # SGP over Adam: gossip with one peer at every step.
 defaults:
-  - multi30k_long/_base
+  - /experiment/multi30k_long/_base
   - override /strategy: sgp
 
 optimizer:

@@ -1,7 +1,7 @@
 # @package _global_
 # SlowMo over Local Adam, as strategy="slowmo" does it. Each worker's moments are maintained.
 defaults:
-  - multi30k_long/_base
+  - /experiment/multi30k_long/_base
   - override /strategy: slowmo
 
 optimizer:

@@ -1,7 +1,7 @@
 # @package _global_
 # SlowMo over SGP over Adam. The period is 12 instead of the paper's 48, for 300 slow updates.
 defaults:
-  - multi30k_long/_base
+  - /experiment/multi30k_long/_base
   - override /strategy: slowmo_sgp
 
 optimizer:

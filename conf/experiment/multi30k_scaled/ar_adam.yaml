@@ -1,7 +1,7 @@
 # @package _global_
 # AR-Adam: gradients are all-reduced at every step.
 defaults:
-  - multi30k_scaled/_base
+  - /experiment/multi30k_scaled/_base
   - override /strategy: allreduce
 
 optimizer:

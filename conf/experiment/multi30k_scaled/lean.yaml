@@ -1,7 +1,7 @@
 # @package _global_
 # The lean preset, at the learning rate of the all-reduce row.
 defaults:
-  - multi30k_scaled/_base
+  - /experiment/multi30k_scaled/_base
   - override /strategy: lean
 
 optimizer:

@@ -1,7 +1,7 @@
 # @package _global_
 # SlowMo over Local Adam; each worker's moments are maintained.
 defaults:
-  - multi30k_scaled/_base
+  - /experiment/multi30k_scaled/_base
   - override /strategy: slowmo
 
 optimizer:

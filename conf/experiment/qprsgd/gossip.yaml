@@ -1,7 +1,7 @@
 # @package _global_
 # Quantized pseudo-gradients are sent to both neighbours on a ring.
 defaults:
-  - qprsgd/_base
+  - /experiment/qprsgd/_base
   - override /strategy: qprsgd_gossip
 
 strategy:

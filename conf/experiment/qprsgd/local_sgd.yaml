@@ -1,7 +1,7 @@
 # @package _global_
 # Baseline: parallel restarted SGD with full-precision averaging.
 defaults:
-  - qprsgd/_base
+  - /experiment/qprsgd/_base
   - override /strategy: local_sgd
 
 paper:

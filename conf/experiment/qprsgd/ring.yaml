@@ -1,7 +1,7 @@
 # @package _global_
 # Ring all-reduce of quantized pseudo-gradients.
 defaults:
-  - qprsgd/_base
+  - /experiment/qprsgd/_base
   - override /strategy: qprsgd
 
 strategy:

@@ -1,7 +1,7 @@
 # @package _global_
 # CHOCO-SGD: a message at every step, without momentum.
 defaults:
-  - squarm/_base
+  - /experiment/squarm/_base
   - override /strategy: choco_sgd
 
 optimizer:

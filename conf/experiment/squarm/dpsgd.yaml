@@ -1,7 +1,7 @@
 # @package _global_
 # D-PSGD: the whole model to both neighbours at every step.
 defaults:
-  - squarm/_base
+  - /experiment/squarm/_base
   - override /strategy: dpsgd
 
 strategy:

@@ -1,7 +1,7 @@
 # @package _global_
 # SPARQ-SGD: the same without momentum. Its threshold grows by 1 every 10 epochs.
 defaults:
-  - squarm/_base
+  - /experiment/squarm/_base
   - override /strategy: sparq_sgd
 
 optimizer:

@@ -1,7 +1,7 @@
 # @package _global_
 # SQuARM-SGD: Nesterov momentum, with event-triggered communication.
 defaults:
-  - squarm/_base
+  - /experiment/squarm/_base
   - override /strategy: squarm_sgd
 
 strategy:

@@ -1,5 +1,5 @@
 # @package _global_
 # SlowMo over local steps of AdamW.
 defaults:
-  - text/_base
+  - /experiment/text/_base
   - override /strategy: slowmo

@@ -1,7 +1,7 @@
 # @package _global_
 # Two workers of two FSDP2 shards each, slow momentum between them.
 defaults:
-  - text/_base
+  - /experiment/text/_base
   - override /strategy: slowmo_fsdp
 
 strategy:

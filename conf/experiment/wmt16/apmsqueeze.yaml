@@ -1,7 +1,7 @@
 # @package _global_
 # APMSqueeze: Adam while its preconditioner warms up, then 1-bit compressed momentum.
 defaults:
-  - wmt16/_base
+  - /experiment/wmt16/_base
   - override /strategy: apmsqueeze
 
 strategy:

@@ -1,7 +1,7 @@
 # @package _global_
 # Adam with gradients all-reduced over all GPUs at every step.
 defaults:
-  - wmt16/_base
+  - /experiment/wmt16/_base
   - override /strategy: allreduce
 
 strategy:

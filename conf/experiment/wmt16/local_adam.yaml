@@ -1,7 +1,7 @@
 # @package _global_
 # Local Adam: the nodes' parameters are averaged every 12 steps.
 defaults:
-  - wmt16/_base
+  - /experiment/wmt16/_base
   - override /strategy: local_sgd
 
 strategy:

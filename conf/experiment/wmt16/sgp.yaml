@@ -1,7 +1,7 @@
 # @package _global_
 # SGP over Adam: gossip with one node at every step.
 defaults:
-  - wmt16/_base
+  - /experiment/wmt16/_base
   - override /strategy: sgp
 
 strategy:

@@ -1,7 +1,7 @@
 # @package _global_
 # SlowMo over Local Adam; each worker's moments are maintained.
 defaults:
-  - wmt16/_base
+  - /experiment/wmt16/_base
   - override /strategy: slowmo
 
 strategy:

@@ -1,7 +1,7 @@
 # @package _global_
 # SlowMo over SGP without the average before the slow update: each node keeps its own slow momentum.
 defaults:
-  - wmt16/_base
+  - /experiment/wmt16/_base
   - override /strategy: slowmo_sgp
 
 strategy:

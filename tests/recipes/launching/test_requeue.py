@@ -19,6 +19,7 @@ from recipes.training import callbacks
 from tests.harness import run_trainers
 from tests.recipes import fake_slurm
 from tests.recipes.data import TINY_TRANSFORMER, write_sentences, write_tree
+from tests.recipes.outputs import read_wandb
 from tests.recipes.small_runs import composed, train, train_here
 
 RUN = ("trainer.max_epochs=2", "trainer.log_every_n_steps=1", f"+callbacks.signal._target_={__name__}.Signal")
@@ -171,6 +172,19 @@ def test_sigterm_saves_without_requeueing(tmp_path, monkeypatch):
     enter_job(tmp_path)
     assert exit_codes(lambda: train_here(tmp_path, *RUN, "trainer.max_steps=2")) == [128 + signal.SIGTERM]
     assert (tmp_path / "controlled").read_text() == ""
+
+
+@pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM])
+def test_wandb_marks_an_interrupted_start_as_preempted(number, tmp_path, monkeypatch):
+    monkeypatch.setattr(Signal, "number", number)
+    enter_job(tmp_path)
+    exit_codes(lambda: train_here(tmp_path, *RUN, "trainer.max_steps=2", "logger=wandb"))
+    ends = []
+    for path in sorted(tmp_path.glob("wandb/offline-run-*/*.wandb")):
+        for record in read_wandb(path):
+            if (kind := record.WhichOneof("record_type")) in ("preempting", "exit"):
+                ends.append(record.exit.exit_code if kind == "exit" else kind)
+    assert ends == ["preempting", 1, 0]
 
 
 def test_a_job_that_cannot_be_requeued_trains_on(tmp_path):

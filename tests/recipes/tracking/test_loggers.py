@@ -1,12 +1,14 @@
 """The CSV, W&B and TensorBoard loggers record the same values."""
 
 import csv
+import json
 import math
 import re
 import subprocess
 from dataclasses import replace
 
 import pytest
+import wandb
 import yaml
 from hydra import compose, initialize_config_dir
 from hydra.utils import instantiate
@@ -15,6 +17,7 @@ from wandb.sdk.launch.sweeps.utils import create_sweep_command_args
 
 from recipes.reproduce.jobs import Job
 from recipes.reproduce.pool import _train
+from recipes.storage.record import Record
 from recipes.training.job import versions
 from tests.recipes.outputs import read_wandb
 from tests.recipes.small_runs import CONF, configuration, run_all, train_here
@@ -153,3 +156,48 @@ def test_the_documented_wandb_sync_leaves_out_superseded_runs(tmp_path):
     found = subprocess.run(find, shell=True, cwd=tmp_path, capture_output=True, text=True, check=True, timeout=60)
     assert len(list(tmp_path.rglob("offline-run-*"))) == 2
     assert [tmp_path / line for line in found.stdout.split()] == list(tmp_path.glob("outputs/run/wandb/offline-run-*"))
+
+
+@pytest.fixture
+def wandb_records(tmp_path):
+    """Return a function that trains with W&B, which reads the environment again, and returns its records of a kind."""
+
+    def train(kind, *overrides):
+        wandb.teardown()
+        train_here(tmp_path / "run", "logger=wandb", "trainer.max_epochs=1", *overrides)
+        (path,) = tmp_path.glob("*/wandb/offline-run-*/run-*.wandb")
+        return [getattr(record, kind) for record in read_wandb(path) if record.WhichOneof("record_type") == kind]
+
+    yield train
+    wandb.teardown()
+
+
+@pytest.mark.parametrize("overridden", [False, True])
+def test_wandbs_variables_win_over_the_defaults_but_not_over_overrides(overridden, wandb_records, tmp_path, monkeypatch):
+    for name in ("PROJECT", "TAGS", "NAME", "RUN_ID"):
+        monkeypatch.setenv(f"WANDB_{name}", "variable")
+    monkeypatch.setenv("WANDB_DIR", str(tmp_path / "variable"))
+    (tmp_path / "variable").mkdir()
+    overrides = [f"++logger.wandb.{key}=override" for key in ("project", "name", "id")]
+    overrides += ["logger.wandb.tags=[override]", f"logger.wandb.save_dir={tmp_path}/override"]
+    (run,) = wandb_records("run", *(overrides if overridden else ()))
+    (folder,) = tmp_path.glob("*/wandb/offline-run-*")
+    found = [run.project, *run.tags, run.display_name, run.run_id, folder.parts[-3]]
+    assert found == 5 * ["override" if overridden else "variable"]
+
+
+@pytest.mark.parametrize(("mode", "offline"), [("online", False), ("disabled", False), ("offline", True), ("", True)])
+def test_wandbs_mode_wins_over_the_default(mode, offline, tmp_path, monkeypatch):
+    monkeypatch.setenv("WANDB_MODE", mode)
+    assert configuration(tmp_path, ["logger=wandb"]).logger.wandb.offline is offline
+    assert configuration(tmp_path, ["logger=wandb", "logger.wandb.offline=true"]).logger.wandb.offline
+
+
+def test_the_summary_of_wandb_has_the_result_and_the_cost_of_the_whole_run(wandb_records, tmp_path):
+    updates = wandb_records("summary")
+    summary = {nested(item): json.loads(item.value_json) for each in updates for item in each.update}
+    result = Record.read(tmp_path / "run")
+    for name in ("ms_per_step", "workers", "parameters", "mb_sent"):
+        assert summary[name] == getattr(result, name)
+    for name in ("train/epoch_loss", "val/accuracy", "test/accuracy"):
+        assert summary[name] == result.metrics[name]
