@@ -16,9 +16,10 @@ metric: test/accuracy  # any logged metric; recorded in result.json and returned
 mode: max  # min if lower is better; also the direction of an Optuna search
 ckpt_path: null  # checkpoint to resume from; an interrupted run in the same folder resumes without it
 weights_only: true  # false loads checkpoints with pickle, which can run code: only for files that you trust
+check_data: early  # in_job: tables and sweeps are queued without reading data that only the compute nodes have
 sweep_name: null  # W&B group of a sweep's runs; null: named after the sweep's folder
 machines: null  # an experiment's cluster: workers, global batch, num_nodes, devices and precision
-paper: null  # the paper and table row that an experiment reproduces
+paper: null  # the paper and table row that an experiment reproduces, and the size of the paper's data
 
 run:  # filled in from Hydra; do not override
   folder: ${hydra:runtime.output_dir}

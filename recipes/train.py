@@ -24,7 +24,6 @@ from argparse import ArgumentParser
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 from unittest.mock import patch
 
 import hydra
@@ -38,9 +37,10 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from recipes.compat.earlier import ignoring_removed_options
 from recipes.configuration import config as configuration
 from recipes.configuration.arguments import check_read
+from recipes.configuration.inventory import check_inventory
 from recipes.configuration.overrides import options, quote_paths
-from recipes.configuration.paper import departures
-from recipes.configuration.preflight import prepare_data
+from recipes.configuration.paper import deviation_notice
+from recipes.configuration.preflight import take_inventory
 from recipes.configuration.search_path import project_first, replacement_notice
 from recipes.configuration.simulated import is_simulated, resolved
 from recipes.launching.processes import processes_of, start_workers
@@ -49,7 +49,7 @@ from recipes.launching.sweeps import check_choice, is_search
 from recipes.reproduce.jobs import with_legacy_settings
 from recipes.storage import run_folder
 from recipes.storage.lock import holding
-from recipes.storage.record import FILE, Record, settings
+from recipes.storage.record import FILE, Record
 from recipes.tracking.logs import in_table, logged, note
 
 # torch and Lightning are imported only when a run starts, so that --help and --cfg are fast.
@@ -142,12 +142,10 @@ def check_and_start(config: DictConfig) -> Record:
     with holding(config.run.folder), logged(config.run.folder):
         processes = processes_of(config.trainer)
         workers = config.strategy.get("workers") or processes // (config.strategy.get("processes_per_worker") or 1)
-        plain: Any = OmegaConf.to_container(config)
-        if config.paper and (other := departures(config.run.experiment, settings(plain), workers, config.run.options)):
-            whose = "paper" if config.paper.get("table") else "experiment"  # without a table, the settings are ours
-            print(f"This run differs from the {whose}'s: {', '.join(other)}. It may need another learning rate.")
+        if notice := deviation_notice(config, workers):
+            print(f"This run {notice} It may need another learning rate.")
         instantiate(config.strategy, _convert_="all")
-        prepare_data([config])
+        check_inventory(take_inventory(config), config)
     return start_workers(config, processes)
 
 

@@ -26,14 +26,21 @@ SPECIAL = {"_target_", "_partial_", "_args_", "_convert_", "_recursive_"}
 DERIVED = ("trainer.use_distributed_sampler", None)
 """A null that the recipes replace before they build the Trainer."""
 
-OWN = {"seed": int, "metric": str, "mode": typing.Literal["max", "min"], "ckpt_path": str | None, "weights_only": bool}
+OWN = {
+    "seed": int,
+    "metric": str,
+    "mode": typing.Literal["max", "min"],
+    "ckpt_path": str | None,
+    "weights_only": bool,
+    "check_data": typing.Literal["early", "in_job"],
+}
 """Types of the top-level values of ``conf/train.yaml``."""
 
 GROUPS = ("data", "model", "strategy", "optimizer", "schedule", "trainer", "logger", "callbacks")
 
 NAMES = {
     "machines": ("workers", "batch", "num_nodes", "devices", "precision"),
-    "paper": ("title", "arxiv", "table", "row", "value", "unit", "unstated"),
+    "paper": ("title", "arxiv", "table", "row", "value", "unit", "unstated", "data", "norm_batch"),
 }
 """Allowed keys of the sections of ``conf/train.yaml`` that have no ``_target_``."""
 

@@ -1,15 +1,21 @@
-"""Lists how a run deviates from its experiment's config. Reports show a paper's figure only if it does not."""
+"""Lists how a run deviates from its paper's settings and data. Reports show a paper's figure only if it does not."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cache
 from typing import Any
 
+import yaml
 from hydra.errors import MissingConfigException
+from omegaconf import DictConfig, OmegaConf
 
+from recipes.configuration.inventory import Inventory, differences
 from recipes.configuration.replaced import DDP
+from recipes.configuration.search_path import CONF
 from recipes.reproduce.jobs import settings_of
-from recipes.storage.record import default_of
+from recipes.reproduce.tables import compose_train
+from recipes.storage.record import default_of, settings
 
 EXECUTION_KEYS = {
     *("trainer.accelerator", "trainer.num_nodes", "trainer.devices", "trainer.precision", "trainer.benchmark"),
@@ -18,46 +24,88 @@ EXECUTION_KEYS = {
     *("data.root", "data.batch_size", "data.max_tokens", "data.test_batch_size", "data.test_max_tokens"),
     *("model.channels_last", "model.compile", "model.capture", "optimizer.fused", "optimizer.foreach"),
 }
-"""Settings that only affect how and where a run is computed. The global batch size is compared separately."""
+"""Settings that only affect how and where a run is computed. The batch sizes are compared separately."""
 
 EVERY_STEP = "lightning_slowmo.AllReduce"
 """The algorithm whose result does not depend on the number of workers, given the global batch size."""
 
-MAX_LISTED = 4
+MAX_LISTED = 6
 """Maximum number of deviations that are listed; the others are counted."""
 
 
 def departures(
-    experiment: str | None, settings: Mapping[str, Any], workers: int, options: Sequence[str] = ()
+    experiment: str | None,
+    settings: Mapping[str, Any],
+    workers: int,
+    options: Sequence[str] = (),
+    inventories: Iterable[Inventory] = (),
+    paper: Mapping[str, Any] | None = None,
 ) -> list[str]:
-    """Return a phrase for each way in which a run deviates from its experiment; an empty list if it does not.
+    """Return a phrase for each way in which a run deviates from its paper's row; an empty list if it does not.
 
     Args:
         experiment: file of ``conf/experiment``.
         settings: the run's settings, see :func:`recipes.storage.record.settings`.
         workers: the run's number of workers.
         options: Hydra's own command-line options, such as ``--config-dir=mine``.
+        inventories: the data that the run, or each of its seeds, has found.
+        paper: the run's ``paper``; None for the experiment's.
     """
     if experiment is None:
         return []
     try:
-        theirs = settings_of([*options, f"experiment={experiment}"])
+        row = _built_in_row(paper or _paper_of(experiment, *options)) or experiment
+        theirs, stated = settings_of([*options, f"experiment={row}"]), _paper_of(row, *options)
     except MissingConfigException:  # a custom experiment whose file is not on this machine
         return []
     settings, theirs = _with_algorithm(settings), _with_algorithm(theirs)
-    found = []
+    found = list(dict.fromkeys(phrase for inventory in inventories for phrase in differences(inventory, stated)))
     if workers != (number := workers_of(theirs)) and theirs.get("strategy.algorithm._target_") != EVERY_STEP:
         found.append(f"{workers:,} workers instead of {number:,}")
     if (own_batch := global_batch_size(settings, workers)) != (batch := global_batch_size(theirs, number)):
         found.append(f"global batch size {own_batch:,} instead of {batch:,}")
+    if (norm_batch := stated.get("norm_batch")) and settings.get("data.batch_size", norm_batch) != norm_batch:
+        found.append(f"{settings['data.batch_size']:,} images per BatchNorm instead of {norm_batch:,}")
     for key in {**settings, **theirs}:
-        ours, paper = (of.get(key, "null") for of in (settings, theirs))
+        ours, wanted = (of.get(key, "null") for of in (settings, theirs))
         matters = key not in EXECUTION_KEYS and (
             not key.startswith("strategy.") or key.startswith("strategy.algorithm.")
         )
-        if ours != paper and matters and (key in settings or default_of(theirs, key) is None):  # else a newer option
-            found.append(f"{key}={ours} instead of {paper}")
+        if ours != wanted and matters and (key in settings or default_of(theirs, key) is None):  # else a newer option
+            found.append(f"{key}={ours} instead of {wanted}")
     return found[:MAX_LISTED] + ([f"{len(found) - MAX_LISTED} more"] if len(found) > MAX_LISTED else [])
+
+
+@cache
+def _paper_of(experiment: str, *options: str) -> Mapping[str, Any]:
+    return compose_train([*options, f"experiment={experiment}"]).get("paper") or {}
+
+
+def _built_in_row(paper: Mapping[str, Any]) -> str | None:
+    """Return the built-in experiment of a paper's row. An experiment that extends it inherits the paper's figure."""
+    namesakes = (experiment for experiment, row in _rows().items() if row == paper.get("row"))
+    return next((each for each in namesakes if _paper_of(each).get("title") == paper.get("title")), None)
+
+
+@cache
+def _rows() -> dict[str, str]:
+    """Return the name in its paper of each built-in experiment that has one."""
+    rows = {}
+    for path in sorted(CONF.glob("experiment/*/*.yaml")):
+        paper = yaml.safe_load(path.read_text(encoding="utf-8")).get("paper") or {}
+        if "row" in paper:
+            rows[f"{path.parent.name}/{path.stem}"] = paper["row"]
+    return rows
+
+
+def deviation_notice(config: DictConfig, workers: int) -> str:
+    """Return the end of a sentence that lists how a run's settings deviate; an empty string if they do not."""
+    if not config.paper:
+        return ""
+    plain: Any = OmegaConf.to_container(config)
+    other = departures(config.run.experiment, settings(plain), workers, config.run.options, paper=config.paper)
+    whose = "paper" if config.paper.get("table") else "experiment"  # without a table, the settings are ours
+    return f"differs from the {whose}'s: {', '.join(other)}." if other else ""
 
 
 def _with_algorithm(settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from omegaconf.errors import OmegaConfBaseException
 
 from recipes.configuration.arguments import check_read
 from recipes.configuration.config import check, check_names, instantiated
+from recipes.configuration.inventory import Inventory, inventory_of
 from recipes.configuration.simulated import resolved
 from recipes.storage.record import PLACES
 
@@ -59,13 +60,20 @@ def check_values(config: DictConfig, metrics: Iterable[str] = ()) -> None:
 
 def prepare_data(configs: Iterable[DictConfig]) -> None:
     """Run each distinct data module's ``prepare_data()``, which checks that its data exist and fills its cache."""
-    for data in {OmegaConf.to_yaml(config.data): config.data for config in configs}.values():
-        module = instantiated(data)
-        try:
-            module.prepare_data()
-        except AttributeError as error:
-            if error.obj is not None:  # else it needs self.trainer, with which Lightning calls it again
-                raise
+    for config in {OmegaConf.to_yaml(config.data): config for config in configs}.values():
+        take_inventory(config)
+
+
+def take_inventory(config: DictConfig) -> Inventory:
+    """Prepare a run's data, and return what its data module has found."""
+    module = instantiated(config.data)
+    try:
+        module.prepare_data()
+    except AttributeError as error:
+        if error.obj is not None:  # else it needs self.trainer, with which Lightning calls it again
+            raise
+        return {}
+    return inventory_of(module)
 
 
 def missing_data(config: DictConfig) -> list[str]:

@@ -66,6 +66,12 @@ def batches_of(
     return Batches(len(labels), batch_size, *places, training, module.seed, device, shares)
 
 
+def _counted(classes: int, sizes: dict[str, int]) -> dict[str, int | str]:
+    """Return the inventory of a data set with these numbers of images per split."""
+    names = {"train": "training_images", "val": "validation_images", "test": "test_images"}
+    return {"classes": classes, **{name: sizes[split] for split, name in names.items() if split in sizes}}
+
+
 class InMemoryImages(L.LightningDataModule):
     """Small images in one uint8 tensor, which the workers of a machine share, or which is copied to the GPU.
 
@@ -121,6 +127,13 @@ class InMemoryImages(L.LightningDataModule):
         self.images = {name: tensor.to(device) for name, tensor in images.items()} if device.type == "cuda" else images
         self.generator = torch.Generator().manual_seed(self.seed * 1_000_003 + self.trainer.global_rank)
         self.augment = CropAndFlip(self.crop, self.flip, self.generator)
+
+    def _inventory(self) -> dict[str, int | str]:
+        images = self.images or self._split(self.read())
+        sizes = {split: len(images[f"{split}_labels"]) for split in ("train", "val", "test")}
+        if not self.held_out and torch.equal(images["val_images"], images["test_images"]):
+            del sizes["val"]
+        return _counted(int(images["train_labels"].max()) + 1, sizes)
 
     def _split(self, images: Images) -> Images:
         """Add the validation split."""
@@ -304,6 +317,10 @@ class Cifar10(InMemoryImages):
         source = files.source_of_cifar10(self.root)
         return files.cached(source, self.cache, lambda: files.read_cifar10(self.root))
 
+    def _inventory(self) -> dict[str, int | str]:
+        is_lossy = self.root.exists() and files.has_jpeg_files(files.source_of_cifar10(self.root))
+        return super()._inventory() | {"pixels": "JPEG-compressed" if is_lossy else "original"}
+
 
 class ImageFiles(Dataset):
     """Pairs of an image path and a class index; images are decoded on access."""
@@ -383,6 +400,15 @@ class ImageNet(L.LightningDataModule):
         if not self._found:
             self._found = find_images(self.root)
         return self._found
+
+    def _inventory(self) -> dict[str, int | str]:
+        found = self.found()
+        sizes = {split: len(rows) for split, rows in found.items()}
+        if "test" not in sizes:
+            sizes["test"] = sizes.pop("val")
+        if self.held_out:
+            sizes["val"], sizes["train"] = map(len, held_out_of(sizes["train"], self.held_out))
+        return _counted(max(label for _, label in found["train"]) + 1, sizes)
 
     @cached_property
     def _white(self) -> float:

@@ -194,6 +194,17 @@ def source_of_cifar10(root: Path) -> Path:
     return next((path for path in (root / BATCHES, root / ARCHIVE) if path.exists()), root)
 
 
+def has_jpeg_files(source: Path) -> bool:
+    """Return whether a folder or an archive holds JPEG files, judging by its first image in a split."""
+    if source.name in (BATCHES, ARCHIVE):
+        return False
+    for name, _ in files_in(source):
+        path = PurePath(name.lower())
+        if path.suffix in SUFFIXES and not SPLITS.keys().isdisjoint(path.parts):
+            return path.suffix in (".jfif", ".jpeg", ".jpg")
+    return False
+
+
 def read_cifar10(root: Path) -> Images:
     """Read CIFAR-10 from torchvision's files, from their archive, or from an image tree.
 

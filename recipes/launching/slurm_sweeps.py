@@ -42,5 +42,5 @@ def check_slurm_sweep(hydra: HydraConf) -> dict[str, int | None]:
                 "request for all of them. Submit one sweep per size, or a table with slowmo-reproduce."
             )
         request[key] = max(needed) or None
-    check_data(configs)
+    check_data(configs, queued=True)
     return request

@@ -24,7 +24,7 @@ NAMED = 3
 
 NOT_SETTINGS = (
     *("seed", "experiment", "strategy", "data", "model", "metric", "mode", "sweep_name", "ckpt_path", "weights_only"),
-    *("data.root", "data.cache", "data.text.cache", "data.num_workers"),
+    *("data.root", "data.cache", "data.text.cache", "data.num_workers", "check_data"),
     *("trainer.enable_progress_bar", "trainer.enable_model_summary"),
 )
 """Overrides that are not shown: the seed, fields of the record, and options that do not affect the result."""
@@ -36,6 +36,7 @@ PAYLOAD = "progress/payload_mb"
 """The logged megabytes of the algorithm's own messages."""
 
 _UNCOUNTED_GROUPS = ("logger", "callbacks", "hydra")
+_DESCRIPTIONS = ("unstated", "data", "norm_batch")  # of a paper's row: they do not identify it
 _NUMBERS = {f"strategy.algorithm.{name}" for name in SWEPT}
 _ORDER = (*EVERY_STEP, *PRESETS)
 
@@ -78,7 +79,8 @@ class Group:
             return []
         if record.settings is None:  # older records store only the overrides
             return list(self.changed)
-        return departures(record.experiment, record.settings, record.workers, record.options)
+        inventories = [run.record.inventory or {} for run in self.runs]
+        return departures(record.experiment, record.settings, record.workers, record.options, inventories, record.paper)
 
     @property
     def changed(self) -> tuple[str, ...]:
@@ -247,7 +249,7 @@ def group(runs: Iterable[Run]) -> tuple[list[Problem], list[str]]:
         runs, key=lambda run: (run.record.finished or 0, (run.folder / FILE).stat().st_mtime, run.folder)
     ):
         record = run.record
-        paper = {key: value for key, value in (record.paper or {}).items() if key != "unstated"}  # only prose
+        paper = {key: value for key, value in (record.paper or {}).items() if key not in _DESCRIPTIONS}
         alike = json.dumps([settings(record), paper], sort_keys=True)
         key = (record.data, record.model, record.metric, record.label, alike)
         replaced = seeds.setdefault(key, {}).get(record.seed)

@@ -9,7 +9,10 @@ from omegaconf import DictConfig, OmegaConf
 
 from recipes.configuration import preflight
 from recipes.configuration.hydra_context import hydra_job
-from recipes.reproduce.jobs import Job, composed, with_hydra_section
+from recipes.configuration.inventory import Inventory, check_inventory, report_lines
+from recipes.configuration.node_data import ON_NODES, is_checked_in_job
+from recipes.configuration.paper import deviation_notice, workers_of
+from recipes.reproduce.jobs import Job, composed, settings_of, with_hydra_section
 
 
 def checked_rows(jobs: Iterable[Job], metrics: Sequence[str] = ()) -> dict[Job, DictConfig]:
@@ -32,11 +35,39 @@ def checked_rows(jobs: Iterable[Job], metrics: Sequence[str] = ()) -> dict[Job, 
     return configs
 
 
-def check_data(configs: Mapping[Job, DictConfig]) -> None:
-    """Prepare each distinct data set as its run would, or exit with the reason why it cannot be read."""
-    for job in {OmegaConf.to_yaml(config.data): job for job, config in configs.items()}.values():
+def check_data(configs: Mapping[Job, DictConfig], queued: bool = False) -> None:
+    """Prepare each distinct data set as its run would, and print what it holds and how it deviates from a paper's.
+
+    Args:
+        configs: the runs' checked configurations. Those with ``check_data=in_job`` are left to their jobs.
+        queued: whether the runs will start on other machines.
+
+    Raises:
+        SystemExit: if data cannot be read, or cannot be right.
+    """
+    inventories: dict[str, Inventory] = {}
+    lines: list[str] = []
+    for job, config in configs.items():
+        if is_checked_in_job(config):
+            lines.append("Each job checks its data when it starts.")
+            continue
         try:
-            with hydra_job(with_hydra_section(job)):
-                preflight.prepare_data([configs[job]])
+            if (data := OmegaConf.to_yaml(config.data)) not in inventories:
+                with hydra_job(with_hydra_section(job)):
+                    inventories[data] = preflight.take_inventory(config)
+            check_inventory(inventories[data], config)
         except preflight.ERRORS as error:
-            sys.exit(str(error))
+            sys.exit(f"{error} {ON_NODES}" if queued and isinstance(error, FileNotFoundError) else str(error))
+        lines += report_lines(inventories[data], config.get("paper"))
+    for line in dict.fromkeys(lines):
+        print(f"# {line}", flush=True)
+
+
+def print_deviations(configs: Mapping[Job, DictConfig]) -> None:
+    """Print how the settings of each row deviate from its paper's."""
+    for job, config in configs.items():
+        workers = config.strategy.get("workers")
+        if not workers and config.paper and isinstance(config.trainer.devices, int):
+            workers = workers_of(settings_of(job.overrides))
+        if workers and (notice := deviation_notice(config, workers)):
+            print(f"# The row {job.folder.parent.name} {notice}", flush=True)

@@ -7,8 +7,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from recipes.configuration import preflight
+from recipes.configuration.node_data import is_checked_in_job
 from recipes.launching.ranks import started_outside
-from recipes.reproduce.checks import check_data, checked_rows
+from recipes.reproduce.checks import check_data, checked_rows, print_deviations
 from recipes.reproduce.jobs import Job
 from recipes.reproduce.launchers import Launcher, Local, launch
 from recipes.reproduce.states import states_of
@@ -16,13 +17,23 @@ from recipes.storage.lock import FolderInUse, holding
 
 
 def print_commands(jobs: Mapping[Job, Launcher], metrics: Sequence[str] = ()) -> None:
-    """Print each run's state and the commands that would start, and warn of missing data.
+    """Print each run's state and the commands that would start, and how they deviate from a paper's settings and data.
+
+    Nothing is downloaded, and data that are missing or wrong cause only a warning.
 
     Raises:
         SystemExit: if a row's configuration is invalid.
     """
     startable = _print_states(jobs)
-    missing = {path for config in checked_rows(startable, metrics).values() for path in preflight.missing_data(config)}
+    configs = checked_rows(startable, metrics)
+    print_deviations(configs)
+    here = {job: config for job, config in configs.items() if not is_checked_in_job(config)}
+    missing = {path for config in here.values() for path in preflight.missing_data(config)}
+    of_papers = {job: config for job, config in here.items() if config.paper and not config.data.get("download")}
+    try:
+        check_data({job: config for job, config in of_papers.items() if not preflight.missing_data(config)})
+    except SystemExit as refusal:
+        print(f"Warning: {refusal}", file=sys.stderr)
     for job in startable:
         launch(job, jobs[job], dry_run=True)
     for path in sorted(missing):
@@ -43,7 +54,9 @@ def queue(jobs: Mapping[Job, Launcher], folder: Path, metrics: Sequence[str] = (
     try:
         with holding(folder):
             startable = _print_states(jobs)
-            check_data(checked_rows(startable, metrics))
+            configs = checked_rows(startable, metrics)
+            print_deviations(configs)
+            check_data(configs, queued=True)
             refused = [job.name for job in startable if not launch(job, jobs[job])]
     except (FolderInUse, *preflight.ERRORS) as error:
         sys.exit(str(error))
@@ -60,6 +73,7 @@ def check_unfinished(jobs: Mapping[Job, Launcher], metrics: Sequence[str] = ()) 
                 f"{job.folder.parent.name} needs {config.trainer.num_nodes} nodes: add --launch slurm or --launch "
                 "torchrun, or --launch simulated to train all workers on one device."
             )
+    print_deviations(configs)
     check_data(configs)
 
 

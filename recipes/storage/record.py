@@ -133,6 +133,7 @@ class Record:
         paper: the paper and table row that the experiment reproduces, from its config file.
         payload_mb: the part of ``mb_sent`` in the algorithm's own messages; None in older records.
         metrics: final values of all logged metrics; empty in older records.
+        inventory: the sizes of the data, see :mod:`recipes.configuration.inventory`; None in older records.
     """
 
     experiment: str | None
@@ -162,6 +163,7 @@ class Record:
     payload_mb: float | None = None
     metrics: dict[str, float] = field(default_factory=dict)
     finished: float | None = field(default=None, compare=False)  # Unix time of the first write; survives copying
+    inventory: dict[str, int | str] | None = None
 
     def write(self, folder: str | Path) -> None:
         """Write ``result.json`` atomically."""

@@ -130,6 +130,10 @@ class TextFile(L.LightningDataModule):
             )
         self.parts = parts
 
+    def _inventory(self) -> dict[str, int | str]:
+        names = {"train": "training_tokens", "held": "validation_tokens", "test": "test_tokens"}
+        return {name: len(self.parts[part]) for part, name in names.items() if part in self.parts}
+
     def train_dataloader(self) -> DataLoader:
         """Return shuffled training batches."""
         return self._loader("train", self.batch_size)

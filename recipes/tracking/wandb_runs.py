@@ -77,9 +77,11 @@ def save_id(loggers: Sequence[Any], folder: str) -> None:
 
 
 def summarize(loggers: Sequence[Any], record: Record) -> None:
-    """Put a finished run's metrics and total cost into its W&B summary, which fills the table of runs. Rank 0 only."""
+    """Put a finished run's metrics, total cost and data sizes into its W&B summary, which fills the table of runs. Rank 0 only."""
+    cost = {name: getattr(record, name) for name in SUMMARY}
+    data = {f"data/{name}": value for name, value in (record.inventory or {}).items()}
     for logger in _of_wandb(loggers):
-        logger.experiment.summary.update(record.metrics | {name: getattr(record, name) for name in SUMMARY})
+        logger.experiment.summary.update(record.metrics | cost | data)
 
 
 def mark_preempting(loggers: Sequence[Any]) -> None:

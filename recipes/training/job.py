@@ -36,6 +36,7 @@ from recipes.tracking import wandb_runs
 from recipes.tracking.logs import in_table, logged, note
 from recipes.training import probe
 from recipes.training.callbacks import EPOCH_LOSS, Progress, Watch, from_all_ranks
+from recipes.training.data_check import CheckData
 from recipes.training.packages import check_same_package, package_of
 from recipes.training.trainer import make_trainer
 from recipes.training.world_size import simulate_world_size
@@ -64,7 +65,8 @@ def run(config: DictConfig) -> Record | None:
         plain["versions"] = versions()  # now, as the code may be edited while this run trains
         model, data, factories = _checked(config)
         watch = Watch(lambda: arguments.check_read(config, [name for name, each in factories.items() if each.called]))
-        trainer = make_trainer(config, start, watch, package=package_of(model))
+        found = CheckData(config)
+        trainer = make_trainer(config, start, watch, found, package=package_of(model))
         if trainer.is_global_zero:
             run_folder.prepare(plain, start)
         with wandb_runs.closing(trainer.loggers):
@@ -75,7 +77,7 @@ def run(config: DictConfig) -> Record | None:
             trainer.fit(
                 model, datamodule=data, ckpt_path=start.ckpt_path, weights_only=config.get("weights_only", True)
             )
-            measured = measure(trainer)
+            measured = measure(trainer) | {"inventory": found.inventory}
             metrics = final_metrics(config.metric, trainer, model, data, watch.validated, config.get("test") is True)
             return _conclude(config, plain, trainer, model, measured, metrics) if trainer.is_global_zero else None
 

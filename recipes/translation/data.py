@@ -192,6 +192,19 @@ class TranslationData(L.LightningDataModule):
                 "the text with `slowmo-binarize`."
             ) from None
 
+    def _inventory(self) -> dict[str, int | str]:
+        """Count all splits, which also finds a damaged test set before training."""
+        found: dict[str, int | str] = {}
+        for split, name in (("train", "training"), ("valid", "validation"), ("test", "test")):
+            if split not in self.task.datasets:
+                self._load(split)
+            found[f"{name}_sentences"] = len(self.task.dataset(split))
+        is_raw = (self.folder / f"test.{self.target}").is_file()
+        if is_raw:
+            self.references("test")
+        found["dictionary_entries"] = len(self.task.target_dictionary)
+        return found | {"references": "raw" if is_raw else "detokenized"}
+
     @property
     def _fit(self) -> L.Trainer:
         if self.trainer is None:

@@ -62,6 +62,8 @@ def test_every_experiment_composes_and_matches_the_signatures_of_its_targets(exp
     assert {"title", "arxiv", "table", "row", "value", "unstated"} <= set(paper)
     assert paper.value is None or isinstance(paper.value, float)
     assert paper.unstated
+    assert {"training_images", "training_sentences"} & set(paper.data)
+    assert paper.get("norm_batch") == config.data.get("batch_size")
 
 
 @pytest.mark.parametrize("experiment", {folder_of(name): name for name in EXPERIMENTS}.values())

@@ -174,7 +174,8 @@ def test_a_row_keeps_the_settings_of_the_version_that_started_it(tmp_path, capsy
     ("overrides", "workers", "expected"),
     [
         (["trainer=simulated", "trainer.precision=bf16-mixed", "data.root=elsewhere"], 32, []),
-        (["trainer.num_nodes=8", "trainer.devices=8"], 32, []),
+        (["trainer.num_nodes=4", "trainer.devices=8"], 32, []),
+        (["trainer.num_nodes=8", "trainer.devices=8"], 32, ["64 images per BatchNorm instead of 128"]),
         (["trainer.max_epochs=1"], 32, ["trainer.max_epochs=1 instead of 200"]),
         (
             ["optimizer.lr=0.1", "trainer=cpu"],

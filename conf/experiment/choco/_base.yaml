@@ -37,6 +37,8 @@ paper:
   arxiv: "1907.09356"
   table: Table 1
   unit: "% test accuracy"
+  data: {classes: 10, training_images: 50000, test_images: 10000, pixels: original}
+  norm_batch: 128  # images per BatchNorm
   unstated:
     - learning rate and weight decay (tuned for each row; here 1.6 and 1e-4, as in the authors' all-reduce and sign examples)
     - augmentation (here crops of padded images, and flips)

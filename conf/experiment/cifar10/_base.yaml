@@ -32,6 +32,8 @@ paper:
   arxiv: "1910.00643"
   table: Table 1
   unit: "% validation accuracy"
+  data: {classes: 10, training_images: 50000, test_images: 10000, pixels: original}
+  norm_batch: 128  # images per BatchNorm
   unstated:
     - learning rate (tuned for each base; here 0.1 for 256 images)
     - inner momentum and weight decay (here 0.9 and 1e-4)

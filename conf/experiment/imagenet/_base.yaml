@@ -35,6 +35,8 @@ paper:
   arxiv: "1910.00643"
   table: Table 1
   unit: "% validation accuracy"
+  data: {classes: 1000, training_images: 1281167, test_images: 50000}
+  norm_batch: 32  # images per BatchNorm
   unstated:
     - learning rate, inner momentum and weight decay (here those of the SGP authors' code)
     - augmentation (here crops of any size, and flips)

@@ -33,4 +33,6 @@ paper:
   table: null
   value: null
   unit: "% test accuracy"
+  data: {classes: 10, training_images: 50000, test_images: 10000, pixels: original}
+  norm_batch: 32  # images per BatchNorm
   unstated: ["all settings, which are as others report them"]

@@ -31,6 +31,12 @@ paper:
   arxiv: "1910.00643"
   table: Table 1
   unit: BLEU
+  data:  # of fairseq's scaling_nmt, with newstest2013 and newstest2014
+    training_sentences: 4500966
+    validation_sentences: 3000
+    test_sentences: 3003
+    dictionary_entries: 32768
+    references: raw
   unstated:
     - peak learning rate (here 1e-3, which fairseq's scaling_nmt example uses for large batches)
     - slow momentum (tuned for each row, from 0.4 to 0.8; here 0.5, fairscale's for 8 nodes)

@@ -15,7 +15,6 @@ from recipes.reproduce.jobs import Job
 from recipes.reproduce.tables import CONF, TABLES, chosen, compose_train
 from recipes.storage.lock import FolderInUse, holding
 from tests.recipes import fake_slurm
-from tests.recipes.data import write_tree
 from tests.recipes.small_runs import train_here
 
 TABLE = ["digits", "--launch", "slurm", "--rows", "ddp", "--seeds", "1,2", "--folder", "."]
@@ -126,9 +125,8 @@ def slurm_request(*overrides):
         ),
     ],
 )
-def test_a_sweep_requests_the_resources_of_its_jobs(overrides, expected, submitted, tmp_path):
-    write_tree(tmp_path / "data/imagenet", train=1, held_out=1)
-    assert slurm_request(*overrides) == expected
+def test_a_sweep_requests_the_resources_of_its_jobs(overrides, expected, submitted):
+    assert slurm_request(*overrides, "check_data=in_job") == expected
 
 
 @pytest.mark.parametrize(
@@ -136,7 +134,7 @@ def test_a_sweep_requests_the_resources_of_its_jobs(overrides, expected, submitt
     [
         (["experiment=imagenet/sgp,cifar10/sgp"], "need tasks_per_node=1 and 8"),
         (["trainer.devices=2,4"], "need tasks_per_node=2 and 4"),
-        (["experiment=imagenet/sgp", "seed=1,2"], "has no images"),
+        (["experiment=imagenet/sgp", "seed=1,2"], "has no images .* add check_data=in_job"),
         (["+optimizer.fuse=true,false"], "Did you mean fused"),
     ],
 )

@@ -1,0 +1,48 @@
+"""Checks the data that the ranks of a run have found, before its first step."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import lightning as L
+from omegaconf import DictConfig
+
+from recipes.configuration.inventory import Inventory, check_inventory, described, inventory_of, report_lines
+from recipes.tracking.logs import note
+from recipes.training.callbacks import from_all_ranks
+
+
+class CheckData(L.Callback):
+    """Prints the data's inventory, and stops a run whose data cannot be right or differ between its nodes.
+
+    Args:
+        config: the resolved configuration.
+
+    Attributes:
+        inventory: what the data module has found.
+    """
+
+    def __init__(self, config: DictConfig) -> None:
+        self.config = config
+        self.inventory: Inventory = {}
+
+    def setup(self, trainer: Any, pl_module: L.LightningModule, stage: str) -> None:
+        """Collective: compare the ranks' data, which Lightning has just set up.
+
+        Raises:
+            ValueError: on every rank, if the data differ or do not fit the model.
+        """
+        if stage != "fit":
+            return
+        self.inventory = inventory_of(trainer.datamodule)
+        first, *others = from_all_ranks(self.inventory)
+        for rank, other in enumerate(others, 1):
+            if other != first:
+                raise ValueError(
+                    f"Rank 0 found {described(first)}, but rank {rank} found {described(other)}. Copy the same data "
+                    "to every node."
+                )
+        if trainer.is_global_zero:
+            for line in report_lines(self.inventory, self.config.get("paper")):
+                note(line, self.config.run.folder)
+        check_inventory(self.inventory, self.config)
