@@ -13,7 +13,7 @@ text:
   cache: ${oc.env:XDG_CACHE_HOME,${oc.env:HOME,.}/.cache}/lightning-slowmo
 max_tokens: 512  # per batch of one worker
 test_max_tokens: 2048
-max_length: null  # skip longer sentences; null: skip only those too long for a batch or the model
+max_length: null  # skip longer training pairs; null: skip only those too long for a batch or the model
 batch_multiple: 8
 num_workers: 0
 seed: ${seed}

@@ -6,7 +6,7 @@ target: de
 text: null
 max_tokens: 3584  # per batch of one process
 test_max_tokens: null
-max_length: null  # skip longer sentences; null: skip only those too long for a batch or the model
+max_length: null  # skip longer training pairs; null: skip only those too long for a batch or the model
 batch_multiple: 8
 num_workers: 1
 seed: ${seed}

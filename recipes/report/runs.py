@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from lightning_slowmo import PRESETS
+from recipes.compat.units import with_current_units
 from recipes.configuration.overrides import rounded, shorten_path
 from recipes.configuration.paper import departures
 from recipes.report.intervals import half_interval
@@ -201,7 +202,7 @@ def find(folders: Iterable[Path]) -> tuple[list[Run], list[str]]:
     unfinished: list[str] = []
     for folder in sorted({found.resolve() for top in folders for found in _candidates(top)}):
         try:
-            runs.append(Run(folder, Record.read(folder), read_history(folder)))
+            runs.append(Run(folder, *with_current_units(Record.read(folder), read_history(folder))))
         except FileNotFoundError:
             unfinished.append(_tail(folder))
         except (OSError, ValueError) as error:

@@ -179,11 +179,12 @@ class EpochLoss(L.Callback):
             self._batches += 1
 
     def on_train_epoch_end(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:
-        """Collective: log the mean."""
+        """Collective: log the mean, in the unit of the module's other losses."""
         totals, batches = zip(*from_all_ranks((float(self._total), self._batches)), strict=True)
         self._total, self._batches = 0.0, 0
         if sum(batches):
-            pl_module.log(EPOCH_LOSS, sum(totals) / sum(batches), sync_dist=True)  # equal on all ranks
+            unit = getattr(pl_module, "_loss_unit", 1.0)
+            pl_module.log(EPOCH_LOSS, sum(totals) / sum(batches) / unit, sync_dist=True)  # equal on all ranks
 
     def on_save_checkpoint(self, trainer: L.Trainer, pl_module: L.LightningModule, checkpoint: dict[str, Any]) -> None:
         """Collective: save every rank's sum over the current epoch."""

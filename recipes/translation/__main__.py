@@ -7,7 +7,8 @@ r"""Preprocess parallel text for ``data=wmt16_en_de``.
 The first command reads raw text (``train.en``, ``train.de``, ``valid.en`` and so on, optionally ``.gz``), tokenizes it,
 learns a joint byte-pair encoding (BPE) and binarizes it with fairseq. The second reads the WMT'16 text of fairseq's
 ``examples/scaling_nmt``, which is already tokenized and BPE-encoded. BLEU is scored against the raw references beside
-it, here ``newstest2013.de`` and ``newstest2014.de``.
+it, here ``newstest2013.de`` and ``newstest2014.de``. As in that example, the dictionary of this text, which is
+recognized by the name of its training files, keeps the 32,768 most frequent tokens.
 """
 
 from __future__ import annotations
@@ -21,6 +22,9 @@ from pathlib import Path
 from lightning_slowmo.quantities import count
 from recipes.configuration.overrides import override
 from recipes.translation.text import RawText
+
+DICTIONARY_SIZES = {"train.tok.clean.bpe.32000": 32768}
+"""The size to which fairseq's ``examples/scaling_nmt`` cuts WMT'16's dictionary, by the name of the training files."""
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -48,7 +52,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         parser.error(f"{folder} already exists. Remove it, or choose another folder.")
     try:
         text = RawText(a.train, a.valid, a.test, None if a.encoded else a.merges)
-        text.write(a.text.expanduser(), a.source, a.target, folder, a.processes)
+        text.write(a.text.expanduser(), a.source, a.target, folder, a.processes, DICTIONARY_SIZES.get(a.train))
     except (OSError, ValueError) as error:
         parser.error(str(error))
     if not (references := folder / f"test.{a.target}").exists():

@@ -67,6 +67,8 @@ class Batches:
         shuffle = self.epoch is not None
         epoch = self.epoch() if self.epoch is not None else 0
         self.iterator.load_state_dict({"epoch": epoch + 1, "iterations_in_epoch": start, "shuffle": shuffle})
+        if self.iterator.next_epoch_idx > epoch + 1:  # fairseq adds 1 if this process has run an epoch to its end
+            self.iterator.epoch = epoch
         batches = self.iterator.next_epoch_itr(shuffle=shuffle)
         self.position = start
         for batch in islice(batches, len(self) - start):
@@ -83,10 +85,11 @@ class TranslationData(L.LightningDataModule):
         target: the target language, spelled as in the file names.
         text: the preprocessing of raw text; None if the data in ``root`` are already binarized.
         max_tokens: the maximum number of source or target tokens in a worker's batch, including padding.
-        test_max_tokens: the same limit for validation and test; None uses ``max_tokens``.
-        max_length: the number of tokens above which a sentence pair is skipped, with a warning; None uses the limit of
+        test_max_tokens: the same limit for validation and test; None uses ``max_tokens``. It is raised to the length
+            of the longest sentence, as these splits are always evaluated whole.
+        max_length: the number of tokens above which a training pair is skipped, with a warning; None uses the limit of
             the batch or the model.
-        batch_multiple: the number of sentences in a larger batch is rounded down to a multiple of this.
+        batch_multiple: the number of sentences in a larger training batch is rounded down to a multiple of this.
         num_workers: the number of DataLoader workers per process.
         seed: the seed for shuffling, which must be the same on all workers.
         bpe: the BPE continuation marker; subword-nmt writes ``"@@ "``.
@@ -240,29 +243,38 @@ class TranslationData(L.LightningDataModule):
 
     def _iterator(self, split: str, max_tokens: int) -> EpochBatchIterator:
         dataset = self.task.dataset(split)
-        longest = min(max_tokens, *self.task.max_positions(), self.max_length or max_tokens)
-        left_out = int((np.maximum(dataset.src_sizes, dataset.tgt_sizes) > longest).sum())
-        if left_out == len(dataset):
-            raise ValueError(
-                f"Every sentence of {split} has more than {longest} tokens. Raise data.max_length and data.max_tokens."
-            )
-        if left_out:
-            rank_zero_warn(
-                f"{left_out} of {len(dataset)} sentences of {split} have more than {longest} tokens and are left out "
-                "(data.max_length, data.max_tokens, data.test_max_tokens)."
-            )
+        lengths = np.maximum(dataset.src_sizes, dataset.tgt_sizes)
+        if split == "train":
+            longest, multiple = self._training_limit(lengths, max_tokens), self.batch_multiple
+        else:  # fairseq drops a last batch that is no multiple, and that batch has the longest sentences
+            longest, multiple = int(lengths.max()), 1
         return self.task.get_batch_iterator(
             dataset,
-            max_tokens=max_tokens,
+            max_tokens=max(max_tokens, longest),
             max_positions=(longest, longest),
             ignore_invalid_inputs=True,
-            required_batch_size_multiple=self.batch_multiple,
+            required_batch_size_multiple=multiple,
             seed=self.seed,
             num_shards=self.trainer.world_size if self.trainer else 1,
             shard_id=self.trainer.global_rank if self.trainer else 0,
             num_workers=self.num_workers,
             disable_iterator_cache=True,
         )
+
+    def _training_limit(self, lengths: np.ndarray, max_tokens: int) -> int:
+        """Return the length of the longest pair to train on, and warn if there are longer ones."""
+        longest = min(max_tokens, *self.task.max_positions(), self.max_length or max_tokens)
+        left_out = int((lengths > longest).sum())
+        if left_out == len(lengths):
+            raise ValueError(
+                f"Every sentence of train has more than {longest} tokens. Raise data.max_length and data.max_tokens."
+            )
+        if left_out:
+            rank_zero_warn(
+                f"{left_out} of {len(lengths)} sentences of train have more than {longest} tokens and are left out "
+                "(data.max_length, data.max_tokens)."
+            )
+        return longest
 
     def decode(self, tokens: torch.Tensor, unknown: str = "<unk>") -> str:
         """Return the text of a target sentence, with BPE removed and Moses tokenization undone."""

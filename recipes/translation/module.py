@@ -30,10 +30,12 @@ from recipes.translation.languages import corpus_bleu
 class Translation(L.LightningModule):
     """Trains a fairseq architecture with label-smoothed cross-entropy, and translates with fairseq's beam search.
 
-    Losses are in bits per target token, as fairseq logs them: ``train/loss`` and ``val/loss`` are label-smoothed,
-    ``val/nll`` is not, and ``val/perplexity`` is 2 to its power. Each worker normalizes its gradient by the tokens of
-    its own batch, whereas fairseq's data-parallel training divides by the tokens of all workers. BLEU is sacreBLEU on
-    detokenized text, with the tokenizer for the target language. The dictionaries come from :class:`TranslationData`.
+    Losses are in bits per target token, as fairseq logs them: ``train/loss``, ``train/epoch_loss`` and ``val/loss``
+    are label-smoothed, ``val/nll`` is not, and ``val/perplexity`` is 2 to its power.
+
+    Each worker normalizes its gradient by the tokens of its own batch, whereas fairseq's data-parallel training divides
+    by the tokens of all workers. BLEU is sacreBLEU on detokenized text, with the tokenizer for the target language. The
+    dictionaries come from :class:`TranslationData`.
 
     Args:
         architecture: a name that is registered with fairseq, such as ``transformer_vaswani_wmt_en_de_big``.
@@ -52,6 +54,8 @@ class Translation(L.LightningModule):
         >>> model = Translation("transformer_iwslt_de_en", torch.optim.Adam, settings={"dropout": 0.3})
         >>> model = Translation.load_from_checkpoint("last.ckpt", optimizer=torch.optim.Adam)
     """
+
+    _loss_unit = math.log(2)  # a bit, in the nats that training_step returns
 
     def __init__(
         self,
@@ -135,7 +139,7 @@ class Translation(L.LightningModule):
         """Return the loss per token of this worker's batch."""
         loss, tokens, _ = self.criterion(self.network, batch)
         loss = loss / tokens
-        self.log("train/loss", loss.detach() / math.log(2), batch_size=tokens, prog_bar=True)
+        self.log("train/loss", loss.detach() / self._loss_unit, batch_size=tokens, prog_bar=True)
         return loss
 
     def on_validation_epoch_start(self) -> None:
@@ -188,7 +192,7 @@ class Translation(L.LightningModule):
 
     def _log_evaluation(self, name: str, split: str) -> None:
         loss, nll, tokens = self.trainer.strategy.reduce(self._sums, reduce_op="sum").tolist()
-        logged = {"loss": loss / tokens / math.log(2), "nll": nll / tokens / math.log(2)}
+        logged = {"loss": loss / tokens / self._loss_unit, "nll": nll / tokens / self._loss_unit}
         logged["perplexity"] = 2 ** logged["nll"]
         if name == "test" or self.val_beam:
             logged["bleu"] = self._bleu(split)
@@ -196,7 +200,7 @@ class Translation(L.LightningModule):
         self.log_dict(values, prog_bar=name == "val", sync_dist=True)  # equal on all ranks; avoids a warning
 
     def _bleu(self, split: str) -> float:
-        """Collective: return BLEU over all workers' translations, without sentences that a batch limit skipped."""
+        """Collective: return BLEU over all workers' translations, which ``limit_*_batches`` may make a subset."""
         translations = dict(gather(self._translations))
         references = self.data.references(split)
         chosen = sorted(translations)

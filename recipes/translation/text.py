@@ -129,7 +129,9 @@ class RawText:
                 ) from None
         return folder
 
-    def write(self, root: str | Path, source: str, target: str, folder: Path, processes: int = 1) -> None:
+    def write(
+        self, root: str | Path, source: str, target: str, folder: Path, processes: int = 1, entries: int | None = None
+    ) -> None:
         """Preprocess the text into a new folder.
 
         Args:
@@ -138,6 +140,7 @@ class RawText:
             target: the target language.
             folder: the output folder, which is created atomically.
             processes: the number of processes for ``fairseq-preprocess``.
+            entries: the maximum size of the dictionary, which keeps the most frequent tokens; None keeps all.
         """
         files = self.files(root, source, target)
         references = {
@@ -145,11 +148,13 @@ class RawText:
             for split, path in self.raw_references(root, target).items()
         }
         with atomic_folder(folder) as made:
-            self._make(files, made, source, target, processes)
+            self._make(files, made, source, target, processes, entries)
             for name, lines in references.items():
                 _write(made / name, lines)
 
-    def _make(self, files: dict[str, Path], made: Path, source: str, target: str, processes: int) -> None:
+    def _make(
+        self, files: dict[str, Path], made: Path, source: str, target: str, processes: int, entries: int | None
+    ) -> None:
         folder = made.parent  # for the encoded text
         pieces = {}
         for split in ("train", "valid", "test"):
@@ -174,6 +179,7 @@ class RawText:
             *("--source-lang", source, "--target-lang", target, "--joined-dictionary", "--destdir", str(made)),
             *("--trainpref", str(folder / "train"), "--validpref", str(folder / "valid")),
             *("--testpref", str(folder / "test"), "--workers", str(processes)),
+            *("--nwordssrc", str(entries or -1), "--nwordstgt", str(entries or -1)),
         )
 
 

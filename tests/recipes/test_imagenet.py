@@ -55,7 +55,9 @@ def test_kaggles_download_is_read_from_any_of_its_levels(root, tmp_path):
     write_flat(top / "ILSVRC/Data/CLS-LOC")
     if root != "..":  # from further above, these are skipped with a warning
         write(top / "ILSVRC", f"Annotations/CLS-LOC/train/{CLASSES[0]}/1.xml", "ImageSets/CLS-LOC/val.txt")
-    (top / "LOC_val_solution.csv").write_text("ImageId,PredictionString\n" + lines("{image},{name} 1 1 7 7 {name} 2 2 6 6"))
+    (top / "LOC_val_solution.csv").write_text(
+        "ImageId,PredictionString\n" + lines("{image},{name} 1 1 7 7 {name} 2 2 6 6")
+    )
     assert_read(top / root)
 
 
@@ -153,7 +155,9 @@ def test_another_form_is_named_with_the_way_to_convert_it(name, message, tmp_pat
 def test_the_rate_drops_at_the_first_step_of_the_papers_epochs(table, epochs, steps, tmp_path):
     config = configuration(tmp_path, [f"experiment={table}/sgp"])
     optimizer, total = torch.optim.SGD([torch.zeros(1)]), config.trainer.max_epochs * steps
-    (scale,) = instantiate(config.schedule, _convert_="all")(optimizer, total_steps=total, steps_per_epoch=steps).lr_lambdas
+    (scale,) = instantiate(config.schedule, _convert_="all")(
+        optimizer, total_steps=total, steps_per_epoch=steps
+    ).lr_lambdas
     assert [scale(epoch * steps) / scale(epoch * steps - 1) for epoch in epochs] == pytest.approx([0.1] * 3)
 
 

@@ -184,7 +184,9 @@ def test_every_all_reduce_row_uses_ddp_on_processes():
         assert settings_of([row, "trainer=cpu"])["strategy._target_"].endswith(".DDPStrategy"), row
 
 
-@pytest.mark.parametrize("choice", ["strategy=allreduce", "strategy.use_ddp=false", "trainer=simulated trainer.accumulate_grad_batches=8"])
+@pytest.mark.parametrize(
+    "choice", ["strategy=allreduce", "strategy.use_ddp=false", "trainer=simulated trainer.accumulate_grad_batches=8"]
+)
 def test_an_all_reduce_row_without_ddp_is_still_the_papers(choice):
     settings = settings_of(["experiment=imagenet/ar_sgd", *choice.split()])
     assert settings["strategy.algorithm._target_"] == "lightning_slowmo.AllReduce"

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import gzip
+import math
 import os
 import random
 import re
 import shutil
 import sys
 import warnings
+from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,7 +20,8 @@ import torch
 
 from lightning_slowmo.engine.guard import DivergenceWarning
 from tests.harness import run_trainers
-from tests.recipes.small_runs import CONF, composed, train
+from tests.recipes.data import TINY_TRANSFORMER
+from tests.recipes.small_runs import CONF, composed, train, train_here
 
 pytest.importorskip("fairseq_cli", reason="translation is not installed: pip install 'lightning-slowmo[translation]'")
 
@@ -599,3 +603,75 @@ def test_encoded_text_is_scored_against_the_raw_references_beside_it(tmp_path, c
     data = preprocess(tmp_path, {"en": ["a dog"], "de": ["ein Hund"]}, "--encoded", "--test", "news.tok.bpe.8")
     assert data.references("test") == ["ein „Haus“", "ein Hund"]
     assert "No raw references" not in capsys.readouterr().out
+
+
+# Exact evaluation, resuming and units ---------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("processes", [1, 3, 8])
+@pytest.mark.parametrize("limits", [{}, {"max_tokens": 160}, {"max_length": 8}, {"test_max_tokens": 8}], ids=str)
+def test_every_sentence_is_evaluated_once_with_any_number_of_processes(processes, limits, folder):
+    from recipes.translation import TranslationData
+
+    data = TranslationData(folder / "binarized", **limits)
+    for stage, split, loader in (("validate", "valid", data.val_dataloader), ("test", "test", data.test_dataloader)):
+        data.setup(stage)
+        shards = []
+        for rank in range(processes):
+            data.trainer = SimpleNamespace(world_size=processes, global_rank=rank)
+            shards.append([batch["id"].tolist() if batch else [] for batch in loader()])
+        assert len(set(map(len, shards))) == 1
+        assert sorted(i for shard in shards for batch in shard for i in batch) == list(range(SIZES[split]))
+
+
+def test_a_sentence_beyond_fairseqs_default_of_1024_positions_is_scored(tmp_path):
+    import lightning as L
+
+    from recipes.translation import Translation
+
+    data = preprocess(tmp_path, {"en": ["a dog", "dog " * 1100], "de": ["ein Hund", "Hund " * 1100]}, "--encoded")
+    model = Translation("transformer_tiny", torch.optim.Adam, generation={"beam": 1, "max_len_b": 3})
+    L.Trainer(accelerator="cpu", logger=False, enable_progress_bar=False).test(model, data, verbose=False)
+    assert sorted(dict(model._translations)) == [0, 1]
+
+
+@pytest.mark.parametrize("skipped", [0, 3])
+def test_an_epochs_batches_do_not_depend_on_the_epochs_that_the_process_has_run(skipped, folder):
+    from recipes.translation import TranslationData
+
+    data = TranslationData(folder / "binarized", max_tokens=100)
+    data.trainer = trainer = SimpleNamespace(world_size=1, global_rank=0)
+    data.setup("fit")
+    uninterrupted, orders = data.train_dataloader(), []
+    for trainer.current_epoch in range(3):
+        orders.append([batch["id"].tolist() for batch in uninterrupted])
+        resumed = data.train_dataloader()
+        resumed.seek(skipped)
+        assert [batch["id"].tolist() for batch in resumed] == orders[-1][skipped:]
+    assert orders[0] != orders[1] != orders[2]
+
+
+def test_all_losses_are_in_bits_also_in_the_report_of_an_older_run(folder, tmp_path):
+    from recipes.report.runs import find
+
+    words = ["experiment=wmt16/local_adam", f"data.root={folder}/binarized", "data.max_tokens=100", *TINY_TRANSFORMER]
+    words += ["trainer.max_epochs=1", "trainer.limit_train_batches=1", "trainer.workers=1", "metric=val/nll"]
+    record = train_here(tmp_path, *words)
+    bits = record.metrics["train/epoch_loss"]
+    assert bits == pytest.approx(record.metrics["train/loss"])
+    assert record.inventory["test_sentences"] == SIZES["test"]
+    assert record.inventory["references"] == "detokenized"
+    older = replace(record, inventory=None, metrics=record.metrics | {"train/epoch_loss": bits * math.log(2)})
+    for saved in (record, older):
+        saved.write(tmp_path)
+        (run,), _ = find([tmp_path])
+        assert run.record.metrics == pytest.approx(record.metrics)
+
+
+@pytest.mark.parametrize(("name", "size"), [("train.tok.clean.bpe.32000", 32768), ("other", 33008)])
+def test_only_wmt16s_dictionary_is_cut_to_fairseqs_size(name, size, tmp_path):
+    text = "".join(" ".join(f"w{first + i}" for i in range(100)) + "\n" for first in range(0, 33000, 100))
+    for language in ("en", "de"):
+        (tmp_path / f"{name}.{language}").write_text(text)
+    data = preprocess(tmp_path, {"en": ["w1"], "de": ["w2"]}, "--encoded", "--train", name)
+    assert len(data.task.target_dictionary) == size

@@ -142,7 +142,9 @@ def write_extension(row, text):
     return [f"--config-dir={Path('conf').absolute()}", "experiment=mine"]
 
 
-@pytest.mark.parametrize("row", {name.partition("/")[0]: name for t in TABLES.values() for name in t.experiments}.values())
+@pytest.mark.parametrize(
+    "row", {name.partition("/")[0]: name for t in TABLES.values() for name in t.experiments}.values()
+)
 def test_an_experiment_can_extend_a_row(row):
     mine, theirs = compose_train(write_extension(row, "seed: 7")), compose_train([f"experiment={row}", "seed=7"])
     del mine["hydra"], theirs["hydra"]
@@ -150,7 +152,8 @@ def test_an_experiment_can_extend_a_row(row):
 
 
 @pytest.mark.parametrize(
-    ("text", "expected"), [("seed: 7", (75.73, [])), ("optimizer: {lr: 1.6}", (None, ["optimizer.lr=1.6 instead of 3.2"]))]
+    ("text", "expected"),
+    [("seed: 7", (75.73, [])), ("optimizer: {lr: 1.6}", (None, ["optimizer.lr=1.6 instead of 3.2"]))],
 )
 def test_an_extended_row_is_compared_with_the_papers_row(text, expected, tmp_path):
     assert reported(tmp_path, write_extension("imagenet/slowmo_sgp", text), [{}]) == expected

@@ -173,7 +173,9 @@ def wandb_records(tmp_path):
 
 
 @pytest.mark.parametrize("overridden", [False, True])
-def test_wandbs_variables_win_over_the_defaults_but_not_over_overrides(overridden, wandb_records, tmp_path, monkeypatch):
+def test_wandbs_variables_win_over_the_defaults_but_not_over_overrides(
+    overridden, wandb_records, tmp_path, monkeypatch
+):
     for name in ("PROJECT", "TAGS", "NAME", "RUN_ID"):
         monkeypatch.setenv(f"WANDB_{name}", "variable")
     monkeypatch.setenv("WANDB_DIR", str(tmp_path / "variable"))
