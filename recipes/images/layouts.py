@@ -31,7 +31,7 @@ OTHER_FORMS = {
     ),
     r".*\.(parquet|arrow)": (
         "Parquet or Arrow tables",
-        f"Open them with Hugging Face's `datasets`, and save each row's image {INTO_FOLDERS}, where <class> is its label",
+        f"Open them with Hugging Face's `datasets`, and save each row's image {INTO_FOLDERS} by its label",
     ),
     r".*\.tfrecords?(-.*)?|(train|validation)-\d+-of-\d+": (
         "TFRecord files",
@@ -156,9 +156,9 @@ def _training_classes(top: Path, folders: dict[str, list[str]]) -> list[str]:
     depth, classes = len(top.parts), set()
     for folder, names in folders.items():
         parts = Path(folder).parts
-        if parts[:depth] == top.parts and len(parts) > depth + 1 and _split_of(parts[depth]) == "train":
-            if any(_images_in([name]) for name in names):
-                classes.add(parts[depth + 1])
+        is_in_class = parts[:depth] == top.parts and len(parts) > depth + 1 and _split_of(parts[depth]) == "train"
+        if is_in_class and any(_images_in([name]) for name in names):
+            classes.add(parts[depth + 1])
     return sorted(classes)
 
 

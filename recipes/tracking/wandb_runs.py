@@ -77,7 +77,7 @@ def save_id(loggers: Sequence[Any], folder: str) -> None:
 
 
 def summarize(loggers: Sequence[Any], record: Record) -> None:
-    """Put a finished run's metrics, total cost and data sizes into its W&B summary, which fills the table of runs. Rank 0 only."""
+    """Put a finished run's metrics, total cost and data sizes into its W&B summary. Rank 0 only."""
     cost = {name: getattr(record, name) for name in SUMMARY}
     data = {f"data/{name}": value for name, value in (record.inventory or {}).items()}
     for logger in _of_wandb(loggers):

@@ -147,8 +147,7 @@ def write_extension(row, text):
 )
 def test_an_experiment_can_extend_a_row(row):
     mine, theirs = compose_train(write_extension(row, "seed: 7")), compose_train([f"experiment={row}", "seed=7"])
-    del mine["hydra"], theirs["hydra"]
-    assert OmegaConf.to_container(mine) == OmegaConf.to_container(theirs)
+    assert OmegaConf.to_container(mine) | {"hydra": None} == OmegaConf.to_container(theirs) | {"hydra": None}
 
 
 @pytest.mark.parametrize(
@@ -191,6 +190,7 @@ def _train_on_own_copy(rank, configs):
         return str(error)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_all_ranks_stop_if_one_has_an_incomplete_copy(tmp_path):
     configs = []
