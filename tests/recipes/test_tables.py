@@ -51,8 +51,9 @@ def test_a_table_prints_one_line_per_run_and_one_report(launch, my_conf, tmp_pat
     words = ["mine", "--config-dir", my_conf, "--folder", str(tmp_path), "logger=wandb", *launch]
     main(words)
     output = capfd.readouterr()
-    seeds, first, second, title, *_ = output.out.splitlines()
+    seeds, data, first, second, title, *_ = output.out.splitlines()
     assert seeds == "# Seeds of each row: 5"
+    assert data == "# Data: 10 classes, 1,438 training images, 359 test images."
     assert re.fullmatch(r"# 1/2 small_seed_5: test/accuracy [\d.]+ after 12 steps, \d+ s", first)
     assert second.startswith("# 2/2 small_sgp_seed_5: ")
     assert title == "# Mine"
