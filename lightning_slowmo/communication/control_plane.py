@@ -18,9 +18,7 @@ from torch import Tensor
 from lightning_slowmo.communication.buckets import wait_for
 from lightning_slowmo.communication.connections import Connections
 from lightning_slowmo.communication.direct import direct_all_gather
-from lightning_slowmo.communication.process_groups import (
-    new_lazy_group,
-)
+from lightning_slowmo.communication.process_groups import new_group, new_lazy_group
 from lightning_slowmo.communication.relay import Relay
 from lightning_slowmo.communication.sockets import raise_file_limit, require_files
 
@@ -46,7 +44,7 @@ class ControlPlane(Connections):
             self.control, self._relay = new_lazy_group(self.timeout), Relay(machines, hosts, self.timeout, leader)
             self._register_exit_handler()
         else:
-            self.control = dist.new_group(backend="gloo", timeout=self.timeout)
+            self.control = new_group("gloo", self.timeout)
         return places
 
     def _reserve_files(self, group_sizes: Sequence[int]) -> None:

@@ -1,4 +1,4 @@
-"""Creates the process groups that workers use, and defines their settings and errors."""
+"""Creates all process groups of this package, and defines their settings and errors."""
 
 from __future__ import annotations
 
@@ -52,16 +52,49 @@ def _environment(variables: Mapping[str, str]) -> Iterator[None]:
                 os.environ[name] = value
 
 
+def default_backend(device: torch.device) -> str:
+    """Return the default group's backend for a device's tensors; if it has none, torch's default for that device."""
+    chosen = dict(entry.split(":") for entry in dist.get_backend_config().split(","))
+    return chosen.get(device.type) or dist.Backend.default_device_backend_map[device.type]
+
+
+@contextmanager
+def creating_groups(backend: str | None = None) -> Iterator[None]:
+    """Keep torch from splitting the default group's communicator in this context, unless NCCL is split into NCCL.
+
+    On GPUs, Lightning binds the default group to a device. torch then lets the ranks outside a new group take part in
+    a split. Up to torch 2.14 they wait in it forever if the group uses gloo, and a gloo default group has no such call.
+
+    Args:
+        backend: the backend of the new groups; None for the default group's.
+    """
+    world: Any = dist.group.WORLD
+    device, of_world = world.bound_device_id, dist.get_backend_config()
+    if "nccl" not in of_world or "nccl" not in (backend or of_world):
+        world.bound_device_id = None
+    try:
+        yield
+    finally:
+        world.bound_device_id = device
+
+
+def new_group(backend: str | None, timeout: timedelta | None, ranks: Sequence[int] | None = None) -> Any:
+    """Collective: create a group of some ranks, or of all. None stands for the default group's backend."""
+    with creating_groups(backend):
+        return dist.new_group(ranks, timeout, backend)
+
+
 def new_subgroup(partition: Sequence[Sequence[int]], backend: str, timeout: timedelta) -> Any:
     """Collective: create a group for each list of ranks, and return this process's; None if it is in none."""
-    return dist.new_subgroups_by_enumeration([*map(list, partition)], timeout=timeout, backend=backend)[0]
+    with creating_groups(backend):
+        return dist.new_subgroups_by_enumeration([*map(list, partition)], timeout=timeout, backend=backend)[0]
 
 
 def new_lazy_group(timeout: timedelta) -> Any:
     """Collective: create a gloo group of all processes, in which two of them connect only at their first message."""
     supported = sys.platform == "linux" and os.environ.get("GLOO_DEVICE_TRANSPORT", "TCP") == "TCP"
     with _environment({"TORCH_GLOO_LAZY_INIT": str(int(supported))}):
-        return dist.new_group(backend="gloo", timeout=timeout)
+        return new_group("gloo", timeout)
 
 
 def connect_to_first(lazy_group: Any, ranks: Sequence[int]) -> None:

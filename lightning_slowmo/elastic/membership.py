@@ -28,6 +28,7 @@ from torch import Tensor
 from lightning_slowmo.communication.buckets import local_tensor, wait_for
 from lightning_slowmo.communication.checksums import norms
 from lightning_slowmo.communication.node_split import split_over_node
+from lightning_slowmo.communication.process_groups import new_group
 from lightning_slowmo.communication.watchdog import nccl_groups
 from lightning_slowmo.communication.workers import SyncError, Workers
 from lightning_slowmo.elastic import status
@@ -53,8 +54,8 @@ def processes_as_one_worker() -> Workers:
     """Collective: return the single worker that consists of all processes of ``torch.distributed``."""
     workers = Workers()
     if dist.is_initialized() and dist.get_world_size() > 1:
-        workers.node, workers.processes = dist.new_group(), dist.get_world_size()
-        workers.control = dist.new_group(backend="gloo", timeout=timedelta(days=7))  # rank 0 may wait for a quorum
+        workers.node, workers.processes = new_group(None, None), dist.get_world_size()
+        workers.control = new_group("gloo", timedelta(days=7))  # rank 0 may wait for a quorum
         if workers.node in nccl_groups():
             workers.watch_nccl()
     return workers

@@ -97,7 +97,11 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
         with roll_call(self.cluster_environment, self._timeout or TIMEOUT, self.num_processes):
             super().setup_environment()
         self._workers = Workers.from_world(
-            self._timeout or TIMEOUT, self.root_device, per_node=self.processes_per_worker, machine=self.node_rank
+            self._timeout or TIMEOUT,
+            self.root_device,
+            self.process_group_backend,
+            per_node=self.processes_per_worker,
+            machine=self.node_rank,
         )
         if self._workers.node:
             self._ddp_kwargs["process_group"] = self._workers.node

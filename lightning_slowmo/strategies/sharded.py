@@ -15,7 +15,6 @@ from typing import Any, ClassVar, Literal
 
 import lightning.pytorch
 import torch
-import torch.distributed as dist
 from lightning.pytorch.strategies import ModelParallelStrategy, StrategyRegistry
 from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch import Tensor
@@ -24,7 +23,7 @@ from torch.distributed.tensor.placement_types import _StridedShard
 from torch.nn.utils import get_total_norm
 
 from lightning_slowmo.communication.buckets import local_tensor
-from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings
+from lightning_slowmo.communication.process_groups import TIMEOUT, creating_groups, nccl_settings, new_group
 from lightning_slowmo.elastic.configuration import Elastic
 from lightning_slowmo.engine import checkpoint as checkpoints
 from lightning_slowmo.engine.engine import Engine
@@ -143,6 +142,7 @@ class ShardedMixin(EngineStrategy):
 
     lightning_restore_optimizer = True
     device_mesh: Any
+    process_group_backend: Any
 
     def __init__(
         self,
@@ -191,10 +191,11 @@ class ShardedMixin(EngineStrategy):
             sizes = f"workers={workers} times data_parallel_size={data} times tensor_parallel_size={tensor}"
             raise ValueError(f"{sizes} must be the number of processes, {self.world_size}.")
         names = ("worker", "data_parallel", "tensor_parallel")
-        mesh = init_device_mesh(self.root_device.type, (workers, data, tensor), mesh_dim_names=names)
+        with creating_groups():
+            mesh = init_device_mesh(self.root_device.type, (workers, data, tensor), mesh_dim_names=names)
         module: Any = self.lightning_module
         self._device_mesh = module._device_mesh = mesh[names[1:]]
-        self._writers = dist.new_group(list(range(data * tensor)), self.sync_timeout)  # of checkpoints: worker 0
+        self._writers = new_group(None, self.sync_timeout, range(data * tensor))  # of checkpoints: worker 0
 
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
@@ -209,7 +210,8 @@ class ShardedMixin(EngineStrategy):
             return
         module, plugin = trainer.lightning_module, self.precision_plugin
         shards = next((p.device for p in module.parameters()), self.root_device)  # the CPU with CPUOffloadPolicy
-        self._find_workers(device=shards, per_node=self.device_mesh.size())
+        backend = self.process_group_backend if shards.type == self.root_device.type else None
+        self._find_workers(device=shards, backend=backend, per_node=self.device_mesh.size())
         broadcast_if_different(self.workers, list(shared_tensors(module).values()))
         self.make_engine(trainer, self.workers, kind=ShardedEngine)
         self._patches.set(plugin, "clip_grad_by_norm", lambda o, norm: clip_by_norm(plugin.main_params(o), norm))

@@ -337,14 +337,14 @@ def test_shards_that_a_policy_keeps_on_the_cpu_are_exchanged_there(monkeypatch):
     class Found(Exception):
         pass
 
-    def from_world(timeout, device, **_):
-        raise Found(str(device))
+    def from_world(timeout, device, backend, **_):
+        raise Found(f"{device} {backend}")
 
-    strategy = SlowMoModelParallelStrategy("slowmo")
+    strategy = SlowMoModelParallelStrategy("slowmo", process_group_backend="nccl")
     strategy._device_mesh = SimpleNamespace(size=lambda: 1)
     strategy.parallel_devices, strategy.cluster_environment = [torch.device("cuda", 0)], LightningEnvironment()
     monkeypatch.setattr(ModelParallelStrategy, "setup", lambda *_: None)
     monkeypatch.setattr(Workers, "from_world", from_world)
-    for module, expected in ((nn.Linear(2, 2), "cpu"), (nn.Identity(), "cuda:0")):
+    for module, expected in ((nn.Linear(2, 2), "cpu None"), (nn.Identity(), "cuda:0 nccl")):
         with pytest.raises(Found, match=expected):
             strategy.setup(SimpleNamespace(state=SimpleNamespace(fn="fit"), lightning_module=module))

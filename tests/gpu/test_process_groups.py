@@ -1,0 +1,80 @@
+"""Process groups are created beside a default group that is bound to a GPU, and with the backend that the user chose."""
+
+import os
+import re
+from pathlib import Path
+
+import lightning as L
+import pytest
+import torch
+import torch.distributed as dist
+from lightning.fabric.plugins.environments import LightningEnvironment
+
+import lightning_slowmo
+from lightning_slowmo import SlowMoFabricStrategy, SlowMoModelParallelStrategy, Workers, local_steps
+from lightning_slowmo.communication.process_groups import default_backend
+from lightning_slowmo.communication.startup import FailureChannel
+from lightning_slowmo.elastic.membership import processes_as_one_worker
+from tests.gpu.nccl import PretendNCCL
+from tests.gpu.pretend import CARD, Pretend, PretendAccelerator
+from tests.gpu.streams import PretendWithStreams
+from tests.harness import run, run_trainers
+from tests.on_workers import timeout
+
+BACKENDS = "nccl", "gloo"
+
+
+def create_groups(rank):
+    """Create every kind of group on two machines of two processes; return the backends of those for tensors."""
+    found = {}
+    for backend in BACKENDS:
+        with PretendWithStreams(), PretendNCCL(backend):
+            FailureChannel(timeout(), machine=rank // 2).close()
+            workers = Workers.from_world(timeout(), CARD, per_node=2, machine=rank // 2)
+            with workers.in_background():
+                mean = workers.mean(torch.full([2], float(workers.rank), device=CARD))
+            assert mean().tolist() == [0.5, 0.5]
+            elastic, model = processes_as_one_worker(), torch.nn.Linear(2, 2).to(CARD)
+            with local_steps(model, torch.optim.SGD(model.parameters())) as steps:
+                groups = workers.group, workers.node, elastic.node, steps.engine.workers.group
+                found[backend] = {dist.get_backend(group) for group in groups}
+            assert dist.group.WORLD.bound_device_id == CARD
+            assert default_backend(torch.device("cpu")) == "gloo"
+            workers.close(), elastic.close()
+    return found
+
+
+@pytest.mark.processes
+def test_all_groups_are_created_beside_a_bound_default_group_and_follow_its_backend():
+    assert run(4, create_groups) == [{backend: {backend} for backend in BACKENDS}] * 4
+
+
+def connect_strategies(rank):
+    """Connect two machines of two processes; return the backends of Fabric's groups and of the device mesh's."""
+    os.environ |= {"NODE_RANK": str(rank // 2), "LOCAL_RANK": str(rank % 2)}
+    found = {}
+    for backend in BACKENDS:
+        fabric = SlowMoFabricStrategy(processes_per_worker="all", process_group_backend=backend)
+        sharded = SlowMoModelParallelStrategy(process_group_backend=backend)
+        with Pretend(), PretendNCCL(backend):
+            for strategy in (fabric, sharded):
+                strategy.accelerator, strategy.cluster_environment = PretendAccelerator(), LightningEnvironment()
+                strategy.parallel_devices, strategy.num_nodes = [CARD, CARD], 2
+            sharded.connect(L.LightningModule())
+            fabric.setup_environment()
+            sharded.setup_environment()
+            groups = fabric._workers.group, fabric._workers.node, sharded._writers if rank < 2 else None
+            found[backend] = {dist.get_backend(group) for group in groups}
+            fabric._workers.close()
+    return found
+
+
+@pytest.mark.processes
+def test_fabric_and_the_sharded_strategy_connect_with_the_chosen_backend():
+    assert run_trainers(4, connect_strategies) == [{backend: {backend} for backend in BACKENDS}] * 4
+
+
+def test_only_one_module_asks_torch_for_new_groups():
+    sources = Path(lightning_slowmo.__file__).parent.rglob("*.py")
+    creating = [path.name for path in sources if re.search(r"dist\.(new_\w*group|split_group)", path.read_text())]
+    assert creating == ["process_groups.py"]
