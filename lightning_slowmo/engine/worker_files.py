@@ -47,6 +47,7 @@ def remove(path: str, io: Any, rank: int = 0, processes: int = 1) -> None:
         rank: global rank of this process.
         processes: number of processes that remove files. A node may hold only the files of its own ranks.
     """
+    _remove_link(f"{path}.slowmo")
     fs, folder = url_to_fs(f"{path}.slowmo")
     fs.invalidate_cache()
     if not fs.exists(folder):
@@ -58,6 +59,13 @@ def remove(path: str, io: Any, rank: int = 0, processes: int = 1) -> None:
                 io.remove_checkpoint(f"{path}.slowmo/{name}")
     with suppress(OSError):  # other ranks still have files there, or have removed the folder
         fs.rmdir(folder)
+
+
+def _remove_link(folder: str) -> None:
+    """Remove a folder of per-worker files if it is only a link: its files belong to another checkpoint."""
+    if os.path.islink(folder):
+        with suppress(OSError):  # another rank was faster
+            os.unlink(folder)
 
 
 def remove_unlisted(path: str, io: Any, rank: int | str) -> None:
@@ -72,6 +80,7 @@ def remove_unlisted(path: str, io: Any, rank: int | str) -> None:
 
 def write(io: Any, state: Mapping[str, Any], file: str) -> None:
     """Write a per-worker file through a checkpoint plugin; in its thread, if it is asynchronous."""
+    _remove_link(os.path.dirname(file))
     if not hasattr(io, "_executor"):
         _write_or_warn(io, state, file, OSError)
         return

@@ -15,6 +15,7 @@ from typing import Any, ClassVar, Literal
 
 import lightning.pytorch
 import torch
+from fsspec.core import url_to_fs
 from lightning.pytorch.strategies import ModelParallelStrategy, StrategyRegistry
 from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch import Tensor
@@ -33,7 +34,7 @@ from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
 from lightning_slowmo.strategies.qsdp import QSDP
 from lightning_slowmo.strategies.sharded_checkpoint import ShardedCheckpoint, load_whole_weights
-from lightning_slowmo.strategies.sharded_folder import finish_save
+from lightning_slowmo.strategies.sharded_folder import finish_save, folder_path, local_path, remove_folder
 
 # Per-worker files of FSDP2 over tensor parallelism contain this placement, which torch 2.10 does not allow to load.
 torch.serialization.add_safe_globals([_StridedShard])
@@ -143,6 +144,7 @@ class ShardedMixin(EngineStrategy):
     lightning_restore_optimizer = True
     device_mesh: Any
     process_group_backend: Any
+    _folder: Path | None = None  # of the checkpoint that was read last, unless that is a single file
 
     def __init__(
         self,
@@ -208,6 +210,7 @@ class ShardedMixin(EngineStrategy):
         super().setup(trainer)
         if trainer.state.fn != "fit":
             return
+        self._check_destinations(trainer)
         module, plugin = trainer.lightning_module, self.precision_plugin
         shards = next((p.device for p in module.parameters()), self.root_device)  # the CPU with CPUOffloadPolicy
         backend = self.process_group_backend if shards.type == self.root_device.type else None
@@ -232,34 +235,71 @@ class ShardedMixin(EngineStrategy):
         optimizer = getattr(optimizer, "_optimizer", optimizer)  # of a LightningOptimizer
         return self._sharded_checkpoint().optimizer_state(optimizer, self._single_file)
 
+    def _check_destinations(self, trainer: Any) -> None:
+        """Raise ValueError before training if a callback, or SLURM's signal, would save a folder to a URL."""
+        if self._single_file:
+            return
+        for callback in trainer.checkpoint_callbacks:
+            folder_path(getattr(callback, "dirpath", None) or getattr(callback, "ckpt_path", "."))
+        if getattr(self.cluster_environment, "auto_requeue", False):
+            folder_path(trainer.default_root_dir)
+
+    def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
+        """Write a checkpoint as :class:`~lightning_slowmo.SlowMoStrategy` does, or as a folder.
+
+        Raises:
+            ValueError: if a folder is to be saved to a URL. Nothing is written then.
+        """
+        if not self._single_file:
+            folder_path(filepath)
+        super().save_checkpoint(checkpoint, filepath, storage_options)
+
     def _write_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any) -> None:
         """Collective: let worker 0 write the averaged model, its optimizers and the shared state."""
         if self._single_file:
             self._sharded_checkpoint().gather_slow_state(checkpoint)
-            super()._write_checkpoint(checkpoint, filepath, storage_options)
+            if self.is_global_zero:  # ModelParallelStrategy would take a URL for a local path, and follow a link
+                if path := local_path(filepath):
+                    remove_folder(path)
+                self.checkpoint_io.save_checkpoint(checkpoint, filepath, storage_options=storage_options)
         elif storage_options is not None:
             raise TypeError("A sharded checkpoint does not use the CheckpointIO plugin: remove storage_options.")
         else:
-            self._sharded_checkpoint().save_folder(checkpoint, Path(self.broadcast(filepath)))
+            self._sharded_checkpoint().save_folder(checkpoint, folder_path(self.broadcast(filepath)))
 
     def _read_checkpoint(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
         """Load the weights, and return the rest. :meth:`load_optimizer_state_dict` reads a folder's other tensors."""
-        path = self._checkpoint_path = Path(self.broadcast(self._checkpoint_path))
-        if path.is_file():
-            checkpoint = torch.load(path, map_location="cpu", mmap=True, **self._load_options)
-            module = self._trainer.lightning_module
-            load_whole_weights(module, checkpoint.pop("state_dict"), module.strict_loading)
-        else:
-            finish_save(path)
+        given = self.broadcast(str(self._checkpoint_path))
+        self._checkpoint_path = local_path(given) or given
+        file_system, name = url_to_fs(given)
+        self._folder = folder_path(given) if not file_system.isfile(name) and file_system.isdir(name) else None
+        if self._folder:
+            finish_save(self._folder)
             optimizers, self.optimizers = self.optimizers, []
             checkpoint = super()._read_checkpoint(*args, **kwargs)
             self.optimizers = optimizers
+        else:
+            checkpoint = self._read_file(self._checkpoint_path)
+            module = self._trainer.lightning_module
+            load_whole_weights(module, checkpoint.pop("state_dict"), module.strict_loading)
         return {"optimizer_states": [], **checkpoint}
+
+    def _read_file(self, path: Path | str) -> dict[str, Any]:
+        """Read a single file. A local one is mapped into memory, which the processes of a machine share."""
+        if isinstance(path, Path):
+            return torch.load(path, map_location="cpu", mmap=True, **self._load_options)
+        return self.checkpoint_io.load_checkpoint(path, **self._load_options)
+
+    def remove_checkpoint(self, filepath: Any) -> None:
+        """Remove a checkpoint and its per-worker files. Of a link to a folder, only the link is removed."""
+        if self.is_global_zero and (path := local_path(filepath)) and path.is_symlink():
+            path.unlink()
+        super().remove_checkpoint(filepath)
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
         """Read this process's shards of the optimizers and the slow state, whichever device mesh has saved them."""
         checkpoints.prepare(self.engine, checkpoint)
-        checkpoint = self._sharded_checkpoint().load(checkpoint, self._checkpoint_path)
+        checkpoint = self._sharded_checkpoint().load(checkpoint, self._folder)
         for optimizer, state in zip(self.optimizers, checkpoint["optimizer_states"], strict=False):
             optimizer.load_state_dict(state)
         super().load_optimizer_state_dict(checkpoint)

@@ -107,17 +107,17 @@ class ShardedCheckpoint:
 
     # Loading ----------------------------------------------------------------------------------------------------------
 
-    def load(self, checkpoint: Mapping[str, Any], path: Path) -> dict[str, Any]:
+    def load(self, checkpoint: Mapping[str, Any], folder: Path | None) -> dict[str, Any]:
         """Return a checkpoint with this process's shards of the optimizers' state and of the slow state.
 
         Args:
             checkpoint: what Lightning has read: a single file, or a folder's ``meta.pt``.
-            path: the file or folder.
+            folder: the folder; None for a single file.
         """
         loaded = dict(checkpoint)
-        if path.is_dir():
+        if folder:
             keys = [f"optimizer_{index}" for index in range(len(self.optimizers))]
-            loaded |= read_folder(path, [*keys, SLOW_STATE], self._allocate)
+            loaded |= read_folder(folder, [*keys, SLOW_STATE], self._allocate)
             loaded["optimizer_states"] = [loaded.pop(key) for key in keys if key in loaded]
         runtimes = [*_runtime_states(loaded)]
         for index, runtime in enumerate(runtimes):

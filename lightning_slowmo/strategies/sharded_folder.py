@@ -2,7 +2,7 @@
 
 A kill during a save never damages a checkpoint. A new folder is written under another name, and renamed. No rename can
 replace an existing folder, so its new files are written to a subfolder, committed by renaming that, and then moved up.
-The next save or load finishes moves that were interrupted.
+The next save or load finishes moves that were interrupted. A link is replaced, as it is by a file, and never followed.
 """
 
 from __future__ import annotations
@@ -17,11 +17,37 @@ from typing import Any
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from fsspec.core import split_protocol, url_to_fs
 from torch import Tensor
 from torch.distributed.checkpoint._nested_dict import unflatten_state_dict
 
 PARTIAL, COMMITTED = ".partial", ".committed"
 """The names of a folder that is being written, and of a complete one whose files have yet to be moved."""
+
+
+def local_path(path: Any) -> Path | None:
+    """Return a path on a mounted file system, with ``~`` and ``file://`` resolved; None for any other URL."""
+    is_local = split_protocol(str(path))[0] in (None, "file", "local")
+    return Path(url_to_fs(str(path))[1]) if is_local else None
+
+
+def folder_path(path: Any) -> Path:
+    """Return the :func:`local_path` of a checkpoint that is a folder.
+
+    Raises:
+        ValueError: for a URL, whose storage may lack the renames that protect a folder from a kill.
+    """
+    if (local := local_path(path)) is None:
+        raise ValueError(
+            f"A URL cannot hold a sharded checkpoint folder, got {path}. Use a mounted file system, or pass "
+            "save_distributed_checkpoint=False to save one file."
+        )
+    return local
+
+
+def is_folder(path: Path) -> bool:
+    """Return whether a path is a folder itself, and no link to one."""
+    return path.is_dir() and not path.is_symlink()
 
 
 def write_folder(path: Path, sharded: dict[str, Any], rest: Mapping[str, Any], writers: Any) -> None:
@@ -37,7 +63,7 @@ def write_folder(path: Path, sharded: dict[str, Any], rest: Mapping[str, Any], w
     with _failing_together(path):
         if is_first:
             finish_save(path)
-            staging = [path / PARTIAL if path.is_dir() else path.with_name(path.name + PARTIAL)]
+            staging = [path / PARTIAL if is_folder(path) else path.with_name(path.name + PARTIAL)]
             shutil.rmtree(staging[0], ignore_errors=True)
     dist.broadcast_object_list(staging)
     with _failing_together(path):
@@ -48,10 +74,16 @@ def write_folder(path: Path, sharded: dict[str, Any], rest: Mapping[str, Any], w
             _commit(staging[0], path)
 
 
+def remove_folder(path: Path) -> None:
+    """Make room for a single file, if a sharded checkpoint has its path. Any other folder stays."""
+    if is_folder(path) and (path / "meta.pt").is_file():
+        shutil.rmtree(path)
+
+
 def _commit(staging: Path, path: Path) -> None:
     """Make a complete folder the checkpoint at a path."""
-    if not path.is_dir():
-        path.unlink(missing_ok=True)  # a single-file checkpoint
+    if not is_folder(path):
+        path.unlink(missing_ok=True)  # a single-file checkpoint, or a link
         staging.rename(path)
         return
     of_larger_mesh = [file for file in path.glob("*.distcp") if not (staging / file.name).exists()]

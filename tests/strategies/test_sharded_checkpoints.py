@@ -1,18 +1,23 @@
 """Sharded checkpoints keep their state on another device mesh, and survive a kill while they are saved."""
 
+import os
 import shutil
 from functools import cache, partial
 from pathlib import Path
 from unittest.mock import patch
 
+import fsspec
 import pytest
 import torch
+from fsspec.implementations.local import LocalFileSystem
+from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 from lightning.pytorch.strategies import ModelParallelStrategy
 
 from lightning_slowmo import Lean, SlowMo, SlowMoStrategy
 from lightning_slowmo.strategies import sharded_folder
 from tests.harness import run, run_trainers
-from tests.strategies.sharded_fits import BATCHES, assert_equal, fit, sharded
+from tests.strategies.sharded_fits import BATCHES, LanguageModel, assert_equal, fit, sharded
+from tests.strategies.models import trainer
 
 pytestmark = pytest.mark.processes
 
@@ -126,6 +131,72 @@ def test_a_kill_during_a_save_leaves_the_previous_or_the_new_checkpoint(tmp_path
     assert found == sorted(found)
     assert {step for step, _ in found} == {0, 1, 2}
     assert all(tensor == [step] * step for step, tensor in found)
+
+
+def trained(strategy, *callbacks):
+    """Return a Trainer that has taken two steps."""
+    fitting = trainer(2, strategy, max_epochs=1, callbacks=[*callbacks], enable_checkpointing=bool(callbacks))
+    fitting.fit(LanguageModel(), torch.utils.data.DataLoader(torch.arange(6).view(2, 3), batch_size=None))
+    return fitting
+
+
+def contents(folder):
+    return {file: file.read_bytes() for file in folder.rglob("*") if file.is_file()}
+
+
+def save_to_links(rank, folder):
+    """Save a folder and a file to links that point to a checkpoint, and remove a third link."""
+    as_folder, as_file = trained(TWO_SHARDS()), trained(TWO_SHARDS(**FILE))
+    as_folder.save_checkpoint(folder / "best/x.ckpt")
+    before = contents(folder / "best")
+    for name in ("folder", "file", "removed") if rank == 0 else ():
+        for suffix in (".ckpt", ".ckpt.slowmo"):
+            (folder / f"{name}{suffix}").symlink_to(f"best/x{suffix}")
+    torch.distributed.barrier()
+    trained(TWO_SHARDS(), ModelCheckpoint(folder, "folder", enable_version_counter=False, every_n_train_steps=1))
+    as_file.save_checkpoint(folder / "file.ckpt")
+    as_folder.strategy.remove_checkpoint(folder / "removed.ckpt")
+    torch.distributed.barrier()
+    assert contents(folder / "best") == before
+
+
+def test_saving_to_a_link_or_removing_it_leaves_its_target_alone(tmp_path):
+    run_trainers(2, save_to_links, tmp_path)
+    assert not any(path.is_symlink() or "removed" in path.name for path in tmp_path.iterdir())
+    assert (tmp_path / "folder.ckpt/meta.pt").is_file()
+    assert (tmp_path / "file.ckpt").is_file()
+
+
+class Bucket(LocalFileSystem):
+    """Keeps the files of ``bucket://`` in the folder ``remote``."""
+
+    protocol = "bucket"
+
+    @classmethod
+    def _strip_protocol(cls, path):
+        return super()._strip_protocol(str(path).replace("bucket://", "remote/"))
+
+
+def save_to_urls(rank, folder):
+    os.chdir(folder)
+    os.environ["HOME"] = str(folder / "home")
+    fsspec.register_implementation("bucket", Bucket)
+    whole = fit(rank, 2, sharded(SLOWMO, **FILE), save="bucket://run")
+    resumed = fit(rank, 2, sharded(SLOWMO, **FILE), resume=f"bucket://run/step={BATCHES}.ckpt")
+    assert_equal(resumed["end"], whole["end"])
+    for saving in (ModelCheckpoint("bucket://refused", save_top_k=0), OnExceptionCheckpoint("bucket://refused")):
+        with pytest.raises(ValueError, match="A URL cannot hold"):
+            trained(TWO_SHARDS(), saving)
+    fitting = trained(TWO_SHARDS())
+    with pytest.raises(ValueError, match="A URL cannot hold"):
+        fitting.save_checkpoint("bucket://refused/x.ckpt")
+    fitting.save_checkpoint("~/x.ckpt")
+
+
+def test_a_single_file_is_saved_to_a_url_and_a_folder_is_refused(tmp_path):
+    run_trainers(2, save_to_urls, tmp_path)
+    found = {str(path.relative_to(tmp_path)) for path in tmp_path.glob("*/*")}
+    assert found == {"remote/run", "home/x.ckpt", "home/x.ckpt.slowmo"}
 
 
 def save_below_a_file(rank, folder):
