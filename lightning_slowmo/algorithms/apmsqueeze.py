@@ -95,6 +95,9 @@ class SqueezedAdam(GradientExchange):
         super().__init__(optimizer, workers)
         self.config, self.norm = config, 0.0
         self.average = CompressedMean(config.compressor, message="model", seed=config.seed)
+        self.warming_up: list[Tensor] = []
+        self.exact: list[tuple[Bucket, Tensor]] = []
+        self.compressed: list[tuple[Bucket, Tensor]] = []
 
     def after_backward(self) -> None:
         """Average the gradients during the warm-up; afterwards, save x."""
@@ -110,6 +113,11 @@ class SqueezedAdam(GradientExchange):
         small = [[p for p in group if p.numel() < below] for group in frozen]
         large = [[p for p in group if p.numel() >= below] for group in frozen]
         self.exact, self.compressed = ([(bucket, bucket.read()) for bucket in buckets(own)] for own in (small, large))
+
+    def _before_update(self) -> None:
+        """Save x again: hooks may have changed the weights, and a step need not follow a backward pass."""
+        for bucket, x in (*self.exact, *self.compressed):
+            x.copy_(bucket.read())
 
     def sync(self) -> None:
         """Replace the local step by the paper's step."""

@@ -312,6 +312,9 @@ class Runtime(ABC):
             for group in self.optimizer.param_groups:
                 group["lr"] = group["lr"] * self.sgd_share
 
+    def _before_update(self) -> None:
+        """Read the parameters, if the algorithm needs them as they are right before the optimizer changes them."""
+
     def after_step(self) -> None:
         """Count an optimizer step."""
         self._note_gradients()  # of a closure; other optimizers may have cleared them by now
