@@ -1,11 +1,13 @@
 """Detect edits to a checkpoint, which take precedence over the per-worker state.
 
 On resume, every worker's model and optimizers hold the main file's content, possibly changed by hooks or by editing the
-file. Fingerprints saved with it show which entries are unchanged; only those are replaced by the per-worker values.
+file. Fingerprints saved with it show which entries are unchanged; only those keep their slow state, and are replaced by
+the per-worker values. A :class:`WeightSnapshot` finds the edits that precede a save.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 import torch
@@ -23,6 +25,25 @@ def fingerprints(state: Any) -> Any:
     tensors = [leaf for leaf in tree_leaves(state) if isinstance(leaf, Tensor)]
     sums = iter(checksums(t.float() if t.dtype == torch.float64 else t for t in tensors).tolist())
     return tree_map(lambda leaf: f"{leaf.dtype} {next(sums)}" if isinstance(leaf, Tensor) else repr(leaf), state)
+
+
+@torch.no_grad()
+def whole_fingerprint(p: Any) -> str:
+    """Return a parameter's fingerprint, which is the same on any device mesh. For a sharded one it is a collective."""
+    return fingerprints(p.to(p.device_mesh.device_type).full_tensor() if hasattr(p, "full_tensor") else p)
+
+
+class WeightSnapshot:
+    """The checksums of some parameters at one moment."""
+
+    def __init__(self, parameters: Iterable[Tensor] = ()) -> None:
+        self._parameters = [*parameters]
+        self._checksums = checksums(self._parameters)
+
+    def edited(self) -> set[Tensor]:
+        """Return the parameters that have changed since."""
+        differs = (checksums(self._parameters) != self._checksums).tolist()
+        return {p for p, is_edited in zip(self._parameters, differs, strict=True) if is_edited}
 
 
 def changed(now: Any, saved: Any) -> bool:

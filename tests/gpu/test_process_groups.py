@@ -1,4 +1,4 @@
-"""Process groups are created beside a default group that is bound to a GPU, and with the backend that the user chose."""
+"""Process groups are created beside a default group that is bound to a GPU, and with the chosen backend."""
 
 import os
 import re

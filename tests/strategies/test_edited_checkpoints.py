@@ -4,11 +4,12 @@ import warnings
 
 import pytest
 import torch
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from torch.utils.data import DataLoader
 
 from lightning_slowmo import LocalSGD, SimulatedStrategy, SlowMo
-from tests.strategies.models import Regression, data, trainer
+from tests.algorithms.presets import configured
+from tests.strategies.models import Regression, data, distance, numbers, trainer
 
 WORKERS = 2
 
@@ -104,6 +105,46 @@ def test_edits_to_a_checkpoint_apply_to_every_worker(saved, tmp_path, edit, wher
     else:
         assert not told
         assert same(module.seen, before) == [True, True]
+
+
+class LoadsAndSaves(Callback):
+    """Replaces the averaged model in the 8th step, and saves it."""
+
+    def __init__(self, path):
+        self.path = path
+
+    def on_train_batch_end(self, trainer, module, *_):
+        if trainer.global_step == 8:
+            with trainer.strategy.consensus():
+                module.load_state_dict(Regression(seed=2).state_dict())
+                trainer.save_checkpoint(self.path)
+
+
+class StandsStill(Callback):
+    def on_train_start(self, trainer, module):
+        trainer.optimizers[0].param_groups[0]["lr"] = 1e-9
+
+
+@pytest.mark.filterwarnings("ignore:.*resum(e|ing) from the")
+@pytest.mark.parametrize("name", ["slowmo", "lean", "slowmo_osgp", "choco_sgd"])
+@pytest.mark.parametrize("how", ["edited copy", "loaded after fit", "loaded into the average"])
+@pytest.mark.parametrize("worker_files", [True, False])
+def test_a_resume_starts_from_other_weights_however_they_got_into_the_file(tmp_path, name, how, worker_files):
+    def fitted(steps, *callbacks, path=None):
+        strategy = SimulatedStrategy(configured(name), workers=WORKERS, save_worker_state=worker_files)
+        fitting = trainer(1, strategy, max_steps=steps, max_epochs=-1, callbacks=[*callbacks])
+        fitting.fit(Regression(), batches(), ckpt_path=path)
+        return fitting
+
+    path, other = tmp_path / "other.ckpt", Regression(seed=2)
+    first = fitted(8, *[LoadsAndSaves(path)] * (how == "loaded into the average"))
+    if how == "edited copy":
+        first.save_checkpoint(tmp_path / "original.ckpt")
+        torch.save(torch.load(tmp_path / "original.ckpt") | {"state_dict": other.state_dict()}, path)
+    elif how == "loaded after fit":
+        first.lightning_module.load_state_dict(other.state_dict())
+        first.save_checkpoint(path)
+    assert distance(numbers(fitted(24, StandsStill(), path=path).lightning_module), numbers(other)) < 1e-5
 
 
 def test_a_resume_restores_each_workers_local_layers(tmp_path):

@@ -347,4 +347,6 @@ def test_shards_that_a_policy_keeps_on_the_cpu_are_exchanged_there(monkeypatch):
     monkeypatch.setattr(Workers, "from_world", from_world)
     for module, expected in ((nn.Linear(2, 2), "cpu None"), (nn.Identity(), "cuda:0 nccl")):
         with pytest.raises(Found, match=expected):
-            strategy.setup(SimpleNamespace(state=SimpleNamespace(fn="fit"), lightning_module=module, checkpoint_callbacks=[]))
+            strategy.setup(
+                SimpleNamespace(state=SimpleNamespace(fn="fit"), lightning_module=module, checkpoint_callbacks=[])
+            )

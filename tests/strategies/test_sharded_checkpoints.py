@@ -16,8 +16,8 @@ from lightning.pytorch.strategies import ModelParallelStrategy
 from lightning_slowmo import Lean, SlowMo, SlowMoStrategy
 from lightning_slowmo.strategies import sharded_folder
 from tests.harness import run, run_trainers
-from tests.strategies.sharded_fits import BATCHES, LanguageModel, assert_equal, fit, sharded
 from tests.strategies.models import trainer
+from tests.strategies.sharded_fits import BATCHES, LanguageModel, assert_equal, fit, sharded
 
 pytestmark = pytest.mark.processes
 
@@ -133,11 +133,36 @@ def test_a_kill_during_a_save_leaves_the_previous_or_the_new_checkpoint(tmp_path
     assert all(tensor == [step] * step for step, tensor in found)
 
 
-def trained(strategy, *callbacks):
+def trained(strategy, *callbacks, path=None):
     """Return a Trainer that has taken two steps."""
     fitting = trainer(2, strategy, max_epochs=1, callbacks=[*callbacks], enable_checkpointing=bool(callbacks))
-    fitting.fit(LanguageModel(), torch.utils.data.DataLoader(torch.arange(6).view(2, 3), batch_size=None))
+    batches = torch.utils.data.DataLoader(torch.arange(6).view(2, 3), batch_size=None)
+    fitting.fit(LanguageModel(), batches, ckpt_path=path)
     return fitting
+
+
+def resume_from_other_weights(rank, folder):
+    """Return whether the slow momentum is kept on another mesh: as saved, with an edit, and if loaded after the fit."""
+    fitting = trained(TWO_SHARDS(**FILE, save_worker_state=False))
+    fitting.save_checkpoint(folder / "same")
+    if rank == 0:
+        content = torch.load(folder / "same")
+        content["state_dict"]["out.weight"][-1] = 0  # in the second shard
+        torch.save(content, folder / "edited")
+    if rank == 1:
+        fitting.lightning_module.out.weight.detach().to_local().zero_()
+    fitting.save_checkpoint(folder / "loaded")
+    kept = {}
+    for name in ("same", "edited", "loaded"):
+        fitting = trained(sharded(SLOWMO, 2), path=folder / name)
+        (runtime,), module = fitting.strategy.engine.runtimes, fitting.lightning_module
+        kept[name] = [bool(runtime.state[p]) and p not in runtime.overwritten for p in module.out.parameters()]
+    return kept
+
+
+def test_slow_state_is_kept_on_another_mesh_only_for_the_weights_that_it_was_saved_with(tmp_path):
+    for kept in run_trainers(2, resume_from_other_weights, tmp_path):
+        assert kept == {"same": [True, True], "edited": [False, True], "loaded": [False, True]}
 
 
 def contents(folder):
