@@ -20,7 +20,7 @@ from typing import Any
 HANDSHAKE_TIMEOUT = 5.0
 """Timeout of each handshake message, in seconds."""
 
-VERSION = 6
+VERSION = 7
 """Version of the protocol between the workers and the rendezvous server."""
 
 

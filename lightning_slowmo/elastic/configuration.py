@@ -23,7 +23,8 @@ class Elastic:
         address: host and port of the rendezvous server, which ``slowmo-rendezvous 29400`` starts on that host:
             ``host:29400``, ``[::1]:29400`` or ``tcp://host:29400``.
         min_workers: the smallest quorum; with fewer live workers, training pauses.
-        grace: the timeout in seconds for a connected worker to arrive at a sync, and for each message.
+        grace: the timeout in seconds for a connected worker to arrive at a sync, and for each message. If the server
+            is unreachable when training ends, a worker waits three times as long, and then ends with its own model.
         state: objects with ``state_dict()`` and ``load_state_dict()`` that a joining worker loads from a peer, such as
             learning-rate schedulers or an :class:`ElasticSampler`. The Trainer adds its own.
         secret: the secret shared by the server and all workers; None reads ``SLOWMO_SECRET``, if it is set.

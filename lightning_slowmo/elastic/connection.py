@@ -95,6 +95,10 @@ class Connection:
             self.endpoints = {"address": address, "ports": self.workers.gather_objects(self.server.port), "store": port}
         return bool(address)
 
+    def retry_now(self) -> None:
+        """Let the next call try to connect, although a timeout has postponed that for the sake of training."""
+        self._next_try = min(self._next_try, time.monotonic())
+
     def close(self) -> None:
         """Disconnect, so that the other workers stop waiting for this one."""
         self.client = None
@@ -104,7 +108,7 @@ class Connection:
     def _connect(self) -> RendezvousClient | None:
         """Return the client; without one, try to connect unless the last attempt was too recent."""
         config, start = self.config, time.monotonic()
-        if self.client is None and start > self._next_try and not self.local_rank:
+        if self.client is None and start >= self._next_try and not self.local_rank:
             try:
                 waited = start - self._created
                 self.client = RendezvousClient(

@@ -6,7 +6,8 @@ part. The quorum averages, and each member reports whether it has received every
 if all have; otherwise the members roll back and retry with the remaining workers. A worker therefore always has the
 state of one committed sync, plus its local steps.
 
-A worker without the state of the last committed sync is *joining*: it loads that state from a peer.
+A worker without the state of the last committed sync is *joining*: it loads that state from a peer. While the server is
+unreachable, each worker is a quorum by itself; see :mod:`~lightning_slowmo.elastic.outage`.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from lightning_slowmo.elastic import status
 from lightning_slowmo.elastic.configuration import Elastic
 from lightning_slowmo.elastic.connection import Connection
 from lightning_slowmo.elastic.joining import Joiner
+from lightning_slowmo.elastic.outage import ENDED_ALONE, FINAL_WAIT, Outage, prepare_merge
 from lightning_slowmo.elastic.progress import ElasticSampler, Schedules, decorrelate_seeds
 from lightning_slowmo.elastic.quorum import Quorum, backup, overridden
 from lightning_slowmo.elastic.state import LastAverage, named_parameters, pack, restore
@@ -84,6 +86,8 @@ class ElasticMembership(Membership):
         self.run_id, self.sync_id, self._previous_sync_id, self.names = "", "", "", list[str]()
         self._reply: dict[str, Any] = {}  # the server's description of the current sync
         self._quorum: Quorum | None = None
+        self._outage: Outage | None = None
+        self._committed_syncs = 0  # of all optimizers; the runtimes also count those of an outage
         self._staged: list[tuple[Tensor, Tensor, Tensor]] = []  # each buffer, with its local and its synced values
         self._step_order: dict[int, None] = {}  # the optimizers in the order of their first steps
         self._step_started = time.monotonic()
@@ -130,11 +134,14 @@ class ElasticMembership(Membership):
         end_of_round = index == [*self._step_order][-1] and sum(r.steps_since_sync for r in runtimes) >= len(runtimes)
         if not end_of_round and runtimes[index].steps_since_sync < 2 * runtimes[index].period:
             return None
-        left = min(
-            0 if runtime.due() else runtime.period - runtime.steps_since_sync for runtime in self.replica.all_runtimes()
-        )
-        seconds, self._step_started = now - self._step_started, now
-        return Trigger(index) if self.connection.call(lambda client: client.sync_due(seconds, left)) else None
+        left, seconds, self._step_started = self._steps_left(), now - self._step_started, now
+        due = self.connection.call(lambda client: client.sync_due(seconds, left))
+        return Trigger(index) if due or left <= 0 else None
+
+    def _steps_left(self) -> int:
+        """Return the number of steps until the first period of this worker ends."""
+        runtimes = self.replica.all_runtimes()
+        return min(0 if runtime.due() else runtime.period - runtime.steps_since_sync for runtime in runtimes)
 
     def close(self) -> None:
         """Leave the run, so that the other workers stop waiting for this one."""
@@ -168,9 +175,12 @@ class ElasticMembership(Membership):
         """Return True once this worker is in a quorum, or False if it should continue training without a sync."""
         while True:
             reply = self.connection.request(self._status(finished)) if self.connection.listen() else None
-            if reply is None:
-                if self.joined and not finished:
-                    return False  # train alone until the server is back
+            if reply is None and finished:
+                if not self._wait_for_server():
+                    return self._form_own_quorum(finished)
+            elif reply is None and self.joined:
+                return self._steps_left() <= 0 and self._form_own_quorum(finished)
+            elif reply is None:
                 time.sleep(0.1)
             elif "sync" in reply:
                 self._reply = reply
@@ -185,11 +195,44 @@ class ElasticMembership(Membership):
             else:
                 self.joiner.back_off(reply)
 
-    def _status(self, finished: bool) -> dict[str, Any]:
-        """Return what the server and the quorum need to know about this worker."""
+    def _wait_for_server(self) -> bool:
+        """Collective: return whether the server returns in time for the last sync, and warn if it does not."""
+        seconds = FINAL_WAIT * self.config.grace
+        deadline = time.monotonic() + seconds
+        while self.workers.gather_objects(time.monotonic() < deadline)[0]:
+            time.sleep(0.1)
+            self.connection.retry_now()
+            if self.connection.listen():
+                return True
+        if not self.connection.local_rank:
+            warnings.warn(ENDED_ALONE.format(address=self.config.address, seconds=seconds), stacklevel=2)
+        return False
+
+    def _form_own_quorum(self, finished: bool) -> bool:
+        """Make this worker the only member of a sync that has no ID, because no server knows of it. Return True."""
+        if not finished:  # training ends with a plain average
+            for runtime in self.replica.runtimes:
+                self.replica.apply_outer_step(runtime)
+        self._outage = self._outage or Outage(self.replica)
+        own = self._status(finished, others=False)
+        for runtime, described in zip(self.replica.runtimes, own["runtimes"], strict=True):
+            described["steps"] = runtime.steps  # the run's step count, which a faster worker may have set
+            self._outage.trained.update(runtime.synced)
+        self._reply = {"sync": "", "members": [own]}
+        return True
+
+    @property
+    def _is_merge(self) -> bool:
+        """Whether the current sync is the first of several workers after any of them has synced with itself."""
+        members = self._reply["members"]
+        return len(members) > 1 and any(member["outage"] for member in members)
+
+    def _status(self, finished: bool, others: bool = True) -> dict[str, Any]:
+        """Return what the server and the quorum need to know about this worker; ``others`` unless it is alone."""
         replica, runtimes = self.replica, self.replica.runtimes
         if not self.joined:
             self._adopt_step_counts()  # which a checkpoint may have set
+            self._committed_syncs = sum(runtime.syncs for runtime in runtimes)
         counts = zip(runtimes, self._steps, strict=True)
         described = [
             status.describe_runtime(replica, r) | {"steps": n, "progress": self._progress(r, n)} for r, n in counts
@@ -201,7 +244,8 @@ class ElasticMembership(Membership):
             "sync_id": self.sync_id or self.name,
             "steps_at_sync": self._steps_at_sync,
             "steps": sum(self._steps),
-            "syncs": sum(r.syncs for r in runtimes),
+            "syncs": self._committed_syncs,
+            "outage": self._outage is not None,
             "steps_since_sync": local_steps,
             "due": not local_steps or any(runtime.due() for runtime in runtimes),
             "min_workers": self.config.min_workers,
@@ -215,7 +259,7 @@ class ElasticMembership(Membership):
             "size": sum(local_tensor(p).nbytes for p in replica.parameters()),
             "signature": status.signature(replica),
             "runtimes": described,
-            "layout": status.layout(replica),
+            "layout": status.layout(replica, self._outage.trained if self._outage and others else ()),
             "buffers": replica.describe_buffers(),
             "scheduler_offsets": self.schedules.target_offsets(),
             "samples": [getattr(each, "consumed", 0) for each in self.config.state],
@@ -231,11 +275,13 @@ class ElasticMembership(Membership):
         self._irregular = status.irregular_parameters(self.replica, members)
         statuses = [[member["runtimes"][index] for member in members] for index in range(len(runtimes))]
         finished = any(member["last"] for member in members)
-        sync_all = finished or not any(member["steps_since_sync"] for member in members)
+        sync_all = finished or self._is_merge or not any(member["steps_since_sync"] for member in members)
         due = [i for i, column in enumerate(statuses) if any(status.is_due(s, sync_all) for s in column)]
+        due = [*range(len(runtimes))] if self._is_merge else due
         for index in due:  # an outer step may still be due; it belongs to the previous sync, and is not rolled back
             self.replica.apply_outer_step(runtimes[index])
-        provisional = len(members) < self.config.min_workers and not finished  # it only lets joining workers load
+        too_few = len(members) < self.config.min_workers and bool(self._reply["sync"])
+        provisional = too_few and not finished  # it only lets joining workers load
         return Agreement(due, sync_all, provisional=provisional)
 
     # 2. Average -------------------------------------------------------------------------------------------------------
@@ -244,15 +290,20 @@ class ElasticMembership(Membership):
         """Collective: connect the quorum and average over it. A failure is left to :meth:`commit`."""
         members, replica, report = self._reply["members"], self.replica, SyncReport(count=0)
         names = [member["name"] for member in members]
-        if self._quorum is None or self._quorum.names != names:
-            self._quorum = Quorum(members, names.index(self.name), timedelta(seconds=self.config.grace))
-        quorum, self._roll_back, self._complete = self._quorum, backup(replica), False
+        quorum = self._quorum
+        if quorum is None or quorum.names != names:
+            quorum = Quorum(members, names.index(self.name), timedelta(seconds=self.config.grace))
+        if self._reply["sync"]:  # a worker that has not noticed an outage keeps its connections, too
+            self._quorum = quorum
+        self._roll_back, self._complete = backup(replica), False
         self._unreached: list[str] = []
         self._probe_at, quorum.aborted = time.monotonic() + 0.5, self._aborted
         self._node_failed, split = False, replica.workers is not self.workers
         senders = split_over_node(quorum, self.workers.node, self._check_node) if split else quorum
         try:
             quorum.connect(f"{self._reply['sync']}/{self.connection.local_rank}")
+            if self._is_merge:
+                prepare_merge(replica, self._outage)
             quorum.shares = status.shares(members, (member["steps_since_sync"] for member in members))
             self._buffers = wait_for(
                 launch_buffer_sync(senders, replica.module, [member["buffers"] for member in members])
@@ -306,10 +357,11 @@ class ElasticMembership(Membership):
 
     def commit(self, agreement: Agreement) -> bool:
         """Report this worker's result to the server, and adopt the sync if all members have succeeded."""
-        complete = self._complete
+        outcome = {"sync": self._reply["sync"], "ok": self._complete, "unreached": self._unreached}
+        result = self.connection.request(outcome) if outcome["sync"] else None
         # Without the server, a member that has failed is found out at the next sync, and reloads the state.
-        result = self.connection.request({"sync": self._reply["sync"], "ok": complete, "unreached": self._unreached})
-        if not (result["ok"] if result else complete):
+        committed = (result or outcome)["ok"]
+        if not committed:
             self._quorum = None
             self._roll_back()
         else:
@@ -318,31 +370,41 @@ class ElasticMembership(Membership):
             self.model.record([*write_buffers(self.replica.module, self._buffers), *self._irregular])
             self._adopt(agreement)
             if result and result["joining"] and self.names[0] == self.name:  # workers are waiting to join
-                extra = {"previous": self._previous_sync_id, "scheduler_offsets": self.schedules.target_offsets()}
+                extra = {"previous": self._previous_sync_id, "syncs": self._committed_syncs}
+                extra["scheduler_offsets"] = self.schedules.target_offsets()
                 self.connection.server.offer(self.sync_id, pack(self.model, self.config.state, extra))
             self._staged = [(x, before, x.clone()) for x, before in local]
             for x, before in local:  # the hooks after this step see the buffers that it has left
                 x.copy_(before)
         del self._roll_back  # frees the backup
         self._step_started = time.monotonic()
-        return self.sync_id == self._reply["sync"]
+        return committed
 
     def _adopt(self, agreement: Agreement) -> None:
-        """Record a committed sync, and align schedulers, samplers and stop requests with the quorum."""
-        members = self._reply["members"]
+        """Record a sync's averages. Unless the worker has synced with itself, it now has the state of that sync."""
         for index, runtime in enumerate(self.replica.runtimes):
             for p in self._irregular:  # no outer step for these, on any member
                 for part in runtime.with_bases():
                     part.state.pop(p, None)
             runtime.set_synced(runtime.trained_parameters())
             if index in agreement.due:
-                self.model.record(averaged := runtime.averaged_parameters())
-                self._averaged_at |= dict.fromkeys(averaged, self._steps[index])
+                self.model.record(runtime.averaged_parameters())
+        self.active = not all(member["last"] for member in self._reply["members"])
+        if self._outage and not self._reply["sync"]:
+            self._outage.syncs += 1
+        else:
+            self._follow_quorum(agreement)
+
+    def _follow_quorum(self, agreement: Agreement) -> None:
+        """Count a committed sync, and align schedulers, samplers and stop requests with the quorum."""
+        members = self._reply["members"]
+        for index in agreement.due:
+            self._averaged_at |= dict.fromkeys(self.replica.runtimes[index].averaged_parameters(), self._steps[index])
+        self._committed_syncs = max(member["syncs"] for member in members) + len(agreement.due)
         self._steps_at_sync = sum(runtime.steps for runtime in self.replica.runtimes)
         self._enter_sync(self._reply["sync"], self._reply, self.sync_id)
         self._follow_schedules(max(members, key=lambda member: member["steps"])["scheduler_offsets"])
         self.requests |= {"stop"} if any(member["stop"] or member["last"] for member in members) else set()
-        self.active = not all(member["last"] for member in members)
         for index, each in enumerate(self.config.state):
             if isinstance(each, ElasticSampler):
                 each.reshard({member["name"]: member["samples"][index] for member in members}, self.names, self.name)
@@ -362,6 +424,7 @@ class ElasticMembership(Membership):
             log.info("Workers that train together: %d.", len({*names, self.name}))
         self.sync_id, self._previous_sync_id, self.run_id = sync_id, previous_sync_id, reply["run_id"]
         self.names, self.joined, self.connection.member, self.joiner.backoff = names, True, True, 1.0
+        self._outage = None
 
     def _follow_schedules(self, offsets: list[int | None]) -> None:
         self.schedules.follow(offsets)
@@ -373,10 +436,12 @@ class ElasticMembership(Membership):
         """Load the state of the last sync. A worker that has missed only this sync reapplies its local update."""
         runtimes, counts = self.replica.runtimes, zip(self.replica.runtimes, self._steps, strict=True)
         local = [(runtime.steps_since_sync, self._progress(runtime, steps)) for runtime, steps in counts]
-        updates = self.model.local_updates() if any(local_steps for local_steps, _ in local) else {}
+        has_update = any(local_steps for local_steps, _ in local) and not self._outage
+        updates = self.model.local_updates() if has_update else {}
         self._staged = []
         content, own_steps = restore(self.model, self.config.state, state), self._steps_at_sync
         self._adopt_step_counts()
+        self._committed_syncs = content["syncs"]
         if own_steps > self._steps_at_sync and reply["run_id"] != self.run_id and not self.connection.local_rank:
             warnings.warn(
                 f"This worker gives up its state of {own_steps} steps to join the active run at step "

@@ -89,9 +89,14 @@ def shares(members: Sequence[Status], progress: Iterable[int]) -> list[float]:
     return [len(members) * value / sum(chosen) for value in chosen]
 
 
-def layout(replica: Replica) -> list[int]:
-    """Return a code for each parameter: its optimizer and group if it was trained throughout this period."""
-    codes: dict[Tensor, int] = {}
+def layout(replica: Replica, trained_alone: Iterable[Tensor] = ()) -> list[int]:
+    """Return a code for each parameter: its optimizer and group if it was trained throughout this period.
+
+    Args:
+        replica: this worker's state.
+        trained_alone: the parameters that were trained in the earlier periods of an outage.
+    """
+    codes = dict.fromkeys(trained_alone, PARTLY_TRAINED)
     for number, runtime in enumerate(replica.runtimes):
         synced = set(runtime.synced)
         codes |= dict.fromkeys(synced, PARTLY_TRAINED)

@@ -49,6 +49,7 @@ from tests.elastic.servers import serve, start
 from tests.strategies.models import Regression, data, trainer
 
 LR, MOMENTUM, GRACE, TAU = 0.03, 0.5, 1.0, 10
+VALIDATE_EVERY = 27
 ALGORITHMS = {
     "local_sgd": LocalSGD(TAU),
     "slowmo": SlowMo(sync_every=TAU, slow_momentum=0.4),
@@ -68,6 +69,7 @@ class Log:
 
     def __init__(self, folder: str, seed: int) -> None:
         self.file, self.sync_id, self.steps = Path(folder, f"{seed}.log"), "", 0
+        self.alone, self.average = 0, None
 
     def write(self, **line: Any) -> None:
         with self.file.open("a") as file:
@@ -79,9 +81,14 @@ class Log:
 
     def sync(self, engine: Any) -> None:
         membership = engine.membership
-        if membership.sync_id != self.sync_id:
-            self.sync_id, (x,) = membership.sync_id, engine.averaged_model.latest.values()
-            self.write(sync=self.sync_id, name=membership.name, names=membership.names, x=x.flatten().tolist())
+        alone = membership._outage.syncs if membership._outage else 0
+        if (membership.sync_id, alone) != (self.sync_id, self.alone):
+            self.sync_id, self.alone, (self.average,) = membership.sync_id, alone, membership.model.latest.values()
+            kind = {"alone": alone} if alone else {"sync": self.sync_id, "names": membership.names}
+            self.write(name=membership.name, x=self.average.flatten().tolist(), **kind)
+
+    def validate(self, weight: torch.Tensor) -> None:
+        assert torch.equal(weight, self.average), "a validation does not see the last sync's average"
 
 
 def train_plainly(elastic: Elastic, algorithm: Algorithm, seed: int, log: Log, stop: Path) -> torch.nn.Module:
@@ -98,6 +105,9 @@ def train_plainly(elastic: Elastic, algorithm: Algorithm, seed: int, log: Log, s
             optimizer.step()
             log.sync(steps.engine)
             optimizer.zero_grad()
+            if log.steps % VALIDATE_EVERY == 0:
+                with steps.consensus():
+                    log.validate(model.weight)
             time.sleep(0.002)
             steps.engine.stop |= stop.exists()
     log.sync(steps.engine)
@@ -121,6 +131,9 @@ class Model(L.LightningModule):
         self.log_.sync(self.trainer.strategy.engine)
         return torch.nn.functional.mse_loss(self.net(examples[0]), examples[1])
 
+    def validation_step(self, *_: Any) -> None:
+        self.log_.validate(self.net.weight)
+
     def configure_optimizers(self) -> Any:
         return torch.optim.SGD(self.parameters(), lr=LR, momentum=MOMENTUM)
 
@@ -136,9 +149,10 @@ def train_with_trainer(elastic: Elastic, algorithm: Algorithm, seed: int, log: L
     """Train with a Trainer until a file says stop."""
     quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
     strategy = SlowMoStrategy(algorithm, elastic=elastic)
-    trainer = L.Trainer(accelerator="cpu", strategy=strategy, max_epochs=-1, enable_checkpointing=False, **quiet)
+    options = {"val_check_interval": VALIDATE_EVERY, "num_sanity_val_steps": 0, "enable_checkpointing": False}
+    trainer = L.Trainer(accelerator="cpu", strategy=strategy, max_epochs=-1, **options, **quiet)
     model = Model(log, stop)
-    trainer.fit(model, torch.utils.data.DataLoader(Batches(seed), batch_size=None))
+    trainer.fit(model, torch.utils.data.DataLoader(Batches(seed), batch_size=None), torch.utils.data.DataLoader([0]))
     log.sync(strategy.engine)
     return model
 
@@ -180,6 +194,9 @@ class Member:
         self.seed, self.end = int(file.stem), next((line["end"] for line in lines if "end" in line), None)
         self.steps = [(line["time"], line["step"]) for line in lines if "step" in line]
         self.syncs = [line for line in lines if "sync" in line]
+        self.syncs_alone = [line for line in lines if "alone" in line]
+        self.own_state: tuple[np.ndarray, np.ndarray] | None = None  # global parameters and slow momentum in an outage
+        self.mean, self.steps_since_own_sync = np.zeros(5), 0
         self.name = self.syncs[0]["name"] if self.syncs else file.stem
         self.x, self.momentum, self.steps_since_sync, self.sync_id = np.zeros(5), np.zeros(5), 0, ""
 
@@ -189,16 +206,31 @@ class Member:
             self.momentum = MOMENTUM * self.momentum + gradient(self.x, self.seed, self.steps.pop(0)[1])
             self.x = self.x - LR * self.momentum
             self.steps_since_sync += 1
+            self.steps_since_own_sync += 1
+
+    def sync_alone(self, preset: str, line: dict[str, Any], committed: tuple[np.ndarray, np.ndarray]) -> float:
+        """Take an outer step without the others, and return the error of the average that the worker had."""
+        self.go_on(line["time"])
+        if self.steps_since_own_sync or not self.own_state:
+            x0, u = self.own_state or committed
+            self.mean, self.own_state = self.x, outer_step(preset, x0, self.x, u)
+            self.x, self.steps_since_own_sync = self.own_state[0], 0
+            self.momentum = np.zeros(5) if preset in ("slowmo", "bmuf") else self.momentum
+        return float(np.abs(self.mean - line["x"]).max())
 
 
 def largest_error(preset: str, members: dict[str, Member]) -> float:
     """Replay the history of the members, and compare the mean of each sync with what the workers had."""
-    syncs = sorted((line for member in members.values() for line in member.syncs), key=lambda line: line["time"])
-    means = {line["sync"]: np.array(line["x"]) for line in syncs}
+    lines = [line for member in members.values() for line in (*member.syncs, *member.syncs_alone)]
+    means = {line["sync"]: np.array(line["x"]) for line in lines if "sync" in line}
     state: dict[str, tuple[np.ndarray, np.ndarray, int]] = {}  # common point, slow momentum and number of each sync
     handed: dict[str, np.ndarray] = {}  # the momentum that a worker gets which loads the state of a sync
     error = 0.0
-    for line in syncs:
+    for line in sorted(lines, key=lambda line: line["time"]):
+        if "alone" in line:
+            member = members[line["name"]]
+            error = max(error, member.sync_alone(preset, line, state[member.sync_id][:2]))
+            continue
         if line["sync"] not in state:
             present = [members[name] for name in line["names"] if name in members]  # others were killed before a step
             for member in present:
@@ -210,20 +242,28 @@ def largest_error(preset: str, members: dict[str, Member]) -> float:
                 x0, u, number = state[parent][0], state[parent][1], state[parent][2] + 1
                 weights = [member.steps_since_sync for member in present]
                 mean = means[parent]  # which is kept if nobody has trained since then
-                if any(weights):
+                if len(line["names"]) > 1 and any(member.own_state for member in present):  # a merge
                     mean = np.average([member.x for member in present], axis=0, weights=weights)
+                    x0, u = mean, np.zeros(5)
+                elif present[0].own_state and not present[0].steps_since_own_sync:
+                    mean, (x0, u) = present[0].mean, present[0].own_state
+                elif any(weights):
+                    mean = np.average([member.x for member in present], axis=0, weights=weights)
+                    x0, u = present[0].own_state or (x0, u)
                     x0, u = outer_step(preset, x0, mean, u)
                 error = max(error, float(np.abs(mean - means[line["sync"]]).max()))
             state[line["sync"]] = x0, u, number
             for member in present:
                 member.momentum = np.zeros(5) if preset in ("slowmo", "bmuf") else member.momentum
                 member.x, member.steps_since_sync, member.sync_id = x0, 0, line["sync"]
+                member.own_state = None
             handed[line["sync"]] = present[0].momentum if present else np.zeros(5)
         member = members[line["name"]]
         if member.sync_id != line["sync"]:  # it was not there, and has loaded the state
             member.go_on(line["time"])
             x0, _, number = state[line["sync"]]
             late = member.sync_id != "" and state[member.sync_id][2] == number - 1  # it missed this sync alone
+            late, member.own_state = late and not member.own_state, None
             member.x = x0 + (member.x - state[member.sync_id][0] if late else 0)
             member.momentum, member.steps_since_sync = handed[line["sync"]], member.steps_since_sync if late else 0
             member.sync_id = line["sync"]
@@ -317,6 +357,10 @@ def play(seed: str, events: int, size: int | None = None) -> tuple[list[str], st
         await_sync()  # also of who was away: after the end, it would wait for others
         # A slow machine needs time to learn what is tested below.
         await_all(lambda _: max(file.read_text().count('"sync"') for file in Path(folder).glob("*.log")) >= 15)
+        if ends_alone := draw.random() < 0.25:
+            happened.append("rendezvous killed for good")
+            server.kill()
+            await_all(lambda log: '"alone"' in log.read_text().rpartition('"sync"')[2])
         Path(folder, "stop").touch()
         await_all(lambda _: False)
         for number, process in workers.items():
@@ -331,12 +375,14 @@ def play(seed: str, events: int, size: int | None = None) -> tuple[list[str], st
         if means.setdefault(line["sync"], line["x"]) != line["x"]:
             found.append("difference: between workers after a sync")
     ends = [member.end for member in members.values() if member.end]
-    if not ends or any(end != ends[0] for end in ends) or np.abs(np.array(ends[0]) - 1).max() > 0.1:
+    expected = [member.syncs_alone[-1]["x"] if ends_alone else ends[0] for member in members.values() if member.end]
+    if not ends or ends != expected or np.abs(np.median(ends, axis=0) - 1).max() > 0.1:
         found.append(f"difference: the workers end with {ends}")
     error = largest_error(preset, members)
     if not error < 1e-9:
         found.append(f"difference: {error:.1e} from the reference")
-    figures = f"{len(means)} syncs, largest gap {gap:.1f} s, error {error:.0e}"
+    alone = sum(len(member.syncs_alone) for member in members.values())
+    figures = f"{len(means)} syncs, {alone} alone, largest gap {gap:.1f} s, error {error:.0e}"
     return found, f"{way.__name__}, {preset}, {size} workers, {figures}: {', '.join(happened)}"
 
 
