@@ -1,11 +1,12 @@
 """Lightning's callbacks and the Trainer's other entry points: all ranks decide, save and end alike."""
 
 import warnings
+from copy import deepcopy
 from pathlib import Path
 
 import pytest
 import torch
-from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint, StochasticWeightAveraging
+from lightning.pytorch.callbacks import Callback, EarlyStopping, ModelCheckpoint, StochasticWeightAveraging
 from lightning.pytorch.tuner import Tuner
 
 from lightning_slowmo import SlowMo, SlowMoStrategy
@@ -206,6 +207,52 @@ def test_stochastic_weight_averaging_ends_with_the_mean_of_the_workers_averages(
         assert ours["end"] == theirs["end"]
         assert distance(ours["averages"], theirs["averages"]) > 1e-4  # no forward pass has synced the statistics
         assert distance(ours["end"], mean(ours["averages"], theirs["averages"])) < 1e-6
+
+
+class OwnAverage(Callback):
+    """Keeps a moving average outside the module, and copies it into the module for validations, if ``swaps``."""
+
+    def __init__(self, swaps):
+        self.swaps, self.average, self.local = swaps, None, None
+
+    def on_train_batch_end(self, trainer, module, *_):
+        self.strategy, weights = trainer.strategy, [p.detach() for p in module.parameters()]
+        self.average = [old.lerp(new, 0.3) for old, new in zip(self.average or weights, weights, strict=True)]
+
+    def on_validation_start(self, trainer, module):
+        self.local, self.kept = [x.flatten().tolist() for x in self.average], deepcopy(module.state_dict())
+        for p, average in zip(module.parameters(), self.average if self.swaps else (), strict=False):
+            p.data.copy_(average)
+
+    def on_validation_batch_start(self, trainer, module, *_):
+        self.validated = numbers(module)
+
+    def on_validation_end(self, trainer, module):
+        module.load_state_dict(self.kept)
+
+    def state_dict(self):
+        return {"average": [self.strategy.reduce(x.clone(), reduce_op="mean") for x in self.average]}
+
+
+def keep_own_average(rank, path):
+    ends = []
+    for swaps in (False, True):
+        module, own = Regression(), OwnAverage(swaps)
+        fitting = trainer(2, SlowMoStrategy(SlowMo(sync_every=5)), callbacks=[own])
+        fitting.fit(module, data(rank), data(9))
+        ends.append(numbers(module))
+    fitting.save_checkpoint(path)
+    assert ends[0] == ends[1]
+    return own.local, own.validated
+
+
+@pytest.mark.processes
+def test_a_callbacks_own_moving_average_is_validated_and_saved_as_the_mean_over_the_workers(tmp_path):
+    (first, validated), (second, also_validated) = run_trainers(2, keep_own_average, tmp_path / "last.ckpt")
+    saved = [x.flatten().tolist() for x in torch.load(tmp_path / "last.ckpt")["callbacks"]["OwnAverage"]["average"]]
+    assert distance(first, second) > 1e-3
+    assert validated == also_validated == saved
+    assert distance(validated, mean(first, second)) < 1e-6
 
 
 # Metrics of each step -------------------------------------------------------------------------------------------------
