@@ -53,7 +53,7 @@ def accept(
             upgrade(arguments, kwargs)
         original(self, *arguments, **kwargs)
 
-    current = list(signature.parameters.values())
+    current = [parameter for parameter in signature.parameters.values() if parameter.name not in removed]
     variadic = [current.pop()] if current[-1].kind is inspect.Parameter.VAR_KEYWORD else []
     added = [
         inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=annotation)

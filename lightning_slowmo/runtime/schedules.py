@@ -34,6 +34,8 @@ def steps_to_values(name: str, given: Any, example: str) -> dict[int, Any]:
 class Points(dict[int, Any]):
     """A hashable mapping, for a field of a frozen dataclass. It must not be mutated."""
 
+    __slots__ = ()  # LightningCLI's parser would copy the empty __dict__ instead of the items
+
     def __hash__(self) -> int:  # type: ignore[override]
         return hash(tuple(self.items()))
 

@@ -7,7 +7,7 @@ effect within a worker of several processes, and are irrelevant otherwise.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch.distributed as dist
@@ -32,6 +32,10 @@ REFUSED = {
 """Options that never apply, with the advice."""
 
 DDP_OPTIONS = {*inspect.signature(DistributedDataParallel).parameters, *" ".join(WITHIN_A_WORKER | REFUSED).split()}
+
+DDP_OPTION_TYPES: dict[str, Any] = dict.fromkeys(DDP_OPTIONS, Any)
+"""The types with which a command line parses the options. It imports the two functions by their names."""
+DDP_OPTION_TYPES |= dict.fromkeys(("ddp_comm_hook", "ddp_comm_wrapper"), Callable | None)
 
 
 def check_ddp_options(options: Mapping[str, Any], hierarchical: bool) -> None:

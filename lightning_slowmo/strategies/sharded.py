@@ -32,6 +32,7 @@ from lightning_slowmo.engine.state import broadcast_if_different, shared_tensors
 from lightning_slowmo.presets import PRESETS, configuration, with_settings
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
+from lightning_slowmo.strategies.command_line import naming_settings
 from lightning_slowmo.strategies.qsdp import QSDP
 from lightning_slowmo.strategies.sharded_checkpoint import ShardedCheckpoint, load_whole_weights
 from lightning_slowmo.strategies.sharded_folder import finish_save, folder_path, local_path, remove_folder
@@ -146,6 +147,7 @@ class ShardedMixin(EngineStrategy):
     process_group_backend: Any
     _folder: Path | None = None  # of the checkpoint that was read last, unless that is a single file
 
+    @naming_settings()
     def __init__(
         self,
         algorithm: Algorithm | str = "slowmo",

@@ -23,7 +23,14 @@ from lightning_slowmo.presets import fork_in_notebooks, register, with_settings
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.schedules import Schedule
 from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
-from lightning_slowmo.strategies.ddp_options import DDP_OPTIONS, check_ddp_options, initial_tensors, syncs_buffers
+from lightning_slowmo.strategies.command_line import naming_settings
+from lightning_slowmo.strategies.ddp_options import (
+    DDP_OPTION_TYPES,
+    DDP_OPTIONS,
+    check_ddp_options,
+    initial_tensors,
+    syncs_buffers,
+)
 
 
 class SlowMoMixin(EngineStrategy):
@@ -67,6 +74,7 @@ class SlowMoMixin(EngineStrategy):
         TypeError: if an option is unknown; the message suggests the closest one.
     """
 
+    @naming_settings(DDP_OPTION_TYPES)
     def __init__(
         self,
         algorithm: Algorithm | str = "slowmo",
