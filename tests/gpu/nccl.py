@@ -104,6 +104,9 @@ class PretendNCCL(ExitStack):
             over_nccl = (group or dist.group.WORLD) in self.groups
             on_gpu = {t.is_cuda for t in arguments if isinstance(t, torch.Tensor)}
             assert on_gpu == {over_nccl} or dist.group.WORLD not in self.groups, "the backend does not fit the device"
+            if over_nccl and options.get("op") is dist.ReduceOp.AVG:  # gloo cannot average integers
+                launch(*arguments, group=group)
+                return arguments[0].copy_(arguments[0] / dist.get_world_size(group))
             work = operation(*arguments, group=group, **options)
             if not over_nccl:
                 return work

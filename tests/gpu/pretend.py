@@ -5,9 +5,11 @@
         ...
     assert card.waits == 0
 
-It finds what a first run on a real GPU would: tensors on two devices, generators of the wrong one, a GPU's tensors in
-NumPy, and steps in which the host waits for the GPU. Matrix products round their inputs to TF32 if torch's precision
-setting allows that. It says nothing of NCCL, speed, or the order of summation; :mod:`tests.gpu.streams` adds streams.
+It finds what a first run on a real GPU would: tensors on two devices, a tensor on another GPU or on ``"cuda"`` without
+an index, generators of the wrong device, a GPU's tensors in NumPy, copies that torch 2.10's kernel gets wrong, and
+steps in which the host waits for the GPU. Matrix products round their inputs to TF32 if torch's precision setting
+allows that. It says nothing of speed or the order of summation; :mod:`tests.gpu.streams` adds streams, and
+:mod:`tests.gpu.nccl` NCCL.
 """
 
 from __future__ import annotations
@@ -95,6 +97,7 @@ class OnCard(Tensor):
 
     def to(self, *args: Any, copy: bool = False, **kwargs: Any) -> Tensor:
         device, dtype, non_blocking, layout = torch._C._nn._parse_to(*args, **kwargs)
+        check_device(device)
         stays = device is None or device.type != "cpu"
         if stays and not copy and layout is None and dtype in (None, self.dtype):
             return self
@@ -140,6 +143,24 @@ def mapped(function: Callable[[Tensor], Any], given: Any) -> Any:
     return function(given) if isinstance(given, Tensor) else given
 
 
+def check_device(device: torch.device | None) -> None:
+    """Refuse any GPU but :data:`CARD`. Without an index it would be the current one, which is GPU 0 in a new thread."""
+    if device is not None and device.type == "cuda" and device != CARD:
+        raise RuntimeError(f"Expected all tensors to be on the same device, but found {CARD} and {device}")
+
+
+def check_destinations(function: Any, args: tuple, kwargs: dict[str, Any]) -> None:
+    """Refuse what an operation on a GPU's tensors cannot write."""
+    values = dict(zip((argument.name for argument in function._schema.arguments), args, strict=False)) | kwargs
+    names = [each.name for each in function._schema.arguments if each.alias_info and each.alias_info.is_write]
+    written = [t for t in leaves(map(values.get, names)) if isinstance(t, Tensor)]
+    if function.overloadpacket not in COPIES and not all(isinstance(t, OnCard) for t in written):
+        raise RuntimeError(f"Expected all tensors to be on the same device, but found {CARD} and cpu ({function})")
+    is_mixed = len({t.dtype for t in written if isinstance(t, OnCard)}) > 1
+    if function.overloadpacket is aten._foreach_copy_ and is_mixed and len({t.dtype for t in args[1]}) == 1:
+        raise RuntimeError(f"torch 2.10 writes every destination of {function} in the dtype of the first")
+
+
 def compute(function: Any, args: tuple, kwargs: dict[str, Any]) -> tuple[Any, bool]:
     """Do on the CPU what a GPU is asked for, or raise what it would; also says whether the host waits for it."""
     kind, given = function.overloadpacket, [*leaves(args), *leaves(kwargs.values())]
@@ -147,6 +168,9 @@ def compute(function: Any, args: tuple, kwargs: dict[str, Any]) -> tuple[Any, bo
     cards = [t for t in tensors if isinstance(t, OnCard)]
     others = [t for t in tensors if not isinstance(t, OnCard) and (t.dim() or kind in JOINED)]
     device = kwargs.get("device")
+    check_device(device)
+    if cards:
+        check_destinations(function, args, kwargs)
     to_card = bool(cards) if device is None else device.type != "cpu"
     if cards and others and kind not in COPIES and not (kind in INDEXED and isinstance(tensors[0], OnCard)):
         raise RuntimeError(f"Expected all tensors to be on the same device, but found {CARD} and cpu ({function})")
@@ -265,7 +289,7 @@ class PretendAccelerator(CPUAccelerator):
 
     @staticmethod
     def get_parallel_devices(devices: Any) -> list[torch.device]:
-        return [CARD]
+        return [CARD] * devices
 
     def setup_device(self, device: torch.device) -> None:
         """The CPU's would refuse it."""

@@ -24,7 +24,7 @@ from lightning_slowmo import (
 )
 from lightning_slowmo.compression import seeded_generator
 from tests.compression.cases import COMPRESSORS, vector
-from tests.gpu.cases import CASES, train
+from tests.gpu.cases import CASES, OPTIMIZERS, train
 from tests.gpu.pretend import CARD, Pretend, PretendAccelerator
 from tests.strategies import simulated_fits as simulated
 from tests.strategies.models import Regression, data, distance, numbers, trainer
@@ -47,6 +47,12 @@ def deterministic():
     [
         (lambda gpu, cpu: gpu + cpu, RuntimeError),
         (lambda gpu, cpu: torch.stack([gpu.sum(), cpu.sum()]), RuntimeError),
+        (lambda gpu, cpu: cpu.sum().add_(gpu.sum()), RuntimeError),
+        (lambda gpu, cpu: gpu + torch.ones(2, device="cuda:0"), RuntimeError),
+        (lambda gpu, cpu: gpu + torch.ones(2, device="cuda"), RuntimeError),
+        (lambda gpu, cpu: gpu + cpu.to("cuda"), RuntimeError),
+        (lambda gpu, cpu: gpu + gpu.to("cuda:0"), RuntimeError),
+        (lambda gpu, cpu: torch._foreach_copy_([gpu.bfloat16(), gpu], [gpu + 1, gpu + 2]), RuntimeError),
         (lambda gpu, cpu: cpu[gpu.long()], RuntimeError),
         (lambda gpu, cpu: gpu.uniform_(generator=torch.Generator()), RuntimeError),
         (lambda gpu, cpu: cpu.uniform_(generator=torch.Generator(CARD)), RuntimeError),
@@ -102,6 +108,26 @@ def test_every_preset_matches_its_result_on_a_cpu(name, deterministic):
         found = run(CARD)
     for one, other in zip(found, expected, strict=True):
         assert all(torch.allclose(a, b, rtol=0, atol=TOLERANCE) for a, b in zip(one, other, strict=True))
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_every_preset_trains_a_model_of_mixed_dtypes(name):
+    def run(workers):
+        algorithm, options = CASES[name]
+        dtypes = torch.bfloat16, torch.float32, torch.float32, torch.bfloat16
+        weights = [torch.nn.Parameter(torch.ones(3, 4, dtype=dtype, device=CARD)) for dtype in dtypes]
+        optimizer = OPTIMIZERS.get(type(algorithm), torch.optim.SGD)(weights, lr=0.1)
+        with local_steps(torch.nn.ParameterList(weights), optimizer, algorithm, workers, **options):
+            for _ in range(7):
+                for p in weights:
+                    p.grad = p.detach() + workers.rank
+                optimizer.step()
+        return torch.stack([p.detach().cpu().float() for p in weights])
+
+    with Pretend():
+        first, second = together(Workers.simulated(2), run)
+    assert torch.equal(first, second)
+    assert first.mean() < 1
 
 
 def test_an_outer_adam_whose_steps_are_counted_on_the_gpu_continues_after_a_resume():
