@@ -26,7 +26,7 @@ from torch.optim import SGD, Optimizer
 
 from lightning_slowmo.algorithms.all_reduce import GradientExchange, average_gradients, gather_gradient_summary
 from lightning_slowmo.checks import check, check_fraction, check_integer, check_number
-from lightning_slowmo.communication.buckets import Bucket, wait_for
+from lightning_slowmo.communication.buckets import Bucket, copy_each, wait_for
 from lightning_slowmo.communication.checksums import norms
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import seeded_generator, top_indices
@@ -135,7 +135,8 @@ class SparseSGD(GradientExchange):
     def _replace(self, parameters: Sequence[Tensor], by: Callable[[Bucket, Tensor], Tensor]) -> None:
         if parameters:
             bucket = Bucket(parameters, tensors=[p.grad for p in parameters if p.grad is not None])
-            bucket.write(by(bucket, bucket.read().div_(self.loss_scale)).mul(self.loss_scale))
+            update = by(bucket, bucket.read().div_(self.loss_scale)).mul(self.loss_scale)
+            copy_each(bucket.tensors, bucket.pieces(update))  # this bucket may have several dtypes
 
     def momentum(self, bucket: Bucket, g: Tensor) -> Tensor:
         """Return u = momentum u + g."""
@@ -146,7 +147,7 @@ class SparseSGD(GradientExchange):
     def sync(self) -> None:
         """Commit the staged momentum and residual."""
         for buffer, x in self.staged:
-            buffer.write(x)
+            copy_each(buffer.tensors, buffer.pieces(x))
         self.staged, self.steps_since_sync = [], 0
         self.syncs += 1
 
