@@ -9,6 +9,7 @@ import re
 import sys
 import types
 import typing
+from argparse import SUPPRESS
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from importlib import import_module
@@ -203,6 +204,7 @@ def _parameters(target: str) -> tuple[dict[str, Any], bool]:
     except (NameError, TypeError):  # names imported only under TYPE_CHECKING
         known = {}
     named = {n: p for n, p in signature.parameters.items() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)}
+    named = {n: p for n, p in named.items() if p.default is not SUPPRESS}  # a strategy names these for LightningCLI
     open_ended = any(p.kind == p.VAR_KEYWORD for p in signature.parameters.values())
     hints = {name: known.get(name, Any) for name in named}
     for name, parameter in named.items():

@@ -6,6 +6,7 @@ import json
 import os
 import re
 import time
+from argparse import SUPPRESS
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
@@ -98,7 +99,7 @@ def default_of(config: Mapping[str, Any], key: str) -> Any:
 
     with suppress(ValueError):  # a C function without a signature
         if name in (parameters := signature(get_object(target)).parameters):
-            return parameters[name].default
+            return None if parameters[name].default is SUPPRESS else parameters[name].default
     return None
 
 
