@@ -7,6 +7,7 @@ os.environ["OMP_NUM_THREADS"] = "1"
 import lightning  # noqa: F401
 import torch
 
-import lightning_slowmo  # noqa: F401
+from lightning_slowmo.runtime.kernels import kernels_for
 
 torch.set_num_threads(1)
+kernels_for([torch.zeros(1)])  # imports numba, and compiles if its cache is empty

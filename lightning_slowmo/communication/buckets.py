@@ -75,32 +75,34 @@ def _in_units(lengths: tuple[int, ...]) -> tuple[int, tuple[int, ...]]:
     return unit, tuple(length // unit for length in lengths)
 
 
-def _segment_sums(x: Tensor, lengths: tuple[int, ...]) -> Tensor:
-    if len(x) == len(lengths):
+def _segment_sums(x: Tensor, counts: tuple[int, ...]) -> Tensor:
+    """Return the sums of consecutive segments along the last dimension."""
+    if x.shape[-1] == len(counts):
         return x
-    return torch.segment_reduce(x, "sum", lengths=on_device(lengths, x.device), unsafe=True)  # its checks would wait
+    lengths = on_device(counts * x.shape[:-1].numel(), x.device)
+    sums = torch.segment_reduce(x.reshape(-1), "sum", lengths=lengths, unsafe=True)  # its checks would wait for a GPU
+    return sums.view(*x.shape[:-1], -1)
 
 
 def segment_norms(x: Tensor, lengths: Sequence[int], order: int = 2) -> Tensor:
-    """Return the norm of each segment of a vector. On a GPU, the host's work does not grow with the segments."""
-    if not x.is_cuda:
-        return torch.stack(torch._foreach_norm(x.split(list(lengths)), order))
+    """Return the norm of each segment along the last dimension. The host's work does not grow with the segments."""
     unit, counts = _in_units(tuple(lengths))
-    return _segment_sums(torch.linalg.vector_norm(x.view(-1, unit), order, 1).pow_(order), counts).pow_(1 / order)
+    norms = torch.linalg.vector_norm(x.unflatten(-1, (-1, unit)), order, -1)
+    if order == 1 or norms.shape[-1] == len(counts):
+        return _segment_sums(norms, counts)
+    return _segment_sums(norms.pow_(order), counts).pow_(1 / order)
 
 
 def segment_dots(a: Tensor, b: Tensor, lengths: Sequence[int]) -> Tensor:
     """Return the dot product of each pair of segments of two vectors."""
-    if not a.is_cuda:
-        return torch.stack([*map(torch.dot, a.split(list(lengths)), b.split(list(lengths)))])
+    if len(lengths) == 1:
+        return torch.dot(a, b)[None]
     unit, counts = _in_units(tuple(lengths))
     return _segment_sums((a * b).view(-1, unit).sum(1), counts)
 
 
 def repeated(values: Tensor, lengths: Sequence[int]) -> Tensor:
     """Return ``values.repeat_interleave(lengths)``, with a shorter index and without waiting for a GPU."""
-    if not values.is_cuda:
-        return torch.cat([value.expand(length) for value, length in zip(values, lengths, strict=True)])
     unit, counts = _in_units(tuple(lengths))
     if sum(counts) > len(values):
         values = values.repeat_interleave(on_device(counts, values.device), output_size=sum(counts))

@@ -124,7 +124,7 @@ class Transfer:
 
     Attributes:
         started: whether the transfer has been handed to its thread.
-        seconds: time from the first launch until the last result was decoded; None until then.
+        seconds: time from the first launch until the last result has arrived; None until then.
     """
 
     def __init__(self, run_in_background: Callable[[Callable[[], None]], Callable[[], None]]) -> None:

@@ -1,9 +1,10 @@
-"""Arguments and settings of ``lean`` in 0.7 and 0.6, and in 0.4 and 0.5, where it was a configuration of IsoLoCo."""
+"""Arguments and rules of ``lean`` in 0.6 to 0.8, and in 0.4 and 0.5, where it was a configuration of IsoLoCo."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
+from math import inf
 from operator import attrgetter
 from typing import Any, Literal
 
@@ -13,17 +14,22 @@ from torch.optim import Optimizer
 from lightning_slowmo.algorithms.diloco import DiLoCo
 from lightning_slowmo.algorithms.iso_loco import IsoLoCo
 from lightning_slowmo.algorithms.lean import Lean
-from lightning_slowmo.algorithms.lean.all_reduce import TableMean
 from lightning_slowmo.algorithms.lean.auto import AutoLeanLoop
-from lightning_slowmo.algorithms.lean.loop import LeanLoop
+from lightning_slowmo.algorithms.lean.blocks import BLOCKS, Blocks, BlockShape
+from lightning_slowmo.algorithms.lean.embeddings import undo_elementwise_scaling
+from lightning_slowmo.algorithms.lean.loop import FEW_WORKERS, LeanLoop
 from lightning_slowmo.communication.buckets import Bucket, cut_rows
+from lightning_slowmo.communication.layout import matrix_shape
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compat.deprecated import accept, attribute, deprecated
-from lightning_slowmo.compression import Uniform
+from lightning_slowmo.compat.embedding_chunks import EmbeddingChunks, embedding_bytes
+from lightning_slowmo.compression import Compressor, Uniform
 from lightning_slowmo.engine.checkpoint import KEY
 from lightning_slowmo.runtime.all_reduce.chunks import Chunks
+from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean
 from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.outer_loop import OuterLoop
+from lightning_slowmo.runtime.row_rules import embedding_step, norm_matched_mean, orthogonalized_mean
 from lightning_slowmo.runtime.schedules import shortest
 
 RENAMED = {"as_far": "match_row_norms", "sgd_share": "sgd_lr_scale"}
@@ -49,25 +55,69 @@ for old, new in RENAMED.items():
     attribute(Lean, old, attrgetter(new), new)
 
 
+class BlocksOf08(Blocks):
+    """The blocks of 0.8, in which every tensor is one matrix and a block may have any size."""
+
+    largest = 2**62
+
+    def shape(self, p: Tensor) -> BlockShape:
+        """See :class:`Blocks`."""
+        return BlockShape(1, *matrix_shape(p))
+
+
+RULES_OF_0_9 = "bounded_blocks", "may_shorten_steps"
+"""Counters that say whether a run has started with today's blocks, and with the shorter steps of SGD for many workers.
+The checkpoints of 0.8 lack them."""
+
+for loop_class in (LeanLoop, AutoLeanLoop):
+    loop_class.counters += RULES_OF_0_9  # type: ignore[assignment]
+for rule in RULES_OF_0_9:
+    setattr(LeanLoop, rule, True)
+
+
+def restore_rules(loop: LeanLoop, counters: Mapping[str, Any]) -> None:
+    """Give a loop that has loaded these counters the blocks and the steps of SGD with which its run has started."""
+    vars(loop).update({rule: counters.get(rule, False) for rule in RULES_OF_0_9})
+    loop.blocks = BLOCKS if counters.get("bounded_blocks") else BlocksOf08()
+    loop.few_workers = FEW_WORKERS if counters.get("may_shorten_steps") else inf
+    if loop.workers.size > FEW_WORKERS:
+        loop.sgd_share = loop._lr_scale()
+
+
 UNSPLIT_ROWS = 16
 """In a model with embedding tables, a matrix of at most this many rows had a single owner."""
 
 
-class LeanMean(TableMean):
+class LeanMean(CompressedMean):
     """The all-reduce of 0.6 and 0.7, in which each worker owns an equal share of a bucket's rows."""
 
     def chunks(self, runtime: Any, bucket: Bucket, y: Tensor, units: Sequence[int] = ()) -> Chunks:
-        """See :class:`TableMean`."""
+        """Return the chunks of a bucket; for an embedding table, also rescale ``y`` in place."""
+        if bucket.parameters[0] in runtime.tables:
+            table = y.view(bucket.tensors[0].shape)
+            rms = undo_elementwise_scaling(runtime.optimizer, bucket, table)
+            return EmbeddingChunks(runtime.senders, self.compressor, table, rms, embedding_step)  # type: ignore[arg-type]
         if runtime.tables:
             pairs = zip(bucket.sizes, self.rows(bucket), strict=True)
             units = [size if size <= UNSPLIT_ROWS * row else row for size, row in pairs]
         return super().chunks(runtime, bucket, y, units)
 
+    def bytes_sent(self, runtime: Any, bucket: Bucket) -> int:
+        """See :class:`CompressedMean`."""
+        if bucket.parameters[0] not in runtime.tables:
+            return super().bytes_sent(runtime, bucket)
+        return embedding_bytes(runtime.workers.size, self.compressor, *bucket.tensors[0].shape)  # type: ignore[arg-type]
+
 
 class _LoopOf07(LeanLoop):
-    _mean_class = LeanMean
     _divide_rows = OuterLoop._divide_rows
     _takes_outer_step = OuterLoop._takes_outer_step
+
+    def _create_all_reduce(self, compressor: Compressor, match_row_norms: bool) -> LeanMean:
+        return LeanMean(compressor, reduce_fn=norm_matched_mean if match_row_norms else orthogonalized_mean)
+
+    def _may_regroup(self) -> bool:
+        return False
 
     def _automatic_lr_scale(self) -> float:
         return max(0.5, self.workers.size**-0.5)

@@ -16,11 +16,12 @@ from lightning_slowmo.algorithms.apmsqueeze import SqueezedAdam
 from lightning_slowmo.algorithms.gossip import PushSum
 from lightning_slowmo.algorithms.iso_loco import IsoLoCo
 from lightning_slowmo.algorithms.lean import Lean
+from lightning_slowmo.algorithms.lean.loop import LeanLoop
 from lightning_slowmo.algorithms.noloco import Pairs
 from lightning_slowmo.communication.buckets import Bucket, buckets, precise, wait_for
 from lightning_slowmo.communication.layout import WHOLE, local_shard
 from lightning_slowmo.communication.sharding import is_sharded
-from lightning_slowmo.compat.lean import LeanOf07, lean_of_0_5, lean_of_0_6, with_rules_of
+from lightning_slowmo.compat.lean import LeanOf07, lean_of_0_5, lean_of_0_6, restore_rules, with_rules_of
 from lightning_slowmo.compression import QSGD, Uniform
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.state import parameter_names, trained_as_agreed
@@ -76,6 +77,9 @@ def loading(replica: Replica, state: Mapping[str, Any]) -> Iterator[None]:
                     for name in (*ERRORS, "m"):
                         entries.pop(name, None)
     yield
+    for runtime, saved in zip(replica.runtimes, state["units"], strict=False):
+        if isinstance(runtime, LeanLoop):
+            restore_rules(runtime, saved["counters"])
     for runtime in replica.all_runtimes():
         if isinstance(runtime, PushSum) and is_sharded(runtime.held_parameters()):
             regroup_messages(runtime)

@@ -139,7 +139,7 @@ class Uniform(Compressor):
 
     def _encode(self, x: Tensor, segments: Sequence[int], seed: int | None) -> Sequence[Tensor]:
         rows = to_rows(x, segments, self.bucket)
-        w, codes = self.codes(rows, sqrt_row_lengths((tuple(segments),), self.bucket, 0, x.device))
+        w, codes = self._codes(rows, sqrt_row_lengths((tuple(segments),), self.bucket, 0, x.device))
         return w, pack(from_rows(codes, segments), self.bits)
 
     def _decode(self, parts: Sequence[Tensor], segments: Sequence[int]) -> Tensor:
@@ -149,17 +149,24 @@ class Uniform(Compressor):
 
     def codes(self, rows: Tensor, sqrt_lengths: Tensor) -> tuple[Tensor, Tensor]:
         """Return the step size and codes of each row, overwriting ``rows``; ``sqrt_lengths`` excludes padding."""
+        return self._codes(rows, sqrt_lengths)
+
+    def _codes(self, rows: Tensor, sqrt_lengths: Tensor, out: Tensor | None = None) -> tuple[Tensor, Tensor]:
         w = torch.linalg.vector_norm(rows, dim=-1).div_(sqrt_lengths).mul_(WIDTHS[self.bits - 1])
         if self.fit_range:  # two reductions are faster than allocating the absolute values
             w = torch.minimum(w, torch.maximum(rows.amax(-1), -rows.amin(-1)).div_(self._zero))
-        rows.div_(w.clamp(min=torch.finfo(w.dtype).tiny)[..., None]).add_(self._zero + 0.5)
+        # A whole row, because a CPU does not vectorize an operator in which two arguments are broadcast.
+        offset = on_device((self._zero + 0.5,) * rows.shape[-1], rows.device, rows.dtype)
+        torch.addcdiv(offset, rows, w.clamp(min=torch.finfo(w.dtype).tiny)[..., None], out=rows)
         rows.clamp_(0, 2 * self._zero + 0.5)
-        return w, rows.short().byte()  # three times as fast as converting to uint8 directly
+        codes = torch.empty_like(rows, dtype=torch.uint8) if out is None else out
+        codes.view(torch.int8).copy_(rows.short() if self.bits == 8 else rows)  # three times as fast as to uint8
+        return w, codes
 
     def values(self, w: Tensor, codes: Tensor, out: Tensor | None = None) -> Tensor:
         """Dequantize the result of :meth:`codes`, into ``out`` if it is given."""
-        rows = codes.to(w.dtype) if out is None else out.copy_(codes)
-        return rows.sub_(self._zero).mul_(w[..., None])
+        levels = (codes.view(torch.int8) if codes.dtype == torch.uint8 else codes) - self._zero  # 8 bits wrap around
+        return torch.mul(levels, w[..., None], out=w.new_empty(codes.shape) if out is None else out)
 
 
 @dataclass(frozen=True)

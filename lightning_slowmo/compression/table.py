@@ -71,7 +71,7 @@ class Table:
         w, codes = x.new_empty(chunks * height), x.new_empty(chunks * height, width, dtype=torch.uint8)
         for rows, elements, padding in self._tiles(x):
             tile = padding.apply(x[elements], copy=True).view(-1, width)
-            w[rows], codes[rows] = self.compressor.codes(tile, sqrt_lengths[rows])
+            w[rows], _ = self.compressor._codes(tile, sqrt_lengths[rows], out=codes[rows])
             if keep_residual:
                 x[elements].sub_(padding.undo(self.compressor.values(w[rows], codes[rows], out=tile).view(-1)))
         return w, codes

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from inspect import signature
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
@@ -29,6 +29,9 @@ from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.cost_model import EXCHANGES
 from lightning_slowmo.runtime.optimizer_probes import proportional
 from lightning_slowmo.runtime.schedules import Schedule, as_schedule
+
+if TYPE_CHECKING:
+    from lightning_slowmo.runtime.kernels.plain import Kernels
 
 CHECKPOINT_KEYS = {
     "steps_since_sync": "pending",
@@ -197,6 +200,7 @@ class Runtime(ABC):
     """The learning-rate multiplier of local steps, if the inner optimizer's step is proportional to the gradient."""
 
     _offload = False  # whether offloadable state and the vectors in flight are kept in host memory
+    _kernels: Kernels | None = None  # the implementation of a sync's arithmetic, if the algorithm has a choice
     _unscaled_rates: list[Any] | None = None  # the user's learning rates, during a step with sgd_share
     _groups_in_sync: list[list[Tensor]] | None = None  # the result of trained_groups(), while the engine runs sync()
 
@@ -406,6 +410,9 @@ class Runtime(ABC):
 
     def finish(self) -> None:
         """End training. The parameters contain the final average."""
+
+    def _release(self) -> None:
+        """Drop the views and buffers that are kept between syncs, and with them their hold on a device's memory."""
 
     def gather_shards(self) -> None:
         """Collective in the node: gather a sharded state on rank 0, which can save it after the groups are closed."""

@@ -83,7 +83,7 @@ def in_blocks(function: Callable[[Tensor], Tensor], matrix: Tensor, heights: Seq
     """Apply a batched function to blocks of at most :data:`BLOCK_ROWS` rows, whose sizes differ by at most one.
 
     Args:
-        function: maps [blocks, rows, columns] to the same shape, and keeps rows of zeros.
+        function: maps [..., rows, columns] to the same shape, and keeps rows of zeros.
         matrix: the rows of one matrix, or of several.
         heights: the number of rows of each matrix. Their blocks are then padded with zeros to one batch.
     """
@@ -91,6 +91,8 @@ def in_blocks(function: Callable[[Tensor], Tensor], matrix: Tensor, heights: Seq
         count, padding = _padded_batch(tuple(heights), matrix.shape[1])
         results = function(padding.apply(matrix.flatten()).view(count, -1, matrix.shape[1]))
         return padding.undo(results.flatten()).view_as(matrix)
+    if len(matrix) <= BLOCK_ROWS:
+        return function(matrix)
     sizes = _block_heights(len(matrix))
     if sizes[0] == sizes[-1]:
         return function(matrix.unflatten(0, (len(sizes), -1))).flatten(0, 1)

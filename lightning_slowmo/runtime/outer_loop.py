@@ -91,7 +91,7 @@ class OuterLoop(Runtime):
         sync_every: int | Schedule,
         outer: OuterOptimizer | None = None,
         *,
-        average: FragmentMean | Average | None = None,
+        average: FragmentMean[Any] | Average | None = None,
         base: Runtime | None = None,
         inner_buffers: InnerBuffers = "maintain",
         overlap: int = 0,
@@ -147,7 +147,7 @@ class OuterLoop(Runtime):
         return self.workers if self.shards.owners is None else self.workers.between_nodes  # type: ignore[attr-defined]
 
     @property
-    def _all_reduce(self) -> FragmentMean:
+    def _all_reduce(self) -> FragmentMean[Any]:
         return as_fragment_mean(self.average)
 
     def start(self) -> None:
@@ -213,7 +213,7 @@ class OuterLoop(Runtime):
             return sync
         return replace(sync, in_flight=in_flight, apply_at=self.steps + self.overlap, overlapped=True)
 
-    def _launch(self, all_reduce: FragmentMean, slices: Slices) -> tuple[InFlight, ...]:
+    def _launch(self, all_reduce: FragmentMean[Any], slices: Slices) -> tuple[InFlight, ...]:
         """Collective: return the all-reduces of some rows that stay in flight. A blocking sync writes the average."""
         launches = all_reduce.launch(self, self.shards.owned(slices))
         with self.shards.counting(slices, partial(all_reduce.fragment_bytes, self)):
@@ -342,6 +342,10 @@ class OuterLoop(Runtime):
         if not self.parameters_identical:
             self._discard_pending_syncs()
         self.gather_shards()
+        self._release()
+
+    def _release(self) -> None:
+        self._all_reduce.release()
 
     def gather_shards(self) -> None:
         """See :class:`Runtime`."""
@@ -380,6 +384,7 @@ class OuterLoop(Runtime):
         """Restore the result of :meth:`state_dict`."""
         self._discard_pending_syncs()
         self._drop_residuals()
+        self._release()
         self.bucket_numel = LARGEST  # these two are the values of checkpoints that do not store them
         self.fragments = self.fragments if self.outer_schedule.shortest == self.outer_schedule.longest else 1
         super().load_state_dict(names, saved)

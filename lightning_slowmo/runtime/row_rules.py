@@ -30,25 +30,34 @@ def row_norms(deltas: Tensor, shares: Sequence[float]) -> tuple[Tensor, Tensor]:
 
     A worker that has not updated a row has the norm 0, and so no weight.
     """
-    norms, tiny = torch.linalg.vector_norm(deltas, dim=-1), torch.finfo(deltas.dtype).tiny
-    squares, total = norms.square(), norms.sum(0)
-    for square, share in zip(squares, shares, strict=False):
-        square.div_(share or 1.0)
+    return _target_norms(torch.linalg.vector_norm(deltas, dim=-1), shares)
+
+
+def _target_norms(norms: Tensor, shares: Sequence[float]) -> tuple[Tensor, Tensor]:
+    squares, total, tiny = norms.square(), norms.sum(0), torch.finfo(norms.dtype).tiny
+    for index, share in enumerate(shares):
+        squares[index].div_(share or 1.0)
     target = squares.sum(0) / total.clamp(min=tiny)
     return target, total / target.clamp(min=tiny)
 
 
 def norm_matched_mean(deltas: Tensor, shares: Sequence[float] = (), heights: Sequence[int] = ()) -> Tensor:
-    """Return the mean, orthogonalized if it is dense, with each row rescaled to the workers' norm for that row."""
-    mean, (target, contributors) = deltas.mean(0), row_norms(deltas, shares)
+    """Return :func:`match_norms` of the workers' mean."""
+    return match_norms(deltas.mean(0), torch.linalg.vector_norm(deltas, dim=-1), shares, heights)
+
+
+def match_norms(mean: Tensor, norms: Tensor, shares: Sequence[float] = (), heights: Sequence[int] = ()) -> Tensor:
+    """Return the mean, orthogonalized if it is dense, with each row rescaled to the workers' norms for that row."""
+    target, contributors = _target_norms(norms, shares)
     if heights:  # select on the device, so that the host does not wait for it
-        least = on_device(tuple(heights), mean.device, mean.dtype) * (DENSE * len(deltas))
+        least = on_device(tuple(heights), mean.device, mean.dtype) * (DENSE * len(norms))
         dense = segment_norms(contributors, heights, 1) > least
         direction = torch.where(repeated(dense, heights)[:, None], in_blocks(orthogonal_factor, mean, heights), mean)
     else:
-        direction = in_blocks(orthogonal_factor, mean) if contributors.mean() > DENSE * len(deltas) else mean.clone()
+        direction = in_blocks(orthogonal_factor, mean) if contributors.mean() > DENSE * len(norms) else mean.clone()
     scale = (target / torch.linalg.vector_norm(direction, dim=-1)).nan_to_num_(0.0, 0.0)  # 0 for a row of zeros
-    return direction.mul_(scale[:, None]).mul_(mean.ne_(0))  # padding and masked weights stay unchanged
+    moved = torch.ne(mean, 0, out=torch.empty_like(mean))  # padding and masked weights stay unchanged
+    return direction.mul_(scale[:, None]).mul_(moved)
 
 
 def embedding_step(deltas: Tensor, rms: Tensor, shares: Sequence[float] = ()) -> Tensor:

@@ -1,10 +1,12 @@
 """Every public member that an exported class had in an earlier version still works, or names its alternative."""
 
 import inspect
+import sys
 import warnings
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
+from traceback import walk_stack
 
 import pytest
 import torch
@@ -15,6 +17,7 @@ from lightning_slowmo.algorithms.outer_loop import OuterLoop
 from lightning_slowmo.algorithms.slowmo import SlowMomentum
 from lightning_slowmo.compat.deprecated import Removed
 from lightning_slowmo.compat.deprecated import _warned as already_warned
+from tests.algorithms.presets import training
 from tests.compat.interface import find, member_names, parameters
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated:DeprecationWarning")
@@ -227,3 +230,27 @@ def test_an_outer_loop_with_a_base_argument_runs_that_base(loop):
         together(Workers.simulated(3), partial(train, algorithm=a)) for a in (Custom(), SlowMo(Gossip(), 3))
     )
     assert custom == built_in
+
+
+@pytest.mark.parametrize("name", PRESETS)
+def test_no_sync_passes_through_the_compatibility_layer(name):
+    entered = set()
+
+    def record(frame, event, _):
+        if event == "call" and "lightning_slowmo" in (module := frame.f_globals.get("__name__", "")):
+            callers = {caller.f_code.co_name for caller, _ in walk_stack(frame)}
+            if "after_step" in callers:
+                entered.add(module.split(".")[1])
+
+    def train(workers):
+        run = training(workers, name)
+        sys.setprofile(record)
+        for _ in range(8):
+            run.step()
+
+    try:
+        together(Workers.simulated(2), train)
+    finally:
+        sys.setprofile(None)
+    assert "communication" in entered
+    assert "compat" not in entered

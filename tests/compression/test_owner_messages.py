@@ -17,15 +17,18 @@ def test_each_owner_decodes_what_the_compressor_makes_of_its_blocks_and_the_rest
     x = torch.randn(sum(LENGTHS), dtype=dtype, generator=torch.Generator().manual_seed(0))
     expected = compressor.decompress(compressor.compress(x, LENGTHS), LENGTHS, dtype)
     wire, residual = owner_messages(compressor, LENGTHS, OWNERS, 4, dtype), x.clone()
-    messages = wire.encode(residual, None)
-    assert torch.equal(wire.decode(messages, torch.empty_like(x)), expected)
+    messages, decoded = torch.empty(wire.nbytes, dtype=torch.uint8), torch.zeros_like(x)
+    wire.encode(residual, messages)
+    wire.decode(messages, decoded)
+    assert torch.equal(decoded, expected)
     assert torch.equal(residual, x - expected)
     assert wire.sizes[2] == 0
     for rank, own in wire.blocks.items():
-        message = messages.split(wire.sizes)[rank]
+        message, singly = messages.split(wire.sizes)[rank], [range(index, index + 1) for index in range(len(own))]
         assert len(message) < compressor.payload_bytes([LENGTHS[index] for index in own], dtype) + 64
-        for index, block in zip(own, wire.of_owner(rank).decode_blocks(message.repeat(2, 1)), strict=True):
-            assert torch.equal(block, expected.split(LENGTHS)[index].repeat(2, 1))
+        *blocks, together = wire.of_owner(rank).decode_batches(message.repeat(2, 1), [*singly, range(len(own))])
+        assert torch.equal(torch.cat(blocks, 1), together)
+        assert torch.equal(together, torch.cat([expected.split(LENGTHS)[index] for index in own]).repeat(2, 1))
 
 
 def exchange(workers):

@@ -22,7 +22,10 @@ from tests.gpu.cases import CASES, train
 from tests.gpu.pretend import CARD, Pretend, tf32
 
 BRANCHES = {
-    "algorithms/lean/all_reduce.py": "test_blocks_that_are_reduced_together_take_the_outer_steps_of_the_cpu",
+    "runtime/kernels/__init__.py": "tests/runtime/test_kernels.py: it only chooses the kernels",
+    "runtime/kernels/fused.py": "tests/runtime/test_kernels.py: a GPU never takes these",
+    "runtime/kernels/owned_blocks.py": "test_blocks_and_tables_take_the_lengthened_outer_steps_of_the_cpu",
+    "runtime/kernels/plain.py": "tests/runtime/test_kernels.py runs a GPU's batches on the CPU",
     "runtime/orthogonalize.py": "test_newton_schulz_gives_singular_values_of_at_most_one",
     "runtime/all_reduce/chunks.py": "test_matrices_of_similar_widths_are_reduced_together_as_they_are_alone",
     "compression/rearrangement.py": "tests/compression/test_rearrangement.py",

@@ -1,151 +1,273 @@
-"""Lean's all-reduce: a reduce-scatter of whole blocks to their owners, the row rules, and an all-gather."""
+"""Lean's all-reduce: a reduce-scatter of whole blocks to their owners, the row rules, and an all-gather.
+
+The training thread copies the fragment, and collects its slow state. The two phases may then run on another thread.
+That thread also decodes their result, unless the kernels can decode it straight into the global parameters.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from functools import partial
-from typing import Any
+from collections.abc import Callable, Hashable, Iterator
+from functools import cache
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
 
-from lightning_slowmo.algorithms.lean.embedding_chunks import EmbeddingChunks, embedding_bytes
 from lightning_slowmo.algorithms.lean.embeddings import undo_elementwise_scaling
-from lightning_slowmo.algorithms.lean.progress_state import ProgressState
-from lightning_slowmo.communication.buckets import Bucket, segment_norms
-from lightning_slowmo.communication.workers import one_phase_bytes
-from lightning_slowmo.compression import Uniform
-from lightning_slowmo.compression.owner_messages import OwnerMessages
-from lightning_slowmo.runtime.all_reduce.chunks import Chunks, reduce_by_width
-from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean, bucket_generator
-from lightning_slowmo.runtime.all_reduce.residuals import (
-    chunk_ranges,
-    first_residual,
-    global_parameters,
-    second_residual,
-)
+from lightning_slowmo.algorithms.lean.plan import BucketPlan, ExchangePlan, Owners, plan_exchanges
+from lightning_slowmo.algorithms.lean.progress import ProgressState
+from lightning_slowmo.communication.buckets import Bucket
+from lightning_slowmo.communication.byte_counts import one_phase_bytes
+from lightning_slowmo.communication.layout import Slices
+from lightning_slowmo.communication.sharding import by_sharding
+from lightning_slowmo.compression import Compressor, Identity, Uniform
+from lightning_slowmo.compression.owner_messages import ROW_HEADER
+from lightning_slowmo.runtime.all_reduce.base import FragmentMean, hide_overwrites
+from lightning_slowmo.runtime.all_reduce.compressed import bucket_generator
+from lightning_slowmo.runtime.all_reduce.residuals import global_parameters, second_residual
+from lightning_slowmo.runtime.all_reduce.workspace import Workspace
+from lightning_slowmo.runtime.kernels.plain import Kernels, RowRule
 from lightning_slowmo.runtime.offload import at_rest, scratch, write_back
-from lightning_slowmo.runtime.row_rules import embedding_step
+from lightning_slowmo.runtime.pending_sync import InFlight
+
+if TYPE_CHECKING:
+    from lightning_slowmo.algorithms.lean.loop import LeanLoop
 
 
-class TableMean(CompressedMean):
-    """A compressed all-reduce that has a wire format for embedding tables."""
+class BlockMean(FragmentMean["LeanLoop"]):
+    """Lean's all-reduce: embedding tables are divided among the owners by rows, and all other tensors by blocks.
 
-    def chunks(self, runtime: Any, bucket: Bucket, y: Tensor, units: Sequence[int] = ()) -> Chunks:
-        """Return the chunks of a bucket; for an embedding table, also rescale ``y`` in place."""
-        if bucket.parameters[0] not in runtime.tables:
-            return super().chunks(runtime, bucket, y, units)
-        table = y.view(bucket.tensors[0].shape)
-        rms = undo_elementwise_scaling(runtime.optimizer, bucket, table)
-        return EmbeddingChunks(runtime.senders, self.compressor, table, rms, embedding_step)  # type: ignore[arg-type]
-
-    def bytes_sent(self, runtime: Any, bucket: Bucket) -> int:
-        """See :class:`CompressedMean`."""
-        if bucket.parameters[0] not in runtime.tables:
-            return super().bytes_sent(runtime, bucket)
-        return embedding_bytes(runtime.workers.size, self.compressor, *bucket.tensors[0].shape)  # type: ignore[arg-type]
-
-
-class BlockMean(TableMean):
-    """Lean's all-reduce: embedding tables are divided among the owners by rows, and all other tensors by blocks."""
-
-    overwrites_input = False
-
-    def __call__(self, runtime: Any, bucket: Bucket, y: Tensor) -> Callable[[], Tensor]:
-        """Launch the all-reduce of ``y``, this worker's values of a bucket, which must not change until it ends."""
-        device = bucket.tensors[0].device
-        if bucket.parameters[0] in runtime.tables:
-            return super().__call__(runtime, bucket, y.to(device, copy=True))
-        return runtime.workers.launch_two_phases(_BlockAllReduce(self, runtime, bucket, y).reduce_scatter, device)
-
-    def chunks(self, runtime: Any, bucket: Bucket, y: Tensor, units: Sequence[int] = ()) -> Chunks:
-        """Return the chunks of a bucket. The progress rule treats an owner's rows of a table as one block."""
-        chunks = super().chunks(runtime, bucket, y, units)
-        if isinstance(chunks, EmbeddingChunks):
-            like = first_residual(runtime, bucket).tensors[0]
-            progress = ProgressState(runtime.progress_rule(), runtime.state, chunk_ranges(bucket, chunks), like)
-            chunks.rule = partial(_lengthened_embedding_step, progress)
-        return chunks
-
-    def bytes_sent(self, runtime: Any, bucket: Bucket) -> int:
-        """See :class:`CompressedMean`."""
-        if bucket.parameters[0] in runtime.tables:
-            return super().bytes_sent(runtime, bucket)
-        return 2 * one_phase_bytes(sum(runtime.bucket_layout(bucket).messages.sizes), runtime.workers.size)
-
-
-def _lengthened_embedding_step(progress: ProgressState, deltas: Tensor, rms: Tensor, shares: Sequence[float]) -> Tensor:
-    """Return :func:`embedding_step` times its gain, as a vector."""
-    step, flat = embedding_step(deltas, rms, shares).flatten(), deltas.flatten(1)
-    return progress.lengthen(step, flat.mean(0), torch.linalg.vector_norm(flat, dim=1, keepdim=True))
-
-
-class _BlockAllReduce:
-    """The all-reduce of one bucket. The training thread only collects its tensors; the phases may run elsewhere.
-
-    Offloaded tensors are on the device only while a phase computes with them.
+    Args:
+        compressor: compressor of all messages.
+        match_row_norms: as for :class:`~lightning_slowmo.Lean`.
+        kernels: the implementation of the arithmetic.
     """
 
-    def __init__(self, average: Any, runtime: Any, bucket: Bucket, values: Tensor) -> None:
-        self.workers, self.share = runtime.senders, runtime.workers.share
-        self.layout, self.device = runtime.bucket_layout(bucket), bucket.tensors[0].device
-        self.reduce_matrix = partial(average.reduce_fn, shares=runtime.workers.shares)
-        self.generator = None
-        if not isinstance(average.compressor, Uniform):
-            self.generator = bucket_generator(average.seed, runtime, bucket)
-        self.values = at_rest(runtime, values)
-        self.result = torch.empty_like(self.values)
-        self.anchor, self.residual = global_parameters(runtime, bucket), first_residual(runtime, bucket)
-        if any(hasattr(p, "manifold") for p in bucket.parameters):  # another fragment's outer step projects them
-            self.anchor.tensors = [x.clone() for x in self.anchor.tensors]
-        self.own_residual = second_residual(runtime, self.layout.owned, self.residual)
-        self.progress = ProgressState(runtime.progress_rule(), runtime.state, self.layout.owned, self.own_residual)
+    yields_mean = False
 
-    def reduce_scatter(self) -> Callable[[], Callable[[], Tensor]]:
-        """Send the quantized pseudo-gradient to the owners, and return the function that launches the all-gather."""
-        delta = self.anchor.add_to(scratch(self.result, self.device).copy_(self.values), -1)
-        if self.share != 1:
-            delta.mul_(self.share)
-        messages = self.layout.messages.encode(self.residual.add_to(delta), self.generator)
-        wait = self.workers.send_to_owners(messages, self.layout.messages.sizes)
-        self.residual.write(delta)
-        return lambda: self._all_gather(wait())
+    def __init__(self, compressor: Compressor, match_row_norms: bool, kernels: Kernels) -> None:
+        self.compressor, self.match_row_norms, self.kernels = compressor, match_row_norms, kernels
+        self._owners: Owners = {}
+        self._owners_key: object = None  # what the owners and all plans depend on
+        self._plans: dict[Hashable, list[ExchangePlan]] = {}
+        self._spare: list[Workspace] = []
 
-    def _all_gather(self, received: Tensor) -> Callable[[], Tensor]:
-        """Send the outer step of this worker's blocks, and return a function that waits for the new parameters."""
-        if own := self.layout.own_message:
-            step = self._outer_step(own, received)
-            residual = self.own_residual.to(self.device).add_(step)
-            message = own.encode(residual, self.generator)
-            write_back(self.own_residual, residual)
+    @property
+    def separable(self) -> bool:
+        """See :class:`FragmentMean`."""
+        return isinstance(self.compressor, Uniform | Identity)
+
+    def launch(self, loop: LeanLoop, slices: Slices) -> Iterator[InFlight]:
+        """See :class:`FragmentMean`."""
+        workspace = self._spare.pop() if self._spare else Workspace()
+        workspace.reset()
+        for plan in self._plan(loop, slices):
+            yield from _Exchange(self, loop, plan, workspace).launch(loop)
+
+    def fragment_bytes(self, loop: LeanLoop, slices: Slices) -> int:
+        """See :class:`FragmentMean`."""
+        frames = (frame for plan in self._plan(loop, slices) for frame in (plan.scatter, plan.gather))
+        return sum(one_phase_bytes(sum(frame.sizes), loop.workers.size) for frame in frames)
+
+    def recycle(self, loop: LeanLoop, in_flight: tuple[InFlight, ...]) -> None:
+        """Keep the buffers of an applied sync for the next one, unless a checkpoint has them or memory is scarce.
+
+        A sync that fails is never applied, so a collective that has been abandoned keeps its buffers to itself.
+        """
+        workspaces = {each.result.workspace if isinstance(each.result, OuterStep) else None for each in in_flight}
+        if None not in workspaces and not loop._offload:
+            self._spare += filter(None, workspaces)
+
+    def release(self) -> None:
+        """See :class:`FragmentMean`."""
+        self._plans, self._spare = {}, []
+
+    def _plan(self, loop: LeanLoop, slices: Slices) -> list[ExchangePlan]:
+        """Return the exchanges of some rows, after assigning the blocks to owners if anything has changed."""
+        workers, groups = loop.workers, loop.trained_groups()
+        owners_key = workers.rank, workers.size, loop.blocks, loop.bucket_numel, [[*map(id, g)] for g in groups]
+        if owners_key != self._owners_key:
+            self._owners, self._owners_key, self._plans = {}, owners_key, {}
+            for alike in by_sharding(p for group in groups for p in group if p not in loop.tables):
+                self._owners |= loop.blocks.owners(alike, workers.size)
+        key = tuple((id(p), rows.start, rows.stop, p.dtype, p.device) for p, rows in slices.items())
+        if key not in self._plans:
+            buckets = [BucketPlan(loop, bucket, self._owners, self.compressor) for bucket in loop._buckets(slices)]
+            self._plans[key] = plan_exchanges(buckets, loop.bucket_limit())
+        return self._plans[key]
+
+
+class _Exchange:
+    """One reduce-scatter and its all-gather, in one buffer that first has the messages that are sent, then the result.
+
+    On a GPU, the buffers belong to the training stream, and the side stream's own tensors do not outlive the phases.
+    """
+
+    def __init__(self, all_reduce: BlockMean, loop: LeanLoop, plan: ExchangePlan, workspace: Workspace) -> None:
+        self._plan, self._workers, self._workspace = plan, loop.senders, workspace
+        self._device = plan.buckets[0].bucket.tensors[0].device
+        self._buffer = workspace.take(sum(plan.scatter.sizes), torch.uint8, self._device)
+        fields = self._buffer.split_with_sizes(plan.scatter.lengths)
+        self._parts, rms = [], iter(fields[len(plan.buckets) :])
+        for each, messages in zip(plan.buckets, fields, strict=False):
+            self._parts.append(_Part(all_reduce, loop, each, workspace, messages, next(rms) if each.is_table else None))
+        self._wait: Callable[[], Tensor]
+
+    def launch(self, loop: LeanLoop) -> list[InFlight]:
+        """Collective: launch both phases, and return the all-reduce of each bucket."""
+        wait = cache(loop.workers.launch_two_phases(self._reduce_scatter, self._device))
+        return [InFlight(part.parameters, part.sent, OuterStep(part, wait, self._workspace)) for part in self._parts]
+
+    def _reduce_scatter(self) -> Callable[[], Callable[[], None]]:
+        """Send the quantized pseudo-gradients to the owners, and return the next phase."""
+        for part in self._parts:
+            part.encode()
+        frame = self._plan.scatter
+        self._wait = self._workers.send_to_owners(frame.by_owner.apply(self._buffer), frame.sizes)
+        return self._all_gather
+
+    def _all_gather(self) -> Callable[[], None]:
+        """Send the outer steps of this worker's blocks, and return the function that waits for those of all blocks."""
+        frame, rank = self._plan.gather, self._workers.rank
+        fields = self._wait().split_with_sizes(self._plan.scatter.of_owner(rank), 1)
+        message, rms = self._buffer.new_empty(frame.sizes[rank]), iter(fields[len(self._parts) :])
+        for part, received, out in zip(self._parts, fields, message.split(frame.of_owner(rank)), strict=False):
+            part.reduce(received, next(rms) if part.plan.is_table else None, out)
+        self._wait = self._workers.gather_from_owners(message, frame.sizes)
+        return self._receive
+
+    def _receive(self) -> None:
+        gathered = self._plan.gather.by_owner.undo(self._wait())
+        self._buffer[: len(gathered)].copy_(gathered)
+        del self._wait  # it holds the tensors of the collective
+        for part in self._parts:
+            part.decode()
+
+
+class _Part:
+    """One bucket of an exchange. The constructor collects what the phases need, and runs on the training thread.
+
+    Offloaded tensors are on the device only while a phase computes with them.
+
+    Args:
+        all_reduce: the settings.
+        loop: the outer loop.
+        plan: the bucket's layout.
+        workspace: the buffers of this sync.
+        messages: the bytes that are to take the messages for all owners, and then theirs.
+        rms: for an embedding table, the bytes that are to take the root of each row's second moment.
+
+    Attributes:
+        sent: the parameters at the sync.
+        anchor: the global parameters from which the pseudo-gradient starts.
+        step: the vector into which the result is decoded; None if it stays in ``messages`` until the outer step.
+    """
+
+    def __init__(
+        self,
+        all_reduce: BlockMean,
+        loop: LeanLoop,
+        plan: BucketPlan,
+        workspace: Workspace,
+        messages: Tensor,
+        rms: Tensor | None,
+    ) -> None:
+        self.plan, self.kernels, self.messages = plan, all_reduce.kernels, messages
+        self._share, self._rule = loop.workers.share, RowRule(all_reduce.match_row_norms, loop.workers.shares)
+        self.parameters = bucket = plan.views(loop).parameters
+        if loop._offload:
+            self.sent = at_rest(loop, bucket.read())
         else:
-            message = received.new_empty(0)
-        wait = self.workers.gather_from_owners(message, self.layout.messages.sizes)
-        return lambda: self._new_parameters(wait())
+            self.sent = workspace.take(sum(bucket.sizes), plan.wire.dtype, messages.device)
+            torch._foreach_copy_(bucket.pieces(self.sent), bucket.tensors)
+        self.step: Tensor | None = None
+        if not self.kernels.decodes_in_place(plan.wire, messages):
+            self.step = workspace.take(len(self.sent), self.sent.dtype, self.sent.device)
+        self._values = self.sent
+        if loop.overwritten:
+            self._values = self.sent.clone()
+            hide_overwrites(loop, bucket, self._values)
+        _, self.anchor, self._residual = plan.views(loop)
+        if bucket.tensors[0].dtype != plan.wire.dtype:  # workers have started from them in half precision
+            self.anchor = global_parameters(loop, bucket)
+        elif any(hasattr(p, "manifold") for p in bucket.parameters):  # another fragment's outer step projects them
+            self.anchor = Bucket(bucket.parameters, tensors=[x.clone() for x in self.anchor.tensors])
+        if rms is not None:  # the second moments change during the overlap
+            delta = self.anchor.add_to(self._values.to(rms.device, copy=True), -1)
+            roots = undo_elementwise_scaling(loop.optimizer, bucket, delta.view(bucket.tensors[0].shape))
+            rms.copy_(roots.to(ROW_HEADER).view(torch.uint8))
+            self._values = at_rest(loop, delta)
+        self._own_residual = second_residual(loop, plan.ranges, self._residual)
+        self._progress = ProgressState(loop.progress_rule(), loop.state, plan.ranges, self._own_residual)
+        noiseless = isinstance(all_reduce.compressor, Uniform)
+        self._generator = None if noiseless else bucket_generator(0, loop, bucket)
 
-    def _new_parameters(self, messages: Tensor) -> Tensor:
-        step = self.layout.messages.decode(messages, scratch(self.result, self.device))
-        return self.anchor.add_to(write_back(self.result, step))
+    def encode(self) -> None:
+        """Write the messages with this worker's pseudo-gradient."""
+        wire, anchor, out = self.plan.wire, None if self.plan.is_table else self.anchor, self.messages
+        room = None if self.step is None else scratch(self.step, out.device)
+        self.kernels.encode(wire, self._values, anchor, self._share, self._residual, out, room, self._generator)
 
-    def _outer_step(self, own: OwnerMessages, received: Tensor) -> Tensor:
-        """Reduce each block in the workers' messages, and return the results as one vector."""
-        if received.is_cuda:
-            return self.progress.lengthen(*self._reduce_together(own.decode_stack(received)))
-        return self.progress.lengthen(*self._reduce_each(own.decode_blocks(received)))
+    def reduce(self, received: Tensor, rms: Tensor | None, out: Tensor) -> None:
+        """Write the message with the outer steps of this worker's blocks, given each worker's bytes for them."""
+        if (owned := self.plan.owned) is None:
+            return
+        with self._progress.previous_mean(out.device) as previous:
+            if rms is None:
+                steps, statistics = self.kernels.reduce(owned, received, self._rule, previous)
+            else:
+                roots = rms.clone(memory_format=torch.contiguous_format).view(ROW_HEADER).to(owned.wire.dtype)
+                steps, statistics = self.kernels.reduce_table(owned, received, roots, self._rule.shares, previous)
+        gains, residual = self._progress.gains(statistics), self._own_residual.to(out.device)
+        self.kernels.encode_steps(owned, steps, gains, residual, out, self._generator)
+        write_back(self._own_residual, residual)
 
-    def _reduce_each(self, blocks: Iterable[Tensor]) -> tuple[Tensor, Tensor, Tensor]:
-        """Return the outer steps, the means and the workers' norms, each block's while it is in a CPU's cache."""
-        steps, means, norms = [], [], []
-        for deltas, width in zip(blocks, self.layout.widths, strict=True):
-            means.append(deltas.mean(0))
-            steps.append(self.reduce_matrix(deltas.unflatten(1, (-1, width))).flatten() if width > 1 else means[-1])
-            norms.append(torch.linalg.vector_norm(deltas, dim=1))
-        return torch.cat(steps), torch.cat(means), torch.stack(norms, 1)
+    def decode(self) -> None:
+        """Decode all owners' messages into ``step``, if there is one."""
+        if self.step is not None:
+            write_back(self.step, self.plan.wire.decode(self.messages, scratch(self.step, self.messages.device)))
 
-    def _reduce_together(self, deltas: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-        """Return the same as :meth:`_reduce_each` for [workers, elements], without visiting the blocks."""
-        widths, blocks = zip(*self.layout.runs, strict=True)
-        runs = deltas.split([width * sum(heights) for width, heights in self.layout.runs], 1)
-        step = reduce_by_width([*zip(runs, widths, strict=True)], self.reduce_matrix, blocks)
-        norms = segment_norms(deltas.view(-1), self.layout.owned.lengths * len(deltas))
-        return step, deltas.mean(0), norms.view(len(deltas), -1)
+    def add_step(self, target: Bucket) -> None:
+        """Add the outer step to a bucket."""
+        if self.step is None:
+            self.kernels.add_decoded(self.plan.wire, self.messages, target)
+        else:
+            torch._foreach_add_(target.tensors, target.pieces(self.step))
+
+    def new_global_parameters(self) -> Tensor:
+        """Return the anchor plus the outer step as a vector. This uses up ``step``."""
+        if self.step is not None:
+            return self.anchor.add_to(self.step)
+        values = self.anchor.read()
+        self.add_step(Bucket([values]))
+        return values
+
+
+class OuterStep:
+    """The result of a bucket's all-reduce. Calling it waits, and returns the new global parameters as a vector.
+
+    Attributes:
+        plan: the bucket's layout.
+        workspace: the buffers of the sync; None once the result has been returned, which may be one of them.
+    """
+
+    def __init__(self, part: _Part, wait: Callable[[], object], workspace: Workspace) -> None:
+        self.plan, self._part, self._wait = part.plan, part, wait
+        self.workspace: Workspace | None = workspace
+        self._values: Tensor | None = None
+
+    def __call__(self) -> Tensor:
+        """Return the new global parameters, in host memory if the slow state is offloaded."""
+        if self._values is None:
+            self._wait()
+            self._values, self.workspace = self._part.new_global_parameters(), None
+            del self._part, self._wait
+        return self._values
+
+    def apply_to(self, anchor: Bucket) -> None:
+        """Wait, and update the global parameters: in place, if they are those from which the sync has started."""
+        if self._values is None and anchor is self._part.anchor:
+            self._wait()
+            self._part.add_step(anchor)
+        else:
+            anchor.write(self())

@@ -8,18 +8,23 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_slowmo.communication.buckets import Bucket, repeated, segment_norms
+from lightning_slowmo.communication.buckets import Bucket, repeated
 from lightning_slowmo.runtime.optimizer_probes import is_per_element_state
 
 STEADY = 0.5
 """Cosine between a worker's consecutive updates from which it counts as descending steadily, and not as oscillating."""
 
 
+def _norms(x: Tensor, lengths: Sequence[int], order: int = 2) -> Tensor:
+    """Return the norm of each segment of a vector, with a rounding that does not depend on the other segments."""
+    return torch.stack(torch._foreach_norm(x.split(list(lengths)), order))
+
+
 def cosines(a: Tensor, b: Tensor, lengths: Sequence[int]) -> Tensor:
     """Return the cosine between each pair of segments of two vectors, or 0 if one is zero. ``a`` is overwritten."""
-    norm_a, norm_b = segment_norms(a, lengths), segment_norms(b, lengths)
-    magnitudes = segment_norms(a.mul_(b), lengths, 1)
-    dots = segment_norms(a.clamp_(min=0), lengths, 1).mul_(2).sub_(magnitudes)  # torch has no foreach sum
+    norm_a, norm_b = _norms(a, lengths), _norms(b, lengths)
+    magnitudes = _norms(a.mul_(b), lengths, 1)
+    dots = _norms(a.clamp_(min=0), lengths, 1).mul_(2).sub_(magnitudes)  # torch has no foreach sum
     return dots.div_(norm_a).div_(norm_b).nan_to_num_(0.0, 0.0, 0.0).clamp_(-1, 1)
 
 

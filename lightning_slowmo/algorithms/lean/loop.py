@@ -2,33 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
+import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_slowmo.algorithms.lean.all_reduce import BlockMean
-from lightning_slowmo.algorithms.lean.blocks import block_owners, cut_between_blocks, snap_to_blocks
-from lightning_slowmo.algorithms.lean.bucket_layout import BucketLayout
+from lightning_slowmo.algorithms.lean.all_reduce import BlockMean, OuterStep
+from lightning_slowmo.algorithms.lean.blocks import BLOCKS, Blocks
 from lightning_slowmo.algorithms.lean.damping import dense_momenta, prepare_damping
 from lightning_slowmo.algorithms.lean.embeddings import embedding_tables, undo_elementwise_scaling
-from lightning_slowmo.algorithms.lean.progress import MAX_GAIN, ProgressRule, inner_momentum
-from lightning_slowmo.algorithms.lean.progress_state import PROGRESS_KEYS
+from lightning_slowmo.algorithms.lean.plan import Views
+from lightning_slowmo.algorithms.lean.progress import MAX_GAIN, PROGRESS_KEYS, ProgressRule, inner_momentum
 from lightning_slowmo.algorithms.lean.schedule import Stage
 from lightning_slowmo.communication.buckets import Bucket, buckets, cut_rows, local_tensor, precise, rows_of
-from lightning_slowmo.communication.layout import WHOLE, Slices
-from lightning_slowmo.communication.sharding import by_sharding
+from lightning_slowmo.communication.layout import Slices
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.compression import Identity, Uniform
-from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean
+from lightning_slowmo.compression import Compressor, Identity, Uniform
+from lightning_slowmo.runtime.all_reduce.base import FragmentMean
 from lightning_slowmo.runtime.all_reduce.residuals import first_residual
 from lightning_slowmo.runtime.base import learning_rates
+from lightning_slowmo.runtime.kernels import PLAIN, Kernels, kernels_for
 from lightning_slowmo.runtime.optimizer_probes import has_sgd_momentum, proportional
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.pending_sync import PendingSync
-from lightning_slowmo.runtime.row_rules import norm_matched_mean, orthogonalized_mean
 
 if TYPE_CHECKING:
     from lightning_slowmo.algorithms.lean.config import Lean
@@ -53,21 +53,26 @@ class LeanLoop(OuterLoop):
         workers: the workers that train together.
 
     Attributes:
-        owners: for each parameter, the workers that reduce its blocks, by their first row.
         last_rate: the largest learning rate of the last step.
         rising_until: the step at which the learning rate will not have risen for a period.
-        bounded_blocks: False in a run that 0.8 has started, which keeps that version's blocks.
-        may_shorten_steps: False in a run that 0.8 has started, in which SGD keeps at least half of its rate.
+        blocks: the division of the parameters into blocks.
+        few_workers: the number of workers up to which SGD keeps at least half of its learning rate.
     """
 
-    counters = (*OuterLoop.counters, "overlap", "last_rate", "rising_until", "bounded_blocks", "may_shorten_steps")
+    counters = (*OuterLoop.counters, "overlap", "last_rate", "rising_until")
     offloadable_keys = (*OuterLoop.offloadable_keys, *PROGRESS_KEYS)
     _residual_keys = (*OuterLoop._residual_keys, *PROGRESS_KEYS)
-    _mean_class: type[CompressedMean] = BlockMean
+
+    _kernels: Kernels
+
+    blocks: Blocks = BLOCKS
+    few_workers: float = FEW_WORKERS
 
     def __init__(self, config: Lean, optimizer: Optimizer, workers: Workers) -> None:
-        loop, reduce_fn = config.outer_loop(), norm_matched_mean if config.match_row_norms else orthogonalized_mean
-        average = self._mean_class(loop.compressor or Identity(), reduce_fn=reduce_fn)
+        loop = config.outer_loop()
+        held = [p for group in optimizer.param_groups for p in group["params"]]
+        self._kernels = kernels_for(held) if isinstance(loop.compressor, Uniform) else PLAIN
+        average = self._create_all_reduce(loop.compressor or Identity(), config.match_row_norms)
         arguments: dict[str, Any] = loop.loop_arguments() | {"average": average}
         super().__init__(optimizer, workers, **arguments)
         self.config, self.schedule, self.blocking_sync = config, config.schedule(), False
@@ -75,19 +80,18 @@ class LeanLoop(OuterLoop):
         self.period, self.fragments, _ = self.schedule.stage(0, 0, max(self.rates, default=0.0))
         self._has_outer_state = loop.outer_momentum != 0 or loop.outer_optimizer is not None
         self._plain_outer_step = loop.outer_lr == 1 and not self._has_outer_state
-        self.may_shorten_steps = True
         self.sgd_share = self._lr_scale()
         self.passive = workers.size == 1 and self._plain_outer_step
-        self.last_rate, self.rising_until, self.bounded_blocks = 0.0, 0, True
-        self.owners: dict[Tensor, dict[int, int]] = {}
-        self._owners_key: tuple[int, ...] = ()  # this worker's rank, the number of workers, and id() of the parameters
-        self._bucket_layouts: dict[tuple[Any, ...], BucketLayout] = {}
-        self._compressor = average.compressor
+        self.last_rate, self.rising_until = 0.0, 0
+        self._own_all_reduce = average  # an elastic worker that is alone syncs with another
+
+    def _create_all_reduce(self, compressor: Compressor, match_row_norms: bool) -> FragmentMean[Any]:
+        return BlockMean(compressor, match_row_norms, self._kernels)
 
     def _shortens_steps(self) -> bool:
         """Return whether SGD takes less than half of its rate, for which the progress rule has to make up."""
         automatic = self.config.sgd_lr_scale == "auto" and self.config.match_progress and self._plain_outer_step
-        return automatic and self.may_shorten_steps and self.workers.size > FEW_WORKERS
+        return automatic and self.workers.size > self.few_workers
 
     def _lr_scale(self) -> float:
         return self._automatic_lr_scale() if self.config.sgd_lr_scale == "auto" else self.config.sgd_lr_scale
@@ -158,34 +162,33 @@ class LeanLoop(OuterLoop):
         return [rows_of(local_tensor(p), rows) for p, rows in fragments[self.fragment_index].items()]
 
     def layout(self, parameters: Sequence[Tensor], count: int) -> list[Slices]:
-        """Return the fragments of these parameters, and forget the buckets of earlier fragments."""
+        """Return the fragments of these parameters, and forget the plans of earlier fragments."""
         previous, fragments = self._layout[1], super().layout(parameters, count)
         if fragments is not previous:
-            self._bucket_layouts = {}  # not in place: an elastic rollback restores the attributes
+            self._release()
         return fragments
 
-    def bucket_layout(self, bucket: Bucket) -> BucketLayout:
-        """Return the layout of a bucket of blocks, which is kept until the fragments or the owners change."""
-        starts = (bucket.slices.get(p, WHOLE).start for p in bucket.parameters)
-        key = bucket.tensors[0].dtype, *map(id, bucket.parameters), *starts, *bucket.sizes
-        if key not in self._bucket_layouts:
-            layout = BucketLayout(bucket, self.owners, self._compressor, self.senders, self.bounded_blocks)
-            self._bucket_layouts[key] = layout
-        return self._bucket_layouts[key]
+    def _release(self) -> None:
+        self._own_all_reduce.release()
 
     def _divide_rows(self, parameters: Sequence[Tensor], count: int) -> list[Slices]:
-        fragments = super()._divide_rows(parameters, count)
-        return [snap_to_blocks(fragment, self.tables, self.bounded_blocks) for fragment in fragments]
+        return [self.blocks.snap(fragment, self.tables) for fragment in super()._divide_rows(parameters, count)]
 
     def _average(self, slices: Slices, restarted: Slices, uncompressed: bool) -> PendingSync:
-        """Assign the blocks to owners if the workers or the parameters have changed, and launch the all-reduce."""
-        trained = self.trained_parameters()
-        if (key := (self.workers.rank, self.workers.size, *map(id, trained))) != self._owners_key:
-            self.owners, self._bucket_layouts = {}, {}
-            for alike in by_sharding(p for p in trained if p not in self.tables):
-                self.owners |= block_owners(alike, self.workers.size, self.bounded_blocks)
-            self._owners_key = key
+        if restarted:  # they leave gaps in a fragment, whose plans would pile up
+            self._release()
         return super()._average(slices, restarted, uncompressed)
+
+    def _may_regroup(self) -> bool:
+        """Return whether the results for blocks are the same in any buckets."""
+        return self._all_reduce.separable and not self.config.damp_momentum
+
+    def bucket_limit(self) -> int:
+        """Return the number of elements from which blocks are divided among several buckets and exchanges."""
+        if not self._may_regroup() or self.bucket_numel <= SMALLEST_BUCKET:
+            return self.bucket_numel
+        share = sum(p.numel() for p in self.trained_parameters()) // FEWEST_BUCKETS
+        return min(self.bucket_numel, max(SMALLEST_BUCKET, share))
 
     def _buckets(self, slices: Slices) -> Iterator[Bucket]:
         """Return the buckets of a fragment. Each embedding table has its own, after the other tensors.
@@ -193,19 +196,19 @@ class LeanLoop(OuterLoop):
         A large matrix is cut into several, so that one is on the link while the next is encoded. Where results depend
         on the buckets, as a table's do, these keep the size ``bucket_numel``, and half precision is not cut.
         """
-        groups, most = self.trained_groups(), self.bucket_numel
-        independent = self.bounded_blocks and self._all_reduce.separable and not self.config.damp_momentum
-        if independent and most > SMALLEST_BUCKET:
-            most = min(most, max(SMALLEST_BUCKET, sum(p.numel() for group in groups for p in group) // FEWEST_BUCKETS))
-        for bucket in buckets([[p for p in group if p not in self.tables] for group in groups], most, slices):
-            cut = self.row_fragments and (independent or not _is_half_precision(bucket.parameters[0]))
+        groups, most, regroup = self.trained_groups(), self.bucket_limit(), self._may_regroup()
+        of_blocks = [[p for p in group if p not in self.tables] for group in groups]
+        if regroup:  # a GPU reduces neighbours of one width together
+            of_blocks = [sorted(chain(*of_blocks), key=lambda p: self.blocks.shape(p).width)]
+        for bucket in buckets(of_blocks, most, slices):
+            cut = self.row_fragments and (regroup or not _is_half_precision(bucket.parameters[0]))
             yield from self._cut(bucket, most) if cut else [bucket]
         for bucket in buckets([[p for p in group if p in self.tables] for group in groups], 1, slices):
             cut = self.row_fragments and not _is_half_precision(bucket.parameters[0])
             yield from cut_rows(bucket, self.bucket_numel) if cut else [bucket]
 
     def _cut(self, bucket: Bucket, most: int) -> Iterable[Bucket]:
-        return cut_between_blocks(bucket, most, self.bounded_blocks)
+        return self.blocks.cut(bucket, most)
 
     def _takes_outer_step(self, sync: PendingSync) -> bool:
         """Return False if the result simply becomes the global parameters; in half precision those have more digits."""
@@ -231,25 +234,42 @@ class LeanLoop(OuterLoop):
             momenta = dense_momenta(self.optimizer, slices)
             self.shards.broadcast({p: slices[p] for p in momenta}, momenta)
 
+    def _apply(self, sync: PendingSync) -> None:
+        """Add an overlapped result to the global parameters, and continue from them, unless an optimizer steps."""
+        if not sync.in_flight or self._takes_outer_step(sync):
+            super()._apply(sync)
+            return
+        steps = self.steps - sync.step
+        for bucket, sent, result in sync.in_flight:
+            if isinstance(result, OuterStep):
+                x, anchor, residual = result.plan.views(self)
+                result.apply_to(anchor)
+            else:  # from a checkpoint, or exact
+                x, anchor, residual = Views.of(self, bucket)
+                anchor.write(result())
+            if bucket.parameters[0] in self.tables:
+                x.add_to(sent, -1)
+                torch._foreach_copy_(x.tensors, anchor.tensors)
+                self._restore_progress(x, sent, steps)
+            else:
+                self._kernels.merge_progress(x, sent, anchor, self._kept_fraction(steps), residual, self.workers.share)
+        if isinstance(self._own_all_reduce, BlockMean):
+            self._own_all_reduce.recycle(self, sync.in_flight)
+
+    def _kept_fraction(self, steps: int) -> float:
+        """Return the fraction of the progress of some steps during an overlap that stays in the parameters."""
+        keep = self.config.keep_local if steps else 1.0
+        return self._automatic_keep_local() if keep == "auto" else keep
+
     def _restore_progress(self, bucket: Bucket, minus_progress: Tensor, steps: int) -> None:
         """Keep a part of the progress made during the overlap, and add the rest to the next pseudo-gradient."""
-        keep = self.config.keep_local if steps else 1.0
-        if keep == "auto":
-            keep = self._automatic_keep_local()
+        keep = self._kept_fraction(steps)
         minus_progress = minus_progress.to(bucket.tensors[0].device)
         bucket.add(minus_progress, -keep)
         if keep < 1:
             if bucket.parameters[0] in self.tables:
                 undo_elementwise_scaling(self.optimizer, bucket, minus_progress.view(bucket.tensors[0].shape))
             first_residual(self, bucket).add(minus_progress, (keep - 1) * self.workers.share)
-
-    def load_state_dict(self, names: Mapping[Tensor, str], saved: Mapping[str, Any]) -> None:
-        """Restore the result of :meth:`state_dict`."""
-        self.bounded_blocks = self.may_shorten_steps = False  # the values of checkpoints that do not store them
-        super().load_state_dict(names, saved)
-        self._owners_key = ()
-        if self.workers.size > FEW_WORKERS:
-            self.sgd_share = self._lr_scale()
 
     def restart(self) -> None:
         """Continue from the current parameters, and drop the residuals, which contain earlier progress."""

@@ -15,15 +15,23 @@ The base gain b is 1, except where many workers take shortened steps of SGD: see
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from math import ceil
 
+import numpy as np
 import torch
+from numpy import ndarray
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_slowmo.communication.buckets import segment_dots, segment_norms
+from lightning_slowmo.communication.buckets import fetched
+from lightning_slowmo.runtime.all_reduce.owned_ranges import OwnedRanges, State
+from lightning_slowmo.runtime.offload import write_back
+
+PROGRESS_KEYS = PREVIOUS_MEAN, PAUSE_LEFT = "previous mean", "pause"
+"""State keys of the rule's m' and pause for the blocks that a worker owns, by their first element."""
 
 BETA = 0.9
 """The inner momentum that the estimates assume, unless the optimizer has more."""
@@ -80,42 +88,36 @@ class ProgressRule:
         """The number of syncs without a gain at the start: until the momentum has built up, and at least two."""
         return max(2, ceil(round(1 / (1 - self.beta)) / self.period))
 
-    def gains(
-        self, step: Tensor, mean: Tensor, previous: Tensor, pause: Tensor, norms: Tensor, lengths: Sequence[int]
-    ) -> Tensor:
+    def gains(self, statistics: ndarray, pause: ndarray) -> ndarray:
         """Return the factor on each block's outer step.
 
         Args:
-            step: the blocks' outer steps d, as one vector.
-            mean: their mean pseudo-gradients m.
-            previous: those of the previous sync, or zeros.
+            statistics: a column for each block, with |m|, |m'|, <m, m'>, <d, m'>, and the norm of each worker's
+                weighted pseudo-gradient. At first, m' is 0.
             pause: the syncs for which each block still pauses; updated in place.
-            norms: the norms of the workers' weighted pseudo-gradients, as [workers, blocks].
-            lengths: the number of elements of each block.
         """
-        mean_norms = segment_norms(mean, lengths)
-        agreement = segment_dots(mean, previous, lengths)
-        cosine = agreement / mean_norms / segment_norms(previous, lengths)
+        mean_norm, previous_norm, agreement, step_agreement = statistics[:4]
+        cosine = agreement / mean_norm / previous_norm
         floor = noise_cosine(self.period, self.beta)
-        steadiness = ((cosine - floor) / (STEADY * (1 - floor))).clamp_(0, 1) * (pause == 0)
-        pause.sub_(1).clamp_(min=0).masked_fill_(cosine < 0, PAUSE)
-        relative_norms = norms / mean_norms
+        steadiness = ((cosine - floor) / (STEADY * (1 - floor))).clip(0, 1) * (pause == 0)
+        pause[:] = np.where(cosine < 0, PAUSE, np.maximum(pause - 1, 0))
+        relative_norms = statistics[4:] / mean_norm
         base = self.base_gains(relative_norms)
         if self.rising:
             return base
-        gain = self.ddp_ratio(relative_norms) * agreement / segment_dots(step, previous, lengths)
-        excess = (gain.clamp_(max=MAX_GAIN) - base).clamp_(min=0)
-        return (steadiness * excess).nan_to_num_(0.0) + base  # NaN if m or m' is 0
+        gain = self.ddp_ratio(relative_norms) * agreement / step_agreement
+        excess = steadiness * np.maximum(np.minimum(gain, MAX_GAIN) - base, 0)
+        return np.where(np.isnan(excess), 0, excess) + base  # NaN if m or m' is 0
 
-    def base_gains(self, norms: Tensor) -> Tensor:
+    def base_gains(self, norms: ndarray) -> ndarray:
         """Return each block's base gain b, given the workers' norms over the mean's.
 
         A constant b would resonate with the inner momentum, and diverge even on a quadratic. So b is at most that
         ratio, which is √n for noise, but 1 for an oscillation that all workers share.
         """
-        return norms.mean(0).nan_to_num_(1.0).clamp_(1, self.max_base_gain)
+        return np.minimum(np.fmax(norms.mean(0), 1), self.max_base_gain)  # fmax ignores NaN
 
-    def ddp_ratio(self, norms: Tensor) -> Tensor | float:
+    def ddp_ratio(self, norms: ndarray) -> ndarray | float:
         """Return G, the length of DDP's update over that of the workers' mean, given their norms over the mean's.
 
         Adam divides by the root of signal + noise, and DDP has 1/n of a worker's noise. So G is 1 if the workers agree,
@@ -126,11 +128,47 @@ class ProgressRule:
         n = len(self.shares) ** 2 / sum(share**2 for share in self.shares)  # the effective number of workers
         if n <= 1:
             return 1.0
-        squares = norms.square()
-        for row, share in zip(squares, self.shares, strict=True):
-            if share not in (0, 1):
-                row.div_(share)
-        noise = (squares.mean(0) - 1).clamp_(min=0) * (n / (n - 1))
-        signal = (1 - noise / n).clamp_(min=0)
+        squares = norms**2 / np.array([[share or 1.0] for share in self.shares])
+        noise = np.maximum(squares.mean(0) - 1, 0) * (n / (n - 1))
+        signal = np.maximum(1 - noise / n, 0)
         noise *= max(self.period, (1 + self.beta) / (1 - self.beta))
-        return torch.sqrt((signal + noise) / (signal + noise / n))
+        return np.sqrt((signal + noise) / (signal + noise / n))
+
+
+class ProgressState:
+    """Applies the rule to the blocks that this worker owns in one bucket.
+
+    Args:
+        rule: the rule at this sync; None leaves the outer steps as they are.
+        state: the runtime's slow state, from which that of blocks that have another owner now is dropped.
+        blocks: the blocks.
+        like: a tensor with the dtype and device of the state.
+    """
+
+    def __init__(self, rule: ProgressRule | None, state: State, blocks: OwnedRanges, like: Tensor) -> None:
+        self._rule = rule
+        for p, at in blocks.given_up(state, PREVIOUS_MEAN):
+            del state[p][PREVIOUS_MEAN][at], state[p][PAUSE_LEFT][at]
+        if rule is not None:
+            self._previous_mean = blocks.pack(state, PREVIOUS_MEAN, like)
+            self._pauses = blocks.pack(state, PAUSE_LEFT, like, rule.first_pause, per_element=False)
+
+    @contextmanager
+    def previous_mean(self, device: torch.device) -> Iterator[Tensor | None]:
+        """Yield m' on a device, to be replaced there by m; None without a rule."""
+        if self._rule is None:
+            yield None
+        else:
+            yield (values := self._previous_mean.to(device))
+            write_back(self._previous_mean, values)
+
+    def gains(self, statistics: Tensor | None) -> ndarray | None:
+        """Return :meth:`ProgressRule.gains`. The host computes these few numbers, which saves a GPU forty launches."""
+        if self._rule is None or statistics is None:
+            return None
+        copies = [fetched(statistics), fetched(self._pauses)]
+        numbers, pauses = (wait().numpy().astype(np.float64) for wait in copies)
+        with np.errstate(all="ignore"):
+            gains = self._rule.gains(numbers, pauses)
+        self._pauses.copy_(torch.from_numpy(pauses), non_blocking=True)
+        return gains

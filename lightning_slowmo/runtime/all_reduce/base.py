@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from functools import cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from torch import Tensor
 
@@ -23,7 +23,10 @@ Average = Callable[["OuterLoop", Bucket, Tensor], Callable[[], Tensor]]
 """Launches the all-reduce of a bucket, given its local values, and returns a function that waits for the average."""
 
 
-class FragmentMean(ABC):
+Loop = TypeVar("Loop", bound="OuterLoop", contravariant=True)
+
+
+class FragmentMean(ABC, Generic[Loop]):
     """The all-reduce of the rows that a sync sends. All workers get bit-identical results."""
 
     @property
@@ -42,22 +45,18 @@ class FragmentMean(ABC):
         return True
 
     @abstractmethod
-    def launch(self, loop: OuterLoop, slices: Slices) -> Iterator[InFlight]:
+    def launch(self, loop: Loop, slices: Slices) -> Iterator[InFlight]:
         """Collective: launch the all-reduces of some rows as the result is iterated, and yield one per bucket."""
 
-    def fragment_bytes(self, loop: OuterLoop, slices: Slices) -> int:
+    @abstractmethod
+    def fragment_bytes(self, loop: Loop, slices: Slices) -> int:
         """Return the bytes that a worker sends for some rows. Only a :attr:`separable` all-reduce is asked."""
-        return sum(self.bytes_sent(loop, bucket) for bucket in loop._buckets(slices))
-
-    def bytes_sent(self, runtime: OuterLoop, bucket: Bucket) -> int:
-        """Return the bytes that a worker sends for a bucket; by default those of an uncompressed ring."""
-        return all_reduce_bytes(sum(bucket.sizes) * precise(bucket.tensors[0].dtype).itemsize, runtime.workers.size)
 
     def release(self) -> None:
         """Drop all views and buffers that are kept between syncs."""
 
 
-class BucketMean(FragmentMean):
+class BucketMean(FragmentMean["OuterLoop"]):
     """An all-reduce that treats one bucket after another. It is an :data:`Average`."""
 
     @abstractmethod
@@ -68,6 +67,14 @@ class BucketMean(FragmentMean):
         """See :class:`FragmentMean`."""
         for bucket in loop._buckets(slices):
             yield self._launch_bucket(loop, bucket)
+
+    def fragment_bytes(self, loop: OuterLoop, slices: Slices) -> int:
+        """See :class:`FragmentMean`."""
+        return sum(self.bytes_sent(loop, bucket) for bucket in loop._buckets(slices))
+
+    def bytes_sent(self, runtime: OuterLoop, bucket: Bucket) -> int:
+        """Return the bytes that a worker sends for a bucket; by default those of an uncompressed ring."""
+        return all_reduce_bytes(sum(bucket.sizes) * precise(bucket.tensors[0].dtype).itemsize, runtime.workers.size)
 
     def _launch_bucket(self, loop: OuterLoop, bucket: Bucket) -> InFlight:
         values = bucket.read()
@@ -105,7 +112,7 @@ class CustomMean(BucketMean):
         return self._average(runtime, bucket, y)
 
 
-def as_fragment_mean(average: FragmentMean | Average | None) -> FragmentMean:
+def as_fragment_mean(average: FragmentMean[Any] | Average | None) -> FragmentMean[Any]:
     """Return the all-reduce that the argument ``average`` of an outer loop stands for."""
     if average is None:
         return EXACT

@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect
 from collections.abc import Callable, Iterable, Sequence
 from inspect import signature
-from itertools import accumulate, chain, pairwise
+from itertools import accumulate, pairwise
 from math import ceil, log2
 from typing import TYPE_CHECKING, Any
 
@@ -119,13 +119,10 @@ class Chunks:
         return self.compressor.decompress(message[: self.bytes[owner]], self.segments[owner], self.dtype)
 
 
-def reduce_by_width(
-    pieces: Sequence[tuple[Tensor, int]], reduce_fn: Callable[..., Tensor], blocks: Sequence[Sequence[int]] = ()
-) -> Tensor:
+def reduce_by_width(pieces: Sequence[tuple[Tensor, int]], reduce_fn: Callable[..., Tensor]) -> Tensor:
     """Reduce [workers, elements] tensors, each given with its row length, in few calls: a GPU's cost is per kernel.
 
-    Matrices whose widths round up to the same power of 4 are padded with zeros to one width, and reduced together. If
-    the tensors consist of several matrices each, ``blocks`` has the heights of these.
+    Matrices whose widths round up to the same power of 4 are padded with zeros to one width, and reduced together.
     """
     batches: dict[int, dict[int, Tensor]] = {}
     for index, (x, width) in enumerate(pieces):
@@ -135,8 +132,7 @@ def reduce_by_width(
         heights, widths = ([x.shape[dim] for x in batch.values()] for dim in (1, 2))
         padded = [x if x.shape[2] == max(widths) else pad(x, (0, max(widths) - x.shape[2])) for x in batch.values()]
         deltas = torch.cat(padded, 1) if padded[1:] else padded[0]
-        matrices = [*chain(*(blocks[index] for index in batch))] if blocks else heights
-        reduced = reduce_fn(deltas, heights=matrices) if max(widths) > 1 else deltas.mean(0)
+        reduced = reduce_fn(deltas, heights=heights) if max(widths) > 1 else deltas.mean(0)
         for index, rows, width in zip(batch, reduced.split(heights), widths, strict=True):
             results[index] = rows[:, :width]
     return torch.cat([results[index].flatten() for index in range(len(pieces))])

@@ -10,14 +10,15 @@ from torch import nn
 
 from benchmarks.sizes import MODELS
 from lightning_slowmo import Engine, Lean, Stages, Workers
-from lightning_slowmo.algorithms.lean.blocks import LARGEST_BLOCK, block_owners, block_shape, blocks_of, snap_to_blocks
+from lightning_slowmo.algorithms.lean.blocks import BLOCKS, LARGEST_BLOCK
 from lightning_slowmo.communication.buckets import ON_GPU
+from lightning_slowmo.compat.lean import BlocksOf08
 from lightning_slowmo.runtime.fragments import equal_slices
 from tests.algorithms.training import Problem, Training, assert_resumes_bit_exactly, differ, normal, same, train
 from tests.on_workers import simulate, taking_turns
 
 PERIOD = 6
-BLOCKS = slice(0, 75), slice(75, 150)
+ROWS = slice(0, 75), slice(75, 150)
 SMALL_RATE = Problem((((150, 40),),), ((0.002,),) * 30)
 ADAM = partial(torch.optim.Adam, betas=(0.0, 0.0), eps=0.1)  # each step is g / (|g| + 0.1)
 
@@ -32,7 +33,7 @@ def reference(n, adam):
         for step in range(sync * PERIOD, (sync + 1) * PERIOD):
             gradients = np.stack([SMALL_RATE.gradient(i, step, 0, local[i]) for i in range(n)])
             local -= 0.002 * (gradients / (abs(gradients) + 0.1) if adam else 0.5 * gradients)
-        for index, rows in enumerate(BLOCKS):
+        for index, rows in enumerate(ROWS):
             q = local[:, rows] - x[rows]
             m, norms = q.mean(0), np.linalg.norm(q, axis=2)
             u, _, vt = np.linalg.svd(m, full_matrices=False)
@@ -133,10 +134,10 @@ def test_an_oscillation_gets_no_gain_between_its_turning_points(table):
 @pytest.mark.parametrize("workers", [2, 8, 32])
 def test_owners_have_equal_shares_of_gpt2_and_each_block_is_in_one_fragment(workers):
     model = [torch.empty(shape, device="meta") for shape in MODELS["gpt2"]]
-    owners, loads = block_owners(model, workers), np.zeros((12, workers))
+    owners, loads = BLOCKS.owners(model, workers), np.zeros((12, workers))
     for load, fragment in zip(loads, equal_slices(model, 12), strict=True):
-        for p, rows in snap_to_blocks(fragment).items():
-            for block in blocks_of(p, rows):
+        for p, rows in BLOCKS.snap(fragment).items():
+            for block in BLOCKS.of(p, rows):
                 load[owners[p].pop(block.start)] += len(block) * p.numel() // len(p)
     assert not any(owners.values())
     assert np.ptp(loads.sum(0)) <= 32 * 3072  # the largest block
@@ -149,9 +150,9 @@ def test_owners_have_equal_shares_of_gpt2_and_each_block_is_in_one_fragment(work
 )
 def test_blocks_cover_a_tensor_with_long_rows_and_have_a_bounded_size(shape):
     p = torch.empty(shape, device="meta")
-    width = block_shape(p).width
-    pieces = [rows for fragment in equal_slices([p], 3) for rows in snap_to_blocks(fragment).values()]
-    blocks = [block for rows in pieces for block in blocks_of(p, rows)]
+    width = BLOCKS.shape(p).width
+    pieces = [rows for fragment in equal_slices([p], 3) for rows in BLOCKS.snap(fragment).values()]
+    blocks = [block for rows in pieces for block in BLOCKS.of(p, rows)]
     assert [0, *(block.stop for block in blocks)] == [*(block.start for block in blocks), p.numel() // width]
     assert max(map(len, blocks)) * width <= LARGEST_BLOCK
 
@@ -169,7 +170,7 @@ def test_blocks_cover_a_tensor_with_long_rows_and_have_a_bounded_size(shape):
 )
 def test_convolutions_and_ordinary_matrices_are_not_cut_further(shape):
     p = torch.empty(shape, device="meta")
-    assert blocks_of(p) == blocks_of(p, bounded=False)
+    assert BLOCKS.of(p) == BlocksOf08().of(p)
 
 
 @taking_turns(3)

@@ -224,7 +224,7 @@ def test_the_background_thread_gives_the_bits_of_the_training_thread(workers):
     finally:
         buckets.LARGEST = usual
     same(ours, simulate(2, steps_with_a_validation)[workers.rank], 0)
-    pipeline = ["send_to_owners", *["send_to_owners", "gather_from_owners"] * 4, "gather_from_owners"]
+    pipeline = ["send_to_owners", *["send_to_owners", "gather_from_owners"] * 3, "gather_from_owners"]
     assert [name for name, on_main_thread in launched if not on_main_thread][: len(pipeline)] == pipeline
 
 

@@ -1,4 +1,4 @@
-"""The wire format of embedding tables: one quantization scale per row, and one more number from the optimizer."""
+"""The wire format of embedding tables in the all-reduce of 0.6 and 0.7, whose messages have equal sizes."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ class EmbeddingChunks(Chunks):
 
     def _encode(self, rows: Tensor, *headers: Tensor) -> tuple[Tensor, Callable[[], Tensor]]:
         """Quantize [chunks, height, width], which is overwritten; also return a function that dequantizes it."""
-        scales, codes = self.compressor.codes(rows, torch.tensor(self.width**0.5, dtype=torch.float32))
+        scales, codes = self.compressor._codes(rows, torch.tensor(self.width**0.5, dtype=torch.float32))
         header = torch.cat([scales, *headers], 1).to(HEADER)
         messages = torch.cat([header.view(torch.uint8), pack(codes.flatten(1), self.compressor.bits)], 1)
         return messages, lambda: self.compressor.values(header[:, : self.height].to(self.dtype), codes, out=rows)

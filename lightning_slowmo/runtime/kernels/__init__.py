@@ -1,0 +1,51 @@
+"""The arithmetic of a sync on whole buckets. ``plain.py`` defines it, and ``fused.py`` is its faster twin for CPUs."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Iterable
+from functools import cache
+from importlib.util import find_spec
+
+import torch
+from torch import Tensor
+
+from lightning_slowmo.communication.buckets import precise
+from lightning_slowmo.runtime.kernels.plain import Kernels
+
+SWITCH = "SLOWMO_KERNELS"
+"""The environment variable that selects the plain kernels on a CPU, with the value ``plain``."""
+
+PLAIN = Kernels()
+
+
+def kernels_for(parameters: Iterable[Tensor]) -> Kernels:
+    """Return the fused kernels if numba is installed and some parameters sync in float32 on a CPU; else the plain ones.
+
+    Raises:
+        ValueError: if :data:`SWITCH` has an unknown value.
+    """
+    choice = os.environ.get(SWITCH, "")
+    if choice not in ("", "plain"):
+        raise ValueError(f"{SWITCH} must be 'plain' or unset, got {choice!r}.")
+    if choice == "plain" or not any(p.is_cpu and precise(p.dtype) == torch.float32 for p in parameters):
+        return PLAIN
+    return _load_fused()
+
+
+@cache
+def _load_fused() -> Kernels:
+    """Import numba, and compile the kernels or read them from its cache."""
+    if find_spec("numba") is None:
+        return PLAIN
+    try:
+        from lightning_slowmo.runtime.kernels.fused import FusedKernels
+    except ImportError as error:
+        warnings.warn(
+            f"numba is installed but cannot be imported ({error}), so syncs take the slower plain kernels. Upgrade "
+            f"numba, or set {SWITCH}=plain.",
+            stacklevel=2,
+        )
+        return PLAIN
+    return FusedKernels()

@@ -1,0 +1,203 @@
+"""The kernels in plain torch. They are the interface and the reference, and they are what a GPU runs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn.functional import pad
+
+from lightning_slowmo.communication.buckets import Bucket, repeated, segment_dots, segment_norms
+from lightning_slowmo.compression.owner_messages import OwnerMessages
+from lightning_slowmo.compression.segments import joined
+from lightning_slowmo.runtime.kernels.owned_blocks import Batch, OwnedBlocks
+from lightning_slowmo.runtime.orthogonalize import in_blocks, orthogonalized
+from lightning_slowmo.runtime.row_rules import embedding_step, match_norms
+
+
+@dataclass(frozen=True)
+class RowRule:
+    """How an owner reduces the rows of a matrix: see :mod:`~lightning_slowmo.runtime.row_rules`.
+
+    Attributes:
+        match_norms: True for ``norm_matched_mean``, and False for ``orthogonalized_mean``.
+        shares: the workers' weights; empty if they are equal.
+    """
+
+    match_norms: bool
+    shares: Sequence[float] = ()
+
+    def __call__(self, mean: Tensor, norms: Tensor, heights: Sequence[int]) -> Tensor:
+        """Return the outer steps of blocks of some heights, given their mean and each worker's norm of each row."""
+        if mean.is_cpu and len(heights) == 1:  # without heights, a block that is not dense is not orthogonalized
+            heights = ()
+        if self.match_norms:
+            return match_norms(mean, norms, self.shares, heights)
+        return in_blocks(orthogonalized, mean, heights)
+
+
+class Reduction(NamedTuple):
+    """The result of reducing blocks.
+
+    Attributes:
+        steps: the outer steps d, as consecutive vectors of whole blocks.
+        statistics: a column for each block, with |m|, |m'|, <m, m'>, <d, m'>, and the norm of each worker's
+            pseudo-gradient. m is the workers' mean, and m' that of the previous sync. None if m' is not kept.
+    """
+
+    steps: list[Tensor]
+    statistics: Tensor | None
+
+
+class Kernels:
+    """The steps of a quantized all-reduce with error feedback. Each call handles all blocks of a bucket.
+
+    Implementations may round differently, except in :meth:`add_decoded`: its results are the global parameters, which
+    must be bit-identical on all workers.
+    """
+
+    name = "plain"
+
+    def decodes_in_place(self, wire: OwnerMessages, messages: Tensor) -> bool:
+        """Return whether :meth:`encode` and :meth:`add_decoded` need no vector of the bucket's length for this format.
+
+        If they do, the result of an all-reduce is better decoded ahead of the outer step, in the background.
+        """
+        return False
+
+    def encode(
+        self,
+        wire: OwnerMessages,
+        values: Tensor,
+        anchor: Bucket | None,
+        share: float,
+        residual: Bucket,
+        out: Tensor,
+        scratch: Tensor | None = None,
+        generator: torch.Generator | None = None,
+    ) -> None:
+        """Add the pseudo-gradient to the residual, and move all that the compressor can send of it into messages.
+
+        Args:
+            wire: the format of the messages.
+            values: this worker's parameters as a vector, which is only read. Like the buckets, it may be offloaded.
+            anchor: the global parameters; None if they have been subtracted from ``values``.
+            share: this worker's weight.
+            residual: the error-feedback residual.
+            out: the bytes of all owners' messages, on the device that computes.
+            scratch: a vector like ``values`` on that device, which saves allocating one.
+            generator: the source of the compressor's randomness.
+        """
+        delta = values.to(out.device, copy=True) if scratch is None else scratch.copy_(values)
+        if anchor:
+            anchor.add_to(delta, -1)
+        if share != 1:
+            delta.mul_(share)
+        wire.encode(residual.add_to(delta), out, generator)
+        residual.write(delta)
+
+    def reduce(self, owned: OwnedBlocks, messages: Tensor, rule: RowRule, previous: Tensor | None) -> Reduction:
+        """Decode each worker's message for an owner's blocks, and reduce each block to its outer step.
+
+        Args:
+            owned: the blocks.
+            messages: the messages, as [workers, bytes].
+            rule: the reduction of matrices. Vectors take the mean.
+            previous: the mean of the previous sync, which is replaced by this one's; None to skip the statistics.
+        """
+        batches, steps, statistics = owned.batches(messages), [], []
+        decoded = owned.wire.decode_batches(messages, [batch.blocks for batch in batches])
+        for batch, deltas in zip(batches, decoded, strict=True):
+            mean = deltas.mean(0)
+            step, norms = _reduce_batch(batch, deltas, mean, rule)
+            steps.append(step)
+            if previous is not None:
+                norms = segment_norms(norms, batch.heights)
+                statistics.append(_statistics(mean, norms, step, previous[batch.elements], batch.lengths))
+        return Reduction(steps, torch.cat(statistics, 1) if statistics else None)
+
+    def reduce_table(
+        self, owned: OwnedBlocks, messages: Tensor, rms: Tensor, shares: Sequence[float], previous: Tensor | None
+    ) -> Reduction:
+        """Do as :meth:`reduce` with an owner's rows of an embedding table, given the arguments of its rule."""
+        deltas = self._decode(owned.wire, messages)
+        step = embedding_step(deltas.view(*rms.shape, -1), rms, shares).view(-1)
+        if previous is None:
+            return Reduction([step], None)
+        norms = torch.linalg.vector_norm(deltas, dim=1, keepdim=True)
+        return Reduction([step], _statistics(deltas.mean(0), norms, step, previous, owned.wire.lengths))
+
+    def encode_steps(
+        self,
+        owned: OwnedBlocks,
+        steps: Sequence[Tensor],
+        gains: np.ndarray | None,
+        residual: Tensor,
+        out: Tensor,
+        generator: torch.Generator | None = None,
+    ) -> None:
+        """Do as :meth:`encode` with the ``steps`` of a :class:`Reduction`, times each block's gain if there are any."""
+        factors = None if gains is None else torch.from_numpy(gains).to(out.device, residual.dtype, non_blocking=True)
+        for batch, step in zip(owned.batches(out), steps, strict=True):
+            if factors is None:
+                residual[batch.elements].add_(step)
+            else:
+                own = factors[batch.blocks.start : batch.blocks.stop]
+                residual[batch.elements].addcmul_(step, repeated(own, batch.lengths))
+        owned.wire.encode(residual, out, generator)
+
+    def add_decoded(self, wire: OwnerMessages, messages: Tensor, target: Bucket) -> None:
+        """Decode all owners' messages, and add their values to a bucket."""
+        target.add(wire.decode(messages, messages.new_empty(wire.starts[-1], dtype=wire.dtype)))
+
+    def merge_progress(
+        self, parameters: Bucket, sent: Tensor, anchor: Bucket, keep: float, residual: Bucket, share: float
+    ) -> None:
+        """Continue from new global parameters, and divide the progress that a worker has made during the overlap.
+
+        Args:
+            parameters: the worker's parameters.
+            sent: their values at the sync, which may be overwritten.
+            anchor: the new global parameters.
+            keep: the fraction of the progress that stays in the parameters.
+            residual: the error-feedback residual, which takes the rest.
+            share: this worker's weight.
+        """
+        minus_progress = parameters.add_to(sent.to(parameters.tensors[0].device), -1)
+        torch._foreach_copy_(parameters.tensors, anchor.tensors)
+        parameters.add(minus_progress, -keep)
+        if keep < 1:
+            residual.add(minus_progress, (keep - 1) * share)
+
+    def _decode(self, wire: OwnerMessages, messages: Tensor) -> Tensor:
+        """Decode [workers, bytes] into [workers, elements]."""
+        return next(wire.decode_batches(messages, [range(len(wire.lengths))]))
+
+
+def _reduce_batch(batch: Batch, deltas: Tensor, mean: Tensor, rule: RowRule) -> tuple[Tensor, Tensor]:
+    """Return the outer steps of a batch as a vector, and the norms of its rows as [workers, rows]."""
+    steps, all_norms = [], []
+    for runs in batch.stacks:
+        rows = [deltas[:, run.elements].unflatten(1, (-1, run.width)) for run in runs]
+        all_norms.append(norms := joined([torch.linalg.vector_norm(x, dim=-1) for x in rows], 1))
+        if (width := max(run.width for run in runs)) == 1:
+            steps.append(mean[runs[0].elements])
+            continue
+        means = [mean[run.elements].view(-1, run.width) for run in runs]
+        padded = joined([pad(x, (0, width - x.shape[1])) if x.shape[1] < width else x for x in means])
+        reduced = rule(padded, norms, [height for run in runs for height in run.heights])
+        pairs = zip(reduced.split_with_sizes([len(x) for x in means]), runs, strict=True)
+        steps += [x[:, : run.width].flatten() for x, run in pairs]
+    return joined(steps), joined(all_norms, 1)
+
+
+def _statistics(mean: Tensor, norms: Tensor, step: Tensor, previous: Tensor, lengths: Sequence[int]) -> Tensor:
+    """Return the statistics of a :class:`Reduction`, given the workers' norms, and replace ``previous`` by ``mean``."""
+    mean_norms = [segment_norms(x, lengths) for x in (mean, previous)]
+    dots = [segment_dots(x, previous, lengths) for x in (mean, step)]
+    previous.copy_(mean)
+    return torch.cat([torch.stack([*mean_norms, *dots]), norms])
