@@ -118,6 +118,7 @@ def slurm_request(*overrides):
     [
         (["experiment=imagenet/sgp,imagenet/ar_sgd"], [32, 8, 8, 9]),
         (["experiment=imagenet/sgp", "hydra.launcher.cpus_per_task=2"], [32, 8, 8, 2]),
+        (["experiment=imagenet/sgp", "data.root=${oc.env:ONLY_IN_A_JOB}/imagenet"], [32, 8, 8, 9]),
         (["experiment=imagenet/sgp", "trainer=simulated"], [1, 1, 1, 9]),
         (
             ["experiment=digits/sgp", "optimizer.lr=interval(0.1,1)", "data.batch_size=int(interval(4,9))"],
