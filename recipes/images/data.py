@@ -20,6 +20,7 @@ from torchvision.transforms import v2
 
 from recipes.images import files
 from recipes.images.batches import Batch, Batches, CropAndFlip, Normalize, TensorBatches, skewed
+from recipes.images.crops import CentreCrop, RandomCrop, Standardize
 from recipes.images.decoding import WHITE_16_BIT, decoded, load, white_level
 from recipes.images.files import Images
 from recipes.images.layouts import find_images
@@ -379,12 +380,9 @@ class ImageNet(L.LightningDataModule):
         self.held_out = held_out
         self.batch_size, self.test_batch_size, self.num_workers = batch_size, test_batch_size, num_workers
         self._found: dict[str, list[tuple[str, int]]] = {}
-        last = [v2.ToDtype(torch.float32, scale=True), v2.Normalize(self.MEAN, self.STD)]
-        image = v2.ToImage()
-        self.train_transform = v2.Compose(
-            [image, v2.RandomResizedCrop(size, antialias=True), v2.RandomHorizontalFlip(), *last]
-        )
-        self.test_transform = v2.Compose([image, v2.Resize(resize, antialias=True), v2.CenterCrop(size), *last])
+        standardize = Standardize(self.MEAN, self.STD)
+        self.train_transform = v2.Compose([RandomCrop(size), standardize])
+        self.test_transform = v2.Compose([CentreCrop(size, resize), standardize])
 
     def prepare_data(self) -> None:
         """Check that the images exist. In a Trainer :meth:`setup` does, as the other ranks would wait here."""

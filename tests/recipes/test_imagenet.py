@@ -1,4 +1,4 @@
-"""The ImageNet recipe: the layouts of its downloads, its schedule and its first weights."""
+"""The ImageNet recipe: the layouts of its downloads, its crops, its schedule and its first weights."""
 
 import subprocess
 import tarfile
@@ -12,6 +12,7 @@ from omegaconf import OmegaConf
 from PIL import Image
 from scipy.io import savemat
 from torchvision import models
+from torchvision.transforms import v2
 
 from recipes.images import ImageNet
 from recipes.images.networks import imagenet_resnet50
@@ -176,3 +177,19 @@ def test_a_row_that_an_older_version_started_keeps_its_schedule_and_first_weight
     saved["run"]["overrides"] = list(row)
     prepare(saved | {"versions": {"lightning_slowmo": "0.8.0"}}, Plan(None))
     assert not differing(settings(saved), settings_of([*row, *legacy_overrides(tmp_path, row)]))
+
+
+@pytest.mark.parametrize(("shape", "size", "resize"), [((64, 64), 32, 36), ((375, 500), 224, 256), ((90, 5), 8, 8)])
+def test_crops_equal_those_of_torchvisions_transforms_with_the_same_seed(shape, size, resize):
+    image = Image.fromarray(np.random.default_rng(0).integers(256, size=(*shape, 3), dtype=np.uint8))
+    data = ImageNet("unread", size=size, resize=resize)
+    last = [v2.ToDtype(torch.float32, scale=True), v2.Normalize(data.MEAN, data.STD)]
+    for ours, crop in (
+        (data.train_transform, [v2.RandomResizedCrop(size, antialias=True), v2.RandomHorizontalFlip()]),
+        (data.test_transform, [v2.Resize(resize, antialias=True), v2.CenterCrop(size)]),
+    ):
+        crops = []
+        for transform in (ours, v2.Compose([v2.ToImage(), *crop, *last])):
+            torch.manual_seed(0)
+            crops.append(torch.stack([transform(image) for _ in range(10)]))
+        assert torch.equal(*crops)
