@@ -38,7 +38,7 @@ hydra:
 
           slowmo-train experiment=digits/slowmo
           slowmo-train --multirun experiment=digits/slowmo seed=1,2,3 strategy.algorithm.slow_momentum=0,0.6
-  run:  # named after the time in microseconds; under torchrun or SLURM so that all ranks share it
+  run:  # named after the time in microseconds; under torchrun after the second and the launch; in SLURM after the job
     dir: outputs/${oc.env:LIGHTNING_SLOWMO_FOLDER,${now:%Y-%m-%d}/${now:%H-%M-%S}_${oc.env:LIGHTNING_SLOWMO_LAUNCH,${now:%f}}}
   sweep:
     dir: multirun/${oc.env:LIGHTNING_SLOWMO_FOLDER,${now:%Y-%m-%d}/${now:%H-%M-%S}_${oc.env:LIGHTNING_SLOWMO_LAUNCH,${now:%f}}}

@@ -39,7 +39,7 @@ def is_first_process() -> bool:
 
 
 def name_launch() -> None:
-    """Give all ranks that one torchrun or srun has started the same name for their default folder."""
+    """Give all ranks that one torchrun or srun has started the same suffix for their default folder."""
     if "LOCAL_RANK" in os.environ or "RANK" in os.environ:
         keys = ("MASTER_ADDR", "MASTER_PORT")
     elif int(os.environ.get("SLURM_STEP_NUM_TASKS", 1)) > 1:  # srun in an interactive allocation
