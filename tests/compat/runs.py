@@ -20,6 +20,7 @@ from dataclasses import replace
 import lightning as L
 import torch
 import torch.distributed as dist
+from packaging.version import Version
 from torch.distributed.fsdp import fully_shard
 
 import lightning_slowmo as ls
@@ -199,7 +200,7 @@ def pickle_models(folder):
     net = Net("plain").net
     optimizer = torch.optim.SGD(net.parameters(), 0.1)
     with ls.local_steps(net, optimizer) as steps:
-        if ls.__version__ >= "0.6":  # the hook of 0.5 could not be pickled
+        if Version(ls.__version__) >= Version("0.6"):  # the hook of 0.5 could not be pickled
             torch.save(net, f"{folder}/pickled during training.pt")
     torch.save(net, f"{folder}/pickled after training.pt")
     del steps  # the hooks live as long as the engine

@@ -10,6 +10,7 @@ from pkgutil import resolve_name
 
 import pytest
 import yaml
+from packaging.version import Version
 
 import lightning_slowmo
 from lightning_slowmo import compression
@@ -177,4 +178,4 @@ def test_the_citation_is_of_the_released_version():
     citation = yaml.safe_load((ROOT / "CITATION.cff").read_text())
     released = re.findall(r"^## \[(\d+\.\d+\.\d+)\]", (ROOT / "CHANGELOG.md").read_text(), flags=re.M)
     assert citation["version"] == released[0]
-    assert lightning_slowmo.__version__.removesuffix(".dev0") >= citation["version"]
+    assert Version(lightning_slowmo.__version__) >= Version(citation["version"])
