@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from copy import deepcopy
 from threading import current_thread
 from typing import Any
 from unittest.mock import patch
@@ -118,6 +119,12 @@ class OnCard(Tensor):
 
     def __reduce_ex__(self, protocol: Any) -> Any:  # what is saved can be loaded where there is no GPU
         return self.inner.__reduce_ex__(protocol)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Tensor:  # older versions of torch would copy the "meta" storage
+        copy = self.detach().clone().requires_grad_(self.requires_grad)
+        vars(copy).update(deepcopy({name: value for name, value in vars(self).items() if name != "inner"}, memo))
+        copy.grad = deepcopy(self.grad, memo)
+        return copy
 
     def __repr__(self, **_: Any) -> str:
         return f"OnCard({self.inner!r})"
