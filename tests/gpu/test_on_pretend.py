@@ -198,13 +198,13 @@ def test_the_host_waits_in_no_step_of_a_plain_loop(algorithm):
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
         waits = []
         with local_steps(model, optimizer, algorithm, workers) if algorithm else nullcontext():
-            for _ in range(9):
+            for _ in range(16):
                 model(torch.ones(2, 3, device=CARD)).square().mean().backward()
                 clip_grad_norm_(model.parameters(), 1.0)
                 optimizer.step()
                 optimizer.zero_grad()
                 waits.append(card.waits)
-        return waits[-2] - waits[2]  # without the start, and the end of the worker that gets there first
+        return waits[-2] - waits[8]  # between the checks of the guard at syncs 8 and 16, which wait
 
     with Pretend() as card:
         assert together(Workers.simulated(2), loop) == [0, 0]
