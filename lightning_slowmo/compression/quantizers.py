@@ -149,9 +149,16 @@ class Uniform(Compressor):
 
     def codes(self, rows: Tensor, sqrt_lengths: Tensor) -> tuple[Tensor, Tensor]:
         """Return the step size and codes of each row, overwriting ``rows``; ``sqrt_lengths`` excludes padding."""
-        return self._codes(rows, sqrt_lengths)
+        return self._nearest_levels(rows, sqrt_lengths, None)
 
     def _codes(self, rows: Tensor, sqrt_lengths: Tensor, out: Tensor | None = None) -> tuple[Tensor, Tensor]:
+        """Return :meth:`codes`, which a subclass may have overridden, with the codes in ``out`` if it is given."""
+        if type(self).codes is Uniform.codes:
+            return self._nearest_levels(rows, sqrt_lengths, out)
+        w, codes = self.codes(rows, sqrt_lengths)
+        return w, codes if out is None else out.copy_(codes)
+
+    def _nearest_levels(self, rows: Tensor, sqrt_lengths: Tensor, out: Tensor | None) -> tuple[Tensor, Tensor]:
         w = torch.linalg.vector_norm(rows, dim=-1).div_(sqrt_lengths).mul_(WIDTHS[self.bits - 1])
         if self.fit_range:  # two reductions are faster than allocating the absolute values
             w = torch.minimum(w, torch.maximum(rows.amax(-1), -rows.amin(-1)).div_(self._zero))

@@ -71,7 +71,7 @@ class LeanLoop(OuterLoop):
     def __init__(self, config: Lean, optimizer: Optimizer, workers: Workers) -> None:
         loop = config.outer_loop()
         held = [p for group in optimizer.param_groups for p in group["params"]]
-        self._kernels = kernels_for(held) if isinstance(loop.compressor, Uniform) else PLAIN
+        self._kernels = kernels_for(held) if type(loop.compressor) is Uniform else PLAIN  # a subclass may differ
         average = self._create_all_reduce(loop.compressor or Identity(), config.match_row_norms)
         arguments: dict[str, Any] = loop.loop_arguments() | {"average": average}
         super().__init__(optimizer, workers, **arguments)

@@ -78,7 +78,7 @@ class BucketPlan:
             widths += [width if p.dim() > 1 and len(p) > 1 else 1] * len(owned)  # a matrix of one row is a vector
         self.bucket, self.ranges = bucket, OwnedRanges(ownerships)
         if self.is_table and isinstance(compressor, Uniform):
-            compressor = RowUniform(compressor.bits, width, compressor.fit_range)
+            compressor = RowUniform.of(compressor, width)
         dtype = precise(bucket.tensors[0].dtype)
         self.wire = owner_messages(compressor, tuple(lengths), tuple(ranks), workers.size, dtype)
         self.owned = OwnedBlocks(self.wire.of_owner(workers.rank), widths) if widths else None

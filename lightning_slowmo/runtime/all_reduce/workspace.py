@@ -9,7 +9,7 @@ from torch import Tensor
 
 
 class Workspace:
-    """Hands out vectors from memory that grows to what the largest sync has taken.
+    """Hands out vectors from memory that follows what recent syncs have taken.
 
     Only the training thread uses it, so on a GPU the memory belongs to the training stream. It may be reset only when
     no collective and no checkpoint refers to its vectors any more.
@@ -28,9 +28,9 @@ class Workspace:
         return memory[start : start + length]
 
     def reset(self) -> None:
-        """Hand out the same memory again, after enlarging it to all that has been taken."""
+        """Hand out the same memory again, after resizing it if it was too small or much too large."""
         for (dtype, device), length in self._taken.items():
-            if (dtype, device) not in self._memory or len(self._memory[dtype, device]) < length:
+            if not length <= len(self._memory.get((dtype, device), ())) <= 1.5 * length:
                 self._memory.pop((dtype, device), None)  # before its successor is allocated
                 with torch.inference_mode(False):  # a worker may sync while it waits for a validation
                     self._memory[dtype, device] = torch.empty(length, dtype=dtype, device=device)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import os
 import warnings
-from collections.abc import Iterable
+from collections.abc import Sequence
 from functools import cache
 from importlib.util import find_spec
 
 import torch
 from torch import Tensor
 
-from lightning_slowmo.communication.buckets import precise
+from lightning_slowmo.communication.buckets import local_tensor, precise
 from lightning_slowmo.runtime.kernels.plain import Kernels
 
 SWITCH = "SLOWMO_KERNELS"
@@ -20,7 +20,7 @@ SWITCH = "SLOWMO_KERNELS"
 PLAIN = Kernels()
 
 
-def kernels_for(parameters: Iterable[Tensor]) -> Kernels:
+def kernels_for(parameters: Sequence[Tensor]) -> Kernels:
     """Return the fused kernels if numba is installed and some parameters sync in float32 on a CPU; else the plain ones.
 
     Raises:
@@ -31,6 +31,8 @@ def kernels_for(parameters: Iterable[Tensor]) -> Kernels:
         raise ValueError(f"{SWITCH} must be 'plain' or unset, got {choice!r}.")
     if choice == "plain" or not any(p.is_cpu and precise(p.dtype) == torch.float32 for p in parameters):
         return PLAIN
+    if any(p.requires_grad and type(local_tensor(p)) is not Tensor for p in parameters):
+        return PLAIN  # the slow state of a tensor subclass may keep its values anywhere
     return _load_fused()
 
 
