@@ -16,7 +16,7 @@ from unittest.mock import ANY
 import pytest
 
 from benchmarks.processes import free_port
-from lightning_slowmo.elastic.client import OtherVersion
+from lightning_slowmo.elastic.client import VERSION, OtherVersion
 from lightning_slowmo.elastic.rendezvous import (
     MAX_MESSAGE_BYTES,
     Rendezvous,
@@ -26,7 +26,7 @@ from lightning_slowmo.elastic.rendezvous import (
 )
 from tests.elastic.servers import STATUS, rendezvous
 
-HELLO = b'{"worker": "me", "trained": true, "waited": 1, "version": 6}\n'
+HELLO = b'{"worker": "me", "trained": true, "waited": 1, "version": %d}\n' % VERSION
 
 
 def join_sync(client: RendezvousClient, **more: Any) -> tuple[str, int, bool]:
@@ -115,7 +115,7 @@ def test_a_wrong_secret_is_rejected(capsys):
                 RendezvousClient(address, secret, expected=True)
         sent = b"".join(send_raw(address, HELLO + b'{"proof": "a guess"}\n' + json.dumps(STATUS).encode() + b"\n"))
         replies = {name: value for line in sent.splitlines() for name, value in json.loads(line).items()}
-        assert replies == {"number": ANY, "version": 6, "proof": ""}
+        assert replies == {"number": ANY, "version": VERSION, "proof": ""}
         assert sync(first, second) == [2, 2]
     output = capsys.readouterr().out
     assert output.count("127.0.0.1 failed authentication") == 1
@@ -131,7 +131,7 @@ def test_the_worker_authenticates_the_server():
             connection.settimeout(60)
             with connection, connection.makefile("rwb") as lines:
                 lines.write(
-                    json.dumps({"number": json.loads(lines.readline())["worker"], "version": 6}).encode() + b"\n"
+                    json.dumps({"number": json.loads(lines.readline())["worker"], "version": VERSION}).encode() + b"\n"
                 )
                 lines.flush()
                 lines.write(lines.readline())
@@ -253,7 +253,7 @@ def test_a_worker_is_admitted_only_if_it_raises_throughput(others, megabits, per
 
 def test_a_version_mismatch_is_reported(capsys):
     with rendezvous() as address:
-        assert send_raw(address, HELLO.replace(b', "version": 6', b"")) == {b""}
+        assert send_raw(address, HELLO.replace(b', "version": %d' % VERSION, b"")) == {b""}
     assert "127.0.0.1 has another version of lightning-slowmo." in capsys.readouterr().out
     with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor(1) as pool:
 
