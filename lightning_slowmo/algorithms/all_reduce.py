@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import math
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -11,6 +12,7 @@ from torch.nn import Module
 from torch.optim import Optimizer
 
 from lightning_slowmo.communication.buckets import Bucket, bucket_numel, buckets, trainable, wait_for
+from lightning_slowmo.communication.checksums import launch_finite_check
 from lightning_slowmo.communication.workers import SyncError, Workers
 from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.schedules import PostLocal
@@ -36,6 +38,11 @@ def gather_gradient_summary(workers: Workers, count: int, norm: float = 0.0) -> 
             "at every step. Give all workers the same number of batches, or use local steps, such as 'slowmo'."
         )
     return rows
+
+
+def finiteness(gradients: Sequence[Tensor]) -> float:
+    """Return the ``norm`` for :func:`gather_gradient_summary`: 0, or infinity if a gradient is not finite."""
+    return 0.0 if wait_for(launch_finite_check(gradients)) else math.inf
 
 
 def average_gradients(workers: Workers, optimizer: Optimizer) -> None:

@@ -21,14 +21,21 @@ import torch
 from torch import Tensor
 from torch.optim import Adam, Optimizer
 
-from lightning_slowmo.algorithms.all_reduce import GradientExchange, average_gradients, gather_gradient_summary
+from lightning_slowmo.algorithms.all_reduce import (
+    GradientExchange,
+    average_gradients,
+    finiteness,
+    gather_gradient_summary,
+)
 from lightning_slowmo.checks import check_integer, check_number
 from lightning_slowmo.communication.buckets import Bucket, buckets, local_tensor, wait_for
-from lightning_slowmo.communication.checksums import norms
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, Sign, check_compressor
 from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean
+from lightning_slowmo.runtime.all_reduce.workspace import Scratch
 from lightning_slowmo.runtime.base import Algorithm, Runtime
+from lightning_slowmo.runtime.kernels import PLAIN, Kernels, kernels_for_messages
+from lightning_slowmo.runtime.kernels.plain import AdamSettings
 
 
 @dataclass(frozen=True)
@@ -91,10 +98,15 @@ class SqueezedAdam(GradientExchange):
     replicated_keys = ("v",)
     counters = (*Runtime.counters, "norm")
 
+    _kernels: Kernels
+    _saves_before_update = False  # only an engine announces updates
+
     def __init__(self, config: APMSqueeze, optimizer: Optimizer, workers: Workers) -> None:
         super().__init__(optimizer, workers)
         self.config, self.norm = config, 0.0
         self.average = CompressedMean(config.compressor, message="model", seed=config.seed)
+        self._kernels = kernels_for_messages(optimizer, config.compressor)
+        self._scratch = Scratch(reuse=self._kernels is not PLAIN)
         self.warming_up: list[Tensor] = []
         self.exact: list[tuple[Bucket, Tensor]] = []
         self.compressed: list[tuple[Bucket, Tensor]] = []
@@ -102,8 +114,8 @@ class SqueezedAdam(GradientExchange):
     def after_backward(self) -> None:
         """Average the gradients during the warm-up; afterwards, save x."""
         groups, below = self.trained_groups(), self.config.uncompressed_below
-        norm = norms(p.grad for group in groups for p in group if p.grad is not None).sum()
-        finite = gather_gradient_summary(self.workers, 0, float(norm)).isfinite().all()
+        gradients = [p.grad for group in groups for p in group if p.grad is not None]
+        finite = gather_gradient_summary(self.workers, 0, finiteness(gradients)).isfinite().all()
         self.warming_up = [p for group in groups for p in group if "v" not in self.state[p]]
         if self.warming_up or not finite:  # the mean is not finite on any worker, so all gradient scalers skip the step
             average_gradients(self.workers, self.optimizer)
@@ -112,12 +124,22 @@ class SqueezedAdam(GradientExchange):
             p.grad = torch.zeros_like(p)  # so that Adam decays the momentum
         small = [[p for p in group if p.numel() < below] for group in frozen]
         large = [[p for p in group if p.numel() >= below] for group in frozen]
-        self.exact, self.compressed = ([(bucket, bucket.read()) for bucket in buckets(own)] for own in (small, large))
+        spare = [x for _, x in (*self.exact, *self.compressed)]
+        self.exact, self.compressed = ([(b, b.empty_vector(spare)) for b in buckets(own)] for own in (small, large))
+        if not self._saves_before_update:
+            self._save_x()
 
     def _before_update(self) -> None:
-        """Save x again: hooks may have changed the weights, and a step need not follow a backward pass."""
+        """Save x: hooks may have changed the weights since the backward pass, and a step need not follow one."""
+        self._saves_before_update = True
+        self._save_x()
+
+    def _save_x(self) -> None:
         for bucket, x in (*self.exact, *self.compressed):
-            x.copy_(bucket.read())
+            bucket.read_into(x)
+
+    def _release(self) -> None:
+        self._scratch.release()
 
     def sync(self) -> None:
         """Replace the local step by the paper's step."""
@@ -132,15 +154,15 @@ class SqueezedAdam(GradientExchange):
     def _step(self, bucket: Bucket, x: Tensor, average: Callable[[Bucket, Tensor], Callable[[], Tensor]]) -> None:
         """Step from x along the averaged momentum."""
         states = [self.optimizer.state[p] for p in bucket.parameters]
-        group, v = self.optimizer.param_groups[bucket.group], self.slow_bucket(bucket, "v").read()
+        group, v = self.optimizer.param_groups[bucket.group], self.slow_bucket(bucket, "v")
         momentum = Bucket(bucket.parameters, tensors=[state["exp_avg"] for state in states])
-        m = wait_for(average(bucket, momentum.read()))
+        m = wait_for(average(bucket, momentum.read_into(self._scratch.vector(bucket))))
         momentum.write(m)
         t = float(torch.stack([state["step"] for state in states]).max())
-        step = m.div_(v.sqrt().add_(group["eps"])).div_(1 - group["betas"][0] ** t)
-        step.add_(x, alpha=group["weight_decay"] * group["decoupled_weight_decay"])
-        # One bit cannot encode 0: elements with v = 0 would move by quantization noise divided by eps.
-        bucket.write(x.sub_(step.masked_fill_(v == 0, 0), alpha=float(group["lr"])))
+        gamma, decay = float(group["lr"]), group["weight_decay"] * group["decoupled_weight_decay"]
+        adam = AdamSettings(gamma, group["eps"], 1 - float(group["betas"][0]) ** t, decay)
+        # x = x - gamma m / (sqrt(v) + eps), except where v = 0: one bit cannot encode 0, and its noise would be huge.
+        self._kernels.preconditioned_step(bucket, x, m, v, adam)
 
     def _freeze(self) -> bool:
         """Freeze the second moments if the warm-up is over, and return whether it is."""

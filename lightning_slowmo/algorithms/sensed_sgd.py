@@ -30,6 +30,9 @@ from lightning_slowmo.compression import TopK, seeded_generator
 from lightning_slowmo.cost_model import EXCHANGES
 from lightning_slowmo.runtime.base import Algorithm, Runtime
 
+GROUP = 8
+"""The number of elements that :func:`largest` represents by their largest magnitude."""
+
 CORRECTIONS = 2
 """Gradient steps on the support of an estimate. With only one, some blocks do not converge."""
 
@@ -193,7 +196,13 @@ def hadamard(bits: int) -> Tensor:
 
 def largest(x: Tensor, k: int) -> Tensor:
     """Return the k largest elements of each column, and 0 for the others."""
-    indices = x.abs().topk(k, dim=0, sorted=False).indices
+    magnitudes, groups = x.abs(), len(x) // GROUP
+    if groups < 2 * k:
+        indices = magnitudes.topk(k, dim=0, sorted=False).indices
+    else:  # they are in the k groups with the largest maxima, which leaves few elements to sort
+        best = magnitudes.view(GROUP, groups, -1).amax(0).topk(k, dim=0, sorted=False).indices
+        candidates = torch.cat([best + member * groups for member in range(GROUP)])
+        indices = candidates.gather(0, magnitudes.gather(0, candidates).topk(k, dim=0, sorted=False).indices)
     return torch.zeros_like(x).scatter_(0, indices, x.gather(0, indices))
 
 

@@ -17,6 +17,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import reduce
 from math import ceil
 from typing import Any
 
@@ -24,12 +25,18 @@ import torch
 from torch import Tensor
 from torch.optim import SGD, Optimizer
 
-from lightning_slowmo.algorithms.all_reduce import GradientExchange, average_gradients, gather_gradient_summary
+from lightning_slowmo.algorithms.all_reduce import (
+    GradientExchange,
+    average_gradients,
+    finiteness,
+    gather_gradient_summary,
+)
 from lightning_slowmo.checks import check, check_fraction, check_integer, check_number
 from lightning_slowmo.communication.buckets import Bucket, copy_each, wait_for
-from lightning_slowmo.communication.checksums import norms
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import seeded_generator, top_indices
+from lightning_slowmo.compression.segments import joined
+from lightning_slowmo.compression.table import tile_numel
 from lightning_slowmo.runtime.base import Algorithm, Runtime, average
 
 
@@ -113,14 +120,14 @@ class SparseSGD(GradientExchange):
 
     @abstractmethod
     def exchange(self, large: Bucket, g: Tensor) -> Tensor:
-        """Return the shared sparse gradient for this worker's ``g``, and stage momentum and residual."""
+        """Return the shared sparse gradient, which may replace this worker's ``g``; stage momentum and residual."""
 
     def after_backward(self) -> None:
         """Replace the gradients, unless no worker has any. Missing gradients count as zero."""
         self.staged = []
         parameters = [p for p in self.trained_parameters() if p.numel()]
         gradients = [p.grad.to_dense() for p in parameters if p.grad is not None]
-        gathered = gather_gradient_summary(self.workers, len(gradients), float(norms(gradients).sum()))
+        gathered = gather_gradient_summary(self.workers, len(gradients), finiteness(gradients))
         if not gathered.isfinite().all():  # the mean is not finite on any worker, so all gradient scalers skip the step
             average_gradients(self.workers, self.optimizer)
         elif gathered[:, 0].any():
@@ -135,7 +142,10 @@ class SparseSGD(GradientExchange):
     def _replace(self, parameters: Sequence[Tensor], by: Callable[[Bucket, Tensor], Tensor]) -> None:
         if parameters:
             bucket = Bucket(parameters, tensors=[p.grad for p in parameters if p.grad is not None])
-            update = by(bucket, bucket.read().div_(self.loss_scale)).mul(self.loss_scale)
+            if self.loss_scale == 1:
+                update = by(bucket, bucket.read())
+            else:
+                update = by(bucket, bucket.read().div_(self.loss_scale)).mul(self.loss_scale)
             copy_each(bucket.tensors, bucket.pieces(update))  # this bucket may have several dtypes
 
     def momentum(self, bucket: Bucket, g: Tensor) -> Tensor:
@@ -171,7 +181,7 @@ class RunningSketchedSGD(SparseSGD):
         v[indices] = 0  # (5)
         if config.momentum_masking:
             u[indices] = 0
-        return torch.zeros_like(g).index_copy_(0, indices, means[largest])
+        return g.zero_().index_copy_(0, indices, means[largest])
 
 
 class CountSketch:
@@ -196,21 +206,32 @@ class CountSketch:
 
     def of(self, x: Tensor) -> Tensor:
         """Return the sketch of a vector."""
-        blocks = torch.nn.functional.pad(x, (0, -self.length % self.columns)).split(self.columns)
-        table = x.new_zeros(len(self.hashes), self.columns)
-        for row, hashes in zip(table, self.hashes, strict=True):
-            for block, (offset, sign) in zip(blocks, hashes, strict=True):
-                row.add_(block.roll(offset), alpha=sign)
-        return table
+        table = x.new_zeros(len(self.hashes), 2 * self.columns)  # the second half takes what a rotation wraps around
+        for block, hashes in zip(x.split(self.columns), zip(*self.hashes, strict=True), strict=True):
+            for row, (offset, sign) in zip(table, hashes, strict=True):
+                row[offset : offset + len(block)].add_(block, alpha=sign)
+        return table[:, : self.columns] + table[:, self.columns :]
 
     def estimate(self, table: Tensor) -> Tensor:
         """Estimate the elements of a vector: each by the median of the cells that it lies in."""
-        cells = [
-            torch.cat([row.roll(-offset).mul_(sign) for offset, sign in hashes])[: self.length]
-            for row, hashes in zip(table, self.hashes, strict=True)
-        ]
-        for turn in range(len(cells)):  # sort the rows: many times faster than torch.median
-            for i in range(turn % 2, len(cells) - 1, 2):
-                pair = cells[i : i + 2]
-                cells[i : i + 2] = torch.minimum(*pair), torch.maximum(*pair)
-        return cells[len(cells) // 2]
+        twice, blocks = table.repeat(1, 2), len(self.hashes[0])
+        signed, estimates = {1: twice, -1: -twice}, table.new_empty(blocks * self.columns)
+        at_once = max(1, tile_numel(table) // self.columns)
+        for first, out in zip(range(0, blocks, at_once), estimates.split(at_once * self.columns), strict=True):
+            cells = [
+                joined([signed[sign][row, offset : offset + self.columns] for offset, sign in hashes[first:][:at_once]])
+                for row, hashes in enumerate(self.hashes)
+            ]
+            out.copy_(median(cells))
+        return estimates[: self.length]
+
+
+def median(rows: list[Tensor]) -> Tensor:
+    """Return the elementwise median of an odd number of vectors, many times faster than ``torch.median``."""
+    for _ in range(len(rows) // 2):  # drop the largest of each column
+        largest, *others = rows
+        rows = []
+        for other in others:
+            rows.append(torch.minimum(largest, other))
+            largest = torch.maximum(largest, other)
+    return reduce(torch.maximum, rows)

@@ -9,7 +9,6 @@ import math
 import warnings
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any, Literal, get_args
 
 import numpy as np
@@ -19,12 +18,24 @@ from torch.optim import Optimizer
 
 from lightning_slowmo.algorithms.gossip import to_peers
 from lightning_slowmo.checks import check, check_choice, check_integer, check_number
-from lightning_slowmo.communication.buckets import buckets, local_tensor, precise, trainable, wait_for
+from lightning_slowmo.communication.buckets import (
+    Bucket,
+    buckets,
+    copy_each,
+    local_tensor,
+    precise,
+    trainable,
+    wait_for,
+)
 from lightning_slowmo.communication.sharding import sharding_of
 from lightning_slowmo.communication.workers import SimulatedWorkers, Workers
 from lightning_slowmo.compression import Compressor, SignTopK, TopK, check_compressor
 from lightning_slowmo.runtime.all_reduce.compressed import bucket_generator
+from lightning_slowmo.runtime.all_reduce.workspace import Scratch
 from lightning_slowmo.runtime.base import Algorithm, Runtime, average
+from lightning_slowmo.runtime.kernels import PLAIN, Kernels, kernels_for_messages
+from lightning_slowmo.runtime.kernels.codec import Codec
+from lightning_slowmo.runtime.offload import on_device_of
 from lightning_slowmo.runtime.schedules import Schedule, check_sync_every
 from lightning_slowmo.topology import freeze, make
 
@@ -81,6 +92,8 @@ class CompressedGossip(Runtime):
 
     needs_fixed_workers = True
 
+    _kernels: Kernels
+
     def __init__(
         self, optimizer: Optimizer, workers: Workers, config: Any, gamma: float | None, cold_syncs: float
     ) -> None:
@@ -88,6 +101,8 @@ class CompressedGossip(Runtime):
         self.config, self.gamma, self.cold_syncs = config, gamma, cold_syncs
         self.trigger = getattr(config, "trigger", Threshold())
         self.W = make(config.topology, config.mixing).on(workers.size)
+        self._kernels = kernels_for_messages(optimizer, config.compressor)
+        self._scratch = Scratch(reuse=self._kernels is not PLAIN)
 
     def start(self) -> None:
         """Initialize the estimates; the parameters are equal on all workers."""
@@ -99,7 +114,7 @@ class CompressedGossip(Runtime):
 
     def sync(self) -> None:
         """Send the compressed change if the trigger fires, and move towards the neighbours' estimates."""
-        groups, i, C = self.trained_groups(), self.workers.rank, self.config.compressor
+        groups, i, C, kernels = self.trained_groups(), self.workers.rank, self.config.compressor, self._kernels
         self.steps_since_sync = 0
         # Compressed messages would need many rounds for an overwritten or a new tensor: it restarts from its average.
         restarted = [p for group in groups for p in group if p in self.overwritten or "h" not in self.state[p]]
@@ -112,45 +127,53 @@ class CompressedGossip(Runtime):
         w_ii, sends, receives = self.W.exchange(i, self.syncs)
         to, sources = [j for j, _ in sends if triggered[i]], {j: w_ij for j, w_ij in receives if triggered[j]}
         generators: dict[Hashable, torch.Generator] = {}
-        for bucket in buckets(groups):
-            sharding = sharding_of(bucket.parameters[0])
+        for x in buckets(groups):
+            sharding = sharding_of(x.parameters[0])
             if C.stochastic and sharding not in generators:
-                generators[sharding] = bucket_generator(self.config.seed, self, bucket)
-            x, estimate, mix = bucket.read(), self.slow_bucket(bucket, "h"), self.slow_bucket(bucket, "Wh")
-            h, Wh = estimate.read().to(x.device), mix.read().to(x.device)
-            message = C.compress(x - h, bucket.sizes, generators.get(sharding)) if triggered[i] else None
-            q = self._exchange(message, to, list(sources), bucket.sizes, x)
-            if triggered[i]:
-                h += q[i]
-                Wh.add_(q[i], alpha=w_ii)
-            for j, w_ij in sources.items():
-                Wh.add_(q[j], alpha=w_ij)
-            estimate.write(h)
-            mix.write(Wh)
-            bucket.write(Wh if self.gamma is None else x.add_(Wh - h, alpha=self.gamma))
+                generators[sharding] = bucket_generator(self.config.seed, self, x)
+            codec = kernels.codec(C, x.sizes, precise(x.tensors[0].dtype))
+            with on_device_of(x, self.slow_bucket(x, "h")) as h, on_device_of(x, self.slow_bucket(x, "Wh")) as Wh:
+                message = codec.encode(self._difference(x, h), generators.get(sharding)) if triggered[i] else None
+                q = self._exchange(codec, message, to, list(sources), x.tensors[0].device)
+                if triggered[i]:
+                    q[i].add_to(h)
+                    q[i].add_to(Wh, w_ii)
+                for j, w_ij in sources.items():
+                    q[j].add_to(Wh, w_ij)
+                if self.gamma is None:
+                    copy_each(x.tensors, Wh.tensors)
+                else:
+                    kernels.add_difference(x, Wh, h, self.gamma)
         self.skipped = int(not triggered[i])
         self.syncs += 1
         if self.syncs < self.cold_syncs:
             self.restart()
 
-    def _exchange(self, message: Tensor | None, to: list[int], sources: list[int], sizes: list[int], x: Tensor) -> Any:
+    def _difference(self, x: Bucket, h: Bucket) -> Tensor:
+        return self._kernels.difference(x, h, self._scratch.vector(x))
+
+    def _release(self) -> None:
+        self._scratch.release()
+
+    def _exchange(
+        self, codec: Codec, message: Tensor | None, to: list[int], sources: list[int], device: torch.device
+    ) -> Any:
         """Collective: send a message, if any; return the decoded messages of this worker and its sources, by rank."""
-        C, workers = self.config.compressor, self.workers
-        decode = partial(C.decompress, segments=sizes, dtype=x.dtype)
-        payload = x.new_empty(C.payload_bytes(sizes, x.dtype), dtype=torch.uint8) if message is None else message
-        incoming, own = workers.send(payload, to, sources), None if message is None else decode(message)
+        workers = self.workers
+        payload = torch.empty(codec.nbytes, dtype=torch.uint8, device=device) if message is None else message
+        incoming, own = workers.send(payload, to, sources), None if message is None else codec.decode(message)
         if isinstance(workers, SimulatedWorkers):  # equal payloads decode to equal bits, so one decoding serves all
             return workers.gather_objects(own)
-        return {workers.rank: own} | dict(zip(sources, map(decode, incoming()), strict=True))
+        return {workers.rank: own} | dict(zip(sources, map(codec.decode, incoming()), strict=True))
 
     def _triggered(self, groups: Sequence[Sequence[Tensor]]) -> list[bool]:
         """Collective: return for each worker whether |x - h|² > c eta² over the whole model."""
         c, moved = self.trigger.at(self.syncs), 0.0
         if not c:
             return [True] * self.workers.size
-        for bucket in buckets(groups):
-            x, eta = bucket.read(), max(self.rates[bucket.group], 1e-30)
-            moved += float(x.sub_(self.slow_bucket(bucket, "h").read().to(x.device)).norm() / eta) ** 2
+        for x in buckets(groups):
+            eta = max(self.rates[x.group], 1e-30)
+            moved += float(self._difference(x, self.slow_bucket(x, "h")).norm() / eta) ** 2
         triggered = torch.tensor([moved > c], device=self.optimizer.param_groups[0]["params"][0].device)
         return wait_for(self.workers.all_gather(triggered))[:, 0].tolist()
 

@@ -64,7 +64,7 @@ class EmbeddingChunks(Chunks):
             x.sub_(decoded().view(-1)[: len(x)])
         return messages[0]
 
-    def reduce(self, messages: Tensor, reduce_fn: Any = None) -> Tensor:
+    def reduce(self, messages: Tensor, reduce_fn: Any = None, scratch: Tensor | None = None) -> Tensor:
         """Decode every worker's message for this worker's rows, and apply ``rule``."""
         (deltas, rms), count = self._decode(messages, headers=2), self.counts[self.workers.rank]
         return self.rule(deltas[:, :count], rms[:, :count], self.workers.shares).view(-1)

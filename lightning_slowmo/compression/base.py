@@ -77,11 +77,8 @@ class Compressor(ABC):
         check("generator", generator, not self.stochastic or generator is not None, "a torch.Generator")
         if not x.numel():
             return torch.zeros(self.payload_bytes(segments, x.dtype), dtype=torch.uint8, device=x.device)
-        # Unlike a generator, a seed works on every device, and RandomK can send it instead of indices.
-        seed = int(torch.randint(2**62, (), generator=generator, device=generator.device)) if generator else None
-        parts = self._encode(x.detach().to(compute_dtype(x.dtype)), segments, seed)
-        layout = self._layout(segments, x.dtype)
-        return torch.cat([part.to(kind).view(torch.uint8) for part, (kind, _) in zip(parts, layout, strict=True)])
+        parts = self._encode(x.detach().to(compute_dtype(x.dtype)), segments, draw_seed(generator))
+        return self._joined(parts, segments, x.dtype)
 
     def decompress(self, payload: Tensor, segments: Sequence[int], dtype: torch.dtype = torch.float32) -> Tensor:
         """Decode a payload; equal payloads give equal bits on all workers.
@@ -96,11 +93,18 @@ class Compressor(ABC):
         """
         if not sum(segments):
             return torch.empty(0, dtype=dtype, device=payload.device)
+        return self._decode(self._split(payload, segments, dtype), segments).to(dtype)
+
+    def _joined(self, parts: Sequence[Tensor], segments: Sequence[int], dtype: torch.dtype) -> Tensor:
+        """Return the payload with these parts."""
+        layout = self._layout(segments, dtype)
+        return torch.cat([part.to(kind).view(torch.uint8) for part, (kind, _) in zip(parts, layout, strict=True)])
+
+    def _split(self, payload: Tensor, segments: Sequence[int], dtype: torch.dtype) -> list[Tensor]:
+        """Return the parts of a payload. They are copies, because ``view()`` needs aligned memory."""
         layout = self._layout(segments, dtype)
         parts = payload.split([kind.itemsize * length for kind, length in layout])
-        # Cloning aligns the memory, which view() requires.
-        typed = [part.clone().view(kind) for part, (kind, _) in zip(parts, layout, strict=True)]
-        return self._decode(typed, segments).to(dtype)
+        return [part.clone().view(kind) for part, (kind, _) in zip(parts, layout, strict=True)]
 
 
 @dataclass(frozen=True)
@@ -127,6 +131,11 @@ def check_compressor(value: object) -> None:
 def compute_dtype(dtype: torch.dtype) -> torch.dtype:
     """Return the dtype of scales and arithmetic for vectors of ``dtype``."""
     return torch.float64 if dtype == torch.float64 else torch.float32
+
+
+def draw_seed(generator: torch.Generator | None) -> int | None:
+    """Return the seed of one message. Unlike a generator, it works on every device, and RandomK can send it."""
+    return int(torch.randint(2**62, (), generator=generator, device=generator.device)) if generator else None
 
 
 def seeded_generator(seed: int, rank: int = 0, round: int = 0, device: torch.device | str = "cpu") -> torch.Generator:

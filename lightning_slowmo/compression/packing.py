@@ -85,7 +85,7 @@ def encode_indices(indices: Tensor, length: int) -> Tensor:
     """
     low, size = _index_code(length, len(indices))
     ones = (indices >> low) + torch.arange(len(indices), device=indices.device) if low else indices
-    bitmap = torch.zeros(length, dtype=torch.uint8, device=indices.device).index_fill_(0, ones, 1)
+    bitmap = torch.zeros(size or length, dtype=torch.uint8, device=indices.device).index_fill_(0, ones, 1)
     return torch.cat([pack(indices, low), pack(bitmap[:size], 1)])
 
 

@@ -17,7 +17,7 @@ from lightning_slowmo.compression.packing import (
     packed_bytes,
     unpack,
 )
-from lightning_slowmo.compression.segments import from_rows, row_counts, sqrt_row_lengths, to_rows
+from lightning_slowmo.compression.segments import from_rows, row_counts, row_lengths, sqrt_row_lengths, to_rows
 
 WIDTHS = (1.596, 1.224, 0.6508, 0.3534, 0.1932, 0.1055, 0.0573, 0.0309)
 """Step sizes with the least squared error for a standard normal distribution, for 1 to 8 bits."""
@@ -84,15 +84,23 @@ class QSGD(Compressor):
         norm.clamp_(min=torch.finfo(norm.dtype).tiny)
         levels = buckets.div_(norm[:, None]).mul_(s).add_(0.5)
         if seed is not None:  # without noise, this rounds to the nearest level
-            generator = torch.Generator(x.device).manual_seed(seed)
-            words = torch.empty(-(-levels.numel() // 4), dtype=torch.int64, device=x.device)
-            noise = words.random_(-(2**63), None, generator=generator).view(torch.int16)  # 16 bits for each element
-            levels.view(-1).add_(noise[: levels.numel()], alpha=2**-16)
+            levels.view(-1).add_(self._noise(levels.numel(), seed, x.device), alpha=2**-16)
         codes = levels.floor_().clamp_(-s, s).add_(s).to(torch.uint8 if s < 128 else torch.int32)
-        if self.contractive:
-            d = to_rows(torch.ones_like(x), segments, self._width).sum(1)
-            norm /= 1 + torch.minimum(d / s**2, d.sqrt() / s)
-        return norm, pack(from_rows(codes, segments), self._code_bits)
+        return self._contracted(norm, segments), pack(from_rows(codes, segments), self._code_bits)
+
+    @staticmethod
+    def _noise(count: int, seed: int, device: torch.device) -> Tensor:
+        """Return 16 random bits for each element of the padded buckets, as signed integers."""
+        generator = torch.Generator(device).manual_seed(seed)
+        words = torch.empty(-(-count // 4), dtype=torch.int64, device=device)
+        return words.random_(-(2**63), None, generator=generator).view(torch.int16)[:count]
+
+    def _contracted(self, norm: Tensor, segments: Sequence[int]) -> Tensor:
+        """Return the norms that are sent."""
+        if not self.contractive:
+            return norm
+        d = row_lengths((tuple(segments),), self._width, 0, norm.device).to(norm.dtype)
+        return norm / (1 + torch.minimum(d / self._s**2, d.sqrt() / self._s))
 
     def _decode(self, parts: Sequence[Tensor], segments: Sequence[int]) -> Tensor:
         norm, packed = parts

@@ -51,8 +51,8 @@ def row_counts(segments: Sequence[int], width: int) -> list[int]:
     return [-(-length // width) for length in segments]
 
 
-def sqrt_row_lengths(parts: tuple[tuple[int, ...], ...], width: int, rows: int, device: torch.device) -> Tensor:
-    """Return the root of the number of elements in each row of :func:`to_rows`, without padding.
+def row_lengths(parts: tuple[tuple[int, ...], ...], width: int, rows: int, device: torch.device) -> Tensor:
+    """Return the number of elements in each row of :func:`to_rows`, without padding, in float32.
 
     Args:
         parts: the segment lengths of one or more vectors.
@@ -61,13 +61,18 @@ def sqrt_row_lengths(parts: tuple[tuple[int, ...], ...], width: int, rows: int, 
         device: the device of the result.
     """
     lengths, counts = _row_runs(parts, width, rows)
-    roots = on_device(lengths, device, torch.float32).sqrt()
-    return roots.repeat_interleave(on_device(counts, device), output_size=sum(counts))
+    numbers = on_device(lengths, device, torch.float32)
+    return numbers.repeat_interleave(on_device(counts, device), output_size=sum(counts))
+
+
+def sqrt_row_lengths(parts: tuple[tuple[int, ...], ...], width: int, rows: int, device: torch.device) -> Tensor:
+    """Return the roots of :func:`row_lengths`."""
+    return row_lengths(parts, width, rows, device).sqrt_()
 
 
 @lru_cache(maxsize=4096)
 def _row_runs(parts: tuple[tuple[int, ...], ...], width: int, rows: int) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """Return the lengths of the rows of :func:`sqrt_row_lengths`, and how often each is repeated."""
+    """Return the lengths of the rows of :func:`row_lengths`, and how often each is repeated."""
     runs = []
     for segments in parts:
         for full, rest in (divmod(length, width) for length in segments):

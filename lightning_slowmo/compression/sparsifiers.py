@@ -21,6 +21,9 @@ from lightning_slowmo.compression.packing import (
 from lightning_slowmo.compression.quantizers import Bins, Sign
 from lightning_slowmo.compression.segments import to_rows
 
+GROUP_MEMBERS = 16
+"""The number of elements that :func:`top_indices` represents by their largest magnitude."""
+
 
 @dataclass(frozen=True)
 class _Sparsifier(Compressor):
@@ -184,10 +187,10 @@ class RandomK(_Sparsifier):
 
 def top_indices(x: Tensor, k: int) -> Tensor:
     """Return the indices of the ``k`` elements of largest magnitude, in any order."""
-    x, m = x.abs(), x.numel() // 16
+    x, m = x.abs(), x.numel() // GROUP_MEMBERS
     if m <= 2 * k:
         return x.topk(k, sorted=False).indices
     # The k-th largest maximum of m groups is at most the k-th largest element, and leaves few elements to sort.
-    threshold = x[: 16 * m].view(16, m).amax(0).topk(k, sorted=False).values.amin()
+    threshold = x[: GROUP_MEMBERS * m].view(-1, m).amax(0).topk(k, sorted=False).values.amin()
     candidates = (x >= threshold).nonzero().view(-1)
     return candidates[x[candidates].topk(k, sorted=False).indices]

@@ -25,6 +25,11 @@ Tile = tuple[slice, slice, Rearrangement]
 """Some rows of a table, their elements in the vector, and the padding that makes rows of these."""
 
 
+def tile_numel(x: Tensor) -> int:
+    """Return the number of elements that the device of a tensor processes at a time."""
+    return TILE if x.is_cpu else GPU_TILE
+
+
 class Table:
     """Lays out the chunks of a vector as one [chunks, rows, bucket] tensor, so that each kernel covers all chunks.
 
@@ -122,7 +127,7 @@ class Table:
 
     def _tiles(self, x: Tensor) -> list[Tile]:
         """Return the tiles for a vector, or for a stack of vectors."""
-        rows = max(1, (TILE if x.is_cpu else GPU_TILE) // self.shape[2] // x.shape[:-1].numel())
+        rows = max(1, tile_numel(x) // self.shape[2] // x.shape[:-1].numel())
         if rows not in self._tilings:
             self._tilings[rows] = [*self._cut_into_tiles(rows * self.shape[2])]
         return self._tilings[rows]

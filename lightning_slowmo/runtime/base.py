@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from functools import partial
 from inspect import signature
 from typing import TYPE_CHECKING, Any
@@ -31,6 +31,7 @@ from lightning_slowmo.runtime.optimizer_probes import proportional
 from lightning_slowmo.runtime.schedules import Schedule, as_schedule
 
 if TYPE_CHECKING:
+    from lightning_slowmo.runtime.all_reduce.owned_ranges import OwnedRanges
     from lightning_slowmo.runtime.kernels.plain import Kernels
 
 CHECKPOINT_KEYS = {
@@ -215,6 +216,7 @@ class Runtime(ABC):
         self.overwritten, self.stepped, self.idle = frozenset[Tensor](), set[int](), frozenset[int]()
         self.reported_changes = ["parameters"]  # the first sync finds out which parameters are trained
         self._vector_members: dict[tuple[int, str], list[int]] = {}
+        self._owned_ranges: dict[Hashable, OwnedRanges] = {}  # of a two-shot all-reduce's buckets
 
     @property
     def senders(self) -> Workers:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 import torch
 from torch import Tensor
 
-from lightning_slowmo.communication.buckets import fetched, wait_for
+from lightning_slowmo.communication.buckets import Bucket, fetched, wait_for
 from lightning_slowmo.runtime.base import Runtime
 
 
@@ -23,3 +26,15 @@ def scratch(x: Tensor, device: torch.device) -> Tensor:
 def write_back(x: Tensor, values: Tensor) -> Tensor:
     """Copy values that were computed on another device to an offloaded tensor, and return that tensor."""
     return x if values is x else x.copy_(values)
+
+
+@contextmanager
+def on_device_of(parameters: Bucket, state: Bucket) -> Iterator[Bucket]:
+    """Yield slow state on the parameters' device, to be changed in place. Offloaded state is then written back."""
+    device = parameters.tensors[0].device
+    if all(x.device == device for x in state.tensors):
+        yield state
+        return
+    values = state.read().to(device)
+    yield Bucket(state.parameters, state.group, state.pieces(values))
+    state.write(values)

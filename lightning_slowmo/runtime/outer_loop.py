@@ -36,10 +36,12 @@ from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.runtime import anchors
 from lightning_slowmo.runtime import fragments as fragment_schedule
 from lightning_slowmo.runtime.all_reduce.base import EXACT, Average, FragmentMean, as_fragment_mean
+from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean
 from lightning_slowmo.runtime.all_reduce.evaluation import load_eval_average
 from lightning_slowmo.runtime.all_reduce.residuals import ERRORS
 from lightning_slowmo.runtime.base import Runtime, average
 from lightning_slowmo.runtime.inner_state import InnerBuffers, treat_inner_state
+from lightning_slowmo.runtime.kernels import kernels_for_messages
 from lightning_slowmo.runtime.node_shards import NodeShards
 from lightning_slowmo.runtime.pending_sync import InFlight, PendingSync
 from lightning_slowmo.runtime.schedules import PostLocal, Ramp, Schedule, as_schedule
@@ -115,6 +117,8 @@ class OuterLoop(Runtime):
         self._layout: tuple[list[int], list[Slices]] = [], []  # id() of the trained parameters, and their fragments
         self._transfer: Transfer | None = None  # of the last sync, if that ran in the background
         self.shards = NodeShards(workers, shardable and self._all_reduce.separable and not (base or skip_average))
+        if isinstance(average, CompressedMean):
+            self._kernels = kernels_for_messages(optimizer, average.compressor)
         if skip_average:
             self.replicated_keys, self.needs_fixed_workers = (), True
 

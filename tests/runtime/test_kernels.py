@@ -22,6 +22,7 @@ from lightning_slowmo.runtime.kernels.owned_blocks import OwnedBlocks
 from lightning_slowmo.runtime.kernels.plain import RowRule
 from tests.algorithms.training import Problem, Training, assert_resumes_bit_exactly, same, train
 from tests.on_workers import simulate
+from tests.runtime.vectors import assert_same_bits, normal
 
 FUSED, WORKERS = FusedKernels(), 3
 ADAM = partial(torch.optim.Adam, eps=0.1)
@@ -44,15 +45,6 @@ def wires(draw):
     return owner_messages(quantizer, lengths, owners, WORKERS, torch.float32)
 
 
-def normal(length, seed, special=None):
-    """Return a random vector whose first tenth is zero, and a few of whose other elements are ``special``."""
-    x = torch.randn(length, generator=torch.Generator().manual_seed(seed))
-    x[: length // 10] = 0
-    if special is not None:
-        x[length // 2 :: 600] = special
-    return x
-
-
 def as_bucket(x, wire):
     """Return a copy of a vector as two tensors, if it has several blocks."""
     cut = wire.starts[len(wire.lengths) // 2]
@@ -71,11 +63,6 @@ def decode(implementation, wire, messages, start=None):
     target = as_bucket(torch.zeros(wire.starts[-1]) if start is None else start, wire)
     implementation.add_decoded(wire, messages, target)
     return target.read()
-
-
-def assert_same_bits(a, b):
-    assert torch.equal(a.isnan(), b.isnan())
-    assert torch.equal(a[~a.isnan()].view(torch.int32), b[~b.isnan()].view(torch.int32))
 
 
 @seeded

@@ -178,8 +178,7 @@ class _Part:
         if loop._offload:
             self.sent = at_rest(loop, bucket.read())
         else:
-            self.sent = workspace.take(sum(bucket.sizes), plan.wire.dtype, messages.device)
-            torch._foreach_copy_(bucket.pieces(self.sent), bucket.tensors)
+            self.sent = bucket.read_into(workspace.take(sum(bucket.sizes), plan.wire.dtype, messages.device))
         self.step: Tensor | None = None
         if not self.kernels.decodes_in_place(plan.wire, messages):
             self.step = workspace.take(len(self.sent), self.sent.dtype, self.sent.device)

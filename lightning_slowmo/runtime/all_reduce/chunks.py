@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from inspect import signature
 from itertools import accumulate, pairwise
 from math import ceil, log2
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -16,9 +16,8 @@ from torch.nn.functional import pad
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, Uniform, slice_segments
 from lightning_slowmo.compression.table import tables
-
-if TYPE_CHECKING:
-    pass
+from lightning_slowmo.runtime.kernels import PLAIN, Kernels
+from lightning_slowmo.runtime.kernels.codec import Decoded
 
 
 class Chunks:
@@ -32,6 +31,7 @@ class Chunks:
         generator: source of the compressor's randomness.
         rows: row length of each tensor; a chunk never ends inside a row. Default: 1.
         units: for each tensor, a multiple of its row length that a chunk does not split. Default: ``rows``.
+        kernels: the implementation of the compressor.
 
     Attributes:
         owned: for each tensor in this worker's chunk, by its index, the first of its elements there and their number.
@@ -46,6 +46,7 @@ class Chunks:
         generator: torch.Generator,
         rows: Sequence[int] = (),
         units: Sequence[int] = (),
+        kernels: Kernels = PLAIN,
     ) -> None:
         self.workers, self.compressor, self.dtype, self.generator = workers, compressor, dtype, generator
         rows, starts = rows or [1] * len(segments), list(accumulate(segments, initial=0))
@@ -55,7 +56,8 @@ class Chunks:
             ends.append(end - (end - starts[tensor]) % (units or rows)[tensor])
         ends.append(starts[-1])
         self.segments = [slice_segments(segments, *bounds) for bounds in pairwise(ends)]
-        self.bytes = [compressor.payload_bytes(own, dtype) for own in self.segments]
+        self.codecs = [kernels.codec(compressor, own, dtype) for own in self.segments]
+        self.bytes = [codec.nbytes for codec in self.codecs]
         first, last = ends[workers.rank : workers.rank + 2]
         self.owned = {
             index: (max(first - start, 0), min(end, last) - max(start, first))
@@ -73,10 +75,15 @@ class Chunks:
         """Split a vector into its chunks."""
         return x.split([sum(own) for own in self.segments])
 
-    def reduce(self, messages: Tensor, reduce_fn: Callable[[Tensor], Tensor] | None = None) -> Tensor:
-        """Decode every worker's message for this worker's chunk, and return their mean; for matrices, ``reduce_fn``."""
+    def reduce(
+        self, messages: Tensor, reduce_fn: Callable[[Tensor], Tensor] | None = None, scratch: Tensor | None = None
+    ) -> Tensor:
+        """Decode every worker's message for this worker's chunk, and return their mean; for matrices, ``reduce_fn``.
+
+        The result may be computed in ``scratch``, a vector like the chunk.
+        """
         if reduce_fn is None or not self.rows:
-            return self.decode_stack(messages).mean(0)
+            return self._mean(messages, scratch)
         pairs = zip(self.decode_segments(messages), self.rows, strict=True)
         if messages.is_cuda and "heights" in signature(reduce_fn).parameters:
             return reduce_by_width([*pairs], reduce_fn)
@@ -84,18 +91,14 @@ class Chunks:
 
     def encode_all(self, x: Tensor, keep_residual: bool) -> Tensor:
         """Return one message per chunk. With ``keep_residual``, also subtract their decoded values from ``x``."""
-        messages = torch.stack([self.encode(chunk, owner) for owner, chunk in enumerate(self.of(x))])
-        if keep_residual:
-            for owner, chunk in enumerate(self.of(x)):
-                chunk -= self.decode(messages[owner], owner)
-        return messages
+        return torch.stack([self.encode(chunk, owner, keep_residual) for owner, chunk in enumerate(self.of(x))])
 
     def encode_own(self, x: Tensor, keep_residual: bool) -> Tensor:
         """Return the message for this worker's chunk ``x``; ``keep_residual`` is as for :meth:`encode_all`."""
-        message = self.encode(x, self.workers.rank)
-        if keep_residual:
-            x.sub_(self.decode(message, self.workers.rank))
-        return message
+        return self.encode(x, self.workers.rank, keep_residual)
+
+    def _mean(self, messages: Tensor, scratch: Tensor | None) -> Tensor:
+        return self.codecs[self.workers.rank].mean(messages[:, : self.bytes[self.workers.rank]], scratch)
 
     def decode_segments(self, messages: Tensor) -> Iterable[Tensor]:
         """Decode every worker's message for this worker's chunk, as one [workers, elements] tensor per segment."""
@@ -103,20 +106,22 @@ class Chunks:
 
     def decode_stack(self, messages: Tensor) -> Tensor:
         """Decode every worker's message for this worker's chunk, as [workers, elements]."""
-        return torch.stack([self.decode(message, self.workers.rank) for message in messages])
+        return torch.stack([self.decode(message, self.workers.rank).vector() for message in messages])
 
     def decode_all(self, messages: Tensor, out: Tensor) -> Tensor:
         """Decode one message per chunk into the vector ``out``, and return it."""
-        return torch.cat([self.decode(message, owner) for owner, message in enumerate(messages)], out=out)
+        for owner, (message, chunk) in enumerate(zip(messages, self.of(out), strict=True)):
+            self.decode(message, owner).write_to(chunk)
+        return out
 
-    def encode(self, chunk: Tensor, owner: int) -> Tensor:
+    def encode(self, chunk: Tensor, owner: int, keep_residual: bool = False) -> Tensor:
         """Compress a chunk, and pad the payload to the common message size."""
-        payload = self.compressor.compress(chunk, self.segments[owner], self.generator)
+        payload = self.codecs[owner].encode(chunk, self.generator, keep_residual)
         return pad(payload, (0, self.message_bytes - self.bytes[owner]))
 
-    def decode(self, message: Tensor, owner: int) -> Tensor:
+    def decode(self, message: Tensor, owner: int) -> Decoded:
         """Decompress the message for a chunk."""
-        return self.compressor.decompress(message[: self.bytes[owner]], self.segments[owner], self.dtype)
+        return self.codecs[owner].decode(message[: self.bytes[owner]])
 
 
 def reduce_by_width(pieces: Sequence[tuple[Tensor, int]], reduce_fn: Callable[..., Tensor]) -> Tensor:
@@ -159,6 +164,9 @@ class BatchedChunks(Chunks):
     def encode_own(self, x: Tensor, keep_residual: bool) -> Tensor:
         """See :class:`Chunks`."""
         return self.own.encode(x, keep_residual)[0]
+
+    def _mean(self, messages: Tensor, scratch: Tensor | None) -> Tensor:
+        return self.decode_stack(messages).mean(0)
 
     def decode_segments(self, messages: Tensor) -> Iterable[Tensor]:
         """See :class:`Chunks`."""

@@ -16,6 +16,7 @@ from lightning_slowmo.compression import Compressor, Identity, Uniform, seeded_g
 from lightning_slowmo.runtime.all_reduce.base import BucketMean
 from lightning_slowmo.runtime.all_reduce.chunks import BatchedChunks, Chunks
 from lightning_slowmo.runtime.all_reduce.residuals import global_parameters, residuals
+from lightning_slowmo.runtime.kernels import PLAIN
 from lightning_slowmo.runtime.offload import at_rest, scratch, write_back
 
 if TYPE_CHECKING:
@@ -79,7 +80,8 @@ class CompressedMean(BucketMean):
         generator = bucket_generator(self.seed, runtime, bucket)
         batched = isinstance(self.compressor, Uniform) and self.compressor.bucket % 8 == 0
         kind = BatchedChunks if batched and self.transport == "two_shot" else Chunks
-        return kind(runtime.senders, self.compressor, bucket.sizes, y.dtype, generator, self.rows(bucket), units)
+        rows, kernels = self.rows(bucket), runtime._kernels or PLAIN
+        return kind(runtime.senders, self.compressor, bucket.sizes, y.dtype, generator, rows, units, kernels)
 
     def bytes_sent(self, runtime: Runtime, bucket: Bucket) -> int:
         """Return the bytes that a worker sends for a bucket, which follow from its layout."""
@@ -121,7 +123,7 @@ def two_shots(
         errors[0].write(values)
 
     def reduce_and_gather() -> Callable[[], Tensor]:
-        mean = chunks.reduce(incoming(), reduce_fn)
+        mean = chunks.reduce(incoming(), reduce_fn, scratch=chunks.of(x)[workers.rank])
         own = errors[1].to(device).add_(mean) if errors else mean
         message = chunks.encode_own(own, keep_residual=bool(errors))
         if errors:
@@ -149,12 +151,13 @@ def ring(chunks: Chunks, x: Tensor, device: torch.device | None = None) -> Calla
         message = chunks.encode(mine[owner], owner)
         for _ in range(n - 1):
             owner = (owner - 1) % n
-            message = chunks.encode(chunks.decode(hop(message), owner).add_(mine[owner]), owner)
-        mine[owner].copy_(chunks.decode(message, owner))
+            chunks.decode(hop(message), owner).add_to(mine[owner])
+            message = chunks.encode(mine[owner], owner)
+        chunks.decode(message, owner).write_to(mine[owner])
         for _ in range(n - 1):
             owner = (owner - 1) % n
             message = hop(message)
-            mine[owner].copy_(chunks.decode(message, owner))
+            chunks.decode(message, owner).write_to(mine[owner])
         return write_back(x, values)
 
     return result

@@ -43,17 +43,18 @@ def second_residual(runtime: Runtime, ranges: OwnedRanges, first: Bucket) -> Ten
     return ranges.pack(runtime.state, ERRORS[1], first.tensors[0])
 
 
-def chunk_ranges(bucket: Bucket, chunks: Chunks) -> OwnedRanges:
-    """Return the ranges of a bucket's parameters that are in this worker's chunk."""
+def chunk_ranges(runtime: Runtime, bucket: Bucket, chunks: Chunks) -> OwnedRanges:
+    """Return the ranges of a bucket's parameters that are in this worker's chunk; the same object at each sync."""
     ownerships = []
     for index, (p, x) in enumerate(zip(bucket.parameters, bucket.tensors, strict=True)):
         start = (bucket.slices.get(p, WHOLE).start or 0) * x.shape[1:].numel()
         offset, length = chunks.owned.get(index, (0, 0))
         ownerships.append(Ownership(p, range(start, start + x.numel()), {start + offset: length} if length else {}))
-    return OwnedRanges(ownerships)
+    key = tuple((id(p), elements, *owned.items()) for p, elements, owned in ownerships)
+    return runtime._owned_ranges.setdefault(key, OwnedRanges(ownerships))
 
 
 def residuals(runtime: Runtime, bucket: Bucket, chunks: Chunks) -> tuple[Bucket, Tensor]:
     """Return the error-feedback residuals of the whole bucket, and as a vector of this worker's reduced chunk."""
     whole = first_residual(runtime, bucket)
-    return whole, second_residual(runtime, chunk_ranges(bucket, chunks), whole)
+    return whole, second_residual(runtime, chunk_ranges(runtime, bucket, chunks), whole)

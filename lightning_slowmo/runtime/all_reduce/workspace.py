@@ -1,4 +1,4 @@
-"""The buffers of one sync, which a later sync reuses: a CPU pays a page fault for every 4 kB of a new tensor."""
+"""Buffers that later syncs reuse: a CPU pays a page fault for every 4 kB of a new tensor."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ from collections import Counter
 
 import torch
 from torch import Tensor
+
+from lightning_slowmo.communication.buckets import Bucket, precise
 
 
 class Workspace:
@@ -35,3 +37,29 @@ class Workspace:
                 with torch.inference_mode(False):  # a worker may sync while it waits for a validation
                     self._memory[dtype, device] = torch.empty(length, dtype=dtype, device=device)
         self._taken.clear()
+
+
+class Scratch:
+    """One vector that each bucket of a blocking sync uses in turn.
+
+    Args:
+        reuse: whether to keep the vector. A GPU's allocator reuses memory by itself.
+    """
+
+    def __init__(self, reuse: bool) -> None:
+        self._reuse = reuse
+        self._memory: Tensor | None = None
+
+    def vector(self, bucket: Bucket) -> Tensor:
+        """Return an uninitialized vector like ``bucket.read()``, which is valid until the next call."""
+        length, dtype, device = sum(bucket.sizes), precise(bucket.tensors[0].dtype), bucket.tensors[0].device
+        memory = self._memory
+        if memory is None or len(memory) < length or (memory.dtype, memory.device) != (dtype, device):
+            with torch.inference_mode(False):  # a worker may sync while it waits for a validation
+                memory = torch.empty(length, dtype=dtype, device=device)
+            self._memory = memory if self._reuse else None
+        return memory[:length]
+
+    def release(self) -> None:
+        """Free the vector."""
+        self._memory = None

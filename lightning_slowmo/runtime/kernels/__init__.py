@@ -10,14 +10,23 @@ from importlib.util import find_spec
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from lightning_slowmo.communication.buckets import local_tensor, precise
+from lightning_slowmo.compression import QSGD, Compressor, Sign, SignTopK, TopK
 from lightning_slowmo.runtime.kernels.plain import Kernels
 
 SWITCH = "SLOWMO_KERNELS"
 """The environment variable that selects the plain kernels on a CPU, with the value ``plain``."""
 
 PLAIN = Kernels()
+
+
+def kernels_for_messages(optimizer: Optimizer, compressor: Compressor) -> Kernels:
+    """Return the kernels for the messages of a compressor; the plain ones, without loading numba, if none is fused."""
+    if type(compressor) not in (QSGD, Sign, SignTopK, TopK):
+        return PLAIN
+    return kernels_for([p for group in optimizer.param_groups for p in group["params"]])
 
 
 def kernels_for(parameters: Sequence[Tensor]) -> Kernels:

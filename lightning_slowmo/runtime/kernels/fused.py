@@ -11,11 +11,14 @@ import torch
 from torch import Tensor
 
 from lightning_slowmo.communication.buckets import Bucket
-from lightning_slowmo.compression import WIDTHS
+from lightning_slowmo.compression import WIDTHS, Compressor
 from lightning_slowmo.compression.owner_messages import OwnerMessages, UniformMessages
-from lightning_slowmo.runtime.kernels import loops
+from lightning_slowmo.runtime.kernels import codec_loops, loops
+from lightning_slowmo.runtime.kernels.addresses import addresses_of, are_plain_arrays, is_in_host_memory
+from lightning_slowmo.runtime.kernels.codec import Codec
+from lightning_slowmo.runtime.kernels.fused_codecs import fused_codec
 from lightning_slowmo.runtime.kernels.owned_blocks import OwnedBlocks
-from lightning_slowmo.runtime.kernels.plain import Kernels, Reduction, RowRule
+from lightning_slowmo.runtime.kernels.plain import AdamSettings, Kernels, Reduction, RowRule
 from lightning_slowmo.runtime.orthogonalize import in_blocks, orthogonal_factor, orthogonalized
 from lightning_slowmo.runtime.row_rules import DENSE
 
@@ -23,7 +26,7 @@ from lightning_slowmo.runtime.row_rules import DENSE
 class FusedKernels(Kernels):
     """The kernels as compiled loops, which release the GIL. See :class:`Kernels` for the methods.
 
-    Buckets of another dtype or device, and compressors other than ``Uniform``, take the plain kernels.
+    Buckets of another dtype or device take the plain kernels, as do blocks with another compressor than ``Uniform``.
     """
 
     name = "fused"
@@ -42,11 +45,11 @@ class FusedKernels(Kernels):
         scratch: Tensor | None = None,
         generator: torch.Generator | None = None,
     ) -> None:
-        if not (_is_fused(wire, out) and _are_plain_arrays(residual.tensors)):
+        if not (_is_fused(wire, out) and are_plain_arrays(residual.tensors)):
             super().encode(wire, values, anchor, share, residual, out, scratch, generator)
             return
         anchors = anchor.tensors if anchor else None
-        if anchor and not _are_plain_arrays(anchor.tensors):
+        if anchor and not are_plain_arrays(anchor.tensors):
             anchors = [anchor.read()]  # a contiguous float32 copy
         _quantize(wire, [values], anchors, np.full(len(wire.lengths), share), residual.tensors, out)
 
@@ -90,7 +93,7 @@ class FusedKernels(Kernels):
     def add_decoded(self, wire: OwnerMessages, messages: Tensor, target: Bucket) -> None:
         if not _is_fused(wire, messages):
             super().add_decoded(wire, messages, target)
-        elif _are_plain_arrays(target.tensors):
+        elif are_plain_arrays(target.tensors):
             _add_decoded(wire, messages, target.tensors)
         else:
             values = target.read()
@@ -100,15 +103,35 @@ class FusedKernels(Kernels):
     def merge_progress(
         self, parameters: Bucket, sent: Tensor, anchor: Bucket, keep: float, residual: Bucket, share: float
     ) -> None:
-        buckets = parameters, anchor, residual
-        if not _are_plain_arrays([sent, *parameters.tensors, *anchor.tensors, *residual.tensors]):
+        if (addresses := addresses_of(parameters.sizes, parameters, anchor, residual, sent)) is None:
             super().merge_progress(parameters, sent, anchor, keep, residual, share)
             return
-        if any(bucket.sizes != parameters.sizes for bucket in buckets) or sum(parameters.sizes) != len(sent):
-            raise ValueError("The slow state has other shapes than the parameters.")
-        addresses = np.array([[x.data_ptr() for x in bucket.tensors] for bucket in buckets], np.int64)
-        loops.merge_progress(addresses, np.array(parameters.sizes, np.int64), sent.numpy(), keep, (1 - keep) * share)
+        loops.merge_progress(addresses, _lengths(parameters), keep, (1 - keep) * share)
         torch.autograd.graph.increment_version(parameters.tensors)  # as an in-place operator would
+
+    def codec(self, compressor: Compressor, segments: Sequence[int], dtype: torch.dtype) -> Codec:
+        return fused_codec(compressor, segments, dtype)
+
+    def difference(self, a: Bucket, b: Bucket, out: Tensor) -> Tensor:
+        if (addresses := addresses_of(a.sizes, out, a, b)) is None:
+            return super().difference(a, b, out)
+        codec_loops.add_difference(addresses, _lengths(a), 1, True)
+        return out
+
+    def add_difference(self, parameters: Bucket, a: Bucket, b: Bucket, alpha: float) -> None:
+        if (addresses := addresses_of(parameters.sizes, parameters, a, b)) is None:
+            super().add_difference(parameters, a, b, alpha)
+            return
+        codec_loops.add_difference(addresses, _lengths(parameters), alpha, False)
+        torch.autograd.graph.increment_version(parameters.tensors)
+
+    def preconditioned_step(self, parameters: Bucket, x: Tensor, m: Tensor, v: Bucket, adam: AdamSettings) -> None:
+        if (addresses := addresses_of(parameters.sizes, parameters, x, m, v)) is None:
+            super().preconditioned_step(parameters, x, m, v, adam)
+            return
+        factors = adam.eps, adam.lr / adam.correction, adam.lr * adam.decay
+        codec_loops.preconditioned_step(addresses, _lengths(parameters), *factors)
+        torch.autograd.graph.increment_version(parameters.tensors)
 
     def _decode(self, wire: OwnerMessages, messages: Tensor) -> Tensor:
         if not _is_fused(wire, messages):
@@ -126,16 +149,12 @@ def _empty(*shape: int) -> Tensor:
     return torch.empty(shape, dtype=torch.float32, device="cpu")
 
 
+def _lengths(bucket: Bucket) -> np.ndarray:
+    return np.array(bucket.sizes, np.int64)
+
+
 def _is_fused(wire: OwnerMessages, messages: Tensor) -> TypeGuard[UniformMessages]:
-    return isinstance(wire, UniformMessages) and wire.dtype == torch.float32 and _is_in_host_memory(messages)
-
-
-def _is_in_host_memory(x: Tensor) -> bool:
-    return type(x) is Tensor and x.is_cpu  # a subclass may keep its values anywhere
-
-
-def _are_plain_arrays(tensors: Sequence[Tensor]) -> bool:
-    return all(_is_in_host_memory(x) and x.dtype is torch.float32 and x.is_contiguous() for x in tensors)
+    return isinstance(wire, UniformMessages) and wire.dtype == torch.float32 and is_in_host_memory(messages)
 
 
 def _quantizer(wire: UniformMessages) -> tuple[int, int, int]:
@@ -151,7 +170,7 @@ def _checked_messages(wire: UniformMessages, messages: Tensor) -> np.ndarray:
 
 def _addresses(wire: UniformMessages, tensors: Sequence[Tensor]) -> np.ndarray:
     """Return where each block starts in some tensors. Addresses are read at every call, so none can be stale."""
-    if not _are_plain_arrays(tensors):
+    if not are_plain_arrays(tensors):
         raise ValueError("The fused kernels need contiguous float32 tensors on the CPU.")
     indices, offsets = _places(wire, tuple(x.numel() for x in tensors))
     return np.array([x.data_ptr() for x in tensors], np.int64)[indices] + offsets

@@ -1,115 +1,45 @@
-"""The compiled loops of the fused kernels. They check nothing: :mod:`~lightning_slowmo.runtime.kernels.fused` does.
+"""The compiled loops of ``lean``'s kernels. They check nothing: :mod:`~lightning_slowmo.runtime.kernels.fused` does.
 
 ``layout`` is :attr:`UniformMessages.block_table`, or one of its rows. ``quantizer`` is the bits per code, the elements
 per step size, and the bytes per step size. ``scratch`` has room for the codes of a block and two more groups. A
 bucket's tensors are passed by their addresses.
 
 Only sums may be reordered. Decoding has no fast-math and so no fused multiply-add, because it must give the
-bits of the plain kernels. Inner loops count from 0 over slices, since numba vectorizes no index that may be negative.
+bits of the plain kernels.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
-from functools import partial
-from typing import Any
-
-import numba
 import numpy as np
-from numba.extending import intrinsic
 from numpy import float32, int32, ndarray, uint32
+
+from lightning_slowmo.runtime.kernels.jit import (
+    EACH_BYTE,
+    TINY,
+    dot,
+    entry,
+    floats_at,
+    inner,
+    largest_magnitude,
+    load_word,
+    store_word,
+)
 
 GROUP = 64
 """As in :mod:`~lightning_slowmo.compression.packing`. numba's cache would not notice a change of an imported value."""
 
-TINY = np.finfo(float32).tiny
-WORD, EACH_BYTE = numba.int64, 0x0101010101010101
-
 Quantizer = tuple[int, int, int]
-Floats = Any  # a pointer, or an array
-
-
-_njit: Any = partial(numba.njit, error_model="numpy", no_cfunc_wrapper=True, _nrt=False)  # the loops allocate nothing
-
-
-def _inner(*fastmath: str) -> Callable[[Any], Any]:
-    """Compile a function that only other loops call. The flags are explicit, or it would inherit those of a caller."""
-    return _njit(fastmath={*fastmath} or False, no_cpython_wrapper=True)
-
-
-def _entry(signature: str) -> Callable[[Any], Any]:
-    """Compile a function that Python calls, or read it from numba's cache."""
-
-    def decorate(function: Any) -> Any:
-        compiled = _njit(nogil=True)(function)
-        with suppress(RuntimeError):  # no folder is writable, so each process compiles
-            compiled.enable_caching()
-        compiled.compile(signature.replace("quantizer", "UniTuple(i8, 3)"))
-        compiled.disable_compile()
-        return compiled
-
-    return decorate
-
-
-@intrinsic
-def _floats(_: Any, address: Any) -> Any:
-    """Return a pointer to float32, which can be indexed."""
-    pointer = numba.types.CPointer(numba.float32)
-
-    def generate(context: Any, builder: Any, _: Any, arguments: Any) -> Any:
-        return builder.inttoptr(arguments[0], context.get_value_type(pointer))
-
-    return pointer(address), generate
-
-
-@intrinsic
-def _load_word(_: Any, address: Any) -> Any:
-    """Read eight bytes, which need not be aligned."""
-
-    def generate(context: Any, builder: Any, _: Any, arguments: Any) -> Any:
-        return builder.load(builder.inttoptr(arguments[0], context.get_value_type(WORD).as_pointer()), align=1)
-
-    return WORD(address), generate
-
-
-@intrinsic
-def _store_word(_: Any, address: Any, word: Any) -> Any:
-    """Write eight bytes, which need not be aligned."""
-
-    def generate(context: Any, builder: Any, _: Any, arguments: Any) -> Any:
-        builder.store(arguments[1], builder.inttoptr(arguments[0], arguments[1].type.as_pointer()), align=1)
-        return context.get_dummy_value()
-
-    return numba.void(address, WORD), generate
-
-
-@_inner("reassoc")
-def _dot(a: Floats, b: Floats, count: int) -> float32:
-    total = float32(0)
-    for i in range(count):
-        total += a[i] * b[i]
-    return total
-
-
-@_inner()
-def _largest_magnitude(x: Floats, count: int) -> float32:
-    """Return the largest magnitude in a vector without NaN."""
-    largest = int32(0)
-    for i in range(count):
-        largest = max(largest, int32(float32(x[i]).view(int32) & 0x7FFFFFFF))  # magnitudes order as their bits do
-    return int32(largest).view(float32)
 
 
 # The wire format ------------------------------------------------------------------------------------------------------
 
 
-@_inner()
+@inner()
 def _zero_point(bits: int) -> float32:
     return float32((1 << bits - 1) - 1 if bits > 1 else 0.5)
 
 
-@_inner()
+@inner()
 def _write_step_size(message: ndarray, at: int, size: int, w: float32) -> float32:
     """Write a step size as float32 or bfloat16, and return the value that its receivers read."""
     word = np.int64(float32(w).view(uint32))
@@ -120,7 +50,7 @@ def _write_step_size(message: ndarray, at: int, size: int, w: float32) -> float3
     return uint32(word).view(float32)
 
 
-@_inner()
+@inner()
 def _read_step_size(message: ndarray, at: int, size: int) -> float32:
     word = np.int64(0)
     for i in range(size):
@@ -128,7 +58,7 @@ def _read_step_size(message: ndarray, at: int, size: int) -> float32:
     return uint32(word).view(float32)
 
 
-@_inner()
+@inner()
 def _pack(codes: int, groups: int, bits: int, packed: int) -> None:
     """Do as ``pack_groups`` between two addresses, but keep the bits that are set already."""
     for group in range(groups):
@@ -138,12 +68,12 @@ def _pack(codes: int, groups: int, bits: int, packed: int) -> None:
             if bits & width:
                 mask, target = EACH_BYTE * ((1 << width) - 1), packed + 8 * (bits * group + first)
                 for i in range(8):
-                    field, at = _load_word(source + 8 * i) >> first & mask, target + 8 * (i & width - 1)
-                    _store_word(at, _load_word(at) | field << (i & -width))
+                    field, at = load_word(source + 8 * i) >> first & mask, target + 8 * (i & width - 1)
+                    store_word(at, load_word(at) | field << (i & -width))
                 first += width
 
 
-@_inner()
+@inner()
 def _unpack(packed: int, groups: int, bits: int, codes: int) -> None:
     """Invert :func:`_pack`."""
     for group in range(groups):
@@ -152,13 +82,13 @@ def _unpack(packed: int, groups: int, bits: int, codes: int) -> None:
             for level in range(4):
                 width = 8 >> level
                 if bits & width:
-                    field = _load_word(packed + 8 * (bits * group + first + (i & width - 1))) >> (i & -width)
+                    field = load_word(packed + 8 * (bits * group + first + (i & width - 1))) >> (i & -width)
                     word |= (field & EACH_BYTE * ((1 << width) - 1)) << first
                     first += width
-            _store_word(codes + GROUP * group + 8 * i, word)
+            store_word(codes + GROUP * group + 8 * i, word)
 
 
-@_inner()
+@inner()
 def _add_block(message: ndarray, layout: ndarray, quantizer: Quantizer, scratch: ndarray, out: int) -> None:
     """Decode one block of a message, and add it to the values at an address."""
     bits, row, header = quantizer
@@ -167,7 +97,7 @@ def _add_block(message: ndarray, layout: ndarray, quantizer: Quantizer, scratch:
     _unpack(np.int64(message.ctypes.data) + packed, groups, bits, np.int64(scratch.ctypes.data))
     for start in range(0, length, row):
         w = _read_step_size(message, step_sizes + start // row * header, header)
-        codes, values = block_codes[start:], _floats(out + 4 * start)
+        codes, values = block_codes[start:], floats_at(out + 4 * start)
         for i in range(min(row, length - start)):
             values[i] += (float32(codes[i]) - zero) * w
 
@@ -175,7 +105,7 @@ def _add_block(message: ndarray, layout: ndarray, quantizer: Quantizer, scratch:
 # The kernels ----------------------------------------------------------------------------------------------------------
 
 
-@_entry("void(i8[:, ::1], f4[::1], i8[:, ::1], quantizer, f4, b1, u1[::1], u1[::1])")
+@entry("void(i8[:, ::1], f4[::1], i8[:, ::1], quantizer, f4, b1, u1[::1], u1[::1])")
 def quantize(
     addresses: ndarray,
     factors: ndarray,
@@ -211,17 +141,17 @@ def quantize(
         block_codes = scratch[skipped:]
         for start in range(0, length, row):
             count = min(row, length - start)
-            x, e = _floats(addresses[0, block] + 4 * start), _floats(addresses[2, block] + 4 * start)
+            x, e = floats_at(addresses[0, block] + 4 * start), floats_at(addresses[2, block] + 4 * start)
             if addresses[1, block]:
-                anchor = _floats(addresses[1, block] + 4 * start)
+                anchor = floats_at(addresses[1, block] + 4 * start)
                 for i in range(count):
                     e[i] += (x[i] - anchor[i]) * factor
             else:
                 for i in range(count):
                     e[i] += x[i] * factor
-            w = np.sqrt(_dot(e, e, count)) / np.sqrt(float32(count)) * step
+            w = np.sqrt(dot(e, e, count)) / np.sqrt(float32(count)) * step
             if fit_range and w == w:
-                w = min(w, _largest_magnitude(e, count) / zero)
+                w = min(w, largest_magnitude(e, count) / zero)
             sent = _write_step_size(message, step_sizes + start // row * header, header, w)
             divisor, codes = max(w, TINY), block_codes[start:]
             for i in range(count):
@@ -233,7 +163,7 @@ def quantize(
         _pack(np.int64(scratch.ctypes.data), groups, bits, np.int64(message.ctypes.data) + packed)
 
 
-@_entry("f8(u1[:, ::1], i8[::1], quantizer, f4[::1], u1[::1], f4[::1], f4[::1], f4[::1], f8[::1])")
+@entry("f8(u1[:, ::1], i8[::1], quantizer, f4[::1], u1[::1], f4[::1], f4[::1], f4[::1], f8[::1])")
 def average(
     messages: ndarray,
     layout: ndarray,
@@ -269,7 +199,7 @@ def average(
         share, squares = shares[worker] if shares[worker] else float32(1), 0.0
         for r in range(rows):
             delta, total = decoded[r * width : (r + 1) * width], mean[r * width :]
-            square = _dot(delta, delta, width)
+            square = dot(delta, delta, width)
             targets[r] += square / share
             totals[r] += np.sqrt(square)
             squares += square
@@ -286,7 +216,7 @@ def average(
     return contributors / rows
 
 
-@_entry("void(f4[::1], f4[::1], f4[::1], b1, f4[::1], f4[::1], f8[::1])")
+@entry("void(f4[::1], f4[::1], f4[::1], b1, f4[::1], f4[::1], f8[::1])")
 def finish(
     direction: ndarray,
     mean: ndarray,
@@ -312,7 +242,7 @@ def finish(
         start, end = r * width, (r + 1) * width
         u, m, d = direction[start:end], mean[start:end], step[start:end]
         if rescale:
-            scale = targets[r] / np.sqrt(_dot(u, u, width))
+            scale = targets[r] / np.sqrt(dot(u, u, width))
             scale = scale if scale < np.inf else float32(0)  # for a row of zeros
             for i in range(len(d)):
                 d[i] = u[i] * scale * (float32(1) if m[i] != float32(0) else float32(0))
@@ -321,39 +251,37 @@ def finish(
                 d[i] = u[i]
         if len(previous):
             before = previous[start:end]
-            statistics[0] += _dot(m, m, width)
-            statistics[1] += _dot(before, before, width)
-            statistics[2] += _dot(m, before, width)
-            statistics[3] += _dot(d, before, width)
+            statistics[0] += dot(m, m, width)
+            statistics[1] += dot(before, before, width)
+            statistics[2] += dot(m, before, width)
+            statistics[3] += dot(d, before, width)
             for i in range(len(before)):
                 before[i] = m[i]
     statistics[0], statistics[1] = np.sqrt(statistics[0]), np.sqrt(statistics[1])
 
 
-@_entry("void(u1[::1], i8[:, ::1], quantizer, u1[::1], i8[::1])")
+@entry("void(u1[::1], i8[:, ::1], quantizer, u1[::1], i8[::1])")
 def add_decoded(message: ndarray, layout: ndarray, quantizer: Quantizer, scratch: ndarray, addresses: ndarray) -> None:
     """Decode each block of a message, and add it to the values at its address."""
     for block in range(len(layout)):
         _add_block(message, layout[block], quantizer, scratch, addresses[block])
 
 
-@_entry("void(i8[:, ::1], i8[::1], f4[::1], f4, f4)")
-def merge_progress(addresses: ndarray, sizes: ndarray, sent: ndarray, keep: float32, carry: float32) -> None:
+@entry("void(i8[:, ::1], i8[::1], f4, f4)")
+def merge_progress(addresses: ndarray, sizes: ndarray, keep: float32, carry: float32) -> None:
     """Set ``x = anchor + keep * (x - sent)``, and add ``carry * (x - sent)`` to the residual.
 
     Args:
-        addresses: three rows, with each tensor's parameters x, its anchor and its residual.
+        addresses: four rows, with each tensor's parameters x, its anchor, its residual and its values at the sync.
         sizes: the number of elements of each tensor.
-        sent: all tensors' values at the sync.
         keep: the fraction of the progress that stays in the parameters.
         carry: the factor on the progress in the residual. With 0, the residual is not accessed.
     """
-    start = 0
     for index in range(len(sizes)):
-        size = sizes[index]
-        x, anchor, before = _floats(addresses[0, index]), _floats(addresses[1, index]), sent[start:]
+        size, x = sizes[index], floats_at(addresses[0, index])
+        anchor, before = floats_at(addresses[1, index]), floats_at(addresses[3, index])
         if carry:
-            e = _floats(addresses[2, index])
+            e = floats_at(addresses[2, index])
             for i in range(size):
                 progress = x[i] - before[i]
                 x[i] = anchor[i] + keep * progress
@@ -361,4 +289,3 @@ def merge_progress(addresses: ndarray, sizes: ndarray, sent: ndarray, keep: floa
         else:
             for i in range(size):
                 x[i] = anchor[i] + keep * (x[i] - before[i])
-        start += size

@@ -12,8 +12,10 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from lightning_slowmo.communication.buckets import Bucket, repeated, segment_dots, segment_norms
+from lightning_slowmo.compression import Compressor
 from lightning_slowmo.compression.owner_messages import OwnerMessages
 from lightning_slowmo.compression.segments import joined
+from lightning_slowmo.runtime.kernels.codec import Codec
 from lightning_slowmo.runtime.kernels.owned_blocks import Batch, OwnedBlocks
 from lightning_slowmo.runtime.orthogonalize import in_blocks, orthogonalized
 from lightning_slowmo.runtime.row_rules import embedding_step, match_norms
@@ -53,14 +55,51 @@ class Reduction(NamedTuple):
     statistics: Tensor | None
 
 
-class Kernels:
-    """The steps of a quantized all-reduce with error feedback. Each call handles all blocks of a bucket.
+class AdamSettings(NamedTuple):
+    """The scalars of a step of Adam: ``correction`` is 1 - beta1^t, and ``decay`` the decoupled weight decay."""
 
-    Implementations may round differently, except in :meth:`add_decoded`: its results are the global parameters, which
-    must be bit-identical on all workers.
+    lr: float
+    eps: float
+    correction: float
+    decay: float
+
+
+class Kernels:
+    """The arithmetic of compressed syncs. Each call handles a whole bucket.
+
+    Implementations may round differently, except where all workers must get bit-identical results: in
+    :meth:`add_decoded`, in :meth:`preconditioned_step`, and when a :meth:`codec` decodes.
     """
 
     name = "plain"
+
+    # The papers' compressors ------------------------------------------------------------------------------------------
+
+    def codec(self, compressor: Compressor, segments: Sequence[int], dtype: torch.dtype) -> Codec:
+        """Return the encoder and decoder for vectors of these segments."""
+        return Codec(compressor, segments, dtype)
+
+    def difference(self, a: Bucket, b: Bucket, out: Tensor) -> Tensor:
+        """Overwrite a vector with ``a - b``, and return it."""
+        return b.add_to(a.read_into(out), -1)
+
+    def add_difference(self, parameters: Bucket, a: Bucket, b: Bucket, alpha: float) -> None:
+        """Add ``alpha * (a - b)`` to the parameters."""
+        parameters.add(b.add_to(a.read(), -1), alpha)
+
+    def preconditioned_step(self, parameters: Bucket, x: Tensor, m: Tensor, v: Bucket, adam: AdamSettings) -> None:
+        """Set the parameters to Adam's step from ``x`` with the moments ``m`` and ``v``, and to ``x`` where v is 0.
+
+        This overwrites ``x`` and ``m``. It uses no ``alpha``, with which only some processors would round once.
+        """
+        second = v.read()
+        still = second == 0
+        step = m.div_(_exact_sqrt(second).add_(adam.eps)).mul_(adam.lr / adam.correction)
+        if adam.decay:
+            step.add_(torch.mul(x, adam.lr * adam.decay, out=second))
+        parameters.write(x.sub_(step.masked_fill_(still, 0)))
+
+    # The blocks of lean -----------------------------------------------------------------------------------------------
 
     def decodes_in_place(self, wire: OwnerMessages, messages: Tensor) -> bool:
         """Return whether :meth:`encode` and :meth:`add_decoded` need no vector of the bucket's length for this format.
@@ -176,6 +215,14 @@ class Kernels:
     def _decode(self, wire: OwnerMessages, messages: Tensor) -> Tensor:
         """Decode [workers, bytes] into [workers, elements]."""
         return next(wire.decode_batches(messages, [range(len(wire.lengths))]))
+
+
+def _exact_sqrt(x: Tensor) -> Tensor:
+    """Take correctly rounded roots in place. On a CPU, torch's are one digit off for some numbers."""
+    if type(x) is not Tensor or not x.is_cpu:
+        return x.sqrt_()
+    np.sqrt(x.numpy(), out=x.numpy())
+    return x
 
 
 def _reduce_batch(batch: Batch, deltas: Tensor, mean: Tensor, rule: RowRule) -> tuple[Tensor, Tensor]:

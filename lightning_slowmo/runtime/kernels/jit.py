@@ -1,0 +1,97 @@
+"""How the loops of the fused kernels are compiled, and what they share.
+
+Inner loops count from 0 over pointers or slices, since numba vectorizes no index that may be negative. numba's cache
+only notices changes in a loop's own file: after changing this one, delete the ``__pycache__`` beside it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import numba
+import numpy as np
+from numba.extending import intrinsic
+from numpy import float32, int32
+
+TINY = np.finfo(float32).tiny
+WORD, EACH_BYTE = numba.int64, 0x0101010101010101
+
+Floats = Any  # a pointer, or an array
+
+_njit: Any = partial(numba.njit, error_model="numpy", no_cfunc_wrapper=True, _nrt=False)  # the loops allocate nothing
+
+
+def inner(*fastmath: str) -> Callable[[Any], Any]:
+    """Compile a function that only other loops call. The flags are explicit, or it would inherit those of a caller."""
+    return _njit(fastmath={*fastmath} or False, no_cpython_wrapper=True)
+
+
+def entry(signature: str) -> Callable[[Any], Any]:
+    """Compile a function that Python calls, or read it from numba's cache."""
+
+    def decorate(function: Any) -> Any:
+        compiled = _njit(nogil=True)(function)
+        with suppress(RuntimeError):  # no folder is writable, so each process compiles
+            compiled.enable_caching()
+        compiled.compile(signature.replace("quantizer", "UniTuple(i8, 3)"))
+        compiled.disable_compile()
+        return compiled
+
+    return decorate
+
+
+def _pointer_to(element: Any) -> Any:
+    """Return the function that makes a pointer of an address. A pointer can be indexed."""
+
+    def at(_: Any, address: Any) -> Any:
+        def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+            return builder.inttoptr(arguments[0], context.get_value_type(signature.return_type))
+
+        return numba.types.CPointer(element)(address), generate
+
+    return intrinsic(at)
+
+
+floats_at, bytes_at = _pointer_to(numba.float32), _pointer_to(numba.uint8)
+
+
+@intrinsic
+def load_word(_: Any, address: Any) -> Any:
+    """Read eight bytes, which need not be aligned."""
+
+    def generate(context: Any, builder: Any, _: Any, arguments: Any) -> Any:
+        return builder.load(builder.inttoptr(arguments[0], context.get_value_type(WORD).as_pointer()), align=1)
+
+    return WORD(address), generate
+
+
+@intrinsic
+def store_word(_: Any, address: Any, word: Any) -> Any:
+    """Write eight bytes, which need not be aligned."""
+
+    def generate(context: Any, builder: Any, _: Any, arguments: Any) -> Any:
+        builder.store(arguments[1], builder.inttoptr(arguments[0], arguments[1].type.as_pointer()), align=1)
+        return context.get_dummy_value()
+
+    return numba.void(address, WORD), generate
+
+
+@inner("reassoc")
+def dot(a: Floats, b: Floats, count: int) -> float32:
+    """Return the dot product."""
+    total = float32(0)
+    for i in range(count):
+        total += a[i] * b[i]
+    return total
+
+
+@inner()
+def largest_magnitude(x: Floats, count: int) -> float32:
+    """Return the largest magnitude in a vector; NaN if it has one."""
+    largest = int32(0)
+    for i in range(count):
+        largest = max(largest, int32(float32(x[i]).view(int32) & 0x7FFFFFFF))  # magnitudes order as their bits do
+    return int32(largest).view(float32)
