@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
+from queue import SimpleQueue
 from threading import Event, Thread
 from typing import Any
+from weakref import finalize
 
 import torch
 from torch import Tensor
@@ -18,30 +20,29 @@ CAUSE_BYTES = 512
 """The room for an error's text in a leader's reply."""
 
 
-class RelayedGather(Thread):
+class RelayedGather:
     """One all-gather in flight, with the interface of torch's ``Work``. The timeouts of its collectives end it.
 
     Args:
         gather: runs the collectives.
-        previous: the all-gather before this one, which ends first.
     """
 
-    def __init__(self, gather: Callable[[], None], previous: RelayedGather | None) -> None:
-        super().__init__(name="slowmo-control", daemon=True)
-        self._functions = [previous.wait, gather] if previous else [gather]
+    def __init__(self, gather: Callable[[], None]) -> None:
+        self._gather: Callable[[], None] | None = gather
         self._completed = Event()
         self._cause: str | None = None  # only the text: a traceback would keep the groups' sockets open
 
-    def run(self) -> None:
-        """Run the all-gather, and keep its error for :meth:`wait`."""
+    def run(self, earlier_cause: str | None) -> str | None:
+        """Run the all-gather, unless an earlier one has failed. Return the error's text, which :meth:`wait` raises."""
+        gather, self._gather, self._cause = self._gather, None, earlier_cause
         try:
-            with torch.inference_mode():  # the output may have been created in it
-                while self._functions:
-                    function = self._functions.pop(0)
-                    function()
+            if gather and earlier_cause is None:
+                with torch.inference_mode():  # the output may have been created in it
+                    gather()
         except Exception as error:
             self._cause = str(error)
         self._completed.set()
+        return self._cause
 
     def is_completed(self) -> bool:
         """Return whether the all-gather has ended or failed."""
@@ -52,6 +53,12 @@ class RelayedGather(Thread):
         self._completed.wait()
         if self._cause is not None:
             raise RuntimeError(self._cause)
+
+
+def _run_in_order(gathers: SimpleQueue[RelayedGather | None]) -> None:
+    cause = None
+    while gather := gathers.get():
+        cause = gather.run(cause)
 
 
 class Relay:
@@ -79,23 +86,23 @@ class Relay:
         self._rows_by_rank = torch.tensor([rank for ranks in machines for rank in ranks], device="cpu").argsort()
         self._local = new_subgroup(machines, "gloo", timeout)
         self._leaders = new_subgroup([[ranks[leader] for ranks in machines]], "gloo", timeout)
-        self._latest: RelayedGather | None = None
+        self._gathers: SimpleQueue[RelayedGather | None] = SimpleQueue()
+        self._thread = Thread(target=_run_in_order, args=[self._gathers], name="slowmo-control", daemon=True)
+        self._thread.start()
+        finalize(self, self._gathers.put, None).atexit = False  # at exit, release() also joins it
 
     def all_gather(self, out: Tensor, message: Tensor, **_: Any) -> RelayedGather:
         """Launch the all-gather of a vector of bytes into ``out``."""
-        self._latest = RelayedGather(partial(self._gather, out, message.clone()), self._latest)
-        try:
-            self._latest.start()
-        except RuntimeError:  # Python 3.12 starts no thread while it exits
-            self._latest.run()
-        return self._latest
+        gather = RelayedGather(partial(self._gather, out, message.clone()))
+        self._gathers.put(gather)
+        return gather
 
     def release(self, seconds: float) -> list[Any]:
         """Wait at most this long for the messages in flight, and hand over the process groups to be destroyed."""
-        if self._latest and self._latest.is_alive():
-            self._latest.join(seconds)
+        self._gathers.put(None)
+        self._thread.join(seconds)
         groups = [self._local, self._leaders]
-        self._local = self._leaders = self._latest = None
+        self._local = self._leaders = None
         return groups
 
     def _gather(self, out: Tensor, message: Tensor) -> None:

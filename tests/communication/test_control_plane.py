@@ -20,6 +20,7 @@ from lightning_slowmo import Lean, SlowMoFabricStrategy, SlowMoStrategy, SyncErr
 from lightning_slowmo.communication import direct
 from lightning_slowmo.communication.buckets import wait_for
 from lightning_slowmo.communication.control_plane import FIRST_BYTES
+from lightning_slowmo.communication.relay import RelayedGather
 from lightning_slowmo.communication.sockets import open_sockets
 from tests.harness import run, run_trainers
 from tests.on_workers import timeout
@@ -108,10 +109,11 @@ class Marking(LightningModule):
         self.recorded, self.marks = recorded, []
 
     def training_step(self, batch, _):
+        if relay := self.trainer.strategy.workers._relay:
+            relay._gathers.put(last := RelayedGather(lambda: None))
+            last.wait()
         for thread in threading.enumerate():
-            if thread.name == "slowmo-control":
-                thread.join()
-            elif thread.name == "slowmo-transfer":
+            if thread.name == "slowmo-transfer":
                 thread.submit(lambda: None).wait()
         self.marks.append(len(self.recorded))
         return self.layers(batch).square().mean()
