@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from threading import current_thread
@@ -36,6 +37,21 @@ LANES = 3
 third carries the buffers."""
 
 
+@contextmanager
+def _starting_threads_that_do_not_preempt() -> Iterator[None]:
+    """Let the threads that start in this context wait for a busy core's time slice to end, where Linux allows it.
+
+    gloo's event loop spins while another thread holds a connection's lock. If a reply wakes it on the core of a sender
+    that still has the lock, it would spin for a whole time slice. The threads keep their share of the CPU.
+    """
+    with ExitStack() as stack:
+        with suppress(AttributeError, OSError):
+            if os.sched_getscheduler(0) == os.SCHED_OTHER:
+                os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))  # new threads inherit it
+                stack.callback(os.sched_setscheduler, 0, os.SCHED_OTHER, os.sched_param(0))
+        yield
+
+
 class Scheduling(ControlPlane):
     """The part of :class:`Workers` that launches collectives of tensors, in the same order on all workers."""
 
@@ -52,7 +68,7 @@ class Scheduling(ControlPlane):
             return
         self._reserve_files([len(partition[0]) for partition in self._partitions] * LANES)
         partitions = dict(zip((self.group, self.node), self._partitions, strict=False))
-        with self.detecting_loss():
+        with self.detecting_loss(), _starting_threads_that_do_not_preempt():
             for _ in range(LANES):
                 self.lanes.append({of: new_subgroup(ranks, "gloo", self.timeout) for of, ranks in partitions.items()})
 

@@ -1,6 +1,7 @@
 """The lasting threads that run background transfers."""
 
 import gc
+import os
 import threading
 from weakref import ref
 
@@ -56,3 +57,19 @@ def test_each_transfer_has_the_inference_mode_in_which_it_was_launched():
         with torch.inference_mode(mode):
             wait_for(workers.run_in_background(lambda: modes.append(torch.is_inference_mode_enabled())))
     assert modes == [True, False, True]
+
+
+def scheduling_policies(rank):
+    """Return the policies of the threads that gloo starts for the lanes, and then that of the training thread."""
+    workers = Workers.from_world()
+    before = set(os.listdir("/proc/self/task"))
+    workers._open_lanes()
+    started = {os.sched_getscheduler(int(thread)) for thread in set(os.listdir("/proc/self/task")) - before}
+    workers.gather_objects(None)
+    return started, os.sched_getscheduler(0)
+
+
+@pytest.mark.processes
+@pytest.mark.skipif(not hasattr(os, "SCHED_BATCH"), reason="needs Linux")
+def test_the_threads_of_the_lanes_do_not_preempt_the_training_thread():
+    assert run(2, scheduling_policies) == [({os.SCHED_BATCH}, os.SCHED_OTHER)] * 2
