@@ -35,7 +35,7 @@ class DriftSample:
         if (places := [(x.data_ptr(), x.numel(), x.dtype) for x in chosen]) != self._places:
             self._places, self._views = places, [_view(local_tensor(x)) for x in chosen]
         if not self._views:
-            return torch.zeros(1)
+            return torch.zeros(1, dtype=torch.float32, device="cpu")
         device, dtype = self._views[0].device, precise(self._views[0].dtype)
         return torch.cat([view if view.device == device else view.to(device) for view in self._views]).to(dtype)
 
