@@ -20,7 +20,11 @@ from typing import Any
 HANDSHAKE_TIMEOUT = 5.0
 """Timeout of each handshake message, in seconds."""
 
-VERSION = 7
+SILENCE = 10.0
+"""Seconds without a line after which a waiting worker pings the server, and then seconds until it gives the server up.
+TCP's keepalive does not notice a frozen process, whose kernel still answers."""
+
+VERSION = 8
 """Version of the protocol between the workers and the rendezvous server."""
 
 
@@ -91,8 +95,8 @@ def enable_keepalive(connection: Any) -> None:
 class RendezvousClient:
     """A worker's connection to the rendezvous server.
 
-    The server sends three kinds of lines: replies (objects), sync announcements (the seconds until the sync) and abort
-    notices (the ID of the sync).
+    The server sends four kinds of lines: replies (objects), sync announcements (the seconds until the sync), abort
+    notices (the ID of the sync) and answers to pings (true).
 
     Args:
         address: host and port of the server.
@@ -126,7 +130,7 @@ class RendezvousClient:
             raise ConnectionError("another program answers there") from error
         if not valid:
             raise WrongSecret("it has another secret, or none")
-        self.socket.settimeout(None)
+        self.socket.settimeout(SILENCE)
 
     def send(self, message: dict[str, Any]) -> None:
         """Send a message."""
@@ -159,12 +163,21 @@ class RendezvousClient:
         while self.buffer or select.select([self.socket], [], [], 0)[0]:
             if isinstance(line := self.receive(), str):
                 failed.add(line)
-            else:
+            elif line is not True:
                 self.next_sync = time.monotonic() + line
         return failed
 
     def request(self, message: dict[str, Any]) -> dict[str, Any]:
-        """Send a message and wait for the reply."""
+        """Send a message, and wait for the reply for as long as the server answers pings."""
         self.send(message)
-        self.next_sync = inf
-        return next(line for line in iter(self.receive, None) if isinstance(line, dict))  # skips announcements
+        self.next_sync, pinged = inf, False
+        while True:
+            try:
+                if isinstance(line := self.receive(), dict):  # announcements are skipped
+                    return line
+                pinged = False
+            except TimeoutError:
+                if pinged:
+                    raise
+                self.send({"ping": True})
+                pinged = True

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import random
+import signal
 import socket
 import time
 from collections import defaultdict
@@ -15,7 +17,7 @@ from unittest.mock import ANY
 
 import pytest
 
-from benchmarks.processes import free_port
+from benchmarks.processes import busy, free_port
 from lightning_slowmo.elastic.client import VERSION, OtherVersion
 from lightning_slowmo.elastic.rendezvous import (
     MAX_MESSAGE_BYTES,
@@ -24,7 +26,7 @@ from lightning_slowmo.elastic.rendezvous import (
     RunCoordinator,
     WrongSecret,
 )
-from tests.elastic.servers import STATUS, rendezvous
+from tests.elastic.servers import STATUS, rendezvous, serve, start
 
 HELLO = b'{"worker": "me", "trained": true, "waited": 1, "version": %d}\n' % VERSION
 
@@ -94,8 +96,8 @@ def test_malformed_messages_get_no_reply(capsys):
     lines += [json.dumps(random_json(draw)).encode() + b"\n" for _ in range(990)]
     with rendezvous() as address, ThreadPoolExecutor(1) as pool:
         first, second = RendezvousClient(address), RendezvousClient(address)
-        for start in range(0, len(lines), 100):
-            sending = pool.submit(send_raw, address, *lines[start : start + 100])
+        for first_line in range(0, len(lines), 100):
+            sending = pool.submit(send_raw, address, *lines[first_line : first_line + 100])
             while not sending.done():
                 assert sync(first, second) == [2, 2]
             assert sending.result() == {b""}
@@ -305,3 +307,30 @@ def test_sixty_workers_join_and_leave():
             while clients:
                 leave(clients[0])
     assert all(len(replies) == 1 for replies in sent.values())
+
+
+@pytest.mark.processes
+def test_a_worker_waits_for_a_quorum_while_the_server_answers_pings_and_gives_a_frozen_server_up(monkeypatch):
+    monkeypatch.setattr("lightning_slowmo.elastic.client.SILENCE", 0.5 * busy())
+    address, client, pings = ("127.0.0.1", free_port()), None, []
+    server = start(serve, address[1])
+    try:
+        while client is None and server.is_alive():
+            with suppress(ConnectionRefusedError):
+                client = RendezvousClient(address)
+            time.sleep(0.05)
+        send = client.send
+
+        def freeze_before_the_third_ping(message):
+            pings.extend(message.keys() & {"ping"})
+            if len(pings) == 3:
+                os.kill(server.pid, signal.SIGSTOP)
+                time.sleep(0.1)
+            send(message)
+
+        client.send = freeze_before_the_third_ping
+        with pytest.raises(TimeoutError):
+            client.request(STATUS)  # the quorum needs a second worker
+        assert len(pings) == 3
+    finally:
+        server.kill()
