@@ -1,9 +1,10 @@
-"""Cost model: the communication volume of each preset, and the resulting step time. Does not import torch."""
+"""Cost model: what each preset sends and computes, and the resulting step time. Does not import torch."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from math import log2
+from typing import Literal, NamedTuple
 
 from lightning_slowmo.period_tuner import Timing, choose, sync_interval
 
@@ -51,6 +52,40 @@ copies of the parameters (beyond weights, gradients and the inner optimizer's st
 TRAFFIC = {name: row[:3] for name, row in ROWS.items()}
 KEPT = {name: row[3] for name, row in ROWS.items()}
 
+COMPUTATION = {
+    "allreduce": (2.2, 5, 11),
+    "local_sgd": (8.8, 9, 11),
+    "lean": (8.0, 25, 91),
+    "lean_auto": (8.7, 28, 89),
+    "slowmo": (9.2, 12, 26),
+    "bmuf": (9.8, 10, 26),
+    "diloco": (6.5, 12, 29),
+    "muloco": (10.2, 13, 29),
+    "iso_loco": (15.1, 55, 129),
+    "noloco": (6.9, 27, 37),
+    "sparse_loco": (11.1, 74, 66),
+    "des_loc": (5.3, 6, 18),
+    "sgp": (3.3, 4, 8),
+    "osgp": (3.1, 6, 13),
+    "dpsgd": (5.1, 6, 15),
+    "slowmo_sgp": (2.8, 4, 8),
+    "slowmo_osgp": (2.9, 6, 13),
+    "slowmo_dpsgd": (3.0, 7, 15),
+    "qprsgd": (8.1, 11, 57),
+    "qprsgd_gossip": (5.4, 9, 51),
+    "choco_sgd": (7.0, 7, 33),
+    "sparq_sgd": (8.8, 10, 39),
+    "squarm_sgd": (9.2, 10, 39),
+    "apmsqueeze": (6.5, 14, 69),
+    "sketched_sgd": (10.1, 58, 112),
+    "sensed_sgd": (15.2, 201, 290),
+}
+"""Per preset, from ``benchmarks.sync_cost``: the ms of a sync regardless of its size; the ns per parameter and period
+on one core of a 2 GHz Xeon, with the fused kernels; and how often the plain kernels pass over the model in a period."""
+
+GPU_BYTES_PER_SECOND = 1e12
+"""The memory bandwidth for which a GPU's cost is estimated."""
+
 PEAK = {"ddp": 5.0, "slowmo": 7.6, "lean": 9.7}
 """A GPU's peak over a whole run in copies of the parameters, from ``benchmarks.memory``: float32, Adam, two workers."""
 
@@ -71,6 +106,29 @@ INITIAL_WINDOW, LARGEST_WINDOW = 14_480, 2 * 2**20
 
 DDP_BUCKET = 25 * 2**20
 """The bytes of gradients that DDP collects before it launches an all-reduce."""
+
+
+class Cost(NamedTuple):
+    """The seconds that a worker computes for each sync, and for each parameter in each period."""
+
+    per_sync: float
+    per_parameter: float
+
+    def per_step(self, params: float, every: float, between: float) -> float:
+        """Return the seconds per step, given the steps of a period and those between two syncs."""
+        return self.per_parameter * params / every + self.per_sync / between
+
+
+FREE = Cost(0.0, 0.0)
+
+
+def costs_on(device: Literal["cpu", "gpu"]) -> dict[str, Cost]:
+    """Return each preset's cost: measured for a CPU, and estimated for a GPU. DDP gets that of ``allreduce``."""
+    costs = {
+        name: Cost(ms / 1e3, ns / 1e9 if device == "cpu" else 4 * passes / GPU_BYTES_PER_SECOND)
+        for name, (ms, ns, passes) in COMPUTATION.items()
+    }
+    return {"ddp": costs["allreduce"], **costs}
 
 
 def hidden_by_ddp(params: float) -> float:
@@ -125,11 +183,13 @@ def plan(
     sync_every: float | None = None,
     counted: Mapping[str, float] | None = None,
     at_first: bool = False,
+    costs: Mapping[str, Cost] | None = None,
 ) -> dict[str, dict[str, float]]:
     """Estimate each preset's step time and bytes sent per worker and step, fastest first.
 
     ``sync_every`` overrides default periods of 12 steps or more, ``counted`` overrides the bytes per step with measured
-    ones, and ``at_first`` uses the initial periods. See :func:`seconds` for the other arguments.
+    ones, and ``at_first`` uses the initial periods. ``costs``, such as those of :func:`costs_on`, are added to
+    ``step``; leave them out if that contains the syncs' computation. See :func:`seconds` for the other arguments.
 
     Example:
         >>> plan(1e6, step=0.1, workers=2, bandwidth=32e6, latency=0)["slowmo"]
@@ -143,11 +203,13 @@ def plan(
         messages, payloads = EXCHANGES[exchange](workers)
         between = max(1, default // PARTS[name]) if name in PARTS else every  # the same in all stages
         hidden = hidden_by_ddp(params) if name == "ddp" else HIDDEN.get(name, 0)
-        if name == "lean_auto":  # without the sync's own computation, which can lengthen the period
+        cost = costs[name] if costs and workers > 1 else FREE
+        if name == "lean_auto":
             transfer = seconds(0, payloads * payload * params, messages, 1, 0, *link)
-            every, hidden = choose([Timing(step, transfer, 0, messages * latency)], 0, 0)
+            every, hidden = choose([Timing(step, transfer, cost.per_step(params, 1, 1), messages * latency)], 0, 0)
             between = sync_interval(every, hidden)
         sent = (counted or {}).get(name, payloads * payload * params / every)
         fragments = every / between if name.startswith("lean") else None
-        rows[name] = {"step": seconds(step, sent, messages, between, hidden, *link, fragments), "sent": sent}
+        computing = step + cost.per_step(params, every, between)
+        rows[name] = {"step": seconds(computing, sent, messages, between, hidden, *link, fragments), "sent": sent}
     return dict(sorted(rows.items(), key=lambda row: row[1]["step"]))

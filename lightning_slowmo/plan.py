@@ -10,15 +10,16 @@ from __future__ import annotations
 import argparse
 import ast
 import json
+import operator
 import os
 import pkgutil
 import time
 from collections.abc import Callable, Sequence
 from statistics import fmean
-from typing import Any
+from typing import Any, Literal
 
 from lightning_slowmo.compat import flags
-from lightning_slowmo.cost_model import EXCHANGES, KEPT, PEAK, RECOMMENDED, plan, seconds
+from lightning_slowmo.cost_model import EXCHANGES, FREE, KEPT, PEAK, RECOMMENDED, Cost, costs_on, plan, seconds
 from lightning_slowmo.quantities import bandwidth, count, duration, latency
 
 globals().update(flags.EARLIER_NAMES)
@@ -29,6 +30,9 @@ LARGE = 1e10
 MANY_WORKERS = 32
 """From this many workers on, DDP's best learning rate was too high for local steps in some benchmarks."""
 
+SOURCES = {"gpu": "estimated for a GPU", "cpu": "as measured on one core of a 2 GHz CPU"}
+"""Where the cost of the syncs' computation comes from, without ``--measure``."""
+
 NEED_WHOLE_TENSORS = "iso_loco", "choco_sgd", "sparq_sgd", "squarm_sgd", "apmsqueeze", "sketched_sgd", "sensed_sgd"
 """The presets that do not work on shards."""
 
@@ -36,6 +40,8 @@ NEED_WHOLE_TENSORS = "iso_loco", "choco_sgd", "sparq_sgd", "squarm_sgd", "apmsqu
 def advise(rows: dict[str, dict[str, float]]) -> tuple[str, str]:
     """Return the recommended preset and the reason."""
     best = rows[RECOMMENDED]["step"]
+    if rows["ddp"]["step"] < best:
+        return "ddp", f"Stay with DDP: it is faster than {RECOMMENDED}, whose syncs compute more than they save."
     if rows["ddp"]["step"] < 1.1 * best:
         return "ddp", f"Stay with DDP: {RECOMMENDED} would save less than a tenth of the time."
     faster = " Faster presets were less accurate." if min(row["step"] for row in rows.values()) < 0.99 * best else ""
@@ -83,19 +89,15 @@ def try_out(algorithm: Any) -> tuple[float, float]:
 
     from lightning_slowmo.communication.simulated import together
     from lightning_slowmo.communication.workers import Workers
-    from lightning_slowmo.engine.engine import Engine
+    from lightning_slowmo.sync_cost import engine_for
 
     every = getattr(algorithm, "sync_every", 1)
     steps = -(-8 // every) * every  # whole periods
 
     def train(workers: Workers) -> tuple[float, float]:
         parameters = [torch.nn.Parameter(torch.ones(128, 256)) for _ in range(16)]
-        try:
-            optimizer: Any = torch.optim.SGD(parameters, lr=1e-3)
-            engine = Engine(algorithm, [optimizer], workers)
-        except ValueError:  # some algorithms require Adam
-            optimizer = torch.optim.Adam(parameters, lr=1e-3)
-            engine = Engine(algorithm, [optimizer], workers)
+        engine = engine_for(algorithm, parameters, workers)
+        optimizer = engine.runtimes[0].optimizer
         before = most = 0
         for step in range(2 * steps):
             before = workers.sent if step == steps else before
@@ -114,7 +116,14 @@ def try_out(algorithm: Any) -> tuple[float, float]:
 
 
 def plan_of(
-    algorithm: Any, params: float, step: float, workers: int, bandwidth: float, latency: float, at_first: bool = False
+    algorithm: Any,
+    params: float,
+    step: float,
+    workers: int,
+    bandwidth: float,
+    latency: float,
+    at_first: bool = False,
+    cost: Cost = FREE,
 ) -> dict[str, float]:
     """Return the estimate of :func:`plan` for any configuration, with its state in float32 copies of the model."""
     from lightning_slowmo.runtime.schedules import fragment_count, with_constant_period
@@ -128,11 +137,44 @@ def plan_of(
     fragments = None
     if getattr(algorithm, "streamed", False):
         between, fragments, _ = algorithm.schedule().stage(0, 0)
+    computing = step + (cost if workers > 1 else FREE).per_step(params, every, between)
     return {
-        "step": seconds(step, sent, messages, between, algorithm.overlap_steps, *link, fragments),
+        "step": seconds(computing, sent, messages, between, algorithm.overlap_steps, *link, fragments),
         "sent": sent,
         "kept": kept,
     }
+
+
+def cost_of(algorithm: Any, device: Literal["cpu", "gpu"]) -> Cost:
+    """Return the cost of any configuration: that of the preset which is most like it."""
+    from lightning_slowmo.presets import PRESETS
+
+    def kind(each: Any) -> tuple[type, ...]:
+        return type(each), type(getattr(each, "base", None)), type(getattr(each, "compressor", None))
+
+    def likeness(name: str) -> tuple[bool, ...]:
+        return PRESETS[name] == algorithm, *map(operator.is_, kind(PRESETS[name]), kind(algorithm))
+
+    return costs_on(device)[max(PRESETS, key=likeness)]
+
+
+def own_device(wanted: str | None) -> str:
+    """Return the device on which a process of torchrun measures: by default its GPU, if there is one."""
+    import torch
+
+    if wanted == "gpu" and not torch.cuda.is_available():
+        raise SystemExit("--measure finds no GPU: leave out --device gpu, or run it where you train.")
+    return f"cuda:{os.environ['LOCAL_RANK']}" if wanted != "cpu" and torch.cuda.is_available() else "cpu"
+
+
+def measure_costs(names: Sequence[str], device: str) -> dict[str, Cost]:
+    """Measure the cost of some presets or configurations on a device of this process."""
+    from tqdm import tqdm
+
+    from lightning_slowmo.sync_cost import measure_cost
+
+    progress = tqdm(dict.fromkeys(names), "timing the syncs", leave=False, disable=None)
+    return {name: measure_cost(written("allreduce" if name == "ddp" else name), device) for name in progress}
 
 
 def measure(given: argparse.Namespace) -> int:
@@ -143,7 +185,7 @@ def measure(given: argparse.Namespace) -> int:
     from lightning_slowmo.communication.buckets import wait_for
     from lightning_slowmo.communication.workers import Workers
 
-    device = f"cuda:{os.environ['LOCAL_RANK']}" if torch.cuda.is_available() else "cpu"
+    device = own_device(getattr(given, "device", None))
     init_process_group()
     workers = Workers.from_world(device=device)
 
@@ -173,8 +215,8 @@ def measure(given: argparse.Namespace) -> int:
     return workers.rank
 
 
-def main(arguments: Sequence[str] | None = None) -> None:
-    """Run the command; ``arguments`` default to ``sys.argv``."""
+def parse(arguments: Sequence[str] | None) -> tuple[argparse.ArgumentParser, argparse.Namespace]:
+    """Return the parser and its result."""
     parser = argparse.ArgumentParser("slowmo-plan", description="Estimate each strategy's step time on your network.")
     add = parser.add_argument
     add("--params", type=count, help="number of trainable parameters, such as 25.6e6 or 25.6M")
@@ -183,16 +225,32 @@ def main(arguments: Sequence[str] | None = None) -> None:
     add("--shards", type=count, default=1, help="processes that shard each worker's model; memory is per process")
     add("--bandwidth", type=bandwidth, help="bandwidth per worker, such as 1gbit, 10GbE or 12.5MB/s (B is a byte)")
     add("--latency", type=latency, help="round-trip time as ping shows it, such as 50us or 0 (default: 0.2ms)")
+    add("--device", choices=SOURCES, help="what computes the syncs (default: gpu; with --measure, what is there)")
     add("--sync-every", type=count, help="sync interval in steps, for presets whose default is 12 or more")
     add("--algorithm", action="append", default=[], type=described, metavar="TEXT",
         help="a configuration to add, such as 'DiLoCo(24, overlap=1)'; repeatable")  # fmt: skip
     add("--all", action="store_true", help="print all presets")
     add("--json", action="store_true", help="print all presets as JSON")
-    add("--measure", action="store_true", help="measure the missing inputs; needs torchrun")
+    add("--measure", action="store_true", help="measure the missing inputs and the syncs' computation; needs torchrun")
     add("--step", dest="function", metavar="MODULE:FUNCTION",
         help="with --measure: a function that returns a model and a training step to time")  # fmt: skip
     flags.accept(parser)
-    given = parser.parse_args(arguments)
+    return parser, parser.parse_args(arguments)
+
+
+def find_costs(given: argparse.Namespace, shown: Sequence[str]) -> tuple[dict[str, Cost], str]:
+    """Return the cost of each preset and configuration, and where it comes from. Only shown rows are measured."""
+    if given.measure:
+        device = own_device(given.device)
+        costs = costs_on("cpu" if device == "cpu" else "gpu") | measure_costs(shown, device)
+        return costs, f"measured on {device}" + (" for ddp, slowmo and lean" if given.json and not given.all else "")
+    kind: Literal["cpu", "gpu"] = given.device or "gpu"
+    return costs_on(kind) | {own: cost_of(written(own), kind) for own in given.algorithm}, SOURCES[kind]
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Run the command; ``arguments`` default to ``sys.argv``."""
+    parser, given = parse(arguments)
     if given.measure and int(os.environ.get("WORLD_SIZE", 1)) < 2:
         parser.error("--measure needs torchrun, with at least 2 processes")
     if given.measure and measure(given) > 0:
@@ -203,8 +261,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
         parser.error("--params, --step-ms, --workers and --bandwidth must be given, or measured with --measure")
     # Each process syncs its shard over its share of the worker's link.
     of_process = inputs | {"params": given.params / given.shards, "bandwidth": given.bandwidth / given.shards}
-    rows = plan(**of_process, sync_every=given.sync_every)
-    first = plan(**of_process, sync_every=given.sync_every, at_first=True)
+    shown = [*(KEPT if given.all else ["ddp", "slowmo", RECOMMENDED]), *given.algorithm]
+    costs, source = find_costs(given, shown)
+    rows = plan(**of_process, sync_every=given.sync_every, costs=costs)
+    first = plan(**of_process, sync_every=given.sync_every, at_first=True, costs=costs)
     if given.shards > 1:
         rows = {row: found for row, found in rows.items() if row not in NEED_WHOLE_TENSORS}
     name, text = advise(rows)
@@ -213,29 +273,32 @@ def main(arguments: Sequence[str] | None = None) -> None:
         text, strategy = text.replace("DDP", "FSDP2's hybrid sharding"), "ModelParallelStrategy()"
     elif given.shards > 1:
         strategy = f'"{name}_fsdp"'
+    if name == RECOMMENDED and first[name]["step"] > rows["ddp"]["step"]:
+        text += " At the start it is slower than DDP, so keep DDP for short runs."
     if name == RECOMMENDED and inputs["workers"] >= MANY_WORKERS:
         text += " With this many workers, also try half the rate."
     kept = dict(KEPT)  # by the row's name
     for own in given.algorithm:
-        rows[own], first[own] = (plan_of(written(own), **of_process, at_first=begin) for begin in (False, True))
+        rows[own] = plan_of(written(own), **of_process, cost=costs[own])
+        first[own] = plan_of(written(own), **of_process, at_first=True, cost=costs[own])
         kept[own] = max(rows[own]["kept"], first[own]["kept"])
     for row, found in rows.items():
         found |= {"first": first[row]["step"], "kept": 4 * kept[row] * of_process["params"]}
         found["peak"] = 4 * PEAK.get(row, PEAK["slowmo"] - KEPT["slowmo"] + kept[row]) * of_process["params"]
         found["sent"] *= given.shards
     if given.json:
-        advice = {"recommended": name, "strategy": strategy, "recommendation": text}
+        advice = {"recommended": name, "strategy": strategy, "recommendation": text, "computation": source}
         print(json.dumps({"inputs": inputs, "predicted": rows, **advice}, indent=2))
         return
-    shown = list(rows) if given.all else ["ddp", "slowmo", RECOMMENDED, *given.algorithm]
     times = f"{'ms/step':>10}{'at start':>10}{'speed-up':>10}"
     print(f"{'':14}{times}{'MB sent/step':>16}{'state, GB':>10}{'peak, GB':>10}")
-    for row in shown:
+    for row in rows if given.all else shown:
         step, sent, begins, more = (rows[row][column] for column in ("step", "sent", "first", "kept"))
         numbers = f"{1e3 * step:10.0f}{1e3 * begins:10.0f}{rows['ddp']['step'] / step:10.1f}{sent / 1e6:16.2f}"
         if len(row) > 13:
             print(row)
         print(f"{row if len(row) < 14 else '':14}{numbers}{more / 1e9:10.3g}{rows[row]['peak'] / 1e9:10.3g}")
+    print(f"\nThe times include the syncs' computation, {source}.")
     print(f"\n{text}\n\n    Trainer(strategy={strategy})")
     if rows[name]["kept"] > LARGE:
         needs = rows[name]["kept"] / 1e9

@@ -11,9 +11,21 @@ from statistics import fmean
 import pytest
 import torch
 
-from lightning_slowmo import PRESETS, Engine, Stages, Workers, together
-from lightning_slowmo.cost_model import AT_FIRST, EXCHANGES, HIDDEN, KEPT, PARTS, TRAFFIC, plan
-from lightning_slowmo.plan import main, plan_of, written
+from benchmarks.sync_cost import passes
+from lightning_slowmo import PRESETS, Engine, Stages, Workers, sync_cost, together
+from lightning_slowmo.cost_model import (
+    AT_FIRST,
+    COMPUTATION,
+    EXCHANGES,
+    HIDDEN,
+    KEPT,
+    PARTS,
+    TRAFFIC,
+    Cost,
+    costs_on,
+    plan,
+)
+from lightning_slowmo.plan import cost_of, main, plan_of, written
 from lightning_slowmo.runtime.schedules import fragment_count
 from lightning_slowmo.strategies.sharded import _supports_shards
 
@@ -24,6 +36,7 @@ COMMAND = ["--params", "25.6M", "--step-ms", "170", "--workers", "32", "--bandwi
 
 
 def test_the_cost_table_agrees_with_the_presets():
+    assert COMPUTATION.keys() == PRESETS.keys()
     for name, algorithm in PRESETS.items():
         assert EXCHANGES[TRAFFIC[name][1]](8) == algorithm.messages(8), name
         assert HIDDEN.get(name, 0) == algorithm.overlap_steps, name
@@ -96,7 +109,8 @@ def test_a_configuration_is_planned_as_its_preset(name):
     link = {"params": 2**18, "step": 0.1, "workers": 4, "bandwidth": 1e9, "latency": 0}
     kept = []
     for at_first in (False, True):
-        own, table = plan_of(PRESETS[name], **link, at_first=at_first), plan(**link, at_first=at_first)[name]
+        own = plan_of(PRESETS[name], **link, at_first=at_first, cost=cost_of(PRESETS[name], "cpu"))
+        table = plan(**link, at_first=at_first, costs=costs_on("cpu"))[name]
         assert own["step"] == pytest.approx(table["step"], rel=0.02)
         assert own["sent"] == pytest.approx(table["sent"], rel=0.1, abs=600)
         kept.append(own["kept"])
@@ -144,6 +158,55 @@ def test_a_step_waits_for_its_share_of_bytes_and_messages():
     assert {row["step"] for row in plan(1e6, 0.1, 1, 1e8, 1e-3).values()} == {0.1}
 
 
+def test_a_step_computes_its_share_of_the_syncs_even_if_they_overlap():
+    costs = dict.fromkeys(TRAFFIC, Cost(per_sync=0.006, per_parameter=24e-9))
+    last, first = (plan(1e6, 0.1, 2, 1e18, 0, at_first=at_first, costs=costs) for at_first in (False, True))
+    assert last["slowmo"]["step"] == pytest.approx(0.1 + (0.006 + 0.024) / 12)
+    assert last["lean"]["step"] == pytest.approx(0.1 + 0.006 / 2 + 0.024 / 24)  # a fragment in every other step
+    assert first["lean"]["step"] == pytest.approx(0.1 + 0.006 / 2 + 0.024 / 6)
+    assert plan(1e6, 0.1, 1, 1e18, 0, costs=costs)["lean"]["step"] == 0.1
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[] if name in ("slowmo", "qprsgd") else pytest.mark.slow) for name in PRESETS]
+)
+def test_the_table_has_the_passes_of_the_plain_kernels(name):
+    assert COMPUTATION[name][2] == pytest.approx(passes(PRESETS[name]), rel=0.1)
+
+
+@pytest.mark.parametrize(
+    ("text", "preset"),
+    [
+        ("Lean(12)", "lean"),
+        ("SlowMo(Gossip(), 24)", "slowmo_sgp"),
+        ("QPRSGD(3)", "qprsgd"),
+        ("LocalSGD(2)", "local_sgd"),
+    ],
+)
+def test_a_configuration_costs_as_much_as_the_preset_that_is_most_like_it(text, preset):
+    assert cost_of(written(text), "cpu") == costs_on("cpu")[preset]
+
+
+def test_a_cost_is_split_into_what_every_sync_and_every_parameter_takes(monkeypatch):
+    run_period = sync_cost.Trial.run_period
+
+    def with_known_seconds(trial):
+        assert run_period(trial) > 0
+        return 3 * 0.002 + 5e-9 * trial.parameters  # lean starts with three fragments
+
+    monkeypatch.setattr(sync_cost.Trial, "run_period", with_known_seconds)
+    monkeypatch.setattr(sync_cost, "NARROW", 4)
+    monkeypatch.setattr(sync_cost, "WIDE", 8)
+    assert sync_cost.measure_cost(PRESETS["lean"], "cpu") == pytest.approx((0.002, 5e-9))
+
+
+def test_ddp_is_recommended_where_the_syncs_compute_more_than_they_save(capsys):
+    main(["--params", "1e4", "--step-ms", "5", "--workers", "2", "--bandwidth", "10gbit", "--device", "cpu"])
+    printed = capsys.readouterr().out
+    assert "Stay with DDP: it is faster than lean" in printed
+    assert "computation, as measured on one core" in printed
+
+
 def test_ddp_overlaps_the_backward_pass_after_its_first_bucket():
     rows = plan(25 * 2**20, step=1.0, workers=2, bandwidth=1e8, latency=0)  # four buckets
     assert rows["allreduce"]["step"] - rows["ddp"]["step"] == pytest.approx(0.75 * HIDDEN["ddp"])
@@ -169,6 +232,7 @@ def test_the_command_prints_three_rows(capsys):
     printed = capsys.readouterr().out
     names = [line.split()[0] for line in printed.splitlines()[1:4]]
     assert names == ["ddp", "slowmo", "lean"]
+    assert "estimated for a GPU" in printed
     assert printed.endswith('\n    Trainer(strategy="lean")\n')
 
 
@@ -225,7 +289,9 @@ def test_the_command_measures_under_torchrun():
     command = [*torchrun, "-m", "lightning_slowmo.plan", "--measure", "--step", "tests.test_plan:tiny", "--json"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=180)
     assert done.returncode == 0, done.stderr
-    inputs = json.loads(done.stdout[done.stdout.index("{") :])["inputs"]
+    printed = json.loads(done.stdout[done.stdout.index("{") :])
+    inputs = printed["inputs"]
+    assert printed["computation"].startswith("measured on ")
     assert (inputs["workers"], inputs["params"]) == (2, 10_100)
     assert 0 < inputs["latency"] < 1 < inputs["bandwidth"]
     assert 0 < inputs["step"] < 10

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Literal
 
-from lightning_slowmo.cost_model import TRAFFIC, plan
+from lightning_slowmo.cost_model import TRAFFIC, costs_on, plan
 from recipes.report.runs import PAYLOAD, Group, Run
 from recipes.storage.record import Record
 
@@ -16,7 +17,8 @@ class Network:
     Attributes:
         bandwidth: the bandwidth of each worker's link, in bits per second.
         latency: the latency of a short message, in seconds.
-        step: the step time of a single worker, in seconds; None uses the time measured in a simulated run.
+        step: the step time of a single worker without syncs, in seconds, to which their computation is added. None uses
+            the time measured in a simulated run, which contains it.
     """
 
     bandwidth: float
@@ -43,9 +45,9 @@ class Network:
         if megabytes is None:
             megabytes = (group.average("mb_sent") if group.payload_mb is None else group.payload_mb) / record.steps
         link = self.bandwidth, self.latency, record.sync_every
-        return plan(record.parameters, step, record.workers, *link, {record.label: 1e6 * megabytes})[record.label][
-            "step"
-        ]
+        costs = None if self.step is None else costs_on(device_of(record))
+        rows = plan(record.parameters, step, record.workers, *link, {record.label: 1e6 * megabytes}, costs=costs)
+        return rows[record.label]["step"]
 
     def elapsed(self, group: Group, run: Run) -> dict[int, float]:
         """Return a run's estimated training time at each logged step; empty if there is no estimate.
@@ -61,6 +63,11 @@ class Network:
                 start, sent = step, row[PAYLOAD]
             found[step] = seconds + (step - start) * average
         return found
+
+
+def device_of(record: Record) -> Literal["cpu", "gpu"]:
+    """Return the kind of device for which a run's syncs are estimated: a GPU, unless it has asked for a CPU."""
+    return "cpu" if (record.settings or {}).get("trainer.accelerator") == "cpu" else "gpu"
 
 
 def is_simulated(record: Record) -> bool:

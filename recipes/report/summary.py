@@ -90,7 +90,7 @@ def target_note(problem: Problem, target: Target) -> str:
     """Return the assumptions of a target's table."""
     step = target.network.step
     if step is not None:
-        time = f"assumes {1e3 * step:g} ms of computation per step"
+        time = f"assumes {1e3 * step:g} ms of computation per step, and adds that of the syncs"
     elif all(is_simulated(group.record) for group in problem.groups):
         time = "assumes the measured step time of one simulated worker"
     else:

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from lightning_slowmo import SignTopK
+from lightning_slowmo.cost_model import costs_on
 from recipes.report import summary
 from recipes.report.__main__ import default_title, main
 from recipes.report.predicted import Network
@@ -30,8 +31,19 @@ def test_costs_are_those_at_the_first_validation_that_reaches_the_target(metric,
     """Most of the payload is sent in a warm-up, so the average rate would halve the time."""
     group = Group((run([80, 90, 95]), run([91, 85, 95], seed=2), run([70, 80, 89], seed=3)))
     target = choose_target(Problem((group,)), metric, value, LINK)
-    assert target.costs(group) == [Cost(20, 11, pytest.approx(11.2)), Cost(10, 10, pytest.approx(10.1))]
+    step = 0.01 + costs_on("gpu")["apmsqueeze"].per_step(10**6, 1, 1)
+    assert target.costs(group) == [Cost(n, mb, pytest.approx(mb + n * step)) for n, mb in ((20, 11), (10, 10))]
     assert summary.target_table(Problem((group,)), target)[1][1::3] == ["15", "2 of 3"]
+
+
+def test_syncs_are_added_to_a_given_step_time_for_the_runs_device_but_not_to_a_measured_one():
+    def seconds(step, accelerator):
+        settings = {"trainer.accelerator": accelerator, "strategy._target_": "lightning_slowmo.SimulatedStrategy"}
+        return Network(1e18, 0.0, step).seconds_per_step(Group((run([80, 90, 95], settings=settings),)))
+
+    assert seconds(None, "cpu") == pytest.approx(0.04 / 4)
+    for device in ("cpu", "gpu"):
+        assert seconds(0.01, device) == pytest.approx(0.01 + costs_on(device)["apmsqueeze"].per_step(10**6, 1, 1))
 
 
 def test_the_default_target_is_the_best_value_that_all_runs_reach():
@@ -44,7 +56,7 @@ def test_the_default_target_is_the_best_value_that_all_runs_reach():
 def test_runs_of_older_versions_have_steps_and_time_but_no_payload():
     group = Group((Run(Path(), record(steps=10), {4: {"val/accuracy": 90.0}}),))
     assert choose_target(Problem((group,)), "val/accuracy", 90, LINK).costs(group) == [
-        Cost(5, None, pytest.approx(0.55))
+        Cost(5, None, pytest.approx(0.55 + 5 * costs_on("gpu")["slowmo"].per_step(10**6, 12, 12)))
     ]
     assert "MB of payload" not in summary.head(Problem((group,)))
 
