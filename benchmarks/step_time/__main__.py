@@ -1,6 +1,7 @@
 """Measure the step time with real compute, for our strategies and for what people would use instead.
 
     sudo python -m benchmarks.step_time                           # three models, three links, eight rows
+    sudo python -m benchmarks.step_time --papers                  # the papers' claims about speed
     python -m benchmarks.step_time --models tiny_gpt --rate free --strategies ddp lean_at_first
     sudo python -m benchmarks.step_time --models gpt_10m --hosts 4 --rate 10mbit --strategies ddp osgp qprsgd
     python -m benchmarks.step_time --report first.json second.json --out both
@@ -11,8 +12,8 @@ loopback. Only the other links and torchft need root. The machine must be idle.
 
 The rows take turns in each round, and the tables show the medians over the rounds. A run times whole periods after a
 warm-up of more than one period, which leaves out compilation. ``lean_at_first`` is the first stage of ``lean``, and
-``lean`` is its last. torchft runs its Streaming DiLoCo with the period of the latter. Presets with a period above 12
-steps get one of 12.
+``lean`` is its last. torchft runs its Streaming DiLoCo with the period of the latter. Presets with a period above 48
+steps get one of 48. At 10 Mbit/s or less, the link sets most step times, so a run times only a sixth of the steps.
 
 Writes the measurements (``.json``) after each run, and at the end tables (``.md``) and a plot (``.png``).
 """
@@ -32,12 +33,13 @@ from benchmarks import torchft_peer
 from benchmarks.network import Network
 from benchmarks.processes import preload
 from benchmarks.slow_links import FAST, running
-from benchmarks.step_time import report
+from benchmarks.step_time import papers, report
 from benchmarks.step_time.models import MODELS
 from benchmarks.step_time.timing import ALONE, Run, Timing, measure, row_named
 from lightning_slowmo.quantities import bandwidth
 
 ROWS = "ddp", "ddp_fp16", "ddp_powersgd_rank_4", "torchft", "slowmo", "lean_at_first", "lean"
+RATES = None, 1e9, 1e8
 
 
 def link(text: str) -> float | None:
@@ -51,10 +53,13 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         "python -m benchmarks.step_time", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("--models", nargs="+", choices=MODELS, default=[*MODELS])
-    add("--rate", nargs="+", type=link, default=[None, 1e9, 1e8], help="bandwidths, such as free, 1gbit or 100mbit")
+    add("--models", nargs="+", choices=MODELS, default=[name for name in MODELS if name != papers.MODEL])
+    add(
+        "--rate", nargs="+", type=link, help="bandwidths (default: free 1gbit 100mbit; for the papers, 1gbit to 10mbit)"
+    )
     add("--strategies", nargs="+", default=ROWS, metavar="ROW", help=f"presets, configurations, or {', '.join(ROWS)}")
     add("--hosts", type=int, default=2, help="number of hosts, with one worker each")
+    add("--papers", action="store_true", help="take the model, links, rows and hosts that test the papers' claims")
     add("--rounds", type=int, default=3, help="runs per model, link and row")
     add("--steps", type=int, help="the fewest steps that a run times (default: the model's)")
     add("--report", nargs="+", type=Path, metavar="JSON", help="measure nothing, and report these earlier measurements")
@@ -71,19 +76,29 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
             row_named(name)
         except (SyntaxError, TypeError, ValueError) as error:
             parser.error(f"--strategies {name}: {error}")
-    if not given.report and "torchft" in given.strategies and not torchft_peer.installed():
+    if not (given.report or given.papers) and "torchft" in given.strategies and not torchft_peer.installed():
         parser.error(f"{torchft_peer.MISSING}, or leave it out of --strategies.")
     return given
 
 
+def planned_runs(given: argparse.Namespace) -> list[Run]:
+    """Return the runs in their order: the rows take turns in each round."""
+    models, rates, rows_by_hosts = given.models, given.rate or RATES, {given.hosts: [ALONE, *given.strategies]}
+    if given.papers:
+        models, rates, rows_by_hosts = [papers.MODEL], given.rate or papers.RATES, papers.rows_by_hosts()
+    runs = []
+    for model, rate, hosts, _ in product(models, rates, rows_by_hosts, range(given.rounds)):
+        steps = given.steps or MODELS[model].steps // (6 if rate and rate <= 1e7 else 1)
+        cores = min(hosts, len(os.sched_getaffinity(0)))
+        runs += [Run(model, hosts, cores, rate, row, steps) for row in dict.fromkeys(rows_by_hosts[hosts])]
+    return runs
+
+
 def measure_all(given: argparse.Namespace) -> list[Timing]:
     """Time every row on every model and link, and save the measurements after each run."""
-    cores, rows = min(given.hosts, len(os.sched_getaffinity(0))), dict.fromkeys([ALONE, *given.strategies])
-    turns = product(given.models, given.rate, range(given.rounds), rows)
-    runs = [
-        Run(model, given.hosts, cores, rate, row, given.steps or MODELS[model].steps) for model, rate, _, row in turns
-    ]
-    network = Network(given.hosts, FAST) if any(given.rate) or "torchft" in rows else None
+    runs = planned_runs(given)
+    needs_network = any(run.rate or run.row == "torchft" for run in runs)
+    network = Network(max(run.hosts for run in runs), FAST) if needs_network else None
     timings = []
     with running(network) if network else nullcontext():
         for run in (bar := tqdm(runs, unit="run", dynamic_ncols=True)):
@@ -98,9 +113,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
     given = parse(arguments)
     timings = [timing for path in given.report for timing in report.load(path)] if given.report else measure_all(given)
     report.save(timings, given.out.with_suffix(".json"))
-    given.out.with_suffix(".md").write_text(report.markdown(timings))
-    report.draw(timings, given.out.with_suffix(".png"))
-    print(report.markdown(timings))
+    text = report.markdown(timings)
+    if given.papers:
+        text = f"## The papers' claims\n\n{papers.markdown(timings)}\n{text}"
+    given.out.with_suffix(".md").write_text(text)
+    draw = papers.draw if given.papers else report.draw
+    draw(timings, given.out.with_suffix(".png"))
+    print(text)
 
 
 if __name__ == "__main__":

@@ -13,7 +13,8 @@ from matplotlib import rc_context
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from benchmarks.step_time.timing import ALONE, Run, Timing
+from benchmarks.step_time.estimates import estimate
+from benchmarks.step_time.timing import ALONE, END_TO_END, Run, Timing
 from lightning_slowmo.colours import COLOURS
 from lightning_slowmo.plot_labels import literal
 from recipes.report.plots import STYLE
@@ -22,6 +23,7 @@ LABELS = {
     ALONE: "training alone",
     "ddp_fp16": "ddp, float16",
     "ddp_powersgd_rank_4": "ddp, PowerSGD",
+    END_TO_END: "apmsqueeze, 15 % warm-up",
     "lean_at_first": "lean, first stage",
     "lean": "lean, last stage",
 }
@@ -70,7 +72,8 @@ def link_name(rate: float | None) -> str:
     return f"{rate / 1e9:g} Gbit/s" if rate >= 1e9 else f"{rate / 1e6:g} Mbit/s"
 
 
-def _seconds(timings: Sequence[Timing]) -> float:
+def median_seconds(timings: Sequence[Timing]) -> float:
+    """Return the median step time of some rounds."""
     return median(timing.seconds for timing in timings)
 
 
@@ -79,19 +82,27 @@ def _rows(links: Sequence[Rounds]) -> list[str]:
 
 
 def table(links: dict[str, Rounds]) -> str:
-    """Return the median step times of one model as Markdown."""
-    header = ["", "MB per step", *(cell for link in links for cell in (f"{link}: ms", "÷ alone", "÷ ddp"))]
-    lines = [header, ["---"] + ["---:"] * (len(header) - 1)]
+    """Return the median step times of one model as Markdown, and the estimates of ``slowmo-plan`` over them."""
+    header = ["", "MB per step", *(cell for link in links for cell in (f"{link}: ms", "÷ alone", "÷ ddp", "plan ÷ ms"))]
+    lines = [header]
     for row in _rows([*links.values()]):
         sent = [timing.bytes_sent for rounds in links.values() for timing in rounds.get(row, ()) if timing.run.rate]
         cells = [LABELS.get(row, row), f"{median(sent) / 1e6:.3f}" if sent else ""]
         for rounds in links.values():
-            seconds = {name: _seconds(timings) for name, timings in rounds.items()}
+            seconds = {name: median_seconds(timings) for name, timings in rounds.items()}
             cells.append(f"{1e3 * seconds[row]:.1f}" if row in seconds else "")
             for baseline in (ALONE, "ddp"):
                 cells.append(f"{seconds[row] / seconds[baseline]:.2f}" if {row, baseline} <= seconds.keys() else "")
+            planned = estimate(rounds[row][0].run, seconds[ALONE]) if {row, ALONE} <= seconds.keys() else None
+            cells.append(f"{planned / seconds[row]:.2f}" if planned else "")
         lines.append(cells)
-    return "".join(f"| {' | '.join(cells)} |\n" for cells in lines)
+    return as_markdown(lines)
+
+
+def as_markdown(lines: Sequence[Sequence[str]]) -> str:
+    """Return a table, given its header and its rows."""
+    header, *rows = lines
+    return "".join(f"| {' | '.join(cells)} |\n" for cells in (header, ["---"] + ["---:"] * (len(header) - 1), *rows))
 
 
 def markdown(timings: Sequence[Timing]) -> str:
@@ -120,7 +131,7 @@ def draw(timings: Sequence[Timing], path: Path) -> None:
 
 def _draw_bars(axes: Axes, rounds: Rounds, rows: Sequence[str]) -> None:
     for row, timings in rounds.items():
-        ratios = [timing.seconds / _seconds(rounds[ALONE]) for timing in timings]
+        ratios = [timing.seconds / median_seconds(rounds[ALONE]) for timing in timings]
         ratio, colour = median(ratios), ROW_COLOURS.get(row, "#56B4E9")
         spread = [[ratio - min(ratios)], [max(ratios) - ratio]]
         bars = axes.barh(rows.index(row), ratio, xerr=spread, color=colour, error_kw={"linewidth": 0.8})

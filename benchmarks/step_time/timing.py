@@ -19,8 +19,15 @@ from benchmarks.processes import run_trainers
 from benchmarks.slow_links import FAST
 from benchmarks.step_time.models import MODELS
 from benchmarks.training import Learner, fit
+from lightning_slowmo import PRESETS
 
 ALONE = "alone"
+
+END_TO_END, WARM_UP_SHARE = "apmsqueeze_end_to_end", 0.15
+"""The row of APMSqueeze whose timed steps start with its warm-up, and the share of them that this takes."""
+
+LONGEST_PERIOD = 48
+"""Presets with a longer period get this one."""
 
 SHORTEST_LEAD_IN = 3
 """DDP rebuilds its buckets in the second step, and PowerSGD and APMSqueeze start to compress in the third."""
@@ -35,11 +42,21 @@ class Independent(DDPStrategy):
         module.trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
 
 
-def row_named(name: str) -> Row:
-    """Return a row of :mod:`benchmarks.contenders`. Training alone and torchft run none of this package's code."""
+def row_named(name: str, steps: int = 1) -> Row:
+    """Return a row of :mod:`benchmarks.contenders`, of which at least ``steps`` steps are to be timed.
+
+    Training alone and torchft run none of this package's code.
+    """
     if name == ALONE:
         return Row(Independent)
-    return replace(row_of(name), strategy=Independent) if name == "torchft" else row_of(name)
+    if name == "torchft":
+        return replace(row_of(name), strategy=Independent)
+    if name == END_TO_END:
+        window = Window.of(period := 20, steps)
+        warm_up = window.warm_up + round(WARM_UP_SHARE * (window.end - window.warm_up))
+        return replace(row_of("apmsqueeze", warmup=warm_up), period=period)
+    period = getattr(PRESETS.get(name), "sync_every", None)
+    return row_of(name, min(period, LONGEST_PERIOD)) if isinstance(period, int) and period > 1 else row_of(name)
 
 
 @dataclass(frozen=True)
@@ -143,7 +160,7 @@ def measure(run: Run, network: Network | None) -> Timing:
     environment = {"GLOO_SOCKET_IFNAME": "lo"}
     if network and run.rate:
         environment = {"GLOO_SOCKET_IFNAME": "eth0", "MASTER_ADDR": network.address(0)}
-    window = Window.of(row_named(run.row).period, run.steps)
+    window = Window.of(row_named(run.row, run.steps).period, run.steps)
     seconds_per_step = 10 + 1e9 * run.hosts / (run.rate or FAST)  # far more than any model needs
     limit = 300 + window.end * seconds_per_step
     usage = run_trainers(run.hosts, _train, run, window, network, environment=environment, limit=limit)
@@ -157,7 +174,7 @@ def _train(rank: int, run: Run, window: Window, network: Network | None) -> list
         enter(network.name(rank if run.rate else 0))
     if run.cores == run.hosts:
         os.sched_setaffinity(0, {sorted(os.sched_getaffinity(0))[rank]})
-    model, row = MODELS[run.model], row_named(run.row)
+    model, row = MODELS[run.model], row_named(run.row, run.steps)
     torch.manual_seed(0)
     learner = TimedLearner(run, row, window, network)
     torch.manual_seed(1 + rank)

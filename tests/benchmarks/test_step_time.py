@@ -2,9 +2,9 @@
 
 import pytest
 
-from benchmarks.step_time import report
-from benchmarks.step_time.__main__ import ROWS, main
-from benchmarks.step_time.timing import Run, Timing, Window, row_named
+from benchmarks.step_time import papers, report
+from benchmarks.step_time.__main__ import ROWS, main, parse, planned_runs
+from benchmarks.step_time.timing import END_TO_END, Run, Timing, Window, row_named
 
 
 @pytest.mark.parametrize("name", [*ROWS, "osgp", "squarm_sgd", "DiLoCo(7)"])
@@ -25,9 +25,32 @@ def test_runs_on_several_links_are_reported_together_by_their_medians(tmp_path, 
     main(["--report", *(str(tmp_path / f"{rate}.json") for rate in links), "--out", str(tmp_path / "both")])
     lines = capsys.readouterr().out.splitlines()
     assert lines[0] == "## m, 4 hosts on 2 cores"
-    assert "| sgp | 2.000 | 12.0 | 1.50 |  | 20.0 | 2.00 | 0.50 |" in lines
-    assert "| ddp | 2.000 |  |  |  | 40.0 | 4.00 | 1.00 |" in lines
+    assert "| sgp | 2.000 | 12.0 | 1.50 |  |  | 20.0 | 2.00 | 0.50 |  |" in lines
+    assert "| ddp | 2.000 |  |  |  |  | 40.0 | 4.00 | 1.00 |  |" in lines
     assert (tmp_path / "both.png").read_bytes().startswith(b"\x89PNG")
+
+
+@pytest.mark.parametrize(("steps", "timed"), [(4, 20), (24, 40)])
+def test_apmsqueeze_warms_up_during_its_share_of_the_timed_steps(steps, timed):
+    row = row_named(END_TO_END, steps)
+    window = Window.of(row.period, steps)
+    assert window.end - window.warm_up == timed
+    assert row.strategy().algorithm.warmup_steps - window.warm_up == 0.15 * timed
+
+
+def test_each_claim_stands_beside_the_speed_up_over_its_baseline_on_the_same_hosts(tmp_path, capsys):
+    ms = {"ddp": 600, "sgp": 300, "slowmo_sgp": 400}
+    runs = planned_runs(parse(["--papers", "--rounds", "1"]))
+    report.save([Timing(run, ms.get(run.row, 100) * run.hosts / 4e3, 0, 0) for run in runs], tmp_path / "in.json")
+    main(["--papers", "--report", str(tmp_path / "in.json"), "--out", str(tmp_path / "out")])
+    table = [line.strip("| ").split(" | ") for line in capsys.readouterr().out.split("\n\n")[1].splitlines()[2:]]
+    assert all(all(cells[:5]) for cells in table)
+    figures = {cells[0]: cells[4:6] for cells in table}
+    assert figures["sgp"] == ["2.00 (300)", "1.38"]
+    assert figures["slowmo_sgp over sgp"] == ["0.75 (400)", "1.01"]
+    assert figures["qprsgd"] == ["6.00 (50)", "up to 18.6"]
+    assert figures.keys() >= {claim.label for claim in papers.CLAIMS}
+    assert (tmp_path / "out.png").read_bytes().startswith(b"\x89PNG")
 
 
 @pytest.mark.processes

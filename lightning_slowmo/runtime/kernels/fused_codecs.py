@@ -24,7 +24,7 @@ from lightning_slowmo.runtime.kernels.codec import Codec, Decoded
 
 def fused_codec(compressor: Compressor, segments: Sequence[int], dtype: torch.dtype) -> Codec:
     """Return the fused codec of a compressor, or the plain one if it has none. A subclass may differ, and has none."""
-    if dtype is torch.float32 and sum(segments):
+    if dtype is torch.float32 and any(segments):
         if type(compressor) is QSGD and compressor._code_bits <= 8:
             return _QSGD(compressor, segments, dtype)
         if type(compressor) is Sign:
