@@ -25,6 +25,7 @@ import os
 from collections.abc import Sequence
 from contextlib import nullcontext
 from itertools import product
+from math import ceil
 from pathlib import Path
 
 from tqdm import tqdm
@@ -88,7 +89,7 @@ def planned_runs(given: argparse.Namespace) -> list[Run]:
         models, rates, rows_by_hosts = [papers.MODEL], given.rate or papers.RATES, papers.rows_by_hosts()
     runs = []
     for model, rate, hosts, _ in product(models, rates, rows_by_hosts, range(given.rounds)):
-        steps = given.steps or MODELS[model].steps // (6 if rate and rate <= 1e7 else 1)
+        steps = given.steps or ceil(MODELS[model].steps / (6 if rate and rate <= 1e7 else 1))
         cores = min(hosts, len(os.sched_getaffinity(0)))
         runs += [Run(model, hosts, cores, rate, row, steps) for row in dict.fromkeys(rows_by_hosts[hosts])]
     return runs

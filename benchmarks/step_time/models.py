@@ -70,6 +70,6 @@ class Model:
 MODELS = {
     "tiny_gpt": Model(partial(GPT, 80, 64, 2, tied=False), partial(random_text, 80), 8, 1, steps=96),
     "gpt_1m": Model(partial(GPT, 1600, 128, 4, tied=True), partial(random_text, 1600), 4, 1, steps=24),
-    "gpt_10m": Model(partial(GPT, 8000, 320, 6, tied=True), partial(random_text, 8000), 4, 1, steps=6),
-    "resnet18": Model(partial(resnet18, num_classes=10), random_images, 32, 2, steps=6),
+    "gpt_10m": Model(partial(GPT, 8000, 320, 6, tied=True), partial(random_text, 8000), 4, 1, steps=4),
+    "resnet18": Model(partial(resnet18, num_classes=10), random_images, 32, 2, steps=4),
 }

@@ -23,7 +23,8 @@ from tests.gpu.pretend import CARD, Pretend, tf32
 
 BRANCHES = {
     "runtime/kernels/__init__.py": "tests/runtime/test_kernels.py: it only chooses the kernels",
-    "runtime/kernels/fused.py": "tests/runtime/test_kernels.py: a GPU never takes these",
+    "runtime/kernels/addresses.py": "tests/runtime/test_kernels.py: it keeps a GPU from the fused kernels",
+    "sync_cost.py": "tests/test_plan.py: it only chooses the size of a model",
     "runtime/kernels/owned_blocks.py": "test_blocks_and_tables_take_the_lengthened_outer_steps_of_the_cpu",
     "runtime/kernels/plain.py": "tests/runtime/test_kernels.py runs a GPU's batches on the CPU",
     "runtime/orthogonalize.py": "test_newton_schulz_gives_singular_values_of_at_most_one",

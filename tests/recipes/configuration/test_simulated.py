@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from lightning_slowmo.cost_model import costs_on
 from recipes import tune
 from recipes.configuration.simulated import simulated
 from recipes.images import Digits
@@ -146,7 +147,8 @@ def test_slower_links_take_longer_and_a_simulated_step_is_that_of_one_worker(tmp
     assert Network(1e8, 1e-3).seconds_per_step(group) > 0.0181
     real = Group((Run(tmp_path, record(overrides=[]), {}),))
     assert Network(1e8, 1e-9).seconds_per_step(real) is None
-    assert Network(1e8, 1e-9, step=0.02).seconds_per_step(real) == pytest.approx(0.028)
+    syncs = costs_on("gpu")["slowmo"].per_step(real.record.parameters, 12, 12)
+    assert Network(1e8, 1e-9, step=0.02).seconds_per_step(real) == pytest.approx(0.028 + syncs)
     unknown = Group((Run(tmp_path, record(label="slowmo_fsdp"), {}),))
     assert Network(1e8, 1e-9).seconds_per_step(unknown) is None
 
