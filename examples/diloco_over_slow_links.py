@@ -20,6 +20,11 @@ ROOT = Path(__file__).parents[1]
 HOSTS, RATE, STEPS = 2, 20e6, 40
 
 
+def megabytes_sent():
+    """Return what has left this host so far."""
+    return int(Path("/sys/class/net/eth0/statistics/tx_bytes").read_text()) / 1e6
+
+
 def host(name):
     """Train on one host. MASTER_ADDR, MASTER_PORT and NODE_RANK configure the process group."""
     import lightning as L
@@ -58,11 +63,12 @@ def host(name):
         strategy=strategy, accelerator="cpu", devices=1, num_nodes=HOSTS, max_steps=STEPS, logger=False,
         enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False,
     )  # fmt: skip
-    module = Digits()
+    module, before = Digits(), megabytes_sent()
     trainer.fit(module, DataLoader(TensorDataset(images, labels), 16, shuffle=True))
     if trainer.is_global_zero:
         right = (module.eval().net(images).argmax(1) == labels).float().mean()
-        print(f"{name:8}{module.seconds:8.1f} s{right:12.1%} training accuracy", flush=True)
+        megabytes = megabytes_sent() - before
+        print(f"{name:8}{module.seconds:8.1f} s{megabytes:8.1f} MB sent{right:12.1%} training accuracy", flush=True)
 
 
 def main():

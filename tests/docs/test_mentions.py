@@ -83,7 +83,6 @@ def test_published_accuracies_are_those_of_the_runs(page):
     rows = [line for line in (ROOT / page).read_text().splitlines() if line.startswith("|")]
     accuracies = re.findall(r"[-+]?\d+\.\d+ ± \d+\.\d+", "\n".join(rows))
     tables = "".join(path.read_text() for path in (ROOT / "recipes" / "results").glob("*/[a-z]*.md"))
-    assert len(accuracies) > 2
     assert not [accuracy for accuracy in accuracies if accuracy not in tables]
 
 

@@ -521,45 +521,32 @@ def test_processes_of_a_worker_join_and_leave_together(way, tmp_path):
     assert np.abs(np.array(json.loads(ends[0])) - 1).max() < 0.1
 
 
-def count_steps(port: int, pause: float, rates: Any) -> None:
-    """Train for some seconds with a pause in each step, and tell how many steps there were in a second."""
+def count_steps(port: int, is_straggler: bool, counts: Any) -> None:
+    """Train for eight syncs, with a pause in each of a straggler's steps, and tell how many steps that were."""
     torch.set_num_threads(1)
     model = torch.nn.Linear(64, 64)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
-    with local_steps(model, optimizer, SlowMo(), Elastic(f"127.0.0.1:{port}", min_workers=4)) as steps:
-        for index in count():
-            if index == 24:
-                start = time.monotonic()
-            if index > 24 and (time.monotonic() > start + 15 or steps.engine.stop):
-                break
+    optimizer, taken = torch.optim.SGD(model.parameters(), lr=0.001), 0
+    with local_steps(model, optimizer, SlowMo(), Elastic(f"127.0.0.1:{port}", min_workers=3)) as steps:
+        while steps.engine.runtimes[0].syncs < 8 and not steps.engine.stop:
             model(torch.randn(4, 64)).square().mean().backward()
-            time.sleep(pause)
+            time.sleep(0.2 * busy() * is_straggler)
             optimizer.step()
             optimizer.zero_grad()
-        rates.put((pause, (index - 24) / (time.monotonic() - start)))
+            taken += 1
+        counts.put((is_straggler, taken))
 
 
 @pytest.mark.faults
 @pytest.mark.processes
-def test_workers_do_not_wait_for_a_straggler_of_half_the_speed():
-    trainings = []  # both run at the same time, so that the machine's load slows them alike
-    for slowest in (0.03, 0.06):
-        port, rates = free_port(), _context.Queue()
-        server = _context.Process(target=serve, args=(port,), daemon=True)
-        workers = [
-            _context.Process(target=count_steps, args=(port, pause, rates)) for pause in (0.03, 0.03, 0.03, slowest)
-        ]
-        for process in (server, *workers):
-            process.start()
-        trainings.append((server, workers, rates))
-    speeds = []
-    for server, workers, rates in trainings:
-        speeds.append(np.mean([rate for _, rate in sorted(rates.get(timeout=90) for _ in workers)[:3]]))
-        for process in workers:
-            process.join(30)
-        server.kill()
-    print("steps in a second beside an equal worker, and beside one of half the speed:", np.round(speeds, 1))
-    assert speeds[1] > 0.97 * speeds[0]
+def test_a_straggler_takes_fewer_steps_instead_of_making_the_others_wait():
+    port, counts = free_port(), _context.Queue()
+    server = start(serve, port)
+    workers = [start(count_steps, port, is_straggler, counts) for is_straggler in (False, False, True)]
+    (_, fewest), _, (_, of_straggler) = sorted(counts.get(timeout=90 * busy()) for _ in workers)
+    for process in workers:
+        process.join(30)
+    server.kill()
+    assert 0 < of_straggler < fewest / 2
 
 
 def learn(seed: int, number: int, place: int, elastic: bool, results: Any) -> None:

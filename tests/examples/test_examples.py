@@ -150,14 +150,14 @@ def test_the_custom_algorithm_reduces_to_local_sgd(tmp_path: Path):
     assert numbers(printed.splitlines()[0])[-1] > 0
 
 
-def test_diloco_is_faster_over_a_slow_link(tmp_path: Path):
+def test_diloco_sends_a_fraction_of_ddps_bytes_over_a_slow_link(tmp_path: Path):
     try:
         check()
     except Unavailable as reason:
         pytest.skip(str(reason))
     rows = run(tmp_path, "diloco_over_slow_links.py").splitlines()
-    seconds = {row.split()[0]: numbers(row)[0] for row in rows[1:]}
-    assert seconds["diloco"] < 0.5 * seconds["ddp"]
+    megabytes = {row.split()[0]: numbers(row)[1] for row in rows[1:]}
+    assert 0 < megabytes["diloco"] < 0.25 * megabytes["ddp"]
 
 
 def test_a_plain_script_becomes_a_sweep_with_wandb_and_a_report(tmp_path: Path):
