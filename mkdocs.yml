@@ -74,6 +74,7 @@ nav:
       - FSDP and large models: how-to/sharding.md
       - Security: security.md
       - Troubleshooting: troubleshooting.md
+      - Upgrading: upgrading.md
   - Recipes:
       - Overview: recipes/README.md
       - Train, resume and evaluate: recipes/train.md
@@ -95,4 +96,5 @@ nav:
   - Contributing:
       - CONTRIBUTING.md
       - Architecture: architecture.md
+      - How lean syncs: algorithms/lean-design.md
       - Changelog: CHANGELOG.md
