@@ -8,7 +8,7 @@ from functools import cache
 import torch
 from torch import Tensor
 
-from lightning_slowmo.communication.buckets import Bucket, copy_each
+from lightning_slowmo.communication.buckets import Bucket
 from lightning_slowmo.communication.workers import Workers
 
 
@@ -26,9 +26,7 @@ class PeerExchange:
         """Return a copy of a bucket of float32 or float64 values, for :meth:`launch`."""
         if not bucket.tensors[0].is_cpu:
             return bucket.read()
-        x = self._take(sum(bucket.sizes), bucket.tensors[0].dtype)
-        copy_each(bucket.pieces(x), bucket.tensors)
-        return x
+        return bucket.read_into(self._take(sum(bucket.sizes), bucket.tensors[0].dtype))
 
     def launch(
         self, workers: Workers, message: Tensor, to: Sequence[int], sources: Mapping[int, float]
