@@ -1,6 +1,7 @@
 # ImageNet: train/<class>/ with val/<class>/ or with a flat val/ and its list of labels, Kaggle's download, or Tiny ImageNet.
 _target_: recipes.images.ImageNet
 root: data/imagenet
+cache: null  # a folder for the decoded images, if all are small and of one size, as in Tiny ImageNet
 batch_size: 32  # per process
 test_batch_size: 64
 size: 224

@@ -5,7 +5,7 @@ They call torchvision's kernels directly: on small images, the transforms' dispa
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -13,6 +13,12 @@ from PIL import Image
 from torch import Tensor
 from torchvision.transforms import RandomResizedCrop
 from torchvision.transforms.v2 import functional as F
+
+BatchTransform = Callable[[Tensor], Tensor]
+"""A function from a batch of uint8 images to the network's input."""
+
+AREAS, ASPECT_RATIOS = (0.08, 1.0), (3 / 4, 4 / 3)
+"""The ranges of a random crop's share of the image, and of its width divided by its height."""
 
 
 @dataclass(frozen=True)
@@ -24,7 +30,7 @@ class RandomCrop:
     def __call__(self, image: Image.Image) -> Tensor:
         """Return the crop as uint8."""
         pixels = F.pil_to_tensor(image)
-        box = RandomResizedCrop.get_params(pixels, scale=[0.08, 1.0], ratio=[3 / 4, 4 / 3])
+        box = RandomResizedCrop.get_params(pixels, scale=[*AREAS], ratio=[*ASPECT_RATIOS])
         crop = F.resized_crop_image(pixels, *box, size=[self.size, self.size], antialias=True)
         return crop.flip(-1) if torch.rand(1).item() < 0.5 else crop
 
@@ -36,9 +42,10 @@ class CentreCrop:
     size: int
     resize: int
 
-    def __call__(self, image: Image.Image) -> Tensor:
-        """Return the crop as uint8."""
-        resized = F.resize_image(F.pil_to_tensor(image), [self.resize], antialias=True)
+    def __call__(self, image: Image.Image | Tensor) -> Tensor:
+        """Return the crop of an image, or the crops of a batch of uint8 images, as uint8."""
+        pixels = image if isinstance(image, Tensor) else F.pil_to_tensor(image)
+        resized = F.resize_image(pixels, [self.resize], antialias=True)
         return F.center_crop_image(resized, [self.size, self.size])
 
 

@@ -7,6 +7,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cached_property
+from os.path import basename
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -24,6 +25,7 @@ from recipes.images.crops import CentreCrop, RandomCrop, Standardize
 from recipes.images.decoding import WHITE_16_BIT, decoded, load, white_level
 from recipes.images.files import Images
 from recipes.images.layouts import find_images
+from recipes.images.small_images import DecodedBatches, RandomCrops, decode_all
 
 FIELDS = ("images", "labels")
 
@@ -354,10 +356,13 @@ class ImageNet(L.LightningDataModule):
         seed: the seed for shuffling.
         dirichlet: the concentration of a non-IID partition, see :class:`InMemoryImages`.
         held_out: the number or fraction of training images that form the validation set, see :class:`InMemoryImages`.
+        cache: a folder for the decoded images, if all are small and of one size, as in Tiny ImageNet. Whole batches
+            are then cropped at once, without DataLoader workers. None decodes each image on access.
 
     Raises:
         FileNotFoundError: from :meth:`prepare_data`, if a split is missing; the message says how to get the data.
-        ValueError: from :meth:`prepare_data`, if a class has no training images, or an image has no label.
+        ValueError: from :meth:`prepare_data`, if a class has no training images, an image has no label, or the images
+            do not suit a ``cache``.
     """
 
     shards_itself = True
@@ -374,24 +379,36 @@ class ImageNet(L.LightningDataModule):
         seed: int = 0,
         dirichlet: float | None = None,
         held_out: float = 0,
+        cache: str | None = None,
     ) -> None:
         super().__init__()
         self.root, self.seed, self.dirichlet = Path(root).expanduser(), seed, dirichlet
-        self.held_out = held_out
+        self.held_out, self._size, self._resize = held_out, size, resize
+        self.cache = None if cache is None else Path(cache).expanduser()
         self.batch_size, self.test_batch_size, self.num_workers = batch_size, test_batch_size, num_workers
         self._found: dict[str, list[tuple[str, int]]] = {}
+        self._images: Images = {}
         standardize = Standardize(self.MEAN, self.STD)
         self.train_transform = v2.Compose([RandomCrop(size), standardize])
         self.test_transform = v2.Compose([CentreCrop(size, resize), standardize])
 
     def prepare_data(self) -> None:
-        """Check that the images exist. In a Trainer :meth:`setup` does, as the other ranks would wait here."""
-        if self.trainer is None:
+        """Fill the cache, or check the images. In a Trainer :meth:`setup` checks, as other ranks would wait here."""
+        if self.cache is not None:
+            self._decoded(self.cache)
+        elif self.trainer is None:
             self.found()
 
     def setup(self, stage: str) -> None:
         """List the images."""
         self.found()
+
+    def _decoded(self, cache: Path) -> Images:
+        if not self._images:
+            found = self.found()
+            order = " ".join(basename(path) for rows in found.values() for path, _ in rows)
+            self._images = files.cached(self.root, cache, lambda: decode_all(found, self._white), order)
+        return self._images
 
     def found(self) -> dict[str, list[tuple[str, int]]]:
         """Return the paths and class indices of ``train`` and ``val``, and of ``test`` if that is a third split."""
@@ -427,12 +444,20 @@ class ImageNet(L.LightningDataModule):
         return self._loader("test" if "test" in self.found() else "val", self.test_batch_size)
 
     def _loader(self, split: str, batch_size: int) -> DataLoader:
-        training, rows = split == "train", self.found()["train" if split == "held" else split]
-        if self.held_out and split in ("train", "held"):
+        training, source = split == "train", "train" if split == "held" else split
+        rows = self.found()[source]
+        labels, chosen = torch.tensor([label for _, label in rows]), torch.arange(len(rows))
+        if self.held_out and source == "train":
             held, others = held_out_of(len(rows), self.held_out)
-            rows = [rows[number] for number in (others.sort().values if training else held).tolist()]
-        data = ImageFiles(rows, self.train_transform if training else self.test_transform, self._white)
-        batches = batches_of(self, [label for _, label in data.rows], batch_size, training)
+            chosen = others.sort().values if training else held
+        if self.cache is not None:
+            images = self._decoded(self.cache)[f"{source}_images"]
+            whole = DecodedBatches(images, labels, chosen, self._batch_transform(training))
+            sampler = batches_of(self, labels[chosen], batch_size, training, chosen.device)
+            return DataLoader(whole, batch_size=None, sampler=sampler, pin_memory=torch.cuda.is_available())
+        transform = self.train_transform if training else self.test_transform
+        data = ImageFiles([rows[number] for number in chosen.tolist()], transform, self._white)
+        batches = batches_of(self, labels[chosen], batch_size, training)
         return DataLoader(
             data,
             batch_sampler=batches,
@@ -441,3 +466,10 @@ class ImageNet(L.LightningDataModule):
             timeout=300 if self.num_workers else 0,
             pin_memory=torch.cuda.is_available(),
         )
+
+    def _batch_transform(self, training: bool) -> v2.Compose:
+        """Return this worker's transform of whole batches."""
+        assert self.trainer is not None
+        seed = self.seed * 1_000_003 + self.trainer.global_rank
+        crops = RandomCrops(self._size, seed) if training else CentreCrop(self._size, self._resize)
+        return v2.Compose([crops, Normalize(self.MEAN, self.STD)])

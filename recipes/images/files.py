@@ -165,18 +165,19 @@ def assign_splits(root: Path, classes: Mapping[str, Collection[str]]) -> dict[st
     return chosen
 
 
-def cached(source: Path, cache: Path, read: Callable[[], Images]) -> Images:
+def cached(source: Path, cache: Path, read: Callable[[], Images], settings: str = "") -> Images:
     """Return the result of ``read``, from the cache if possible.
 
     Args:
         source: the file or folder that ``read`` reads. Changing, adding or removing a file invalidates the cache.
         cache: the cache folder, which is created if needed.
         read: the function that is called on a cache miss.
+        settings: everything besides the source that determines the result.
 
     Returns:
         Memory-mapped tensors, which processes share; if the cache is not writable, private ones, with a warning.
     """
-    file = cache_file(cache, source, str(FORMAT), ".pt", listed(source) if source.is_dir() else [""])
+    file = cache_file(cache, source, f"{FORMAT}{settings}", ".pt", listed(source) if source.is_dir() else [""])
     with suppress(OSError, RuntimeError, pickle.UnpicklingError):  # missing, or truncated by a copy
         return torch.load(file, mmap=True, weights_only=True)
     images = read()

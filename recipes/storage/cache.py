@@ -27,7 +27,7 @@ def cache_file(cache: Path, source: Path, settings: str, suffix: str, names: Ite
     source = source.resolve()
     digest = hashlib.sha256(os.fsencode(f"{settings} {source}"))
     for name in names:
-        status = (source / name).stat()
+        status = os.stat(os.path.join(source, name) if name else source)  # pathlib is slow for 100,000 files
         digest.update(os.fsencode(f"{name} {status.st_size} {status.st_mtime_ns}\n"))
     return cache / f"{source.name.split('.')[0]}-{digest.hexdigest()[:12]}{suffix}"
 
