@@ -92,6 +92,7 @@ nav:
   - Results:
       - Accuracy and step time: results.md
       - The papers' figures: recipes/results/README.md
+      - Benchmarks: benchmarks/README.md
   - Reference: reference.md
   - Contributing:
       - CONTRIBUTING.md

@@ -27,7 +27,7 @@ from mkdocs.structure.files import File
 ROOT = Path(__file__).parents[1]
 START = "index.md"
 """The README's path on the site."""
-PAGES = ["CHANGELOG.md", "CONTRIBUTING.md", "recipes/README.md", "recipes/results/README.md"]
+PAGES = ["CHANGELOG.md", "CONTRIBUTING.md", "benchmarks/README.md", "recipes/README.md", "recipes/results/README.md"]
 PAGES += [str(page.relative_to(ROOT)) for page in sorted(ROOT.glob("recipes/results/*/*.md"))]
 
 SHOWN = {

@@ -2,9 +2,9 @@
 
     sudo python examples/diloco_over_slow_links.py
 
-The hosts are network namespaces on this machine, limited to 20 Mbit/s each (benchmarks/network.py). Both strategies
-train the same steps and differ in how often they all-reduce. On real hosts, omit ``Network`` and run this file's
-``host`` on each, with the same environment variables.
+The hosts are network namespaces on this machine, limited to 20 Mbit/s each (benchmarks/hosts/network.py). Both
+strategies train the same steps and differ in how often they all-reduce. On real hosts, omit ``Network`` and run this
+file's ``host`` on each, with the same environment variables.
 """
 
 import logging
@@ -74,7 +74,7 @@ def host(name):
 def main():
     """Create the network, and start both hosts for each strategy."""
     sys.path.insert(0, str(ROOT))
-    from benchmarks.network import Network
+    from benchmarks.hosts.network import Network
 
     print(f"{HOSTS} hosts, {RATE / 1e6:.0f} Mbit/s, {STEPS} steps")
     with Network(HOSTS, RATE) as network:

@@ -80,8 +80,9 @@ COMPUTATION = {
     "sketched_sgd": (10.1, 58, 112),
     "sensed_sgd": (15.2, 201, 290),
 }
-"""Per preset, from ``benchmarks.sync_cost``: the ms of a sync regardless of its size; the ns per parameter and period
-on one core of a 2 GHz Xeon, with the fused kernels; and how often the plain kernels pass over the model in a period."""
+"""Per preset, from ``benchmarks.compute.sync_cost``: the ms of a sync regardless of its size; the ns per parameter and
+period on one core of a 2 GHz Xeon, with the fused kernels; and how often the plain kernels pass over the model in
+a period."""
 
 GPU_BYTES_PER_SECOND = 1e12
 """The memory bandwidth for which a GPU's cost is estimated."""

@@ -8,7 +8,7 @@ import pytest  # noqa: F401
 import sklearn.datasets  # noqa: F401
 from lightning.fabric.utilities import registry
 
-import benchmarks.preload  # noqa: F401
+import benchmarks.hosts.preload  # noqa: F401
 from tests.conftest import DEPRECATED_NAME
 
 # Each Trainer looks for callbacks in the metadata of all installed packages: a tenth of the time of a short fit.

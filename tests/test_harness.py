@@ -9,7 +9,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from benchmarks.processes import Patience
+from benchmarks.hosts.processes import Patience
 from tests.harness import WorkerFailed, run
 
 

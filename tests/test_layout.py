@@ -81,6 +81,12 @@ def test_each_file_or_package_in_algorithms_defines_an_algorithm():
     assert {module.name for module in pkgutil.iter_modules(lightning_slowmo.algorithms.__path__)} == defining
 
 
+def test_the_benchmarks_do_not_import_the_tests():
+    graph = import_graph(["benchmarks", "tests"])
+    imported = set().union(*(names for module, names in graph.items() if module.startswith("benchmarks")))
+    assert {name.partition(".")[0] for name in imported} == {"benchmarks"}
+
+
 def test_no_test_file_imports_another():
     imports = re.compile(r"^ *(from|import) tests\b.*\btest_", re.M)
     assert not [

@@ -11,7 +11,7 @@ from statistics import fmean
 import pytest
 import torch
 
-from benchmarks.sync_cost import passes
+from benchmarks.compute.sync_cost import passes
 from lightning_slowmo import PRESETS, Engine, Stages, Workers, sync_cost, together
 from lightning_slowmo.cost_model import (
     AT_FIRST,

@@ -19,7 +19,7 @@ from itertools import product
 
 from tqdm import tqdm
 
-from benchmarks import processes
+from benchmarks.hosts import processes
 from benchmarks.memory.life import PHASES, Setting, measure
 
 MODELS = "float32", "bf16-true", "lora"

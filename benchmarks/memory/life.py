@@ -14,14 +14,14 @@ from typing import Any
 import lightning as L
 import torch
 
-from benchmarks import processes
+from benchmarks.emulated_gpu.device import CARD, PretendAccelerator
+from benchmarks.hosts import processes
 from benchmarks.memory.meters import DeviceMeter, ProcessMeter
 from benchmarks.memory.models import QLoRA, Shapes
 from benchmarks.memory.stand_ins import InHostMemory, OneRankOfDDP, OneWorker
 from lightning_slowmo import SlowMoStrategy
 from lightning_slowmo.communication.checksums import checksums
 from lightning_slowmo.presets import configuration
-from tests.gpu.pretend import CARD, PretendAccelerator
 
 PHASES = "start", "steps", "validation", "save", "end", "resume"
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from threading import Event, Thread
 from typing import Any
 
-from benchmarks.launches import CountingGPU
+from benchmarks.compute.launches import CountingGPU
 
 M_MMAP_THRESHOLD = -3
 

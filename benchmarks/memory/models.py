@@ -8,7 +8,7 @@ import lightning as L
 import torch
 from torch import Tensor, nn
 
-from benchmarks.launches import gpt2
+from benchmarks.compute.launches import gpt2
 
 LORA_RANK = 16
 

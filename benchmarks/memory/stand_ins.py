@@ -13,7 +13,7 @@ from lightning.pytorch.strategies import SingleDeviceStrategy
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
-from benchmarks.launches import SilentWorkers
+from benchmarks.compute.launches import SilentWorkers
 from lightning_slowmo.strategies.base import EngineStrategy
 
 

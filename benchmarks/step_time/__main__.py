@@ -6,9 +6,9 @@
     sudo python -m benchmarks.step_time --models gpt_10m --hosts 4 --rate 10mbit --strategies ddp osgp qprsgd
     python -m benchmarks.step_time --report first.json second.json --out both
 
-Every run trains with the Trainer, in a new process for each host of :mod:`benchmarks.network`. Each has one thread for
-its kernels, and a core of its own if there are enough; a sync's background threads share that core. A free link is the
-loopback. Only the other links and torchft need root. The machine must be idle.
+Every run trains with the Trainer, in a new process for each host of :mod:`benchmarks.hosts.network`. Each has one
+thread for its kernels, and a core of its own if there are enough; a sync's background threads share that core. A free
+link is the loopback. Only the other links and torchft need root. The machine must be idle.
 
 The rows take turns in each round, and the tables show the medians over the rounds. A run times whole periods after a
 warm-up of more than one period, which leaves out compilation. ``lean_at_first`` is the first stage of ``lean``, and
@@ -30,10 +30,9 @@ from pathlib import Path
 
 from tqdm import tqdm
 
-from benchmarks import torchft_peer
-from benchmarks.network import Network
-from benchmarks.processes import preload
-from benchmarks.slow_links import FAST, running
+from benchmarks.hosts import torchft_peer
+from benchmarks.hosts.network import FAST, Network, running
+from benchmarks.hosts.processes import preload
 from benchmarks.step_time import papers, report
 from benchmarks.step_time.models import MODELS
 from benchmarks.step_time.timing import ALONE, Run, Timing, measure, row_named

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import time
 from dataclasses import dataclass, replace
 from statistics import fmean
@@ -11,14 +10,11 @@ from typing import Any
 
 import torch
 from lightning.pytorch.strategies import DDPStrategy
-from torch.utils.data import DataLoader
 
-from benchmarks.contenders import Row, row_of
-from benchmarks.network import Network, enter, interface_bytes
-from benchmarks.processes import run_trainers
-from benchmarks.slow_links import FAST
+from benchmarks.hosts.contenders import Row, row_of
+from benchmarks.hosts.network import FAST, Network, interface_bytes
+from benchmarks.hosts.training import Hosts, Learner, loader_of
 from benchmarks.step_time.models import MODELS
-from benchmarks.training import Learner, fit
 from lightning_slowmo import PRESETS
 
 ALONE = "alone"
@@ -43,7 +39,7 @@ class Independent(DDPStrategy):
 
 
 def row_named(name: str, steps: int = 1) -> Row:
-    """Return a row of :mod:`benchmarks.contenders`, of which at least ``steps`` steps are to be timed.
+    """Return a row of :mod:`benchmarks.hosts.contenders`, of which at least ``steps`` steps are to be timed.
 
     Training alone and torchft run none of this package's code.
     """
@@ -157,28 +153,20 @@ def measure(run: Run, network: Network | None) -> Timing:
         run: the settings.
         network: the hosts, with fast links. A free link is the loopback of the first; without any, this machine's.
     """
-    environment = {"GLOO_SOCKET_IFNAME": "lo"}
-    if network and run.rate:
-        environment = {"GLOO_SOCKET_IFNAME": "eth0", "MASTER_ADDR": network.address(0)}
     window = Window.of(row_named(run.row, run.steps).period, run.steps)
     seconds_per_step = 10 + 1e9 * run.hosts / (run.rate or FAST)  # far more than any model needs
     limit = 300 + window.end * seconds_per_step
-    usage = run_trainers(run.hosts, _train, run, window, network, environment=environment, limit=limit)
+    hosts = Hosts(run.hosts, network, free_link=not run.rate, own_cores=True)
+    usage = hosts.run(_train, run, window, limit=limit)
     return Timing(run, *map(fmean, zip(*usage, strict=True)))
 
 
-def _train(rank: int, run: Run, window: Window, network: Network | None) -> list[float]:
+def _train(hosts: Hosts, rank: int, run: Run, window: Window) -> list[float]:
     """Train as one worker, and return its usage per timed step."""
-    addresses = [network.address(host) if network and run.rate else f"127.0.0.{host + 1}" for host in range(run.hosts)]
-    if network:
-        enter(network.name(rank if run.rate else 0))
-    if run.cores == run.hosts:
-        os.sched_setaffinity(0, {sorted(os.sched_getaffinity(0))[rank]})
     model, row = MODELS[run.model], row_named(run.row, run.steps)
     torch.manual_seed(0)
-    learner = TimedLearner(run, row, window, network)
+    learner = TimedLearner(run, row, window, hosts.network)
     torch.manual_seed(1 + rank)
     sizes = [model.smallest_batch] * window.lead_in + [model.batch_size] * (window.end - window.lead_in)
-    batches: Any = [model.batch(size) for size in sizes]
-    fit(learner, DataLoader(batches, batch_size=None), row, addresses, window.end)
+    hosts.fit(learner, loader_of([model.batch(size) for size in sizes]), row, window.end)
     return [(last - first) / (window.end - window.warm_up) for first, last in zip(*learner.readings, strict=True)]

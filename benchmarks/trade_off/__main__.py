@@ -2,7 +2,7 @@
 
     sudo python -m benchmarks.trade_off --data data/cifar10-jpeg --text data/multi30k/data/task1/raw/train.en.gz
 
-Every run trains with the Trainer and real processes, on the hosts of :mod:`benchmarks.network`.
+Every run trains with the Trainer and real processes, on the hosts of :mod:`benchmarks.hosts.network`.
 
 1. Each method gets the same number of trials on held-out training data, with ``--steps`` batches per worker.
 2. The target is DDP's mean test metric after that many batches. Each other method trains with half or twice as many
@@ -28,9 +28,8 @@ from statistics import fmean
 
 from tqdm import tqdm
 
-from benchmarks import torchft_peer
-from benchmarks.network import Network
-from benchmarks.slow_links import FAST, running
+from benchmarks.hosts import torchft_peer
+from benchmarks.hosts.network import FAST, Network, running
 from benchmarks.trade_off.methods import ALONE, DEFAULT, METHODS
 from benchmarks.trade_off.report import Comparison, Result, draw, markdown
 from benchmarks.trade_off.search import DOUBLINGS, bracket, tune

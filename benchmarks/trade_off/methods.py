@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 
-from benchmarks.contenders import Row, ours, rows
-from benchmarks.torchft_peer import StreamingDiLoCo
+from benchmarks.hosts.contenders import Row, ours, rows
+from benchmarks.hosts.torchft_peer import StreamingDiLoCo
 from lightning_slowmo import SlowMo
 from lightning_slowmo.colours import COLOURS
 

@@ -11,8 +11,8 @@ from matplotlib import rc_context
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from benchmarks.problems.problem import Measure
-from benchmarks.slow_links import Mark
+from benchmarks.accuracy.problems.problem import Measure
+from benchmarks.hosts.usage import Mark
 from benchmarks.trade_off.methods import METHODS
 from benchmarks.trade_off.search import Needed, needed
 from benchmarks.trade_off.training import Run

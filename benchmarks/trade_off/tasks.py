@@ -10,9 +10,9 @@ from typing import ClassVar
 import torch
 from torch import Tensor, nn
 
-from benchmarks import images
-from benchmarks.problems.problem import Measure
-from benchmarks.rows import CHARACTERS
+from benchmarks.accuracy.problems.problem import Measure
+from benchmarks.accuracy.rows import CHARACTERS
+from benchmarks.hosts import images
 from recipes.images.networks import small_cnn
 
 HELD_OUT = "held_out"

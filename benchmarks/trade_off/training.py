@@ -14,14 +14,13 @@ import torch
 from torch import nn
 from tqdm import tqdm
 
-from benchmarks import images
-from benchmarks.network import Network, enter
-from benchmarks.processes import run_trainers
-from benchmarks.slow_links import FAST, Mark, Outcome, measure
-from benchmarks.stacked import rate_at
+from benchmarks.accuracy.stacked import rate_at
+from benchmarks.hosts import images
+from benchmarks.hosts.network import FAST, Network
+from benchmarks.hosts.training import Hosts, Learner, loader_of
+from benchmarks.hosts.usage import Mark, Recorder, per_step
 from benchmarks.trade_off.methods import METHODS
 from benchmarks.trade_off.tasks import HELD_OUT, Task
-from benchmarks.training import Learner, fit
 
 CYCLE = 24
 """The batches after which every method's communication repeats."""
@@ -40,15 +39,11 @@ class Run:
 
 
 class ScheduledLearner(Learner):
-    """Trains a classifier with Adam, a warm-up and a cosine decay, and records the usage after each batch."""
+    """Trains a classifier with Adam, a warm-up and a cosine decay."""
 
     def __init__(self, network: nn.Module, lr: float, steps: int) -> None:
         super().__init__(network)
         self.lr, self.steps = lr, steps
-        self.outcome = Outcome()
-
-    def on_train_batch_end(self, *_: Any) -> None:
-        self.outcome.marks.append(Mark.now())
 
     def configure_optimizers(self) -> Any:
         optimizer = torch.optim.Adam(self.parameters(), self.lr, fused=True)
@@ -91,25 +86,23 @@ class Testbed:
     def usage(self, run: Run, rate: float, cycles: int) -> Mark:
         """Return the seconds and bytes per batch on links of this rate, over some cycles that follow the first."""
         results = replace(self, test_samples=1)._train(replace(run, batches=(1 + cycles) * CYCLE), rate)
-        return measure([outcome for outcome, _ in results], CYCLE)
+        return per_step([marks for marks, _ in results], CYCLE)
 
-    def _train(self, run: Run, rate: float) -> list[tuple[Outcome, list[float]]]:
+    def _train(self, run: Run, rate: float) -> list[tuple[list[Mark], list[float]]]:
         self.network.set_rate(rate)
-        environment = {"MASTER_ADDR": self.network.address(0), "GLOO_SOCKET_IFNAME": "eth0"}
-        limit = 120 + 10 * run.batches
-        return run_trainers(self.network.hosts, self._train_on_host, run, environment=environment, limit=limit)
+        hosts = Hosts(self.network.hosts, self.network, own_cores=True)
+        return hosts.run(self._train_on_host, run, limit=120 + 10 * run.batches)
 
-    def _train_on_host(self, rank: int, run: Run) -> tuple[Outcome, list[float]]:
+    def _train_on_host(self, hosts: Hosts, rank: int, run: Run) -> tuple[list[Mark], list[float]]:
         """Return this worker's usage, and the final model's metric on each of this worker's test samples."""
-        enter(self.network.name(rank))
-        method, hosts = METHODS[run.method], self.network.hosts
+        method, recorder = METHODS[run.method], Recorder()
         row, steps = method.variants[run.variant], math.ceil(run.batches / method.accumulate)
         data = self.data / HELD_OUT if run.held_out else self.data
         learner = ScheduledLearner(self.task.network(run.seed), run.lr, steps)
-        loader = images.loader(images.Batches(data, rank, hosts, self.batch, run.seed))
-        fit(learner, loader, row, [*map(self.network.address, range(hosts))], steps, method.accumulate)
+        loader = loader_of(images.Batches(data, rank, hosts.count, self.batch, run.seed))
+        hosts.fit(learner, loader, row, steps, [recorder], accumulate_grad_batches=method.accumulate)
         network, scores = learner.network.eval(), []
         with torch.no_grad():
-            for inputs, labels in images.TestShare(data, rank, hosts, max(hosts, self.test_samples)):
+            for inputs, labels in images.TestShare(data, rank, hosts.count, max(hosts.count, self.test_samples)):
                 scores += self.task.scores(network(inputs), labels).tolist()
-        return learner.outcome, scores
+        return recorder.marks, scores

@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.elastic_sync import main
+from benchmarks.elastic.elastic_sync import main
 
 
 @pytest.mark.processes

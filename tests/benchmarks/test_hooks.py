@@ -9,7 +9,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compr
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
 
-from benchmarks.hooks import BFloat16, PowerSGD
+from benchmarks.accuracy.hooks import BFloat16, PowerSGD
 from lightning_slowmo import Engine
 from tests.on_workers import on_workers
 

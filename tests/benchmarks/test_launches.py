@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from benchmarks.launches import MODELS, measure
+from benchmarks.compute.launches import MODELS, measure
 
 
 @cache

@@ -1,6 +1,6 @@
 """The bytes of the busiest owner."""
 
-from benchmarks.owner_balance import imbalance
+from benchmarks.links.owner_balance import imbalance
 
 
 def test_workers_that_own_equal_blocks_send_equally_much():

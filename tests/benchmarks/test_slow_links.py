@@ -14,10 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import network, node_bytes
-from benchmarks.contenders import LATE, rows
-from benchmarks.network import MTU, Link, Network, Unavailable, build_commands, check, interface_bytes, stale
-from benchmarks.slow_links import Mark, Outcome, curve, measure, table
+from benchmarks.hosts import network
+from benchmarks.hosts.contenders import LATE, rows
+from benchmarks.hosts.network import MTU, Link, Network, Unavailable, build_commands, check, interface_bytes, stale
+from benchmarks.hosts.usage import Mark, per_step
+from benchmarks.links import node_bytes
+from benchmarks.links.slow_links import Outcome, curve, table
 from benchmarks.trade_off.tasks import ImageTask
 from lightning_slowmo import PRESETS
 from tests.harness import WorkerFailed, run_trainers
@@ -60,10 +62,10 @@ def test_missing_tools_rights_and_kernel_modules_are_named(monkeypatch):
 def test_whole_periods_after_the_warm_up_are_measured_and_workers_averaged():
     quick = Outcome([Mark(0.1 * step, 10 * step) for step in range(1, 17)], [(4, 0.4, 30, 100), (8, 0.8, 60, 100)])
     slow = Outcome([Mark(0.3 * step, 30 * step) for step in range(1, 17)], [(4, 1.2, 50, 100), (8, 2.4, 80, 100)])
-    assert measure([quick, slow], 1) == pytest.approx((0.2, 20, 0, 0))
+    assert per_step([quick.marks, slow.marks], 1) == pytest.approx((0.2, 20, 0, 0))
     quick.marks[:4] = [Mark(0.0, 0)] * 3 + [quick.marks[3]]  # of the warm-up
     quick.marks[11:] = [mark._replace(seconds=mark.seconds + 4) for mark in quick.marks[11:]]  # in one of three periods
-    assert measure([quick, slow], 4) == pytest.approx((0.2, 20, 0, 0))
+    assert per_step([quick.marks, slow.marks], 4) == pytest.approx((0.2, 20, 0, 0))
     assert curve([quick, slow]) == [(4, pytest.approx(0.8), 40.0), (8, pytest.approx(1.6), 70.0)]
 
 
@@ -146,7 +148,7 @@ def test_a_round_trip_time_delays_messages_and_leaves_them_intact(rights, tmp_pa
 
 
 SMALL = ["--hosts", "2", "--runs", "1", "--budget", "1", "--sync-every", "4", "--batch", "2", "--test-images", "40"]
-SMALL_RUN = [sys.executable, "-m", "benchmarks.slow_links", *SMALL, "--rate", "1gbit"]
+SMALL_RUN = [sys.executable, "-m", "benchmarks.links.slow_links", *SMALL, "--rate", "1gbit"]
 
 
 @pytest.mark.faults

@@ -9,7 +9,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from benchmarks.network import Network, Unavailable, check, enter
+from benchmarks.hosts.network import Network, Unavailable, check, enter
 from lightning_slowmo import Engine, SyncError, Workers
 from lightning_slowmo.communication.scheduling import LANES
 from lightning_slowmo.communication.sockets import OPEN_FILES, SLOW_START_AFTER_IDLE, open_sockets

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 import torch
 
+from benchmarks.emulated_gpu.device import CARD, Pretend
 from lightning_slowmo.compression.rearrangement import Rearrangement
-from tests.gpu.pretend import CARD, Pretend
 
 
 @pytest.mark.parametrize("count", [0, 1, 3, 40])

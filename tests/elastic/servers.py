@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from benchmarks.processes import _context, free_port
+from benchmarks.hosts.processes import _context, free_port
 from lightning_slowmo.elastic.rendezvous import (
     Rendezvous,
     main,

@@ -11,7 +11,7 @@ import lightning as L
 import pytest
 import torch
 
-from benchmarks.processes import busy, free_port
+from benchmarks.hosts.processes import busy, free_port
 from lightning_slowmo import (
     BMUF,
     DESLOC,

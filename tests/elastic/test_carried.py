@@ -14,7 +14,7 @@ import pytest
 import torch
 from torch.optim.lr_scheduler import ChainedScheduler, ExponentialLR, LambdaLR, OneCycleLR, StepLR
 
-from benchmarks.processes import busy
+from benchmarks.hosts.processes import busy
 from lightning_slowmo import PRESETS, Elastic, LocalSGD, SlowMo, Stages, SyncError, local_steps
 from tests.elastic.servers import rendezvous
 

@@ -30,7 +30,7 @@ import torch
 from sklearn.datasets import load_digits
 from torch.distributed.fsdp import fully_shard
 
-from benchmarks.processes import LIMIT, Patience, _context, busy, free_port, preload
+from benchmarks.hosts.processes import LIMIT, Patience, _context, busy, free_port, preload
 from lightning_slowmo import (
     BMUF,
     Algorithm,

@@ -8,7 +8,7 @@ import pytest
 import torch
 from lightning.pytorch.callbacks import LambdaCallback
 
-from benchmarks.processes import busy
+from benchmarks.hosts.processes import busy
 from lightning_slowmo import DiLoCo, Elastic, LocalSGD, SlowMo, SlowMoStrategy, local_steps
 from lightning_slowmo.elastic.client import RendezvousClient
 from tests.algorithms.presets import configured

@@ -17,7 +17,7 @@ from unittest.mock import ANY
 
 import pytest
 
-from benchmarks.processes import busy, free_port
+from benchmarks.hosts.processes import busy, free_port
 from lightning_slowmo.elastic.client import VERSION, OtherVersion
 from lightning_slowmo.elastic.rendezvous import (
     MAX_MESSAGE_BYTES,

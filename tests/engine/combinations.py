@@ -13,6 +13,7 @@ import torch
 from torch import nn
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 
+from benchmarks.emulated_gpu.device import CARD, Pretend, tf32
 from lightning_slowmo import (
     BMUF,
     DESLOC,
@@ -40,7 +41,6 @@ from lightning_slowmo import (
 )
 from lightning_slowmo.communication.layout import local_shard
 from lightning_slowmo.engine import checkpoint as checkpoints
-from tests.gpu.pretend import CARD, Pretend, tf32
 
 STEPS = 26
 STAGES = Stages({0: 4, 8: 8, 16: 12})

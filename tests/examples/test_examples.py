@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.network import Network, Unavailable, check
+from benchmarks.hosts.network import Network, Unavailable, check
 
 pytestmark = pytest.mark.examples
 

@@ -13,8 +13,8 @@ import torch
 import torch.distributed as dist
 from torch.distributed import device_mesh, distributed_c10d
 
+from benchmarks.emulated_gpu.device import CARD
 from lightning_slowmo.communication import workers
-from tests.gpu.pretend import CARD
 
 
 class PretendNCCL(ExitStack):

@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 import lightning_slowmo
+from benchmarks.emulated_gpu.device import CARD, Pretend, tf32
 from lightning_slowmo import Lean, Uniform, Workers, local_steps, together
 from lightning_slowmo.communication.checksums import checksums, norms
 from lightning_slowmo.compression import Table, table
@@ -19,7 +20,6 @@ from lightning_slowmo.runtime.all_reduce.chunks import reduce_by_width
 from lightning_slowmo.runtime.orthogonalize import orthogonal_factor
 from lightning_slowmo.runtime.row_rules import norm_matched_mean, orthogonalized_mean
 from tests.gpu.cases import CASES, train
-from tests.gpu.pretend import CARD, Pretend, tf32
 
 BRANCHES = {
     "runtime/kernels/__init__.py": "tests/runtime/test_kernels.py: it only chooses the kernels",

@@ -10,12 +10,12 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from benchmarks.emulated_gpu.device import CARD, Pretend
+from benchmarks.emulated_gpu.streams import PretendWithStreams
 from lightning_slowmo import DiLoCo, Engine, Lean, SlowMo, Uniform, Workers, local_steps, together
 from lightning_slowmo.communication import watchdog
 from tests.gpu import cases
 from tests.gpu.nccl import PretendNCCL
-from tests.gpu.pretend import CARD, Pretend
-from tests.gpu.streams import PretendWithStreams
 from tests.harness import run
 from tests.on_workers import timeout
 

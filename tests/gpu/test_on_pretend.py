@@ -11,6 +11,7 @@ from lightning.pytorch.strategies import SingleDeviceStrategy
 from torch.nn.utils import clip_grad_norm_
 from torch.utils._pytree import tree_leaves
 
+from benchmarks.emulated_gpu.device import CARD, Pretend, PretendAccelerator
 from lightning_slowmo import (
     AllReduce,
     DiLoCo,
@@ -25,7 +26,6 @@ from lightning_slowmo import (
 from lightning_slowmo.compression import seeded_generator
 from tests.compression.cases import COMPRESSORS, vector
 from tests.gpu.cases import CASES, OPTIMIZERS, train
-from tests.gpu.pretend import CARD, Pretend, PretendAccelerator
 from tests.strategies import simulated_fits as simulated
 from tests.strategies.models import Regression, data, distance, numbers, trainer
 

@@ -7,8 +7,8 @@ import torch
 from lightning.pytorch.utilities.memory import is_oom_error
 from torch.utils._pytree import tree_leaves
 
+from benchmarks.emulated_gpu.device import CARD, Pretend
 from lightning_slowmo import DiLoCo, Engine, Lean, SlowMo, local_steps
-from tests.gpu.pretend import CARD, Pretend
 from tests.on_workers import simulate
 
 

@@ -11,13 +11,13 @@ import torch.distributed as dist
 from lightning.fabric.plugins.environments import LightningEnvironment
 
 import lightning_slowmo
+from benchmarks.emulated_gpu.device import CARD, Pretend, PretendAccelerator
+from benchmarks.emulated_gpu.streams import PretendWithStreams
 from lightning_slowmo import SlowMoFabricStrategy, SlowMoModelParallelStrategy, Workers, local_steps
 from lightning_slowmo.communication.process_groups import default_backend
 from lightning_slowmo.communication.startup import FailureChannel
 from lightning_slowmo.elastic.membership import processes_as_one_worker
 from tests.gpu.nccl import PretendNCCL
-from tests.gpu.pretend import CARD, Pretend, PretendAccelerator
-from tests.gpu.streams import PretendWithStreams
 from tests.harness import run, run_trainers
 from tests.on_workers import timeout
 

@@ -8,11 +8,11 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 
+from benchmarks.emulated_gpu.device import CARD, leaves, mapped
+from benchmarks.emulated_gpu.streams import PretendWithStreams
 from lightning_slowmo import Engine, Lean, Workers
 from lightning_slowmo.communication.layout import local_shard
 from tests.gpu.nccl import PretendNCCL
-from tests.gpu.pretend import CARD, leaves, mapped
-from tests.gpu.streams import PretendWithStreams
 from tests.harness import run
 from tests.on_workers import timeout
 

@@ -4,10 +4,10 @@ import pytest
 import torch
 from torch import nn
 
+from benchmarks.emulated_gpu.device import CARD
+from benchmarks.emulated_gpu.streams import PretendWithStreams, Stream
 from lightning_slowmo import Lean, Stages, Workers, local_steps
 from lightning_slowmo.communication.transfer import Transfer, side_stream, single_phase
-from tests.gpu.pretend import CARD
-from tests.gpu.streams import PretendWithStreams, Stream
 from tests.harness import run
 
 

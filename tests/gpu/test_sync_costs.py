@@ -9,10 +9,10 @@ import pytest
 import torch
 from torch import nn
 
+from benchmarks.emulated_gpu.device import CARD, OnCard, Pretend
+from benchmarks.emulated_gpu.streams import PretendWithStreams
 from lightning_slowmo import QPRSGD, DiLoCo, Engine, Lean, SparseLoCo, Stages, Uniform, Workers, together
 from lightning_slowmo.runtime.orthogonalize import orthogonal_factor
-from tests.gpu.pretend import CARD, OnCard, Pretend
-from tests.gpu.streams import PretendWithStreams
 from tests.harness import run
 
 ADAM, SGD = partial(torch.optim.Adam, lr=0.01), partial(torch.optim.SGD, lr=0.1, momentum=0.5)

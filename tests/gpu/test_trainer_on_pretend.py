@@ -11,10 +11,10 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins.environments import LightningEnvironment
 from lightning.pytorch.plugins.precision import MixedPrecision
 
+from benchmarks.emulated_gpu.device import CARD, PretendAccelerator
+from benchmarks.emulated_gpu.streams import PretendWithStreams
 from lightning_slowmo import SlowMoStrategy
 from tests.gpu.nccl import PretendNCCL
-from tests.gpu.pretend import CARD, PretendAccelerator
-from tests.gpu.streams import PretendWithStreams
 from tests.harness import run_trainers
 from tests.on_workers import timeout
 from tests.strategies.models import Regression, data, distance, numbers, trainer

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from benchmarks.sizes import MODELS
+from benchmarks.links.sizes import MODELS
 from lightning_slowmo import Engine, Lean, Stages, Workers
 from lightning_slowmo.algorithms.lean.blocks import BLOCKS, LARGEST_BLOCK
 from lightning_slowmo.communication.buckets import ON_GPU

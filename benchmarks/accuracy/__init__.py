@@ -1,0 +1,1 @@
+"""Accuracy at equal numbers of steps, with simulated workers."""

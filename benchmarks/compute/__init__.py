@@ -1,0 +1,1 @@
+"""What a sync computes: its time on a CPU, and its kernel launches on a GPU."""

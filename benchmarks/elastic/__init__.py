@@ -1,0 +1,1 @@
+"""Elastic training: its goodput under faults, and the cost of its rendezvous."""

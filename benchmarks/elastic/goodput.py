@@ -1,0 +1,191 @@
+"""Goodput of elastic training: the share of steps that survive while workers are killed, frozen and cut off.
+
+    sudo .venv/bin/python -m benchmarks.elastic.goodput --runs 3 --torchft
+
+Each worker has its own network namespace on this machine, behind a 100 Mbit/s link. Faults are drawn: a worker is
+killed and restarted, is frozen for five seconds, or cannot reach one other worker for ten. A step is useful if it is
+part of a committed sync. Workers sleep for the duration of a GPU step. Goodput is the rate of useful steps, relative to
+an undisturbed run of the same contender.
+
+--torchft runs torchft's DiLoCo under the same faults. Install torchft==0.2.0 and opentelemetry-sdk==1.39.* for it.
+
+The figure for fixed workers is computed, not measured: a frozen or cut-off worker stops all of them, and a killed one
+costs a restart and the steps since the last checkpoint.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import random
+import signal
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from statistics import fmean
+from typing import Any, NamedTuple
+
+from benchmarks.elastic.goodput_contenders import serve, train
+from benchmarks.hosts.network import Network, Unavailable, check
+from benchmarks.hosts.processes import _context
+from benchmarks.hosts.torchft_peer import MISSING, PORT, installed
+
+DURATIONS = {"killed": 0.0, "frozen": 5.0, "cut off": 10.0}
+"""Seconds for which each kind of fault lasts."""
+
+
+class Fault(NamedTuple):
+    """A fault that hits ``worker`` at ``time`` seconds; ``peer`` is the other end of a cut link."""
+
+    time: float
+    kind: str
+    worker: int
+    peer: int
+
+
+def draw_faults(seed: int, workers: int, seconds: float, every: float) -> list[Fault]:
+    """Draw one fault every ``every`` seconds, with all kinds equally frequent."""
+    draw, kinds, faults = random.Random(seed), list[str](), []
+    for index in range(int(seconds / every + 0.5)):
+        kinds = kinds or draw.sample([*DURATIONS], len(DURATIONS))
+        faults.append(Fault(every * (index + 0.25), kinds.pop(), *draw.sample(range(workers), 2)))
+    return faults
+
+
+def read_log(file: Path) -> list[dict[str, Any]]:
+    """Return a worker's syncs, without a last line that is still being written."""
+    return [json.loads(line) for line in file.read_text().split("\n")[:-1]]
+
+
+class Cluster:
+    """The workers of one contender. As under a scheduler, a worker that exits is restarted."""
+
+    def __init__(self, contender: str, network: Network, folder: str, options: argparse.Namespace) -> None:
+        self.contender, self.network, self.folder, self.options = contender, network, folder, options
+        self.address = network.address(options.workers)
+        arguments = contender, network.name(options.workers), self.address, options
+        self.server = _context.Process(target=serve, args=arguments, daemon=True)
+        self.server.start()
+        self.workers = [self.start(number) for number in range(options.workers)]
+
+    def start(self, number: int) -> Any:
+        """Start a worker and return its process."""
+        host, file = (self.network.name(number), self.network.address(number)), f"{number}-{time.monotonic()}"
+        arguments = self.contender, *host, f"{self.address}:{PORT}", f"{self.folder}/{file}", self.options
+        process = _context.Process(target=train, args=arguments, daemon=True)
+        process.start()
+        return process
+
+    def run_until(self, deadline: float) -> None:
+        """Let the workers train until a monotonic time."""
+        while time.monotonic() < deadline:
+            self.workers = [own if own.is_alive() else self.start(number) for number, own in enumerate(self.workers)]
+            time.sleep(0.05)
+
+    def contributing(self) -> int:
+        """Return how many worker processes had steps in their latest sync."""
+        logs = (read_log(file) for file in Path(self.folder).glob("*.jsonl"))
+        return sum(bool(log and log[-1]["steps"]) for log in logs)
+
+    def inject(self, fault: Fault, active: bool) -> None:
+        """Begin or end a fault."""
+        process = self.workers[fault.worker]
+        if fault.kind == "frozen":
+            os.kill(process.pid, signal.SIGSTOP if active else signal.SIGCONT)
+        elif fault.kind == "cut off":  # isolated ports of a bridge reach all ports but each other
+            for port in (fault.worker, fault.peer):
+                command = f"ip -n {self.network.tag}-switch link set dev port{port} type bridge_slave isolated"
+                subprocess.run([*command.split(), "on" if active else "off"], check=True)
+        elif active:
+            process.kill()
+
+    def stop(self) -> None:
+        """Kill all processes."""
+        for process in (*self.workers, self.server):
+            process.kill()
+            process.join()
+
+
+def measure(
+    contender: str, faults: Sequence[Fault], seconds: float, options: argparse.Namespace
+) -> tuple[float, float]:
+    """Return the useful steps per second, and the longest time that a restarted worker needed to join."""
+    with Network(options.workers + 1, options.rate * 1e6) as network, tempfile.TemporaryDirectory() as folder:
+        cluster = Cluster(contender, network, folder, options)
+        try:
+            limit = time.monotonic() + 120
+            while cluster.contributing() < options.workers:
+                if time.monotonic() > limit:
+                    output = "\n".join(file.read_text()[-1000:] for file in Path(folder).glob("0-*.log"))
+                    raise SystemExit(f"The workers of {contender} did not start within two minutes:\n{output}")
+                cluster.run_until(time.monotonic() + 0.5)
+            period = options.step * options.sync_every
+            begin = time.monotonic() + 2 * period
+            actions: list[tuple[float, Callable[[], None]]] = []
+            for fault in faults:
+                actions.append((fault.time, partial(cluster.inject, fault, True)))
+                actions.append((fault.time + DURATIONS[fault.kind], partial(cluster.inject, fault, False)))
+            for offset, action in sorted(actions, key=lambda entry: entry[0]):
+                cluster.run_until(begin + offset)
+                action()
+            cluster.run_until(begin + seconds + 2 * period)  # until the last steps are committed
+        finally:
+            cluster.stop()
+        logs = [read_log(file) for file in Path(folder).glob("*.jsonl")]
+    useful = sum(begin <= step < begin + seconds for log in logs for sync in log for step in sync["steps"])
+    joins = [log[0]["time"] - log[0]["started"] for log in logs if log and log[0]["started"] > begin]
+    kinds = ", ".join(fault.kind for fault in faults) or "undisturbed"
+    print(f"{contender:17}{useful / seconds:6.1f} useful steps/s; {kinds}", flush=True)
+    return useful / seconds, max(joins, default=0.0)
+
+
+def fixed_goodput(faults: Sequence[Fault], restart: float, options: argparse.Namespace) -> float:
+    """Compute the goodput of fixed workers that restart from a checkpoint."""
+    costs = DURATIONS | {"killed": restart + options.checkpoint_every / 2}
+    return max(0.0, 1 - sum(costs[fault.kind] for fault in faults) / options.seconds)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--workers", type=int, default=6, help="number of workers")
+    parser.add_argument("--every", type=float, default=20, help="seconds between two faults")
+    parser.add_argument("--seconds", type=float, default=120, help="duration of a run with faults")
+    parser.add_argument("--runs", type=int, default=1, help="number of runs with faults, each with its own seed")
+    parser.add_argument("--rate", type=float, default=100, help="bandwidth of each link, in Mbit/s")
+    parser.add_argument("--megabytes", type=float, default=2, help="size of the model")
+    parser.add_argument("--step", type=float, default=0.1, help="duration of a step, in seconds")
+    parser.add_argument("--sync-every", type=int, default=24, help="steps between two syncs")
+    parser.add_argument("--algorithm", default="diloco", help="our preset, such as slowmo or lean")
+    parser.add_argument("--grace", type=float, default=1, help="our grace; torchft's heartbeat timeout")
+    parser.add_argument("--torchft", action="store_true", help="also run torchft's DiLoCo")
+    parser.add_argument("--torchft-timeout", type=float, default=5, help="seconds for its collectives and recovery")
+    parser.add_argument("--checkpoint-every", type=float, default=10, help="seconds between fixed workers' checkpoints")
+    parser.add_argument("--warm-up", type=float, help=argparse.SUPPRESS)  # measuring starts once all workers train
+    parser.add_argument("--seed", type=int, default=1, help="seed of the first run's faults")
+    options = parser.parse_args()
+    if options.torchft and not installed():
+        parser.error(MISSING)
+    try:
+        check()
+    except Unavailable as error:  # `make faults` continues without this benchmark
+        parser.exit(0, f"Skipped: {error}\n")
+    seeds = range(options.seed, options.seed + options.runs)
+    schedules = [draw_faults(seed, options.workers, options.seconds, options.every) for seed in seeds]
+    goodput: dict[str, list[float]] = {}
+    for contender in ["lightning-slowmo", "torchft"][: 1 + options.torchft]:
+        undisturbed, _ = measure(contender, [], min(options.seconds, 10 * options.step * options.sync_every), options)
+        runs = [measure(contender, faults, options.seconds, options) for faults in schedules]
+        goodput[contender] = [rate / undisturbed for rate, _ in runs]
+        restart = max(seconds for _, seconds in runs)
+        goodput.setdefault("fixed, computed", [fixed_goodput(faults, restart, options) for faults in schedules])
+    for name, shares in goodput.items():
+        each = ", ".join(f"{100 * share:.1f}" for share in shares)
+        print(f"{name:17}{100 * fmean(shares):6.1f} % goodput ({each})")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,45 @@
+"""Compute how many times the workers' mean bytes the busiest owner of ``lean``'s blocks sends.
+
+    python -m benchmarks.links.owner_balance --workers 32
+
+The counts are the message sizes of one sync of the whole model. Nothing is trained.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from statistics import fmean
+
+import torch
+
+from benchmarks.accuracy.problems.images import Images
+from benchmarks.links.sizes import MODELS
+from lightning_slowmo.algorithms.lean.blocks import BLOCKS, assign_owners
+from lightning_slowmo.compression import Uniform
+from lightning_slowmo.compression.owner_messages import owner_messages
+
+
+def imbalance(shapes: Sequence[Sequence[int]], workers: int) -> float:
+    """Return the busiest worker's bytes over the mean, for parameters of these shapes."""
+    parameters = [torch.empty(shape, device="meta") for shape in shapes]
+    lengths = tuple(len(block) * p[0].numel() for p in parameters for block in BLOCKS.of(p))
+    sizes = owner_messages(Uniform(3), lengths, assign_owners(lengths, workers), workers, torch.float32).sizes
+    sent = [sum(sizes) - own + (workers - 1) * own for own in sizes]  # the reduce-scatter, and the all-gather
+    return max(sent) / fmean(sent)
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Print one line per model."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--workers", type=int, default=32)
+    workers = parser.parse_args(arguments).workers
+    if workers < 2:
+        parser.error("--workers must be at least 2: a single worker sends nothing.")
+    models = MODELS | {"images": [tuple(p.shape) for p in Images("").initial(seed=0)]}
+    for name, shapes in models.items():
+        print(f"{name:12}{imbalance(shapes, workers):.2f}")
+
+
+if __name__ == "__main__":
+    main()
