@@ -1,7 +1,10 @@
 """What a version offers to programs, one line for each name. These commands freeze it::
 
-PYTHONPATH=<0.6> python tests/compat/interface.py > tests/compat/interface_of_0.6.txt
-PYTHONPATH=<0.6> python tests/compat/interface.py --members > tests/compat/members_of_0.6.txt
+python tests/compat/interface.py > tests/compat/interface_of_0.10.txt
+python tests/compat/interface.py --members > tests/compat/members_of_0.10.txt
+
+A release freezes only the members that ``docs/reference.md`` documents. The files up to 0.9 have every member without a
+leading underscore, and stay as they are.
 """
 
 import ast
@@ -12,8 +15,13 @@ import sys
 import textwrap
 from contextlib import suppress
 from operator import attrgetter
+from pathlib import Path
+
+import yaml
 
 import lightning_slowmo
+
+REFERENCE = Path(__file__).parents[2] / "docs" / "reference.md"
 
 MEMBERS = {
     "Algorithm": "bind",
@@ -89,13 +97,19 @@ def member_names(cls):
     return {name for name in names if not name.startswith("_")}
 
 
+def documented_members():
+    """Return the members that the reference lists, by the name of their class."""
+    entries = re.findall(r"^::: lightning_slowmo\.(\S+)\n    options: (\{.*?\})$", REFERENCE.read_text(), re.M | re.S)
+    options = {name: yaml.safe_load(text) for name, text in entries}
+    return {own.get("heading", name): own["members"] for name, own in options.items() if "members" in own}
+
+
 def members():
-    """Yield every public member of every exported class, with the arguments of methods."""
-    for name in sorted({*lightning_slowmo.__all__, *MEMBERS}):
-        if isinstance(cls := find(name), type):
-            for member in sorted(member_names(cls)):
-                method = getattr(cls, member, None)
-                yield f"{name}.{member}", parameters(method) if inspect.isroutine(method) else ""
+    """Yield every member that the reference documents, with the arguments of methods."""
+    for name, listed in sorted(documented_members().items()):
+        for member in sorted(listed):
+            method = getattr(find(name), member)
+            yield f"{name}.{member}", parameters(method) if inspect.isroutine(method) else ""
 
 
 if __name__ == "__main__":

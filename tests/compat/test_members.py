@@ -1,4 +1,4 @@
-"""Every public member that an exported class had in an earlier version still works, or names its alternative."""
+"""Every member that an earlier version has frozen still works, or names its alternative."""
 
 import inspect
 import sys
@@ -18,7 +18,7 @@ from lightning_slowmo.algorithms.slowmo import SlowMomentum
 from lightning_slowmo.compat.deprecated import Removed
 from lightning_slowmo.compat.deprecated import _warned as already_warned
 from tests.algorithms.presets import training
-from tests.compat.interface import find, member_names, parameters
+from tests.compat.interface import find, member_names, members, parameters
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated:DeprecationWarning")
 
@@ -61,6 +61,13 @@ def test_members_exist_and_methods_take_their_earlier_arguments(path):
             if required or arguments[: len(before)] != [RENAMED.get((name, member, old), old) for old in before]:
                 problems.append(f"{name}.{member} took {before}, and takes {arguments}")
     assert not problems, "\n".join(problems)
+
+
+def test_a_release_freezes_the_documented_members_and_no_others():
+    to_freeze = dict(members())
+    assert {"Engine.after_step", "SlowMoStrategy.consensus", "runtime.base.Runtime.sync"} <= to_freeze.keys()
+    assert "barrier" in member_names(Engine)
+    assert "Engine.barrier" not in to_freeze
 
 
 def new_engine(algorithm, workers, **options):

@@ -6,7 +6,6 @@ from functools import reduce
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
-from pkgutil import resolve_name
 
 import pytest
 import yaml
@@ -14,6 +13,7 @@ from packaging.version import Version
 
 import lightning_slowmo
 from lightning_slowmo import compression
+from tests.compat.interface import documented_members, find
 from tests.docs.pages import PAGES, ROOT, SCRIPTS, Block, blocks_of, commands_in_prose, prose, words_of
 
 LANGUAGES = {"python", "bash", "console", "yaml", "ini", "text", "diff", ""}
@@ -132,13 +132,9 @@ def test_every_public_name_is_in_the_reference():
 
 
 def test_members_in_the_reference_exist():
-    reference = (ROOT / "docs" / "reference.md").read_text()
-    entries = re.findall(r"^::: (\S+)\n    options: (\{.*?\})$", reference, flags=re.M | re.S)
-    members = {name: yaml.safe_load(options).get("members", []) for name, options in entries}
-    assert sum(map(len, members.values())) > 30
-    assert not [
-        (name, each) for name, found in members.items() for each in found if not hasattr(resolve_name(name), each)
-    ]
+    members = [(name, each) for name, listed in documented_members().items() for each in listed]
+    assert ("Engine", "load_state") in members  # on the second line of its entry
+    assert not [(name, each) for name, each in members if not hasattr(find(name), each)]
 
 
 def test_a_mention_of_a_missing_name_fails():
