@@ -150,7 +150,8 @@ def without_values(function: Any, args: Any, kwargs: dict[str, Any], on_gpu: boo
         if function.overloadpacket is aten._local_scalar_dense:
             return 0
     large = not tensors and isinstance(args[0], list) and torch.Size(args[0]).numel() > 4  # optimizer probes are tiny
-    large |= function.overloadpacket is aten._to_copy and on_gpu and args[0].is_floating_point() and args[0].numel() > 4
+    if on_gpu and function.overloadpacket in (aten._to_copy, aten.empty_like):
+        large = args[0].is_floating_point() and args[0].numel() > 4
     device = torch.device("meta" if meta or large else "cpu")
     out = function(
         *mapped(lambda t: t.to(device) if t.dim() else t, args),
