@@ -2,7 +2,8 @@
 
     sudo python -m benchmarks.trade_off --data data/cifar10-jpeg --text data/multi30k/data/task1/raw/train.en.gz
 
-Every run trains with the Trainer and real processes, on the hosts of :mod:`benchmarks.hosts.network`.
+Every run trains with the Trainer and real processes, on the hosts of :mod:`benchmarks.hosts.network`. Each has a core
+of its own if there are enough. ResNet-18 trains on two hosts, and the two small tasks on four.
 
 1. Each method gets the same number of trials on held-out training data, with ``--steps`` batches per worker.
 2. The target is DDP's mean test metric after that many batches. Each other method trains with half or twice as many
@@ -33,23 +34,25 @@ from benchmarks.hosts.network import FAST, Network, running
 from benchmarks.trade_off.methods import ALONE, DEFAULT, METHODS
 from benchmarks.trade_off.report import Comparison, Result, draw, markdown
 from benchmarks.trade_off.search import DOUBLINGS, bracket, tune
-from benchmarks.trade_off.tasks import HELD_OUT, ImageTask, Task, TextTask
-from benchmarks.trade_off.training import CYCLE, Run, Testbed
+from benchmarks.trade_off.tasks import HELD_OUT, ImageTask, ResNetTask, TextTask
+from benchmarks.trade_off.training import Run, Testbed
 from lightning_slowmo.quantities import bandwidth
 
 TUNING_SEED = 101
 
+TASKS = [ResNetTask.name, ImageTask.name, TextTask.name]
 
-def tuned(testbed: Testbed, name: str, steps: int, given: argparse.Namespace) -> Result:
+
+def tuned(testbed: Testbed, name: str, given: argparse.Namespace) -> Result:
     """Run a method's trials."""
 
     def trial(variant: str, lr: float) -> Run:
-        return Run(name, variant, lr, steps, TUNING_SEED, held_out=True)
+        return Run(name, variant, lr, testbed.setup.steps, TUNING_SEED, held_out=True)
 
     def score(variant: str, lr: float) -> float:
         return testbed.task.measure.merit(testbed.metric(trial(variant, lr)))
 
-    scores = tune(score, METHODS[name].variants, given.lr or testbed.task.lr, given.trials)
+    scores = tune(score, METHODS[name].variants, testbed.setup.lr, given.trials)
     trials = [(*settings, testbed.metric(trial(*settings))) for settings in scores]
     return Result(trial(*max(scores, key=scores.__getitem__)), trials)
 
@@ -68,11 +71,10 @@ def final_metrics(testbed: Testbed, best: Run, seeds: int, target: float | None)
 
 def compare(testbed: Testbed, given: argparse.Namespace) -> Comparison:
     """Tune, test and time all methods on one task."""
-    task, target = testbed.task, None
-    steps = given.steps or task.steps
-    results = {ALONE: Result(Run(ALONE, DEFAULT, task.lr, steps, TUNING_SEED))}
+    task, steps, target = testbed.task, testbed.setup.steps, None
+    results = {ALONE: Result(Run(ALONE, DEFAULT, testbed.setup.lr, steps, TUNING_SEED))}
     for name in tqdm(dict.fromkeys(["ddp", *given.methods]), desc=f"{task.name}, training", unit="method"):
-        result = results[name] = tuned(testbed, name, steps, given)
+        result = results[name] = tuned(testbed, name, given)
         result.metrics = final_metrics(testbed, result.tuned, given.seeds, target)
         target = fmean(results["ddp"].metrics[steps])
     turns = [*product(range(given.runs), given.rate, results.values())]
@@ -89,19 +91,19 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add, methods = parser.add_argument, [name for name in METHODS if name != ALONE]
     add("--data", type=Path, help="CIFAR-10 as a folder or an archive; synthetic images by default")
     add("--text", type=Path, default=str(files("recipes.text") / "coriolanus.txt"), help="the GPT's text file")
-    add("--tasks", nargs="+", choices=["CNN", "GPT"], default=["CNN", "GPT"])
+    add("--tasks", nargs="+", choices=TASKS, default=TASKS)
     add("--methods", nargs="+", choices=methods, default=methods, metavar="NAME", help="; ".join(methods))
     add(
         "--rate", nargs="*", type=bandwidth, default=[1e8, 1e9], help="bandwidths, such as 1gbit; none skips the timing"
     )
-    add("--hosts", type=int, default=4, help="number of hosts, with one worker each")
+    add("--hosts", type=int, help="number of hosts, with one worker each (default: the task's)")
     add("--steps", type=int, help="steps of DDP, whose result is the target (default: the task's)")
-    add("--batch", type=int, default=8, help="batch size per worker")
-    add("--lr", type=float, help="peak learning rate of each method's first trial")
+    add("--batch", type=int, help="batch size per worker (default: the task's)")
+    add("--lr", type=float, help="peak learning rate of each method's first trial (default: the task's)")
     add("--trials", type=int, default=6, help="trials per method")
     add("--seeds", type=int, default=3, help="test runs per method and length")
     add("--runs", type=int, default=3, help="timed runs per method and link")
-    add("--cycles", type=int, default=3, help=f"length of a timed run after its warm-up, in units of {CYCLE} batches")
+    add("--cycles", type=int, default=3, help="timed stretches of whole periods per run, after one for the warm-up")
     add("--test-samples", "--test-images", type=int, default=4000, help="images or sequences per evaluation")
     add("--out", type=Path, default=Path("trade_off"), help="output path, without a suffix")
     given = parser.parse_args(arguments)
@@ -119,18 +121,20 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
 def main(arguments: Sequence[str] | None = None) -> None:
     """Compare the methods, and update the output files after each task."""
     given, comparisons = parse(arguments), []
-    tasks: dict[str, Task] = {"CNN": ImageTask(given.data), "GPT": TextTask(given.text)}
-    network, cache = Network(given.hosts, FAST), given.out.with_suffix(".runs.json")
-    with running(network) as folder:
-        (folder / HELD_OUT).mkdir()
-        for name in given.tasks:
-            tasks[name].save(folder)
-            testbed = Testbed(tasks[name], network, folder, given.batch, given.test_samples, cache)
+    tasks = {task.name: task for task in (ResNetTask(given.data), ImageTask(given.data), TextTask(given.text))}
+    changes = {name: value for name in ("hosts", "batch", "steps", "lr") if (value := getattr(given, name))}
+    for name in given.tasks:
+        task, setup = tasks[name], replace(tasks[name].setup, **changes)
+        network = Network(setup.hosts, FAST)
+        with running(network) as folder:
+            (folder / HELD_OUT).mkdir()
+            task.save(folder)
+            testbed = Testbed(task, network, folder, setup, given.test_samples, given.out.with_suffix(".runs.json"))
             comparisons.append(compare(testbed, given))
-            given.out.with_suffix(".json").write_text(json.dumps([*map(asdict, comparisons)]) + "\n")
-            given.out.with_suffix(".md").write_text(markdown(comparisons, given.rate))
-            if given.rate:
-                draw(comparisons, given.rate, given.out.with_suffix(".png"))
+        given.out.with_suffix(".json").write_text(json.dumps([*map(asdict, comparisons)]) + "\n")
+        given.out.with_suffix(".md").write_text(markdown(comparisons, given.rate))
+        if given.rate:
+            draw(comparisons, given.rate, given.out.with_suffix(".png"))
     print(markdown(comparisons, given.rate))
 
 

@@ -38,7 +38,7 @@ _ROWS = rows()
 def _torchft(outer_lr: float, momentum: float) -> Row:
     """Return Streaming DiLoCo, which mixes the global and the local parameters equally as in its paper."""
     callback = partial(StreamingDiLoCo, period=PERIOD, outer_lr=outer_lr, outer_momentum=momentum, keep_local=0.5)
-    return replace(_ROWS["compute"], callback=callback)
+    return replace(_ROWS["compute"], period=PERIOD, callback=callback)
 
 
 _TORCHFT = {

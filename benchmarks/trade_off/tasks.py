@@ -1,4 +1,4 @@
-"""The two tasks: a convolutional network on images, and a character-level GPT."""
+"""The tasks: ResNet-18 and a small convolutional network on images, and a character-level GPT."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import ClassVar
 
 import torch
 from torch import Tensor, nn
+from torchvision.models import resnet18
 
 from benchmarks.accuracy.problems.problem import Measure
 from benchmarks.accuracy.rows import CHARACTERS
@@ -20,13 +21,31 @@ HELD_OUT = "held_out"
 
 
 @dataclass(frozen=True)
+class Setup:
+    """The settings of a task's runs. The command line can change each of the first four.
+
+    Attributes:
+        hosts: the number of hosts, with one worker each.
+        batch: the batch size per worker.
+        steps: the steps of DDP, whose result is the target.
+        lr: the peak learning rate of each method's first trial.
+        cycle: the fewest batches that are timed together.
+    """
+
+    hosts: int
+    batch: int
+    steps: int
+    lr: float
+    cycle: int = 24
+
+
+@dataclass(frozen=True)
 class ImageTask:
     """Classify CIFAR-10, or synthetic images if there is no path, with 0.3 million parameters."""
 
     path: Path | None
     name: ClassVar[str] = "CNN"
-    lr: ClassVar[float] = 4e-3
-    steps: ClassVar[int] = 600
+    setup: ClassVar[Setup] = Setup(hosts=4, batch=8, steps=600, lr=4e-3)
     measure: ClassVar[Measure] = Measure("accuracy, %", 1)
 
     def save(self, folder: Path) -> None:
@@ -48,13 +67,25 @@ class ImageTask:
 
 
 @dataclass(frozen=True)
+class ResNetTask(ImageTask):
+    """Classify the same images with torchvision's ResNet-18, from scratch: 11 million parameters."""
+
+    name: ClassVar[str] = "ResNet-18"
+    setup: ClassVar[Setup] = Setup(hosts=2, batch=32, steps=288, lr=1e-3, cycle=4)
+
+    def network(self, seed: int) -> nn.Module:
+        """Return the initial network."""
+        torch.manual_seed(seed)
+        return resnet18(num_classes=images.CLASSES)
+
+
+@dataclass(frozen=True)
 class TextTask:
     """Predict the next character of a text file, with the GPT of the task ``characters``: 0.1 million parameters."""
 
     path: Path
     name: ClassVar[str] = "GPT"
-    lr: ClassVar[float] = 8e-3
-    steps: ClassVar[int] = 400
+    setup: ClassVar[Setup] = Setup(hosts=4, batch=8, steps=400, lr=8e-3)
     measure: ClassVar[Measure] = Measure("bits per character", 3, lower=True)
 
     def save(self, folder: Path) -> None:

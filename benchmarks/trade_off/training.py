@@ -20,10 +20,7 @@ from benchmarks.hosts.network import FAST, Network
 from benchmarks.hosts.training import Hosts, Learner, loader_of
 from benchmarks.hosts.usage import Mark, Recorder, per_step
 from benchmarks.trade_off.methods import METHODS
-from benchmarks.trade_off.tasks import HELD_OUT, Task
-
-CYCLE = 24
-"""The batches after which every method's communication repeats."""
+from benchmarks.trade_off.tasks import HELD_OUT, Setup, Task
 
 
 @dataclass(frozen=True)
@@ -60,7 +57,7 @@ class Testbed:
         task: the model and its metric.
         network: the hosts.
         data: the folder into which the task has saved its data.
-        batch: the batch size per worker.
+        setup: the settings of all runs.
         test_samples: the number of samples per evaluation.
         cache: the JSON file with the metrics of the finished runs.
     """
@@ -68,13 +65,13 @@ class Testbed:
     task: Task
     network: Network
     data: Path
-    batch: int
+    setup: Setup
     test_samples: int
     cache: Path
 
     def metric(self, run: Run) -> float:
         """Return the final metric of a run, and train it unless it is cached. It does not depend on the link."""
-        setup = f"{self.task}, {self.network.hosts} hosts, batch {self.batch}, {self.test_samples} test samples"
+        setup = f"{self.task}, {self.network.hosts} hosts, batch {self.setup.batch}, {self.test_samples} test samples"
         cached = json.loads(self.cache.read_text()) if self.cache.exists() else {}
         metrics = cached.setdefault(setup, {})
         if repr(run) not in metrics:
@@ -85,8 +82,11 @@ class Testbed:
 
     def usage(self, run: Run, rate: float, cycles: int) -> Mark:
         """Return the seconds and bytes per batch on links of this rate, over some cycles that follow the first."""
-        results = replace(self, test_samples=1)._train(replace(run, batches=(1 + cycles) * CYCLE), rate)
-        return per_step([marks for marks, _ in results], CYCLE)
+        method = METHODS[run.method]
+        period = method.variants[run.variant].period * method.accumulate
+        cycle = period * math.ceil(self.setup.cycle / period)
+        results = replace(self, test_samples=1)._train(replace(run, batches=(1 + cycles) * cycle), rate)
+        return per_step([marks for marks, _ in results], cycle)
 
     def _train(self, run: Run, rate: float) -> list[tuple[list[Mark], list[float]]]:
         self.network.set_rate(rate)
@@ -99,7 +99,7 @@ class Testbed:
         row, steps = method.variants[run.variant], math.ceil(run.batches / method.accumulate)
         data = self.data / HELD_OUT if run.held_out else self.data
         learner = ScheduledLearner(self.task.network(run.seed), run.lr, steps)
-        loader = loader_of(images.Batches(data, rank, hosts.count, self.batch, run.seed))
+        loader = loader_of(images.Batches(data, rank, hosts.count, self.setup.batch, run.seed))
         hosts.fit(learner, loader, row, steps, [recorder], accumulate_grad_batches=method.accumulate)
         network, scores = learner.network.eval(), []
         with torch.no_grad():

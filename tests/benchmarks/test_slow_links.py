@@ -185,7 +185,7 @@ def test_two_hosts_send_the_predicted_bytes_and_sigterm_removes_the_network(righ
 def test_the_trade_off_tunes_tests_and_times_each_method_and_reuses_its_runs(rights, tmp_path):
     options = "--hosts 2 --steps 8 --batch 2 --seeds 1 --trials 2 --runs 1 --cycles 1 --test-images 40 --rate 1gbit"
     command = [sys.executable, "-m", "benchmarks.trade_off", *options.split(), "--out", str(tmp_path / "out")]
-    command += ["--methods", "ddp, accumulate 4", "ddp, float16", "slowmo", "lean"]
+    command += ["--tasks", "CNN", "GPT", "--methods", "ddp, accumulate 4", "ddp, float16", "slowmo", "lean"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=900)
     assert done.returncode == 0, done.stderr[-3000:]
     assert (tmp_path / "out.png").read_bytes().startswith(b"\x89PNG")
@@ -203,6 +203,18 @@ def test_the_trade_off_tunes_tests_and_times_each_method_and_reuses_its_runs(rig
     again = subprocess.run([*command, "--rate"], capture_output=True, text=True, timeout=500, check=True)
     assert "Run(" in done.stdout
     assert "Run(" not in again.stdout
+
+
+@pytest.mark.faults
+@pytest.mark.processes
+def test_resnet_18_trains_on_two_hosts_that_all_reduce_its_gradients(rights, tmp_path):
+    options = "--tasks ResNet-18 --methods ddp --steps 4 --batch 2 --seeds 1 --trials 1 --runs 1 --cycles 1"
+    command = [sys.executable, "-m", "benchmarks.trade_off", *options.split(), "--test-images", "40", "--rate", "1gbit"]
+    done = subprocess.run([*command, "--out", str(tmp_path / "out")], capture_output=True, text=True, timeout=900)
+    assert done.returncode == 0, done.stderr[-3000:]
+    (task,) = json.loads((tmp_path / "out.json").read_text())
+    ((_, sent, *_),) = task["results"]["ddp"]["usage"][str(1e9)]
+    assert sent == pytest.approx(4 * 11_181_642, rel=0.02)  # four hosts would send half as much again
 
 
 @pytest.mark.faults
