@@ -5,7 +5,7 @@
 The networks of these tables are so small that ``SimulatedStrategy`` spends much of its time on overhead. Here each
 worker's model is one flat vector, and functions that are written for these two networks compute the gradients. The
 package's algorithms, and the recipes' initial weights, batches, optimizer, schedule and evaluation stay the same.
-The results differ by rounding, and in the random crops and flips. Runs cannot be resumed.
+The results differ by rounding, and in CIFAR-10's random crops and flips. Runs cannot be resumed.
 """
 
 from benchmarks.fast_simulation.strategy import trainer

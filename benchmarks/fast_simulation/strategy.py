@@ -13,7 +13,7 @@ from torch.optim import SGD, Adam, Optimizer
 
 from benchmarks.fast_simulation.checks import require
 from benchmarks.fast_simulation.cnn import CnnGradients
-from lightning_slowmo import Algorithm, Gossip, LocalSGD, SimulatedStrategy, SlowMo, Workers, together
+from lightning_slowmo import Algorithm, AllReduce, Gossip, LocalSGD, SimulatedStrategy, SlowMo, Workers, together
 from lightning_slowmo.runtime.base import Runtime
 from recipes.images import ImageClassifier
 from recipes.training.callbacks import NativeConvolutions, Progress
@@ -28,7 +28,7 @@ def trainer(strategy: SimulatedStrategy, callbacks: list[L.Callback], **options:
         ValueError: if the algorithm or an option of the Trainer would give other results here.
     """
     require(isinstance(strategy, SimulatedStrategy), "simulated workers")
-    require(_is_exact_averaging(strategy.algorithm), "LocalSGD, Gossip or SlowMo, without compression or fragments")
+    require(_is_exact_averaging(strategy.algorithm), "AllReduce, LocalSGD, Gossip or SlowMo, uncompressed and whole")
     for name, value in FIXED_OPTIONS.items():
         require(options[name] == value, f"trainer.{name}={value}")
     kept = [each for each in callbacks if not isinstance(each, NativeConvolutions)]
@@ -41,7 +41,7 @@ def _is_exact_averaging(algorithm: Algorithm) -> bool:
     """Return whether an algorithm treats a flat vector as it treats the separate parameters."""
     if isinstance(algorithm, SlowMo):
         return algorithm.compressor is None and algorithm.fragments == 1 and _is_exact_averaging(algorithm.base)
-    return isinstance(algorithm, Gossip) or algorithm == LocalSGD(getattr(algorithm, "sync_every", 1))
+    return isinstance(algorithm, Gossip) or algorithm in (AllReduce(), LocalSGD(getattr(algorithm, "sync_every", 1)))
 
 
 class FlatWorkers(SingleDeviceStrategy):

@@ -65,6 +65,11 @@ def test_the_cnn_trains_as_with_the_simulated_strategy(row, images, float64, tmp
     assert_same_run(tmp_path, f"experiment=cifar10_gossip/{row}", *images)
 
 
+@pytest.mark.parametrize("row", ["ar_sgd", "slowmo_local_sgd", "double_averaging_local_sgd"])
+def test_imagenet_trains_on_the_same_crops_as_with_the_simulated_strategy(row, images, float64, tmp_path):
+    assert_same_run(tmp_path, f"experiment=imagenet_scaled/{row}", *images[:2], "schedule.warmup_epochs=5")
+
+
 @pytest.mark.parametrize("row", ["local_adam", "slowmo_local_adam", "sgp", "slowmo_sgp"])
 def test_the_transformer_trains_as_with_the_simulated_strategy(row, sentences, float64, tmp_path):
     with torch.compiler.set_stance("force_eager"):  # compiling takes minutes
@@ -74,7 +79,7 @@ def test_the_transformer_trains_as_with_the_simulated_strategy(row, sentences, f
 @pytest.mark.parametrize(
     ("override", "needed"),
     [
-        ("strategy=lean", "LocalSGD, Gossip or SlowMo"),
+        ("strategy=lean", "AllReduce, LocalSGD, Gossip or SlowMo"),
         ("model=small_cnn", "model=strided_cnn"),
         ("model.decay_norms=false", "SGD or Adam with one group"),
         ("data.dirichlet=0.1", "data.dirichlet=null"),

@@ -21,7 +21,7 @@ from tests.recipes.small_runs import CONF, configuration, configured, run_all
 FOLDER = CONF / "experiment"
 EXPERIMENTS = sorted(str(path.relative_to(FOLDER).with_suffix("")) for path in FOLDER.rglob("[!_]*.yaml"))
 MULTI30K = {"multi30k", "multi30k_scaled", "multi30k_long"}
-OWN = {"cifar10_small", "cifar10_scaled", "cifar10_gossip", "digits", "text", *MULTI30K}
+OWN = {"cifar10_small", "cifar10_scaled", "cifar10_gossip", "imagenet_scaled", "digits", "text", *MULTI30K}
 OWN |= {f"mnist_{paper}" for paper in ("slowmo", "squarm", "qprsgd", "apmsqueeze")}
 """Folders of experiments that are no paper's."""
 
@@ -163,7 +163,7 @@ def test_image_experiments_train(tmp_path, every):
         overrides += ["trainer.max_epochs=1", "trainer.limit_train_batches=2", "data.batch_size=2"]
         overrides += ["trainer.limit_val_batches=2", "trainer.limit_test_batches=2"]
         config = configuration(tmp_path, overrides)
-        large = folder_of(experiment) == "imagenet"
+        large = folder_of(experiment) in ("imagenet", "imagenet_scaled")
         if mnist := experiment.startswith("mnist_"):
             overrides += [f"data.root={tmp_path}/mnist"]
         elif folder_of(experiment) in folders and "root" in config.data:
@@ -172,7 +172,7 @@ def test_image_experiments_train(tmp_path, every):
         if "root" in config.data and not mnist:
             overrides += [f"data.root={tmp_path}/large" if large else f"data.root={tmp_path}/small.tar.xz"]
             overrides += ["data.size=32", "data.resize=36", "data.num_workers=0"] if large else []
-            overrides += [] if large else [f"data.cache={tmp_path}/cache"]
+            overrides += [f"data.cache={tmp_path}/cache"] if config.data.cache else []
         if "processes_per_worker" in config.strategy:
             overrides += ["strategy.processes_per_worker=null"]
         if OmegaConf.select(config, "strategy.algorithm.sync_every"):

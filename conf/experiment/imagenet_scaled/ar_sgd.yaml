@@ -1,0 +1,10 @@
+# @package _global_
+# AR-SGD: gradients are all-reduced at every step.
+defaults:
+  - /experiment/imagenet_scaled/_base
+  - override /strategy: allreduce
+
+optimizer:
+  lr: 5.12
+strategy:
+  use_ddp: true

@@ -1,0 +1,11 @@
+# @package _global_
+# Local SGD: the parameters are averaged every 12 steps.
+defaults:
+  - /experiment/imagenet_scaled/_base
+  - override /strategy: local_sgd
+
+optimizer:
+  lr: 2.56
+strategy:
+  algorithm:
+    sync_every: 12

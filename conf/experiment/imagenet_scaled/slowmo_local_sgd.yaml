@@ -1,0 +1,12 @@
+# @package _global_
+# Local SGD with SlowMo.
+defaults:
+  - /experiment/imagenet_scaled/_base
+  - override /strategy: slowmo
+
+optimizer:
+  lr: 2.56
+strategy:
+  algorithm:
+    sync_every: 12
+    slow_momentum: 0.7

@@ -1,0 +1,12 @@
+# @package _global_
+# SGP with SlowMo.
+defaults:
+  - /experiment/imagenet_scaled/_base
+  - override /strategy: slowmo_sgp
+
+optimizer:
+  lr: 2.56
+strategy:
+  algorithm:
+    sync_every: 48
+    slow_momentum: 0.6
