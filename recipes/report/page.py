@@ -64,7 +64,7 @@ def page(
         record = problem.record
         parts.append(f"<h2>{escape(record.model)} on {escape(record.data)}</h2>")
         about = [f"{record.parameters:,} parameters"]
-        about += [f"all with {', '.join(problem.common)}"] if problem.common else []
+        about += [f"all {phrase}" for phrase in problem.shared_phrases()]
         about += [summary.NOTE, "bands around curves are 95 % intervals too"]
         parts.append(f'<p class="soft">{escape("; ".join(about))}.</p>')
         parts.append(_table([summary.head(problem, network), *summary.rows(problem, network)]))

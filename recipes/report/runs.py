@@ -160,6 +160,21 @@ class Problem:
         shared = set(self.groups[0].changed).intersection(*(group.changed for group in self.groups))
         return tuple(sorted(shared))
 
+    @cached_property
+    def _exceptions(self) -> dict[str, str]:
+        """For each override that three or more groups share and only one lacks: that group, if its name is unique."""
+        stems, found = [_stem(group) for group in self.groups], {}
+        for setting in sorted({setting for group in self.groups for setting in group.changed}):
+            lacking = [_stem(group) for group in self.groups if setting not in group.changed]
+            if len(lacking) == 1 and len(stems) > 3 and stems.count(lacking[0]) == 1:
+                found[setting] = lacking[0]
+        return found
+
+    def shared_phrases(self) -> list[str]:
+        """Return the overrides that the labels leave out, as phrases that continue "All"."""
+        phrases = [f"with {', '.join(self.common)}"] if self.common else []
+        return phrases + [f"but {stem} with {setting}" for setting, stem in self._exceptions.items()]
+
     def name(self, group: Group) -> str:
         """Return a group's label: its experiment or strategy, and the settings that distinguish it from namesakes."""
         edited = [_short(f"{key}={value}") for key, value in self.edited(group).items()]
@@ -176,7 +191,7 @@ class Problem:
         stem = _stem(group)
         namesakes = [other.record for other in self.groups if _stem(other) == stem]
         numbers = [name for name in SWEPT if len({getattr(record, name) for record in namesakes}) > 1]
-        apart = [_short(setting) for setting in group.changed if setting not in self.common]
+        apart = [_short(setting) for setting in group.changed if setting not in (*self.common, *self._exceptions)]
         if group.record.settings is None and any(record.settings is not None for record in namesakes):
             apart.append("by an older version")
         return ", ".join([stem, *(f"{name}={getattr(group.record, name)}" for name in numbers), *apart])

@@ -195,20 +195,20 @@ def slowmo_table(problem: Problem) -> list[list[str]]:
     for name in problem.also:
         lines[0] += [with_unit(name, problem), "difference"]
     for (base, slow), paper in zip(pairs, papers, strict=True):
-        lines.append([problem.name(base), *_change(base.values, slow.values), paper])
+        lines.append([problem.name(base), *_change(problem.record.metric, base.values, slow.values), paper])
         for name in problem.also:
-            lines[-1] += _change(base.values_of(name), slow.values_of(name))
+            lines[-1] += _change(name, base.values_of(name), slow.values_of(name))
     if set(papers) == {MISSING}:
         return [[*line[:3], *line[4:]] for line in lines]
     return lines
 
 
-def _change(base: Mapping[int, float], slow: Mapping[int, float]) -> list[str]:
+def _change(metric: str, base: Mapping[int, float], slow: Mapping[int, float]) -> list[str]:
     """Format two means over the seeds that both have, and their paired difference."""
     if (paired := difference(slow, base)) is None:
         return [MISSING, MISSING]
     before = fmean(base[seed] for seed in base if seed in slow)
-    like = before / 10  # the differences between losses need more than two decimals
+    like = before if metric.endswith("accuracy") else before / 10  # losses need more than two decimals
     return [f"{number(before, like)} → {number(before + paired.mean, like)}", _signed(paired, like)]
 
 

@@ -67,6 +67,17 @@ def test_runs_that_differ_in_the_seed_alone_are_one_row(outputs, problem):
 
 
 @pytest.mark.processes
+def test_an_override_that_only_one_of_many_rows_lacks_is_stated_once(outputs, tmp_path):
+    run_all({tmp_path / "ddp": ["strategy=ddp", "seed=1", COMMON[0]]})
+    folders = [tmp_path, *(outputs / f"{name}_1" for name in ("local_sgd", "sgp", "slowmo_sgp"))]
+    (many,), _ = group(find(folders)[0])
+    assert [many.name(each) for each in many.groups] == ["ddp", "local_sgd", "sgp", "slowmo_sgp"]
+    assert many.shared_phrases() == [f"with {COMMON[0]}", f"but ddp with {COMMON[1]}"]
+    (few,), _ = group(find(folders[:2])[0])
+    assert [few.name(each) for each in few.groups] == ["ddp", "local_sgd, limit_train_batches=12"]
+
+
+@pytest.mark.processes
 def test_the_table_says_what_the_records_say(outputs, tmp_path, capsys):
     main([str(outputs), "--out", str(tmp_path), "--title", "Digits"], made_by="python -m this_one")
     printed = capsys.readouterr().out
