@@ -104,7 +104,7 @@ def test_a_run_loses_no_step_to_scontrol_requeue_or_scancel(row, uninterrupted):
     cluster.wait_for_all_jobs()
     assert cluster.field(job, "State") == "CANCELLED"
     BRAKE.unlink()
-    assert re.search("stopped, with a checkpoint\n.* queued as job", reproduce(*table))
+    assert re.search("stopped, with a checkpoint\n# Data: .*\n.* queued as job", reproduce(*table))
     cluster.wait_for_all_jobs()
     saved, resumed = saved_and_resumed_steps((run / "train.log").read_text())
     assert len(saved) == 2
