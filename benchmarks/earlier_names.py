@@ -1,4 +1,4 @@
-"""Keeps the top-level modules of 0.9 working, as commands and as imports, without loading them."""
+"""Keeps the earlier top-level modules working, as commands and as imports, without loading them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any
 
 _PACKAGES = {
     "accuracy": "hooks problems rows runs sensitivity shard_accuracy side_by_side stacked table",
-    "compute": "launches",
+    "compute": "launches sync_cost",
     "elastic": "elastic_sync goodput goodput_contenders",
     "hosts": "contenders delaying_switch images network preload processes torchft_peer",
     "links": "distant_nodes node_bytes owner_balance sharded_links sizes slow_links",

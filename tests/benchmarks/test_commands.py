@@ -1,4 +1,4 @@
-"""The benchmarks' commands: each is in the index, and those that 0.9 had keep their names."""
+"""The benchmarks' commands: each is in the index, and the earlier ones keep their names."""
 
 import re
 import runpy
@@ -13,9 +13,9 @@ import benchmarks
 
 FOLDER = Path(benchmarks.__file__).parent
 
-COMMANDS_OF_0_9 = (
+EARLIER_COMMANDS = (
     *("distant_nodes", "elastic_sync", "goodput", "launches", "memory", "node_bytes", "owner_balance"),
-    *("sensitivity", "shard_accuracy", "sharded_links", "side_by_side", "slow_links", "trade_off"),
+    *("sensitivity", "shard_accuracy", "sharded_links", "side_by_side", "slow_links", "sync_cost", "trade_off"),
 )
 
 
@@ -26,8 +26,8 @@ def test_the_index_names_every_command():
     assert modules - listed == {"hosts.delaying_switch"}  # the network starts it
 
 
-@pytest.mark.parametrize("name", COMMANDS_OF_0_9)
-def test_a_command_of_0_9_starts_under_its_name(name, monkeypatch, capsys):
+@pytest.mark.parametrize("name", EARLIER_COMMANDS)
+def test_an_earlier_command_starts_under_its_name(name, monkeypatch, capsys):
     monkeypatch.setattr(sys, "argv", [name, "--help"])
     monkeypatch.delitem(sys.modules, f"benchmarks.{name}", raising=False)
     monkeypatch.setattr("benchmarks.hosts.processes.preload", lambda _: None)  # other tests use the fork server
@@ -37,7 +37,7 @@ def test_a_command_of_0_9_starts_under_its_name(name, monkeypatch, capsys):
 
 
 @pytest.mark.processes
-def test_a_command_of_0_9_can_start_worker_processes():
+def test_an_earlier_command_can_start_worker_processes():
     command = [sys.executable, "-m", "benchmarks.elastic_sync", "--workers", "2", "--syncs", "1"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stderr[-3000:]
