@@ -470,6 +470,9 @@ class ImageNet(L.LightningDataModule):
     def _batch_transform(self, training: bool) -> v2.Compose:
         """Return this worker's transform of whole batches."""
         assert self.trainer is not None
-        seed = self.seed * 1_000_003 + self.trainer.global_rank
-        crops = RandomCrops(self._size, seed) if training else CentreCrop(self._size, self._resize)
-        return v2.Compose([crops, Normalize(self.MEAN, self.STD)])
+        normalize = Normalize(self.MEAN, self.STD)
+        if not training:
+            return v2.Compose([CentreCrop(self._size, self._resize), normalize])
+        crops = RandomCrops(self._size, self.seed * 1_000_003 + self.trainer.global_rank)
+        self.generator = crops.generator  # checkpoints hold its state
+        return v2.Compose([crops, normalize])

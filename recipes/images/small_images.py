@@ -87,12 +87,12 @@ class RandomCrops:
     """
 
     def __init__(self, size: int, seed: int) -> None:
-        self.size, self._draw = size, np.random.default_rng(seed)
+        self.size, self.generator = size, np.random.default_rng(seed)
 
     def __call__(self, images: Tensor) -> Tensor:
         """Return the crops as floats from 0 to 255."""
         count, _, height, width = images.shape
-        uniforms = self._draw.random((count, 2 * ATTEMPTS + 3))  # a row per image, so the batch size does not matter
+        uniforms = self.generator.random((count, 2 * ATTEMPTS + 3))  # a row per image, whatever the batch size
         boxes = random_boxes(uniforms[:, 1:], height, width)
         return resized_crops(images, boxes, uniforms[:, 0] < 0.5, self.size)
 

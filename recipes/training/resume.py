@@ -149,12 +149,20 @@ def _generators(trainer: Any) -> dict[str, torch.Generator]:
     return found
 
 
+def _numpy_generator(trainer: Any) -> np.random.BitGenerator | None:
+    """Return the bit generator of the data module's ``generator``, if that is numpy's."""
+    generator = getattr(trainer.datamodule, "generator", None)
+    return generator.bit_generator if isinstance(generator, np.random.Generator) else None
+
+
 def random_states(trainer: Any) -> dict[str, Any]:
     """Return the random states of this process, in types that ``weights_only=True`` can load."""
     of_numpy: Any = np.random.get_state()  # noqa: NPY002
+    of_data = _numpy_generator(trainer)
     return {
         "python": random.getstate(),
         "numpy": (of_numpy[0], of_numpy[1].tolist(), *of_numpy[2:]),
+        "numpy of data": of_data.state if of_data else None,
         "torch": {name: generator.get_state() for name, generator in _generators(trainer).items()},
         "simulated": [replica.random for replica in getattr(trainer.strategy, "replicas", ())],
     }
@@ -166,6 +174,8 @@ def restore(trainer: Any, states: dict[str, Any] | None) -> None:
         return
     random.setstate(states["python"])
     np.random.set_state(states["numpy"])  # noqa: NPY002
+    if (of_data := _numpy_generator(trainer)) and states.get("numpy of data"):
+        of_data.state = states["numpy of data"]
     for name, generator in _generators(trainer).items():
         if name in states["torch"]:
             generator.set_state(states["torch"][name])

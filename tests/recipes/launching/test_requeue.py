@@ -91,10 +91,11 @@ def overrides_of(kind, folder):
         pytest.importorskip("fairseq_cli")
         write_sentences(folder)
         return ["experiment=wmt16/local_adam", f"data.root={folder}", "data.max_tokens=50", *TINY_TRANSFORMER]
-    if kind == "image files":
+    if kind in ("image files", "cached images"):
         write_tree(folder, size=8)
         sizes = ["data.size=8", "data.resize=8", "data.batch_size=4", "model.network.inputs=192"]
-        return ["data=imagenet", f"data.root={folder}", "data.num_workers=0", *sizes]
+        cache = folder.with_name("cache") if kind == "cached images" else "null"
+        return ["data=imagenet", f"data.root={folder}", f"data.cache={cache}", "data.num_workers=0", *sizes]
     return {
         "augmented": [DROPOUT, "data.crop=1", "strategy=lean", "schedule=cosine"],
         "accumulated": [DROPOUT, "strategy=slowmo_osgp", "trainer.accumulate_grad_batches=2"],
@@ -105,7 +106,8 @@ def overrides_of(kind, folder):
 
 
 SLOW_KINDS = [
-    pytest.param(kind, marks=pytest.mark.slow) for kind in ("by steps", "prefetched", "image files", "translation")
+    pytest.param(kind, marks=pytest.mark.slow)
+    for kind in ("by steps", "prefetched", "image files", "cached images", "translation")
 ]
 
 
