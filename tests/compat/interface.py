@@ -7,6 +7,7 @@ A release freezes only the members that ``docs/reference.md`` documents. The fil
 leading underscore, and stay as they are.
 """
 
+import argparse
 import ast
 import importlib
 import inspect
@@ -64,6 +65,8 @@ def parameters(thing):
         return ""
     found = []
     for p in inspect.signature(thing).parameters.values():
+        if p.default is argparse.SUPPRESS:  # one of **settings, named for LightningCLI; DDP's depend on torch's version
+            continue
         default = "" if p.default is p.empty else f"={re.sub(r' at 0x[0-9a-f]+', '', repr(p.default))}"
         found.append({p.VAR_KEYWORD: "**", p.VAR_POSITIONAL: "*"}.get(p.kind, "") + p.name + default)
     return f"({'; '.join(found)})"

@@ -10,6 +10,7 @@ from unittest import mock
 import lightning as L
 import pytest
 import torch
+from packaging.version import Version
 from torch.distributed.checkpoint import FileSystemReader
 
 from lightning_slowmo.algorithms.lean.all_reduce import BlockMean
@@ -17,11 +18,9 @@ from lightning_slowmo.algorithms.slowmo import SlowMoLoop
 from lightning_slowmo.compat.lean import LeanMean
 from lightning_slowmo.runtime.base import Runtime
 from tests.compat import runs
-from tests.compat.archives import HERE, archive
+from tests.compat.archives import VERSIONS, archive
 from tests.elastic.servers import rendezvous
 from tests.harness import run_trainers
-
-VERSIONS = sorted(path.name[len("saved_by_") : -len(".tar.xz")] for path in HERE.glob("saved_by_*.tar.xz"))
 
 OTHER_NUMBERS = {"qprsgd": 8, "qprsgd_gossip": 8, "sketched_sgd": 7, "sensed_sgd": 7}
 """Cases that draw random numbers, with the first step that is made with them: 0.3 draws others than versions before."""
@@ -42,7 +41,9 @@ def with_the_rate_of(version):
     Up to 0.5 that was a period's last rate, and now it is its mean. These runs have a decaying rate, so that is the one
     intended difference.
     """
-    return mock.patch.object(SlowMoLoop, "local_rates", Runtime.local_rates) if version <= "0.5" else nullcontext()
+    if Version(version) > Version("0.5"):
+        return nullcontext()
+    return mock.patch.object(SlowMoLoop, "local_rates", Runtime.local_rates)
 
 
 def cases(among):
@@ -77,7 +78,7 @@ def assert_continues(folder, version, case, goes):
     went = json.loads((folder / f"{case}.json").read_text())
     equal = {name: loss for name, loss in went["losses"].items() if int(name[2:]) >= runs.SAVED_AT}
     assert goes["losses"].keys() == equal.keys()
-    if case in OTHER_LEVELS and version < "0.5":
+    if case in OTHER_LEVELS and Version(version) < Version("0.5"):
         equal = {name: loss for name, loss in equal.items() if int(name[2:]) < OTHER_LEVELS[case]}
     elif version not in ("0.1", "0.2"):  # before, a fit ended after the outer step
         for name, values in went["end"].items():
@@ -124,10 +125,10 @@ def resume_elastic(rank, folder, version):
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize(("version", "all_reduce"), [("0.7", LeanMean), ("0.8", BlockMean), ("0.9", BlockMean)])
-def test_an_elastic_worker_continues_as_in_the_version_that_saved_it(folders, version, all_reduce):
+@pytest.mark.parametrize("version", VERSIONS[VERSIONS.index("0.7") :])
+def test_an_elastic_worker_continues_as_in_the_version_that_saved_it(folders, version):
     resumed, kind = run_trainers(1, resume_elastic, folders[version], version)[0]
-    assert kind is all_reduce
+    assert kind is (LeanMean if version == "0.7" else BlockMean)
     assert_continues(folders[version], version, runs.ELASTIC, resumed)
 
 

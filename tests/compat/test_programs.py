@@ -13,6 +13,7 @@ import pytest
 import torch
 from lightning.pytorch.cli import LightningCLI
 from lightning.pytorch.strategies import StrategyRegistry
+from packaging.version import Version
 
 import lightning_slowmo as ls
 from lightning_slowmo import (
@@ -243,7 +244,7 @@ def test_names_have_the_arguments_and_defaults_that_they_had(interface):
         now = parameters(find(name)).replace("; workers_per_node=None", "")  # the alias is keyword-only
         if name == "Algorithm":  # the abstract class passes on its subclasses' arguments
             now = now.replace("*args; **kwargs", "")
-        if name == "Lean" and interface.stem < "interface_of_0.8":
+        if name == "Lean" and Version(interface.stem.removeprefix("interface_of_")) < Version("0.8"):
             # 0.8 has corrected two defaults, and added an argument before the keyword-only aliases.
             now = now.replace("keep_local='auto'", "keep_local=0.5")
             now = now.replace("damp_momentum=None; match_progress=True", "damp_momentum=True")
