@@ -232,11 +232,14 @@ def test_checkpoints_are_replaced_by_renaming_a_file_beside_them(tmp_path, monke
     assert [renamed.count((path.parent, path)) for path in files] == [2, 2, 2]
 
 
-def test_the_training_time_leaves_out_checkpoint_writes(tmp_path, monkeypatch):
+def test_the_training_time_leaves_out_validations_and_checkpoint_writes(tmp_path, monkeypatch):
     clock, save = SimpleNamespace(now=0), AtomicCheckpointIO.save_checkpoint
 
     def step(*_):
         clock.now += 1
+
+    def validate_slowly(*_):
+        clock.now += 100
 
     def save_slowly(*args, **kwargs):
         clock.now += 100
@@ -244,6 +247,9 @@ def test_the_training_time_leaves_out_checkpoint_writes(tmp_path, monkeypatch):
 
     monkeypatch.setattr(callbacks, "time", SimpleNamespace(perf_counter=lambda: clock.now))
     monkeypatch.setattr(Signal, "on_train_batch_end", step)
+    monkeypatch.setattr(Signal, "on_validation_batch_end", validate_slowly)
     monkeypatch.setattr(AtomicCheckpointIO, "save_checkpoint", save_slowly)
     assert train_here(tmp_path, *RUN, "callbacks=checkpoint").ms_per_step == 1000
     assert clock.now > 100
+    logged = {step: row["progress/seconds"] for step, row in read_history(tmp_path).items() if "val/loss" in row}
+    assert logged == {3: 4, 7: 8}
