@@ -71,7 +71,7 @@ class ResNetTask(ImageTask):
     """Classify the same images with torchvision's ResNet-18, from scratch: 11 million parameters."""
 
     name: ClassVar[str] = "ResNet-18"
-    setup: ClassVar[Setup] = Setup(hosts=2, batch=32, steps=288, lr=1e-3, cycle=4)
+    setup: ClassVar[Setup] = Setup(hosts=2, batch=32, steps=192, lr=1e-3, cycle=4)
 
     def network(self, seed: int) -> nn.Module:
         """Return the initial network."""
