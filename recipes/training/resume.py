@@ -17,6 +17,7 @@ from typing import Any
 import lightning as L
 import numpy as np
 import torch
+from lightning_utilities import apply_to_collection
 from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_slowmo.strategies.simulated import WorkerLoader
@@ -162,7 +163,7 @@ def random_states(trainer: Any) -> dict[str, Any]:
     return {
         "python": random.getstate(),
         "numpy": (of_numpy[0], of_numpy[1].tolist(), *of_numpy[2:]),
-        "numpy of data": of_data.state if of_data else None,
+        "numpy of data": apply_to_collection(of_data.state, np.ndarray, np.ndarray.tolist) if of_data else None,
         "torch": {name: generator.get_state() for name, generator in _generators(trainer).items()},
         "simulated": [replica.random for replica in getattr(trainer.strategy, "replicas", ())],
     }
