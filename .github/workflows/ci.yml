@@ -64,7 +64,7 @@ jobs:
   docs:
     name: Site, code blocks and examples
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
