@@ -24,7 +24,8 @@ class SmallMessages(Strategy):
 
     def barrier(self, *args: Any, **kwargs: Any) -> None:
         """Wait for all ranks."""
-        torch.zeros((), device=self.root_device).item()  # NCCL's barrier also waits for the GPU
+        if torch.distributed.is_initialized():  # a notebook's own process has no group, and must not initialize CUDA
+            torch.zeros((), device=self.root_device).item()  # NCCL's barrier also waits for the GPU
         if not self._gather(None):
             super().barrier(*args, **kwargs)
 
