@@ -6,8 +6,9 @@ import logging
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from threading import Event, Thread
+from threading import Event, Lock, Thread
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 
@@ -24,6 +25,9 @@ ABORT_SECONDS = 10.0
 
 STORE_SECONDS = 4.0
 """How long :func:`best_effort` waits."""
+
+_aborts: WeakKeyDictionary[Any, Thread] = WeakKeyDictionary()  # the thread that aborts each group, or has done so
+_starting_aborts = Lock()
 
 
 def best_effort(function: Callable[[], Any]) -> Any:
@@ -50,16 +54,26 @@ def nccl_groups() -> list[Any]:
 
 
 def abort_groups(groups: Iterable[Any]) -> None:
-    """Abort NCCL groups. Unlike destroying them, this needs no other rank, and ends their kernels."""
-    aborts = [Thread(target=group.abort, daemon=True) for group in set(groups) - {None}]
-    for abort in aborts:  # concurrently: aborting one group may wait for another group's kernels
-        try:
-            abort.start()
-        except RuntimeError:  # Python 3.12 starts no thread while it exits
-            abort.run()
+    """Abort NCCL groups. Unlike destroying them, this needs no other rank, and ends their kernels.
+
+    An abort frees the communicator, so each group is aborted once, and later callers wait for that abort.
+    """
+    aborts = [_start_abort(group) for group in set(groups) - {None}]  # one may wait for another group's kernels
     deadline = time.monotonic() + ABORT_SECONDS
     for abort in filter(Thread.is_alive, aborts):
         abort.join(max(0.0, deadline - time.monotonic()))
+
+
+def _start_abort(group: Any) -> Thread:
+    """Return the thread that aborts a group, and start it if this is the first call for that group."""
+    with _starting_aborts:
+        if group not in _aborts:
+            abort = _aborts[group] = Thread(target=group.abort, daemon=True)
+            try:
+                abort.start()
+            except RuntimeError:  # Python 3.12 starts no thread while it exits
+                abort.run()
+        return _aborts[group]
 
 
 class Watchdog:

@@ -4,6 +4,7 @@ import os
 import signal
 import time
 from datetime import timedelta
+from threading import Event, Thread
 from unittest.mock import Mock
 
 import lightning as L
@@ -14,6 +15,7 @@ from lightning.pytorch.plugins.environments import LightningEnvironment
 
 from lightning_slowmo import Engine, Lean, LocalSGD, SlowMoStrategy, SyncError, Workers, together
 from lightning_slowmo.communication.simulated import take_turns
+from lightning_slowmo.communication.watchdog import abort_groups
 from lightning_slowmo.communication.workers import SimulatedWorkers
 from lightning_slowmo.engine.fixed_membership import FixedMembership
 from tests.harness import run
@@ -41,6 +43,25 @@ def test_a_timeout_aborts_the_nccl_groups():
         mean()
     assert workers.group.abort.called
     assert workers.node.abort.called
+
+
+def test_a_group_is_aborted_once_and_a_second_caller_waits_for_that_abort():
+    started, may_end, ended = Event(), Event(), Event()
+
+    def abort():
+        started.set()
+        may_end.wait(limit().total_seconds())
+        ended.set()
+
+    group, other = Mock(abort=Mock(side_effect=abort)), Mock(abort=may_end.set)
+    watchdog = Thread(target=abort_groups, args=[[group]])
+    watchdog.start()
+    assert started.wait(limit().total_seconds())
+    abort_groups([group, other])
+    assert ended.is_set()
+    watchdog.join()
+    abort_groups([group])
+    assert group.abort.call_count == 1
 
 
 def wait_for_the_dead(rank):
