@@ -3,7 +3,8 @@
 MASTER_ADDR=127.0.0.1 MASTER_PORT=29500 NODE_RANK=0 python examples/two_machines.py    # on the first machine
 MASTER_ADDR=127.0.0.1 MASTER_PORT=29500 NODE_RANK=1 python examples/two_machines.py    # on the second
 
-Unchanged, the commands run on one machine, in two terminals.
+Unchanged, the commands run on one machine, in two terminals. They train on CPUs, because NCCL refuses two ranks on
+one GPU. On two machines with GPUs, remove `accelerator="cpu"`.
 """
 
 import lightning as L
@@ -42,7 +43,9 @@ def make():
 
 if __name__ == "__main__":
     model, loaders = make()
-    trainer = L.Trainer(strategy="lean", num_nodes=2, max_epochs=4, logger=False, enable_checkpointing=False)
+    trainer = L.Trainer(
+        strategy="lean", accelerator="cpu", num_nodes=2, max_epochs=4, logger=False, enable_checkpointing=False
+    )
     trainer.fit(model, *loaders)
     if trainer.is_global_zero:
         print(f"accuracy {trainer.callback_metrics['accuracy']:.1%} on {trainer.num_nodes} machines")
