@@ -140,6 +140,7 @@ class SqueezedAdam(GradientExchange):
 
     def _release(self) -> None:
         self._scratch.release()
+        self.exact, self.compressed = [], []
 
     def sync(self) -> None:
         """Replace the local step by the paper's step."""

@@ -63,6 +63,10 @@ class DriftMonitor:
                 stacklevel=2,
             )
 
+    def release(self) -> None:
+        """Drop the unread observation, which holds a CUDA event."""
+        self._observation = None
+
     def _count(self, drift: float, distance: float) -> None:
         level = distance / self._scale
         if level > 2 * self._level:

@@ -139,5 +139,8 @@ class Membership(ABC):
     def read_findings(self) -> None:
         """Wait for control messages that are in flight, and record their findings in the runtimes."""
 
+    def _release(self) -> None:
+        """Drop the copies from the device that were launched for control messages, and with them their CUDA events."""
+
     def close(self) -> None:
         """Leave the run."""

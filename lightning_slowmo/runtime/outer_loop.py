@@ -350,6 +350,10 @@ class OuterLoop(Runtime):
 
     def _release(self) -> None:
         self._all_reduce.release()
+        if self.outer:  # it refers to the slow state of its last step, and gets it anew for each one
+            self.outer.state.clear()
+            for group in self.outer.param_groups:
+                group["params"] = []
 
     def gather_shards(self) -> None:
         """See :class:`Runtime`."""

@@ -169,6 +169,7 @@ class LeanLoop(OuterLoop):
         return fragments
 
     def _release(self) -> None:
+        super()._release()
         self._own_all_reduce.release()
 
     def _divide_rows(self, parameters: Sequence[Tensor], count: int) -> list[Slices]:
