@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import wraps
 from typing import Any
 
@@ -14,6 +14,9 @@ REMOVED = {
     "strategy.shard_slow_state": "use strategy.offload_slow_state=cpu to save GPU memory",
 }
 """Config keys that no longer have an effect, with the reason or the replacement."""
+
+EARLIER_WARM_UP = "callbacks.earlier_warm_up._target_"
+"""The setting that keeps the warm-up of 0.10 and earlier: a class of :mod:`recipes.compat.schedules`."""
 
 
 def ignoring_removed_options(command: Callable[[], Any]) -> Callable[[], Any]:
@@ -47,6 +50,21 @@ def with_current_names(settings: dict[str, Any]) -> dict[str, Any]:
         renamed.pop("trainer.use_distributed_sampler", None)  # false until 0.6, and null with the same effect since
     uniform = (key for key, value in renamed.items() if key.endswith("._target_") and str(value).endswith(".Uniform"))
     return _with_current_lean({key.replace("._target_", ".fit_range"): False for key in uniform} | renamed)
+
+
+def with_earlier_warm_up(settings: dict[str, Any], versions: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the flat settings of a saved run, with :data:`EARLIER_WARM_UP` if its version miscounted the warm-up."""
+    release = tuple(int(number) for number in str(versions.get("lightning_slowmo", "")).split(".")[:2] if number)
+    schedule = str(settings.get("schedule._target_", "recipes."))
+    is_built_in = schedule.startswith("recipes.")
+    has_warm_up = settings.get("schedule.warmup_epochs", schedule.endswith(".milestones") or not is_built_in)
+    if not release or release > (0, 10) or not has_warm_up:
+        return settings
+    if settings.get("trainer.max_epochs", -1) == -1 and settings.get("trainer.max_steps", -1) != -1:
+        return settings | {EARLIER_WARM_UP: "recipes.compat.schedules.EndlessWarmUp"}
+    if settings.get("trainer.accumulate_grad_batches", 1) > 1:
+        return settings | {EARLIER_WARM_UP: "recipes.compat.schedules.ShortWarmUp"}
+    return settings
 
 
 def _with_current_lean(settings: dict[str, Any]) -> dict[str, Any]:

@@ -10,6 +10,7 @@ import yaml
 from hydra.errors import MissingConfigException
 from omegaconf import DictConfig, OmegaConf
 
+from recipes.compat.earlier import EARLIER_WARM_UP
 from recipes.configuration.inventory import Inventory, differences
 from recipes.configuration.replaced import DDP
 from recipes.configuration.search_path import CONF
@@ -23,6 +24,7 @@ EXECUTION_KEYS = {
     *("trainer.check_val_every_n_epoch", "trainer.val_check_interval"),
     *("data.root", "data.batch_size", "data.max_tokens", "data.test_batch_size", "data.test_max_tokens"),
     *("model.channels_last", "model.compile", "model.capture", "optimizer.fused", "optimizer.foreach"),
+    EARLIER_WARM_UP,  # with accumulation, it ends less than one step per epoch early
 }
 """Settings that only affect how and where a run is computed. The batch sizes are compared separately."""
 

@@ -22,6 +22,9 @@ NOT_OF_DDP = (
 )
 """Options of this package's strategy that Lightning's does not take."""
 
+FORM_OF_OSGP = {"osgp": ("overlap", "order"), "slowmo_osgp": ("base",)}
+"""The algorithm settings with which an experiment selects a form of OSGP. They would turn any other gossip into it."""
+
 
 def with_replaced_strategy(config: DictConfig) -> DictConfig:
     """Return a configuration without the experiment's algorithm settings, unless the selected strategy has them all.
@@ -36,10 +39,17 @@ def with_replaced_strategy(config: DictConfig) -> DictConfig:
     if not run.get("experiment") or not any(word.startswith("strategy=") for word in run.overrides):
         return config
     options = list(run.get("options", ()))
-    if compose_train([*options, f"experiment={run.experiment}"]).hydra.runtime.choices.strategy == run.strategy:
+    replaced = compose_train([*options, f"experiment={run.experiment}"]).hydra.runtime.choices.strategy
+    if replaced == run.strategy:
         return config
     own = [word for word in run.overrides if word.lstrip("+~").rpartition("=")[0].split("@")[-1].startswith("strategy")]
     strategy = compose_train([*options, *own]).strategy
+    config = deepcopy(config)
+    with open_dict(config):
+        for key in FORM_OF_OSGP.get(replaced, ()):
+            config.strategy.algorithm.pop(key, None)
+            if key in strategy.get("algorithm", ()):
+                config.strategy.algorithm[key] = strategy.algorithm[key]
     if config.strategy.keys() <= strategy.keys():
         try:
             check(config, ["strategy"])
@@ -47,7 +57,6 @@ def with_replaced_strategy(config: DictConfig) -> DictConfig:
             pass
         else:
             return config
-    config = deepcopy(config)
     with open_dict(config):
         for key in set(config.strategy.keys()) - set(strategy.keys()):
             del config.strategy[key]

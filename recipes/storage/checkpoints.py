@@ -27,6 +27,7 @@ TRAINING_STATE = (
     "epoch_loss",
     "random_states",
     "run_folder",
+    "run_settings",
 )
 """Checkpoint keys that only resuming needs."""
 

@@ -14,7 +14,7 @@ from inspect import signature
 from pathlib import Path
 from typing import Any, Literal, get_type_hints
 
-from recipes.compat.earlier import with_current_names
+from recipes.compat.earlier import EARLIER_WARM_UP, with_current_names, with_earlier_warm_up
 from recipes.configuration.config import check_value
 from recipes.storage.lines import read_json
 
@@ -68,6 +68,7 @@ def settings(config: Mapping[str, Any]) -> dict[str, Any]:
     """
     folder = config["run"]["folder"]
     found = with_current_names(dict(entry for group in GROUPS for entry in _settings(group, config[group])))
+    found = with_earlier_warm_up(found, config.get("versions", {}))
     return {key: value.replace(folder, ".") if isinstance(value, str) else value for key, value in found.items()}
 
 
@@ -83,10 +84,11 @@ def _settings(place: str, value: Any) -> Iterator[tuple[str, Any]]:
 def differing(had: Mapping[str, Any], wanted: Mapping[str, Any]) -> list[str]:
     """Return the keys in which an existing run's settings differ from the wanted ones.
 
-    An option that did not exist in the version that made the run counts as having had its default value.
+    An option that did not exist in the version that made the run counts as having had its default value. A run
+    keeps its version's warm-up by itself when it resumes, so that is no difference.
     """
     had = {key: default_of(wanted, key) for key in wanted if key not in had} | {**had}
-    return [key for key in {**wanted, **had} if had.get(key, ...) != wanted.get(key, ...)]
+    return [key for key in {**wanted, **had} if had.get(key, ...) != wanted.get(key, ...) and key != EARLIER_WARM_UP]
 
 
 def default_of(config: Mapping[str, Any], key: str) -> Any:
@@ -191,6 +193,7 @@ class Record:
             if values.get("settings"):  # older versions recorded some of these
                 values["settings"] = {key: value for key, value in values["settings"].items() if key not in IRRELEVANT}
                 values["settings"] = with_current_names(values["settings"])
+                values["settings"] = with_earlier_warm_up(values["settings"], values.get("versions", {}))
             return cls(**{name: value for name, value in values.items() if name in known})
         except (AttributeError, TypeError, ValueError) as error:
             raise ValueError(f"{path} is not the record of a run: {error}.") from None

@@ -25,6 +25,7 @@ from omegaconf import DictConfig, OmegaConf
 
 import lightning_slowmo
 from lightning_slowmo.progress_bar import LIGHTNING_LOGGERS
+from recipes.compat.schedules import keep_earlier_warm_up
 from recipes.configuration import arguments
 from recipes.configuration.config import instantiated
 from recipes.launching import slurm
@@ -36,6 +37,7 @@ from recipes.tracking import wandb_runs
 from recipes.tracking.logs import in_table, logged, note
 from recipes.training import probe
 from recipes.training.callbacks import EPOCH_LOSS, Progress, Watch, from_all_ranks
+from recipes.training.changed_settings import ApplyChangedSettings, trained_with
 from recipes.training.data_check import CheckData
 from recipes.training.packages import check_same_package, package_of
 from recipes.training.trainer import make_trainer
@@ -52,7 +54,8 @@ def run(config: DictConfig) -> Record | None:
         The record on rank 0; None on the other ranks.
 
     Raises:
-        ValueError: if the model lacks the metric or ignores a setting, or the checkpoint to resume from is unusable.
+        ValueError: if the model lacks the metric or ignores a setting, or the checkpoint to resume from is unusable
+            or would replace a setting.
         recipes.storage.lock.FolderInUse: on rank 0, if another run is training in the folder.
     """
     silence_libraries()
@@ -62,11 +65,14 @@ def run(config: DictConfig) -> Record | None:
         start = run_folder.plan(plain)
         if start.finished and (in_table() or slurm.is_requeued()):
             return Record.read(config.run.folder) if is_first_process() else None
+        had = trained_with(start.ckpt_path, plain)
+        keep_earlier_warm_up(config, had)
+        plain = OmegaConf.to_container(config, resolve=True)
         plain["versions"] = versions()  # now, as the code may be edited while this run trains
         model, data, factories = _checked(config)
         watch = Watch(lambda: arguments.check_read(config, [name for name, each in factories.items() if each.called]))
         found = CheckData(config)
-        trainer = make_trainer(config, start, watch, found, package=package_of(model))
+        trainer = make_trainer(config, start, watch, found, ApplyChangedSettings(plain, had), package=package_of(model))
         if trainer.is_global_zero:
             run_folder.prepare(plain, start)
         with wandb_runs.closing(trainer.loggers):

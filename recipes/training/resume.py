@@ -32,9 +32,13 @@ class ExactResume(L.Callback):
 
     Loaders that keep their own state, streams and combined loaders are left to Lightning. Random transforms inside
     DataLoader workers draw new numbers.
+
+    Args:
+        seed: the run's seed. The random states of a checkpoint with another seed are not restored.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, seed: int | None = None) -> None:
+        self._seed = seed
         self._epoch_start: dict[str, Any] | None = None
         self._saved: dict[str, Any] = {}
         self._pending = self._data_has_state = False
@@ -51,7 +55,7 @@ class ExactResume(L.Callback):
         batches, epochs = loop.epoch_loop.batch_progress.current, loop.epoch_progress.current
         between_batches = trainer.training and batches.ready == batches.completed and epochs.started > epochs.processed
         own = {"now": random_states(trainer), "epoch_start": self._epoch_start, "between_batches": between_batches}
-        checkpoint[KEY] = from_all_ranks(own)
+        checkpoint[KEY] = from_all_ranks(own | {"seed": self._seed})
 
     def on_load_checkpoint(self, trainer: Any, pl_module: L.LightningModule, checkpoint: dict[str, Any]) -> None:
         """Read this rank's states, if the checkpoint has them for this number of ranks."""
@@ -59,6 +63,22 @@ class ExactResume(L.Callback):
         self._data_has_state = bool(checkpoint.get(type(trainer.datamodule).__qualname__))
         if len(checkpoint.get(KEY, ())) == trainer.world_size:
             self._saved = checkpoint[KEY][trainer.global_rank]
+        if self._saved.get("seed", self._seed) != self._seed:
+            self._saved = self._saved | {"now": None, "epoch_start": None}
+        if trainer.state.fn == "fit" and checkpoint["global_step"] < trainer.max_steps:
+            self._end_epoch_once(trainer, checkpoint["loops"]["fit_loop"])
+
+    def _end_epoch_once(self, trainer: Any, saved_loop: dict[str, Any]) -> None:
+        """Keep a run with ``max_steps`` from ending the checkpoint's epoch again, which would count it twice."""
+        epochs = saved_loop["epoch_progress"]
+        if epochs["total"]["processed"] != epochs["total"]["started"]:  # saved before the end of the epoch
+            return
+        if saved_loop["epoch_loop.batch_progress"]["is_last_batch"]:
+            trainer.fit_loop._iteration_based_training = lambda: False  # resume as a run of epochs does
+        elif epochs["total"]["started"]:  # an earlier max_steps has cut the epoch short, and its rest follows
+            for counts in (epochs["total"], epochs["current"]):
+                counts["processed"] = counts["completed"] = counts["started"] - 1
+            self._saved = self._saved | {"between_batches": True}
 
     def on_train_start(self, trainer: Any, pl_module: L.LightningModule) -> None:
         """Restore the random states. The position follows once Lightning has set the sampler's epoch."""
@@ -74,11 +94,25 @@ class ExactResume(L.Callback):
     def _before_batch(self, trainer: Any, advance: Callable[[Any], None], fetcher: Any) -> None:
         if self._pending:
             self._pending = False
+            self._restore_loader_states(trainer, fetcher)
             self._seek(trainer, fetcher)
             if self._saved.get("between_batches"):  # Lightning would count a step for a validation that has run
                 for loop in (trainer.fit_loop, trainer.fit_loop.epoch_loop):
                     loop.on_iteration_done()
         advance(fetcher)
+
+    def _restore_loader_states(self, trainer: Any, fetcher: Any) -> None:
+        """Load the loaders' own states, which Lightning omits if a schedule has needed the loaders' length."""
+        loop = trainer.fit_loop
+        if not loop._combined_loader_states_to_load:
+            return
+        loop._combined_loader._load_state_dicts(loop._combined_loader_states_to_load)
+        loop._combined_loader_states_to_load = []
+        iter(fetcher)
+        done = loop.epoch_loop.batch_progress.current.completed
+        if not done:  # that iterator continues the previous epoch
+            iter(fetcher)
+        fetcher.fetched = done
 
     def _seekable_loader(self, trainer: Any) -> Any:
         """Return the training loader if this callback is responsible for its position, and None otherwise."""

@@ -20,17 +20,31 @@ def scheduled(trainer: Any, optimizer: Optimizer, make: Callable[..., LambdaLR])
     Args:
         trainer: the Lightning Trainer.
         optimizer: the optimizer whose learning rates are scheduled.
-        make: one of the functions below.
+        make: one of the functions below. A length that a stream of data leaves unknown reaches it as NaN.
 
     Raises:
-        ValueError: if the number of training steps is unbounded.
+        ValueError: if training has no end, or the schedule needs a length that is unknown.
     """
-    total = trainer.estimated_stepping_batches
-    if not math.isfinite(total):
+    if trainer.max_epochs == -1 and trainer.max_steps == -1:
         raise ValueError("The schedule needs an end: set trainer.max_epochs or trainer.max_steps.")
-    per_epoch = trainer.num_training_batches / trainer.accumulate_grad_batches
-    schedule = make(optimizer, total_steps=int(total), steps_per_epoch=per_epoch)
+    per_epoch = _steps_per_epoch(trainer)
+    total = math.nan if trainer.max_steps == -1 and math.isnan(per_epoch) else trainer.estimated_stepping_batches
+    for callback in trainer.callbacks:
+        if hasattr(callback, "earlier_steps_per_epoch"):  # see recipes.compat.schedules
+            per_epoch = callback.earlier_steps_per_epoch(trainer)
+    schedule = make(optimizer, total_steps=total, steps_per_epoch=per_epoch)
     return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "interval": "step", "name": "train/lr"}}
+
+
+def _steps_per_epoch(trainer: Any) -> float:
+    """Return the optimizer steps of each worker in an epoch; NaN for a stream without a length."""
+    if trainer.limit_train_batches == 0:
+        return 0
+    if trainer.train_dataloader is None:  # until it is loaded, Lightning reports infinitely many batches
+        trainer.fit_loop.setup_data()
+    if trainer.num_training_batches == math.inf:
+        return math.nan
+    return math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)  # the last batch always steps
 
 
 def constant(optimizer: Optimizer, *, total_steps: int, steps_per_epoch: float) -> LambdaLR:
@@ -66,11 +80,13 @@ def milestones(
         factor: multiplier of the learning rate at each milestone.
 
     Raises:
-        ValueError: if ``drops`` is not ascending within 0 and 1.
+        ValueError: if ``drops`` is not ascending within 0 and 1, or a length that it needs is unknown.
     """
     if list(drops) != sorted(drops) or not all(0 <= drop <= 1 for drop in drops):
         raise ValueError(f"drops must be ascending fractions of training, from 0 to 1, got {list(drops)}.")
-    warmup = warmup_epochs * steps_per_epoch
+    if drops:
+        _require_end(total_steps)
+    warmup = _warmup_steps(warmup_epochs, steps_per_epoch)
 
     def scale(step: int) -> float:
         decay = factor ** sum(step >= drop * total_steps for drop in drops)
@@ -97,8 +113,12 @@ def cosine(
         warmup_epochs: length of the warm-up.
         warmup_from: initial learning rate, as a fraction of the peak.
         final: final learning rate, as a fraction of the peak.
+
+    Raises:
+        ValueError: if a length that it needs is unknown.
     """
-    warmup = warmup_epochs * steps_per_epoch
+    _require_end(total_steps)
+    warmup = _warmup_steps(warmup_epochs, steps_per_epoch)
 
     def scale(step: int) -> float:
         if step < warmup:
@@ -138,6 +158,26 @@ def inverse_sqrt(
         return lambda step: start + rise * step if step < warmup_steps else math.sqrt(warmup_steps / step)
 
     return LambdaLR(optimizer, [scale(group["lr"]) for group in optimizer.param_groups])
+
+
+def _require_end(total_steps: float) -> None:
+    if math.isnan(total_steps):
+        raise ValueError(
+            "The schedule needs the number of steps, but the training data have no length. Set trainer.max_steps, or "
+            "give the batches of an epoch as trainer.limit_train_batches."
+        )
+
+
+def _warmup_steps(warmup_epochs: float, steps_per_epoch: float) -> float:
+    """Return the length of a warm-up in optimizer steps."""
+    if not warmup_epochs:
+        return 0
+    if math.isnan(steps_per_epoch):
+        raise ValueError(
+            f"schedule.warmup_epochs={warmup_epochs} would never end, because the training data have no length. Give "
+            "the batches of an epoch as trainer.limit_train_batches, or warm up by steps with schedule=inverse_sqrt."
+        )
+    return warmup_epochs * steps_per_epoch
 
 
 def _rise(step: int, warmup: float, start: float) -> float:

@@ -51,7 +51,7 @@ def make_trainer(
         EpochLoss(),  # before a progress bar, which starts to sync the epoch's metrics on rank 0 alone
         *callbacks,
         *more,
-        ExactResume(),
+        ExactResume(config.seed),
     ]
     if loggers and not first(package.callbacks.LearningRateMonitor):
         callbacks.append(package.callbacks.LearningRateMonitor("step"))

@@ -7,8 +7,14 @@ import zlib
 from wandb.proto.wandb_internal_pb2 import Record as WandbRecord
 
 from lightning_slowmo import SlowMo
+from recipes.report.runs import read_history
 from recipes.reproduce.__main__ import main
 from recipes.storage.record import Record
+
+
+def logged_rates(folder):
+    """Return the learning rate that a run has logged, by step."""
+    return {step: row["train/lr"] for step, row in sorted(read_history(folder).items()) if "train/lr" in row}
 
 
 def record(**changed):

@@ -209,3 +209,17 @@ def test_a_wmt16_run_of_an_older_version_keeps_its_settings_at_every_restart(tmp
         assert legacy_overrides(tmp_path, row) == old
         config = resolved(with_legacy_settings(composed(Job("", run, row))))
         assert (config.optimizer.lr, config.data.max_tokens, config.run.strategy) == (5e-4, 3125, "allreduce")
+
+
+@pytest.mark.parametrize("table", ["cifar10", "cifar10_scaled", "cifar10_gossip", "imagenet"])
+def test_the_osgp_rows_of_slowmos_tables_have_the_authors_form(table):
+    for row, place in (("osgp", "strategy.algorithm"), ("slowmo_osgp", "strategy.algorithm.base")):
+        settings = settings_of([f"experiment={table}/{row}"])
+        assert (settings[f"{place}.overlap"], settings[f"{place}.order"]) == (0, "combine_while_adapt")
+
+
+def test_the_authors_form_of_osgp_does_not_carry_over_to_another_strategy():
+    for row, other in (("osgp", "sgp"), ("slowmo_osgp", "slowmo_sgp")):
+        replaced = settings_of([f"experiment=cifar10/{row}", f"strategy={other}"])
+        assert replaced == settings_of([f"experiment=cifar10/{other}"])
+    assert settings_of(["strategy=osgp"])["strategy.algorithm.overlap"] == 1

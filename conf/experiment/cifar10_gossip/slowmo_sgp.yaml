@@ -1,11 +1,11 @@
 # @package _global_
-# SGP with SlowMo. Each worker's momentum is maintained.
+# SGP with SlowMo. Each worker's momentum is maintained, as in the authors' released code.
 defaults:
   - /experiment/cifar10_scaled/_base
   - override /strategy: slowmo_sgp
 
 optimizer:
-  lr: 0.32
+  lr: 0.02
 strategy:
   algorithm:
     sync_every: 12

@@ -5,6 +5,6 @@ defaults:
   - override /strategy: allreduce
 
 optimizer:
-  lr: 0.32
+  lr: 0.02
 strategy:
   use_ddp: true

@@ -5,4 +5,4 @@ defaults:
   - override /strategy: sgp
 
 optimizer:
-  lr: 0.64
+  lr: 0.04

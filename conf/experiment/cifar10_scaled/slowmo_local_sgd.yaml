@@ -5,7 +5,7 @@ defaults:
   - override /strategy: slowmo
 
 optimizer:
-  lr: 0.32
+  lr: 0.02
 strategy:
   algorithm:
     sync_every: 12

@@ -5,8 +5,11 @@ defaults:
   - override /strategy: slowmo_osgp
 
 optimizer:
-  lr: 0.16
+  lr: 0.01
 strategy:
   algorithm:
+    base:  # the authors' form of OSGP, as in the row osgp
+      overlap: 0
+      order: combine_while_adapt
     sync_every: 12
     slow_momentum: 0.7

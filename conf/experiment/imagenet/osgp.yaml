@@ -1,9 +1,13 @@
 # @package _global_
-# OSGP: SGP whose communication overlaps with the next step.
+# OSGP in its authors' form: SGP whose messages are in flight while the gradient is computed.
 defaults:
   - /experiment/imagenet/_base
   - override /strategy: osgp
 
+strategy:
+  algorithm:  # the preset osgp delays each message by a step instead
+    overlap: 0
+    order: combine_while_adapt
 paper:
   row: ImageNet, OSGP
   value: 74.96

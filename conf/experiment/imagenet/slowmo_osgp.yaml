@@ -6,6 +6,9 @@ defaults:
 
 strategy:
   algorithm:
+    base:  # the authors' form of OSGP, as in the row osgp
+      overlap: 0
+      order: combine_while_adapt
     sync_every: 48
     slow_momentum: 0.6  # not stated for this row: tuned from 0.4 to 0.8
 paper:

@@ -5,6 +5,6 @@ defaults:
   - override /strategy: allreduce
 
 optimizer:
-  lr: 5.12
+  lr: 0.16
 strategy:
   use_ddp: true

@@ -5,4 +5,4 @@ defaults:
   - override /strategy: lean
 
 optimizer:
-  lr: 5.12
+  lr: 0.16

@@ -5,4 +5,4 @@ defaults:
   - override /strategy: sgp
 
 optimizer:
-  lr: 2.56
+  lr: 0.08

@@ -5,7 +5,7 @@ defaults:
   - override /strategy: slowmo
 
 optimizer:
-  lr: 2.56
+  lr: 0.08
 strategy:
   algorithm:
     sync_every: 12
