@@ -12,12 +12,14 @@ local step. The sync then replaces that step by the one above.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, dataclass, field
 from functools import partial
-from typing import Literal
+from math import inf
+from typing import Any, Literal
 
 import torch
+from lightning_utilities.core.rank_zero import rank_zero_info, rank_zero_warn
 from torch import Tensor
 from torch.optim import Adam, Optimizer
 
@@ -32,10 +34,12 @@ from lightning_slowmo.communication.buckets import Bucket, buckets, local_tensor
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, Sign, check_compressor
 from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean
+from lightning_slowmo.runtime.all_reduce.residuals import ERRORS
 from lightning_slowmo.runtime.all_reduce.workspace import Scratch
 from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.kernels import PLAIN, Kernels, kernels_for_messages
 from lightning_slowmo.runtime.kernels.plain import AdamSettings
+from lightning_slowmo.runtime.rate_trend import RateTrend
 
 
 @dataclass(frozen=True)
@@ -44,7 +48,8 @@ class APMSqueeze(Algorithm):
 
     Args:
         warmup_steps: steps of ordinary Adam, the paper's T_w; 15 to 25 % of all are usual. ``"auto"``: until the second
-            moment changes by less than 4 % in 1 / (1 - beta2) steps.
+            moment changes by less than 4 % in 1 / (1 - beta2) steps, or for a quarter of a run whose length a Trainer
+            knows; but in any case until the learning rate has stopped rising.
         compressor: compressor of the momenta, used with error feedback.
         uncompressed_below: the momenta of tensors with fewer elements, such as biases, are averaged exactly.
         seed: seed of the compressor's randomness.
@@ -87,6 +92,9 @@ class SqueezedAdam(GradientExchange):
 
     Parameters that are added later get their own warm-up, during which all gradients are averaged again.
 
+    A compressed momentum is mostly noise, which the residuals cancel in later steps. If they are lost, as in a resume
+    with another number of workers, it restarts from zero, and is averaged exactly for 1 / (1 - beta1) steps.
+
     Attributes:
         steps_since_sync: steps of the current warm-up.
         norm: L1 norm of the second moment at the last check of ``warmup_steps="auto"``.
@@ -96,7 +104,7 @@ class SqueezedAdam(GradientExchange):
     """
 
     replicated_keys = ("v",)
-    counters = (*Runtime.counters, "norm")
+    counters = (*Runtime.counters, "norm", "_frozen_at", "_peaks_at_freeze", "_restarted_at")
 
     _kernels: Kernels
     _saves_before_update = False  # only an engine announces updates
@@ -107,6 +115,10 @@ class SqueezedAdam(GradientExchange):
         self.average = CompressedMean(config.compressor, message="model", seed=config.seed)
         self._kernels = kernels_for_messages(optimizer, config.compressor)
         self._scratch = Scratch(reuse=self._kernels is not PLAIN)
+        self._rate_trend = RateTrend()
+        self._frozen_at = 0  # the step of the latest freeze
+        self._restarted_at: int | None = None  # the step after which the compressed momenta restart from zero
+        self._peaks_at_freeze: list[float] = []  # the highest learning rates of the warm-up, until a rate exceeds them
         self.warming_up: list[Tensor] = []
         self.exact: list[tuple[Bucket, Tensor]] = []
         self.compressed: list[tuple[Bucket, Tensor]] = []
@@ -124,6 +136,9 @@ class SqueezedAdam(GradientExchange):
             p.grad = torch.zeros_like(p)  # so that Adam decays the momentum
         small = [[p for p in group if p.numel() < below] for group in frozen]
         large = [[p for p in group if p.numel() >= below] for group in frozen]
+        if self.steps == self._restarted_at:
+            for p in (p for group in groups for p in group if p.numel() >= below and self.optimizer.state.get(p)):
+                self.optimizer.state[p]["exp_avg"].zero_()
         spare = [x for _, x in (*self.exact, *self.compressed)]
         self.exact, self.compressed = ([(b, b.empty_vector(spare)) for b in buckets(own)] for own in (small, large))
         if not self._saves_before_update:
@@ -145,40 +160,113 @@ class SqueezedAdam(GradientExchange):
     def sync(self) -> None:
         """Replace the local step by the paper's step."""
         for bucket, x in self.exact:
-            self._step(bucket, x, lambda _, m_i: self.workers.mean(m_i))
+            self._step(bucket, x, self._exact_mean)
+        age = inf if self._restarted_at is None else self.steps - self._restarted_at
         for bucket, x in self.compressed:
-            self._step(bucket, x, partial(self.average, self))
+            compresses = age > round(1 / (1 - float(self.optimizer.param_groups[bucket.group]["betas"][0])))
+            self._step(bucket, x, partial(self.average, self) if compresses else self._exact_mean, age)
         self.syncs += 1
+        self._follow_rates()
         if not self.warming_up or self._freeze():
             self.steps_since_sync, self.norm = 0, 0.0
 
-    def _step(self, bucket: Bucket, x: Tensor, average: Callable[[Bucket, Tensor], Callable[[], Tensor]]) -> None:
-        """Step from x along the averaged momentum."""
+    def _exact_mean(self, _: Bucket, m_i: Tensor) -> Callable[[], Tensor]:
+        return self.workers.mean(m_i)
+
+    def _step(
+        self, bucket: Bucket, x: Tensor, average: Callable[[Bucket, Tensor], Callable[[], Tensor]], age: float = inf
+    ) -> None:
+        """Step from x along the averaged momentum, which has restarted ``age`` steps ago."""
         states = [self.optimizer.state[p] for p in bucket.parameters]
         group, v = self.optimizer.param_groups[bucket.group], self.slow_bucket(bucket, "v")
         momentum = Bucket(bucket.parameters, tensors=[state["exp_avg"] for state in states])
         m = wait_for(average(bucket, momentum.read_into(self._scratch.vector(bucket))))
         momentum.write(m)
-        t = float(torch.stack([state["step"] for state in states]).max())
+        t = min(age, float(torch.stack([state["step"] for state in states]).max()))
         gamma, decay = float(group["lr"]), group["weight_decay"] * group["decoupled_weight_decay"]
         adam = AdamSettings(gamma, group["eps"], 1 - float(group["betas"][0]) ** t, decay)
         # x = x - gamma m / (sqrt(v) + eps), except where v = 0: one bit cannot encode 0, and its noise would be huge.
         self._kernels.preconditioned_step(bucket, x, m, v, adam)
 
+    # The end of the warm-up -------------------------------------------------------------------------------------------
+
     def _freeze(self) -> bool:
         """Freeze the second moments if the warm-up is over, and return whether it is."""
         beta = {p: group["betas"][1] for group in self.optimizer.param_groups for p in group["params"]}
-        adam, steps = self.optimizer.state, self.config.warmup_steps
-        if self.steps_since_sync % (round(1 / (1 - beta[self.warming_up[0]])) if steps == "auto" else steps):
+        adam, steps = self.optimizer.state, self.steps_since_sync
+        if self.config.warmup_steps == "auto":
+            may_end = not self._rate_trend.rising
+            due = may_end and steps + 1 > (steps + self._last_step - self.steps) / 4
+            checks_stability = steps % round(1 / (1 - beta[self.warming_up[0]])) == 0
+        else:
+            may_end = due = steps % self.config.warmup_steps == 0
+            checks_stability = False
+        if not due and not checks_stability:
             return False
         stepped = [p for p in self.warming_up if adam.get(p)]
         v = {p: local_tensor(adam[p]["exp_avg_sq"]) / (1 - beta[p] ** float(adam[p]["step"])) for p in stepped}
         norm = torch.tensor([sum(float(v_p.sum()) for v_p in v.values())])
         before, self.norm = self.norm, float(wait_for(self.workers.gather_numbers(norm))[0])
-        if not self.norm or (steps == "auto" and 0.96 * max(before, self.norm) >= min(before, self.norm)):
+        stable = min(before, self.norm) > 0.96 * max(before, self.norm)
+        if not (self.norm and may_end and (due or stable)):
             return False
         for p in self.warming_up:
             v_p = v.get(p, torch.zeros_like(local_tensor(p)))
             floor = self.config.floor if p.numel() >= self.config.uncompressed_below else 0
             self.state[p]["v"] = torch.where(v_p > 0, v_p.clamp(min=v_p.mean() * floor**2), 0)
+        self.warming_up, self._peaks_at_freeze, self._frozen_at = [], self._rate_trend.peaks, self.steps
+        if self.workers.rank == 0:
+            rank_zero_info(f"APMSqueeze froze Adam's second moment after step {self.steps:,}, and now compresses.")
         return True
+
+    def _follow_rates(self) -> None:
+        """Record this step's learning rates, and warn once if they turn out to have been rising at the freeze."""
+        self._rate_trend.observe(self.optimizer)
+        pairs = zip(self._rate_trend.rates, self._peaks_at_freeze, strict=False)
+        if any(rate > 1.01 * peak for rate, peak in pairs):  # schedulers differ by a step in where they peak
+            self._peaks_at_freeze = []
+            self._warn(
+                f"APMSqueeze froze Adam's second moment after step {self._frozen_at:,}, but the learning rate is still "
+                f"rising at step {self.steps:,}, so training may diverge. Set warmup_steps to at least the length of "
+                "the learning rate's warm-up."
+            )
+
+    def finish(self) -> None:
+        """Warn if training has ended during the warm-up."""
+        if self.warming_up:
+            waited = self.config.warmup_steps == "auto" and self._rate_trend.rising
+            cause = "the learning rate had not reached its peak" if waited else "the warm-up had not ended"
+            self._warn(
+                f"APMSqueeze {'stopped compressing' if self._frozen_at else 'never compressed'}: after "
+                f"{self.steps_since_sync:,} steps {cause}, so the gradients were all-reduced in full. Set warmup_steps "
+                "to 15 to 25 % of the run's steps, and to at least the length of the learning rate's warm-up."
+            )
+
+    def metrics(self) -> dict[str, float]:
+        """Return the step after which the second moment was frozen, once it is."""
+        return {"sync/freeze_step": self._frozen_at} if self._frozen_at else {}
+
+    def _warn(self, message: str) -> None:
+        if self.workers.rank == 0:  # simulated workers share a process
+            rank_zero_warn(message)
+
+    # Resuming ---------------------------------------------------------------------------------------------------------
+
+    def state_dict(self, names: Mapping[Tensor, str], replicated: bool) -> dict[str, Any]:
+        """Return the state for a checkpoint, with the course of the learning rates."""
+        return super().state_dict(names, replicated) | {"rate_trend": asdict(self._rate_trend)}
+
+    def load_state_dict(self, names: Mapping[Tensor, str], saved: Mapping[str, Any]) -> None:
+        """Restore the result of :meth:`state_dict`. The momenta restart unless the per-worker state is loaded too."""
+        self._restarted_at = None
+        super().load_state_dict(names, saved)
+        keys = {key for entries in saved["state"].values() for key in entries}
+        if "v" in keys and ERRORS[0] not in keys:  # the replicated state
+            self._restarted_at = self.steps
+        self._rate_trend = RateTrend(**saved.get("rate_trend", {}))
+
+    def restart(self) -> None:
+        """Drop the residuals, and restart the momenta that depend on them."""
+        if any(ERRORS[0] in entries for entries in self.state.values()):
+            self._restarted_at = self.steps
+        super().restart()

@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from functools import partial
 from inspect import signature
+from math import inf
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -200,6 +201,7 @@ class Runtime(ABC):
     sgd_share = 1.0
     """The learning-rate multiplier of local steps, if the inner optimizer's step is proportional to the gradient."""
 
+    _last_step: float = inf  # the value of ``steps`` at the end of the run, if the training loop knows it
     _offload = False  # whether offloadable state and the vectors in flight are kept in host memory
     _kernels: Kernels | None = None  # the implementation of a sync's arithmetic, if the algorithm has a choice
     _unscaled_rates: list[Any] | None = None  # the user's learning rates, during a step with sgd_share

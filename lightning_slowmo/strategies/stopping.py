@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import signal
 from collections.abc import Callable
 from functools import partial
@@ -10,6 +11,17 @@ from typing import Any, Literal
 from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.strategies.lightning_patches import Patches, at_end_of_previous_batch
+
+
+def steps_left(trainer: Any, batch_idx: int) -> float:
+    """Return the steps of each optimizer from this batch to the end of the fit; infinity if they cannot be known."""
+    left, batches, accumulated = math.inf, trainer.num_training_batches, trainer.accumulate_grad_batches
+    if trainer.max_steps >= 0:  # Lightning adds up the steps of all optimizers
+        left = (trainer.max_steps - trainer.global_step) / max(1, len(trainer.optimizers))
+    if trainer.max_epochs not in (None, -1) and batches < math.inf:
+        epochs = trainer.max_epochs - trainer.current_epoch
+        left = min(left, epochs * math.ceil(batches / accumulated) - batch_idx // accumulated)
+    return left
 
 
 class Stopping:

@@ -489,6 +489,9 @@ def train_language_model(rank, folder):
     by_epoch = SlowMoCallback(LocalSGD(BY_EPOCH))
     train(by_epoch, max_steps=16, gradient_accumulation_steps=4, eval_strategy="no")  # eight steps per epoch
     assert by_epoch.report.count == SYNCS_BY_EPOCH
+    squeezed = SlowMoCallback("apmsqueeze")
+    train(squeezed, max_steps=12, eval_strategy="no", optim="adamw_torch")
+    assert squeezed.engine.runtimes[0].metrics() == {"sync/freeze_step": 3}  # a quarter of the run
     exporting = Exporting()
     train(Preempted(), slowmo(), enable_jit_checkpoint=True)
     written = [path.parent.name for path in Path(folder).glob("run/*/slowmo.state")]
