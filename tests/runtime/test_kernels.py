@@ -261,13 +261,6 @@ def test_the_fused_kernels_serve_what_syncs_in_float32_on_a_cpu(monkeypatch):
     assert kernels_for([torch.zeros(1)]) is PLAIN
 
 
-@pytest.mark.usefixtures("first_use")
-def test_a_numba_that_cannot_be_imported_gives_a_warning_and_the_plain_kernels(monkeypatch):
-    monkeypatch.setitem(sys.modules, FusedKernels.__module__, None)
-    with pytest.warns(UserWarning, match="numba is installed but cannot be imported"):
-        assert kernels_for([torch.zeros(1)]) is PLAIN
-
-
 def test_an_unknown_choice_is_refused_before_training(monkeypatch):
     monkeypatch.setenv(SWITCH, "numba")
     with pytest.raises(ValueError, match="SLOWMO_KERNELS must be 'plain' or unset, got 'numba'"):

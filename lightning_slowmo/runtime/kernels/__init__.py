@@ -6,7 +6,9 @@ import os
 import warnings
 from collections.abc import Sequence
 from functools import cache
+from importlib import import_module
 from importlib.util import find_spec
+from textwrap import shorten
 
 import torch
 from torch import Tensor
@@ -47,16 +49,27 @@ def kernels_for(parameters: Sequence[Tensor]) -> Kernels:
 
 @cache
 def _load_fused() -> Kernels:
-    """Import numba, and compile the kernels or read them from its cache."""
-    if find_spec("numba") is None:
-        return PLAIN
+    """Import numba, and compile the kernels or read them from its cache. Whatever fails in that is one warning."""
+    failed = "be imported"
     try:
+        if find_spec("numba") is None:
+            return PLAIN
+        import_module("numba")
+        failed = "compile the kernels"
         from lightning_slowmo.runtime.kernels.fused import FusedKernels
-    except ImportError as error:
+        from lightning_slowmo.runtime.kernels.jit import cache_failures
+    except Exception as error:
+        cause = shorten(f"{type(error).__name__}: {error}", 300)  # the compiler's errors take pages
         warnings.warn(
-            f"numba is installed but cannot be imported ({error}), so syncs take the slower plain kernels. Upgrade "
+            f"numba is installed but cannot {failed} ({cause}), so syncs take the slower plain kernels. Upgrade "
             f"numba, or set {SWITCH}=plain.",
             stacklevel=2,
         )
         return PLAIN
+    if cache_failures:
+        warnings.warn(
+            f"numba's cache has failed ({cache_failures[0]}), so this process has compiled the kernels itself. If "
+            "that recurs, set NUMBA_CACHE_DIR to a writable folder with free space.",
+            stacklevel=2,
+        )
     return FusedKernels()

@@ -1,7 +1,6 @@
 """How the loops of the fused kernels are compiled, and what they share.
 
-Inner loops count from 0 over pointers or slices, since numba vectorizes no index that may be negative. numba's cache
-only notices changes in a loop's own file: after changing this one, delete the ``__pycache__`` beside it.
+Inner loops count from 0 over pointers or slices, since numba vectorizes no index that may be negative.
 """
 
 from __future__ import annotations
@@ -9,6 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from hashlib import sha256
+from inspect import getfile
+from pathlib import Path
 from typing import Any
 
 import numba
@@ -16,10 +18,15 @@ import numpy as np
 from numba.extending import intrinsic
 from numpy import float32, int32
 
+from lightning_slowmo.version import __version__
+
 TINY = np.finfo(float32).tiny
 WORD, EACH_BYTE = numba.int64, 0x0101010101010101
 
 Floats = Any  # a pointer, or an array
+
+cache_failures: list[str] = []
+"""The errors of numba's cache in this process. The loops were compiled nevertheless."""
 
 _njit: Any = partial(numba.njit, error_model="numpy", no_cfunc_wrapper=True, _nrt=False)  # the loops allocate nothing
 
@@ -31,16 +38,34 @@ def inner(*fastmath: str) -> Callable[[Any], Any]:
 
 def entry(signature: str) -> Callable[[Any], Any]:
     """Compile a function that Python calls, or read it from numba's cache."""
+    types = signature.replace("quantizer", "UniTuple(i8, 3)")
 
     def decorate(function: Any) -> Any:
         compiled = _njit(nogil=True)(function)
-        with suppress(RuntimeError):  # no folder is writable, so each process compiles
+        try:
+            function.__qualname__ += f"_{_fingerprint(function)}"  # numba names the cache's files after it
             compiled.enable_caching()
-        compiled.compile(signature.replace("quantizer", "UniTuple(i8, 3)"))
+            compiled.compile(types)
+        except Exception as error:  # a damaged file can raise anything
+            folder = compiled.stats.cache_path
+            cache_failures.append(f"{type(error).__name__}: {error}" + (f", in {folder}" if folder else ""))
+        if not compiled.signatures:  # the cache could not be read: replace its entry
+            with suppress(Exception):
+                compiled.recompile()  # only empties the entry, as nothing is compiled yet
+                compiled.compile(types)
+        if not compiled.signatures:  # nor written: do without it. An error of the compiler is raised here.
+            compiled = _njit(nogil=True)(function)
+            compiled.compile(types)
         compiled.disable_compile()
         return compiled
 
     return decorate
+
+
+def _fingerprint(function: Any) -> str:
+    """Return a hash of all that a loop is compiled from. numba's own check covers neither this file nor a version."""
+    sources = [Path(file).read_bytes() for file in (getfile(function), __file__)]
+    return sha256(b"".join([*sources, f"{__version__} {numba.__version__}".encode()])).hexdigest()[:12]
 
 
 def _pointer_to(element: Any) -> Any:

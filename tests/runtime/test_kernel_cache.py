@@ -1,0 +1,134 @@
+"""No failure of numba ends a fit, and its cache never returns the kernels of another version."""
+
+import importlib
+import resource
+import sys
+import warnings
+from contextlib import contextmanager
+
+import numba
+import pytest
+import torch
+
+from lightning_slowmo.runtime import kernels
+from lightning_slowmo.runtime.kernels import PLAIN, SWITCH, fused, jit, kernels_for
+
+LOOP = """
+from lightning_slowmo.runtime.kernels.jit import TINY, entry
+from lightning_slowmo.runtime.kernels.plain import Kernels as FusedKernels
+
+@entry("f8(f8)")
+def scaled(x):
+    return {}
+"""
+
+
+class Package:
+    """Stands in for the module of the fused kernels with a single loop, which compiles in a moment."""
+
+    def __init__(self, folder, monkeypatch):
+        self.source, self.cache, self.monkeypatch = folder / "fused.py", folder / "cache", monkeypatch
+        self.source.write_text(LOOP.format("x * TINY"))
+        monkeypatch.setattr(numba.config, "CACHE_DIR", str(self.cache))
+        monkeypatch.setattr(kernels, "__path__", [str(folder), *kernels.__path__])
+        monkeypatch.setattr(kernels, "fused", fused)  # which an import replaces
+        monkeypatch.setitem(sys.modules, fused.__name__, fused)
+        monkeypatch.setattr(kernels, "_load_fused", kernels._load_fused.__wrapped__)
+        monkeypatch.setattr(sys, "dont_write_bytecode", True)
+        monkeypatch.delenv(SWITCH, raising=False)
+
+    def start(self):
+        """Choose the kernels as a new process does; return them, and the warnings."""
+        self.monkeypatch.setattr(jit, "cache_failures", [])
+        sys.modules.pop(fused.__name__, None)
+        importlib.invalidate_caches()
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            chosen = kernels_for([torch.zeros(1)])
+        return chosen, [str(each.message) for each in caught]
+
+    @property
+    def loop(self):
+        return sys.modules[fused.__name__].scaled
+
+
+@pytest.fixture
+def package(tmp_path, monkeypatch):
+    return Package(tmp_path, monkeypatch)
+
+
+@contextmanager
+def full_disk():
+    """Let files be created, as numba does to test a folder, but not written."""
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (16, limits[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+
+
+def assert_compiled_with_warning(package, started, cause):
+    chosen, (warning,) = started
+    assert chosen is not PLAIN
+    assert package.loop(2.0) == 2 * jit.TINY
+    assert "numba's cache has failed" in warning
+    assert cause in warning
+
+
+@pytest.mark.parametrize("suffix", ["nbi", "nbc"])
+@pytest.mark.parametrize(
+    ("content", "cause"), [(b"", "EOFError"), (bytes(64), "UnpicklingError")], ids=["empty", "zeros"]
+)
+def test_a_damaged_file_is_replaced(package, suffix, content, cause):
+    assert package.start()[1] == []
+    (file,) = package.cache.rglob(f"*.{suffix}")
+    file.write_bytes(content)
+    started = package.start()
+    assert_compiled_with_warning(package, started, cause)
+    assert str(file.parent) in started[1][0]
+    assert package.start()[1] == []
+    assert package.loop.stats.cache_hits
+
+
+@pytest.mark.parametrize("damaged", [False, True])
+def test_the_kernels_are_compiled_if_the_disk_is_full(package, damaged):
+    if damaged:
+        package.start()
+        next(package.cache.rglob("*.nbi")).write_bytes(b"")
+    with full_disk():
+        started = package.start()
+    assert_compiled_with_warning(package, started, "EOFError" if damaged else "File too large")
+
+
+def test_the_kernels_are_compiled_if_no_folder_is_writable(package, monkeypatch):
+    package.cache.touch()  # no folder can be made there, even by root
+    monkeypatch.setattr(numba.config, "CACHE_LOCATOR_CLASSES", "UserProvidedCacheLocator")
+    assert_compiled_with_warning(package, package.start(), "no locator available")
+
+
+def test_an_error_of_the_compiler_selects_the_plain_kernels(package):
+    package.source.write_text(LOOP.format("x.no_such_attribute"))
+    chosen, (warning,) = package.start()
+    assert chosen is PLAIN
+    assert "cannot compile the kernels (TypingError" in warning
+
+
+@pytest.mark.parametrize("error", ["ImportError", "OSError", "AttributeError"])
+def test_an_error_in_the_import_of_numba_selects_the_plain_kernels(package, tmp_path, monkeypatch, error):
+    (tmp_path / "numba.py").write_text(f"raise {error}('built for another numpy')")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, "numba")
+    chosen, (warning,) = package.start()
+    assert chosen is PLAIN
+    assert f"cannot be imported ({error}: built for another numpy)" in warning
+
+
+@pytest.mark.parametrize("changed", ["__version__", "__file__"])
+def test_an_upgrade_that_leaves_the_file_of_a_loop_alone_compiles_it_again(package, tmp_path, monkeypatch, changed):
+    package.start()
+    (tmp_path / "upgraded.py").write_text("TINY = 3.0")
+    monkeypatch.setattr(jit, changed, {"__version__": "99.0", "__file__": str(tmp_path / "upgraded.py")}[changed])
+    monkeypatch.setattr(jit, "TINY", 3.0)
+    assert package.start()[1] == []
+    assert package.loop(2.0) == 6
