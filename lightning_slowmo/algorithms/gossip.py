@@ -290,6 +290,7 @@ class PushSum(Runtime):
             weight = 1.0 if saved.get("messages_are_means") else w_increment[self.workers.rank] or 1.0
             arrived = {tuple(parameters[name] for name in members): x / weight for members, x in messages}
             delayed: Messages = {
-                members: x.to(local_tensor(members[0]).device).detach for members, x in arrived.items()
+                members: x.to(local_tensor(members[0]).device, precise(members[0].dtype)).detach
+                for members, x in arrived.items()
             }
             self.in_flight.append((np.array(w_increment), delayed))

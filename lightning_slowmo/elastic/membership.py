@@ -318,7 +318,8 @@ class ElasticMembership(Membership):
                         excluded = {*part.excluded, *map(id, self._irregular)}
                         stack.enter_context(overridden(part, workers=senders, excluded=excluded))
                         if quorum.size == 1 and isinstance(part, OuterLoop):  # nothing is sent, so do not compress
-                            stack.enter_context(overridden(part, average=None))
+                            in_outage = not self._reply["sync"]
+                            stack.enter_context(overridden(part, average=None, _skips_outer_optimizer=in_outage))
                     report += average_one(index)
             self._check_node()
             self._complete = True

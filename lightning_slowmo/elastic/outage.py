@@ -1,7 +1,10 @@
 """What an elastic worker does without the rendezvous server: it syncs with itself, and merges with the others later.
 
-Each worker takes its own outer steps during an outage, so their slow states have nothing in common afterwards. The next
-sync of several workers is therefore a *merge*: it averages all parameters exactly, and the slow state restarts there.
+Such a sync treats the inner optimizer's state as any other does, but takes no outer step: one worker's pseudo-gradient
+is noisier than the average for which the learning rates were tuned, and outer momentum on it can diverge.
+
+The workers' global parameters have nothing in common after an outage. The next sync of several workers is therefore a
+*merge*: it averages all parameters exactly, and the slow state restarts there.
 """
 
 from __future__ import annotations

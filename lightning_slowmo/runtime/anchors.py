@@ -18,6 +18,7 @@ from lightning_slowmo.communication.buckets import (
     bucket_numel,
     copy_each,
     local_tensor,
+    precise,
     rows_of,
 )
 from lightning_slowmo.communication.layout import WHOLE, Slices, local_numel
@@ -163,6 +164,17 @@ def _set_outer_groups(
         group["params"], group["inner_lr"] = [left.pop(p) for p in inner["params"] if p in left], rate
         if momentum is not None:
             group["momentum"] = momentum
+
+
+def match_precision(runtime: Runtime) -> None:
+    """Convert loaded global parameters and the outer optimizer's state, if they were saved in another precision."""
+    for p, entries in runtime.state.items():
+        if "anchor" in entries and (saved := entries["anchor"].dtype) != precise(p.dtype):
+            entries["anchor"] = entries["anchor"].to(precise(p.dtype))
+            outer = entries.get("outer", {})
+            for name, t in outer.items():
+                if isinstance(t, Tensor) and t.dtype == saved and name != "step":
+                    outer[name] = t.to(precise(p.dtype))
 
 
 def place_step_counts(runtime: Runtime, outer: Optimizer) -> None:

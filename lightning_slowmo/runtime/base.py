@@ -202,6 +202,8 @@ class Runtime(ABC):
     """The learning-rate multiplier of local steps, if the inner optimizer's step is proportional to the gradient."""
 
     _last_step: float = inf  # the value of ``steps`` at the end of the run, if the training loop knows it
+    _aliases: Mapping[Tensor, Tensor] = {}  # parameters that are not synced, each with the one that has its memory
+    _replaces_step = False  # whether a sync undoes the inner optimizer's step, and takes its own
     _offload = False  # whether offloadable state and the vectors in flight are kept in host memory
     _kernels: Kernels | None = None  # the implementation of a sync's arithmetic, if the algorithm has a choice
     _unscaled_rates: list[Any] | None = None  # the user's learning rates, during a step with sgd_share
@@ -229,7 +231,7 @@ class Runtime(ABC):
         """Return the parameters that this runtime syncs, by parameter group."""
         if self._groups_in_sync is not None:
             return [group.copy() for group in self._groups_in_sync]
-        groups = trainable(self.optimizer, {*self.excluded, *self.idle} if self.idle else self.excluded)
+        groups = trainable(self.optimizer, {*self.excluded, *self.idle, *map(id, self._aliases)})
         if order := self.order:
             return [sorted(group, key=lambda p: order.get(id(p), len(order))) for group in groups]
         return groups
@@ -249,7 +251,8 @@ class Runtime(ABC):
         """
         if self.communicates_every_step or not self.stepped:
             return self.trained_parameters()
-        return [p for group in trainable(self.optimizer, self.excluded) for p in group if id(p) in self.stepped]
+        groups = trainable(self.optimizer, {*self.excluded, *map(id, self._aliases)})
+        return [p for group in groups for p in group if id(p) in self.stepped]
 
     def averaged_parameters(self) -> list[Tensor]:
         """Return the parameters that a sync has averaged after the last step."""
@@ -343,6 +346,7 @@ class Runtime(ABC):
     def _note_gradients(self) -> None:
         if len(self.stepped) < sum(len(group["params"]) for group in self.optimizer.param_groups):
             self.stepped.update(id(p) for p in self.held_parameters() if p.grad is not None)
+        self.stepped.update(id(base) for alias, base in self._aliases.items() if alias.grad is not None)
 
     def merge_progress(self, steps: int, steps_since_sync: int, period: int) -> None:
         """Adopt the step counts on which the workers have agreed: some may have taken fewer steps."""
@@ -457,6 +461,8 @@ class Runtime(ABC):
             x = local_tensor(p)
             offloaded = self._offload and name in self.offloadable_keys
             self.state[p][name] = start(x).to("cpu" if offloaded else x.device).to(precise(p.dtype))
+        elif precise(self.state[p][name].dtype) != precise(p.dtype):  # saved in another precision
+            self.state[p][name] = self.state[p][name].to(precise(p.dtype))
         return self.state[p][name]
 
     def slow_bucket(self, bucket: Bucket, name: str, start: Callable[[Tensor], Tensor] = torch.clone) -> Bucket:
@@ -469,6 +475,8 @@ class Runtime(ABC):
         previous = self._vector_members.get((members[0], name), members)
         if name not in entries or entries[name].numel() != like.numel() or previous != members:
             entries[name] = torch.zeros_like(like)
+        elif entries[name].dtype != like.dtype:  # saved in another precision
+            entries[name] = entries[name].to(like.dtype)
         self._vector_members[members[0], name] = members
         return entries[name]
 

@@ -82,6 +82,7 @@ class OuterLoop(Runtime):
     counters = (*Runtime.counters, "fragment_index", "fragments", "bucket_numel")
 
     _residual_keys: tuple[str, ...] = ERRORS  # the state that belongs to earlier pseudo-gradients
+    _skips_outer_optimizer = False  # whether the average of the current sync simply becomes the global parameters
 
     row_fragments = False
     """Whether fragments are equal ranges of rows, several of which may be in flight, instead of whole tensors."""
@@ -169,7 +170,7 @@ class OuterLoop(Runtime):
         for p in restarted:
             self._restart_parameter(p, overwritten=self._is_overwritten(p))
         self._reset_inner_state([*slices, *restarted])  # line 2, for the next period
-        self.pending_syncs += (sync,)
+        self.pending_syncs += (replace(sync, plain=self._skips_outer_optimizer),)
         self.steps_since_sync = 0
         self.syncs += 1
 
@@ -188,7 +189,7 @@ class OuterLoop(Runtime):
             bucket.add_to(sent, -1)  # now the negative of the progress
             self._write_average(sync.slices, bucket, mean)
         owned = self.shards.owned(sync.slices)
-        if self.outer and self._takes_outer_step(sync):
+        if self.outer and not sync.plain and self._takes_outer_step(sync):
             anchors.step(self, self.outer, owned, self._outer_momentum(sync.step))  # lines 7 and 8
         elif self._has_anchors:
             anchors.adopt_parameters(self, owned)
@@ -402,6 +403,7 @@ class OuterLoop(Runtime):
         for p, entries in self.state.items():
             if not self.shards.owns(p):
                 self.state[p] = {"anchor": entries["anchor"].new_empty(0)} if "anchor" in entries else {}
+        anchors.match_precision(self)
         if self.outer:
             anchors.place_step_counts(self, self.outer)
         parameters = {name: p for p, name in names.items()}

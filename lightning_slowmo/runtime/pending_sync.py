@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from lightning_slowmo.communication.buckets import Bucket
+from lightning_slowmo.communication.buckets import Bucket, precise
 from lightning_slowmo.communication.layout import WHOLE, Slices
 
 
@@ -32,6 +32,7 @@ class PendingSync:
         apply_at: the optimizer step after which the outer step is applied.
         restarted: further parameters, which the sync has averaged exactly and which take no outer step.
         overlapped: whether all-reduces are in flight, in this or another process of the node.
+        plain: whether the average becomes the global parameters, without a step of the outer optimizer.
     """
 
     slices: Slices
@@ -40,6 +41,7 @@ class PendingSync:
     apply_at: int
     restarted: tuple[Tensor, ...] = ()
     overlapped: bool = False
+    plain: bool = False
 
     def located(self) -> PendingSync:
         """Return the record with buckets of the parameters' current memory: a hook may have assigned ``p.data``."""
@@ -62,6 +64,7 @@ class PendingSync:
             "step": self.step,
             "apply_at": self.apply_at,
             "overlapped": self.overlapped,
+            "plain": self.plain,
         }
 
     @classmethod
@@ -75,9 +78,10 @@ class PendingSync:
             first = {parameters[members[0]]: slice(*rows)} if rows else {}
             bucket = Bucket([parameters[name] for name in members], group, slices=slices | first)
             device = "cpu" if offload else bucket.tensors[0].device
-            in_flight.append(InFlight(bucket, sent.to(device, copy=True), mean.to(device, copy=True).detach))
-        overlapped = saved.get("overlapped", bool(in_flight))
-        return cls(slices, tuple(in_flight), saved["step"], saved["apply_at"], overlapped=overlapped)
+            sent, mean = (x.to(device, precise(bucket.tensors[0].dtype), copy=True) for x in (sent, mean))
+            in_flight.append(InFlight(bucket, sent, mean.detach))
+        overlapped, plain = saved.get("overlapped", bool(in_flight)), saved.get("plain", False)
+        return cls(slices, tuple(in_flight), saved["step"], saved["apply_at"], overlapped=overlapped, plain=plain)
 
 
 def _bounds(rows: slice) -> list[int | None]:

@@ -7,9 +7,10 @@ from threading import Barrier
 import pytest
 import torch
 from lightning.pytorch.callbacks import LambdaCallback
+from torch.nn.utils import parameters_to_vector
 
 from benchmarks.hosts.processes import busy
-from lightning_slowmo import DiLoCo, Elastic, LocalSGD, SlowMo, SlowMoStrategy, local_steps
+from lightning_slowmo import BMUF, DiLoCo, Elastic, LocalSGD, SlowMo, SlowMoStrategy, local_steps
 from lightning_slowmo.elastic.client import RendezvousClient
 from tests.algorithms.presets import configured
 from tests.elastic.models import AVERAGING, Net, batch
@@ -48,19 +49,40 @@ class Validated(Regression):
 
 @pytest.mark.filterwarnings("ignore:.*(one worker|single worker)")
 @pytest.mark.parametrize("name", ["slowmo", "lean"])
-def test_a_trainer_validates_and_ends_in_an_outage_as_a_single_worker_does_with_the_server(address, name):
-    def fit(*callbacks):
+def test_a_trainer_validates_and_ends_in_an_outage_as_a_single_worker_without_outer_momentum(address, name):
+    def fit(algorithm, *callbacks):
         module, elastic = Validated(momentum=0.9), Elastic(address, grace=0.1, run=f"{name} {len(callbacks)}")
         module.validated = []
-        strategy = SlowMoStrategy(configured(name), elastic=elastic)
+        strategy = SlowMoStrategy(algorithm, elastic=elastic)
         trainer(1, strategy, max_epochs=4, callbacks=[*callbacks]).fit(module, data(0, 36), data(1))
         return [*module.validated, numbers(module)]
 
-    expected = fit()
+    # While BMUF warms up, it resets SGD's momentum as SlowMo does, and takes no outer step.
+    expected = fit(BMUF(4, block_momentum=0.5, warmup_steps=100) if name == "slowmo" else configured(name))
     with pytest.warns(UserWarning, match=r"this worker's own model.* unreachable for 0\.3 s"):
-        found = fit(LambdaCallback(on_train_epoch_end=lambda fitting, _: cut_off(fitting.strategy.engine)))
+        found = fit(
+            configured(name), LambdaCallback(on_train_batch_end=lambda fitting, *_: cut_off(fitting.strategy.engine))
+        )
     assert found == expected
     assert len({str(weights) for weights in found}) >= 4
+
+
+@pytest.mark.filterwarnings("ignore:.*own model")
+@pytest.mark.parametrize("name", ALGORITHMS)
+def test_a_sync_in_an_outage_leaves_the_weights_where_the_local_steps_have_taken_them(address, request, name):
+    net, stepped, trained_on = Net(), [], []
+    optimizer = torch.optim.Adam(net.parameters(), lr=0.02)
+    optimizer.register_step_post_hook(lambda *_: stepped.append(parameters_to_vector(net.parameters())))
+    with local_steps(net, optimizer, ALGORITHMS[name], Elastic(address, grace=0.01, run=request.node.name)) as steps:
+        for step in range(27):
+            if step == 13:  # the outer optimizer has momentum by now
+                cut_off(steps.engine)
+            net.zero_grad()
+            net(batch(0, step)).backward()
+            trained_on.append(parameters_to_vector(net.parameters()))
+            optimizer.step()
+        assert steps.engine.membership._outage.syncs >= 2
+    assert torch.equal(torch.stack(trained_on[14:]), torch.stack(stepped[13:-1]))
 
 
 def through_an_outage(address, run, algorithm, alone, in_outage=lambda net, step: None):
@@ -73,7 +95,7 @@ def through_an_outage(address, run, algorithm, alone, in_outage=lambda net, step
         batches = (batch(worker, step) for step in range(1000))
 
         def weights():
-            return torch.nn.utils.parameters_to_vector(net.parameters()).detach()
+            return parameters_to_vector(net.parameters()).detach()
 
         def step():
             net.zero_grad()
