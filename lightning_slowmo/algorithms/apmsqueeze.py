@@ -107,6 +107,7 @@ class SqueezedAdam(GradientExchange):
     counters = (*Runtime.counters, "norm", "_frozen_at", "_peaks_at_freeze", "_restarted_at")
 
     _kernels: Kernels
+    _replaces_step = True
     _saves_before_update = False  # only an engine announces updates
 
     def __init__(self, config: APMSqueeze, optimizer: Optimizer, workers: Workers) -> None:
@@ -151,7 +152,7 @@ class SqueezedAdam(GradientExchange):
 
     def _save_x(self) -> None:
         for bucket, x in (*self.exact, *self.compressed):
-            bucket.read_into(x)
+            bucket.of().read_into(x)
 
     def _release(self) -> None:
         self._scratch.release()
@@ -186,7 +187,7 @@ class SqueezedAdam(GradientExchange):
         gamma, decay = float(group["lr"]), group["weight_decay"] * group["decoupled_weight_decay"]
         adam = AdamSettings(gamma, group["eps"], 1 - float(group["betas"][0]) ** t, decay)
         # x = x - gamma m / (sqrt(v) + eps), except where v = 0: one bit cannot encode 0, and its noise would be huge.
-        self._kernels.preconditioned_step(bucket, x, m, v, adam)
+        self._kernels.preconditioned_step(bucket.of(), x, m, v, adam)
 
     # The end of the warm-up -------------------------------------------------------------------------------------------
 

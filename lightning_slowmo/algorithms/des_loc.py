@@ -9,7 +9,7 @@ from torch.optim import Adam, Optimizer
 from lightning_slowmo.checks import check_integer
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.runtime.base import Algorithm, Runtime
-from lightning_slowmo.runtime.inner_state import average_state
+from lightning_slowmo.runtime.inner_state import average_state, groups_with_aliases
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 
 
@@ -87,7 +87,7 @@ class Desynced(OuterLoop):
     def sync(self) -> None:
         """Collective: average the moments and parameters that are due."""
         for name in self._moments():
-            average_state(self.workers, self.optimizer, self.trained_groups(), name)
+            average_state(self.workers, self.optimizer, groups_with_aliases(self, self.trained_parameters()), name)
             self.averaged[name] = self.steps
         if super().due():
             super().sync()

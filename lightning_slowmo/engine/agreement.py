@@ -30,9 +30,8 @@ def agree_on_parameters(replica: Replica, runtime: Runtime) -> None:
     names, held = parameter_names(replica.module, replica.optimizers), runtime.held_parameters()
     overwritten = runtime.overwritten or (runtime.synced if runtime.externally_modified else ())
     local: list[Iterable[Tensor]] = [held, overwritten, (p for p in held if id(p) in runtime.stepped)]
-    local.append(
-        p for p in held if p.requires_grad and id(p) not in runtime.excluded and not hasattr(p, "_ddp_ignored")
-    )
+    excluded = {*runtime.excluded, *map(id, runtime._aliases)}
+    local.append(p for p in held if p.requires_grad and id(p) not in excluded and not hasattr(p, "_ddp_ignored"))
     rows = replica.workers.gather_objects([{names[p] for p in parameters if p in names} for parameters in local])
     everywhere = set.intersection(*(row[0] for row in rows))
     _, overwritten, stepped, trained = (

@@ -111,7 +111,9 @@ class AveragedModel:
         ]
         synced = {r: r.with_bases()[-1].trained_parameters() for r in unequal}  # a base also mixes the idle parameters
         trained = {p for parameters in synced.values() for p in parameters}
-        others = same_shape_tensors(self.workers, module, exclude={*trained, *self.replica.local_tensors().values()})
+        aliases = (alias for alias, base in self.replica.aliases.bases.items() if base in trained)
+        exclude = {*trained, *aliases, *self.replica.local_tensors().values()}
+        others = same_shape_tensors(self.workers, module, exclude)
         changed = self._differing(others)
         self._optimizer_managed = {t for runtime in unequal for pair in weight_copies(runtime) for t in pair}
         self._train_modes = [(holder, holder["train_mode"]) for holder in train_mode_holders(unequal)]

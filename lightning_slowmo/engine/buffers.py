@@ -25,16 +25,19 @@ Updates = Mapping[str, Sequence[Tensor]]
 """For each synced buffer's name, flat tensors: its average and the local values that were sent, on top of which later
 changes are kept; or worker 0's values; or none on worker 0 itself, which may have newer values by then."""
 
+Selection = Callable[[Mapping[str, Tensor]], Mapping[str, Tensor]]
+"""Takes buffers by name, and returns those that are synced."""
 
-def describe_buffers(module: Module) -> Description:
+
+def describe_buffers(module: Module, select: Selection = dict) -> Description:
     """Return the description of this worker's buffers."""
-    wait = launch_description(module)
+    wait = launch_description(module, select)
     return wait()
 
 
-def launch_description(module: Module) -> Callable[[], Description]:
+def launch_description(module: Module, select: Selection = dict) -> Callable[[], Description]:
     """Launch the computation of :func:`describe_buffers`, and return a function that waits for it."""
-    if not (buffers := shared_buffers(module)):
+    if not (buffers := select(shared_buffers(module))):
         return dict
     statistics = batch_norm_statistics(module)
     scalars = {name: local_tensor(t) for name, t in buffers.items() if not local_tensor(t).dim()}  # mostly counters

@@ -30,13 +30,28 @@ def check_buffers(value: Any) -> None:
 
 
 def treat_inner_state(runtime: Runtime, treatment: InnerBuffers, parameters: Collection[Tensor]) -> None:
-    """Collective: reset, keep or average the state of some parameters."""
+    """Collective: reset, keep or average the state of some parameters, and of their aliases."""
     if treatment == "average":
-        chosen = set(parameters)
-        groups = [[p for p in group if p in chosen] for group in runtime.trained_groups()]
-        average_state(runtime.workers, runtime.optimizer, groups)
+        average_state(runtime.workers, runtime.optimizer, groups_with_aliases(runtime, parameters))
     elif treatment != "maintain":
-        reset_state(runtime.optimizer, [*parameters], only_momentum=treatment == "auto")
+        stepped = [*parameters, *_aliases_of(runtime, parameters)]
+        reset_state(runtime.optimizer, stepped, only_momentum=treatment == "auto")
+
+
+def groups_with_aliases(runtime: Runtime, parameters: Collection[Tensor]) -> list[list[Tensor]]:
+    """Return some synced parameters by parameter group, and their aliases, which have optimizer state of their own."""
+    chosen = set(parameters)
+    groups = [[p for p in group if p in chosen] for group in runtime.trained_groups()]
+    aliases = _aliases_of(runtime, chosen)
+    return [*groups, aliases] if aliases else groups
+
+
+def _aliases_of(runtime: Runtime, parameters: Collection[Tensor]) -> list[Tensor]:
+    """Return the inner optimizer's further parameters that lie in the memory of these."""
+    if not runtime._aliases:
+        return []
+    bases, held = set(parameters), set(runtime.held_parameters())
+    return [alias for alias, base in runtime._aliases.items() if base in bases and alias in held]
 
 
 def average_state(workers: Workers, optimizer: Optimizer, groups: Sequence[Sequence[Tensor]], *names: str) -> None:

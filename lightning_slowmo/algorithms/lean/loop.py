@@ -129,7 +129,8 @@ class LeanLoop(OuterLoop):
     def tables(self) -> set[Tensor]:
         """The parameters that take the embedding step."""
         applies = self.config.embedding_step and isinstance(self.config.outer_loop().compressor, Uniform)
-        return embedding_tables(self.module) if applies and self.module is not None else set()
+        tables = embedding_tables(self.module) if applies and self.module is not None else set()
+        return tables.difference(self._aliases.values())  # other layers give these a dense update
 
     @property
     def _has_anchors(self) -> bool:
