@@ -11,6 +11,7 @@ from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
+from typing_extensions import override
 
 from lightning_slowmo.communication.control_plane import ControlPlane
 from lightning_slowmo.communication.interfaces import name_interface
@@ -84,11 +85,13 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
         connections = dict.fromkeys(("engine", "_workers", "_processes"))
         return vars(self) | vars(LocalSteps()) | connections | {"_models": [], "_optimizers": []}
 
+    @override
     def _configure_launcher(self) -> None:
         """Fork in a notebook."""
         fork_in_notebooks(self)
         super()._configure_launcher()
 
+    @override
     @nccl_settings("TORCH_NCCL_DUMP_ON_TIMEOUT")
     def setup_environment(self) -> None:
         """Join the process group, and group the processes into workers."""
@@ -110,15 +113,18 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
             self._processes._connect_control(self.node_rank, leader=-1)  # the first process has the workers' sockets
         atexit.register(self._warn_if_unfinished)
 
+    @override
     def _gather(self, value: Any) -> list[Any] | None:
         return self._processes.gather_objects(value) if self._processes and dist.is_initialized() else None
 
+    @override
     def setup_module(self, module: Module) -> DistributedDataParallel:
         """Wrap a model in DDP, so that its training methods are called as under ``ddp``."""
         self._models.append(model := super().setup_module(module))
         model.require_forward_param_sync = False  # no buffer broadcast in each forward pass
         return model
 
+    @override
     def setup_optimizer(self, optimizer: Optimizer) -> Optimizer:
         """Add an optimizer to the algorithm. If training has begun, finish it first and drop other models'."""
         if self.engine and any(runtime.steps for runtime in self.engine.runtimes):
@@ -136,6 +142,7 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
         self._take_over_scaling(False)
         return optimizer
 
+    @override
     def optimizer_step(self, optimizer: Any, **kwargs: Any) -> Any:
         """Step an optimizer. The step counts even if Fabric's gradient scaler skips it."""
         self._take_over_scaling(True)
@@ -149,6 +156,7 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
         for scaled_steps in self._scaled_steps:
             scaled_steps.enable(enabled)
 
+    @override
     def save_checkpoint(self, path: Any, state: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         """Write the averaged model and, if the state has an optimizer, the per-worker state."""
         self.load_averaged_model()
@@ -157,6 +165,7 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
             checkpoints.save(self.engine, state, path, self.global_rank, self.checkpoint_io, {})
         super().save_checkpoint(path, state, *args, **kwargs)
 
+    @override
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> dict[str, Any]:
         """Restore the state: exactly if it has an optimizer; otherwise the algorithm restarts from the weights."""
         remainder = super().load_checkpoint(path, state, *args, **kwargs)

@@ -19,6 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.nn import Module
+from typing_extensions import override
 
 from lightning_slowmo.checks import check_integer
 from lightning_slowmo.communication.buckets import precise
@@ -45,10 +46,12 @@ class ShiftedGrid(Compressor):
     bits: int = 8
     bucket: int = 1024
 
+    @override
     def _layout(self, segments: Sequence[int], dtype: torch.dtype) -> Layout:
         scales = (compute_dtype(dtype), sum(row_counts(segments, self.bucket)))
         return [scales, scales, (torch.uint8, packed_bytes(sum(segments), self.bits))]
 
+    @override
     def _encode(self, x: Tensor, segments: Sequence[int], seed: int | None) -> Sequence[Tensor]:
         w, last = to_rows(x, segments, self.bucket), 2**self.bits - 1
         low = to_rows(x, segments, self.bucket, fill=torch.inf).amin(1, keepdim=True)
@@ -58,6 +61,7 @@ class ShiftedGrid(Compressor):
         codes = ((w - low) / d.clamp(min=torch.finfo(x.dtype).tiny) - r).round().clamp(0, last)
         return (low + d * r)[:, 0], d[:, 0], pack(from_rows(codes, segments).int(), self.bits)
 
+    @override
     def _decode(self, parts: Sequence[Tensor], segments: Sequence[int]) -> Tensor:
         first, d, packed = parts
         codes = to_rows(unpack(packed, sum(segments), self.bits), segments, self.bucket)

@@ -16,12 +16,14 @@ from typing import Any, ClassVar, Literal
 import lightning.pytorch
 import torch
 from fsspec.core import url_to_fs
+from lightning.pytorch import Trainer
 from lightning.pytorch.strategies import ModelParallelStrategy, StrategyRegistry
 from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch import Tensor
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor.placement_types import _StridedShard
 from torch.nn.utils import get_total_norm
+from typing_extensions import override
 
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.process_groups import TIMEOUT, creating_groups, nccl_settings, new_group
@@ -31,6 +33,7 @@ from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.engine.state import broadcast_if_different, shared_tensors
 from lightning_slowmo.presets import PRESETS, configuration, with_settings
 from lightning_slowmo.runtime.base import Algorithm
+from lightning_slowmo.strategies import typed_bases
 from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
 from lightning_slowmo.strategies.command_line import naming_settings
 from lightning_slowmo.strategies.qsdp import QSDP
@@ -80,10 +83,12 @@ class ShardedEngine(Engine):
         if qsdp:  # noise that workers shared would not average out
             self.noise = replace(qsdp, seed=qsdp.seed + (self.membership.worker_id << 32)).apply(self.module)
 
+    @override
     def local_state(self) -> dict[str, Any]:
         """Return the per-worker state of this process's shards."""
         return {"own": super().local_state(), "noise": self.noise.get_state()}
 
+    @override
     def load_local_state(self, state: Mapping[str, Any]) -> None:
         """Restore the state that :meth:`local_state` returned."""
         if "common" in state:  # up to 0.8, each process's file also had its shards of the shared state
@@ -104,7 +109,7 @@ def clip_by_norm(parameters: Iterable[Tensor], max_norm: float) -> None:
         torch._foreach_mul_([local_tensor(gradient) for gradient in gradients], scale)
 
 
-class ShardedMixin(EngineStrategy):
+class ShardedMixin(EngineStrategy, typed_bases.ModelParallelStrategy):
     """Train workers of several processes, with FSDP2 and tensor parallelism inside, and an algorithm between them.
 
     Write the LightningModule as for Lightning's ``ModelParallelStrategy``: its ``configure_model`` shards it over
@@ -143,8 +148,6 @@ class ShardedMixin(EngineStrategy):
     """
 
     lightning_restore_optimizer = True
-    device_mesh: Any
-    process_group_backend: Any
     _folder: Path | None = None  # of the checkpoint that was read last, unless that is a single file
 
     @naming_settings()
@@ -183,11 +186,12 @@ class ShardedMixin(EngineStrategy):
 
     # Set-up -----------------------------------------------------------------------------------------------------------
 
+    @override
     @nccl_settings("TORCH_NCCL_DUMP_ON_TIMEOUT")
     def setup_environment(self) -> None:
         """Join the process group, and build the device mesh."""
         with self._connecting():
-            self._setup_distributed()  # type: ignore[attr-defined]
+            self._setup_distributed()
         workers, data, tensor = self.sizes
         workers = (1 if self.elastic else self.num_nodes) if workers is None else workers
         data = self.world_size // max(workers * tensor, 1) if data == "auto" else data
@@ -202,12 +206,14 @@ class ShardedMixin(EngineStrategy):
         self._writers = new_group(None, self.sync_timeout, range(data * tensor))  # of checkpoints: worker 0
 
     @property
+    @override
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
         """Give each process different data, except within a tensor-parallel group."""
         tensor = self.device_mesh["tensor_parallel"].size()
         return {"num_replicas": self.world_size // tensor, "rank": self.global_rank // tensor}
 
-    def setup(self, trainer: Any) -> None:
+    @override
+    def setup(self, trainer: Trainer) -> None:
         """Set up model and optimizers as ModelParallelStrategy does, then the engine."""
         super().setup(trainer)
         if trainer.state.fn != "fit":
@@ -224,6 +230,8 @@ class ShardedMixin(EngineStrategy):
     # Checkpoints ------------------------------------------------------------------------------------------------------
 
     @property
+    @override
+    @override
     def own_rank(self) -> str:  # type: ignore[override]
         """The rank followed by the sizes of the device mesh, which determine its shards."""
         return "-".join(map(str, (self.global_rank, *self.device_mesh.shape)))
@@ -232,12 +240,13 @@ class ShardedMixin(EngineStrategy):
         optimizers = self.engine.replica.optimizers if self.engine else self.optimizers
         return ShardedCheckpoint(self._trainer.lightning_module, optimizers, self._writers)
 
+    @override
     def optimizer_state(self, optimizer: Any) -> dict[str, Any]:
         """Return an optimizer's state as ModelParallelStrategy does, but without stepping one that has no state."""
         optimizer = getattr(optimizer, "_optimizer", optimizer)  # of a LightningOptimizer
         return self._sharded_checkpoint().optimizer_state(optimizer, self._single_file)
 
-    def _check_destinations(self, trainer: Any) -> None:
+    def _check_destinations(self, trainer: Trainer) -> None:
         """Raise ValueError before training if a callback, or SLURM's signal, would save a folder to a URL."""
         if self._single_file:
             return
@@ -246,6 +255,7 @@ class ShardedMixin(EngineStrategy):
         if getattr(self.cluster_environment, "auto_requeue", False):
             folder_path(trainer.default_root_dir)
 
+    @override
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         """Write a checkpoint as :class:`~lightning_slowmo.SlowMoStrategy` does, or as a folder.
 
@@ -256,6 +266,7 @@ class ShardedMixin(EngineStrategy):
             folder_path(filepath)
         super().save_checkpoint(checkpoint, filepath, storage_options)
 
+    @override
     def _write_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any) -> None:
         """Collective: let worker 0 write the averaged model, its optimizers and the shared state."""
         if self._single_file:
@@ -269,6 +280,7 @@ class ShardedMixin(EngineStrategy):
         else:
             self._sharded_checkpoint().save_folder(checkpoint, folder_path(self.broadcast(filepath)))
 
+    @override
     def _read_checkpoint(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
         """Load the weights, and return the rest. :meth:`load_optimizer_state_dict` reads a folder's other tensors."""
         given = self.broadcast(str(self._checkpoint_path))
@@ -292,12 +304,14 @@ class ShardedMixin(EngineStrategy):
             return torch.load(path, map_location="cpu", mmap=True, **self._load_options)
         return self.checkpoint_io.load_checkpoint(path, **self._load_options)
 
+    @override
     def remove_checkpoint(self, filepath: Any) -> None:
         """Remove a checkpoint and its per-worker files. Of a link to a folder, only the link is removed."""
         if self.is_global_zero and (path := local_path(filepath)) and path.is_symlink():
             path.unlink()
         super().remove_checkpoint(filepath)
 
+    @override
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
         """Read this process's shards of the optimizers and the slow state, whichever device mesh has saved them."""
         checkpoints.prepare(self.engine, checkpoint)
@@ -312,7 +326,7 @@ class ShardedMixin(EngineStrategy):
             )
 
 
-class SlowMoModelParallelStrategy(ShardedMixin, ModelParallelStrategy):  # type: ignore[misc]  # noqa: D101
+class SlowMoModelParallelStrategy(ShardedMixin, ModelParallelStrategy):  # noqa: D101
     __doc__ = ShardedMixin.__doc__
 
     package: ClassVar = lightning.pytorch

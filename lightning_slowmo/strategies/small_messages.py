@@ -5,23 +5,37 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import torch
+from typing_extensions import override
 
 if TYPE_CHECKING:
-    Strategy = Any
-else:  # a subclass adds the strategy of a Trainer or of Fabric
-    Strategy = object
+
+    class Host:
+        """The members that the strategies of the Trainer and of Fabric have in common, as far as they are used here."""
+
+        global_rank: int
+
+        @property
+        def root_device(self) -> torch.device: ...  # noqa: D102
+
+        def barrier(self, *args: Any, **kwargs: Any) -> None: ...  # noqa: D102
+
+        def broadcast(self, obj: Any, src: int = 0) -> Any: ...  # noqa: D102
+
+else:  # a subclass adds the strategy
+    Host = object
 
 LONGEST_PATH = 4096
 """The length up to which a string is a small message: Lightning broadcasts the paths of logs and checkpoints."""
 
 
-class SmallMessages(Strategy):
+class SmallMessages(Host):
     """Send a strategy's barriers and small broadcasts through :meth:`_gather`, instead of the default group."""
 
     def _gather(self, value: Any) -> list[Any] | None:
         """Collective: gather a small object from each rank; None if the default group has to be used."""
         raise NotImplementedError
 
+    @override
     def barrier(self, *args: Any, **kwargs: Any) -> None:
         """Wait for all ranks."""
         if torch.distributed.is_initialized():  # a notebook's own process has no group, and must not initialize CUDA
@@ -29,6 +43,7 @@ class SmallMessages(Strategy):
         if not self._gather(None):
             super().barrier(*args, **kwargs)
 
+    @override
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """Return the object of rank ``src``."""
         small = isinstance(obj, int | float | None) or (isinstance(obj, str) and len(obj) <= LONGEST_PATH)

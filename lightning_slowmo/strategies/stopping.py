@@ -6,11 +6,15 @@ import math
 import signal
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.strategies.lightning_patches import Patches, at_end_of_previous_batch
+from lightning_slowmo.strategies.typed_bases import Trainer
+
+if TYPE_CHECKING:
+    from lightning_slowmo.strategies.base import EngineStrategy
 
 
 def steps_left(trainer: Any, batch_idx: int) -> float:
@@ -37,7 +41,7 @@ class Stopping:
         requeue: Lightning's handler of that signal.
     """
 
-    def __init__(self, strategy: Any, trainer: Any, patches: Patches) -> None:
+    def __init__(self, strategy: EngineStrategy, trainer: Trainer, patches: Patches) -> None:
         self._strategy, self._trainer = strategy, trainer
         self._stop_state: Literal["at the next sync", "unanimous"] | None = None
         self._stop_checks = self._requeued = 0
@@ -116,5 +120,5 @@ class Stopping:
         barrier = f"save {self._engine.membership.round} {self._requeued}"
         if self._engine.has_agreed("save") or self._strategy.workers.timed_barrier(barrier, seconds=5):
             self._requeued += 1
-            self.requeue(signal.SIGUSR1, None)
+            self.requeue(signal.SIGUSR1, None)  # type: ignore[arg-type]  # it does not read the frame
             self._strategy.for_each_worker(lambda: self._engine.clear_request("save"))

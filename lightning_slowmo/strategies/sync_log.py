@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import logging
-from typing import Any
+from typing import TYPE_CHECKING
 
 from lightning_utilities.core.rank_zero import rank_zero_warn
 
 from lightning_slowmo.engine.engine import Engine, SyncReport
 from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.runtime.schedules import shortest
+from lightning_slowmo.strategies.typed_bases import Trainer
+
+if TYPE_CHECKING:
+    from lightning_slowmo.strategies.base import EngineStrategy
 
 NOT_SUMMED = "sync/count", "sync/drift", "sync/drift_cosine"
 """The metrics whose latest value is logged."""
@@ -26,7 +30,7 @@ class SyncLog:
         blocking_steps: the steps since the last sync that ran a blocking collective.
     """
 
-    def __init__(self, strategy: Any, trainer: Any) -> None:
+    def __init__(self, strategy: EngineStrategy, trainer: Trainer) -> None:
         self._strategy, self._trainer = strategy, trainer
         self._engine: Engine = strategy.engine
         self._logged, self._warned = self._engine.total, False

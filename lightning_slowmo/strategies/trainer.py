@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, cast
 
 import lightning.pytorch
 import torch
-from lightning.pytorch import strategies
+from lightning.pytorch import Trainer, strategies
 from lightning_utilities.core.rank_zero import rank_zero_warn
+from torch.nn import Module
+from torch.nn.parallel import DistributedDataParallel
+from typing_extensions import override
 
 from lightning_slowmo.checks import check_integer
 from lightning_slowmo.communication.node_split import split_over_node
@@ -22,6 +25,7 @@ from lightning_slowmo.engine.state import broadcast_if_different
 from lightning_slowmo.presets import fork_in_notebooks, register, with_settings
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.schedules import Schedule
+from lightning_slowmo.strategies import typed_bases
 from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
 from lightning_slowmo.strategies.command_line import naming_settings
 from lightning_slowmo.strategies.ddp_options import (
@@ -33,7 +37,7 @@ from lightning_slowmo.strategies.ddp_options import (
 )
 
 
-class SlowMoMixin(EngineStrategy):
+class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
     """Train with local steps, gossip or compressed messages instead of DDP's per-step gradient all-reduce.
 
     Validation, checkpoints and the model after ``fit`` use the average of the workers' models.
@@ -127,16 +131,19 @@ class SlowMoMixin(EngineStrategy):
         options |= {} if save_worker_state else {"save_worker_state": False}
         self._configure(algorithm, log_syncs, local_metrics, elastic, **options)
 
+    @override
     def __getstate__(self) -> dict[str, Any]:
         """Omit the state of a fit: process groups cannot be pickled."""
         omitted = "workers", "engines", "_patches", "_stopping", "_sync_log", "_failures"
         return {k: v for k, v in super().__getstate__().items() if k not in omitted}
 
+    @override
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Restore the options."""
         self.__dict__ |= state
         self._reset()
 
+    @override
     def _configure_launcher(self) -> None:
         """Fork in a notebook, and return the sync report from spawned and forked processes."""
         fork_in_notebooks(self)
@@ -146,13 +153,15 @@ class SlowMoMixin(EngineStrategy):
             launcher.get_extra_results = partial(_send_report, launcher.get_extra_results)
             launcher.update_main_process_results = partial(_receive_report, launcher.update_main_process_results)
 
+    @override
     @nccl_settings("TORCH_NCCL_DUMP_ON_TIMEOUT")  # read when the first process group is created
     def setup_environment(self) -> None:
         """Join the process group."""
         with self._connecting():
             super().setup_environment()
 
-    def setup(self, trainer: Any) -> None:
+    @override
+    def setup(self, trainer: Trainer) -> None:
         """Set up model and optimizers as DDP does, then the engine."""
         if trainer.state.fn != "fit":
             super().setup(trainer)
@@ -176,6 +185,7 @@ class SlowMoMixin(EngineStrategy):
         self._layer_sync = layers if self.workers.node else None  # Lightning reverts the layers at teardown
         self.make_engine(trainer, self.workers, broadcast_buffers=syncs_buffers(self._ddp_kwargs), shard_syncs=True)
 
+    @override
     def configure_ddp(self) -> None:
         """Broadcast rank 0's model. Wrap it in DDP only within a worker of several processes."""
         tensors = initial_tensors(self.lightning_module, self._ddp_kwargs)
@@ -185,7 +195,7 @@ class SlowMoMixin(EngineStrategy):
         broadcast_if_different(senders, list(tensors.values()))
         if self.workers.node:
             self._patches.set(self, "_ddp_kwargs", {**self._ddp_kwargs, "process_group": self.workers.node})
-            self.model = self._setup_model(self.model)
+            self.model = self._setup_model(cast(Module, self.model))
             self._register_hook(self._ddp_comm_state, self._ddp_comm_hook, self._ddp_comm_wrapper)
 
     def _register_hook(self, state: Any, hook: Any, wrapper: Any) -> None:
@@ -194,17 +204,18 @@ class SlowMoMixin(EngineStrategy):
         if getattr(state, "process_group", node) is None:
             state.process_group = node
         if hook:
-            self.model.register_comm_hook(node if state is None else state, wrapper(hook) if wrapper else hook)
+            ddp = cast(DistributedDataParallel, self.model)
+            ddp.register_comm_hook(node if state is None else state, wrapper(hook) if wrapper else hook)
 
 
-def _send_report(results: Callable[[Any], dict[str, Any]], trainer: Any) -> dict[str, Any]:
-    report = trainer.strategy.report  # sent as a dictionary, because Lightning traverses the results
-    return results(trainer) | {"report": vars(report) if report else None}
+def _send_report(results: Callable[[Any], dict[str, Any]], trainer: Trainer) -> dict[str, Any]:
+    report = cast(SlowMoMixin, trainer.strategy).report
+    return results(trainer) | {"report": vars(report) if report else None}  # Lightning traverses the results
 
 
-def _receive_report(update: Callable[[Any, dict[str, Any]], None], trainer: Any, extra: dict[str, Any]) -> None:
+def _receive_report(update: Callable[[Any, dict[str, Any]], None], trainer: Trainer, extra: dict[str, Any]) -> None:
     report = extra.pop("report")
-    trainer.strategy._report = SyncReport(**report) if report else None
+    cast(SlowMoMixin, trainer.strategy)._report = SyncReport(**report) if report else None
     update(trainer, extra)
 
 
