@@ -64,6 +64,7 @@ nav:
   - Choosing: choosing.md
   - Guides:
       - Coming from DDP: how-to/from-ddp.md
+      - Coming from other libraries: how-to/from-other-libraries.md
       - Multi-node training: how-to/cluster.md
       - Comparing strategies: how-to/compare.md
       - Sync schedules and overlap: how-to/when-to-sync.md

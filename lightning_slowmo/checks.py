@@ -72,3 +72,43 @@ PAPER_SYMBOLS = {
 def argument_for(symbol: str, arguments: Collection[str]) -> str | None:
     """Return the argument that a paper's symbol stands for, or None if there is none among these."""
     return next((name for name in PAPER_SYMBOLS.get(symbol, ()) if name in arguments), None)
+
+
+FOREIGN_ARGUMENTS = {
+    "FairScale's SlowMo": {
+        "nprocs_per_node": "give the strategy processes_per_worker={!r}",
+        "slowmo_frequency": "write SlowMo(sync_every={!r})",
+        "slowmo_momentum": "write SlowMo(slow_momentum={!r})",
+        "slowmo_lr": "write SlowMo(slow_lr={!r})",
+        "localsgd_frequency": "write SlowMo(base=LocalSGD(sync_every={!r}), sync_every=...)",
+        "slowmo_base_algorithm": "write SlowMo(base=LocalSGD(...)) or SlowMo(base=Gossip())",
+        "slowmo_sgp_average_params": "write SlowMo(base=Gossip(), average={!r})",
+        "slowmo_memory_efficient": "to save memory, give the strategy offload_slow_state='cpu'",
+        "slowmo_num_shards": "to save memory, give the strategy offload_slow_state='cpu'",
+    },
+    "PyTorch's post-local SGD": {
+        "period": "write sync_every={!r}",
+        "warmup_steps": "write LocalSGD(sync_every=PostLocal(start={!r}, every=...))",
+        "start_localSGD_iter": "write LocalSGD(sync_every=PostLocal(start={!r}, every=...))",
+        "post_local_gradient_allreduce": "to all-reduce within each node, give the strategy processes_per_worker='all'",
+        "subgroup": "give the strategy processes_per_worker, with the number of its ranks",
+    },
+    "DeepSpeed's 1-bit Adam": {
+        "freeze_step": "write APMSqueeze(warmup_steps={!r})",
+        "comm_backend_name": "give the strategy process_group_backend='nccl' or 'gloo'",
+    },
+}
+"""The arguments of other libraries, each with what to do instead; the braces stand for its value."""
+
+
+def foreign_advice(name: str, value: Any) -> str | None:
+    """Return a sentence that translates another library's argument, or None if the name is not one.
+
+    Example:
+        >>> foreign_advice("freeze_step", 2000)
+        "It is an argument of DeepSpeed's 1-bit Adam: write APMSqueeze(warmup_steps=2000)."
+    """
+    for library, arguments in FOREIGN_ARGUMENTS.items():
+        if name in arguments:
+            return f"It is an argument of {library}: {arguments[name].format(value)}."
+    return None

@@ -26,7 +26,7 @@ from lightning_slowmo.algorithms.sketched_sgd import SketchedSGD
 from lightning_slowmo.algorithms.slowmo import SlowMo
 from lightning_slowmo.algorithms.sparse_loco import SparseLoCo
 from lightning_slowmo.algorithms.squarm import SQuARM, Threshold
-from lightning_slowmo.checks import argument_for, nearest
+from lightning_slowmo.checks import argument_for, foreign_advice, nearest
 from lightning_slowmo.compression import QSGD
 from lightning_slowmo.runtime.base import Algorithm
 
@@ -130,6 +130,8 @@ def advice(chosen: Algorithm, hyperparameters: list[str], known: list[str], name
             return f"It belongs to the {part}: {part}={replace(inner, **{name: value})!r}."
     if name in inspect.signature(Trainer).parameters.keys() - {"strategy"}:
         return f"It belongs beside the strategy: Trainer(strategy=..., {name}={value!r})."
+    if translation := foreign_advice(name, value):
+        return translation
     if suggestion := argument_for(name, hyperparameters) or nearest(name, [*known, *hyperparameters]):
         return f"Did you mean {suggestion}?"
     return f"Allowed are {', '.join(known)}, and settings of {type(chosen).__name__}: {', '.join(hyperparameters)}."

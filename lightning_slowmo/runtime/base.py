@@ -16,7 +16,7 @@ from torch.nn import Module
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
-from lightning_slowmo.checks import PAPER_SYMBOLS, argument_for
+from lightning_slowmo.checks import PAPER_SYMBOLS, argument_for, foreign_advice
 from lightning_slowmo.communication.buckets import (
     Bucket,
     bucket_numel,
@@ -54,12 +54,18 @@ class Algorithm(ABC):
     _works_on_shards = False  # whether it may treat each shard as a tensor of its own, although it is not elementwise
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
-        """Name the right argument if a paper's symbol is given instead, as in ``SlowMo(tau=12)``."""
-        for symbol in kwargs.keys() & PAPER_SYMBOLS:
+        """Name the right argument if a paper's symbol is given, as in ``SlowMo(tau=12)``, or another library's name."""
+        for given, value in kwargs.items():
+            translation = foreign_advice(given, value)
+            if not translation and given not in PAPER_SYMBOLS:
+                continue
             accepted = signature(cls.__init__).parameters
-            takes_any = any(each.kind is each.VAR_KEYWORD for each in accepted.values())
-            if symbol not in accepted and not takes_any and (name := argument_for(symbol, accepted)):
-                raise TypeError(f"{cls.__name__} has no argument {symbol}: write {name}={kwargs[symbol]!r}.")
+            if given in accepted or any(each.kind is each.VAR_KEYWORD for each in accepted.values()):
+                continue
+            if translation:
+                raise TypeError(f"{cls.__name__} has no argument {given}. {translation}")
+            if name := argument_for(given, accepted):
+                raise TypeError(f"{cls.__name__} has no argument {given}: write {name}={value!r}.")
         return super().__new__(cls)
 
     def messages(self, workers: int) -> tuple[float, float]:

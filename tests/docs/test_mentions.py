@@ -13,6 +13,7 @@ from packaging.version import Version
 
 import lightning_slowmo
 from lightning_slowmo import compression
+from lightning_slowmo.checks import FOREIGN_ARGUMENTS
 from tests.compat.interface import documented_members, find
 from tests.docs.pages import PAGES, ROOT, SCRIPTS, Block, blocks_of, commands_in_prose, prose, words_of
 
@@ -115,6 +116,18 @@ def test_every_preset_is_among_the_algorithms():
     index = (ROOT / "docs" / "algorithms" / "index.md").read_text()
     cells = re.findall(r"^\| \[(`.+?`)\]", index, flags=re.M)
     assert {name for cell in cells for name in re.findall(r"\w+", cell)} == set(lightning_slowmo.PRESETS)
+
+
+def test_the_configurations_among_the_algorithms_are_those_of_the_presets():
+    index = (ROOT / "docs" / "algorithms" / "index.md").read_text()
+    for names, configurations in re.findall(r"^\| \[(`.+?`)\].*? \| .*? \| (.*?) \|", index, flags=re.M):
+        for name, code in zip(re.findall(r"\w+", names), re.findall(r"`(.+?)`", configurations), strict=False):
+            assert eval(code, vars(lightning_slowmo).copy()) == lightning_slowmo.PRESETS[name], name
+
+
+def test_each_argument_with_a_hint_is_in_the_guide_for_other_libraries():
+    guide = (ROOT / "docs" / "how-to" / "from-other-libraries.md").read_text()
+    assert not [name for arguments in FOREIGN_ARGUMENTS.values() for name in arguments if f"`{name}" not in guide]
 
 
 def test_code_snippets_beside_equations_exist():

@@ -1,5 +1,6 @@
 """Settings: from LightningCLI, by flags and YAML, from Hydra; and one clear error for those that are wrong."""
 
+import re
 import sys
 from dataclasses import replace
 from datetime import timedelta
@@ -191,6 +192,26 @@ def test_hydra_instantiates_the_strategy_with_its_nested_algorithm():
 def test_an_unknown_argument_is_refused_with_a_suggestion(arguments, named, answer):
     with pytest.raises(TypeError, match=answer):
         SlowMoStrategy(*arguments, **named)
+
+
+@pytest.mark.parametrize("make", [SlowMoStrategy, SlowMoFabricStrategy, SlowMo])
+@pytest.mark.parametrize(
+    ("name", "answer"),
+    [
+        ("slowmo_frequency", "FairScale's SlowMo: write SlowMo(sync_every=3)"),
+        ("localsgd_frequency", "SlowMo(base=LocalSGD(sync_every=3), sync_every=...)"),
+        ("nprocs_per_node", "processes_per_worker=3"),
+        ("warmup_steps", "PostLocal(start=3, every=...)"),
+        ("freeze_step", "APMSqueeze(warmup_steps=3)"),
+    ],
+)
+def test_an_argument_of_another_library_is_translated(make, name, answer):
+    with pytest.raises(TypeError, match=f"{name}.*{re.escape(answer)}"):
+        make(**{name: 3})
+
+
+def test_an_argument_that_another_library_also_has_stays_valid():
+    assert SlowMoStrategy("apmsqueeze", warmup_steps=3).algorithm.warmup_steps == 3
 
 
 def in_a_loop(name, **settings):
