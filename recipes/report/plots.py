@@ -1,13 +1,14 @@
-"""Plots of a problem's metric against steps, megabytes sent, seconds and swept hyperparameters."""
+"""Plots of a problem's metric against steps, megabytes sent, seconds and swept hyperparameters, and of its rates."""
 
 from __future__ import annotations
 
 import io
 import logging
+import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from math import isfinite
+from math import isfinite, nan
 from statistics import fmean
 from textwrap import wrap
 from typing import Any
@@ -34,6 +35,9 @@ MOST_LINES = 8
 
 INK = "#010203"
 """Placeholder for the text colour, which SVG output replaces with ``currentColor``."""
+
+RATE = re.compile(r"train/lr(/.+)?|lr-.+")
+"""The names of logged learning rates: the recipes', also by parameter group, and Lightning's for a custom module."""
 
 AXES = {"steps": "optimizer steps", "mb": "MB sent per worker", "seconds": "seconds of training"}
 _SOURCES = {"mb": "progress/mb_sent", "payload": PAYLOAD, "seconds": "progress/seconds"}
@@ -97,7 +101,7 @@ def draw(problem: Problem, metric: str, network: Network | None = None) -> list[
         network: the link for which training time is estimated, if any.
 
     Returns:
-        The training curves, followed by the sweep plots.
+        The training curves and the learning rate, followed by the sweep plots.
     """
     pictures = []
     if not any(run.history for group in problem.groups for run in group.runs):
@@ -132,6 +136,10 @@ def draw(problem: Problem, metric: str, network: Network | None = None) -> list[
         if curves and name != metric:
             plot = _curve_plot(problem, curves, looks, name, AXES["steps"], log=False)
             pictures.append(_picture(name.replace("/", "_"), f"{name} over {AXES['steps']}{best}", plot))
+    rated = shown or _shown(list(problem.groups))  # a run without validation still has a rate
+    if rates := {group: points for group in rated if (points := learning_rates(group))}:
+        plot = _rate_plot(problem, rates, _looks(rated))
+        pictures.append(_picture("learning_rate", f"logged learning rate over {AXES['steps']}{best}", plot))
     for name, label in _SWEEPS.items():
         if lines := sweeps(problem, name):
             caption = f"{problem.record.metric} over {label.partition(' ')[0]}"
@@ -167,6 +175,12 @@ def curve(group: Group, metric: str, axis: str) -> list[tuple[float, float, floa
         for step in shared
         for ys in [[run[step][1] for run in runs]]
     ]
+
+
+def learning_rates(group: Group) -> list[tuple[float, float, float]]:
+    """Return the :func:`curve` of the first parameter group's logged learning rate; empty if none was logged."""
+    names = sorted({name for row in group.runs[0].history.values() for name in row if RATE.fullmatch(name)})
+    return curve(group, names[0], "steps") if names else []
 
 
 def sweeps(problem: Problem, name: str) -> dict[str, list[Group]]:
@@ -240,7 +254,7 @@ def _curve_plot(
                       linewidth=3.2 if group.record.label in EVERY_STEP else 1.8,
                       marker=look.marker if len(xs) <= 30 else "", markersize=3.5 if len(xs) > 1 else 7,
                       fillstyle="full" if look.dashes == "-" else "none")  # fmt: skip
-            if len(xs) == 1:  # a band would have no width
+            if len(xs) == 1 and bands[0]:  # a band would have no width; a single seed has no interval
                 axes.errorbar(xs, ys, bands, fmt="none", ecolor=look.colour, alpha=0.5, capsize=4)
             low, high = ([y + sign * band for y, band in zip(ys, bands, strict=True)] for sign in (-1, 1))
             axes.fill_between(xs, low, high, color=look.colour, alpha=0.12, linewidth=0)
@@ -264,6 +278,27 @@ def _curve_plot(
     return plot
 
 
+def _rate_plot(problem: Problem, lines: dict[Group, list], looks: dict[Group, Look]) -> Callable[[Axes], None]:
+    def plot(axes: Axes) -> None:
+        for index, (group, points) in enumerate(lines.items()):
+            steps, rates, _ = zip(*points, strict=True)
+            look = looks[group]
+            # Rows often share a schedule: each line is thinner than those under it, so that all stay visible.
+            width = 1.4 + 0.7 * (len(lines) - 1 - index)
+            axes.plot(steps, rates, color=look.colour, linestyle=look.dashes, linewidth=width,
+                      marker=look.marker if len(steps) == 1 else "", label=literal(problem.name(group)))  # fmt: skip
+        has_drops = all(group.settings.get("schedule.drops") for group in lines)
+        if has_drops and all(rate > 0 for points in lines.values() for _, rate, _ in points):
+            axes.set_yscale("log")
+            axes.set_ylabel("learning rate (log scale)")
+        else:
+            axes.set_ylim(bottom=0)
+            axes.set_ylabel("learning rate")
+        axes.set_xlabel(AXES["steps"])
+
+    return plot
+
+
 def _sweep_plot(problem: Problem, lines: dict[str, list[Group]], name: str, label: str) -> Callable[[Axes], None]:
     def plot(axes: Axes) -> None:
         ticks = sorted({getattr(group.record, name) for groups in lines.values() for group in groups})
@@ -276,7 +311,7 @@ def _sweep_plot(problem: Problem, lines: dict[str, list[Group]], name: str, labe
             axes.errorbar(
                 [x * 2**shift if log else x + shift * apart for x in xs],
                 [group.mean for group in groups],
-                [group.half or 0.0 for group in groups],
+                [group.half or nan for group in groups],  # a single seed has no interval, and NaN draws no bar
                 color=PALETTE[i % len(PALETTE)],
                 linestyle=("-", "--", ":")[i // len(PALETTE) % 3],
                 marker="osD^vP"[i % 6],

@@ -14,12 +14,13 @@ from html.parser import HTMLParser
 
 import numpy
 import pytest
+from matplotlib.figure import Figure
 
-from recipes.report import summary
+from recipes.report import plots, summary
 from recipes.report.__main__ import main
 from recipes.report.intervals import difference, half_interval
 from recipes.report.plots import INK, curve, sweeps
-from recipes.report.runs import Run, find, group, read_history
+from recipes.report.runs import Group, Problem, Run, find, group, read_history
 from recipes.storage.record import Record
 from tests.recipes.outputs import record
 from tests.recipes.small_runs import run_all, train_here
@@ -136,7 +137,7 @@ def test_curves_show_the_validation_loss_if_the_metric_has_no_validation_counter
 @pytest.mark.processes
 def test_the_plots_are_pictures_and_their_points_are_logged_numbers(outputs, problem, tmp_path):
     main([str(outputs), "--out", str(tmp_path)])
-    names = ["over_mb", "over_seconds", "over_steps", "slow_momentum", "sync_every"]
+    names = ["learning_rate", "over_mb", "over_seconds", "over_steps", "slow_momentum", "sync_every"]
     assert sorted(path.stem for path in tmp_path.glob("*.png")) == names
     for name in names:
         content = (tmp_path / f"{name}.png").read_bytes()
@@ -444,3 +445,32 @@ def test_a_folder_without_runs_gives_a_clear_error(tmp_path):
         main([str(tmp_path)])
     with pytest.raises(SystemExit, match="There is no folder"):
         main([str(tmp_path / "elsewhere")])
+
+
+def drawn_axes(problem, monkeypatch):
+    """Return the axes of each plot by its name, without rendering them."""
+    found = {}
+    monkeypatch.setattr(plots, "_picture", lambda name, _, plot: plot(found.setdefault(name, Figure().subplots())))
+    plots.draw(problem, "val/accuracy")
+    return found
+
+
+@pytest.mark.parametrize("setting", ["model.decay_norms=false", "trainer.limit_val_batches=0"])
+def test_the_logged_rate_is_plotted_also_with_parameter_groups_and_without_validation(setting, tmp_path, monkeypatch):
+    schedule = "schedule=milestones", "schedule.warmup_epochs=0", "trainer.max_epochs=1", "trainer.log_every_n_steps=1"
+    train_here(tmp_path, *schedule, setting)
+    (problem,), _ = group(find([tmp_path])[0])
+    (line,) = drawn_axes(problem, monkeypatch)["learning_rate"].lines
+    assert list(line.get_xdata()) == [1, 2, 3, 4]
+    assert list(line.get_ydata()) == pytest.approx([0.1, 0.1, 0.01, 0.001])
+
+
+@pytest.mark.parametrize(("seeds", "bars"), [([1], 0), ([1, 2], 2)])
+def test_only_several_seeds_get_error_bars(seeds, bars, tmp_path, monkeypatch):
+    def row(every):
+        return Group(tuple(Run(tmp_path, record(seed=seed, value=seed, sync_every=every), {}) for seed in seeds))
+
+    axes = drawn_axes(Problem((row(6), row(12))), monkeypatch)
+    for name in ("over_mb", "sync_every"):
+        caps = [y for each in axes[name].containers for cap in each.lines[1][:1] for y in cap.get_ydata()]
+        assert numpy.isfinite(numpy.array(caps, dtype=float)).sum() == bars
