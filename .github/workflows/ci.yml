@@ -84,7 +84,7 @@ jobs:
       fail-fast: false
       matrix:
         target: [slow-core, slow-matrix, slow-strategies, slow-recipes, slow-benchmarks,
-                 faults-fixed, faults-elastic, goodput, oracle, combinations]
+                 faults-fixed, faults-elastic, goodput, oracle, combinations, rehearse]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5

@@ -1,0 +1,349 @@
+"""How each row of the papers' tables is shortened, and what its logs must show.
+
+All figures come from the papers and from the comments in ``conf/experiment``. None is computed by the package. Steps
+count from 0, as in the logs. A warm-up of W steps from the fraction f starts at f + (1 - f) / (W + 1).
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Row:
+    """What the logs of one row must show.
+
+    Attributes:
+        peak: the highest learning rate.
+        syncs: the number of syncs.
+        bits: the payload that a worker sends in the whole run, in bits per parameter, if no trigger skips a message.
+        slow_updates: the number of slow updates. One that falls on the last step is not taken.
+        beta: the slow momentum factor of the last slow update.
+        tolerance: the relative tolerance of ``bits``.
+        freeze: the numbers of steps after which APMSqueeze may freeze its second moment.
+    """
+
+    peak: float
+    syncs: int
+    bits: float
+    slow_updates: int = 0
+    beta: float | None = None
+    tolerance: float = 0.005
+    freeze: tuple[int, ...] = ()
+
+
+def compressed(peak: float, syncs: int, bits: float) -> Row:
+    """Return a row whose messages also hold a scale, a seed or a rounded-up count for each of the tiny tensors."""
+    return Row(peak, syncs, bits, tolerance=0.05)
+
+
+@dataclass(frozen=True, eq=False)
+class Rehearsal:
+    """Rows of a table that are shortened alike.
+
+    Attributes:
+        table: the file of ``conf/table``.
+        workers: the number of simulated workers.
+        images: the number of training images; None for translation.
+        overrides: the config overrides that shorten the runs.
+        steps: the number of steps that result.
+        rates: the learning rate at some steps, as a fraction of its peak.
+        rows: what each experiment must show.
+    """
+
+    table: str
+    workers: int
+    images: int | None
+    overrides: str
+    steps: int
+    rates: dict[int, float]
+    rows: dict[str, Row]
+
+
+# The copies of a message that a worker sends in one sync. With two workers, an all-reduce sends one.
+ALL_REDUCE, PEER, RING = 4 / 3, 1, 2  # of three workers
+
+FLOAT = 32
+THREE_BITS = 3 + 32 / 512  # and a scale for each 512 elements
+SIGNS_OF_TOP_1 = 0.01 * (1 + 8.6) + 0.02  # a sign and an Elias-Fano index for each, and five tensors' scales
+
+RARE_VALIDATION = "trainer.check_val_every_n_epoch=25"
+
+# SlowMo, Table 1 ------------------------------------------------------------------------------------------------------
+
+CIFAR10 = Rehearsal(
+    "cifar10", 3, 1536, f"trainer.limit_train_batches=2 {RARE_VALIDATION}", 400,
+    # 200 epochs: five of warm-up from 1/16, and drops at 100, 150 and 175.
+    {0: 0.1477, 9: 0.9148, 10: 1, 199: 1, 200: 0.1, 299: 0.1, 300: 0.01, 349: 0.01, 350: 0.001, 399: 0.001},
+    {
+        "cifar10/slowmo_osgp": Row(1.6, 400, FLOAT * (367 * PEER + 33 * ALL_REDUCE), 33, 0.6),
+        "cifar10/local_sgd": Row(1.6, 33, FLOAT * 33 * ALL_REDUCE),
+        "cifar10/slowmo_local_sgd": Row(1.6, 33, FLOAT * 33 * ALL_REDUCE, 33, 0.7),
+        "cifar10/osgp": Row(1.6, 400, FLOAT * 400 * PEER),
+        "cifar10/sgp": Row(1.6, 400, FLOAT * 400 * PEER),
+        "cifar10/slowmo_sgp": Row(1.6, 400, FLOAT * (367 * PEER + 33 * ALL_REDUCE), 33, 0.6),
+        "cifar10/ar_sgd": Row(1.6, 400, FLOAT * 400 * ALL_REDUCE),
+        "cifar10/slowmo_ar_sgd": Row(1.6, 400, FLOAT * 400 * ALL_REDUCE, 33, 0.6),
+    },
+)  # fmt: skip
+
+IMAGENET = Rehearsal(
+    "imagenet", 3, 2304, f"trainer.limit_train_batches=3 {RARE_VALIDATION}", 270,
+    # 90 epochs: five of warm-up from 1/32, and drops at 30, 60 and 80.
+    {0: 0.0918, 14: 0.9395, 15: 1, 89: 1, 90: 0.1, 179: 0.1, 180: 0.01, 239: 0.01, 240: 0.001, 269: 0.001},
+    {
+        "imagenet/slowmo_sgp": Row(3.2, 270, FLOAT * (265 * PEER + 5 * ALL_REDUCE), 5, 0.6),
+        "imagenet/local_sgd": Row(3.2, 22, FLOAT * 22 * ALL_REDUCE),
+        "imagenet/slowmo_local_sgd": Row(3.2, 22, FLOAT * 22 * ALL_REDUCE, 22, 0.7),
+        "imagenet/osgp": Row(3.2, 270, FLOAT * 270 * PEER),
+        "imagenet/slowmo_osgp": Row(3.2, 270, FLOAT * (265 * PEER + 5 * ALL_REDUCE), 5, 0.6),
+        "imagenet/sgp": Row(3.2, 270, FLOAT * 270 * PEER),
+        "imagenet/ar_sgd": Row(3.2, 270, FLOAT * 270 * ALL_REDUCE),
+        "imagenet/slowmo_ar_sgd": Row(3.2, 270, FLOAT * 270 * ALL_REDUCE, 5, 0.6),
+        # Double averaging also all-reduces the momentum.
+        "imagenet/double_averaging_local_sgd": Row(3.2, 22, FLOAT * 22 * 2 * ALL_REDUCE),
+        "imagenet/double_averaging_sgp": Row(3.2, 270, FLOAT * (265 * PEER + 5 * 2 * ALL_REDUCE)),
+        "imagenet/slowmo_sgp_noaverage": Row(3.2, 270, FLOAT * 270 * PEER, 5, 0.6),
+    },
+)  # fmt: skip
+
+# A transformer would take minutes for each warm-up of 4,000 steps, so a classifier stands in. Multi30k's rows have one.
+WMT16_AS_DIGITS = "data=digits model=mlp ~data.max_tokens metric=test/loss mode=min trainer.check_val_every_n_epoch=5"
+
+WMT16_RATES = {0: 1e-4, 2000: 0.5, 3960: 0.99, 4000: 1, 4099: 0.9879}
+"""From 1e-7 to 1e-3 in 4,000 steps, and then the inverse square root."""
+
+WMT16 = Rehearsal(
+    "wmt16", 2, 164 * 2 * 16, WMT16_AS_DIGITS, 25 * 164, WMT16_RATES,
+    {
+        "wmt16/slowmo_local_adam": Row(1e-3, 341, FLOAT * 341, 341, 0.5),
+        "wmt16/local_adam": Row(1e-3, 341, FLOAT * 341),
+        "wmt16/sgp": Row(1e-3, 4100, FLOAT * 4100),
+        "wmt16/slowmo_sgp": Row(1e-3, 4100, FLOAT * 4100, 85, 0.5),
+        "wmt16/slowmo_sgp_noaverage": Row(1e-3, 4100, FLOAT * 4100, 85, 0.6),
+        "wmt16/ar_adam": Row(1e-3, 4100, FLOAT * 4100),
+    },
+)  # fmt: skip
+
+# SlowMo, Table 1 at small scale ---------------------------------------------------------------------------------------
+
+# Each worker has as many images as one of the table's 32, so that an epoch keeps its number of steps.
+CIFAR10_SHARE, TINY_IMAGENET_SHARE = 3 * 50_000 // 32, 3 * 100_000 // 32
+
+CIFAR10_WARM_UP = {0: 0.07776, 30: 0.5354, 59: 0.9779, 61: 1}
+"""60 steps, or exactly 0.31 epochs of 195, from 1/16."""
+
+CIFAR10_SCALED_RATES = CIFAR10_WARM_UP | {119: 1, 120: 0.1, 179: 0.1, 180: 0.01, 209: 0.01, 210: 0.001, 239: 0.001}
+
+CIFAR10_SCALED = Rehearsal(
+    "cifar10_scaled", 3, CIFAR10_SHARE, "trainer.max_steps=240", 240, CIFAR10_SCALED_RATES,
+    {
+        "cifar10_scaled/slowmo_local_sgd": Row(0.02, 20, FLOAT * 20 * ALL_REDUCE, 19, 0.7),
+        "cifar10_scaled/local_sgd": Row(0.02, 20, FLOAT * 20 * ALL_REDUCE),
+        "cifar10_scaled/osgp": Row(0.02, 240, FLOAT * 240 * PEER),
+        "cifar10_scaled/slowmo_osgp": Row(0.01, 240, FLOAT * (220 * PEER + 20 * ALL_REDUCE), 19, 0.7),
+        "cifar10_scaled/sgp": Row(0.04, 240, FLOAT * 240 * PEER),
+        "cifar10_scaled/slowmo_sgp": Row(0.02, 240, FLOAT * (220 * PEER + 20 * ALL_REDUCE), 19, 0.5),
+        "cifar10_scaled/ar_sgd": Row(0.02, 240, FLOAT * 240 * ALL_REDUCE),
+    },
+)  # fmt: skip
+
+# Every other step, lean sends a fragment: each parameter every 6 steps, every 12 from step 400, and 24 from 1,200.
+CIFAR10_SCALED_LEAN = Rehearsal(
+    "cifar10_scaled", 3, CIFAR10_SHARE, "trainer.max_steps=1440", 1440,
+    CIFAR10_WARM_UP | {719: 1, 720: 0.1, 1079: 0.1, 1080: 0.01, 1259: 0.01, 1260: 0.001},
+    {"cifar10_scaled/lean": compressed(0.02, 720, THREE_BITS * ALL_REDUCE * (400 / 6 + 800 / 12 + 240 / 24))},
+)  # fmt: skip
+
+CIFAR10_GOSSIP = Rehearsal(
+    "cifar10_gossip", 3, CIFAR10_SHARE, "trainer.max_steps=240", 240, CIFAR10_SCALED_RATES,
+    {
+        "cifar10_gossip/osgp": Row(0.02, 240, FLOAT * 240 * PEER),
+        "cifar10_gossip/slowmo_osgp": Row(0.04, 240, FLOAT * (220 * PEER + 20 * ALL_REDUCE), 19, 0.7),
+        "cifar10_gossip/sgp": Row(0.04, 240, FLOAT * 240 * PEER),
+        "cifar10_gossip/slowmo_sgp": Row(0.02, 240, FLOAT * (220 * PEER + 20 * ALL_REDUCE), 19, 0.7),
+    },
+)  # fmt: skip
+
+TINY_IMAGENET_WARM_UP = {0: 0.03927, 60: 0.5207, 118: 0.9861, 120: 1}
+"""120 steps, or exactly 0.307 epochs of 390, from 1/32."""
+
+IMAGENET_SCALED = Rehearsal(
+    "imagenet_scaled", 3, TINY_IMAGENET_SHARE, "trainer.max_steps=432", 432,
+    TINY_IMAGENET_WARM_UP | {143: 1, 144: 0.1, 287: 0.1, 288: 0.01, 383: 0.01, 384: 0.001, 431: 0.001},
+    {
+        "imagenet_scaled/local_sgd": Row(0.08, 36, FLOAT * 36 * ALL_REDUCE),
+        "imagenet_scaled/slowmo_local_sgd": Row(0.08, 36, FLOAT * 36 * ALL_REDUCE, 35, 0.7),
+        "imagenet_scaled/sgp": Row(0.08, 432, FLOAT * 432 * PEER),
+        "imagenet_scaled/slowmo_sgp": Row(0.08, 432, FLOAT * (423 * PEER + 9 * ALL_REDUCE), 8, 0.6),
+        "imagenet_scaled/ar_sgd": Row(0.16, 432, FLOAT * 432 * ALL_REDUCE),
+        "imagenet_scaled/double_averaging_local_sgd": Row(0.08, 36, FLOAT * 36 * 2 * ALL_REDUCE),
+    },
+)  # fmt: skip
+
+IMAGENET_SCALED_LEAN = Rehearsal(
+    "imagenet_scaled", 3, TINY_IMAGENET_SHARE, "trainer.max_steps=1440", 1440,
+    TINY_IMAGENET_WARM_UP | {479: 1, 480: 0.1, 959: 0.1, 960: 0.01, 1279: 0.01, 1280: 0.001},
+    {"imagenet_scaled/lean": compressed(0.16, 720, THREE_BITS * ALL_REDUCE * (400 / 6 + 800 / 12 + 240 / 24))},
+)  # fmt: skip
+
+MULTI30K_RATES = {0: 0, 120: 0.5, 239: 0.9958, 240: 1, 269: 0.9446}
+"""From nearly 0 in 240 steps, and then the inverse square root."""
+
+MULTI30K_SCALED = Rehearsal(
+    "multi30k_scaled", 2, None, "trainer.max_steps=270", 270, MULTI30K_RATES,
+    {
+        "multi30k_scaled/slowmo_local_adam": Row(0.01, 22, FLOAT * 22, 22, 0.4),
+        "multi30k_scaled/local_adam": Row(0.02, 22, FLOAT * 22),
+        "multi30k_scaled/ar_adam": Row(0.01, 270, FLOAT * 270),
+    },
+)  # fmt: skip
+
+MULTI30K_SCALED_LEAN = Rehearsal(
+    "multi30k_scaled", 2, None, "trainer.max_steps=496", 496, MULTI30K_RATES | {495: 0.6963},
+    {"multi30k_scaled/lean": compressed(0.01, 248, THREE_BITS * (400 / 6 + 96 / 12))},
+)  # fmt: skip
+
+MULTI30K_LONG = Rehearsal(
+    "multi30k_long", 2, None, "trainer.max_steps=270", 270, MULTI30K_RATES,
+    {"multi30k_long/local_adam": Row(0.017, 22, FLOAT * 22), "multi30k_long/sgp": Row(0.024, 270, FLOAT * 270)},
+)  # fmt: skip
+
+# The slow momentum rises to 0.5 within 100 slow updates.
+MULTI30K_LONG_SLOWMO = Rehearsal(
+    "multi30k_long", 2, None, "trainer.max_steps=1215", 1215, MULTI30K_RATES | {960: 0.5},
+    {
+        "multi30k_long/slowmo_local_adam": Row(0.02, 101, FLOAT * 101, 101, 0.5),
+        "multi30k_long/slowmo_sgp": Row(0.02, 1215, FLOAT * 1215, 101, 0.5),
+    },
+)  # fmt: skip
+
+# Compressed communication ---------------------------------------------------------------------------------------------
+
+CHOCO = Rehearsal(
+    "choco", 3, 384, RARE_VALIDATION, 300,
+    # 300 epochs: five of warm-up from 1/16, and drops at 150 and 225.
+    {0: 0.21875, 4: 0.84375, 5: 1, 149: 1, 150: 0.1, 224: 0.1, 225: 0.01, 299: 0.01},
+    {
+        # The authors do not count QSGD's sign.
+        "choco/qsgd_4bit": compressed(1.6, 300, 300 * RING * 5),
+        "choco/qsgd_2bit": compressed(1.6, 300, 300 * RING * 3),
+        "choco/qsgd_8bit": compressed(1.6, 300, 300 * RING * 9),
+        "choco/qsgd_16bit": compressed(1.6, 300, 300 * RING * 16),
+        "choco/all_reduce": Row(1.6, 300, FLOAT * 300 * ALL_REDUCE),
+        "choco/random_50": compressed(1.6, 300, 300 * RING * 0.5 * FLOAT),
+        "choco/random_10": compressed(1.6, 300, 300 * RING * 0.1 * FLOAT),
+        "choco/random_1": compressed(1.6, 300, 300 * RING * 0.01 * FLOAT),
+        # An index takes 2 + log2(1 / fraction) bits, or all indices take a bitmap.
+        "choco/top_50": compressed(1.6, 300, 300 * RING * (0.5 * FLOAT + 1)),
+        "choco/top_10": compressed(1.6, 300, 300 * RING * 0.1 * (FLOAT + 5.3)),
+        "choco/top_1": compressed(1.6, 300, 300 * RING * 0.01 * (FLOAT + 8.6)),
+        "choco/sign": compressed(1.6, 300, 300 * RING * 1),
+    },
+)  # fmt: skip
+
+SQUARM = Rehearsal(
+    "squarm", 3, 1536, f"trainer.limit_train_batches=2 {RARE_VALIDATION}", 600,
+    # 300 epochs: five of warm-up, and drops to a fifth at 150 and 225.
+    {0: 0.09091, 9: 0.9091, 10: 1, 299: 1, 300: 0.2, 449: 0.2, 450: 0.04, 599: 0.04},
+    {
+        "squarm/squarm_sgd": compressed(0.1, 120, 120 * RING * SIGNS_OF_TOP_1),
+        "squarm/sparq_sgd": compressed(0.1, 120, 120 * RING * SIGNS_OF_TOP_1),
+        "squarm/choco_sgd": compressed(0.1, 600, 600 * RING * SIGNS_OF_TOP_1),
+        "squarm/dpsgd": Row(0.1, 600, FLOAT * 600 * RING),
+    },
+)  # fmt: skip
+
+QPRSGD = Rehearsal(
+    "qprsgd", 3, 1536, f"trainer.limit_train_batches=2 {RARE_VALIDATION}", 400,
+    # 200 epochs: five of warm-up, and drops at 100 and 150.
+    {0: 0.09091, 9: 0.9091, 10: 1, 199: 1, 200: 0.1, 299: 0.1, 300: 0.01, 399: 0.01},
+    {
+        "qprsgd/ring": compressed(0.1, 33, 33 * ALL_REDUCE * THREE_BITS),
+        "qprsgd/gossip": compressed(0.1, 33, 33 * RING * THREE_BITS),
+        "qprsgd/local_sgd": Row(0.1, 33, FLOAT * 33 * ALL_REDUCE),
+    },
+)  # fmt: skip
+
+APMSQUEEZE = Rehearsal(
+    "apmsqueeze", 2, 8 * 2 * 128, RARE_VALIDATION, 1600,
+    # 200 epochs without a warm-up, and a drop at 100.
+    {0: 1, 799: 1, 800: 0.1, 1599: 0.1},
+    {
+        "apmsqueeze/resnet18": Row(1e-3, 1600, FLOAT * 1440 + 160, freeze=(1440,)),
+        "apmsqueeze/resnet18_adam": Row(1e-3, 1600, FLOAT * 1600),
+    },
+)  # fmt: skip
+
+# A quarter of the run is over before the rate peaks, so the freeze follows the first step at a lower rate.
+APMSQUEEZE_WMT16 = Rehearsal(
+    "apmsqueeze_wmt16", 2, 164 * 2 * 16, WMT16_AS_DIGITS, 25 * 164, WMT16_RATES,
+    {"wmt16/apmsqueeze": Row(1e-3, 4100, FLOAT * 4002 + 98, freeze=(4001, 4002))},
+)  # fmt: skip
+
+# The papers' claims on MNIST, at full length. Each worker has as many images as one of the table's. -------------------
+
+MNIST_SLOWMO = Rehearsal(
+    "mnist_slowmo", 3, 3 * 60_000 // 16, "", 351,
+    # Three epochs of 117 steps: a quarter of one for the warm-up, and drops after 1/2, 3/4 and 7/8 of all.
+    {0: 0.03306, 29: 0.9917, 30: 1, 175: 1, 176: 0.1, 263: 0.1, 264: 0.01, 307: 0.01, 308: 0.001, 350: 0.001},
+    {
+        "mnist_slowmo/lean": compressed(0.2, 175, THREE_BITS * ALL_REDUCE * 350 / 6),
+        "mnist_slowmo/local_sgd": Row(0.1, 29, FLOAT * 29 * ALL_REDUCE),
+        "mnist_slowmo/slowmo_local_sgd": Row(0.05, 29, FLOAT * 29 * ALL_REDUCE, 29, 0.6),
+        "mnist_slowmo/sgp": Row(0.2, 351, FLOAT * 351 * PEER),
+        "mnist_slowmo/slowmo_sgp": Row(0.1, 351, FLOAT * (322 * PEER + 29 * ALL_REDUCE), 29, 0.6),
+        "mnist_slowmo/osgp": Row(0.2, 351, FLOAT * 351 * PEER),
+        "mnist_slowmo/slowmo_osgp": Row(0.1, 351, FLOAT * (322 * PEER + 29 * ALL_REDUCE), 29, 0.6),
+    },
+)  # fmt: skip
+
+MNIST_RATES = {0: 0.04098, 23: 0.9836, 24: 1, 135: 0.8524, 246: 0.4989, 467: 0}
+"""Two epochs of 234 steps: a tenth of one for the warm-up, and then a cosine."""
+
+MNIST_LEAN = THREE_BITS * (400 / 6 + 68 / 12)
+
+MNIST_SQUARM = Rehearsal(
+    "mnist_squarm", 3, 3 * 60_000 // 8, "", 468, MNIST_RATES,
+    {
+        "mnist_squarm/sparq_sgd": compressed(0.2, 93, 93 * RING * SIGNS_OF_TOP_1),
+        "mnist_squarm/squarm_sgd": compressed(0.04, 93, 93 * RING * SIGNS_OF_TOP_1),
+        "mnist_squarm/choco_sgd": compressed(0.2, 468, 468 * RING * SIGNS_OF_TOP_1),
+        "mnist_squarm/dpsgd": Row(0.2, 468, FLOAT * 468 * RING),
+        "mnist_squarm/lean": compressed(0.2, 234, MNIST_LEAN * ALL_REDUCE),
+    },
+)  # fmt: skip
+
+MNIST_QPRSGD = Rehearsal(
+    "mnist_qprsgd", 3, 3 * 60_000 // 8, "", 468, MNIST_RATES,
+    {
+        "mnist_qprsgd/gossip": compressed(0.4, 39, 39 * RING * THREE_BITS),
+        "mnist_qprsgd/ring": compressed(0.4, 39, 39 * ALL_REDUCE * THREE_BITS),
+        "mnist_qprsgd/local_sgd": Row(0.4, 39, FLOAT * 39 * ALL_REDUCE),
+        "mnist_qprsgd/allreduce": Row(0.4, 468, FLOAT * 468 * ALL_REDUCE),
+        "mnist_qprsgd/lean": compressed(0.4, 234, MNIST_LEAN * ALL_REDUCE),
+    },
+)  # fmt: skip
+
+MNIST_APMSQUEEZE = Rehearsal(
+    "mnist_apmsqueeze", 2, 2 * 60_000 // 8, "", 468, MNIST_RATES,
+    {
+        "mnist_apmsqueeze/apmsqueeze": Row(0.016, 468, FLOAT * 70 + 398 * 1.02, freeze=(70,)),  # signs and scales
+        "mnist_apmsqueeze/adam": Row(0.016, 468, FLOAT * 468),
+        "mnist_apmsqueeze/lean": compressed(0.016, 234, MNIST_LEAN),
+    },
+)  # fmt: skip
+
+REHEARSALS = (
+    *(CIFAR10, IMAGENET, WMT16, CIFAR10_SCALED, CIFAR10_SCALED_LEAN, CIFAR10_GOSSIP),
+    *(IMAGENET_SCALED, IMAGENET_SCALED_LEAN, MULTI30K_SCALED, MULTI30K_SCALED_LEAN, MULTI30K_LONG),
+    *(MULTI30K_LONG_SLOWMO, CHOCO, SQUARM, QPRSGD, APMSQUEEZE, APMSQUEEZE_WMT16),
+    *(MNIST_SLOWMO, MNIST_SQUARM, MNIST_QPRSGD, MNIST_APMSQUEEZE),
+)
+"""CI runs the first row of each table."""
+
+OF_NO_PAPER = {
+    *("digits", "digits_tau_sweep", "cifar10_small", "cifar10_small_tau_sweep", "cifar10_tau_sweep"),
+    *("multi30k", "text"),
+}
+"""The tables that stand for no table or claim of a paper, and are not rehearsed."""

@@ -1,0 +1,124 @@
+"""Follows every row of the papers' tables through its schedule, with ``slowmo-reproduce`` on a tiny network.
+
+Each row keeps its optimizer, schedule, algorithm and batch size. ``make rehearse`` runs all; CI runs one per table.
+"""
+
+from __future__ import annotations
+
+import csv
+import math
+from collections.abc import Callable
+from functools import cache
+from importlib.util import find_spec
+from pathlib import Path
+from statistics import fmean
+
+import pytest
+
+from recipes.reproduce import pool
+from recipes.reproduce.__main__ import main as reproduce
+from recipes.reproduce.tables import TABLES
+from recipes.storage.record import METRICS, Record
+from tests.recipes.rehearsal import stand_ins
+from tests.recipes.rehearsal.expected import OF_NO_PAPER, REHEARSALS, Rehearsal
+
+REHEARSAL_OF = {experiment: rehearsal for rehearsal in REHEARSALS for experiment in rehearsal.rows}
+
+IN_CI = {rehearsal.table: next(iter(rehearsal.rows)) for rehearsal in reversed(REHEARSALS)}.values()
+
+COMMON = (
+    *("trainer.accelerator=cpu", "trainer.log_every_n_steps=1", "trainer.enable_progress_bar=false"),
+    *("callbacks=default", f"+callbacks.slow_updates._target_={stand_ins.__name__}.LogSlowUpdates"),
+)
+
+CLASSIFIER = (
+    f"data._target_={stand_ins.__name__}.RepeatedDigits",
+    f"model.network._target_={stand_ins.__name__}.classifier",
+)
+
+TRANSFORMER = (
+    *("data.text=null", "model.generation.max_len_b=0", "model.settings.encoder_embed_dim=32"),
+    *("model.settings.encoder_attention_heads=1", "model.settings.decoder_attention_heads=1"),
+)
+
+
+def test_every_row_of_a_papers_table_has_a_rehearsal():
+    tables = TABLES.keys() - OF_NO_PAPER
+    assert {rehearsal.table for rehearsal in REHEARSALS} == tables
+    assert REHEARSAL_OF.keys() == {experiment for table in tables for experiment in TABLES[table].experiments}
+
+
+@pytest.fixture(scope="module")
+def rehearsed(request, tmp_path_factory) -> Callable[[str], Path]:
+    """A function that returns the folder of a row's run. One command trains the selected rows of each rehearsal."""
+    selected = {item.callspec.id for item in request.session.items if "rehearsed" in getattr(item, "fixturenames", ())}
+
+    @cache
+    def corpus() -> Path:
+        return stand_ins.write_counting(tmp_path_factory.mktemp("corpus"), sentences=4000)
+
+    @cache
+    def train(rehearsal: Rehearsal) -> Path:
+        folder = tmp_path_factory.mktemp(rehearsal.table)
+        rows = [name.replace("/", "_") for name in rehearsal.rows if name in selected]
+        options = ["--rows", ",".join(rows), "--seeds", "1", "--folder", str(folder)]
+        options += ["--launch", "simulated", "--workers", str(rehearsal.workers)]
+        if rehearsal.images is None:
+            task = [*TRANSFORMER, f"data.root={corpus()}"]
+        else:
+            task = [*CLASSIFIER, f"+data.images={rehearsal.images}"]
+        with pytest.MonkeyPatch.context() as patch:
+            # The runs stay in this process, which saves each command the import of torch.
+            patch.setattr(
+                "recipes.reproduce.__main__.train_all", lambda jobs, _: [*filter(None, map(pool._train, jobs))]
+            )
+            if len(rows) == 1:  # its report would take as long as the run
+                patch.setattr("recipes.report.__main__.main", lambda *_: None)
+            reproduce([rehearsal.table, *options, *COMMON, *task, *rehearsal.overrides.split()])
+        assert len(rows) == 1 or (folder / rehearsal.table / "report/learning_rate.png").is_file()
+        return folder / rehearsal.table
+
+    return lambda experiment: train(REHEARSAL_OF[experiment]) / experiment.replace("/", "_") / "seed_1"
+
+
+def logged(folder: Path, *names: str) -> list[tuple[int, float]]:
+    """Return each step at which a run has logged one of some metrics, with the value."""
+    with (folder / METRICS).open(newline="") as file:
+        return [(int(row["step"]), float(row[name])) for row in csv.DictReader(file) for name in names if row.get(name)]
+
+
+def total(folder: Path, name: str) -> float:
+    return sum(value for _, value in logged(folder, name))
+
+
+@pytest.mark.parametrize(
+    "experiment", [pytest.param(name, marks=[] if name in IN_CI else pytest.mark.slow) for name in REHEARSAL_OF]
+)
+def test_a_row_trains_what_its_file_says(experiment, rehearsed):
+    rehearsal = REHEARSAL_OF[experiment]
+    if rehearsal.images is None and find_spec("fairseq") is None:
+        pytest.skip("fairseq is not installed: pip install 'lightning-slowmo[translation]'")
+    row, folder = rehearsal.rows[experiment], rehearsed(experiment)
+    record = Record.read(folder)
+    assert (record.steps, record.workers) == (rehearsal.steps, rehearsal.workers)
+
+    rates = {step: rate / row.peak for step, rate in logged(folder, "train/lr", "train/lr/pg1")}
+    assert {step: rates[step] for step in rehearsal.rates} == pytest.approx(rehearsal.rates, rel=1e-3, abs=2e-5)
+    assert max(rates.values()) == pytest.approx(1, rel=1e-3)
+
+    assert logged(folder, "sync/count")[-1][1] == row.syncs
+    betas = [*dict(logged(folder, stand_ins.SLOW_MOMENTUM)).values()]
+    assert (len(betas), betas[-1] if betas else None) == (row.slow_updates, pytest.approx(row.beta))
+    freezes = {step for _, step in logged(folder, "sync/freeze_step")}
+    assert len(freezes) == bool(row.freeze)
+    assert freezes <= set(row.freeze)
+
+    sent = 1 - total(folder, "sync/skipped") / row.syncs
+    assert sent > 0
+    bits = 8 * total(folder, "sync/payload_bytes") / record.parameters
+    assert bits == pytest.approx(sent * row.bits, rel=row.tolerance)
+
+    losses = [loss for _, loss in logged(folder, "train/loss")]
+    assert all(map(math.isfinite, losses))
+    assert fmean(losses[-20:]) < losses[0] / 2
+    assert record.metrics["test/loss"] < losses[0] / 2, "of the averaged model"
