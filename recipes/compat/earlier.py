@@ -18,6 +18,8 @@ REMOVED = {
 EARLIER_WARM_UP = "callbacks.earlier_warm_up._target_"
 """The setting that keeps the warm-up of 0.10 and earlier: a class of :mod:`recipes.compat.schedules`."""
 
+ENDLESS_WARM_UP, SHORT_WARM_UP = "recipes.compat.schedules.EndlessWarmUp", "recipes.compat.schedules.ShortWarmUp"
+
 
 def ignoring_removed_options(command: Callable[[], Any]) -> Callable[[], Any]:
     """Make a Hydra command accept overrides of removed keys, with a warning."""
@@ -61,9 +63,9 @@ def with_earlier_warm_up(settings: dict[str, Any], versions: Mapping[str, Any]) 
     if not release or release > (0, 10) or not has_warm_up:
         return settings
     if settings.get("trainer.max_epochs", -1) == -1 and settings.get("trainer.max_steps", -1) != -1:
-        return settings | {EARLIER_WARM_UP: "recipes.compat.schedules.EndlessWarmUp"}
+        return settings | {EARLIER_WARM_UP: ENDLESS_WARM_UP}
     if settings.get("trainer.accumulate_grad_batches", 1) > 1:
-        return settings | {EARLIER_WARM_UP: "recipes.compat.schedules.ShortWarmUp"}
+        return settings | {EARLIER_WARM_UP: SHORT_WARM_UP}
     return settings
 
 

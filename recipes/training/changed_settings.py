@@ -142,7 +142,7 @@ class ApplyChangedSettings(L.Callback):
         changed = {name: value for group in changes for name, value in group.items()}
         if switches := [name for name, value in changed.items() if _is_switch(value) and name != "nesterov"]:
             raise self._refusal(self._causes(switches), "the optimizer's saved state depends on it")
-        if not all(isinstance(scheduler, LambdaLR) for scheduler in schedulers):
+        if not all(map(_is_function_of_step, schedulers)):
             replaced = [key for key in self._changed if key.startswith("schedule.")]
             replaced += self._causes(RATES) if changed.keys() & RATES else []
             if replaced:
@@ -150,7 +150,7 @@ class ApplyChangedSettings(L.Callback):
         for group, own in zip(optimizer.param_groups, changes, strict=False):
             group.update({name: tuple(value) if isinstance(value, list) else value for name, value in own.items()})
         for scheduler in schedulers:
-            if isinstance(scheduler, LambdaLR):
+            if _is_function_of_step(scheduler):
                 _refresh(scheduler)
 
     def on_fit_end(self, trainer: L.Trainer, pl_module: L.LightningModule) -> None:
@@ -195,6 +195,11 @@ def _hyperparameters(group: Mapping[str, Any]) -> dict[str, Any]:
 def _is_switch(value: Any) -> bool:
     """Return whether a hyperparameter selects a variant of an optimizer, as ``amsgrad`` and ``fused`` do."""
     return value is None or isinstance(value, (bool, str))
+
+
+def _is_function_of_step(scheduler: Any) -> bool:
+    """Return whether a checkpoint restores only a scheduler's step. ``LambdaLR`` also saves a callable's attributes."""
+    return isinstance(scheduler, LambdaLR) and not any(scheduler.state_dict()["lr_lambdas"])
 
 
 def _refresh(scheduler: LambdaLR) -> None:

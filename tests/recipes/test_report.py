@@ -195,7 +195,7 @@ def test_the_report_page_is_self_contained(outputs, tmp_path):
     assert not parser.tags & {"script", "link", "img", "iframe", "object"}
     assert "@import" not in page
     assert not re.search(r"url\((?!#)", page)
-    assert page.count("<svg") == 5
+    assert page.count("<svg") == 6
     assert INK not in page
     assert "currentColor" in page
     assert "prefers-color-scheme: dark" in page

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import tarfile
 from functools import partial
 from pathlib import Path
@@ -147,9 +146,17 @@ def test_further_seeds_of_a_row_that_0_10_started_have_its_rates_and_join_it_in_
     assert sorted(list(each.values) for each in problem.groups) == [[1, 2, 3], [4]]
 
 
+def test_a_finished_run_without_its_warm_up_does_not_count_as_a_trial_with_one(runs_of_0_10):
+    run = runs_of_0_10 / "steps/seed_1"
+    words = overrides_of(run)
+    assert Job("", run, (*words, *legacy_overrides(run.parent, words))).done
+    with pytest.raises(SystemExit, match="whose warm-up never ended"):
+        assert Job("", run, words).done
+
+
 def test_a_row_of_a_scaled_table_that_0_10_started_keeps_its_rate_and_its_osgp(runs_of_0_10):
     run = runs_of_0_10 / "cifar10_scaled_osgp/seed_1"
     config = OmegaConf.to_container(with_legacy_settings(composed(Job("", run, overrides_of(run)))))
-    assert math.isclose(config["optimizer"]["lr"], 0.32)
+    assert config["optimizer"]["lr"] == 0.32
     assert config["callbacks"]["earlier_warm_up"] == {"_target_": "recipes.compat.schedules.EndlessWarmUp"}
     assert config["strategy"]["algorithm"] == saved_config(run)["strategy"]["algorithm"]
