@@ -51,6 +51,7 @@ class Connections(ByteCounts):
         self._control_work: Any = None  # the latest control all-gather, which may still be in flight
         self._works: dict[object, list[Any]] = {}  # the operations in flight, which keep their groups' sockets open
         self._watchdog: Watchdog | None = None
+        self._calls: list[Any] = []  # the ThreadedCalls of gossip, which have process groups of their own
 
     @property
     def peers(self) -> list[int]:
@@ -78,6 +79,7 @@ class Connections(ByteCounts):
         """Wait for an operation. With NCCL, poll on the host: the GPU would wait forever for a lost worker.
 
         gloo detects a lost worker at once, so an in-flight control all-gather fails, and its error is raised here.
+        Gossip has none in flight, and probes the other processes instead.
         """
         start, pause = time.monotonic(), 2e-5
         while self.over_nccl and not on_background_thread() and not work.is_completed():
@@ -87,6 +89,8 @@ class Connections(ByteCounts):
                 raise RuntimeError(f"no answer within {self.timeout}")
             if self._control_work is not None and self._control_work.is_completed():
                 self._control_work.wait()
+            for calls in self._calls:
+                calls.probe(time.monotonic() - start)
             time.sleep(pause)
             pause = min(2 * pause, 1e-3)
         work.wait()
@@ -126,6 +130,8 @@ class Connections(ByteCounts):
         cause = f"Rank {self.control.rank()} on {socket.gethostname()} failed with {type(error).__name__}"
         if isinstance(error, Exception) and not isinstance(error, SyncError):
             log.error("%s: %s", cause, error, exc_info=error if self.over_nccl else None)
+        for calls in self._calls:
+            calls.abort()
         if self._watchdog:
             self._watchdog.report_failure(cause)
             self._watchdog.stop()
@@ -143,6 +149,8 @@ class Connections(ByteCounts):
         # gloo closes its sockets with the last reference. These would also keep the store and its addresses alive.
         self._watchdog = self._control_work = None
         self._works.clear()
+        while self._calls:
+            self._calls.pop().close()
         groups, self.control = [self.control], None
         if self._relay:
             groups += self._relay.release(JOIN_SECONDS)
