@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
+from functools import cache
+from itertools import compress
 from typing import Any, Literal, get_args
 
 import numpy as np
@@ -28,11 +30,12 @@ from lightning_slowmo.communication.buckets import (
     wait_for,
 )
 from lightning_slowmo.communication.sharding import sharding_of
-from lightning_slowmo.communication.workers import SimulatedWorkers, Workers
+from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, SignTopK, TopK, check_compressor
 from lightning_slowmo.runtime.all_reduce.compressed import bucket_generator
 from lightning_slowmo.runtime.all_reduce.workspace import Scratch
 from lightning_slowmo.runtime.base import Algorithm, Runtime, average
+from lightning_slowmo.runtime.gossip_base import GossipRuntime
 from lightning_slowmo.runtime.kernels import PLAIN, Kernels, kernels_for_messages
 from lightning_slowmo.runtime.kernels.codec import Codec
 from lightning_slowmo.runtime.offload import on_device_of
@@ -41,6 +44,9 @@ from lightning_slowmo.topology import freeze, make
 
 InitialEstimate = Literal["model", "zero"]
 """The estimate of every worker's model before the first message: the initial model, or zero."""
+
+Sources = Callable[[], list[int]]
+"""Waits for the neighbours' triggers, and returns the neighbours that send a message in this round."""
 
 
 @dataclass(frozen=True)
@@ -74,7 +80,7 @@ class Threshold:
         return self.initial + self.growth * ((sync if self.until is None else min(sync, self.until)) // self.every)
 
 
-class CompressedGossip(Runtime):
+class CompressedGossip(GossipRuntime):
     """Runtime of compressed gossip with a fixed mixing matrix W.
 
     In :attr:`state`, ``h`` is h_i and ``Wh`` is sum_j w_ij h_j; the neighbours' estimates are not stored separately.
@@ -90,8 +96,6 @@ class CompressedGossip(Runtime):
 
     offloadable_keys = ("h", "Wh")
 
-    needs_fixed_workers = True
-
     _kernels: Kernels
 
     def __init__(
@@ -100,9 +104,10 @@ class CompressedGossip(Runtime):
         super().__init__(optimizer, workers, config.sync_every)
         self.config, self.gamma, self.cold_syncs = config, gamma, cold_syncs
         self.trigger = getattr(config, "trigger", Threshold())
-        self.W = make(config.topology, config.mixing).on(workers.size)
+        self.W = self.topology = make(config.topology, config.mixing).on(workers.size)
         self._kernels = kernels_for_messages(optimizer, config.compressor)
         self._scratch = Scratch(reuse=self._kernels is not PLAIN)
+        self._sends: list[Callable[[], object]] = []  # of the last round, which may still be in flight
 
     def start(self) -> None:
         """Initialize the estimates; the parameters are equal on all workers."""
@@ -110,22 +115,27 @@ class CompressedGossip(Runtime):
             h = local_tensor(p).to(precise(local_tensor(p).dtype), copy=True).mul_(self.syncs >= self.cold_syncs)
             self.state[p] |= {"h": h, "Wh": h.clone()}
 
-    finish = Runtime.restart
+    def finish(self) -> None:
+        """End training, once the neighbours have received the last messages."""
+        self._finish_sends(len(self._sends))
+        self.restart()
 
     def sync(self) -> None:
         """Send the compressed change if the trigger fires, and move towards the neighbours' estimates."""
         groups, i, C, kernels = self.trained_groups(), self.workers.rank, self.config.compressor, self._kernels
         self.steps_since_sync = 0
         # Compressed messages would need many rounds for an overwritten or a new tensor: it restarts from its average.
-        restarted = [p for group in groups for p in group if p in self.overwritten or "h" not in self.state[p]]
+        overwritten = self.overwritten if self.externally_modified else ()  # only once all workers know of it
+        restarted = [p for group in groups for p in group if p in overwritten or "h" not in self.state[p]]
         if restarted:
             average(self.workers, [restarted])
             for p in restarted:
                 self.state.pop(p, None)
             self.start()
-        triggered = self._triggered(groups)
         w_ii, sends, receives = self.W.exchange(i, self.syncs)
-        to, sources = [j for j, _ in sends if triggered[i]], {j: w_ij for j, w_ij in receives if triggered[j]}
+        w_i, earlier_sends = dict(receives), len(self._sends)
+        triggered, sources = self._exchange_triggers(groups, [j for j, _ in sends], [*w_i])
+        to = [j for j, _ in sends] if triggered else []
         generators: dict[Hashable, torch.Generator] = {}
         for x in buckets(groups):
             sharding = sharding_of(x.parameters[0])
@@ -133,18 +143,19 @@ class CompressedGossip(Runtime):
                 generators[sharding] = bucket_generator(self.config.seed, self, x)
             codec = kernels.codec(C, x.sizes, precise(x.tensors[0].dtype))
             with on_device_of(x, self.slow_bucket(x, "h")) as h, on_device_of(x, self.slow_bucket(x, "Wh")) as Wh:
-                message = codec.encode(self._difference(x, h), generators.get(sharding)) if triggered[i] else None
-                q = self._exchange(codec, message, to, list(sources), x.tensors[0].device)
-                if triggered[i]:
+                message = codec.encode(self._difference(x, h), generators.get(sharding)) if triggered else None
+                q = self._exchange(codec, message, to, sources, x.tensors[0].device)
+                if triggered:
                     q[i].add_to(h)
                     q[i].add_to(Wh, w_ii)
-                for j, w_ij in sources.items():
-                    q[j].add_to(Wh, w_ij)
+                for j in sources():
+                    q[j].add_to(Wh, w_i[j])
                 if self.gamma is None:
                     copy_each(x.tensors, Wh.tensors)
                 else:
                     kernels.add_difference(x, Wh, h, self.gamma)
-        self.skipped = int(not triggered[i])
+        self._finish_sends(earlier_sends)
+        self.skipped = int(not triggered)
         self.syncs += 1
         if self.syncs < self.cold_syncs:
             self.restart()
@@ -154,28 +165,40 @@ class CompressedGossip(Runtime):
 
     def _release(self) -> None:
         self._scratch.release()
+        self._sends.clear()
 
-    def _exchange(
-        self, codec: Codec, message: Tensor | None, to: list[int], sources: list[int], device: torch.device
-    ) -> Any:
-        """Collective: send a message, if any; return the decoded messages of this worker and its sources, by rank."""
-        workers = self.workers
-        payload = torch.empty(codec.nbytes, dtype=torch.uint8, device=device) if message is None else message
-        incoming, own = workers.send(payload, to, sources), None if message is None else codec.decode(message)
-        if isinstance(workers, SimulatedWorkers):  # equal payloads decode to equal bits, so one decoding serves all
-            return workers.gather_objects(own)
-        return {workers.rank: own} | dict(zip(sources, map(codec.decode, incoming()), strict=True))
-
-    def _triggered(self, groups: Sequence[Sequence[Tensor]]) -> list[bool]:
-        """Collective: return for each worker whether |x - h|² > c eta² over the whole model."""
+    def _exchange_triggers(
+        self, groups: Sequence[Sequence[Tensor]], to: list[int], sources: list[int]
+    ) -> tuple[bool, Sources]:
+        """Collective among peers: return whether |x - h|² > c eta² over the whole model, and the sources that send."""
         c, moved = self.trigger.at(self.syncs), 0.0
         if not c:
-            return [True] * self.workers.size
+            return True, lambda: sources
         for x in buckets(groups):
             eta = max(self.rates[x.group], 1e-30)
             moved += float(self._difference(x, self.slow_bucket(x, "h")).norm() / eta) ** 2
-        triggered = torch.tensor([moved > c], device=self.optimizer.param_groups[0]["params"][0].device)
-        return wait_for(self.workers.all_gather(triggered))[:, 0].tolist()
+        own = torch.tensor([moved > c], dtype=torch.uint8, device=self.optimizer.param_groups[0]["params"][0].device)
+        wait = self.workers.send(own, to, sources)  # in a node, this sets own to its first process's
+        return bool(own), cache(lambda: [*compress(sources, wait())])
+
+    def _exchange(
+        self, codec: Codec, message: Tensor | None, to: list[int], sources: Sources, device: torch.device
+    ) -> Any:
+        """Collective among peers: send a message, if any; return this worker's and its sources', decoded, by rank."""
+        workers = self.workers
+        payload = torch.empty(codec.nbytes, dtype=torch.uint8, device=device) if message is None else message
+        # A late trigger must not hold back the message for the other neighbours. NCCL can only send as it receives.
+        if self.trigger.at(self.syncs) and not workers.over_nccl:
+            self._sends.append(workers.send(payload, to, []))
+            to = []
+        incoming, own = workers.send(payload, to, sources()), None if message is None else codec.decode(message)
+        if workers._in_lockstep:  # equal payloads decode to equal bits, so one decoding serves all
+            return workers.gather_objects(own)
+        return {workers.rank: own} | dict(zip(sources(), map(codec.decode, incoming()), strict=True))
+
+    def _finish_sends(self, count: int) -> None:
+        for _ in range(count):
+            wait_for(self._sends.pop(0))
 
 
 def largest_consensus_step(

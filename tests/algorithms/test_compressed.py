@@ -174,7 +174,7 @@ def test_a_threshold_of_zero_always_sends_and_an_infinite_one_never(workers):
             for group in CHANGING.groups
         )
         sent = loud.engine.total.bytes_sent - silent.engine.total.bytes_sent
-        asked = syncs * (workers.size - 1)  # bytes in which the silent tell all others whether they send something
+        asked = syncs * min(2, workers.size - 1)  # the triggers that the silent workers send to their neighbours
         assert sent == syncs * min(2, workers.size - 1) * payload - asked
     if workers.size == 1:
         for estimate in ("model", "zero"):
