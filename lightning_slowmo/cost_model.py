@@ -90,7 +90,7 @@ GPU_BYTES_PER_SECOND = 1e12
 PEAK = {"ddp": 5.0, "slowmo": 7.6, "lean": 9.7}
 """A GPU's peak over a whole run in copies of the parameters, from ``benchmarks.memory``: float32, Adam, two workers."""
 
-HIDDEN = {"ddp": 0.6, "lean": 2.0, "lean_auto": 2.0, "osgp": 1.0, "slowmo_osgp": 1.0}
+HIDDEN = {"ddp": 0.6, "lean": 2.0, "lean_auto": 2.0, "osgp": 1.0, "slowmo_osgp": 1.0, "dpsgd": 1.0, "slowmo_dpsgd": 1.0}
 """Steps of computation that overlap with communication; for DDP, the backward pass's fraction of a step."""
 
 PARTS = {"lean": 12}

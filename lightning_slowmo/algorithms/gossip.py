@@ -36,9 +36,11 @@ from lightning_slowmo.communication.buckets import (
     local_tensor,
     pipeline,
     precise,
+    wait_for,
 )
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.runtime.base import Algorithm, Runtime
+from lightning_slowmo.runtime.gossip_base import GossipRuntime
 from lightning_slowmo.runtime.peer_exchange import PeerExchange
 from lightning_slowmo.runtime.schedules import Schedule
 from lightning_slowmo.topology import freeze, make
@@ -66,7 +68,8 @@ class Gossip(Algorithm):
             It costs the memory of a model for each message sent and received, per step of delay.
         mixing: how a graph is weighted: ``"uniform"`` or ``"metropolis"``.
         order: ``"adapt_then_combine"`` steps, then mixes the result. ``"combine_while_adapt"`` mixes the models from
-            before the step and adds the step, as in D-PSGD's listing.
+            before the step and adds the step, as in D-PSGD's listing and in the OSGP authors' code. Without
+            ``overlap``, that message is in flight while the gradient is computed.
 
     Raises:
         ValueError: if an argument is out of its range, or the arguments are incompatible. :meth:`bind` raises it if the
@@ -97,6 +100,11 @@ class Gossip(Algorithm):
         """Return the message counts: one concurrent message per peer."""
         return to_peers(self.topology, self.mixing, workers)
 
+    @property
+    def overlap_steps(self) -> float:
+        """The delay of a message, or the one step during which a model from before that step is in flight."""
+        return self.overlap or int(self.order == "combine_while_adapt")
+
     def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""
         return PushSum(self, optimizer, workers)
@@ -109,7 +117,7 @@ def to_peers(topology: Any, mixing: str, workers: int) -> tuple[float, float]:
     return min(1, most), most
 
 
-class PushSum(Runtime):
+class PushSum(GossipRuntime):
     """Runtime of SGP, OSGP and D-PSGD.
 
     If w stays 1 and the step precedes mixing, the parameters are z. Otherwise ``z`` in :attr:`state` is the model after
@@ -121,7 +129,7 @@ class PushSum(Runtime):
         bucket_numel: the bucket size. It is saved because the messages in flight are stored per bucket.
     """
 
-    communicates_every_step = needs_fixed_workers = True
+    communicates_every_step = True
     offloadable_keys = ("z",)
     counters = (*Runtime.counters, "bucket_numel")
 
@@ -140,6 +148,9 @@ class PushSum(Runtime):
         self.w, self.bucket_numel = np.ones(workers.size), bucket_numel(self.trained_groups())
         self.in_flight: deque[tuple[np.ndarray, Messages]] = deque()
         self._peers = PeerExchange()
+        self._sends_early = self.keeps_z and not self.adapt_first and not self.overlap
+        self._early: Messages = {}  # of the next round
+        self._early_bytes: dict[tuple[Tensor, ...], int] = {}
 
     def start(self) -> None:
         """Initialize z from the parameters."""
@@ -150,8 +161,7 @@ class PushSum(Runtime):
     def sync(self) -> None:
         """Run one gossip round."""
         i, P = self.workers.rank, self.topology.weights(self.syncs)
-        _, to, sources = self.topology.exchange(i, self.syncs)
-        to_ranks, weights = [j for j, _ in to], {j: p_ij * self.w[j] for j, p_ij in sources}
+        to_ranks, weights = self._peers_of_round()
         w, outgoing = P.diagonal() * self.w, Messages()
         self.in_flight.append((P @ self.w - w, outgoing))
         w_increment, incoming = self.in_flight.popleft() if len(self.in_flight) > self.overlap else (0 * w, {})
@@ -174,18 +184,42 @@ class PushSum(Runtime):
             z = self._z(bucket)
             if self.adapt_first:
                 self._adapt(bucket, z, self.w[i])  # z_i½
+            if (members := tuple(bucket.parameters)) in self._early:  # z_i has been in flight during the step
+                outgoing[members] = self._take_early(members)
+                return partial(combine, bucket, z)
             message = self._peers.message(z)
             if self.overlap:  # with an earlier round's messages, whose memory then receives this round's
                 combine(bucket, z)
-            outgoing[tuple(bucket.parameters)] = self._peers.launch(self.workers, message, to_ranks, weights)
+            outgoing[members] = self._peers.launch(self.workers, message, to_ranks, weights)
             return (lambda: None) if self.overlap else partial(combine, bucket, z)
 
         for wait in incoming.values():  # frees the memory of the messages that were sent in their round
             wait()
         with self.workers.in_background(self.overlap > 0):
             pipeline(map(mix, buckets(self.trained_groups(), self.bucket_numel)))
-        self._discard(incoming)  # of parameters that are no longer trained
+        self._discard(incoming, self._early)  # of parameters that are no longer trained
         self.w, self.syncs, self.steps_since_sync = w, self.syncs + 1, 0
+
+    def _peers_of_round(self) -> tuple[list[int], dict[int, float]]:
+        """Return the workers to which this one sends, and p_ij w_j for each worker j from which it receives."""
+        _, to, sources = self.topology.exchange(self.workers.rank, self.syncs)
+        return [j for j, _ in to], {j: p_ij * self.w[j] for j, p_ij in sources}
+
+    def _send_early(self) -> None:
+        """Collective: launch the next round's z_i, if that round mixes the models from before the step."""
+        if not self._sends_early:
+            return
+        to_ranks, weights = self._peers_of_round()
+        with self.workers.in_background(), self.workers.overhead():  # training may end before that round
+            for bucket in buckets(self.trained_groups(), self.bucket_numel):
+                members, before = tuple(bucket.parameters), self.workers.sent
+                message = self._peers.message(self._z(bucket))
+                self._early[members] = self._peers.launch(self.workers, message, to_ranks, weights)
+                self._early_bytes[members] = self.workers.sent - before
+
+    def _take_early(self, members: tuple[Tensor, ...]) -> Callable[[], Tensor]:
+        self.workers._count_as_payload(self._early_bytes.pop(members))
+        return self._early.pop(members)
 
     def _z(self, bucket: Bucket) -> Bucket:
         """Return z_i on the parameters' device and in at least float32: its own memory if possible, or else a copy."""
@@ -226,9 +260,10 @@ class PushSum(Runtime):
         wait = messages.get(tuple(bucket.parameters))
         return wait() if wait else bucket.read()
 
-    def _discard(self, messages: Messages) -> None:
-        for wait in messages.values():
-            self._peers.recycle(wait())
+    def _discard(self, *rounds: Messages) -> None:
+        for messages in rounds:
+            for members in [*messages]:
+                self._peers.recycle(wait_for(messages.pop(members)))
 
     def mean(self) -> None:
         """Set the parameters to the exact average of x, including the messages in flight."""
@@ -248,6 +283,7 @@ class PushSum(Runtime):
         """Shift z and the incoming messages by the worker-local outer step."""
         if not self.keeps_z:
             return
+        self._discard(self._early)
         for bucket in buckets(self.trained_groups(), self.bucket_numel):
             move = self._step(bucket)
             for _, messages in self.in_flight:
@@ -257,8 +293,7 @@ class PushSum(Runtime):
 
     def restart(self) -> None:
         """Reset w to 1, drain the messages in flight, and continue from the current parameters."""
-        for _, messages in self.in_flight:
-            self._discard(messages)
+        self._discard(*(messages for _, messages in self.in_flight), self._early)
         self.w, self.in_flight = np.ones(self.workers.size), deque()
         self.syncs += min(self.steps_since_sync, 1)  # an all-reduce that replaces a round counts as one
         super().restart()

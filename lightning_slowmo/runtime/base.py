@@ -122,7 +122,7 @@ class Runtime(ABC):
         period: the length of the current period, in optimizer steps.
         syncs: the number of syncs so far.
         rates: the learning rate of each parameter group at the last sync; averaged over the workers, unless the
-            algorithm is :attr:`communicates_every_step` or :attr:`uses_previous_control`.
+            algorithm gossips, is :attr:`communicates_every_step` or :attr:`uses_previous_control`.
         overwritten: the parameters that were overwritten outside the optimizer, until a sync has restarted them.
         externally_modified: whether the workers have agreed that this sync restarts :attr:`overwritten`.
         reported_changes: what the last control messages have reported, if the algorithm acts on them one sync late.
@@ -385,6 +385,9 @@ class Runtime(ABC):
         for part in self.with_bases():
             if part.externally_modified and not part.steps_since_sync:
                 part.overwritten, part.externally_modified = frozenset(), False
+
+    def _send_early(self) -> None:
+        """Collective: launch the next sync's messages, if they are known when this one has ended."""
 
     def local_rates(self) -> list[float]:
         """Return this worker's learning rates for the next sync; their average over the workers becomes ``rates``."""

@@ -53,6 +53,14 @@ class OverBase(OuterLoop):
         else:
             self.base.sync()
 
+    def _send_early(self) -> None:
+        """Let the base send early, unless a slow update is due or is likely to replace its next round.
+
+        All workers must decide alike, so this counts the base's rounds: a worker at a barrier takes no steps.
+        """
+        if not self.outer_step_due and (self.skip_average or (self.base.syncs + 1) % self.outer_schedule.shortest):
+            self.base._send_early()
+
     def _average(self, slices: Slices, restarted: Slices, uncompressed: bool) -> PendingSync:
         if uncompressed:
             return super()._average(slices, restarted, uncompressed)

@@ -199,7 +199,7 @@ def rounds_in_buckets(workers, algorithm):
 
 @on_workers(3)
 def test_rounds_reuse_their_vectors_and_no_message_in_flight_is_overwritten(workers):
-    for algorithm, vectors in ((PRESETS["sgp"], 2 * 2), (PRESETS["dpsgd"], 2 * 3), (Gossip(overlap=2), 2 * 2 * 4)):
+    for algorithm, vectors in ((PRESETS["sgp"], 2 * 2), (PRESETS["dpsgd"], 4 * 3), (Gossip(overlap=2), 2 * 2 * 4)):
         values, addresses = rounds_in_buckets(workers, algorithm)
         assert len(set().union(*addresses[3:])) == vectors
         expected = simulate(3, lambda workers, algorithm=algorithm: rounds_in_buckets(workers, algorithm)[0])
