@@ -9,7 +9,7 @@ from torch.optim import Optimizer
 
 from lightning_slowmo.algorithms.gossip import Gossip, PushSum
 from lightning_slowmo.checks import check_integer, check_number, check_rate
-from lightning_slowmo.communication.buckets import Bucket
+from lightning_slowmo.communication.buckets import Bucket, local_tensor, preserving
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.cost_model import EXCHANGES
 from lightning_slowmo.runtime.base import Algorithm, Runtime
@@ -75,6 +75,14 @@ class Pairs(PushSum):
         super().__init__(pairs, optimizer, workers, config.sync_every)
         self.eta, self.mu, self.keeps_z = config.outer_lr, config.outer_momentum, True
 
+    def sync(self) -> None:
+        """Run one round. An overwritten tensor sits it out, unless all workers know that it restarts."""
+        withheld = () if self.externally_modified else self.overwritten
+        with preserving(withheld):  # the partner's outer momentum would take the overwrite for progress
+            for p in withheld:
+                local_tensor(p).copy_(self.slow_state(p, "z"))
+            super().sync()
+
     def _mixes_in_place(self, bucket: Bucket) -> bool:
         """Return False: the outer step needs phi_i after the round."""
         return False
@@ -83,7 +91,7 @@ class Pairs(PushSum):
         mean, momentum = z.read(), self.slow_bucket(bucket, "m", torch.zeros_like)
         phi, m = self.slow_bucket(bucket, "z").read().to(mean.device), momentum.read()
         for p, phi_p, m_p, mean_p in zip(bucket.parameters, *map(bucket.pieces, (phi, m, mean)), strict=True):
-            if p in self.overwritten:  # phi may be far from weights that the user has overwritten
+            if self.externally_modified and p in self.overwritten:  # phi may be far from the new weights
                 phi_p.copy_(mean_p), m_p.zero_()
         momentum.write(m.mul_(self.mu).add_(mean.sub_(phi), alpha=self.eta))  # m_i = mu m_i + eta (mean_G x_j - phi_i)
         super()._adopt(bucket, bucket.of(bucket.pieces(phi.add_(m))))  # phi_i = phi_i + m_i and x_i = phi_i

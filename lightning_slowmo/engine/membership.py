@@ -37,6 +37,7 @@ class Trigger:
         non_blocking: whether to use the control messages of the previous sync, so that no rank waits for a straggler.
         barrier: whether this worker waits for all others to reach the same point.
         finished: whether this worker has ended training.
+        called: whether a worker has called for an agreement between two gossip rounds.
     """
 
     stepped: int | None = None
@@ -45,6 +46,7 @@ class Trigger:
     non_blocking: bool = False
     barrier: bool = False
     finished: bool = False
+    called: bool = False
 
 
 @dataclass(frozen=True)
@@ -56,12 +58,14 @@ class Agreement:
         sync_all: whether all their parameters are averaged without compression, whatever the algorithm has scheduled.
         drifts: this worker's drift, for the optimizers whose drift the control messages have already revealed.
         provisional: whether another sync follows at once, because too few workers are present, or others need it.
+        peers_only: whether the sync is a gossip round for which the other workers do not wait.
     """
 
     due: Sequence[int]
     sync_all: bool = False
     drifts: Mapping[int, Any] = field(default_factory=dict)
     provisional: bool = False
+    peers_only: bool = False
 
 
 class Membership(ABC):
@@ -81,9 +85,11 @@ class Membership(ABC):
         joined: whether this worker has the state of the run and may train.
         active: whether other workers need this one in further syncs although it has ended training.
         on_nonfinite: ``"raise"`` or ``"skip"``, as for the engine.
+        agrees_on_demand: whether syncs involve only peers, unless a worker needs an agreement of all.
     """
 
     joined, active, on_nonfinite = True, False, "raise"
+    agrees_on_demand = False
 
     def __init__(self, workers: Workers) -> None:
         self.workers, self.worker_id = workers, workers.rank
@@ -127,6 +133,9 @@ class Membership(ABC):
 
     def sync_buffers(self) -> None:
         """Collective: let the buffers follow the last syncs. As with DDP, they change only before a forward pass."""
+
+    def call_for_agreement(self) -> None:
+        """Let all workers agree within a few steps, if :attr:`agrees_on_demand`; otherwise the next sync does."""
 
     def clear_request(self, request: str) -> None:
         """Forget a request on which all workers have acted."""

@@ -34,6 +34,7 @@ from lightning_slowmo import (
     SparseLoCo,
     SQuARM,
     Stages,
+    Threshold,
     TopK,
     Uniform,
     Workers,
@@ -41,6 +42,7 @@ from lightning_slowmo import (
 )
 from lightning_slowmo.communication.layout import local_shard
 from lightning_slowmo.engine import checkpoint as checkpoints
+from tests.engine.interleaved import interleave
 
 STEPS = 26
 STAGES = Stages({0: 4, 8: 8, 16: 12})
@@ -71,6 +73,17 @@ ALGORITHMS = {
     "allreduce": AllReduce(),
 }
 
+GOSSIP = {name: PRESETS[name] for name in ("sgp", "osgp", "dpsgd")} | {
+    "gossip, long overlap": Gossip("ring", overlap=3),
+    "choco_sgd": SQuARM(sync_every=1, compressor=TopK(0.5)),
+    "sparq_sgd": SQuARM(sync_every=2, compressor=TopK(0.5), trigger=Threshold(2.0)),
+    "qprsgd_gossip": QPRSGD(2, transport="gossip"),
+    "noloco, short": NoLoCo(2),
+    "slowmo_dpsgd": SlowMo(PRESETS["dpsgd"], sync_every=5),
+    "slowmo over squarm": SlowMo(SQuARM(sync_every=2, compressor=TopK(0.5)), sync_every=6),
+}
+"""A sixth of the draws take one of these, on up to five workers."""
+
 NOISY = {
     "lean, stochastic": Lean(STAGES, compressor=QSGD(6, norm="max"), overlap=5),
     "slowmo, random-k": SlowMo(sync_every=4, compressor=RandomK(0.8)),
@@ -81,6 +94,9 @@ NOISY = {
 
 EVERY_STEP = {"lean, post-local", "slowmo_osgp", "allreduce"}
 """The algorithms that communicate at every step, and so need each change on all workers at once, as DDP does."""
+
+STALLED = {*GOSSIP, "noloco", "squarm", "slowmo_osgp"}
+"""The algorithms whose workers can be at different rounds. Their second run has random stalls."""
 
 LAYERS = "table", "first", "second", "constant", "head"
 STILL = "constant.weight", "constant.bias", "unused"
@@ -118,6 +134,8 @@ def draw(seed: int) -> Draw:
     """Return the combination of a seed. Half of them are variants of ``lean``."""
     random = Random(seed)
     name = random.choice([name for name in ALGORITHMS if name.startswith("lean") == bool(seed % 2)])
+    gossip = Random(f"gossip {seed}")
+    name = name if seed % 6 else gossip.choice([*GOSSIP])
     events = []
     for _ in range(random.randint(1, 6)):
         step, layer = random.randrange(STEPS), random.choice(LAYERS)
@@ -132,7 +150,7 @@ def draw(seed: int) -> Draw:
     overflows = Random(f"overflows {seed}")
     return Draw(
         algorithm=name,
-        workers=random.choice([2, 2, 3]),
+        workers=random.choice([2, 2, 3]) + (gossip.randrange(3) if name in GOSSIP else 0),
         adam=name == "des_loc" or random.random() < 0.4,
         optimizers=random.choice([1, 1, 2]),
         batch_norm=random.random() < 0.5,
@@ -150,6 +168,7 @@ def draw_for_shards(seed: int) -> Draw:
     """Return the combination of a seed for two workers of two processes."""
     case = replace(draw(seed), workers=2, gpu=False, default_dtype=torch.float32, overflows=())
     instead = dict(zip(("lean_auto", "iso_loco", "iso_loco, uncompressed", "squarm"), NOISY, strict=True))
+    instead |= dict.fromkeys(("choco_sgd", "sparq_sgd", "slowmo over squarm"), "qprsgd, gossip")
     return replace(case, algorithm=instead.get(case.algorithm, case.algorithm))
 
 
@@ -259,7 +278,7 @@ def train(workers: Workers, case: Draw, files: Files, resume: bool, mesh=None) -
     optimizers = [make(own) for own in ([parameters] if case.optimizers == 1 else [parameters[:4], parameters[4:]])]
     for layer in case.frozen:
         getattr(model, layer).requires_grad_(False)
-    algorithm = (ALGORITHMS | NOISY)[case.algorithm]
+    algorithm = (ALGORITHMS | GOSSIP | NOISY)[case.algorithm]
     engine = Engine(algorithm, optimizers, workers, model, defer_outer_step=case.defer_outer_step, shard_syncs=True)
     if resume:
         checkpoint = files.load_checkpoint("main")
@@ -299,14 +318,17 @@ def train(workers: Workers, case: Draw, files: Files, resume: bool, mesh=None) -
     return history
 
 
-def run(case: Draw, files: Files, resume: bool = False) -> list[History]:
-    """Train all workers of a combination."""
+def run(case: Draw, files: Files, resume: bool = False, stalls: int | None = None) -> list[History]:
+    """Train all workers of a combination: in lockstep, or with the random stalls of a seed."""
     with ExitStack() as stack:
         stack.callback(torch.set_default_dtype, torch.get_default_dtype())
         torch.set_default_dtype(case.default_dtype)
         for context in (Pretend(), tf32()) if case.gpu else ():
             stack.enter_context(context)
-        return together(Workers.simulated(case.workers), partial(train, case=case, files=files, resume=resume))
+        work = partial(train, case=case, files=files, resume=resume)
+        if stalls is None:
+            return together(Workers.simulated(case.workers), work)
+        return interleave(case.workers, work, stalls)
 
 
 SETTLED = 8

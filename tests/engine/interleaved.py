@@ -8,11 +8,14 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from contextlib import suppress
+from itertools import count
 from random import Random
 
 import torch
 from greenlet import getcurrent, greenlet
 
+from lightning_slowmo.communication.calls import Calls
+from lightning_slowmo.communication.gate import Action
 from lightning_slowmo.communication.simulated import modes
 from lightning_slowmo.communication.workers import SimulatedWorkers
 
@@ -40,6 +43,7 @@ class Network:
 
     def __init__(self, size):
         self.size, self.store, self.posted, self.rows = size, {}, defaultdict(dict), {}
+        self.new_tasks, self.idle = [], False  # idle: whether no task has been able to run
 
     def post(self, key, rank, signature, message):
         """Launch a worker's part of an operation."""
@@ -54,10 +58,41 @@ class Network:
         return self.rows.setdefault(key, [message for _, (_, message) in sorted(self.posted[key].items())])
 
 
+class InterleavedCalls(Calls):
+    """Answers calls in a task of its own, which the scheduler may stall like any other."""
+
+    def __init__(self, workers):
+        super().__init__()
+        self.workers = workers
+        workers.network.new_tasks.append(self.serve)
+
+    def ask(self, question):
+        while (action := question()) is Action.WAIT:
+            wait_until(lambda: not self.gate.calling)
+        return action
+
+    def serve(self):
+        network = self.workers.network
+        for number in count():
+            name = f"call {number}"
+            wait_until(lambda name=name: self.gate.calling or name in network.store)
+            if self.gate.calling:
+                network.store[name] = self.gate.position
+            caller = network.store[name]
+            wait_until()
+            key = self.workers._post("answers", "answer", self.gate.answer(caller))
+            self.gate.conclude(network.wait(key, network.size))
+
+
 class InterleavedWorkers(SimulatedWorkers):
+    _in_lockstep = False
+
     def __init__(self, rank, network):
         super().__init__(rank, network.size, network.store)
         self.network, self.launched = network, Counter()
+
+    def _open_calls(self, owner):
+        return InterleavedCalls(self)
 
     def _post(self, channel, signature, message):
         key = channel, self.launched[channel]
@@ -106,11 +141,16 @@ def interleave(size, function, seed):
         for _ in range(MOST_TURNS):
             if len(results) == size:
                 return [results[rank] for rank in range(size)]
+            while network.new_tasks:
+                conditions[greenlet(network.new_tasks.pop())] = lambda: True
             if random.random() < 0.03:  # they stay stalled for as long as any other task can run
                 stalled = random.sample([*conditions], random.randrange(len(conditions)))
             ready = [task for task, condition in conditions.items() if condition()]
-            if not ready:
+            if not ready and network.idle:
                 raise Deadlock(f"workers {sorted(set(range(size)) - results.keys())} wait forever")
+            network.idle = not ready
+            if not ready:
+                continue
             task = random.choice([task for task in ready if task not in stalled] or ready)
             restore()
             conditions[task] = task.switch()

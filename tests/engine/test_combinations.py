@@ -19,6 +19,7 @@ from lightning_slowmo.engine.guard import DivergenceWarning
 from tests import harness
 from tests.engine.combinations import (
     SETTLED,
+    STALLED,
     STEPS,
     STILL,
     Files,
@@ -50,7 +51,8 @@ def moves_without_gradient(case, history):
 def findings(seed):
     """Return the first finding of each kind in a draw. Half of the draws are repeated, and half are resumed."""
     case, files = draw(seed), Files()
-    # Neither a validation, nor new memory, nor the default dtype, nor the moment of the checkpoint may change a run.
+    stalls = seed if case.algorithm in STALLED else None
+    # No validation, new memory, the default dtype, the checkpoint's moment or a stall may change a run.
     events = tuple(event for event in case.events if event.action not in ("validate", "assign"))
     repeated = replace(case, events=events, default_dtype=torch.float32, checkpoint=STEPS)
     with warnings.catch_warnings(record=True) as caught:
@@ -59,9 +61,9 @@ def findings(seed):
         kinds = [
             disagreements(case, histories),
             moves_without_gradient(case, histories[0]),
-            differences("the resumed run", histories, run(case, files, resume=True))
+            differences("the resumed run", histories, run(case, files, resume=True, stalls=stalls))
             if seed % 4 >= 2
-            else differences("the repeated run", histories, run(repeated, Files())),
+            else differences("the repeated run", histories, run(repeated, Files(), stalls=stalls)),
             (str(w.message) for w in caught if w.category is DivergenceWarning or "esuming" in str(w.message)),
         ]
     return [finding for kind in kinds if (finding := next(kind, None))]

@@ -78,7 +78,8 @@ def test_an_overwrite_restarts_only_that_tensor(name, ranks):
 
     (sent, large, _), (more, other, small) = (simulate(2, lambda w, v=v: run(w, v), largest=1)[0] for v in (0, 51))
     assert torch.equal(large, other)
-    assert more - sent < 100
+    control = 2 * 88 + 16 if name in ("noloco", "squarm") else 0  # gossip has these messages only on demand
+    assert more - sent < 100 + control
     assert small == pytest.approx(torch.full((2, 3), 51.0 if len(ranks) == 2 else 26.0), abs=0.3)
 
 

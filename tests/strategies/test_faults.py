@@ -33,6 +33,10 @@ SOON = TIMEOUT + 8.0
 FAULTS = ("killed", "stopped", "raises", "NaN", "NaN, skipped")
 PLACES = ("on_train_batch_end", "on_before_backward", "on_validation_batch_end", "on_save_checkpoint")
 
+GOSSIP = [name for name in PRESETS if name.endswith(("sgp", "dpsgd", "gossip", "noloco"))]
+GOSSIP += ["choco_sgd", "sparq_sgd", "squarm_sgd"]
+"""Every other scenario takes one of these presets."""
+
 
 @dataclass(frozen=True)
 class Scenario:
@@ -44,6 +48,7 @@ class Scenario:
     victim: int
     step: int
     place: str
+    stalls: int | None = None  # the seed of the workers' random stalls
     slowly: float = 1.0  # factor for all seconds, on a busy machine
 
     @classmethod
@@ -54,7 +59,20 @@ class Scenario:
         step, place = draw.randint(9, 20), draw.choice(PLACES)
         if fault.startswith("NaN") and place == "on_save_checkpoint":
             place = "on_train_batch_end"  # what a hook writes into a checkpoint is up to its author
-        return cls(preset, size, fault, victim, step, place)
+        if index % 2:
+            preset = draw.choice(GOSSIP)
+        return cls(preset, size, fault, victim, step, place, draw.randrange(1000) if preset in GOSSIP else None)
+
+
+class Stall(Callback):
+    """Makes a tenth of the steps slow, so that gossiping workers are at different rounds."""
+
+    def __init__(self, seed: int, rank: int) -> None:
+        self.random = random.Random(f"{seed}/{rank}")
+
+    def on_train_batch_start(self, *_: Any) -> None:
+        if self.random.random() < 0.1:
+            time.sleep(self.random.uniform(0, 0.6))
 
 
 class Strike(Callback):
@@ -91,11 +109,13 @@ def train(rank: int, scenario: Scenario, folder: str, resume: str | None = None)
         timeout=60 if resume else TIMEOUT * scenario.slowly,
         on_nonfinite="skip" if "skipped" in scenario.fault else "raise",
     )
-    saving = ModelCheckpoint(folder, "{step}", every_n_train_steps=3, save_top_k=-1, save_on_train_epoch_end=False)
+    stalls = [] if scenario.stalls is None else [Stall(scenario.stalls, rank)]
+    every = 7 if stalls else 3  # a checkpoint is a barrier
+    saving = ModelCheckpoint(folder, "{step}", every_n_train_steps=every, save_top_k=-1, save_on_train_epoch_end=False)
     fitting = trainer(
         scenario.size,
         strategy,
-        callbacks=[saving] if resume else [saving, strike],
+        callbacks=[saving, *stalls] if resume else [saving, *stalls, strike],
         enable_checkpointing=True,
         max_epochs=3,
     )
