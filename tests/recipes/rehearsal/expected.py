@@ -100,9 +100,9 @@ IMAGENET = Rehearsal(
         "imagenet/sgp": Row(3.2, 270, FLOAT * 270 * PEER),
         "imagenet/ar_sgd": Row(3.2, 270, FLOAT * 270 * ALL_REDUCE),
         "imagenet/slowmo_ar_sgd": Row(3.2, 270, FLOAT * 270 * ALL_REDUCE, 5, 0.6),
-        # Double averaging also all-reduces the momentum.
-        "imagenet/double_averaging_local_sgd": Row(3.2, 22, FLOAT * 22 * 2 * ALL_REDUCE),
-        "imagenet/double_averaging_sgp": Row(3.2, 270, FLOAT * (265 * PEER + 5 * 2 * ALL_REDUCE)),
+        # Double averaging is SlowMo without slow momentum, which also all-reduces the inner momentum.
+        "imagenet/double_averaging_local_sgd": Row(3.2, 22, FLOAT * 22 * 2 * ALL_REDUCE, 22, 0),
+        "imagenet/double_averaging_sgp": Row(3.2, 270, FLOAT * (265 * PEER + 5 * 2 * ALL_REDUCE), 5, 0),
         "imagenet/slowmo_sgp_noaverage": Row(3.2, 270, FLOAT * 270 * PEER, 5, 0.6),
     },
 )  # fmt: skip
@@ -177,7 +177,7 @@ IMAGENET_SCALED = Rehearsal(
         "imagenet_scaled/sgp": Row(0.08, 432, FLOAT * 432 * PEER),
         "imagenet_scaled/slowmo_sgp": Row(0.08, 432, FLOAT * (423 * PEER + 9 * ALL_REDUCE), 8, 0.6),
         "imagenet_scaled/ar_sgd": Row(0.16, 432, FLOAT * 432 * ALL_REDUCE),
-        "imagenet_scaled/double_averaging_local_sgd": Row(0.08, 36, FLOAT * 36 * 2 * ALL_REDUCE),
+        "imagenet_scaled/double_averaging_local_sgd": Row(0.08, 36, FLOAT * 36 * 2 * ALL_REDUCE, 35, 0),
     },
 )  # fmt: skip
 
