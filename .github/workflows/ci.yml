@@ -47,7 +47,7 @@ jobs:
           fi
           echo "UV_CONSTRAINT=$RUNNER_TEMP/constraints.txt" >> "$GITHUB_ENV"
         env: {TORCH: "${{ matrix.torch }}", LIGHTNING: "${{ matrix.lightning }}"}
-      - run: make test
+      - run: make setup test  # with all extras, no test is skipped for lack of one
       - run: make test-integration
         if: ${{ !cancelled() }}
 
