@@ -12,6 +12,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
+from math import inf
 from secrets import token_hex
 from threading import Condition, Event, Thread
 from typing import Any
@@ -98,6 +99,7 @@ class ThreadedCalls(Calls):
         self._store: Any = dist.PrefixStore(prefix, store)  # torchrun's store keeps the keys of earlier attempts
         self._number = 0  # of the next call
         self._wake, self._closed, self._probing, self._probed_at = Event(), False, False, 0.0
+        self._join_until = inf  # the thread may be stuck in the store, if its host is frozen
         self._failure: str | None = None  # only the text: a traceback would keep the group's sockets open
         self._thread = Thread(target=self._serve, args=[poll_seconds], name="slowmo-calls", daemon=True)
         self._thread.start()
@@ -131,19 +133,20 @@ class ThreadedCalls(Calls):
     def abort(self) -> None:
         """Announce a probe and leave it unanswered, so that all processes fail, and not only this one's peers."""
         if not self._closed:
-            self._closed, self._failure = True, "this worker has failed"
+            self._failure = "this worker has failed"
+            self.stop()
             best_effort(lambda: self._store.set(str(self._number), json.dumps(None)))
         self.close()
 
     def stop(self) -> None:
         """Let the thread end."""
-        self._closed = True
+        self._closed, self._join_until = True, min(self._join_until, time.monotonic() + STORE_SECONDS)
         self._wake.set()
 
     def close(self) -> None:
         """End the thread, and destroy its process groups."""
         self.stop()
-        self._thread.join(STORE_SECONDS)
+        self._thread.join(max(0.0, self._join_until - time.monotonic()))
         self._store = None  # it would keep the store's address in use
         with suppress(ValueError, AssertionError):  # the script has destroyed all process groups
             self._plane.close()

@@ -167,6 +167,13 @@ def test_a_failed_worker_ends_the_others_and_the_newest_checkpoint_resumes(fault
     assert not play(Scenario("slowmo", 3, fault, 1, 10, "on_train_batch_end"))
 
 
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("fault", ["killed", "stopped"])
+def test_gossiping_workers_end_soon_if_the_host_of_the_store_fails(fault):
+    assert not play(Scenario("osgp", 4, fault, 0, 10, "on_train_batch_end", stalls=1))
+
+
 def poison(rank: int, on_nonfinite: str) -> tuple[Any, str]:
     strategy = SlowMoStrategy(SlowMo(sync_every=4), on_nonfinite=on_nonfinite)
     module = Regression()

@@ -134,8 +134,10 @@ def one_sided_run(workers):
     return net.weight.detach(), loop.report.count
 
 
-@on_workers(4)
-def test_changes_of_single_workers_give_the_weights_of_simulated_workers(workers):
+@on_workers(4, each=["one machine", "two machines"])
+def test_changes_of_single_workers_give_the_weights_of_simulated_workers(workers, case):
+    if case == "two machines":  # answers to calls pass through a relay
+        workers = Workers.from_world(timeout(), machine=workers.rank // 2)
     workers.poll_seconds = 0.1
     weight, syncs = one_sided_run(workers)
     expected, _ = together(Workers.simulated(4), one_sided_run)[workers.rank]
