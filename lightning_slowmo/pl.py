@@ -5,7 +5,9 @@ from typing import ClassVar
 import pytorch_lightning
 from pytorch_lightning import strategies
 
-from lightning_slowmo.presets import register
+from lightning_slowmo.presets import PRESETS, register
+from lightning_slowmo.strategies.sharded import SHARDED_PRESETS, ShardedMixin
+from lightning_slowmo.strategies.simulated import SimulatedMixin
 from lightning_slowmo.strategies.trainer import SlowMoMixin
 
 
@@ -15,4 +17,20 @@ class SlowMoStrategy(SlowMoMixin, strategies.DDPStrategy):  # type: ignore[misc]
     package: ClassVar = pytorch_lightning
 
 
+class SimulatedStrategy(SimulatedMixin, strategies.SingleDeviceStrategy):  # type: ignore[misc]  # noqa: D101
+    __doc__ = SimulatedMixin.__doc__
+
+    package: ClassVar = pytorch_lightning
+
+
+class SlowMoModelParallelStrategy(ShardedMixin, strategies.ModelParallelStrategy):  # type: ignore[misc]  # noqa: D101
+    __doc__ = ShardedMixin.__doc__
+
+    package: ClassVar = pytorch_lightning
+
+
 register(strategies.StrategyRegistry, SlowMoStrategy)
+for _name in PRESETS:
+    strategies.StrategyRegistry.register(f"{_name}_simulated", SimulatedStrategy, override=True, algorithm=_name)
+for _name in SHARDED_PRESETS:
+    strategies.StrategyRegistry.register(f"{_name}_fsdp", SlowMoModelParallelStrategy, override=True, algorithm=_name)

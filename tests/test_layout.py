@@ -103,6 +103,12 @@ for name in ("checkpoints", "engine_aliases", "module_aliases", "strategy_aliase
 import lightning_slowmo as ls
 
 assert not hasattr(ls.Engine, "begin")
+import pytorch_lightning, torch
+from lightning_slowmo.runtime.outer_loop import OuterLoop
+
+assert {"lean_fsdp", "lean_simulated"} <= {*pytorch_lightning.strategies.StrategyRegistry}
+bound = torch.optim.SGD([torch.zeros(1, requires_grad=True)]), ls.Workers()
+assert OuterLoop(*bound, 4, base=ls.AllReduce().bind(*bound)).communicates_every_step
 runs = runpy.run_path(sys.argv[1])
 for name in runs["ALGORITHMS"]:
     ls.together(ls.Workers.simulated(2), partial(runs["with_engine"], name=name))

@@ -1,9 +1,9 @@
-"""Custom outer loops of earlier versions: with a base up to 0.7, and with an update rule on tensors in 0.2."""
+"""The custom outer loops of 0.2, with an update rule on tensors."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import cache, partial, wraps
+from functools import partial
 from typing import Any, Literal
 
 import torch
@@ -13,25 +13,6 @@ from torch.optim import Optimizer
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compat.deprecated import deprecated
 from lightning_slowmo.runtime.outer_loop import OuterLoop
-from lightning_slowmo.runtime.over_base import OverBase
-
-_init = OuterLoop.__init__
-
-
-@cache
-def _over_base(cls: Any) -> Any:
-    """Return a class in which OverBase comes between a custom loop's overrides and OuterLoop."""
-    return OverBase if cls is OuterLoop else type(cls.__name__, (cls, OverBase), {})
-
-
-@wraps(_init)
-def _init_with_base(self: OuterLoop, *args: Any, **kwargs: Any) -> None:
-    _init(self, *args, **kwargs)
-    if self.base is not None and not isinstance(self, OverBase):
-        self.__class__ = _over_base(type(self))  # type: ignore[arg-type]
-
-
-OuterLoop.__init__ = _init_with_base  # type: ignore[assignment,method-assign]
 
 
 def add(a: Tensor, b: Tensor, scale: float = 1.0, *, out: Tensor | None = None) -> Tensor:

@@ -9,11 +9,9 @@ from functools import partial
 from importlib.util import find_spec
 from typing import Any, Literal
 
-from lightning_slowmo import presets
 from lightning_slowmo.compat.callbacks import callbacks
 from lightning_slowmo.compat.deprecated import accept, attribute, deprecated, moved, overridable
 from lightning_slowmo.strategies import fabric, plain_loop, sharded
-from lightning_slowmo.strategies import simulated as simulated_strategy
 from lightning_slowmo.strategies import trainer as strategy
 from lightning_slowmo.strategies.simulated import SimulatedMixin
 
@@ -104,25 +102,11 @@ accept(Fabric, upgrade_fabric_arguments, **BOTH)
 moved(Fabric, per_node="processes_per_worker")
 Fabric.training, Fabric.start_epoch = training, Fabric.set_epoch
 
-if find_spec("pytorch_lightning"):  # 0.2 offered all strategies for this package, too
+if find_spec("pytorch_lightning"):  # 0.2 offered its callbacks for this package, too
     import pytorch_lightning
-    from pytorch_lightning import strategies
 
     from lightning_slowmo import pl
 
-    namespace, registry = {"package": pytorch_lightning, "__module__": pl.__name__}, strategies.StrategyRegistry
-    simulated = type(
-        "SimulatedStrategy", (simulated_strategy.SimulatedMixin, strategies.SingleDeviceStrategy), namespace
-    )
-    parallel = (sharded.ShardedMixin, strategies.ModelParallelStrategy)
-    sharded_strategy = type("SlowMoModelParallelStrategy", parallel, namespace)
-    vars(pl).update(
-        callbacks(pytorch_lightning), SimulatedStrategy=simulated, SlowMoModelParallelStrategy=sharded_strategy
-    )
-    for name in presets.PRESETS:
-        registry.register(f"{name}_simulated", simulated, override=True, algorithm=name)
-    for name in sharded.SHARDED_PRESETS:
-        registry.register(f"{name}_fsdp", sharded_strategy, override=True, algorithm=name)
-
+    vars(pl).update(callbacks(pytorch_lightning))
 
 moved(SimulatedMixin, number="num_workers")

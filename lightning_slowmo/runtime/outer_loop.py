@@ -13,8 +13,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
-from typing import Any
+from functools import cache, partial
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
@@ -59,7 +59,8 @@ class OuterLoop(Runtime):
         sync_every: the number of inner steps between two outer steps (tau or H in the papers), or a schedule.
         outer: creates the outer optimizer. With None the average becomes the global parameters, which is Local SGD.
         average: a compressed all-reduce, as an object or as a function of each bucket; None averages exactly.
-        base: for :class:`~lightning_slowmo.runtime.over_base.OverBase`, which a loop with this argument becomes.
+        base: the runtime of the steps between two syncs, such as gossip. The loop then becomes an
+            :class:`~lightning_slowmo.runtime.over_base.OverBase`.
         inner_buffers: what happens to the inner optimizer's state at a sync.
         overlap: the number of steps of the next period during which the all-reduce is in flight.
         fragments: the number of parts into which the parameters are split. One part is averaged every
@@ -81,6 +82,7 @@ class OuterLoop(Runtime):
     offloadable_keys = (*replicated_keys, *ERRORS)
     counters = (*Runtime.counters, "fragment_index", "fragments", "bucket_numel")
 
+    _over_base: ClassVar[type[OuterLoop]]  # OverBase, which registers itself because it extends this class
     _residual_keys: tuple[str, ...] = ERRORS  # the state that belongs to earlier pseudo-gradients
     _skips_outer_optimizer = False  # whether the average of the current sync simply becomes the global parameters
 
@@ -122,6 +124,14 @@ class OuterLoop(Runtime):
             self._kernels = kernels_for_messages(optimizer, average.compressor)
         if skip_average:
             self.replicated_keys, self.needs_fixed_workers = (), True
+        if base is not None and not isinstance(self, self._over_base):
+            self.__class__ = self._class_over_base()
+
+    @classmethod
+    @cache
+    def _class_over_base(cls) -> Any:
+        """Return a class in which OverBase comes between a custom loop's overrides and this class."""
+        return cls._over_base if cls is OuterLoop else type(cls.__name__, (cls, cls._over_base), {})
 
     @property
     def parameters_identical(self) -> bool:  # type: ignore[override]

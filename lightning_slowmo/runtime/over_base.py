@@ -117,3 +117,6 @@ class OverBase(OuterLoop):
         super().load_state_dict(names, saved)
         if "base" in saved:
             self.base.load_state_dict(names, saved["base"])
+
+
+OuterLoop._over_base = OverBase

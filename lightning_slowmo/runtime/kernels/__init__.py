@@ -15,7 +15,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_slowmo.communication.buckets import local_tensor, precise
-from lightning_slowmo.compression import QSGD, Compressor, Sign, SignTopK, TopK
+from lightning_slowmo.compression import Compressor
+from lightning_slowmo.runtime.kernels.codec import FUSED_COMPRESSORS
 from lightning_slowmo.runtime.kernels.plain import Kernels
 
 SWITCH = "SLOWMO_KERNELS"
@@ -26,7 +27,7 @@ PLAIN = Kernels()
 
 def kernels_for_messages(optimizer: Optimizer, compressor: Compressor) -> Kernels:
     """Return the kernels for the messages of a compressor; the plain ones, without loading numba, if none is fused."""
-    if type(compressor) not in (QSGD, Sign, SignTopK, TopK):
+    if type(compressor) not in FUSED_COMPRESSORS:
         return PLAIN
     return kernels_for([p for group in optimizer.param_groups for p in group["params"]])
 

@@ -8,7 +8,10 @@ import torch
 from torch import Tensor
 
 from lightning_slowmo.communication.buckets import Bucket
-from lightning_slowmo.compression import Compressor
+from lightning_slowmo.compression import QSGD, Compressor, Sign, SignTopK, TopK
+
+FUSED_COMPRESSORS = QSGD, Sign, SignTopK, TopK
+"""The classes that have a fused codec for CPUs. A subclass may differ, and has none."""
 
 
 class Decoded:

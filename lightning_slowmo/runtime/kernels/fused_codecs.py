@@ -12,24 +12,24 @@ import torch
 from torch import Tensor
 
 from lightning_slowmo.communication.buckets import Bucket
-from lightning_slowmo.compression import QSGD, Compressor, Sign, SignTopK, TopK
+from lightning_slowmo.compression import QSGD, Compressor, Sign, TopK
 from lightning_slowmo.compression.base import draw_seed
 from lightning_slowmo.compression.packing import decode_indices, encode_indices, packed_bytes
 from lightning_slowmo.compression.segments import row_counts
 from lightning_slowmo.compression.sparsifiers import GROUP_MEMBERS, top_indices
 from lightning_slowmo.runtime.kernels import codec_loops as loops
 from lightning_slowmo.runtime.kernels.addresses import addresses_of, is_in_host_memory
-from lightning_slowmo.runtime.kernels.codec import Codec, Decoded
+from lightning_slowmo.runtime.kernels.codec import FUSED_COMPRESSORS, Codec, Decoded
 
 
 def fused_codec(compressor: Compressor, segments: Sequence[int], dtype: torch.dtype) -> Codec:
-    """Return the fused codec of a compressor, or the plain one if it has none. A subclass may differ, and has none."""
-    if dtype is torch.float32 and any(segments):
-        if type(compressor) is QSGD and compressor._code_bits <= 8:
+    """Return the fused codec of a compressor, or the plain one if it has none."""
+    if type(compressor) in FUSED_COMPRESSORS and dtype is torch.float32 and any(segments):
+        if isinstance(compressor, QSGD) and compressor._code_bits <= 8:
             return _QSGD(compressor, segments, dtype)
-        if type(compressor) is Sign:
+        if isinstance(compressor, Sign):
             return _Sign(compressor, segments, dtype)
-        if type(compressor) in (TopK, SignTopK):
+        if isinstance(compressor, TopK):
             return _TopK(compressor, segments, dtype)
     return Codec(compressor, segments, dtype)
 
