@@ -78,10 +78,11 @@ class SlowMoCallback(LocalSteps):
         if hasattr(handler, "is_checkpoint_requested"):  # otherwise this rank would save and stop alone
             handler._enable_checkpoint = lambda: self.engine.request("save", "stop")
 
-    def on_step_begin(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
+    def on_step_begin(self, args: Any = None, state: Any = None, *_: Any, **__: Any) -> None:
         """Restore the worker's local weights, even if the step begins by generating text without gradients."""
         self.engine.before_batch()
-        self.engine._set_steps_left(state.max_steps - state.global_step)
+        if state is not None:
+            self.engine._set_steps_left(state.max_steps - state.global_step)
         self._collectives = _count_collectives()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
