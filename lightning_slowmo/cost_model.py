@@ -93,6 +93,9 @@ PEAK = {"ddp": 5.0, "slowmo": 7.6, "lean": 9.7}
 HIDDEN = {"ddp": 0.6, "lean": 2.0, "lean_auto": 2.0, "osgp": 1.0, "slowmo_osgp": 1.0, "dpsgd": 1.0, "slowmo_dpsgd": 1.0}
 """Steps of computation that overlap with communication; for DDP, the backward pass's fraction of a step."""
 
+IN_BACKGROUND = [name for name in HIDDEN if name != "ddp"]
+"""The presets whose messages a background thread sends over gloo, also where the others use NCCL."""
+
 PARTS = {"lean": 12}
 """Number of fragments, for presets that sync one fragment at a time."""
 

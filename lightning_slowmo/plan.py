@@ -13,13 +13,12 @@ import json
 import operator
 import os
 import pkgutil
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from statistics import fmean
 from typing import Any, Literal
 
 from lightning_slowmo.compat import flags
-from lightning_slowmo.cost_model import EXCHANGES, FREE, KEPT, PEAK, RECOMMENDED, Cost, costs_on, plan, seconds
+from lightning_slowmo.cost_model import FREE, IN_BACKGROUND, KEPT, PEAK, RECOMMENDED, Cost, costs_on, plan, seconds
 from lightning_slowmo.quantities import bandwidth, count, duration, latency
 
 globals().update(flags.EARLIER_NAMES)
@@ -178,41 +177,42 @@ def measure_costs(names: Sequence[str], device: str) -> dict[str, Cost]:
 
 
 def measure(given: argparse.Namespace) -> int:
-    """Collective: fill in missing arguments by timing a step and an all-reduce. Return the rank of this process."""
+    """Collective: fill in missing arguments by timing a step and the links. Return the rank of this process.
+
+    ``given.background`` becomes the bandwidth and latency of transfers that overlap with training, which use gloo.
+    """
     import torch
     from torch.distributed import destroy_process_group, init_process_group
 
-    from lightning_slowmo.communication.buckets import wait_for
     from lightning_slowmo.communication.workers import Workers
+    from lightning_slowmo.link import measure_link, slowest_time
 
     device = own_device(getattr(given, "device", None))
+    if device != "cpu":
+        torch.cuda.set_device(device)  # for a step function's .cuda()
     init_process_group()
     workers = Workers.from_world(device=device)
-
-    def time_of(function: Callable[[], Any]) -> float:
-        """Return the median over five calls of the slowest rank's time."""
-        times = []
-        for _ in range(5):
-            start = time.perf_counter()
-            function()
-            torch.zeros(1, device=device).item()  # waits for a GPU
-            times.append(float(wait_for(workers.gather_numbers(torch.tensor([time.perf_counter() - start]))).max()))
-        return sorted(times)[2]
-
     if given.function:
         factory = pkgutil.resolve_name(given.function)
         model, step = factory()
         given.params = given.params or sum(p.numel() for p in model.parameters() if p.requires_grad)
-        given.step = given.step or time_of(step)
-    number, bucket = torch.zeros(1, device=device), torch.zeros(2**22, device=device)
-    round_trip = time_of(lambda: workers.gather_objects(None))
-    _, payloads = EXCHANGES["all-reduce"](workers.size)
-    short, long = (time_of(lambda x=x: wait_for(workers.mean(x))) for x in (number, bucket))  # type: ignore[misc]
-    given.workers = given.workers or workers.size
-    given.latency = round_trip if given.latency is None else given.latency
-    given.bandwidth = given.bandwidth or 8 * payloads * bucket.nbytes / (long - short)
+        given.step = given.step or slowest_time(workers, step, device)
+    stated = {name: value for name in ("bandwidth", "latency") if (value := getattr(given, name)) is not None}
+    given.bandwidth, given.latency = measure_link(workers, device)._replace(**stated)
+    given.background = measure_link(workers, device, background=True)._replace(**stated)._asdict()
+    given.workers, rank = given.workers or workers.size, workers.rank
+    workers.close()
     destroy_process_group()
-    return workers.rank
+    return rank
+
+
+def plan_over_both_links(
+    blocking: dict[str, Any], background: dict[str, Any], **options: Any
+) -> dict[str, dict[str, float]]:
+    """Return the rows of :func:`plan`, each with the inputs of the path that its preset's messages take."""
+    overlapped = plan(**background, **options)
+    rows = plan(**blocking, **options) | {name: overlapped[name] for name in IN_BACKGROUND}
+    return dict(sorted(rows.items(), key=lambda row: row[1]["step"]))
 
 
 def parse(arguments: Sequence[str] | None) -> tuple[argparse.ArgumentParser, argparse.Namespace]:
@@ -234,6 +234,7 @@ def parse(arguments: Sequence[str] | None) -> tuple[argparse.ArgumentParser, arg
     add("--measure", action="store_true", help="measure the missing inputs and the syncs' computation; needs torchrun")
     add("--step", dest="function", metavar="MODULE:FUNCTION",
         help="with --measure: a function that returns a model and a training step to time")  # fmt: skip
+    parser.set_defaults(background={})
     flags.accept(parser)
     return parser, parser.parse_args(arguments)
 
@@ -260,11 +261,14 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if None in inputs.values():
         parser.error("--params, --step-ms, --workers and --bandwidth must be given, or measured with --measure")
     # Each process syncs its shard over its share of the worker's link.
-    of_process = inputs | {"params": given.params / given.shards, "bandwidth": given.bandwidth / given.shards}
+    of_process, in_background = (
+        each | {"params": given.params / given.shards, "bandwidth": each["bandwidth"] / given.shards}
+        for each in (inputs, inputs | given.background)
+    )
     shown = [*(KEPT if given.all else ["ddp", "slowmo", RECOMMENDED]), *given.algorithm]
     costs, source = find_costs(given, shown)
-    rows = plan(**of_process, sync_every=given.sync_every, costs=costs)
-    first = plan(**of_process, sync_every=given.sync_every, at_first=True, costs=costs)
+    rows = plan_over_both_links(of_process, in_background, sync_every=given.sync_every, costs=costs)
+    first = plan_over_both_links(of_process, in_background, sync_every=given.sync_every, at_first=True, costs=costs)
     if given.shards > 1:
         rows = {row: found for row, found in rows.items() if row not in NEED_WHOLE_TENSORS}
     name, text = advise(rows)
@@ -279,8 +283,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
         text += " With this many workers, also try half the rate."
     kept = dict(KEPT)  # by the row's name
     for own in given.algorithm:
-        rows[own] = plan_of(written(own), **of_process, cost=costs[own])
-        first[own] = plan_of(written(own), **of_process, at_first=True, cost=costs[own])
+        path = in_background if written(own).overlap_steps else of_process
+        rows[own] = plan_of(written(own), **path, cost=costs[own])
+        first[own] = plan_of(written(own), **path, at_first=True, cost=costs[own])
         kept[own] = max(rows[own]["kept"], first[own]["kept"])
     for row, found in rows.items():
         found |= {"first": first[row]["step"], "kept": 4 * kept[row] * of_process["params"]}
@@ -288,7 +293,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         found["sent"] *= given.shards
     if given.json:
         advice = {"recommended": name, "strategy": strategy, "recommendation": text, "computation": source}
-        print(json.dumps({"inputs": inputs, "predicted": rows, **advice}, indent=2))
+        measured = {"background": given.background} if given.background else {}
+        print(json.dumps({"inputs": inputs, **measured, "predicted": rows, **advice}, indent=2))
         return
     times = f"{'ms/step':>10}{'at start':>10}{'speed-up':>10}"
     print(f"{'':14}{times}{'MB sent/step':>16}{'state, GB':>10}{'peak, GB':>10}")

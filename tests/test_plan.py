@@ -5,14 +5,16 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from argparse import Namespace
 from dataclasses import replace
 from statistics import fmean
+from unittest.mock import DEFAULT, patch
 
 import pytest
 import torch
 
 from benchmarks.compute.sync_cost import passes
-from lightning_slowmo import PRESETS, Engine, Stages, Workers, sync_cost, together
+from lightning_slowmo import PRESETS, Engine, Stages, Workers, link, sync_cost, together
 from lightning_slowmo.cost_model import (
     AT_FIRST,
     COMPUTATION,
@@ -25,7 +27,7 @@ from lightning_slowmo.cost_model import (
     costs_on,
     plan,
 )
-from lightning_slowmo.plan import cost_of, main, plan_of, written
+from lightning_slowmo.plan import cost_of, find_costs, main, plan_of, written
 from lightning_slowmo.runtime.schedules import fragment_count
 from lightning_slowmo.strategies.sharded import _supports_shards
 
@@ -294,7 +296,28 @@ def test_the_command_measures_under_torchrun():
     assert printed["computation"].startswith("measured on ")
     assert (inputs["workers"], inputs["params"]) == (2, 10_100)
     assert 0 < inputs["latency"] < 1 < inputs["bandwidth"]
+    assert 0 < printed["background"]["latency"] < 1 < printed["background"]["bandwidth"]
     assert 0 < inputs["step"] < 10
+
+
+def test_presets_that_overlap_get_the_measured_link_of_the_background_transfers(capsys, monkeypatch):
+    def estimating(given):
+        return Namespace(**vars(given) | {"measure": False, "device": "gpu"})
+
+    def predicted(*arguments):
+        main(["--params", "25.6e6", "--step-ms", "17", "--workers", "2", "--json", *own, *arguments])
+        return {name: row["step"] for name, row in json.loads(capsys.readouterr().out)["predicted"].items()}
+
+    own = "--algorithm", "DiLoCo(24, overlap=1)", "--algorithm", "DiLoCo(24)"
+    over_nccl, over_gloo = (predicted("--bandwidth", rate, "--latency", "0") for rate in ("100gbit", "100mbit"))
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    monkeypatch.setattr(link, "measure_link", lambda *_, background=False: link.Link(1e8 if background else 1e11, 0.0))
+    monkeypatch.setattr("lightning_slowmo.plan.find_costs", lambda given, shown: find_costs(estimating(given), shown))
+    with patch.multiple(torch.distributed, init_process_group=DEFAULT, destroy_process_group=DEFAULT):
+        measured = predicted("--measure", "--device", "cpu")
+    overlapping = {name for name, preset in PRESETS.items() if preset.overlap_steps} | {own[1]}
+    assert measured == {name: (over_gloo if name in overlapping else over_nccl)[name] for name in over_nccl}
+    assert over_gloo["lean"] > over_nccl["lean"]
 
 
 @pytest.mark.parametrize(("workers", "advised"), [(8, False), (32, True)])
