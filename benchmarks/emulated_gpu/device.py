@@ -215,7 +215,7 @@ def has_mask(places: Any) -> bool:
 
 
 class Generator(torch.Generator):
-    """A source of random numbers that says on which device it is."""
+    """A source of random numbers that says on which device it is. As with CUDA, the device changes the numbers."""
 
     def __new__(cls, device: Any = "cpu") -> Generator:
         return super().__new__(cls)
@@ -223,6 +223,9 @@ class Generator(torch.Generator):
     def __init__(self, device: Any = "cpu") -> None:
         self.where = torch.device(device)
         GENERATORS[self._cdata] = self
+
+    def manual_seed(self, seed: int) -> Generator:
+        return super().manual_seed(seed ^ (self.where.type == "cuda"))
 
     device = property(lambda self: self.where)
 
@@ -262,6 +265,7 @@ class Pretend(TorchDispatchMode):
 
         changed = {"tensor": tensor, "Generator": Generator, "cuda._lazy_init": lambda: None, "cuda.Event": Event}
         changed["cuda.get_device_capability"] = lambda device: (8, 0)
+        changed["cuda._sleep"] = lambda cycles: None
         changed["cuda.current_stream"] = lambda device: device
         changed["cuda.set_device"] = lambda device: card.current_devices.update({current_thread(): device})
         self.patches = [patch(f"torch.{name}", value) for name, value in changed.items()]

@@ -18,7 +18,7 @@ from weakref import finalize
 
 import torch
 
-from benchmarks.emulated_gpu.device import CARD, OnCard, Pretend, leaves
+from benchmarks.emulated_gpu.device import CARD, OnCard, Pretend, aten, leaves
 from lightning_slowmo.communication.transfer import Job, side_stream
 
 LOCK = RLock()
@@ -119,6 +119,9 @@ class PretendWithStreams(Pretend):
                 writes = parameter.alias_info is not None and parameter.alias_info.is_write
                 self._access(values.get(parameter.name), writes, function)
             self._access(out, False, function)
+            uploads = function is aten._to_copy.default and isinstance(out, OnCard) and not isinstance(args[0], OnCard)
+            if uploads and not values.get("non_blocking"):  # it has ended on return, so any stream may read the result
+                out.inner.untyped_storage().by_extent.clear()
         return out
 
     def _access(self, tensors: Any, writes: bool, function: Any) -> None:

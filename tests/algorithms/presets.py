@@ -1,7 +1,5 @@
 """Every preset and some variants, configured for short runs."""
 
-from dataclasses import replace
-
 import torch
 
 from lightning_slowmo import (
@@ -10,15 +8,12 @@ from lightning_slowmo import (
     QPRSGD,
     QSR,
     AllReduce,
-    APMSqueeze,
     DiLoCo,
     Gossip,
     Lean,
     LocalSGD,
     PostLocal,
     Ramp,
-    SensedSGD,
-    SketchedSGD,
     SlowMo,
     SparseLoCo,
     SQuARM,
@@ -26,7 +21,7 @@ from lightning_slowmo import (
     Threshold,
 )
 from lightning_slowmo.compression import QSGD, ChunkedTopK, Sign, SignTopK, TopK
-from lightning_slowmo.runtime.schedules import shortest
+from lightning_slowmo.self_check.shortened import PERIOD, shortened
 from tests.algorithms.training import CHANGING, MOMENTUM, PLAIN, Training
 
 VARIANTS = {
@@ -65,20 +60,9 @@ TAKES_PLAIN_SGD = {"sketched_sgd", "sensed_sgd"}
 
 def configured(name):
     """A preset or variant, with a period that ends several times in these short runs."""
-    if name in VARIANTS:
-        return VARIANTS[name]
-    small = {
-        "apmsqueeze": APMSqueeze(6),
-        "sketched_sgd": SketchedSGD(k=4, columns=8, uncompressed_below=5),
-        "sensed_sgd": SensedSGD(measurements=0.5, sparsity=0.2, block=8, uncompressed_below=5),
-    }
-    algorithm = small.get(name, PRESETS[name])
-    period = {"sync_every": 4} if shortest(getattr(algorithm, "sync_every", 1)) > 4 else {}
-    if isinstance(algorithm, SlowMo) and isinstance(algorithm.base, LocalSGD):
-        period["base"] = None  # follows sync_every
-    if isinstance(algorithm, SQuARM):
-        period["compressor"] = SignTopK(k=2)
-    return replace(algorithm, **period)
+    if name == "lean":  # the preset's stages are short enough, but these tests want the period of the others
+        return Lean(PERIOD)
+    return VARIANTS[name] if name in VARIANTS else shortened(name)
 
 
 def optimizer_for(name):

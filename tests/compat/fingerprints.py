@@ -12,6 +12,7 @@ import hashlib
 import io
 import logging
 import os
+import runpy
 import socket
 import subprocess
 import sys
@@ -19,7 +20,6 @@ import tempfile
 import threading
 import warnings
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
-from dataclasses import replace
 from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
@@ -39,19 +39,8 @@ STEPS, VALIDATED, OVERWRITTEN, RESUMED = 26, 7, 13, 18
 STAGES = ls.Stages({0: 4, 16: 6, 22: 12})
 TIMEOUT = 300
 
-SHORTENED = {
-    "apmsqueeze": {"warmup_steps": 4, "uncompressed_below": 4},
-    "sketched_sgd": {"k": 8, "columns": 8, "uncompressed_below": 4},
-    "sensed_sgd": {"block": 64, "uncompressed_below": 4},
-}
-
-
-def shortened(name):
-    """Return a preset that syncs several times in these runs."""
-    period = getattr(ls.PRESETS[name], "sync_every", None)
-    every = {"sync_every": 4} if isinstance(period, int) and period > 4 else {}
-    return replace(ls.PRESETS[name], **SHORTENED.get(name, every))
-
+# By its path, so that a commit's runs have the working tree's settings, even if that commit lacks the file.
+shortened = runpy.run_path(str(ROOT / "lightning_slowmo/self_check/shortened.py"))["shortened"]
 
 ALGORITHMS = {name: shortened(name) for name in ls.PRESETS} | {
     "lean in stages": ls.Lean(STAGES),
@@ -92,7 +81,7 @@ class Net(L.LightningModule):
     def configure_optimizers(self):
         if self.name in ("apmsqueeze", "des_loc", "diloco", "lean over Adam"):
             return torch.optim.Adam(self.parameters(), 0.001)
-        return torch.optim.SGD(self.parameters(), 0.01, 0.0 if self.name in SHORTENED else 0.9)
+        return torch.optim.SGD(self.parameters(), 0.01, 0.0 if self.name in ("sketched_sgd", "sensed_sgd") else 0.9)
 
 
 def fingerprint(net, report):

@@ -40,6 +40,7 @@ class PretendNCCL(ExitStack):
     def __enter__(self) -> PretendNCCL:
         self.aborted: dict[Any, Event] = {}
         self.groups, self.in_flight, self.launched = self.aborted.keys(), set(), 0
+        self._also_for_cpus: set[Any] = set()
         if dist.is_initialized():
             self._bind(self._backend, CARD)
         self._replace("init_process_group", self._init_process_group)
@@ -63,7 +64,12 @@ class PretendNCCL(ExitStack):
         dist.group.WORLD.bound_device_id = device
         self.callback(setattr, dist.group.WORLD, "bound_device_id", None)
         if "nccl" in backend:
-            self.aborted[dist.group.WORLD] = Event()
+            self._add(dist.group.WORLD, backend)
+
+    def _add(self, group: Any, backend: str) -> None:
+        self.aborted[group] = Event()
+        if "cpu:gloo" in backend:
+            self._also_for_cpus.add(group)
 
     def _init_process_group(self, initialize: Callable[..., None]) -> Callable[..., None]:
         def init_process_group(backend: str, device_id: torch.device | None = None, **options: Any) -> None:
@@ -82,7 +88,7 @@ class PretendNCCL(ExitStack):
             group = create(ranks, timeout, "gloo", **options)
             world.bound_device_id = device
             if group != dist.GroupMember.NON_GROUP_MEMBER:
-                self.aborted[group] = Event()
+                self._add(group, backend or "nccl")
             return group
 
         return new_group
@@ -103,6 +109,8 @@ class PretendNCCL(ExitStack):
         def launch(*arguments: Any, group: Any = None, **options: Any) -> Any:
             over_nccl = (group or dist.group.WORLD) in self.groups
             on_gpu = {t.is_cuda for t in arguments if isinstance(t, torch.Tensor)}
+            if on_gpu == {False} and (group or dist.group.WORLD) in self._also_for_cpus:
+                return operation(*arguments, group=group, **options)
             assert on_gpu == {over_nccl} or dist.group.WORLD not in self.groups, "the backend does not fit the device"
             if over_nccl and options.get("op") is dist.ReduceOp.AVG:  # gloo cannot average integers
                 launch(*arguments, group=group)

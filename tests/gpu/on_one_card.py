@@ -1,18 +1,18 @@
-"""Several processes on one GPU that talk over NCCL, which takes them for processes of different hosts."""
+"""The GPU of a test, real or emulated, and several processes on it that talk over NCCL as if on different hosts."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from typing import Any
+from contextlib import nullcontext
+from typing import Any, NamedTuple
 
 import pytest
 import torch
 
+from benchmarks.emulated_gpu.device import CARD, Pretend, PretendAccelerator
 from tests import harness
-
-if not torch.cuda.is_available():
-    pytest.skip("needs a GPU", allow_module_level=True)
+from tests.gpu.emulated_trainer import Scaling, emulated_gpu_with_nccl
 
 BOTH = "cpu:gloo,cuda:nccl"
 """Lets the same processes run on the GPU and, for comparison, on the CPU."""
@@ -24,28 +24,49 @@ OVER_SOCKETS = {
     "NCCL_P2P_DISABLE": "1",
     "NCCL_SHM_DISABLE": "1",
     "LOCAL_WORLD_SIZE": "1",
-    "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",  # as docs/gpu.md says for plain loops, which make the default group themselves
+    "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",  # as the strategies set it, which here do not make the default group
 }
 
 
-def run(size: int, function: Callable, *arguments: Any, limit: float = 120.0, expect_failure: bool = False) -> list:
-    """Call ``function(rank, *arguments)`` on ``size`` processes that a launcher has started, one a host."""
-    return harness.run_trainers(
-        size,
-        _on_a_host_of_its_own,
-        function,
-        arguments,
-        environment=OVER_SOCKETS,
-        limit=limit,
-        expect_failure=expect_failure,
-    )
+class GPU(NamedTuple):
+    """A real GPU, or the emulated one."""
+
+    emulated: bool
+
+    @property
+    def device(self) -> torch.device:
+        return CARD if self.emulated else torch.device("cuda", 0)
+
+    @property
+    def accelerator(self) -> Any:
+        return PretendAccelerator() if self.emulated else "gpu"
+
+    def float16(self) -> dict[str, Any]:
+        """Return the Trainer's arguments for a gradient scaler."""
+        return {"plugins": [Scaling()]} if self.emulated else {"precision": "16-mixed"}
+
+    def present(self) -> Any:
+        """Return a context in which this process has the GPU."""
+        return Pretend() if self.emulated else nullcontext()
+
+    def run(self, size: int, function: Callable, *arguments: Any, limit: float = 300.0, **options: Any) -> list:
+        """Call ``function(rank, gpu, *arguments)`` on ``size`` processes that a launcher has started, one a host."""
+        return harness.run_trainers(
+            size, _on_a_host_of_its_own, self, function, arguments, environment=OVER_SOCKETS, limit=limit, **options
+        )
 
 
-def _on_a_host_of_its_own(rank: int, function: Callable, arguments: tuple) -> Any:
+needs_a_gpu = [pytest.mark.gpu, pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")]
+REAL = pytest.param(GPU(emulated=False), id="real", marks=needs_a_gpu)
+on_both_gpus = pytest.mark.parametrize("gpu", [REAL, pytest.param(GPU(emulated=True), id="emulated")])
+"""Runs a test on a real GPU for ``make gpu``, and on the emulated one for CI."""
+
+
+def _on_a_host_of_its_own(rank: int, gpu: GPU, function: Callable, arguments: tuple) -> Any:
     os.environ |= {"NCCL_HOSTID": f"host{rank}", "GROUP_RANK": str(rank), "LOCAL_RANK": "0"}
-    return function(rank, *arguments)
-
-
-def join() -> None:
-    """Join the default process group, for both devices."""
-    torch.distributed.init_process_group(BOTH)
+    if not gpu.emulated:
+        return function(rank, gpu, *arguments)
+    with emulated_gpu_with_nccl() as (card, _):
+        result = function(rank, gpu, *arguments)
+    assert not card.races
+    return result

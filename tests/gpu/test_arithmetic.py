@@ -19,11 +19,15 @@ from lightning_slowmo.engine.report import relative_drift
 from lightning_slowmo.runtime.all_reduce.chunks import reduce_by_width
 from lightning_slowmo.runtime.orthogonalize import orthogonal_factor
 from lightning_slowmo.runtime.row_rules import norm_matched_mean, orthogonalized_mean
-from tests.gpu.cases import CASES, train
+from lightning_slowmo.self_check.comparisons import ROUNDED, distance, limit_against_cpu, train_without_syncs
+from tests.gpu.cases import CASES, noise_of_the_cpu, train
 
 BRANCHES = {
     "runtime/kernels/__init__.py": "tests/runtime/test_kernels.py: it only chooses the kernels",
     "runtime/kernels/addresses.py": "tests/runtime/test_kernels.py: it keeps a GPU from the fused kernels",
+    "self_check/comparisons.py": "test_engine.py: it only delays the streams",
+    "self_check/ranks.py": "tests/self_check/test_on_emulated_gpus.py",
+    "self_check/syncs.py": "tests/self_check/test_on_emulated_gpus.py",
     "sync_cost.py": "tests/test_plan.py: it only chooses the size of a model",
     "runtime/kernels/owned_blocks.py": "test_blocks_and_tables_take_the_lengthened_outer_steps_of_the_cpu",
     "runtime/kernels/plain.py": "tests/runtime/test_kernels.py runs a GPU's batches on the CPU",
@@ -176,16 +180,15 @@ def test_an_overwrite_is_detected_and_a_step_is_not(name, arithmetic):
 
 
 @pytest.mark.parametrize("arithmetic", ["TF32", "bfloat16"])
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", [name for name in CASES if limit_against_cpu(CASES[name][0], torch.float32)])
 def test_every_preset_ends_near_the_result_of_the_cpu(name, arithmetic):
     def run(device):
         work = partial(train, device=device, dtype=ARITHMETICS[arithmetic], steps=10)
-        return torch.cat([t.flatten() for t in together(Workers.simulated(2), lambda w: work(w, *CASES[name]))[0]])
+        return together(Workers.simulated(2), lambda workers: work(workers, *CASES[name]))[0]
 
-    with gpu(arithmetic):
-        found = run(CARD).float()
-    expected = run("cpu").float()
-    assert (found - expected).norm() < 0.05 * expected.norm()
+    with gpu(arithmetic), noise_of_the_cpu():
+        found = run(CARD)
+    assert distance(found, run("cpu"), train_without_syncs(CASES[name][0], 0, steps=10)) < ROUNDED
 
 
 @pytest.mark.parametrize("arithmetic", ["float32", "TF32"])

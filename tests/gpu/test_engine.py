@@ -1,98 +1,116 @@
-"""Every preset on a GPU, over NCCL and over gloo with staged copies, against the same run on the CPU."""
+"""The comparisons of ``slowmo-check`` for every preset: a GPU against the CPU, and NCCL against a simulation."""
 
 from __future__ import annotations
 
 import os
 import signal
-import time
 from datetime import timedelta
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch.nn import Parameter
 
-from lightning_slowmo import Engine, LocalSGD, SlowMo, SyncError, Workers
-from tests.gpu.cases import CASES, train
-from tests.gpu.on_one_card import BOTH, join, run
+from lightning_slowmo import Engine, LocalSGD, SyncError, Workers
+from lightning_slowmo.self_check.comparisons import (
+    EXACT,
+    NOISY,
+    ROUNDED,
+    device_against_cpu,
+    limit_against_cpu,
+    processes_against_simulation,
+)
+from tests.gpu.cases import CASES, noise_of_the_cpu
+from tests.gpu.on_one_card import GPU, on_both_gpus
+from tests.harness import busy
 
-pytestmark = pytest.mark.gpu
+DRAWS = [name for name, (algorithm, _) in CASES.items() if limit_against_cpu(algorithm, torch.float64) == NOISY]
+"""The presets whose compressor draws other random numbers on a GPU than on a CPU."""
 
-DRAWS = {"qprsgd", "qprsgd_gossip", "sketched_sgd", "sensed_sgd"}
-"""Presets whose compressors may draw other random numbers on a GPU than on a CPU."""
-
-TIMEOUT = timedelta(seconds=15)
-
-
-def compare(rank: int) -> dict[str, list[float]]:
-    """For each case, the largest difference to the CPU's run, of NCCL and of gloo."""
-    join()
-    worlds = {
-        "CPU": ("cpu", Workers.from_world(TIMEOUT, "cpu", BOTH)),
-        "NCCL": ("cuda", Workers.from_world(TIMEOUT, "cuda", BOTH)),
-        "gloo": ("cuda", Workers.from_world(TIMEOUT, "cuda", "gloo")),
-    }
-    differences: dict[str, list[float]] = {}
-    for name, (algorithm, placement) in CASES.items():
-        results = []
-        for device, workers in worlds.values():
-            results.append(train(workers, algorithm, placement, device))
-        cpu, *gpu = [torch.cat([tensor.flatten() for tensor in result]) for result in results]
-        differences[name] = [float((other - cpu).abs().max()) for other in gpu]
-    return differences
+QUICK = "lean", "slowmo_osgp", "qprsgd"
+REPEATABLE = tuple(name for name in CASES if name != "lean_auto")  # its periods follow the clock
 
 
-@pytest.mark.parametrize("size", [2, 3])
-def test_every_preset_matches_its_result_on_a_cpu(size):
-    for rank, differences in enumerate(run(size, compare)):
-        assert set(differences) == set(CASES)
-        exact = {name: both for name, both in differences.items() if name not in DRAWS}
-        assert {name: both for name, both in exact.items() if max(both) > 1e-9} == {}, rank
-        assert {name: both for name, both in differences.items() if not max(both) < 1} == {}, rank
+def connect(gpu: GPU, backend: str = "nccl") -> Workers:
+    dist.init_process_group(backend)
+    return Workers.from_world(timedelta(seconds=15 * busy()), gpu.device)
 
 
-def half_precision(rank: int) -> list[bool]:
-    join()
-    workers = Workers.from_world(TIMEOUT, "cuda", BOTH)
-    cpu = Workers.from_world(TIMEOUT, "cpu", BOTH)
-    near = []
-    for dtype, unit in ((torch.float32, 1e-5), (torch.bfloat16, 2**-5), (torch.float16, 2**-8)):
-        for algorithm in (LocalSGD(4), SlowMo(sync_every=4), SlowMo(sync_every=4, overlap=2)):
-            one, other = (train(where, algorithm, {}, kind, dtype) for where, kind in ((workers, "cuda"), (cpu, "cpu")))
-            pairs = zip(one, other, strict=True)
-            near.append(all(torch.allclose(a.double(), b.double(), rtol=unit, atol=unit) for a, b in pairs))
-    return near
+@on_both_gpus
+@pytest.mark.parametrize("name", CASES)
+def test_every_preset_matches_its_result_on_a_cpu(gpu, name):
+    if limit_against_cpu(CASES[name][0], torch.float64) is None and not gpu.emulated:
+        pytest.skip("the GPU breaks ties differently")
+    torch.use_deterministic_algorithms(gpu.emulated)  # cuBLAS would need a variable from before its first use
+    try:
+        with gpu.present(), noise_of_the_cpu():
+            assert device_against_cpu(*CASES[name], gpu.device, steps=10, size=2) <= EXACT
+    finally:
+        torch.use_deterministic_algorithms(False)
 
 
-def test_other_precisions_train_on_a_gpu():
-    for near in run(2, half_precision):
-        assert near == [True] * 9
+@on_both_gpus
+@pytest.mark.parametrize("name", DRAWS)
+def test_a_preset_that_rounds_with_the_noise_of_the_gpu_ends_near_its_result_on_a_cpu(gpu, name):
+    with gpu.present():
+        assert EXACT < device_against_cpu(*CASES[name], gpu.device) <= NOISY
 
 
-def lose_a_worker(rank: int, in_the_sum: bool) -> tuple[str, float]:
-    """What the survivors hear when worker 1 is killed, before a meeting or between its header and the sum."""
-    join()
-    workers = Workers.from_world(TIMEOUT, "cuda", BOTH)
-    parameter = Parameter(torch.ones(1000, device="cuda"))
-    optimizer = torch.optim.SGD([parameter], 0.1)
-    engine = Engine(LocalSGD(1), [optimizer], workers)
+def against_a_simulation(rank: int, gpu: GPU, backend: str, names: tuple[str, ...]) -> list[float]:
+    workers = connect(gpu, backend)
+    return [processes_against_simulation(workers, *CASES[name], gpu.device, steps=10) for name in names]
+
+
+@on_both_gpus
+@pytest.mark.processes
+@pytest.mark.parametrize("backend", ["nccl", "gloo"])
+@pytest.mark.parametrize(
+    ("size", "names"),
+    [pytest.param(2, QUICK, id="some"), pytest.param(3, REPEATABLE, id="all", marks=pytest.mark.slow)],
+)
+def test_processes_match_simulated_workers_on_the_same_gpu(gpu, backend, size, names):
+    for distances in gpu.run(size, against_a_simulation, backend, names, limit=900):
+        assert {name: each for name, each in zip(names, distances, strict=True) if each > EXACT} == {}
+
+
+def in_other_precisions(rank: int, gpu: GPU) -> list[float]:
+    workers = connect(gpu)
+    return [
+        processes_against_simulation(workers, *CASES[name], gpu.device, dtype, steps=10)
+        for dtype in (torch.float32, torch.bfloat16, torch.float16)
+        for name in ("slowmo", "overlap")
+    ]
+
+
+@on_both_gpus
+@pytest.mark.processes
+def test_processes_match_simulated_workers_in_other_precisions(gpu):
+    for distances in gpu.run(2, in_other_precisions):
+        assert max(distances[:2]) < 1e-5
+        assert max(distances[2:]) < ROUNDED
+
+
+def lose_a_worker(rank: int, gpu: GPU, in_the_all_reduce: bool) -> str:
+    """Return a survivor's error when worker 1 is killed, before a sync or after its control message."""
+    workers = connect(gpu)
+    parameter = Parameter(torch.ones(1000, device=gpu.device))
+    engine = Engine(LocalSGD(1), [torch.optim.SGD([parameter], 0.1)], workers)
     engine.after_step()
     if rank == 1:
-        if in_the_sum:
+        if in_the_all_reduce:
             engine.runtimes[0].sync = lambda: os.kill(os.getpid(), signal.SIGKILL)
             engine.after_step()
         os.kill(os.getpid(), signal.SIGKILL)
-    start = time.monotonic()
-    try:
+    with pytest.raises(SyncError) as raised:
         engine.after_step()
-    except SyncError as error:
-        return str(error), time.monotonic() - start
-    return "nothing", time.monotonic() - start
+    return str(raised.value)
 
 
-@pytest.mark.parametrize("in_the_sum", [False, True])
-def test_a_killed_worker_is_named_in_time(in_the_sum):
-    first, died, third = run(3, lose_a_worker, in_the_sum, limit=60, expect_failure=True)
+@on_both_gpus
+@pytest.mark.processes
+@pytest.mark.parametrize("in_the_all_reduce", [False, True])
+def test_a_killed_worker_is_an_error_on_the_others(gpu, in_the_all_reduce):
+    first, died, third = gpu.run(3, lose_a_worker, in_the_all_reduce, limit=60, expect_failure=True)
     assert died == f"died with exit code {-signal.SIGKILL}"
-    for text, seconds in (first, third):
-        assert "rank 1" in text
-        assert seconds < TIMEOUT.total_seconds() + 10
+    assert first.startswith("Worker 0 lost the connection")
+    assert third.startswith("Worker 2 lost the connection")

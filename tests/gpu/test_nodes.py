@@ -1,7 +1,7 @@
 """Two nodes of two pretend GPUs: NCCL is idle when a step begins, and one rank's error ends the others' waits."""
 
 import logging
-from functools import cache, partial
+from functools import cache
 from logging.handlers import BufferingHandler
 from unittest.mock import patch
 
@@ -14,6 +14,7 @@ from benchmarks.emulated_gpu.device import CARD, Pretend
 from benchmarks.emulated_gpu.streams import PretendWithStreams
 from lightning_slowmo import DiLoCo, Engine, Lean, SlowMo, Uniform, Workers, local_steps, together
 from lightning_slowmo.communication import watchdog
+from lightning_slowmo.self_check.shortened import inner_optimizer
 from tests.gpu import cases
 from tests.gpu.nccl import PretendNCCL
 from tests.harness import run
@@ -35,7 +36,7 @@ def train(workers, name, device, at_step_start=lambda: None):
     torch.manual_seed(0)
     model = nn.ModuleList([nn.Embedding(9, 4), nn.Linear(4, 20, bias=False), nn.BatchNorm1d(20)]).double().to(device)
     groups = [{"params": [p for p in model.parameters() if p.dim() == dim]} for dim in (1, 2)]
-    optimizer = cases.OPTIMIZERS.get(type(algorithm), partial(torch.optim.SGD, momentum=0.5))(groups, lr=0.1)
+    optimizer = inner_optimizer(algorithm, groups, lr=0.1)
     engine = Engine(algorithm, [optimizer], workers, model, defer_outer_step=True, shard_syncs=True, **options)
     for step in range(8):
         engine.before_batch()
@@ -54,7 +55,7 @@ def train(workers, name, device, at_step_start=lambda: None):
 def train_cases(rank, names):
     on_cpus, results = Workers.from_world(timeout(), per_node=2), {}
     expected = {name: train(on_cpus, name, "cpu")[0] for name in names}
-    with PretendWithStreams() as card, PretendNCCL() as nccl:
+    with PretendWithStreams() as card, PretendNCCL() as nccl, cases.noise_of_the_cpu():
         workers, in_flight = Workers.from_world(timeout(), CARD, per_node=2), []
         for name in names:
             in_flight.clear()

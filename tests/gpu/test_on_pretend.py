@@ -24,8 +24,9 @@ from lightning_slowmo import (
     together,
 )
 from lightning_slowmo.compression import seeded_generator
+from lightning_slowmo.self_check.shortened import inner_optimizer
 from tests.compression.cases import COMPRESSORS, vector
-from tests.gpu.cases import CASES, OPTIMIZERS, train
+from tests.gpu.cases import CASES, noise_of_the_cpu, train
 from tests.strategies import simulated_fits as simulated
 from tests.strategies.models import Regression, data, distance, numbers, trainer
 
@@ -65,6 +66,13 @@ def test_the_emulated_gpu_refuses_what_a_real_one_does(mistake, error, determini
         mistake(torch.ones(2, device=CARD), torch.ones(2))
 
 
+def test_the_emulated_gpu_draws_other_numbers_than_the_cpu_from_the_same_seed():
+    with Pretend():
+        devices = "cpu", CARD, CARD
+        cpu, gpu, again = (torch.rand(4, generator=seeded_generator(1, device=d), device=d).tolist() for d in devices)
+    assert cpu != gpu == again
+
+
 def test_the_emulated_gpu_counts_how_often_the_host_waits():
     with Pretend() as card:
         cpu, gpu = torch.ones(2), torch.ones(2, device=CARD)
@@ -97,26 +105,12 @@ def test_the_emulated_gpu_counts_how_often_the_host_waits():
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_every_preset_matches_its_result_on_a_cpu(name, deterministic):
-    algorithm, placement = CASES[name]
-
-    def run(device):
-        return together(Workers.simulated(2), lambda own: train(own, algorithm, placement, device, steps=10))
-
-    expected = run("cpu")
-    with Pretend():
-        found = run(CARD)
-    for one, other in zip(found, expected, strict=True):
-        assert all(torch.allclose(a, b, rtol=0, atol=TOLERANCE) for a, b in zip(one, other, strict=True))
-
-
-@pytest.mark.parametrize("name", CASES)
 def test_every_preset_trains_a_model_of_mixed_dtypes(name):
     def run(workers):
         algorithm, options = CASES[name]
         dtypes = torch.bfloat16, torch.float32, torch.float32, torch.bfloat16
         weights = [torch.nn.Parameter(torch.ones(3, 4, dtype=dtype, device=CARD)) for dtype in dtypes]
-        optimizer = OPTIMIZERS.get(type(algorithm), torch.optim.SGD)(weights, lr=0.1)
+        optimizer = inner_optimizer(algorithm, weights, lr=0.1)
         with local_steps(torch.nn.ParameterList(weights), optimizer, algorithm, workers, **options):
             for _ in range(7):
                 for p in weights:
@@ -146,30 +140,11 @@ def test_an_outer_adam_whose_steps_are_counted_on_the_gpu_continues_after_a_resu
 def test_every_compressor_matches_its_result_on_a_cpu(compressor):
     segments = (300, 0, 1, 64, 7, 512)
     x = vector(segments, torch.float64)
-    with Pretend():
+    with Pretend(), noise_of_the_cpu():
         payloads = [compressor.compress(each, segments, seeded_generator(1)) for each in (x, x.to(CARD))]
         decoded = [compressor.decompress(payload, segments, x.dtype) for payload in payloads]
     assert torch.equal(payloads[0], payloads[1].cpu())
     assert torch.equal(decoded[0], decoded[1].cpu())
-
-
-def on_both(fit):
-    """What a fit returns on the CPU, and on the pretend GPU."""
-    expected = fit("cpu")
-    with Pretend():
-        return expected, fit(PretendAccelerator())
-
-
-@pytest.mark.parametrize("case", ["slowmo_sgp", "clipping", "manual", "validation in between"])
-def test_simulated_workers_of_a_trainer_match_their_result_on_a_cpu(case):
-    (model, seen, counts), (other, other_seen, other_counts) = on_both(
-        lambda accelerator: simulated.fit(
-            case, lambda algorithm: SimulatedStrategy(algorithm, 2), 1, range(2), accelerator=accelerator, max_epochs=1
-        )
-    )
-    assert distance(model, other) < TOLERANCE
-    assert other_seen == pytest.approx(seen, abs=TOLERANCE)
-    assert other_counts == counts
 
 
 def test_checkpoints_go_from_gpu_to_cpu_and_back(tmp_path):

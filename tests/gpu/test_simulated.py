@@ -13,35 +13,52 @@ from recipes.images.data import InMemoryImages
 from recipes.images.networks import small_cnn
 from recipes.training.schedules import constant
 from tests.algorithms.presets import configured
+from tests.gpu.on_one_card import REAL, on_both_gpus
 from tests.strategies.models import distance, numbers, trainer
 from tests.strategies.simulated_fits import CASES, fit, loader
 
-if not torch.cuda.is_available():
-    pytest.skip("needs a GPU", allow_module_level=True)
-
-pytestmark = pytest.mark.gpu
-
 WORKERS = 3
 TOLERANCE = 1e-9
-NAMES = ("slowmo", "slowmo_sgp", "allreduce", "dpsgd", "bmuf", "accumulation", "manual", "validation in between")
+NAMES = (
+    "slowmo",
+    "slowmo_sgp",
+    "allreduce",
+    "dpsgd",
+    "bmuf",
+    "accumulation",
+    "manual",
+    "validation in between",
+    "clipping",
+)
+QUICK = "slowmo_sgp", "clipping", "manual", "validation in between"
+
+only_on_a_real_gpu = pytest.mark.parametrize("gpu", [REAL])  # the emulated one captures no graphs
 
 
-@pytest.mark.parametrize("case", NAMES)
-def test_a_gpu_trains_as_the_cpu_does(case):
-    runs = [
-        fit(case, lambda algorithm: SimulatedStrategy(algorithm, WORKERS), 1, range(WORKERS), accelerator=accelerator)
-        for accelerator in ("cpu", "gpu")
-    ]
+@on_both_gpus
+@pytest.mark.parametrize(
+    "case", [pytest.param(name, marks=[] if name in QUICK else pytest.mark.slow) for name in NAMES]
+)
+def test_a_gpu_trains_as_the_cpu_does(gpu, case):
+    def run(accelerator):
+        strategy = partial(SimulatedStrategy, workers=WORKERS)
+        return fit(case, strategy, 1, range(WORKERS), accelerator=accelerator, max_epochs=1)
+
+    runs = [run("cpu")]
+    with gpu.present():
+        runs.append(run(gpu.accelerator))
     assert distance(runs[0][0], runs[1][0]) < TOLERANCE
     assert runs[0][1] == pytest.approx(runs[1][1], abs=100 * TOLERANCE)
     assert runs[0][2] == runs[1][2]
 
 
-def test_every_worker_has_a_loss_scale_of_its_own():
+@on_both_gpus
+def test_every_worker_has_a_loss_scale_of_its_own(gpu):
     _, module, _ = CASES["slowmo"]()
     strategy = SimulatedStrategy(configured("slowmo"), WORKERS)
-    fitted = trainer(1, strategy, accelerator="gpu", precision="16-mixed", max_steps=12)
-    fitted.fit(module, loader(range(WORKERS)))
+    with gpu.present():
+        fitted = trainer(1, strategy, accelerator=gpu.accelerator, max_steps=12, **gpu.float16())
+        fitted.fit(module, loader(range(WORKERS)))
     assert fitted.global_step == 12
     assert all(parameter.isfinite().all() for parameter in module.parameters())
 
@@ -71,9 +88,10 @@ def classify(accelerator, capture, strategy="auto", **options):
     return module, float(fitted.callback_metrics["val/loss"])
 
 
+@only_on_a_real_gpu
 @pytest.mark.parametrize("options", [{}, {"accumulate_grad_batches": 2, "gradient_clip_val": 0.5}])
 @pytest.mark.parametrize("workers", [1, 3])
-def test_a_captured_step_trains_as_one_on_the_cpu_does(workers, options):
+def test_a_captured_step_trains_as_one_on_the_cpu_does(gpu, workers, options):
     strategies = [SimulatedStrategy(SlowMo(sync_every=3), workers) if workers > 1 else "auto" for _ in range(2)]
     plain = classify("cpu", False, strategies[0], **options)
     captured = classify("gpu", True, strategies[1], **options)
@@ -81,7 +99,8 @@ def test_a_captured_step_trains_as_one_on_the_cpu_does(workers, options):
     assert plain[1] == pytest.approx(captured[1], abs=100 * TOLERANCE)
 
 
-def test_a_captured_step_refuses_float16():
+@only_on_a_real_gpu
+def test_a_captured_step_refuses_float16(gpu):
     network = small_cnn(width=4).cuda()
     objective = CapturedObjective(lambda images, labels: nn.functional.cross_entropy(network(images), labels), network)
     batch = torch.randn(4, 3, 8, 8, device="cuda"), torch.zeros(4, dtype=torch.long, device="cuda")

@@ -1,20 +1,16 @@
 """The real Trainer on several pretend GPUs, with streams and NCCL: it validates, saves and resumes as on CPUs."""
 
 import os
-from functools import partial
-from unittest.mock import patch
 
 import pytest
 import torch
 import torch.distributed as dist
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins.environments import LightningEnvironment
-from lightning.pytorch.plugins.precision import MixedPrecision
 
 from benchmarks.emulated_gpu.device import CARD, PretendAccelerator
-from benchmarks.emulated_gpu.streams import PretendWithStreams
 from lightning_slowmo import SlowMoStrategy
-from tests.gpu.nccl import PretendNCCL
+from tests.gpu.emulated_trainer import Scaling, emulated_gpu_with_nccl
 from tests.harness import run_trainers
 from tests.on_workers import timeout
 from tests.strategies.models import Regression, data, distance, numbers, trainer
@@ -26,25 +22,6 @@ CASES = {
     "lean on 2 x 2": (2, {"algorithm": "lean", "processes_per_worker": "all"}),
 }
 """The number of GPUs on each of two nodes, and the options of the strategy."""
-
-
-class AllReducesGradients(torch.nn.Module):
-    """Stands for DistributedDataParallel, whose C++ does not know the pretend GPU."""
-
-    static_graph = True  # so that Lightning asks for no statistics
-
-    def __init__(self, module, process_group, **_):
-        super().__init__()
-        self.module = module
-        for p in module.parameters():
-            p.register_post_accumulate_grad_hook(partial(self._average, process_group))
-
-    @staticmethod
-    def _average(group, p):
-        dist.all_reduce(p.grad.div_(group.size()), group=group)
-
-    def forward(self, *arguments):
-        return self.module(*arguments)
 
 
 class Model(Regression):
@@ -66,16 +43,6 @@ class Model(Regression):
         self.log("loss", self.loss(batch), sync_dist=True)
 
 
-class Scaling(MixedPrecision):
-    """Scales the loss without autocast, which does not know the pretend GPU."""
-
-    def __init__(self):
-        super().__init__("16-mixed", "cpu", torch.amp.GradScaler("cpu", init_scale=4.0))
-
-    def autocast_context_manager(self):
-        return torch.autocast("cpu", enabled=False)
-
-
 def fit(rank, case, accelerator, folder, resume=None):
     """Train for two epochs of seven steps, which end between two syncs."""
     (devices, options), module = CASES[case], Model()
@@ -90,11 +57,7 @@ def fit(rank, case, accelerator, folder, resume=None):
 def fit_on_gpus_and_cpus(rank, case, folder):
     devices = CASES[case][0]
     os.environ |= {"GROUP_RANK": str(rank // devices), "LOCAL_RANK": str(rank % devices)}
-    with (
-        PretendWithStreams() as card,
-        PretendNCCL() as nccl,
-        patch("lightning.pytorch.strategies.ddp.DistributedDataParallel", AllReducesGradients),
-    ):
+    with emulated_gpu_with_nccl() as (card, nccl):
         whole = fit(rank, case, PretendAccelerator(), folder / "whole")
         resumed = fit(rank, case, PretendAccelerator(), folder / "resumed", folder / "whole/step=7.ckpt")
         assert dist.group.WORLD.bound_device_id == CARD

@@ -1,0 +1,1 @@
+"""``slowmo-check``: verifies this package on the user's devices and network."""
