@@ -70,6 +70,7 @@ nav:
       - Sync schedules and overlap: how-to/when-to-sync.md
       - Other training loops: how-to/other-loops.md
       - Ray Train: how-to/ray.md
+      - Checking GPUs and network: how-to/check.md
       - Fault-tolerant elastic training: how-to/elastic.md
       - Memory: how-to/memory.md
       - FSDP and large models: how-to/sharding.md

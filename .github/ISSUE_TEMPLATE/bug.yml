@@ -28,8 +28,10 @@ body:
   - type: textarea
     id: versions
     attributes:
-      label: Versions
-      description: The output of `python -c "import lightning_slowmo as s, lightning as l, torch as t; print(s.__version__, l.__version__, t.__version__)"`, your Python version, and your GPU model, if any.
+      label: Output of slowmo-check
+      description: >-
+        It lists your versions, devices and links, and verifies them. Start it as you start your job (alone, with torchrun
+        or with srun) and with your preset, as in `slowmo-check lean`. The output contains your host names.
       render: text
     validations:
       required: true

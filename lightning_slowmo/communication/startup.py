@@ -89,11 +89,9 @@ def roll_call(environment: Any, timeout: timedelta, local_processes: int = 1) ->
         return
     raise_file_limit(environment.world_size())
     call = RollCall(environment, timeout, local_processes)
-    # torchrun has counted the nodes already, and its store keeps the keys of earlier attempts.
-    launcher_has_store = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
     try:
         with reporting(call.describe if environment.local_rank() == 0 else str):
-            if not launcher_has_store:
+            if not _launcher_has_store():  # torchrun has counted the nodes, and keeps the keys of earlier attempts
                 call.wait()
             call.complete = True
             yield
@@ -101,6 +99,10 @@ def roll_call(environment: Any, timeout: timedelta, local_processes: int = 1) ->
         if call.store is not None and call.own.rank == 0:  # the store may serve a retry, or another process group
             with suppress(dist.DistError):
                 call.store.set(ROSTER, "")
+
+
+def _launcher_has_store() -> bool:
+    return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
 
 
 class RollCall:
@@ -192,7 +194,8 @@ class RollCall:
         return [Arrival(*json.loads(line)) for line in self.store.get(ROSTER).splitlines()]
 
     def _connect(self) -> Any:
-        options: dict[str, Any] = {"is_master": self.own.rank == 0, "wait_for_workers": False, "multi_tenant": True}
+        serves = self.own.rank == 0 and not _launcher_has_store()
+        options: dict[str, Any] = {"is_master": serves, "wait_for_workers": False, "multi_tenant": True}
         libuv = os.environ.get("USE_LIBUV", "0" if os.name == "nt" else "1") == "1"  # as torch decides for its own
         return dist.TCPStore(self.address, self.port, timeout=self.timeout, use_libuv=libuv, **options)
 

@@ -1,0 +1,127 @@
+"""The command line of ``slowmo-check``, and the order of its stages."""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import sys
+import tempfile
+import warnings
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from typing import Literal
+
+import torch
+import torch.distributed as dist
+from torch.multiprocessing import ProcessExitedException
+
+from lightning_slowmo.communication.process_groups import ranks_by_worker
+from lightning_slowmo.presets import configuration
+from lightning_slowmo.quantities import count
+from lightning_slowmo.self_check.collectives import check_collectives
+from lightning_slowmo.self_check.fits import check_fits
+from lightning_slowmo.self_check.job import Job, find_job, launcher, start_processes
+from lightning_slowmo.self_check.monitor import Monitor
+from lightning_slowmo.self_check.ranks import check_ranks
+from lightning_slowmo.self_check.syncs import check_syncs
+
+DEFAULT_PRESETS = "slowmo", "lean", "slowmo_osgp", "qprsgd"
+"""A blocking all-reduce, a compressed one in the background, gossip, and a quantized ring."""
+
+UNCONFIRMED = "The limits were chosen on an emulated GPU. No real GPU has confirmed them yet."
+
+
+def check(options: argparse.Namespace, job: Job) -> None:
+    """Collective: run all stages. A failure ends the process with status 1."""
+    torch.set_num_threads(1)  # the models are tiny, and the processes share the cores
+    _silence_lightning()
+    monitor = Monitor(job, options.timeout)
+    monitor.say(f"slowmo-check of {', '.join(options.presets)}, processes_per_worker={options.processes_per_worker}")
+    monitor.say(UNCONFIRMED)
+    nodes = [rank.node for rank in check_ranks(monitor)]
+    with monitor.step("forming the workers", "start as many processes on each node, or change --processes-per-worker."):
+        try:
+            ranks_by_worker(nodes, "all")  # a Trainer needs as many processes on each node
+            if len(ranks_by_worker(nodes, options.processes_per_worker)) == 1:
+                monitor.fail("All processes form one worker, which has nobody to sync with.")
+        except ValueError as error:
+            monitor.fail(str(error))
+    workers = check_collectives(monitor, options.processes_per_worker)
+    check_syncs(monitor, workers, options.presets)
+    check_fits(monitor, workers, options.presets, len(set(nodes)), options.processes_per_worker, options.folder)
+    with monitor.step("closing the process groups", "report this output as a bug."):
+        monitor.store = None  # it ends with rank 0
+        workers.gather_objects(None)
+        workers.close()
+        dist.destroy_process_group()
+    monitor.say("All checks passed.")
+
+
+def _silence_lightning() -> None:
+    """Drop Lightning's banners and tips on the tiny fits. This package's warnings remain."""
+    for name in ("lightning.pytorch", "lightning.fabric", "pytorch_lightning", "lightning_fabric"):
+        logging.getLogger(name).setLevel(logging.WARNING)
+    warnings.filterwarnings("ignore", module=r"(pytorch_)?lightning(_fabric)?\.")
+
+
+def preset(text: str) -> str:
+    """Return the name of a preset whose runs can be repeated; for use as an argument's ``type``."""
+    try:
+        algorithm = configuration(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
+    if getattr(algorithm, "sync_every", None) == "auto":
+        raise argparse.ArgumentTypeError(f"{text} follows the clock, so no two runs are equal. Check lean instead.")
+    return text.lower()
+
+
+def processes(text: str) -> int | Literal["all"]:
+    """Parse the number of processes per worker."""
+    return "all" if text == "all" else count(text)
+
+
+def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
+    """Return the options."""
+    parser = argparse.ArgumentParser(
+        "slowmo-check",
+        description="Verify lightning-slowmo on this machine's GPUs, or on two CPU processes. Under torchrun or srun, "
+        "verify it on that job's nodes.",
+        epilog=UNCONFIRMED,
+    )
+    add = parser.add_argument
+    add("presets", nargs="*", type=preset, default=DEFAULT_PRESETS, metavar="PRESET",
+        help=f"the presets to check (default: {' '.join(DEFAULT_PRESETS)})")  # fmt: skip
+    add("--processes-per-worker", type=processes, default=1, metavar="N", help="as in the strategy: a number, or all")
+    add("--backend", choices=("nccl", "gloo"), help="of blocking collectives (default: nccl on GPUs, else gloo)")
+    add(
+        "--folder",
+        type=Path,
+        default=Path(tempfile.gettempdir()),
+        help="where to try checkpoints (default: %(default)s)",
+    )
+    add("--timeout", type=count, default=60, metavar="SECONDS",
+        help="the limit of each wait; five times this for a short training run (default: %(default)s)")  # fmt: skip
+    options = parser.parse_args(arguments)
+    if options.backend == "nccl" and not torch.cuda.device_count():
+        parser.error("--backend nccl needs a GPU, and torch finds none.")
+    return options
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Run the command; ``arguments`` default to ``sys.argv``."""
+    options = parse(arguments)
+    try:
+        environment = launcher()
+    except RuntimeError as error:  # Lightning refuses srun's options, as it would in a training job
+        sys.exit(f"FAILED before stage 1: {error}")
+    if environment:
+        check(options, find_job(environment, options.backend))
+        return
+    try:
+        start_processes(partial(check, options), options.backend)
+    except ProcessExitedException as error:
+        if error.signal_name:
+            print(f"\nFAILED in the last stage above: rank {error.error_index} was ended by {error.signal_name}.")
+            print("Next: look for a lack of memory in `dmesg`. Otherwise report this output as a bug.")
+        sys.exit(1)

@@ -1,0 +1,79 @@
+"""``slowmo-check`` passes on healthy emulated GPUs, and names each fault that is planted in one of them."""
+
+from contextlib import contextmanager
+from itertools import count
+from unittest.mock import patch
+
+import pytest
+
+from lightning_slowmo.communication import transfer
+from lightning_slowmo.runtime import orthogonalize
+from lightning_slowmo.self_check import command
+from tests.self_check.launching import FAILED, PASSED, gpu_with_uuid, run_check
+
+pytestmark = pytest.mark.processes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("processes_per_worker", ["1", "all"])
+def test_two_nodes_of_two_gpus_pass(processes_per_worker, tmp_path):
+    endings, outputs = run_check(tmp_path, "--processes-per-worker", processes_per_worker, size=4, gpus=True)
+    assert endings == [PASSED] * 4, outputs
+    assert all(f"cuda:3 (Emulated, GPU-{rank}, TF32 off)" in outputs[0] for rank in range(4))
+    assert "blocking collectives over nccl: right" in outputs[0]
+    assert ("within a worker over nccl: right" in outputs[0]) == (processes_per_worker == "all")
+    assert outputs[0].count("against CPU: distance") == 8
+    assert outputs[0].endswith("All checks passed.\n")
+
+
+def zeroing_a_message(rank, number=5):
+    """Let a background message of rank 1 leave before its copy from the GPU has arrived, as in a race of streams."""
+    fetched, calls = transfer.fetched, count(1)
+
+    def too_early(x):
+        wait = fetched(x)
+        return (lambda: wait().zero_()) if rank == 1 and next(calls) == number else wait
+
+    return patch.object(transfer, "fetched", too_early)
+
+
+@contextmanager
+def zeroing_a_message_of_a_sync(rank):
+    with patch.object(command, "check_syncs", zeroing_a_message(rank)(command.check_syncs)):
+        yield
+
+
+def test_a_zeroed_pattern_is_named_with_its_collective_and_path(tmp_path):
+    endings, outputs = run_check(tmp_path, "lean", gpus=True, prepare=zeroing_a_message)
+    assert endings == [FAILED] * 2
+    assert "FAILED in stage 2 of 4 (collectives), at background transfers over gloo, on rank" in "".join(outputs)
+    assert "has delivered are wrong" in "".join(outputs)
+
+
+def test_a_zeroed_message_of_a_sync_is_found_although_the_ranks_agree(tmp_path):
+    endings, outputs = run_check(tmp_path, "lean", gpus=True, prepare=zeroing_a_message_of_a_sync)
+    assert endings == [FAILED] * 2
+    assert "FAILED in stage 3 of 4 (syncs), at lean, processes against simulation, on rank" in "".join(outputs)
+    assert "CUDA_LAUNCH_BLOCKING=1" in "".join(outputs)
+
+
+def skipping_the_orthogonalization(rank):
+    return patch.object(orthogonalize, "newton_schulz", lambda matrix: matrix.clone())
+
+
+def test_a_skipped_orthogonalization_is_found_by_the_cpu(tmp_path):
+    endings, outputs = run_check(tmp_path, "lean", gpus=True, prepare=skipping_the_orthogonalization)
+    assert endings == [FAILED] * 2
+    assert "lean, processes against simulation: distance" in outputs[0]
+    assert "FAILED in stage 3 of 4 (syncs), at lean, GPU in float64 against CPU, on rank 0" in "".join(outputs)
+
+
+def sharing_a_gpu(rank):
+    return gpu_with_uuid("GPU-0")
+
+
+def test_two_ranks_on_one_gpu_are_named_once_before_nccl_starts(tmp_path):
+    endings, outputs = run_check(tmp_path, gpus=True, prepare=sharing_a_gpu)
+    assert endings == [FAILED] * 2
+    assert "".join(outputs).count("on rank 1:\n  Ranks 0 and 1 share the GPU GPU-0") == 1
+    assert "Stage 2" not in outputs[0]
