@@ -35,9 +35,9 @@ def check_collectives(monitor: Monitor, processes_per_worker: int | Literal["all
     workers = connect(monitor, processes_per_worker)
     paths = [("blocking collectives", job.backend, workers, False), ("background transfers", "gloo", workers, True)]
     if workers.node:
-        paths.append(
-            ("collectives within a worker", job.backend, Workers(workers.node, timeout=workers.timeout), False)
-        )
+        within = Workers(workers.node, timeout=workers.timeout)
+        within.over_nccl = workers.over_nccl
+        paths.append(("collectives within a worker", job.backend, within, False))
     for path, backend, members, background in paths:
         with monitor.step(f"{path} over {backend}", ADVICE[backend]):
             for round in range(LANES if background else 1):

@@ -121,8 +121,8 @@ def fit(job: Job, nodes: int, strategy: Strategy, save_in: Path | None = None, r
 
 @contextmanager
 def _folder(workers: Workers, parent: Path) -> Iterator[Path]:
-    """Collective: yield a new folder with the same path on all nodes, and remove it afterwards."""
-    folder = parent / broadcast_object(workers, f"slowmo-check-{token_hex(4)}")
+    """Collective: yield a new folder with rank 0's path on all nodes, as Lightning has it, and remove it afterwards."""
+    folder = broadcast_object(workers, parent.resolve() / f"slowmo-check-{token_hex(4)}")
     folder.mkdir(parents=True, exist_ok=True)
     try:
         yield folder

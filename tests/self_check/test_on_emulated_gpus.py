@@ -15,14 +15,14 @@ pytestmark = pytest.mark.processes
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes_per_worker", ["1", "all"])
-def test_two_nodes_of_two_gpus_pass(processes_per_worker, tmp_path):
-    endings, outputs = run_check(tmp_path, "--processes-per-worker", processes_per_worker, size=4, gpus=True)
+@pytest.mark.parametrize(("processes_per_worker", "presets"), [("all", ["lean"]), ("1", command.DEFAULT_PRESETS)])
+def test_two_nodes_of_two_gpus_pass(processes_per_worker, presets, tmp_path):
+    endings, outputs = run_check(tmp_path, *presets, "--processes-per-worker", processes_per_worker, size=4, gpus=True)
     assert endings == [PASSED] * 4, outputs
     assert all(f"cuda:3 (Emulated, GPU-{rank}, TF32 off)" in outputs[0] for rank in range(4))
     assert "blocking collectives over nccl: right" in outputs[0]
     assert ("within a worker over nccl: right" in outputs[0]) == (processes_per_worker == "all")
-    assert outputs[0].count("against CPU: distance") == 8
+    assert outputs[0].count("against CPU: distance") == 2 * len(presets)
     assert outputs[0].endswith("All checks passed.\n")
 
 

@@ -1,5 +1,6 @@
 """``slowmo-check`` between emulated hosts: it measures their link, needs no shared disk, and names a blocked port."""
 
+import ctypes
 import os
 import re
 import subprocess
@@ -14,6 +15,7 @@ from tests.self_check.launching import FAILED, PASSED, run_check
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 PORT, EPHEMERAL = "29500", "32768-60999"
+CLONE_NEWNS = 0x20000
 
 
 @pytest.fixture
@@ -28,12 +30,14 @@ def network():
 
 @contextmanager
 def on_its_host(network, folder, rank):
-    """Enter a host, on which a relative path leads to a folder of its own."""
+    """Enter a host, which has a disk of its own for checkpoints."""
     enter(network.name(rank))
     os.environ.pop("GLOO_SOCKET_IFNAME", None)
     os.environ |= {"MASTER_ADDR": network.address(0), "MASTER_PORT": PORT}
-    (folder / f"disk {rank}").mkdir()
-    os.chdir(folder / f"disk {rank}")
+    (folder / "checkpoints").mkdir(exist_ok=True)
+    assert ctypes.CDLL(None).unshare(CLONE_NEWNS) == 0  # os.unshare needs Python 3.12
+    subprocess.run(["mount", "--make-rprivate", "/"], check=True)
+    subprocess.run(["mount", "-t", "tmpfs", "disk", folder / "checkpoints"], check=True)
     yield
 
 
@@ -48,7 +52,7 @@ def run_on(network, folder, *arguments, **options):
 
 
 def test_two_hosts_without_a_shared_disk_pass_and_measure_their_link(network, tmp_path):
-    endings, outputs = run_on(network, tmp_path, "--folder", "checkpoints")
+    endings, outputs = run_on(network, tmp_path)
     assert endings == [PASSED] * 2, outputs
     assert outputs[0].count("gloo uses eth0") == 2
     bandwidths = [float(number) for number in re.findall(r"([\d.]+) Gbit/s", outputs[0])]
