@@ -162,10 +162,13 @@ class Translation(L.LightningModule):
             return
         _, tokens, logged = self.criterion(self.network, batch)
         self._sums += torch.stack([logged["loss"], logged["nll_loss"], logged["loss"].new_tensor(tokens)]).double()
-        if generation is not None:
-            best = self.translate(batch, **generation)
-            texts = map(self.data.decode, best)
-            self._translations += zip(batch["id"].tolist(), texts, strict=True)
+        if generation is None:
+            return
+        if logged["loss"].isfinite():
+            texts = [self.data.decode(best) for best in self.translate(batch, **generation)]
+        else:  # the model has diverged, and fairseq's beam search would fail an assertion
+            texts = [""] * len(batch["id"])
+        self._translations += zip(batch["id"].tolist(), texts, strict=True)
 
     def translate(self, batch: dict[str, Any], **generation: Any) -> list[Tensor]:
         """Return the best hypothesis for each sentence of a batch.
@@ -193,7 +196,7 @@ class Translation(L.LightningModule):
     def _log_evaluation(self, name: str, split: str) -> None:
         loss, nll, tokens = self.trainer.strategy.reduce(self._sums, reduce_op="sum").tolist()
         logged = {"loss": loss / tokens / self._loss_unit, "nll": nll / tokens / self._loss_unit}
-        logged["perplexity"] = 2 ** logged["nll"]
+        logged["perplexity"] = torch.tensor(logged["nll"], dtype=torch.float64).exp2().item()  # inf if diverged
         if name == "test" or self.val_beam:
             logged["bleu"] = self._bleu(split)
         values = {f"{name}/{key}": value for key, value in logged.items()}

@@ -675,3 +675,15 @@ def test_only_wmt16s_dictionary_is_cut_to_fairseqs_size(name, size, tmp_path):
         (tmp_path / f"{name}.{language}").write_text(text)
     data = preprocess(tmp_path, {"en": ["w1"], "de": ["w2"]}, "--encoded", "--train", name)
     assert len(data.task.target_dictionary) == size
+
+
+@pytest.mark.parametrize(("scale", "perplexity"), [(1e4, math.inf), (math.nan, math.nan)])
+def test_a_diverged_model_is_scored_without_an_error(scale, perplexity, folder):
+    module, data, trainer = build(
+        str(folder), "auto", devices=1, max_steps=1, limit_val_batches=0, limit_test_batches=1
+    )
+    trainer.fit(module, datamodule=data)
+    module.network.decoder.output_projection.weight.data *= scale
+    (metrics,) = trainer.test(module, datamodule=data, verbose=False)
+    assert metrics["test/perplexity"] == pytest.approx(perplexity, nan_ok=True)
+    assert metrics["test/bleu"] < 1
