@@ -135,9 +135,8 @@ def _take_flat_validation(root: Path, folders: dict[str, list[str]]) -> dict[tup
         split, images = Path(folder.removesuffix("/images")), _images_in(folders[folder])
         if not images:
             continue
-        top = (root / split.parent).resolve()
-        above = top.parents[: len(KAGGLE)] if top.name == KAGGLE[-1] else ()
-        listing = read_labels([root / split, top, *above], _training_classes(split.parent, folders))
+        places = [root / split, root / split.parent, *_above_kaggles_splits(root / split.parent)]
+        listing = read_labels(places, _training_classes(split.parent, folders), {Path(name).stem for name in images})
         if listing is None:
             continue
         path, labels = listing
@@ -150,6 +149,12 @@ def _take_flat_validation(root: Path, folders: dict[str, list[str]]) -> dict[tup
         for folder in [folder for folder in folders if _split_of(folder) == "test"]:
             del folders[folder]
     return found
+
+
+def _above_kaggles_splits(top: Path) -> list[Path]:
+    """Return the folders up to the top of Kaggle's download, both along the given path and where its links lead."""
+    paths = Path(os.path.abspath(top)), top.resolve()
+    return [folder for path in paths if path.name == KAGGLE[-1] for folder in path.parents[: len(KAGGLE)]]
 
 
 def _training_classes(top: Path, folders: dict[str, list[str]]) -> list[str]:

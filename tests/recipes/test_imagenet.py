@@ -72,6 +72,26 @@ def test_tiny_imagenet_is_read_without_a_warning(root, tmp_path):
     assert_read(tmp_path / root)
 
 
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("link", ["ILSVRC", "ILSVRC/Data", "ILSVRC/Data/CLS-LOC"])
+def test_kaggles_list_is_found_when_the_images_are_behind_a_link(link, tmp_path):
+    top = tmp_path / "download"
+    write_flat(top / "ILSVRC/Data/CLS-LOC")
+    (top / link).symlink_to((top / link).rename(tmp_path / "on another disk"))
+    (top / "LOC_val_solution.csv").write_text(lines("{image},{name} 1 1 7 7"))
+    for root in ("", "ILSVRC", "ILSVRC/Data/CLS-LOC"):
+        assert_read(top / root)
+
+
+@pytest.mark.filterwarnings("error")
+def test_kaggles_list_is_found_from_a_link_to_its_splits(tmp_path):
+    write_flat(tmp_path / "download/ILSVRC/Data/CLS-LOC")
+    (tmp_path / "download/LOC_val_solution.csv").write_text(lines("{image},{name} 1 1 7 7"))
+    (tmp_path / "imagenet").symlink_to(tmp_path / "download/ILSVRC/Data/CLS-LOC")
+    assert_read(tmp_path / "imagenet")
+
+
+@pytest.mark.filterwarnings("ignore:Nothing confirms")
 @pytest.mark.parametrize(
     ("name", "form"),
     [
@@ -99,9 +119,13 @@ def test_the_devkits_ids_are_not_taken_for_the_order_of_the_folders(tmp_path):
     synsets = np.array(sorted(zip(ids, CLASSES, strict=True)), [("ILSVRC2012_ID", "O"), ("WNID", "O")])
     savemat(data / "meta.mat", {"synsets": synsets})
     assert_read(tmp_path)
+    numbered = "".join(f"{row},{ids[i]}\n" for row, i in enumerate(LABELS.values()))
+    for header in (",0", ",1", "row,id"):  # as pandas saves it
+        (data / "ILSVRC2012_validation_ground_truth.txt").write_text(f"{header}\n{numbered}")
+        assert_read(tmp_path)
 
 
-@pytest.mark.filterwarnings("ignore:Skipping")
+@pytest.mark.filterwarnings("ignore:Skipping", "ignore:Nothing confirms")
 @pytest.mark.parametrize(
     ("text", "message"),
     [

@@ -1,0 +1,113 @@
+"""Finds the classes that the indices in a list of labels stand for. ImageNet alone has two common orders."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from lightning.fabric.utilities.rank_zero import rank_zero_warn
+
+from recipes.images.label_rows import Row, rows_of
+
+FIRST_IMAGES = {
+    "ILSVRC2012_val_00000001": "n01751748",
+    "ILSVRC2012_val_00000002": "n09193705",
+    "ILSVRC2012_val_00000003": "n02105855",
+    "ILSVRC2012_val_00000004": "n04263257",
+    "ILSVRC2012_val_00000005": "n03125729",
+}
+"""The classes of ImageNet's first validation images, which tell its orders apart."""
+
+
+def classes_of_indices(path: Path, rows: Mapping[str, tuple[Row, str]], classes: Sequence[str]) -> dict[str, str]:
+    """Return the class of each image of a list whose labels are numbers. Warn if nothing confirms their order.
+
+    The order is that of the training list beside it, if there is one. Otherwise the numbers are those that name the
+    class folders, or else indices among the sorted folders.
+
+    Args:
+        path: the list, such as ``val.txt``.
+        rows: the row and the label of each image.
+        classes: the sorted names of the training classes.
+
+    Raises:
+        ValueError: if a label is no index, if the folders can be sorted in two ways, or if the order is wrong.
+    """
+    training_list = path.with_name(path.name.replace("val", "train", 1))
+    fix = f"Write each class's folder name in place of its index, or put the matching {training_list.name} beside it."
+    stated = _stated_order(training_list, classes)
+    known = set(classes)
+    are_names = all(label in known for _, label in rows.values())
+    if are_names and not stated and not _could_be_other_indices(rows, classes):
+        return {image: label for image, (_, label) in rows.items()}
+    for row, label in rows.values():
+        if not label.isdecimal():
+            raise row.error(f"has {label} where other lines have the index of a class. Correct that line.")
+    indices = {image: int(label) for image, (_, label) in rows.items()}
+    folder_numbers = {int(name): name for name in classes if name.isdecimal()}
+    if stated:
+        order, reading = stated, f"the indices of {training_list.name}"
+    elif len(folder_numbers) == len(classes) and folder_numbers.keys() >= set(indices.values()):
+        order, reading = folder_numbers, "the numbers that name the folders of train/"
+    else:
+        order, reading = dict(enumerate(classes)), "indices from 0 among the sorted folders of train/"
+        _check_one_sort_order(path, classes, fix)
+    for image, index in indices.items():
+        if index not in order:
+            raise rows[image][0].error(
+                f"has the label {index}, but the {len(order):,} training classes have the indices {min(order)} to "
+                f"{max(order)}. Either train/ lacks classes, or the list has other indices, such as the ids of "
+                f"ImageNet's devkit, which no offset converts. {fix}"
+            )
+    labels = {image: order[index] for image, index in indices.items()}
+    is_imagenet = FIRST_IMAGES.keys() <= labels.keys() and known.issuperset(FIRST_IMAGES.values())
+    for image, right in FIRST_IMAGES.items():
+        if is_imagenet and labels[image] != right:
+            raise rows[image][0].error(
+                f"gives an image of {right} the class {labels[image]}, so the list's labels are not {reading}. {fix}"
+            )
+    if not stated and not is_imagenet:
+        rank_zero_warn(
+            f"Nothing confirms the order of the classes in {path}. Its labels are read as {reading}; with another "
+            f"order, the validation accuracy is meaningless. {fix}"
+        )
+    return labels
+
+
+def _could_be_other_indices(rows: Mapping[str, tuple[Row, str]], classes: Sequence[str]) -> bool:
+    """Return whether labels that name folders could also count them from 0, as with the folders 1, 2 and 3."""
+    indices = {str(index): name for index, name in enumerate(sorted(classes, key=_by_value))}
+    labels = {label for _, label in rows.values()}
+    return labels <= indices.keys() and any(indices[label] != label for label in labels)
+
+
+def _stated_order(path: Path, classes: Sequence[str]) -> dict[int, str]:
+    """Return the class of each index in a list of training images, such as ``n01440764/1.JPEG 0``, if it exists."""
+    if not path.is_file() or not path.stat().st_size:
+        return {}
+    known, order = set(classes), dict[int, str]()
+    for row in rows_of(path):
+        if len(row.words) < 2 or not row.words[-1].isdecimal():
+            continue
+        *folders, file = row.words[-2].split("/")
+        name = next((part for part in (*reversed(folders), file.partition("_")[0]) if part in known), None)
+        if name is None or (name.isdecimal() and not folders):
+            continue
+        if (earlier := order.setdefault(int(row.words[-1]), name)) != name:
+            raise row.error(f"has the index that earlier lines give to {earlier}. Give each class an index of its own.")
+    return order if len(order) == len(set(order.values())) else {}  # else the numbers count the images
+
+
+def _check_one_sort_order(path: Path, classes: Sequence[str], fix: str) -> None:
+    for as_text, by_value in zip(classes, sorted(classes, key=_by_value), strict=True):
+        if as_text != by_value:
+            raise ValueError(
+                f"The indices in {path} are ambiguous: {as_text} comes before {by_value} if the folders of train/ are "
+                f"sorted as text, and after it if they are sorted by number. {fix}"
+            )
+
+
+def _by_value(name: str) -> list[str | int]:
+    """Return the key that sorts ``class_2`` before ``class_10``."""
+    return [int(part) if part.isdecimal() else part for part in re.split(r"(\d+)", name)]
