@@ -13,9 +13,10 @@ from omegaconf import DictConfig
 
 from recipes.configuration.overrides import rounded
 from recipes.storage.record import Record
+from recipes.tracking import wandb_outages
 
 ID_FILE = "wandb/run_id"
-"""The file in a run's folder with its W&B id, for loggers whose ``save_dir`` is elsewhere."""
+"""The file in a run's folder with its W&B id. The names of W&B's own folders may be those of refused starts."""
 
 VARIABLES = {"name": "WANDB_NAME", "id": "WANDB_RUN_ID"}
 """W&B's environment variables for the arguments that the recipes derive. W&B reads them if no argument is given."""
@@ -36,10 +37,10 @@ def logger_arguments(config: DictConfig, continues: bool, given: DictConfig | No
     """
     arguments: dict[str, Any] = {"name": run_name(config)}
     parts = Path(config.run.folder, "wandb").glob("*run-*-*")  # such as offline-run-20250131_120000-1a2b3c4d
-    if continues and (started := sorted(path.name.partition("run-")[2] for path in parts)):
-        arguments["id"] = started[-1].partition("-")[2]
-    elif continues and (file := Path(config.run.folder, ID_FILE)).is_file():
+    if continues and (file := Path(config.run.folder, ID_FILE)).is_file():
         arguments["id"] = file.read_text()
+    elif continues and (started := sorted(path.name.partition("run-")[2] for path in parts)):
+        arguments["id"] = started[-1].partition("-")[2]
     given = given or (config.logger or {}).get("wandb") or DictConfig({})
     chosen = [key for key, variable in VARIABLES.items() if given.get(key) is not None or os.environ.get(variable)]
     arguments = {key: value for key, value in arguments.items() if key not in chosen}
@@ -72,8 +73,9 @@ def _of_wandb(loggers: Sequence[Any]) -> list[Any]:
 def save_id(loggers: Sequence[Any], folder: str) -> None:
     """Keep the id of a started W&B run in the run's folder. Rank 0 only."""
     for logger in _of_wandb(loggers):
-        Path(folder, ID_FILE).parent.mkdir(exist_ok=True)
-        Path(folder, ID_FILE).write_text(logger.experiment.id)
+        if not logger.experiment.disabled:
+            Path(folder, ID_FILE).parent.mkdir(exist_ok=True)
+            Path(folder, ID_FILE).write_text(logger.experiment.id)
 
 
 def summarize(loggers: Sequence[Any], record: Record) -> None:
@@ -92,7 +94,7 @@ def mark_preempting(loggers: Sequence[Any]) -> None:
 
 @contextmanager
 def closing(loggers: Sequence[Any]) -> Iterator[None]:
-    """Finish the W&B runs among a Trainer's loggers on exit, as failed or preempted if there is an exception.
+    """Start the W&B runs among a Trainer's loggers, and finish them on exit: as failed or preempted after an exception.
 
     Lightning leaves them open, and worker processes exit without running W&B's ``atexit`` hook.
     """
@@ -101,7 +103,7 @@ def closing(loggers: Sequence[Any]) -> Iterator[None]:
     for options in (getattr(logger, "_wandb_init", {}) for logger in own):
         if options.get("anonymous") is None:  # Lightning always passes it, and W&B warns of it in every run
             options.pop("anonymous", None)
-    runs = [logger.experiment for logger in own]
+    runs = [wandb_outages.start(logger) for logger in own]
     try:
         yield
         exit_code = 0
@@ -111,6 +113,6 @@ def closing(loggers: Sequence[Any]) -> Iterator[None]:
                 signal.SIGTERM, signal.SIG_IGN
             )  # the launcher sends it once another rank has failed
             try:
-                run.finish(exit_code=exit_code)
+                wandb_outages.finish(run, exit_code)
             finally:
                 signal.signal(signal.SIGTERM, handler)
