@@ -36,7 +36,7 @@ def start(logger: Any) -> Any:
 
     options = logger._wandb_init
     mode = "offline" if logger._offline else options.get("mode") or os.environ.get("WANDB_MODE")
-    if mode in ("offline", "dryrun", "disabled") or rank_zero_only.rank != 0:
+    if mode in ("offline", "dryrun", "disabled") or getattr(rank_zero_only, "rank", 0) != 0:
         return logger.experiment
     options["settings"] = _with_timeouts(options.get("settings") or {})
     if logger._log_model:
