@@ -112,8 +112,9 @@ def processes_against_simulation(
     """Collective: return the distance of this process's run from the same worker's in a simulation on its device.
 
     In float64, the order in which a backend adds does not flip quantized values.
+    The processes of a worker do not shard its syncs: each shard would be compressed as a model of its own.
     """
-    found = train(workers, algorithm, {"shard_syncs": True, **options}, device, dtype, steps)
+    found = train(workers, algorithm, options, device, dtype, steps)
     simulated = Workers.simulated(workers.size)
     expected = together(simulated, lambda own: train(own, algorithm, options, device, dtype, steps))[workers.rank]
     return distance(found, expected, train_without_syncs(algorithm, workers.rank, steps))
