@@ -55,18 +55,20 @@ class FlatWorkers(SingleDeviceStrategy):
         self.algorithm, self.workers = algorithm, Workers.simulated(workers)
 
     def setup(self, trainer: L.Trainer) -> None:
-        super().setup(trainer)
         if trainer.state.fn != "fit":
+            super().setup(trainer)
             return
-        module, (template,) = self.lightning_module, self.optimizers
-        require(isinstance(template, (SGD, Adam)) and len(template.param_groups) == 1, "SGD or Adam with one group")
-        require(trainer.ckpt_path is None, "a new run, without a checkpoint")
+        module = self.lightning_module
         if isinstance(module, ImageClassifier):
             self._gradients_at = CnnGradients(module, len(self.workers))
         else:
             from benchmarks.fast_simulation.transformer import TransformerGradients  # imports fairseq
 
             self._gradients_at = TransformerGradients(module, len(self.workers))
+        super().setup(trainer)  # builds the schedule, which needs the length of the loader
+        (template,) = self.optimizers
+        require(isinstance(template, (SGD, Adam)) and len(template.param_groups) == 1, "SGD or Adam with one group")
+        require(trainer.ckpt_path is None, "a new run, without a checkpoint")
         self._weights = torch.cat([p.detach().flatten() for p in module.parameters()]).repeat(len(self.workers), 1)
         self._gradients = torch.zeros_like(self._weights)
         self._runtimes = []
