@@ -75,6 +75,13 @@ def _syncs_weights(runtime: Runtime) -> bool:
     return isinstance(runtime, OuterLoop) or not runtime.in_lockstep or runtime.next_phase is not None
 
 
+def _only_averages(runtime: Runtime) -> bool:
+    """Return whether a runtime only overwrites weights with their exact average, which may happen twice."""
+    if runtime.in_lockstep and not isinstance(runtime, OuterLoop):
+        return True
+    return isinstance(runtime, OuterLoop) and not (runtime.outer or runtime.average or runtime.base or runtime.overlap)
+
+
 class Aliases:
     """Finds the tensors that share memory with a trained parameter, and keeps them out of the syncs.
 
@@ -94,6 +101,7 @@ class Aliases:
         parts = [part for runtime in runtimes for part in runtime.all_parts()]
         self._syncing_weights = [part for part in parts if _syncs_weights(part)]
         self._replaces_step = any(part._replaces_step for part in parts)
+        self._may_sync_twice = all(map(_only_averages, parts))
         self.bases: dict[Tensor, Tensor] = {}
         self._trained = set[Tensor]()
         self._addresses: dict[int, int] = {}  # of the trained parameters by id(), at the last search
@@ -106,7 +114,7 @@ class Aliases:
 
         Raises:
             ValueError: if parameters overlap only in part, have begun to share memory after both were synced, or
-                share memory under an algorithm that replaces the optimizer's step.
+                share memory under an algorithm that replaces the optimizer's step. Local SGD allows the first two.
         """
         if not (self._syncing_weights or self._replaces_step):
             return
@@ -148,12 +156,15 @@ class Aliases:
             both = f"{names[base]} and {names[alias]}"
             if self._replaces_step:
                 raise ValueError(f"{both} share memory, and this algorithm would step only one of them. {ADVICE}")
-            if shared < local_shard(alias).nbytes:
+            in_part, began_late = shared < local_shard(alias).nbytes, alias in synced and alias not in self.bases
+            if self._may_sync_twice and (in_part or began_late):
+                continue
+            if in_part:
                 raise ValueError(
                     f"{both} overlap in memory only in part, so a sync would change some elements twice. Slice one "
                     "Parameter in the forward pass, or give one its own memory with clone()."
                 )
-            if alias in synced and alias not in self.bases:
+            if began_late:
                 raise ValueError(
                     f"{both} have begun to share memory during training, but each has its own slow state. Let them "
                     "share it before the first step, or copy the values with copy_()."
