@@ -42,7 +42,7 @@ def test_a_trainer_holds_no_event_after_any_fit_and_no_tensor_of_the_gpu_after_a
     fitting = trainer(1, SimulatedStrategy(configured(name), 2), accelerator=PretendAccelerator(), **options)
     with Pretend():
         with pytest.raises(ArithmeticError) if fails else nullcontext():
-            fitting.fit(Regression(adam=name in TAKE_ADAM), data(0, examples=56))
+            fitting.fit(Regression(adam=name in TAKE_ADAM, batch_norm=True), data(0, examples=56))
         assert fitting.strategy.report.count > 0
         assert not held_by(fitting, torch.cuda.Event)
     if not fails:  # moving a module from the emulated GPU replaces its parameters, so the optimizer has the old ones
