@@ -209,12 +209,10 @@ class Member:
             self.steps_since_own_sync += 1
 
     def sync_alone(self, preset: str, line: dict[str, Any], committed: tuple[np.ndarray, np.ndarray]) -> float:
-        """Take an outer step without the others, and return the error of the average that the worker had."""
+        """Sync without the others and without an outer step, and return the error of the average that the worker had."""
         self.go_on(line["time"])
         if self.steps_since_own_sync or not self.own_state:
-            x0, u = self.own_state or committed
-            self.mean, self.own_state = self.x, outer_step(preset, x0, self.x, u)
-            self.x, self.steps_since_own_sync = self.own_state[0], 0
+            self.mean, self.own_state, self.steps_since_own_sync = self.x, (self.x, committed[1]), 0
             self.momentum = np.zeros(5) if preset in ("slowmo", "bmuf") else self.momentum
         return float(np.abs(self.mean - line["x"]).max())
 
