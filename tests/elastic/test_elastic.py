@@ -209,7 +209,7 @@ class Member:
             self.steps_since_own_sync += 1
 
     def sync_alone(self, preset: str, line: dict[str, Any], committed: tuple[np.ndarray, np.ndarray]) -> float:
-        """Sync without the others and without an outer step, and return the error of the average that the worker had."""
+        """Sync alone, without an outer step, and return the error of the average that the worker had."""
         self.go_on(line["time"])
         if self.steps_since_own_sync or not self.own_state:
             self.mean, self.own_state, self.steps_since_own_sync = self.x, (self.x, committed[1]), 0
