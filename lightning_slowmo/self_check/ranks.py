@@ -15,7 +15,7 @@ import torch.distributed as dist
 
 from lightning_slowmo.communication.interfaces import describe_interface, name_interface
 from lightning_slowmo.communication.sockets import raise_file_limit
-from lightning_slowmo.communication.startup import RollCall
+from lightning_slowmo.communication.startup import LINGER, RollCall
 from lightning_slowmo.self_check.job import Job
 from lightning_slowmo.self_check.monitor import Monitor
 from lightning_slowmo.version import __version__
@@ -39,7 +39,8 @@ def check_ranks(monitor: Monitor) -> list[Rank]:
     advice = (
         "start all ranks with the same address and port of rank 0, and open that port; if one is slow, raise --timeout."
     )
-    with monitor.step("the roll call", advice, patience=2):  # the roll call has a limit of its own, and says more
+    # The roll call's own limit must expire first, because its error names the missing ranks. Rank 0 lingers after it.
+    with monitor.step("the roll call", advice, patience=2 * (1 + LINGER / monitor.timeout)):
         name_interface(job.environment.main_address)
         raise_file_limit(job.size)
         call = RollCall(job.environment, timedelta(seconds=monitor.timeout), local_processes=0)

@@ -51,6 +51,12 @@ def test_a_missing_rank_is_named(tmp_path):
     assert "missing ranks: 2." in outputs[0]
 
 
+def test_missing_ranks_are_named_with_a_timeout_shorter_than_rank_0_lingers(tmp_path):
+    endings, outputs = run_check(tmp_path, prepare=expecting_a_third_rank, timeout=1)
+    assert endings == [FAILED] * 2
+    assert "missing ranks: " in outputs[0]
+
+
 def killing_rank_1(rank):
     return rank == 1 and patch.object(Engine, "finish", lambda _: os.kill(os.getpid(), signal.SIGKILL))
 
