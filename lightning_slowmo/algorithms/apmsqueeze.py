@@ -35,11 +35,11 @@ from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, Sign, check_compressor
 from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean
 from lightning_slowmo.runtime.all_reduce.residuals import ERRORS
-from lightning_slowmo.runtime.all_reduce.workspace import Scratch
 from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.kernels import PLAIN, Kernels, kernels_for_messages
 from lightning_slowmo.runtime.kernels.plain import AdamSettings
 from lightning_slowmo.runtime.rate_trend import RateTrend
+from lightning_slowmo.runtime.vector_pool import VectorPool
 
 
 @dataclass(frozen=True)
@@ -115,7 +115,7 @@ class SqueezedAdam(GradientExchange):
         self.config, self.norm = config, 0.0
         self.average = CompressedMean(config.compressor, message="model", seed=config.seed)
         self._kernels = kernels_for_messages(optimizer, config.compressor)
-        self._scratch = Scratch(reuse=self._kernels is not PLAIN)
+        self._vectors = VectorPool()
         self._rate_trend = RateTrend()
         self._frozen_at = 0  # the step of the latest freeze
         self._restarted_at: int | None = None  # the step after which the compressed momenta restart from zero
@@ -140,8 +140,10 @@ class SqueezedAdam(GradientExchange):
         if self.steps == self._restarted_at:
             for p in (p for group in groups for p in group if p.numel() >= below and self.optimizer.state.get(p)):
                 self.optimizer.state[p]["exp_avg"].zero_()
-        spare = [x for _, x in (*self.exact, *self.compressed)]
-        self.exact, self.compressed = ([(b, b.empty_vector(spare)) for b in buckets(own)] for own in (small, large))
+        for _, x in (*self.exact, *self.compressed):
+            self._vectors.recycle(x)
+        self.exact = [(bucket, self._vectors.take_for(bucket)) for bucket in buckets(small)]
+        self.compressed = [(bucket, self._vectors.take_for(bucket)) for bucket in buckets(large)]
         if not self._saves_before_update:
             self._save_x()
 
@@ -155,7 +157,7 @@ class SqueezedAdam(GradientExchange):
             bucket.of().read_into(x)
 
     def _release(self) -> None:
-        self._scratch.release()
+        self._vectors.release()
         self.exact, self.compressed = [], []
 
     def sync(self) -> None:
@@ -181,7 +183,8 @@ class SqueezedAdam(GradientExchange):
         states = [self.optimizer.state[p] for p in bucket.parameters]
         group, v = self.optimizer.param_groups[bucket.group], self.slow_bucket(bucket, "v")
         momentum = Bucket(bucket.parameters, tensors=[state["exp_avg"] for state in states])
-        m = wait_for(average(bucket, momentum.read_into(self._scratch.vector(bucket))))
+        m = momentum.read_into(self._vectors.scratch(bucket, reuse=self._kernels is not PLAIN))
+        m = wait_for(average(bucket, m))
         momentum.write(m)
         t = min(age, float(torch.stack([state["step"] for state in states]).max()))
         gamma, decay = float(group["lr"]), group["weight_decay"] * group["decoupled_weight_decay"]

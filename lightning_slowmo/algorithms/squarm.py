@@ -33,13 +33,13 @@ from lightning_slowmo.communication.sharding import sharding_of
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, SignTopK, TopK, check_compressor
 from lightning_slowmo.runtime.all_reduce.compressed import bucket_generator
-from lightning_slowmo.runtime.all_reduce.workspace import Scratch
 from lightning_slowmo.runtime.base import Algorithm, Runtime, average
 from lightning_slowmo.runtime.gossip_base import GossipRuntime
 from lightning_slowmo.runtime.kernels import PLAIN, Kernels, kernels_for_messages
 from lightning_slowmo.runtime.kernels.codec import Codec
 from lightning_slowmo.runtime.offload import on_device_of
 from lightning_slowmo.runtime.schedules import Schedule, check_sync_every
+from lightning_slowmo.runtime.vector_pool import VectorPool
 from lightning_slowmo.topology import freeze, make
 
 InitialEstimate = Literal["model", "zero"]
@@ -106,7 +106,7 @@ class CompressedGossip(GossipRuntime):
         self.trigger = getattr(config, "trigger", Threshold())
         self.W = self.topology = make(config.topology, config.mixing).on(workers.size)
         self._kernels = kernels_for_messages(optimizer, config.compressor)
-        self._scratch = Scratch(reuse=self._kernels is not PLAIN)
+        self._vectors = VectorPool()
         self._sends: list[Callable[[], object]] = []  # of the last round, which may still be in flight
 
     def start(self) -> None:
@@ -161,10 +161,10 @@ class CompressedGossip(GossipRuntime):
             self.restart()
 
     def _difference(self, x: Bucket, h: Bucket) -> Tensor:
-        return self._kernels.difference(x, h, self._scratch.vector(x))
+        return self._kernels.difference(x, h, self._vectors.scratch(x, reuse=self._kernels is not PLAIN))
 
     def _release(self) -> None:
-        self._scratch.release()
+        self._vectors.release()
         self._sends.clear()
 
     def _exchange_triggers(

@@ -167,14 +167,6 @@ class Bucket:
         x = torch.cat([t.reshape(-1).to(device) for t in self.tensors])
         return x.to(precise(x.dtype))
 
-    def empty_vector(self, spare: list[Tensor]) -> Tensor:
-        """Return a vector for :meth:`read_into`: one that is removed from ``spare``, if one fits."""
-        like = self.tensors[0]
-        for index, x in enumerate(spare):
-            if (len(x), x.dtype, x.device) == (sum(self.sizes), precise(like.dtype), like.device):
-                return spare.pop(index)
-        return like.new_empty(sum(self.sizes), dtype=precise(like.dtype))
-
     def read_into(self, x: Tensor) -> Tensor:
         """Overwrite a vector with the values, and return it."""
         torch._foreach_copy_(self.pieces(x), self.tensors)

@@ -10,17 +10,18 @@ from torch import Tensor
 
 from lightning_slowmo.communication.buckets import Bucket
 from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.runtime.vector_pool import VectorPool
 
 
 class PeerExchange:
-    """Sends and receives one runtime's messages. It keeps only as many vectors as have been in use at once.
+    """Sends and receives one runtime's messages.
 
     On a CPU, a new vector costs more in page faults than the mixing. A GPU's allocator reuses memory by itself.
     """
 
     def __init__(self) -> None:
-        self._free: list[Tensor] = []
-        self._lent: dict[int, Tensor] = {}  # the whole vectors of those in use, by address
+        self._pool = VectorPool()
+        self._lent: dict[int, Tensor] = {}  # the vectors in use, by address
 
     def message(self, bucket: Bucket) -> Tensor:
         """Return a copy of a bucket of float32 or float64 values, for :meth:`launch`."""
@@ -58,20 +59,13 @@ class PeerExchange:
     def recycle(self, x: Tensor) -> None:
         """Let later messages reuse a vector, if it is one of this object's."""
         if (vector := self._lent.pop(x.data_ptr(), None)) is not None:
-            self._free.append(vector)
+            self._pool.recycle(vector)
 
     def release(self) -> None:
         """Free the vectors that are not in use."""
-        self._free.clear()
+        self._pool.release()
 
     def _take(self, numel: int, dtype: torch.dtype) -> Tensor:
-        """Return a part of the shortest free vector that is long enough. If all are too short, one is replaced."""
-        self._free.sort(key=len)
-        alike = [index for index, vector in enumerate(self._free) if vector.dtype == dtype]
-        fitting = [index for index in alike if len(self._free[index]) >= numel]
-        vector = self._free.pop(fitting[0] if fitting else alike[-1]) if alike else None
-        with torch.inference_mode(False):  # a worker may take part in a round while it waits for a validation
-            if vector is None or not fitting:
-                vector = torch.empty(numel, dtype=dtype, device="cpu")
-            self._lent[vector.data_ptr()] = vector
-            return vector[:numel]
+        vector = self._pool.take(numel, dtype, torch.device("cpu"))
+        self._lent[vector.data_ptr()] = vector
+        return vector

@@ -6,7 +6,7 @@ That thread also decodes their result, unless the kernels can decode it straight
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from functools import cache
 from typing import TYPE_CHECKING
 
@@ -25,10 +25,10 @@ from lightning_slowmo.compression.owner_messages import ROW_HEADER
 from lightning_slowmo.runtime.all_reduce.base import FragmentMean, hide_overwrites
 from lightning_slowmo.runtime.all_reduce.compressed import bucket_generator
 from lightning_slowmo.runtime.all_reduce.residuals import global_parameters, second_residual
-from lightning_slowmo.runtime.all_reduce.workspace import Workspace
 from lightning_slowmo.runtime.kernels.plain import Kernels, RowRule
 from lightning_slowmo.runtime.offload import at_rest, scratch, write_back
 from lightning_slowmo.runtime.pending_sync import InFlight
+from lightning_slowmo.runtime.vector_pool import Kind, VectorPool, Workspace
 
 if TYPE_CHECKING:
     from lightning_slowmo.algorithms.lean.loop import LeanLoop
@@ -50,7 +50,8 @@ class BlockMean(FragmentMean["LeanLoop"]):
         self._owners: Owners = {}
         self._owners_key: object = None  # what the owners and all plans depend on
         self._plans: dict[Hashable, list[ExchangePlan]] = {}
-        self._spare: list[Workspace] = []
+        self._pool = VectorPool()
+        self._taken: dict[Hashable, Mapping[Kind, int]] = {}  # by the last sync of each fragment
 
     @property
     def separable(self) -> bool:
@@ -59,9 +60,10 @@ class BlockMean(FragmentMean["LeanLoop"]):
 
     def launch(self, loop: LeanLoop, slices: Slices) -> Iterator[InFlight]:
         """See :class:`FragmentMean`."""
-        workspace = self._spare.pop() if self._spare else Workspace()
-        workspace.reset()
-        for plan in self._plan(loop, slices):
+        plans, key = self._plan(loop, slices), _key_of(slices)
+        workspace = Workspace(self._pool, {} if loop._offload else self._taken.get(key, {}))
+        self._taken[key] = workspace.taken
+        for plan in plans:
             yield from _Exchange(self, loop, plan, workspace).launch(loop)
 
     def fragment_bytes(self, loop: LeanLoop, slices: Slices) -> int:
@@ -69,18 +71,19 @@ class BlockMean(FragmentMean["LeanLoop"]):
         frames = (frame for plan in self._plan(loop, slices) for frame in (plan.scatter, plan.gather))
         return sum(one_phase_bytes(sum(frame.sizes), loop.workers.size) for frame in frames)
 
-    def recycle(self, loop: LeanLoop, in_flight: tuple[InFlight, ...]) -> None:
-        """Keep the buffers of an applied sync for the next one, unless a checkpoint has them or memory is scarce.
+    def recycle(self, in_flight: tuple[InFlight, ...]) -> None:
+        """Keep the buffers of an applied sync for the next one, unless a checkpoint has them.
 
         A sync that fails is never applied, so a collective that has been abandoned keeps its buffers to itself.
         """
         workspaces = {each.result.workspace if isinstance(each.result, OuterStep) else None for each in in_flight}
-        if None not in workspaces and not loop._offload:
-            self._spare += filter(None, workspaces)
+        if None not in workspaces:
+            for workspace in filter(None, workspaces):
+                workspace.recycle()
 
     def release(self) -> None:
         """See :class:`FragmentMean`."""
-        self._plans, self._spare = {}, []
+        self._plans, self._taken, self._pool = {}, {}, VectorPool()  # syncs in flight recycle into the old pool
 
     def _plan(self, loop: LeanLoop, slices: Slices) -> list[ExchangePlan]:
         """Return the exchanges of some rows, after assigning the blocks to owners if anything has changed."""
@@ -90,11 +93,15 @@ class BlockMean(FragmentMean["LeanLoop"]):
             self._owners, self._owners_key, self._plans = {}, owners_key, {}
             for alike in by_sharding(p for group in groups for p in group if p not in loop.tables):
                 self._owners |= loop.blocks.owners(alike, workers.size)
-        key = tuple((id(p), rows.start, rows.stop, p.dtype, p.device) for p, rows in slices.items())
+        key = _key_of(slices)
         if key not in self._plans:
             buckets = [BucketPlan(loop, bucket, self._owners, self.compressor) for bucket in loop._buckets(slices)]
             self._plans[key] = plan_exchanges(buckets, loop.bucket_limit())
         return self._plans[key]
+
+
+def _key_of(slices: Slices) -> Hashable:
+    return tuple((id(p), rows.start, rows.stop, p.dtype, p.device) for p, rows in slices.items())
 
 
 class _Exchange:

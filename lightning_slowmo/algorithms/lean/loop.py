@@ -256,7 +256,7 @@ class LeanLoop(OuterLoop):
             else:
                 self._kernels.merge_progress(x, sent, anchor, self._kept_fraction(steps), residual, self.workers.share)
         if isinstance(self._own_all_reduce, BlockMean):
-            self._own_all_reduce.recycle(self, sync.in_flight)
+            self._own_all_reduce.recycle(sync.in_flight)
 
     def _kept_fraction(self, steps: int) -> float:
         """Return the fraction of the progress of some steps during an overlap that stays in the parameters."""

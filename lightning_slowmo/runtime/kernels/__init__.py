@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 
 from lightning_slowmo.communication.buckets import local_tensor, precise
 from lightning_slowmo.compression import Compressor
-from lightning_slowmo.runtime.kernels.codec import FUSED_COMPRESSORS
+from lightning_slowmo.runtime.kernels.codec import FUSED_CODECS
 from lightning_slowmo.runtime.kernels.plain import Kernels
 
 SWITCH = "SLOWMO_KERNELS"
@@ -27,7 +27,7 @@ PLAIN = Kernels()
 
 def kernels_for_messages(optimizer: Optimizer, compressor: Compressor) -> Kernels:
     """Return the kernels for the messages of a compressor; the plain ones, without loading numba, if none is fused."""
-    if type(compressor) not in FUSED_COMPRESSORS:
+    if type(compressor) not in FUSED_CODECS:
         return PLAIN
     return kernels_for([p for group in optimizer.param_groups for p in group["params"]])
 

@@ -10,8 +10,8 @@ from torch import Tensor
 from lightning_slowmo.communication.buckets import Bucket
 from lightning_slowmo.compression import QSGD, Compressor, Sign, SignTopK, TopK
 
-FUSED_COMPRESSORS = QSGD, Sign, SignTopK, TopK
-"""The classes that have a fused codec for CPUs. A subclass may differ, and has none."""
+FUSED_CODECS: dict[type[Compressor], str] = {QSGD: "_QSGD", Sign: "_Sign", TopK: "_TopK", SignTopK: "_TopK"}
+"""The name of each compressor's class in ``fused_codecs``, whose import loads numba. A subclass has none."""
 
 
 class Decoded:

@@ -19,19 +19,16 @@ from lightning_slowmo.compression.segments import row_counts
 from lightning_slowmo.compression.sparsifiers import GROUP_MEMBERS, top_indices
 from lightning_slowmo.runtime.kernels import codec_loops as loops
 from lightning_slowmo.runtime.kernels.addresses import addresses_of, is_in_host_memory
-from lightning_slowmo.runtime.kernels.codec import FUSED_COMPRESSORS, Codec, Decoded
+from lightning_slowmo.runtime.kernels.codec import FUSED_CODECS, Codec, Decoded
 
 
 def fused_codec(compressor: Compressor, segments: Sequence[int], dtype: torch.dtype) -> Codec:
     """Return the fused codec of a compressor, or the plain one if it has none."""
-    if type(compressor) in FUSED_COMPRESSORS and dtype is torch.float32 and any(segments):
-        if isinstance(compressor, QSGD) and compressor._code_bits <= 8:
-            return _QSGD(compressor, segments, dtype)
-        if isinstance(compressor, Sign):
-            return _Sign(compressor, segments, dtype)
-        if isinstance(compressor, TopK):
-            return _TopK(compressor, segments, dtype)
-    return Codec(compressor, segments, dtype)
+    name = FUSED_CODECS.get(type(compressor))
+    has_wide_codes = isinstance(compressor, QSGD) and compressor._code_bits > 8
+    if name is None or has_wide_codes or dtype is not torch.float32 or not any(segments):
+        return Codec(compressor, segments, dtype)
+    return globals()[name](compressor, segments, dtype)
 
 
 class _Compact(Decoded):
