@@ -271,6 +271,11 @@ def with_muon(table: Table, rate: float) -> Table:
     )
 
 
+def with_apmsqueeze(table: Table) -> Table:
+    """Add the preset ``apmsqueeze``, whose paper trains BERT."""
+    return replace(table, rows={**table.rows, "apmsqueeze": Row(_of(PRESETS["apmsqueeze"]), table.rows["ddp"].inner)})
+
+
 CHARACTERS = partial(Text, length=48, layers=2, width=64)
 
 TEN = {
@@ -285,7 +290,7 @@ TEN = {
     "recommender": of_minutes(lambda _: Recommender(), "Adam", 0.02, Training(4, 64, 800, 40)),
     "new_token": of_minutes(lambda _: NewToken(), "Adam", 0.32, Training(4, 16, 400, 20)),
     "photos": of_minutes(Photos, "SGD", 0.02, Training(4, 8, 120, 6), "images"),
-    "captions": of_minutes(Captions, "AdamW", 1e-3, Training(4, 8, 120, 6), "text"),
+    "captions": with_apmsqueeze(of_minutes(Captions, "AdamW", 1e-3, Training(4, 8, 120, 6), "text")),
     "lora": of_minutes(partial(Captions, rank=8), "AdamW", 4e-3, Training(4, 8, 120, 6), "text"),
 }
 """Ten representative tasks that take minutes each; the last three fine-tune pretrained models.

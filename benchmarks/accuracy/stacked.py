@@ -99,6 +99,8 @@ def train(
     engines = together(workers, lambda own: Engine(algorithm, optimizers[own.rank], own, modules[own.rank]))
     steps, warmup = training.steps // accumulate, training.warmup // accumulate
     step_examples = training.workers * training.batch * accumulate
+    for engine in engines:
+        engine._set_steps_left(steps)  # as a Trainer does; APMSqueeze's warm-up depends on it
 
     def turn(own: Workers) -> None:
         engine, mine = engines[own.rank], optimizers[own.rank]
