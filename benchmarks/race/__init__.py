@@ -1,0 +1,1 @@
+"""A race from the start of training to its end, by the clock."""

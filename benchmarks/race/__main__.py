@@ -1,0 +1,138 @@
+"""Train CIFAR-10 from start to finish over a slow link with each method, and plot the accuracy over the minutes.
+
+    sudo python -m benchmarks.race --data data/cifar10-jpeg
+
+Two hosts of :mod:`benchmarks.hosts.network`, with a core each, train with the Trainer.
+
+1. Each method gets the same number of short trials, which train a narrower network on a fast link and are scored on
+   held-out training images.
+2. Each then trains for the same epochs on the slow link. This needs an idle machine. The clock runs from the launch of
+   the processes, whose Python has imported torch and Lightning, until the final model has been tested. It includes the
+   start-up, a validation on all test images after each epoch, and the final average. The last test averages six
+   shifted and mirrored views of each image.
+
+Writes table.md, race.png and measurements.json. A repeated command takes finished runs from that file, so delete it
+after a change to an algorithm.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+
+from tqdm import tqdm
+
+from benchmarks.hosts import torchft_peer
+from benchmarks.hosts.network import FAST, Network, running
+from benchmarks.race.report import Result, draw, table, trials_table
+from benchmarks.race.training import METHODS, Point, Run, train
+from benchmarks.trade_off.methods import ALONE, DEFAULT
+from benchmarks.trade_off.search import tune
+from benchmarks.trade_off.tasks import HELD_OUT, ImageTask
+from lightning_slowmo.quantities import bandwidth, count
+from recipes.training.job import versions
+
+HOSTS, TUNING_SEED = 2, 101
+
+
+@dataclass(frozen=True)
+class Measurements:
+    """The runs on some hosts, each of which is trained only once.
+
+    Attributes:
+        network: the hosts.
+        data: the folder with the saved images.
+        source: the name of these images.
+        file: the JSON file with all finished runs.
+    """
+
+    network: Network
+    data: Path
+    source: str
+    file: Path
+
+    def points(self, run: Run) -> list[Point]:
+        """Return the validations of a run, and train it unless the file has them."""
+        finished = json.loads(self.file.read_text()) if self.file.exists() else []
+        settings = asdict(run) | {"data": self.source}
+        for entry in finished:
+            if entry["run"] == settings:
+                return [Point(**point) for point in entry["points"]]
+        points = train(run, self.network, self.data)
+        finished.append({"run": settings, "versions": versions(), "points": [point._asdict() for point in points]})
+        self.file.write_text("[\n" + ",\n".join(map(json.dumps, finished)) + "\n]\n")
+        result = f"{points[-1].accuracy:.1f} % in {points[-1].seconds:.0f} s"
+        tqdm.write(f"{run.method} ({run.variant}) at {run.lr:.2g}, {run.epochs} epochs: {result}")
+        return points
+
+    def trials(self, run: Run, number: int) -> dict[tuple[str, float], float]:
+        """Return the held-out accuracy of trials with the size of a run, by variant and learning rate."""
+        trial = replace(run, rate=FAST, seed=TUNING_SEED, held_out=True)
+
+        def accuracy(variant: str, lr: float) -> float:
+            return self.points(replace(trial, variant=variant, lr=lr))[-1].accuracy
+
+        return tune(accuracy, METHODS[run.method].variants, run.lr, number)
+
+
+def race(measurements: Measurements, given: argparse.Namespace) -> dict[str, Result]:
+    """Tune all methods, and then time them."""
+    alone = Run(ALONE, DEFAULT, given.lr, given.epochs, given.batch, given.width, given.rate, given.seed)
+    tuned = [(alone, {})]
+    for name in tqdm(given.methods, desc="tuning", unit="method"):
+        short = replace(alone, method=name, epochs=given.trial_epochs, width=given.trial_width)
+        trials = measurements.trials(short, given.trials)
+        variant, lr = max(trials, key=trials.__getitem__)
+        tuned.append((replace(alone, method=name, variant=variant, lr=lr), trials))
+    timed = tqdm(tuned, desc="racing", unit="method")
+    return {run.method: Result(run, measurements.points(run), trials) for run, trials in timed}
+
+
+def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
+    """Parse and validate the command line."""
+    parser = argparse.ArgumentParser(
+        "python -m benchmarks.race", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add, methods = parser.add_argument, [name for name in reversed(METHODS) if name != ALONE]
+    add("--data", type=Path, help="CIFAR-10 as a folder or an archive; synthetic images by default")
+    add("--methods", nargs="+", choices=methods, default=methods, metavar="NAME", help="; ".join(methods))
+    add("--rate", type=bandwidth, default="100mbit", help="bandwidth of the links (default: %(default)s)")
+    add("--epochs", type=count, default=6, help="length of the race (default: %(default)s)")
+    add("--batch", type=count, default=128, help="batch size per host (default: %(default)s)")
+    add("--width", type=count, default=64, help="channels of the network's first stage (default: %(default)s)")
+    add("--lr", type=float, default=0.4, help="peak learning rate of each method's first trial (default: %(default)s)")
+    add("--trials", type=count, default=5, help="trials per method (default: %(default)s)")
+    add("--trial-epochs", type=count, default=2, help="length of a trial (default: %(default)s)")
+    add("--trial-width", type=count, default=16, help="--width of a trial (default: %(default)s)")
+    add("--seed", type=int, default=1, help="seed of the timed runs (default: %(default)s)")
+    add("--out", type=Path, default=Path("outputs/race"), help="output folder (default: %(default)s)")
+    given = parser.parse_args(arguments)
+    if given.lr <= 0:
+        parser.error("--lr must be above 0.")
+    if given.data and not given.data.exists():
+        parser.error(f"{given.data} does not exist.")
+    if "torchft" in given.methods and not torchft_peer.installed():
+        parser.error(f"{torchft_peer.MISSING}, or leave it out of --methods.")
+    return given
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Run the race, and write its report."""
+    given, network = parse(arguments), Network(HOSTS, FAST)
+    given.out.mkdir(parents=True, exist_ok=True)
+    with running(network) as folder:
+        (folder / HELD_OUT).mkdir()
+        ImageTask(given.data).save(folder)
+        source = given.data.name if given.data else "synthetic"
+        results = race(Measurements(network, folder, source, given.out / "measurements.json"), given)
+    report = f"{table(results)}\n{trials_table(results)}"
+    (given.out / "table.md").write_text(report)
+    draw(results, given.out / "race.png")
+    print(report)
+
+
+if __name__ == "__main__":
+    main()
