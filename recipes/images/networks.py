@@ -193,6 +193,23 @@ def strided_cnn(classes: int = 10, widths: Sequence[int] = (16, 32, 64)) -> nn.M
     return nn.Sequential(*layers, nn.Flatten(), nn.Linear(widths[-1] * side**2, classes))
 
 
+def strided_resnet(classes: int = 10, widths: Sequence[int] = (16, 32, 64)) -> nn.Module:
+    """Build a ResNet that halves the resolution in its first layer, and so is cheap enough for many epochs on a CPU.
+
+    Args:
+        classes: number of classes.
+        widths: channels of the convolutions with stride 2. A residual block follows each but the first.
+    """
+
+    def convolution(before: int, after: int, stride: int = 1) -> list[nn.Module]:
+        return [nn.Conv2d(before, after, 3, stride, 1, bias=False), nn.BatchNorm2d(after), nn.ReLU(inplace=True)]
+
+    layers = convolution(3, widths[0], 2)
+    for before, after in pairwise(widths):
+        layers += [*convolution(before, after, 2), Residual(*convolution(after, after), *convolution(after, after))]
+    return nn.Sequential(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(widths[-1], classes))
+
+
 def mlp(inputs: int = 64, hidden: int = 64, classes: int = 10) -> nn.Module:
     """Build an MLP with one hidden layer.
 

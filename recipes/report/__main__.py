@@ -187,7 +187,7 @@ def write(
             name = escapes.file_name(prefix + picture.name)
             (out / f"{name}.png").write_bytes(picture.png)
             (out / f"{name}.pdf").write_bytes(picture.pdf)
-        lines = [*summary.slowmo_lines(problem), *summary.order_lines(problem)]
+        lines = [*summary.slowmo_lines(problem), *summary.optimizer_lines(problem), *summary.order_lines(problem)]
         common = [f"All {escapes.markdown(phrase)}." for phrase in problem.shared_phrases()]
         heading = "## " + escapes.markdown(f"{record.model} on {record.data}, {record.parameters:,} parameters")
         note = [f"{summary.NOTE}."] if any(group.half is not None for group in problem.groups) else []

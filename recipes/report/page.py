@@ -70,7 +70,7 @@ def page(
         parts.append(_table([summary.head(problem, network), *summary.rows(problem, network)]))
         if by_base := summary.slowmo_table(problem):
             parts.append(_table(by_base))
-        parts.append(_list(summary.order_lines(problem)))
+        parts.append(_list([*summary.optimizer_lines(problem), *summary.order_lines(problem)]))
         pairs = summary.slowmo_lines(problem)
         parts.append(_list(pairs) if len(pairs) <= MOST_LINES else _folded("With and without SlowMo", _list(pairs)))
         if target is not None:

@@ -231,6 +231,18 @@ def slowmo_lines(problem: Problem) -> list[str]:
     return lines
 
 
+def optimizer_lines(problem: Problem) -> list[str]:
+    """Compare the strategies whose optimizer is not the first row's with all-reduce over their own optimizer."""
+    first, *others = problem.groups
+    others = [group for group in others if _of(group, "optimizer._target_") != _of(first, "optimizer._target_")]
+    lines = []
+    for base, group in combinations(others, 2):  # all-reduce is sorted first
+        alike = _of(base, "optimizer.") == _of(group, "optimizer.") and _comparable(base, group)
+        if base.record.label in EVERY_STEP and alike and (found := difference(group.values, base.values)):
+            lines.append(f"{problem.name(group)} vs. {problem.name(base)}: {_signed(found, base.mean)}.")
+    return lines
+
+
 def order_lines(problem: Problem) -> list[str]:
     """Count, for each table of a paper, the pairwise orderings of its rows that these runs confirm."""
     tables: dict[tuple, list[Group]] = {}

@@ -1,0 +1,14 @@
+title: "The presets at the end of training: CIFAR-10"
+seeds: [1, 2, 3]
+rows:
+  - cifar10_long/allreduce
+  - cifar10_long/local_sgd
+  - cifar10_long/slowmo
+  - cifar10_long/sgp
+  - cifar10_long/slowmo_sgp
+  - cifar10_long/qprsgd
+  - cifar10_long/squarm_sgd
+  - cifar10_long/lean
+  - cifar10_long/allreduce_adam
+  - cifar10_long/apmsqueeze
+report: --also train/epoch_loss
