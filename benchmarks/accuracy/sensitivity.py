@@ -24,7 +24,7 @@ from tqdm import tqdm
 
 from benchmarks.accuracy import side_by_side
 from benchmarks.accuracy.runs import Runs
-from benchmarks.accuracy.table import Line, markdown
+from benchmarks.accuracy.table import Line, stamped_markdown
 from lightning_slowmo.colours import COLOURS
 from recipes.report.plots import STYLE
 
@@ -92,9 +92,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     curves = {task: measure(runs, given.axis, points, seeds) for task, runs in tasks.items()}
     draw(curves, given.axis, options.out / f"over_{given.axis}.png")
     unit = "of the best rate" if given.axis == "rate" else "workers"
-    text = markdown({f"{task} ({at:g} {unit})": lines for task, curve in curves.items() for at, lines in curve.items()})
-    (options.out / f"over_{given.axis}.md").write_text(text + "\n")
-    print(text)
+    text = stamped_markdown(
+        {f"{task} ({at:g} {unit})": lines for task, curve in curves.items() for at, lines in curve.items()}
+    )
+    (options.out / f"over_{given.axis}.md").write_text(text)
+    print(text, end="")
 
 
 if __name__ == "__main__":

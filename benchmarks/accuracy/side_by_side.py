@@ -31,7 +31,7 @@ import lightning_slowmo
 from benchmarks.accuracy import hooks
 from benchmarks.accuracy.rows import TABLES, TEN, Row
 from benchmarks.accuracy.runs import Runs
-from benchmarks.accuracy.table import Line, markdown
+from benchmarks.accuracy.table import Line, stamped_markdown
 from lightning_slowmo import Algorithm, compression
 from recipes.report.runs import shorten_path
 from recipes.storage.record import Record
@@ -163,9 +163,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     for (task, name, seed), record in zip(jobs, records, strict=True):
         found.setdefault(task, {}).setdefault(name, {})[seed] = record
     if found:
-        text = markdown({t: [Line(*row, tasks[t].problem.measure) for row in of.items()] for t, of in found.items()})
-        (a.out / "table.md").write_text(text + "\n")
-        print(text)
+        text = stamped_markdown(
+            {t: [Line(*row, tasks[t].problem.measure) for row in of.items()] for t, of in found.items()}
+        )
+        (a.out / "table.md").write_text(text)
+        print(text, end="")
 
 
 if __name__ == "__main__":

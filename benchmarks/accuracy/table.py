@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from math import isfinite
 
 from benchmarks.accuracy.problems import Measure
+from benchmarks.stamp import stamp
 from recipes.report.intervals import difference, half_interval
 from recipes.storage.record import Record
 
@@ -58,3 +59,9 @@ def markdown(tasks: Mapping[str, Sequence[Line]]) -> str:
             title = ""
     found = [f"* {name} is worse than ddp in {len(where)}: {', '.join(where)}" for name, where in worse.items()]
     return "\n".join([*lines, "", *(found or ["No row is significantly worse than ddp (95 % interval)."])])
+
+
+def stamped_markdown(tasks: Mapping[str, Sequence[Line]]) -> str:
+    """Return the text of a result file: the table, and the versions of its runs."""
+    records = [record for lines in tasks.values() for line in lines for record in line.records.values()]
+    return markdown(tasks) + "\n" + stamp(record.versions["lightning_slowmo"] for record in records)

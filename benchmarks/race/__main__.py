@@ -22,6 +22,7 @@ import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
+from typing import Any
 
 from tqdm import tqdm
 
@@ -29,6 +30,7 @@ from benchmarks.hosts import torchft_peer
 from benchmarks.hosts.network import FAST, Network, running
 from benchmarks.race.report import Result, draw, table, trials_table
 from benchmarks.race.training import METHODS, Point, Run, train
+from benchmarks.stamp import stamp
 from benchmarks.trade_off.methods import ALONE, DEFAULT
 from benchmarks.trade_off.search import tune
 from benchmarks.trade_off.tasks import HELD_OUT, ImageTask
@@ -54,9 +56,13 @@ class Measurements:
     source: str
     file: Path
 
+    def finished(self) -> list[dict[str, Any]]:
+        """Return the settings, versions and points of each finished run."""
+        return json.loads(self.file.read_text()) if self.file.exists() else []
+
     def points(self, run: Run) -> list[Point]:
         """Return the validations of a run, and train it unless the file has them."""
-        finished = json.loads(self.file.read_text()) if self.file.exists() else []
+        finished = self.finished()
         settings = asdict(run) | {"data": self.source}
         for entry in finished:
             if entry["run"] == settings:
@@ -127,8 +133,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
         (folder / HELD_OUT).mkdir()
         ImageTask(given.data).save(folder)
         source = given.data.name if given.data else "synthetic"
-        results = race(Measurements(network, folder, source, given.out / "measurements.json"), given)
-    report = f"{table(results)}\n{trials_table(results)}"
+        measurements = Measurements(network, folder, source, given.out / "measurements.json")
+        results = race(measurements, given)
+    measured_by = stamp(entry["versions"]["lightning_slowmo"] for entry in measurements.finished())
+    report = f"{table(results)}\n{trials_table(results)}{measured_by}"
     (given.out / "table.md").write_text(report)
     draw(results, given.out / "race.png")
     print(report)

@@ -33,6 +33,7 @@ from tqdm import tqdm
 from benchmarks.hosts import torchft_peer
 from benchmarks.hosts.network import FAST, Network, running
 from benchmarks.hosts.processes import preload
+from benchmarks.stamp import stamp
 from benchmarks.step_time import papers, report
 from benchmarks.step_time.models import MODELS
 from benchmarks.step_time.timing import ALONE, Run, Timing, measure, row_named
@@ -116,6 +117,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     text = report.markdown(timings)
     if given.papers:
         text = f"## The papers' claims\n\n{papers.markdown(timings)}\n{text}"
+    if not given.report:  # saved timings may be of any version
+        text += stamp()
     given.out.with_suffix(".md").write_text(text)
     draw = papers.draw if given.papers else report.draw
     draw(timings, given.out.with_suffix(".png"))

@@ -16,7 +16,9 @@ from pathlib import Path
 
 from benchmarks.hosts.network import FAST, Network, running
 from benchmarks.hosts.processes import preload
+from benchmarks.stamp import stamp
 from benchmarks.stragglers import measure, report
+from lightning_slowmo import __version__
 
 TIMED = "ddp", "slowmo", "lean", "sgp", "osgp", "Gossip(overlap=4)", "squarm_sgd"
 COUNTED = "ddp", "slowmo", "lean", "sgp", "choco_sgd", "squarm_sgd"
@@ -42,17 +44,18 @@ def main(arguments: Sequence[str] | None = None) -> None:
             pass
     if given.bytes:
         counts = {n: measure.bytes_per_step(given.strategies or COUNTED, n, given.steps) for n in given.bytes}
-        results["bytes"] = {"steps": given.steps, "by_workers": counts}
+        results["bytes"] = {"version": __version__, "steps": given.steps, "by_workers": counts}
         file.write_text(json.dumps(results, indent=1) + "\n")
     if given.time:
         names = given.strategies or TIMED
         ratios = {n: measure.time_under_stalls(names, n, given.steps, given.seed) for n in given.time}
-        results["time"] = {"steps": given.steps, "seed": given.seed, "by_workers": ratios}
+        results["time"] = {"version": __version__, "steps": given.steps, "seed": given.seed, "by_workers": ratios}
         file.write_text(json.dumps(results, indent=1) + "\n")
     if missing := {"time", "bytes"} - results.keys():
         parser.exit(message=f"The report needs --{min(missing)}, too. The measurements so far are in {file}.\n")
     curves = report.computed(results)
-    (given.out / "table.md").write_text(table := report.markdown(results, *curves))
+    table = report.markdown(results, *curves) + stamp(each["version"] for each in results.values())
+    (given.out / "table.md").write_text(table)
     report.draw(results, *curves, given.out / "stragglers.png")
     print(table)
 

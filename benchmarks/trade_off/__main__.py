@@ -31,6 +31,7 @@ from tqdm import tqdm
 
 from benchmarks.hosts import torchft_peer
 from benchmarks.hosts.network import FAST, Network, running
+from benchmarks.stamp import stamp
 from benchmarks.trade_off.methods import ALONE, DEFAULT, METHODS
 from benchmarks.trade_off.report import Comparison, Result, draw, markdown
 from benchmarks.trade_off.search import DOUBLINGS, bracket, tune
@@ -132,10 +133,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
             testbed = Testbed(task, network, folder, setup, given.test_samples, given.out.with_suffix(".runs.json"))
             comparisons.append(compare(testbed, given))
         given.out.with_suffix(".json").write_text(json.dumps([*map(asdict, comparisons)]) + "\n")
-        given.out.with_suffix(".md").write_text(markdown(comparisons, given.rate))
+        given.out.with_suffix(".md").write_text(markdown(comparisons, given.rate) + stamp())
         if given.rate:
             draw(comparisons, given.rate, given.out.with_suffix(".png"))
-    print(markdown(comparisons, given.rate))
+    print(markdown(comparisons, given.rate) + stamp())
 
 
 if __name__ == "__main__":

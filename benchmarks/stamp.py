@@ -1,0 +1,12 @@
+"""The line with which a result file names the versions that measured it. The manual shows it below each table."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from lightning_slowmo import __version__
+
+
+def stamp(versions: Iterable[str] = (__version__,)) -> str:
+    """Return a last paragraph for Markdown that ends with a line break."""
+    return f"\nMeasured with {' and '.join(f'lightning_slowmo {each}' for each in dict.fromkeys(versions))}.\n"
