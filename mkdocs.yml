@@ -4,6 +4,7 @@ copyright: Apache License 2.0
 docs_dir: docs
 exclude_docs: |
   /site_*.py
+  /figures/
 
 theme:
   name: material
@@ -62,6 +63,7 @@ nav:
   - Tutorial: tutorial.md
   - Concepts: concepts.md
   - Choosing: choosing.md
+  - Limits: limits.md
   - Guides:
       - Coming from DDP: how-to/from-ddp.md
       - Coming from other libraries: how-to/from-other-libraries.md

@@ -79,14 +79,6 @@ def test_tables_have_rows(page: Path):
     assert not re.findall(r"^(\|.*\|)\n\|[-:| ]+\|\n(?!\|)", prose(page), flags=re.M)
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/results.md"])
-def test_published_accuracies_are_those_of_the_runs(page):
-    rows = [line for line in (ROOT / page).read_text().splitlines() if line.startswith("|")]
-    accuracies = re.findall(r"[-+]?\d+\.\d+ ± \d+\.\d+", "\n".join(rows))
-    tables = "".join(path.read_text() for path in (ROOT / "recipes" / "results").glob("*/[a-z]*.md"))
-    assert not [accuracy for accuracy in accuracies if accuracy not in tables]
-
-
 @pytest.mark.parametrize(("folder", "column"), [("ten_tasks", 2), ("tenth_of_the_rate", 3)])
 def test_each_of_the_ten_tasks_has_its_own_result(folder, column):
     rows = re.findall(r"^\| `(\w+)`: .*? \| (.*) \|$", (ROOT / "docs" / "results.md").read_text(), re.MULTILINE)
@@ -116,13 +108,6 @@ def test_every_preset_is_among_the_algorithms():
     index = (ROOT / "docs" / "algorithms" / "index.md").read_text()
     cells = re.findall(r"^\| \[(`.+?`)\]", index, flags=re.M)
     assert {name for cell in cells for name in re.findall(r"\w+", cell)} == set(lightning_slowmo.PRESETS)
-
-
-def test_the_configurations_among_the_algorithms_are_those_of_the_presets():
-    index = (ROOT / "docs" / "algorithms" / "index.md").read_text()
-    for names, configurations in re.findall(r"^\| \[(`.+?`)\].*? \| .*? \| (.*?) \|", index, flags=re.M):
-        for name, code in zip(re.findall(r"\w+", names), re.findall(r"`(.+?)`", configurations), strict=False):
-            assert eval(code, vars(lightning_slowmo).copy()) == lightning_slowmo.PRESETS[name], name
 
 
 def test_each_argument_with_a_hint_is_in_the_guide_for_other_libraries():

@@ -1,0 +1,171 @@
+"""The generated passages. Each public function returns one as Markdown."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import fields, is_dataclass
+from typing import Any
+
+from docs.figures.result_files import Row, markdown, number, read, rows, tables, tasks, version
+
+VERSUS = "vs. `ddp`"
+
+TEN_TASKS = {
+    "images_sgd": ("CIFAR-10, 21,000 parameters, SGD", "accuracy, %"),
+    "images_adamw": ("the same with AdamW", "accuracy, %"),
+    "characters": ("a character-level GPT on Multi30k's captions", "bits per character"),
+    "translation": ("a small GPT translates Multi30k into German", "bits per word"),
+    "captions": ("MiniLM's last layers predict a masked word", "loss"),
+    "lora": ("the same with LoRA", "loss"),
+    "photos": ("a pretrained ResNet-18's last block learns CIFAR-10", "loss"),
+    "new_token": ("one new embedding row in a frozen model, synthetic", "squared error"),
+    "bag_of_words": ("classifying bags of mostly rare words, synthetic", "loss"),
+    "recommender": ("a matrix-factorization recommender, synthetic", "squared error"),
+}
+
+FURTHER_RUNS = (
+    ("captions_at_5e-5", "MiniLM at 5e-5, loss", "captions --rate-factor 0.05"),
+    ("distilgpt2", "all of DistilGPT2 at 5e-5, loss", "distilgpt2 --seeds 1"),
+    ("32_workers", "CIFAR-10, AdamW, 32 workers, %", "images_adamw --workers 32"),
+    ("long_tasks", "CIFAR-10, AdamW, 4,000 steps, %", "images_long"),
+    ("long_tasks", "characters, 4,000 steps, bits", "characters_long"),
+)
+
+
+def _stamped(text: str, *files: str) -> str:
+    return f"{text}\n\n*Measured with version {version(*files)}.*"
+
+
+def table(file: str, index: str = "0") -> str:
+    """Return one of a result file's tables as it is."""
+    return _stamped(tables(file)[int(index)], file)
+
+
+# The README -----------------------------------------------------------------------------------------------------------
+
+
+def headline() -> str:
+    """Return the outcome of the race, and name any method that is both faster and more accurate than ``lean``."""
+    ends = rows("race/table.md")
+    alone = ends.pop("no communication")
+    minutes = {name: number(row["minutes"]) for name, row in ends.items()}
+    accuracy = {name: number(row["test accuracy, %"]) for name, row in ends.items()}
+    text = (
+        f"`lean` ends at {accuracy['lean']} % after {minutes['lean']} minutes, `slowmo` at {accuracy['slowmo']} % "
+        f"after {minutes['slowmo']}, and `ddp` at {accuracy['ddp']} % after {minutes['ddp']}.\n"
+        f"Training without communication takes {alone['minutes']} minutes, and ends at {alone['test accuracy, %']} %."
+    )
+    for name in ends:
+        if minutes[name] < minutes["lean"] and accuracy[name] > accuracy["lean"]:
+            text += f"\n**`{name}` is faster and more accurate than `lean`:** {accuracy[name]} % after {minutes[name]}."
+    return text
+
+
+def papers() -> str:
+    """Return a row for each of four papers, with its main figure and the condition that most limits it."""
+    gains, speed = rows("slowmo/cifar10.md", 1), rows("speed_claims/table.md")
+    local, gossip = gains["local_sgd"]["difference"], gains["sgp"]["difference"]
+    slowmo = f"{local} points over Local SGD on CIFAR-10; {gossip} over gossip, in which workers average with one peer"
+
+    ring, local_sgd = (rows("mnist/qprsgd.md")[name] for name in ("ring", "local_sgd"))
+    qprsgd = f"{_share(ring, local_sgd)} of Local SGD's bytes on MNIST; {ring['vs. allreduce']} points against DDP"
+
+    sparse, dense = (rows("mnist/squarm.md")[name] for name in ("squarm_sgd", "dpsgd"))
+    behind = number(sparse["test/accuracy, %"]) - number(dense["test/accuracy, %"])
+    squarm = f"{_share(sparse, dense, 'MB of payload')} of uncompressed gossip's payload on MNIST, but "
+    squarm += f"{_share(sparse, dense)} of its total bytes; {behind:+.1f} points"
+
+    bert = tasks("apmsqueeze_bert")["captions"]
+    slow, fast = (number(speed["apmsqueeze, 15 % warm-up"][link]) for link in ("100 Mbit/s", "1 Gbit/s"))
+    apmsqueeze = f"{_share(bert['apmsqueeze'], bert['ddp'], 'MB sent')} of DDP's bytes in fine-tuning a BERT; "
+    apmsqueeze += f"{bert['apmsqueeze'][VERSUS]} in the loss. With a small GPT and a shorter warm-up, {slow:.1f} times "
+    apmsqueeze += f"DDP's speed at 100 Mbit/s, but {fast:.1f} at 1 Gbit/s"
+
+    lines = [
+        ("[SlowMo](recipes/results/slowmo/README.md)", "slow momentum on the workers' average", slowmo),
+        ("[QPRSGD](recipes/results/mnist/README.md#qprsgd)", "local steps with quantized messages", qprsgd),
+        ("[SQuARM-SGD](recipes/results/mnist/README.md#squarm-sgd)", "gossip of sparse, quantized changes", squarm),
+        ("[APMSqueeze](docs/results.md#apmsqueeze-on-a-bert)", "Adam with 1-bit momentum after a warm-up", apmsqueeze),
+    ]
+    return markdown(("paper", "idea", "our result, ± a 95 % interval"), lines, labels=3)
+
+
+def _share(part: Row, whole: Row, column: str = "MB sent per worker") -> str:
+    return f"{100 * number(part[column]) / number(whole[column]):.2g} %"
+
+
+# The results ----------------------------------------------------------------------------------------------------------
+
+
+def ten_tasks() -> str:
+    """Return ``lean``'s difference to DDP in each task, at DDP's best rate and at a tenth of it."""
+    best, tenth = tasks("ten_tasks"), tasks("tenth_of_the_rate")
+    lines = []
+    for task, (description, measure) in TEN_TASKS.items():
+        differences = best[task]["lean"][VERSUS], tenth[task]["lean"][VERSUS]
+        lines.append((f"`{task}`: {description}", measure, best[task]["ddp"]["test"].split()[0], *differences))
+    headings = "task", "measure", "`ddp`", "`lean`", "at a tenth of the rate"
+    return _stamped(markdown(headings, lines, labels=2), "ten_tasks/table.md", "tenth_of_the_rate/table.md")
+
+
+def further_runs() -> str:
+    """Return ``lean``'s difference to DDP in variants of the ten tasks."""
+    lines = []
+    for folder, description, options in FURTHER_RUNS:
+        task, link = tasks(folder)[options.split()[0]], f"[{description}](../recipes/results/{folder}/table.md)"
+        lines.append((link, f"`--task {options}`", task["ddp"]["test"].split()[0], task["lean"][VERSUS]))
+    files = (f"{folder}/table.md" for folder, _, _ in FURTHER_RUNS)
+    return _stamped(markdown(("further runs", "options", "`ddp`", "`lean`"), lines, labels=2), *files)
+
+
+def muon() -> str:
+    """Return the difference of DDP over Muon to DDP over AdamW."""
+    lines = [(f"`{name}`", TEN_TASKS[name][1], task["ddp, Muon"][VERSUS]) for name, task in tasks("muon").items()]
+    return _stamped(markdown(("task", "measure", "`ddp` over Muon"), lines, labels=2), "muon/table.md")
+
+
+def many_workers() -> str:
+    """Return ``lean``'s difference to DDP with dozens of workers over SGD."""
+    lines = []
+    for index, setting in enumerate([("32", "DDP's best"), ("64", "DDP's best"), ("32", "a tenth of it")]):
+        task = tasks("many_workers_sgd", index)["images_sgd"]
+        lines.append((*setting, task["ddp"]["test"].split()[0], task["lean"][VERSUS]))
+    headings = "workers", "learning rate", "`ddp`", "`lean`"
+    return _stamped(markdown(headings, lines, labels=2), "many_workers_sgd/table.md")
+
+
+def trials(*files: str) -> str:
+    """Return the scores of ``slowmo-tune`` over the learning rate, with each row's best in bold."""
+    scores = {}
+    for file in files:
+        for name, search in json.loads(read(file)).items():
+            scores[name] = {float(key.removeprefix("optimizer.lr=")): value for key, value in search["scores"].items()}
+    rates, lines = sorted({rate for row in scores.values() for rate in row}), []
+    for name, row in scores.items():
+        cells = {rate: f"**{x:.2f}**" if x == max(row.values()) else f"{x:.2f}" for rate, x in row.items()}
+        lines.append((f"`{name}`", *(cells.get(rate, "") for rate in rates)))
+    return markdown(("learning rate", *(f"{rate:g}" for rate in rates)), lines)
+
+
+# The presets ----------------------------------------------------------------------------------------------------------
+
+
+def presets() -> str:
+    """Return the configuration of each preset."""
+    from lightning_slowmo import PRESETS  # imports torch
+
+    lines = [(f"`{name}`", f"`{_code(algorithm)}`") for name, algorithm in PRESETS.items()]
+    return markdown(("preset", "configuration"), lines, labels=2)
+
+
+def _code(value: Any) -> str:
+    """Return an expression for a value. A configuration has its period, and the settings that are not its defaults."""
+    if not is_dataclass(value):
+        return repr(value).replace("'", '"')
+    arguments = []
+    for field in fields(value):
+        setting = getattr(value, field.name)
+        default = field.default_factory() if callable(field.default_factory) else field.default
+        if field.init and (setting != default or (field.name == "sync_every" and isinstance(setting, int))):
+            arguments.append(f"{field.name}={_code(setting)}")
+    return f"{type(value).__name__}({', '.join(arguments)})"
