@@ -82,9 +82,10 @@ def test_an_override_that_only_one_of_many_rows_lacks_is_stated_once(outputs, tm
 def test_a_strategy_over_another_optimizer_is_paired_with_all_reduce_over_that_optimizer(outputs, tmp_path):
     adam = ["optimizer=adam", "seed=1", *COMMON]
     run_all({tmp_path / name: [f"strategy={name}", *adam] for name in ("ddp", "local_sgd")})
-    (problem,), _ = group(find([tmp_path, outputs / "ddp_1", outputs / "sgp_1"])[0])
-    lead = Record.read(tmp_path / "local_sgd").value - Record.read(tmp_path / "ddp").value
-    assert summary.optimizer_lines(problem) == [f"local_sgd, optimizer=adam vs. ddp, optimizer=adam: {lead:+.2f}."]
+    (problem,), _ = group(find([tmp_path, outputs / "ddp_1", outputs / "local_sgd_1"])[0])
+    assert problem.name(problem.groups[0]) == "ddp, optimizer=adam"
+    lead = Record.read(outputs / "local_sgd_1").value - Record.read(outputs / "ddp_1").value
+    assert summary.optimizer_lines(problem) == [f"local_sgd vs. ddp: {lead:+.2f}."]
 
 
 @pytest.mark.processes
