@@ -5,7 +5,7 @@ defaults:
   - override /strategy: osgp
 
 optimizer:
-  lr: 0.02
+  lr: 0.08
 strategy:
   algorithm:  # the preset osgp delays each message by a step instead
     overlap: 0

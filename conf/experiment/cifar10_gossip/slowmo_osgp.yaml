@@ -12,5 +12,5 @@ strategy:
       overlap: 0
       order: combine_while_adapt
     sync_every: 12
-    slow_momentum: 0.7
+    slow_momentum: 0.6
     inner_buffers: maintain

@@ -9,5 +9,5 @@ optimizer:
 strategy:
   algorithm:
     sync_every: 12
-    slow_momentum: 0.7
+    slow_momentum: 0.6
     inner_buffers: maintain

@@ -5,6 +5,6 @@ defaults:
   - override /strategy: allreduce
 
 optimizer:
-  lr: 0.02
+  lr: 0.08
 strategy:
   use_ddp: true

@@ -5,4 +5,4 @@ defaults:
   - override /strategy: lean
 
 optimizer:
-  lr: 0.02
+  lr: 0.08

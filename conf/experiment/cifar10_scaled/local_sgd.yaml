@@ -5,7 +5,7 @@ defaults:
   - override /strategy: local_sgd
 
 optimizer:
-  lr: 0.02
+  lr: 0.08
 strategy:
   algorithm:
     sync_every: 12

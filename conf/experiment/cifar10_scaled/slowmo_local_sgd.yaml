@@ -5,7 +5,7 @@ defaults:
   - override /strategy: slowmo
 
 optimizer:
-  lr: 0.02
+  lr: 0.04
 strategy:
   algorithm:
     sync_every: 12

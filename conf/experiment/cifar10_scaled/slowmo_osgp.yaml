@@ -5,11 +5,11 @@ defaults:
   - override /strategy: slowmo_osgp
 
 optimizer:
-  lr: 0.01
+  lr: 0.04
 strategy:
   algorithm:
     base:  # the authors' form of OSGP, as in the row osgp
       overlap: 0
       order: combine_while_adapt
     sync_every: 12
-    slow_momentum: 0.7
+    slow_momentum: 0.6

@@ -9,4 +9,4 @@ optimizer:
 strategy:
   algorithm:
     sync_every: 12
-    slow_momentum: 0.5
+    slow_momentum: 0.6

@@ -138,13 +138,13 @@ CIFAR10_SCALED_RATES = CIFAR10_WARM_UP | {119: 1, 120: 0.1, 179: 0.1, 180: 0.01,
 CIFAR10_SCALED = Rehearsal(
     "cifar10_scaled", 3, CIFAR10_SHARE, "trainer.max_steps=240", 240, CIFAR10_SCALED_RATES,
     {
-        "cifar10_scaled/slowmo_local_sgd": Row(0.02, 20, FLOAT * 20 * ALL_REDUCE, 19, 0.7),
-        "cifar10_scaled/local_sgd": Row(0.02, 20, FLOAT * 20 * ALL_REDUCE),
-        "cifar10_scaled/osgp": Row(0.02, 240, FLOAT * 240 * PEER),
-        "cifar10_scaled/slowmo_osgp": Row(0.01, 240, FLOAT * (220 * PEER + 20 * ALL_REDUCE), 19, 0.7),
-        "cifar10_scaled/sgp": Row(0.04, 240, FLOAT * 240 * PEER),
-        "cifar10_scaled/slowmo_sgp": Row(0.02, 240, FLOAT * (220 * PEER + 20 * ALL_REDUCE), 19, 0.5),
-        "cifar10_scaled/ar_sgd": Row(0.02, 240, FLOAT * 240 * ALL_REDUCE),
+        "cifar10_scaled/slowmo_local_sgd": Row(0.04, 20, FLOAT * 20 * ALL_REDUCE, 19, 0.7),
+        "cifar10_scaled/local_sgd": Row(0.08, 20, FLOAT * 20 * ALL_REDUCE),
+        "cifar10_scaled/osgp": Row(0.08, 240, FLOAT * 240 * PEER),
+        "cifar10_scaled/slowmo_osgp": Row(0.04, 240, FLOAT * (220 * PEER + 20 * ALL_REDUCE), 19, 0.6),
+        "cifar10_scaled/sgp": Row(0.16, 240, FLOAT * 240 * PEER),
+        "cifar10_scaled/slowmo_sgp": Row(0.02, 240, FLOAT * (220 * PEER + 20 * ALL_REDUCE), 19, 0.6),
+        "cifar10_scaled/ar_sgd": Row(0.08, 240, FLOAT * 240 * ALL_REDUCE),
     },
 )  # fmt: skip
 
@@ -152,16 +152,16 @@ CIFAR10_SCALED = Rehearsal(
 CIFAR10_SCALED_LEAN = Rehearsal(
     "cifar10_scaled", 3, CIFAR10_SHARE, "trainer.max_steps=1440", 1440,
     CIFAR10_WARM_UP | {719: 1, 720: 0.1, 1079: 0.1, 1080: 0.01, 1259: 0.01, 1260: 0.001},
-    {"cifar10_scaled/lean": compressed(0.02, 720, THREE_BITS * ALL_REDUCE * (400 / 6 + 800 / 12 + 240 / 24))},
+    {"cifar10_scaled/lean": compressed(0.08, 720, THREE_BITS * ALL_REDUCE * (400 / 6 + 800 / 12 + 240 / 24))},
 )  # fmt: skip
 
 CIFAR10_GOSSIP = Rehearsal(
     "cifar10_gossip", 3, CIFAR10_SHARE, "trainer.max_steps=240", 240, CIFAR10_SCALED_RATES,
     {
-        "cifar10_gossip/osgp": Row(0.02, 240, FLOAT * 240 * PEER),
-        "cifar10_gossip/slowmo_osgp": Row(0.04, 240, FLOAT * (220 * PEER + 20 * ALL_REDUCE), 19, 0.7),
-        "cifar10_gossip/sgp": Row(0.04, 240, FLOAT * 240 * PEER),
-        "cifar10_gossip/slowmo_sgp": Row(0.02, 240, FLOAT * (220 * PEER + 20 * ALL_REDUCE), 19, 0.7),
+        "cifar10_gossip/osgp": Row(0.08, 240, FLOAT * 240 * PEER),
+        "cifar10_gossip/slowmo_osgp": Row(0.04, 240, FLOAT * (220 * PEER + 20 * ALL_REDUCE), 19, 0.6),
+        "cifar10_gossip/sgp": Row(0.16, 240, FLOAT * 240 * PEER),
+        "cifar10_gossip/slowmo_sgp": Row(0.02, 240, FLOAT * (220 * PEER + 20 * ALL_REDUCE), 19, 0.6),
     },
 )  # fmt: skip
 
