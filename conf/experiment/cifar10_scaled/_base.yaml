@@ -25,7 +25,7 @@ trainer:
   max_steps: 2400
   check_val_every_n_epoch: null
   val_check_interval: 240
-  log_every_n_steps: 60
+  log_every_n_steps: 12  # often enough for the report to show the warm-up
 callbacks:
   native_convolutions:
     _target_: recipes.training.callbacks.NativeConvolutions

@@ -34,7 +34,7 @@ trainer:
   max_steps: 2160  # 45 periods of 48 steps, so that each drop follows a slow update
   check_val_every_n_epoch: null
   val_check_interval: 240
-  log_every_n_steps: 48
+  log_every_n_steps: 12  # often enough for the report to show the warm-up
 callbacks:
   native_convolutions:
     _target_: recipes.training.callbacks.NativeConvolutions
