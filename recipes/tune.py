@@ -217,11 +217,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     found = [trial for of_row in choices.values() for trial in of_row]
     try:
         new = found
-        for _ in range(a.beyond + 1):
+        for extensions in range(a.beyond + 1):
             train_all([job for trial in new for job in trial.jobs], a.processes)
             grids = {row: onward([trial for trial in found if trial.row == row]) for row in wanted}
             new = [each for row, grid in grids.items() if grid for each in tried(row, grid)]
-            if not new:
+            if not new or extensions == a.beyond:
                 break
             found += new
     finally:  # an interrupted search also writes its results so far

@@ -125,7 +125,7 @@ def test_the_search_extends_its_grid_until_the_best_learning_rate_is_inside(tmp_
         tune.main([*asked, "--beyond", more])
         tuned = json.loads((tmp_path / "digits" / "tuned.json").read_text())["digits_slowmo"]
         assert tuned["overrides"] == [f"optimizer.lr={best}", "strategy.algorithm.slow_momentum=0.7"]
-        assert tuned["runs"] == runs
+        assert tuned["runs"] == runs == 2 * len(tuned["scores"])
 
 
 def test_a_search_of_some_rows_keeps_the_results_of_the_others(tmp_path, monkeypatch):
