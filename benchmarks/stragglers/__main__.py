@@ -54,7 +54,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if missing := {"time", "bytes"} - results.keys():
         parser.exit(message=f"The report needs --{min(missing)}, too. The measurements so far are in {file}.\n")
     curves = report.computed(results)
-    table = report.markdown(results, *curves) + stamp(each["version"] for each in results.values())
+    versions = (each.get("version", "of an unknown version") for each in results.values())
+    table = report.markdown(results, *curves) + stamp(versions)
     (given.out / "table.md").write_text(table)
     report.draw(results, *curves, given.out / "stragglers.png")
     print(table)
