@@ -32,6 +32,7 @@ from benchmarks.accuracy.problems.problem import Split
 from benchmarks.accuracy.rows import TABLES, adam
 from benchmarks.accuracy.stacked import Training, rate_at
 from benchmarks.hosts.processes import run_trainers
+from benchmarks.printed_table import printed_table
 from lightning_slowmo import Lean, SlowMoModelParallelStrategy
 from lightning_slowmo.algorithms.lean import blocks
 
@@ -125,12 +126,14 @@ def main(arguments: Sequence[str] | None = None) -> None:
         parser.error(f"--shards must be at least 2, and divide a worker's batch of {table.training.batch}")
     schedule = replace(table.training, steps=given.steps or table.training.steps)
     loss = partial(TASKS[given.task], table.problem(given.text), schedule, table.rates["AdamW"])
-    differences = []
-    for seed in tqdm(given.seeds, unit="seed", disable=None):
-        sharded, whole = loss(given.shards, seed), loss(1, seed)
-        differences.append(sharded - whole)
-        tqdm.write(f"seed {seed}: {whole:.4f} with whole models, {sharded:.4f} with {given.shards} shards")
-    print(f"mean difference: {fmean(differences):+.4f}")
+    losses = {}
+    for seed in tqdm(given.seeds, unit="seed", leave=False, disable=None):
+        losses[str(seed)] = [loss(1, seed), loss(given.shards, seed)]
+    if len(losses) > 1:
+        losses["mean"] = [fmean(column) for column in zip(*losses.values(), strict=True)]
+    with printed_table(["seed"], ["whole models", f"{given.shards} shards", "difference"]) as print_row:
+        for seed, (whole, sharded) in losses.items():
+            print_row(seed, f"{whole:.4f}", f"{sharded:.4f}", f"{sharded - whole:+.4f}")
 
 
 if __name__ == "__main__":

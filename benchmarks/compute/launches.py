@@ -18,6 +18,7 @@ import warnings
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import product
 from mmap import MAP_PRIVATE, mmap
 from pathlib import Path
 from threading import current_thread
@@ -32,6 +33,7 @@ from torchvision.models import resnet50
 import lightning_slowmo
 from benchmarks.emulated_gpu.device import CARD, COPIES, READ, OnCard, aten, bare, leaves, mapped
 from benchmarks.emulated_gpu.streams import PretendWithStreams
+from benchmarks.printed_table import printed_table
 from lightning_slowmo import PRESETS, Algorithm, Engine, Lean, Workers
 from lightning_slowmo.communication.transfer import BackgroundThread
 
@@ -227,21 +229,18 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--rank", type=int, default=0, help="the worker; 0 owns the most matrices")
     parser.add_argument("--details", action="store_true", help="list the functions that launch and wait")
     given = parser.parse_args(arguments)
-    print("model     strategy        period  launches  drains  polls  background  copies")
-    for name in given.models:
-        for strategy in given.strategies:
+    kinds, details = ("launches", "drains", "polls", "background"), []
+    with printed_table(["model", "strategy"], ["period", *kinds, "copies"]) as print_row:
+        for name, strategy in product(given.models, given.strategies):
             with torch.device("meta"):
                 model = MODELS[name][0]()
             counts, copies = measure(model, MODELS[name][1], strategy, given.rank)
-            launches, drains, polls, background = (
-                sum(n for key, n in counts.items() if kind in key)
-                for kind in ("launches", "drains", "polls", "background")
-            )
-            period = STRATEGIES[strategy][1]
-            print(f"{name:10}{strategy:15}{period:7}{launches:10}{drains:8}{polls:7}{background:12}{copies:8.1f}")
-            if given.details:
-                for (kind, where), number in counts.most_common():
-                    print(f"{number:10} {kind:17}{where}")
+            totals = [sum(number for key, number in counts.items() if kind in key) for kind in kinds]
+            print_row(name, strategy, STRATEGIES[strategy][1], *totals, f"{copies:.1f}")
+            details.append(f"{name}, {strategy}:")
+            details += [f"{number:10} {kind:17}{where}" for (kind, where), number in counts.most_common()]
+    if given.details:
+        print("\n".join(details))
 
 
 if __name__ == "__main__":

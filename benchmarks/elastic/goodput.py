@@ -21,6 +21,7 @@ import os
 import random
 import signal
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
@@ -33,6 +34,7 @@ from benchmarks.elastic.goodput_contenders import serve, train
 from benchmarks.hosts.network import Network, Unavailable, check
 from benchmarks.hosts.processes import _context
 from benchmarks.hosts.torchft_peer import MISSING, PORT, installed
+from benchmarks.printed_table import printed_table
 
 DURATIONS = {"killed": 0.0, "frozen": 5.0, "cut off": 10.0}
 """Seconds for which each kind of fault lasts."""
@@ -139,7 +141,7 @@ def measure(
     useful = sum(begin <= step < begin + seconds for log in logs for sync in log for step in sync["steps"])
     joins = [log[0]["time"] - log[0]["started"] for log in logs if log and log[0]["started"] > begin]
     kinds = ", ".join(fault.kind for fault in faults) or "undisturbed"
-    print(f"{contender:17}{useful / seconds:6.1f} useful steps/s; {kinds}", flush=True)
+    print(f"{contender:17}{useful / seconds:6.1f} useful steps/s; {kinds}", file=sys.stderr)
     return useful / seconds, max(joins, default=0.0)
 
 
@@ -182,9 +184,9 @@ def main() -> None:
         goodput[contender] = [rate / undisturbed for rate, _ in runs]
         restart = max(seconds for _, seconds in runs)
         goodput.setdefault("fixed, computed", [fixed_goodput(faults, restart, options) for faults in schedules])
-    for name, shares in goodput.items():
-        each = ", ".join(f"{100 * share:.1f}" for share in shares)
-        print(f"{name:17}{100 * fmean(shares):6.1f} % goodput ({each})")
+    with printed_table(["workers"], ["goodput, %", "in each run"]) as print_row:
+        for name, shares in goodput.items():
+            print_row(name, f"{100 * fmean(shares):.1f}", ", ".join(f"{100 * share:.1f}" for share in shares))
 
 
 if __name__ == "__main__":

@@ -29,6 +29,7 @@ from benchmarks.hosts.contenders import Row
 from benchmarks.hosts.network import Network, running
 from benchmarks.hosts.training import Hosts, loader_of
 from benchmarks.hosts.usage import Recorder
+from benchmarks.printed_table import printed_table
 from lightning_slowmo import Lean, SlowMo, SlowMoStrategy
 from lightning_slowmo.cost_model import HIDDEN, plan
 from lightning_slowmo.quantities import bandwidth, count, duration
@@ -97,12 +98,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     add("--strategies", nargs="+", choices=["ddp", *ALGORITHMS], default=["ddp", *ALGORITHMS])
     add("--slow-start-after-idle", type=int, choices=[0, 1], default=1, help="the hosts' TCP setting of that name")
     given = parser.parse_args(arguments)
-    print("| round trip, ms | processes | strategy | ms per step | planned ÷ measured |\n|---:|---:|---|---:|---:|")
-    for round_trip, processes in tqdm([*product(given.round_trips, given.processes)], disable=None):
-        planned = plan(given.params, given.step, given.hosts, given.rate, round_trip, PERIOD, at_first=True)
-        for name, seconds in zip(given.strategies, measure(round_trip, processes, given), strict=True):
-            ratio = planned[name]["step"] / seconds
-            tqdm.write(f"| {1e3 * round_trip:g} | {processes} | `{name}` | {1e3 * seconds:.0f} | {ratio:.2f} |")
+    with printed_table(["strategy"], ["round trip, ms", "processes", "ms per step", "planned ÷ measured"]) as print_row:
+        for round_trip, processes in tqdm([*product(given.round_trips, given.processes)], leave=False, disable=None):
+            planned = plan(given.params, given.step, given.hosts, given.rate, round_trip, PERIOD, at_first=True)
+            for name, seconds in zip(given.strategies, measure(round_trip, processes, given), strict=True):
+                ratio = planned[name]["step"] / seconds
+                print_row(name, f"{1e3 * round_trip:g}", processes, f"{1e3 * seconds:.0f}", f"{ratio:.2f}")
 
 
 if __name__ == "__main__":

@@ -18,6 +18,7 @@ from lightning.pytorch.demos.boring_classes import BoringModel
 from benchmarks.hosts.contenders import Row
 from benchmarks.hosts.network import FAST, Network, interface_bytes
 from benchmarks.hosts.training import Hosts, loader_of
+from benchmarks.printed_table import printed_table
 from lightning_slowmo import SlowMoStrategy
 
 HOSTS, STEPS = 2, 48
@@ -53,10 +54,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--processes", nargs="+", type=int, default=[1, 2, 4], help="processes per node")
     parser.add_argument("--strategies", nargs="+", default=["slowmo", "lean"])
     given = parser.parse_args(arguments)
-    print(f"{'processes':>9}  {'strategy':10}{'interface, MB':>15}{'reported, MB':>14}")
-    for processes in given.processes:
-        for name, (sent, reported) in zip(given.strategies, measure(processes, given.strategies), strict=True):
-            print(f"{processes:9}  {name:10}{sent / 1e6:15.2f}{reported / 1e6:14.2f}", flush=True)
+    with printed_table(["strategy"], ["processes per node", "interface, MB", "reported, MB"]) as print_row:
+        for processes in given.processes:
+            for name, (sent, reported) in zip(given.strategies, measure(processes, given.strategies), strict=True):
+                print_row(name, processes, f"{sent / 1e6:.2f}", f"{reported / 1e6:.2f}")
 
 
 if __name__ == "__main__":

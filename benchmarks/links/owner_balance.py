@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Sequence
+from math import prod
 from statistics import fmean
 
 import torch
 
 from benchmarks.accuracy.problems.images import Images
 from benchmarks.links.sizes import MODELS
+from benchmarks.printed_table import printed_table
 from lightning_slowmo.algorithms.lean.blocks import BLOCKS, assign_owners
 from lightning_slowmo.compression import Uniform
 from lightning_slowmo.compression.owner_messages import owner_messages
@@ -37,8 +39,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if workers < 2:
         parser.error("--workers must be at least 2: a single worker sends nothing.")
     models = MODELS | {"images": [tuple(p.shape) for p in Images("").initial(seed=0)]}
-    for name, shapes in models.items():
-        print(f"{name:12}{imbalance(shapes, workers):.2f}")
+    with printed_table(["model"], ["parameters", "busiest owner ÷ mean"]) as print_row:
+        for name, shapes in models.items():
+            print_row(name, f"{sum(map(prod, shapes)):,}", f"{imbalance(shapes, workers):.2f}")
 
 
 if __name__ == "__main__":

@@ -26,6 +26,7 @@ from benchmarks.hosts.contenders import Row
 from benchmarks.hosts.network import Network
 from benchmarks.hosts.training import Hosts, loader_of
 from benchmarks.hosts.usage import Recorder
+from benchmarks.printed_table import printed_table
 from lightning_slowmo.quantities import bandwidth
 
 HOSTS, WARM_UP, STEPS = 2, 7, 12
@@ -105,11 +106,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
             processes = 1 if row == UNSHARDED else given.shards
             found.setdefault(row, []).append(measure(network, row, processes, given.batch * given.shards))
     alone = median(run.seconds for run in found[NO_SYNCS])
-    print(f"{'':20}{'ms/step':>9}{'ratio':>7}{'MB/step':>9}{'slow state, MB':>16}  ms/step by round")
-    for row, runs in found.items():
-        seconds, sent, state = map(median, zip(*runs, strict=True))
-        rounds = " ".join(f"{1e3 * run.seconds:.0f}" for run in runs)
-        print(f"{row:20}{1e3 * seconds:9.0f}{seconds / alone:7.2f}{sent / 1e6:9.3f}{state / 1e6:16.2f}  {rounds}")
+    figures = "ms per step", "÷ without syncs", "MB per step and host", "slow state per process, MB", "ms in each round"
+    with printed_table(["strategy"], figures) as print_row:
+        for row, runs in found.items():
+            seconds, sent, state = map(median, zip(*runs, strict=True))
+            times = f"{1e3 * seconds:.0f}", f"{seconds / alone:.2f}"
+            rounds = ", ".join(f"{1e3 * run.seconds:.0f}" for run in runs)
+            print_row(row, *times, f"{sent / 1e6:.3f}", f"{state / 1e6:.2f}", rounds)
 
 
 if __name__ == "__main__":

@@ -21,6 +21,7 @@ from tqdm import tqdm
 
 from benchmarks.hosts import processes
 from benchmarks.memory.life import PHASES, Setting, measure
+from benchmarks.printed_table import printed_table
 
 MODELS = "float32", "bf16-true", "lora"
 STRATEGIES = {"cpu": ("ddp", "slowmo", "lean"), "gpu": ("ddp", "slowmo", "lean", "slowmo+offload", "lean+offload")}
@@ -37,12 +38,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     given = parser.parse_args(arguments)
     if "qlora" in given.models and given.device != "cpu":
         parser.error("bitsandbytes does not run on the emulated GPU: add --device cpu.")
-    columns = *PHASES, "all", "disk"
-    print(f"{'model':10}{'workers':>8}  {'strategy':15}" + "".join(f"{column:>11}" for column in columns))
     rows = [*product(given.models, given.workers, given.strategies or STRATEGIES[given.device])]
-    for model, workers, strategy in tqdm(rows, leave=False, disable=None):
-        found = measure(Setting(given.device, model, workers, strategy, given.shrink))
-        tqdm.write(f"{model:10}{workers:8}  {strategy:15}" + "".join(f"{copies:11.2f}" for copies in found.values()))
+    columns = *PHASES, "all", "disk"  # only real processes write whole checkpoints
+    with printed_table(["model", "strategy"], ["workers", *columns]) as print_row:
+        for model, workers, strategy in tqdm(rows, leave=False, disable=None):
+            found = measure(Setting(given.device, model, workers, strategy, given.shrink))
+            print_row(model, strategy, workers, *(f"{found[name]:.2f}" if name in found else "" for name in columns))
 
 
 if __name__ == "__main__":

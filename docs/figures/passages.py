@@ -136,14 +136,17 @@ def many_workers() -> str:
 
 def trials(*files: str) -> str:
     """Return the scores of ``slowmo-tune`` over the learning rate, with each row's best in bold."""
-    scores = {}
+    cells: dict[str, dict[float, str]] = {}
     for file in files:
         for name, search in json.loads(read(file)).items():
-            scores[name] = {float(key.removeprefix("optimizer.lr=")): value for key, value in search["scores"].items()}
-    rates, lines = sorted({rate for row in scores.values() for rate in row}), []
-    for name, row in scores.items():
-        cells = {rate: f"**{x:.2f}**" if x == max(row.values()) else f"{x:.2f}" for rate, x in row.items()}
-        lines.append((f"`{name}`", *(cells.get(rate, "") for rate in rates)))
+            for trial, score in search["scores"].items():
+                rate, *others = trial.split()
+                label = ", ".join(f"`{part.removeprefix('strategy.algorithm.')}`" for part in (name, *others))
+                cell = f"{-score:.3f}" if score < 0 else f"{score:.2f}"  # a loss is saved with a minus sign
+                row = cells.setdefault(label, {})
+                row[float(rate.removeprefix("optimizer.lr="))] = f"**{cell}**" if score == search["score"] else cell
+    rates = sorted({rate for row in cells.values() for rate in row})
+    lines = [(label, *(row.get(rate, "") for rate in rates)) for label, row in cells.items()]
     return markdown(("learning rate", *(f"{rate:g}" for rate in rates)), lines)
 
 
