@@ -5,5 +5,5 @@ defaults:
   - override /optimizer: adam
 
 optimizer:
-  lr: 0.004  # a usual rate, not a tuned one
+  lr: 0.032  # the best for all-reduce Adam on held-out images
   weight_decay: 0.0

@@ -338,20 +338,20 @@ MNIST_APMSQUEEZE = Rehearsal(
 # The presets with their defaults --------------------------------------------------------------------------------------
 
 CIFAR10_LONG = Rehearsal(
-    "cifar10_long", 3, 12 * 3 * 32, "trainer.check_val_every_n_epoch=10", 240,
-    # 20 epochs: one of warm-up, and then a cosine.
-    {0: 0.07692, 11: 0.9231, 12: 1, 126: 0.5, 239: 4.75e-5},
+    "cifar10_long", 3, 15 * 3 * 32, "trainer.check_val_every_n_epoch=8", 240,
+    # 16 epochs: one of warm-up, and then a cosine.
+    {0: 0.0625, 14: 0.9375, 15: 1, 90: 0.75, 165: 0.25, 239: 4.874e-5},
     {
-        "cifar10_long/apmsqueeze": Row(0.004, 240, ALL_REDUCE * (FLOAT * 60 + 180 * 1.02), freeze=(60,)),
-        "cifar10_long/allreduce_adam": Row(0.004, 240, FLOAT * 240 * ALL_REDUCE),
-        "cifar10_long/allreduce": Row(0.2, 240, FLOAT * 240 * ALL_REDUCE),
-        "cifar10_long/local_sgd": Row(0.2, 20, FLOAT * 20 * ALL_REDUCE),
-        "cifar10_long/slowmo": Row(0.2, 20, FLOAT * 20 * ALL_REDUCE, 19, 0.5),
-        "cifar10_long/sgp": Row(0.2, 240, FLOAT * 240 * PEER),
-        "cifar10_long/slowmo_sgp": Row(0.2, 240, FLOAT * (235 * PEER + 5 * ALL_REDUCE), 4, 0.5),
-        "cifar10_long/qprsgd": compressed(0.2, 20, 20 * ALL_REDUCE * (THREE_BITS + 1)),
-        "cifar10_long/squarm_sgd": compressed(0.2, 48, 48 * RING * SIGNS_OF_TOP_1),
-        "cifar10_long/lean": compressed(0.2, 120, THREE_BITS * ALL_REDUCE * 240 / 6),
+        "cifar10_long/apmsqueeze": Row(0.032, 240, ALL_REDUCE * (FLOAT * 60 + 180 * 1.02), freeze=(60,)),
+        "cifar10_long/allreduce_adam": Row(0.032, 240, FLOAT * 240 * ALL_REDUCE),
+        "cifar10_long/allreduce": Row(0.4, 240, FLOAT * 240 * ALL_REDUCE),
+        "cifar10_long/local_sgd": Row(0.4, 20, FLOAT * 20 * ALL_REDUCE),
+        "cifar10_long/slowmo": Row(0.4, 20, FLOAT * 20 * ALL_REDUCE, 19, 0.5),
+        "cifar10_long/sgp": Row(0.4, 240, FLOAT * 240 * PEER),
+        "cifar10_long/slowmo_sgp": Row(0.4, 240, FLOAT * (235 * PEER + 5 * ALL_REDUCE), 4, 0.5),
+        "cifar10_long/qprsgd": compressed(0.4, 20, 20 * ALL_REDUCE * (THREE_BITS + 1)),
+        "cifar10_long/squarm_sgd": compressed(0.4, 48, 48 * RING * SIGNS_OF_TOP_1),
+        "cifar10_long/lean": compressed(0.4, 120, THREE_BITS * ALL_REDUCE * 240 / 6),
     },
 )  # fmt: skip
 
