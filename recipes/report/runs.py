@@ -191,7 +191,8 @@ class Problem:
         stem = _stem(group)
         namesakes = [other.record for other in self.groups if _stem(other) == stem]
         numbers = [name for name in SWEPT if len({getattr(record, name) for record in namesakes}) > 1]
-        apart = [_short(setting) for setting in group.changed if setting not in (*self.common, *self._exceptions)]
+        stated_once = (*self.common, *self._exceptions)
+        apart = [_short(setting) for setting in _overridden_in_every_run(group) if setting not in stated_once]
         if group.record.settings is None and any(record.settings is not None for record in namesakes):
             apart.append("by an older version")
         return ", ".join([stem, *(f"{name}={getattr(group.record, name)}" for name in numbers), *apart])
@@ -340,6 +341,12 @@ def _stem(group: Group) -> str:
         return record.label
     swapped = any(override.startswith("strategy=") for override in record.overrides)
     return record.label if swapped else record.experiment.rpartition("/")[2]
+
+
+def _overridden_in_every_run(group: Group) -> list[str]:
+    """Return a group's shown overrides, except those without which another seed has the same settings."""
+    keys = [{setting.partition("=")[0] for setting in changed(run.record.overrides)} for run in group.runs]
+    return [setting for setting in group.changed if all(setting.partition("=")[0] in own for own in keys)]
 
 
 def _short(setting: str) -> str:

@@ -358,6 +358,15 @@ def test_runs_are_grouped_by_their_settings_and_not_by_their_command_line(tmp_pa
     )
 
 
+def test_an_override_that_only_repeats_a_setting_for_one_seed_does_not_name_the_row(tmp_path):
+    train_here(tmp_path / "repeated", "seed=1", "optimizer.momentum=0.9")
+    train_here(tmp_path / "plain", "seed=2")
+    train_here(tmp_path / "changed", "seed=1", "optimizer.momentum=0.5")
+    (problem,), _ = group(find([tmp_path])[0])
+    seeds = {problem.name(each).partition(", ")[2]: list(each.values) for each in problem.groups}
+    assert seeds == {"": [1, 2], "momentum=0.5": [1]}
+
+
 def test_older_records_are_grouped_by_the_fields_that_they_have(tmp_path):
     older = {"label": "mine", "overrides": ["strategy=mine"], "sync_every": 24, "slow_momentum": None}
     made = {
