@@ -36,7 +36,7 @@ class SyncReport:
         bytes_received: bytes that this worker has received.
         seconds: time spent in the sync, including waiting for other workers, but not for queued training kernels.
         drift: distance of this worker from the average before the sync, relative to the average's norm, estimated on a
-            sample of the parameters.
+            sample of the parameters. A gossip round has no average, and reports how far it has moved this worker.
         skipped: number of messages that an event trigger has suppressed.
         count: number of syncs.
         largest_drift: the maximum drift over these syncs.
