@@ -44,6 +44,7 @@ from lightning_slowmo import (
     SyncError,
     local_steps,
 )
+from lightning_slowmo.elastic.membership import ElasticMembership
 from lightning_slowmo.elastic.rendezvous import RendezvousClient
 from tests.elastic.servers import serve, start
 from tests.strategies.models import Regression, data, trainer
@@ -68,8 +69,7 @@ class Log:
     """Writes down each step of a worker before it is made, and each sync."""
 
     def __init__(self, folder: str, seed: int) -> None:
-        self.file, self.sync_id, self.steps = Path(folder, f"{seed}.log"), "", 0
-        self.alone, self.average = 0, None
+        self.file, self.steps, self.average = Path(folder, f"{seed}.log"), 0, None
 
     def write(self, **line: Any) -> None:
         with self.file.open("a") as file:
@@ -79,13 +79,16 @@ class Log:
         self.write(step=self.steps)
         self.steps += 1
 
-    def sync(self, engine: Any) -> None:
-        membership = engine.membership
-        alone = membership._outage.syncs if membership._outage else 0
-        if (membership.sync_id, alone) != (self.sync_id, self.alone):
-            self.sync_id, self.alone, (self.average,) = membership.sync_id, alone, membership.model.latest.values()
-            kind = {"alone": alone} if alone else {"sync": self.sync_id, "names": membership.names}
+    def follow(self, method: Callable) -> Callable:
+        """Wrap a method that adopts a sync. Looking between steps would miss the first of two syncs in one step."""
+
+        def logged(membership: ElasticMembership, *arguments: Any) -> None:
+            method(membership, *arguments)
+            outage, (self.average,) = membership._outage, membership.model.latest.values()
+            kind = {"alone": outage.syncs} if outage else {"sync": membership.sync_id, "names": membership.names}
             self.write(name=membership.name, x=self.average.flatten().tolist(), **kind)
+
+        return logged
 
     def validate(self, weight: torch.Tensor) -> None:
         assert torch.equal(weight, self.average), "a validation does not see the last sync's average"
@@ -99,18 +102,15 @@ def train_plainly(elastic: Elastic, algorithm: Algorithm, seed: int, log: Log, s
         while not steps.engine.stop:
             inputs, targets = batch(seed, log.steps)
             loss = torch.nn.functional.mse_loss(model(inputs), targets)
-            log.sync(steps.engine)
             loss.backward()
             log.step()
             optimizer.step()
-            log.sync(steps.engine)
             optimizer.zero_grad()
             if log.steps % VALIDATE_EVERY == 0:
                 with steps.consensus():
                     log.validate(model.weight)
             time.sleep(0.002)
             steps.engine.stop |= stop.exists()
-    log.sync(steps.engine)
     return model
 
 
@@ -128,7 +128,6 @@ class Model(L.LightningModule):
         self.net, self.log_, self.stop = torch.nn.Linear(5, 1, bias=False).double(), log_, stop
 
     def training_step(self, examples: Any, index: int) -> torch.Tensor:
-        self.log_.sync(self.trainer.strategy.engine)
         return torch.nn.functional.mse_loss(self.net(examples[0]), examples[1])
 
     def validation_step(self, *_: Any) -> None:
@@ -141,7 +140,6 @@ class Model(L.LightningModule):
         self.log_.step()
 
     def on_train_batch_end(self, *_: Any) -> None:
-        self.log_.sync(self.trainer.strategy.engine)
         self.trainer.should_stop |= self.stop.exists()
 
 
@@ -153,7 +151,6 @@ def train_with_trainer(elastic: Elastic, algorithm: Algorithm, seed: int, log: L
     trainer = L.Trainer(accelerator="cpu", strategy=strategy, max_epochs=-1, **options, **quiet)
     model = Model(log, stop)
     trainer.fit(model, torch.utils.data.DataLoader(Batches(seed), batch_size=None), torch.utils.data.DataLoader([0]))
-    log.sync(strategy.engine)
     return model
 
 
@@ -163,6 +160,8 @@ def train(port: int, preset: str, seed: int, folder: str, way: Callable, grace: 
     torch.set_num_threads(1)
     torch.manual_seed(seed)
     log = Log(folder, seed)
+    ElasticMembership._adopt = log.follow(ElasticMembership._adopt)
+    ElasticMembership._join = log.follow(ElasticMembership._join)
     model = way(Elastic(f"127.0.0.1:{port}", 2, grace), ALGORITHMS[preset], seed, log, Path(folder, "stop"))
     log.write(end=next(model.parameters())[0].tolist())
 
@@ -290,7 +289,7 @@ def in_time(process: Any, log: Path, holds: Callable[[Path], Any]) -> bool:
     return Patience(LIMIT, [process.pid]).wait(ready)
 
 
-def play(seed: str, events: int, size: int | None = None) -> tuple[list[str], str]:
+def play(seed: str, events: int, size: int | None = None, kinds: tuple[str, ...] = EVENTS) -> tuple[list[str], str]:
     """Let some events happen to a training; return hangs, errors and differences, and what happened."""
     draw = random.Random(seed)
     preset, drawn, port = draw.choice(list(ALGORITHMS)), draw.randint(3, 6), free_port()
@@ -331,7 +330,7 @@ def play(seed: str, events: int, size: int | None = None) -> tuple[list[str], st
         await_sync()
         for _ in range(events):
             living = [number for number, process in workers.items() if process.is_alive()]
-            event = draw.choice(EVENTS) if len(living) > 3 else draw.choice(("joins", "frozen", "rendezvous killed"))
+            event = draw.choice(kinds) if len(living) > 3 else draw.choice(("joins", "frozen", "rendezvous killed"))
             happened.append(event)
             if event == "joins":
                 join()
@@ -345,6 +344,16 @@ def play(seed: str, events: int, size: int | None = None) -> tuple[list[str], st
                 send(victim, signal.SIGSTOP)
                 time.sleep(grace * draw.uniform(0.5, 2.5))
                 send(victim, signal.SIGCONT)
+            elif event == "killed behind a straggler":
+                survivor, straggler, *victims = living
+                frozen.add(straggler)
+                send(straggler, signal.SIGSTOP)
+                missed = time.monotonic() + grace
+                in_time(workers[survivor], Path(folder, f"{survivor}.log"), lambda log, t=missed: last_sync(log) > t)
+                for victim in victims:
+                    send(victim, signal.SIGKILL)
+                    workers[victim].join(5)
+                send(straggler, signal.SIGCONT)
             else:
                 victims = living[:1] if "oldest" in event else draw.sample(living, 2 if "two" in event else 1)
                 for victim in victims:
@@ -387,8 +396,14 @@ def play(seed: str, events: int, size: int | None = None) -> tuple[list[str], st
 @pytest.mark.processes
 @pytest.mark.parametrize(("seed", "events"), [("1/22", 3), ("1/28", 2)])
 def test_the_remaining_workers_follow_the_reference_under_random_faults(seed, events):
-    found, _ = play(seed, events)
-    assert not found
+    found, happened = play(seed, events)
+    assert not found, happened
+
+
+@pytest.mark.processes
+def test_the_last_member_syncs_alone_so_that_a_straggler_can_load_its_state():
+    found, happened = play("1/22", 1, kinds=("killed behind a straggler",))
+    assert not found, happened
 
 
 class Pair:
