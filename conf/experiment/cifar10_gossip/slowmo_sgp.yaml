@@ -5,7 +5,7 @@ defaults:
   - override /strategy: slowmo_sgp
 
 optimizer:
-  lr: 0.02
+  lr: 0.01
 strategy:
   algorithm:
     sync_every: 12

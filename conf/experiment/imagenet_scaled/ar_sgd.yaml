@@ -5,6 +5,6 @@ defaults:
   - override /strategy: allreduce
 
 optimizer:
-  lr: 0.16
+  lr: 0.32
 strategy:
   use_ddp: true

@@ -161,7 +161,7 @@ CIFAR10_GOSSIP = Rehearsal(
         "cifar10_gossip/osgp": Row(0.08, 240, FLOAT * 240 * PEER),
         "cifar10_gossip/slowmo_osgp": Row(0.04, 240, FLOAT * (220 * PEER + 20 * ALL_REDUCE), 19, 0.6),
         "cifar10_gossip/sgp": Row(0.16, 240, FLOAT * 240 * PEER),
-        "cifar10_gossip/slowmo_sgp": Row(0.02, 240, FLOAT * (220 * PEER + 20 * ALL_REDUCE), 19, 0.6),
+        "cifar10_gossip/slowmo_sgp": Row(0.01, 240, FLOAT * (220 * PEER + 20 * ALL_REDUCE), 19, 0.6),
     },
 )  # fmt: skip
 
@@ -176,7 +176,7 @@ IMAGENET_SCALED = Rehearsal(
         "imagenet_scaled/slowmo_local_sgd": Row(0.08, 36, FLOAT * 36 * ALL_REDUCE, 35, 0.7),
         "imagenet_scaled/sgp": Row(0.08, 432, FLOAT * 432 * PEER),
         "imagenet_scaled/slowmo_sgp": Row(0.08, 432, FLOAT * (423 * PEER + 9 * ALL_REDUCE), 8, 0.6),
-        "imagenet_scaled/ar_sgd": Row(0.16, 432, FLOAT * 432 * ALL_REDUCE),
+        "imagenet_scaled/ar_sgd": Row(0.32, 432, FLOAT * 432 * ALL_REDUCE),
         "imagenet_scaled/double_averaging_local_sgd": Row(0.08, 36, FLOAT * 36 * 2 * ALL_REDUCE, 35, 0),
     },
 )  # fmt: skip
@@ -184,7 +184,7 @@ IMAGENET_SCALED = Rehearsal(
 IMAGENET_SCALED_LEAN = Rehearsal(
     "imagenet_scaled", 3, TINY_IMAGENET_SHARE, "trainer.max_steps=1440", 1440,
     TINY_IMAGENET_WARM_UP | {479: 1, 480: 0.1, 959: 0.1, 960: 0.01, 1279: 0.01, 1280: 0.001},
-    {"imagenet_scaled/lean": compressed(0.16, 720, THREE_BITS * ALL_REDUCE * (400 / 6 + 800 / 12 + 240 / 24))},
+    {"imagenet_scaled/lean": compressed(0.32, 720, THREE_BITS * ALL_REDUCE * (400 / 6 + 800 / 12 + 240 / 24))},
 )  # fmt: skip
 
 MULTI30K_RATES = {0: 0, 120: 0.5, 239: 0.9958, 240: 1, 269: 0.9446}
