@@ -96,7 +96,9 @@ def total(folder: Path, name: str) -> float:
 )
 def test_a_row_trains_what_its_file_says(experiment, rehearsed):
     rehearsal = REHEARSAL_OF[experiment]
-    if rehearsal.images is None and find_spec("fairseq") is None:
+    # WMT'16's rows train on digits here, but the comparison with the paper's settings imports their own classes.
+    needs_fairseq = rehearsal.images is None or experiment.startswith("wmt16/")
+    if needs_fairseq and find_spec("fairseq") is None:
         pytest.skip("fairseq is not installed: pip install 'lightning-slowmo[translation]'")
     row, folder = rehearsal.rows[experiment], rehearsed(experiment)
     record = Record.read(folder)
