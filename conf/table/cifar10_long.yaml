@@ -11,4 +11,4 @@ rows:
   - cifar10_long/lean
   - cifar10_long/allreduce_adam
   - cifar10_long/apmsqueeze
-report: --also train/epoch_loss
+report: --also train/epoch_loss --target 75

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import fields, is_dataclass
 from typing import Any
 
 from docs.figures.result_files import Row, markdown, number, read, rows, tables, tasks, version
 
 VERSUS = "vs. `ddp`"
+LONG = "cifar10_long/table.md"
 
 TEN_TASKS = {
     "images_sgd": ("CIFAR-10, 21,000 parameters, SGD", "accuracy, %"),
@@ -61,19 +63,29 @@ def headline() -> str:
     return text
 
 
+def eight_workers() -> str:
+    """Return what ``lean`` and ``slowmo`` cost and save in ``cifar10_long``."""
+    ddp, lean, slowmo = (_ends_of_training()[name] for name in ("allreduce", "lean", "slowmo"))
+    return (
+        f"With [eight workers at DDP's best learning rate](docs/results.md#the-end-of-training), `lean` ends at "
+        f"{lean['difference']} points against DDP's {number(ddp['test/accuracy, %']):.1f} %, with {_share(lean, ddp)} "
+        f"of its bytes.\n`slowmo` ends at {slowmo['difference']}, with {_share(slowmo, ddp)}."
+    )
+
+
 def papers() -> str:
     """Return a row for each of four papers, with its main figure and the condition that most limits it."""
     gains, speed = rows("slowmo/cifar10.md", 1), rows("speed_claims/table.md")
     local, gossip = gains["local_sgd"]["difference"], gains["sgp"]["difference"]
     slowmo = f"{local} points over Local SGD on CIFAR-10; {gossip} over gossip, in which workers average with one peer"
 
-    ring, local_sgd = (rows("mnist/qprsgd.md")[name] for name in ("ring", "local_sgd"))
-    qprsgd = f"{_share(ring, local_sgd)} of Local SGD's bytes on MNIST; {ring['vs. allreduce']} points against DDP"
-
-    sparse, dense = (rows("mnist/squarm.md")[name] for name in ("squarm_sgd", "dpsgd"))
-    behind = number(sparse["test/accuracy, %"]) - number(dense["test/accuracy, %"])
-    squarm = f"{_share(sparse, dense, 'MB of payload')} of uncompressed gossip's payload on MNIST, but "
-    squarm += f"{_share(sparse, dense)} of its total bytes; {behind:+.1f} points"
+    ends = _ends_of_training()
+    quantized, sparse = ends["qprsgd"], ends["squarm_sgd"]
+    qprsgd = f"{_share(quantized, ends['local_sgd'])} of Local SGD's bytes on CIFAR-10; {quantized['difference']} "
+    qprsgd += f"points against DDP, where Local SGD has {ends['local_sgd']['difference']}"
+    squarm = f"{_share(sparse, ends['allreduce'], 'MB of payload')} of DDP's payload on CIFAR-10, and "
+    squarm += f"{_share(sparse, ends['allreduce'])} of its total bytes; **{sparse['difference']} points** with its "
+    squarm += "defaults, which send too little for this run"
 
     bert = tasks("apmsqueeze_bert")["captions"]
     slow, fast = (number(speed["apmsqueeze, 15 % warm-up"][link]) for link in ("100 Mbit/s", "1 Gbit/s"))
@@ -83,8 +95,8 @@ def papers() -> str:
 
     lines = [
         ("[SlowMo](recipes/results/slowmo/README.md)", "slow momentum on the workers' average", slowmo),
-        ("[QPRSGD](recipes/results/mnist/README.md#qprsgd)", "local steps with quantized messages", qprsgd),
-        ("[SQuARM-SGD](recipes/results/mnist/README.md#squarm-sgd)", "gossip of sparse, quantized changes", squarm),
+        ("[QPRSGD](docs/results.md#the-end-of-training)", "local steps with quantized messages", qprsgd),
+        ("[SQuARM-SGD](docs/results.md#why-squarm_sgd-fails)", "gossip of sparse, quantized changes", squarm),
         ("[APMSqueeze](docs/results.md#apmsqueeze-on-a-bert)", "Adam with 1-bit momentum after a warm-up", apmsqueeze),
     ]
     return markdown(("paper", "idea", "our result, ± a 95 % interval"), lines, labels=3)
@@ -95,6 +107,36 @@ def _share(part: Row, whole: Row, column: str = "MB sent per worker") -> str:
 
 
 # The results ----------------------------------------------------------------------------------------------------------
+
+
+def end_of_training() -> str:
+    """Return each preset's accuracy, loss and bytes in ``cifar10_long``, against all-reduce over the same optimizer."""
+    lines = []
+    for name, row in _ends_of_training().items():
+        columns = "test/accuracy, %", "difference", "train/epoch_loss", "MB sent per worker", "MB of payload"
+        lines.append((f"`{name}`", *(row[column] for column in columns)))
+    headings = "row", "test accuracy, %", "vs. all-reduce", "training loss", "MB sent per worker", "of which payload"
+    return _stamped(markdown(headings, lines), LONG)
+
+
+def _ends_of_training() -> dict[str, Row]:
+    """Return the rows of ``cifar10_long`` by their accuracy, with the two over Adam last, and their differences."""
+    by_accuracy = sorted(rows(LONG).items(), key=lambda item: -number(item[1]["test/accuracy, %"]))
+    ends = {name: row | {"difference": row["vs. allreduce"]} for name, row in by_accuracy}
+    (over_adam,) = re.findall(r"apmsqueeze vs\. allreduce_adam: ([-+][\d.]+ ± \d+\.\d+)", read(LONG))
+    for name, difference in (("allreduce_adam", ends["allreduce"]["difference"]), ("apmsqueeze", over_adam)):
+        ends[name] = ends.pop(name) | {"difference": difference}
+    return ends
+
+
+def other_settings() -> str:
+    """Return the runs of ``cifar10_long`` with a changed setting, beside those with the defaults and the same seed."""
+    file, lines = "cifar10_long/other_settings.md", []
+    for name, row in rows(file).items():
+        settings = [f"`{part}`" for part in name.split(", ") if not part.startswith(("workers=", "trainer="))]
+        lines.append((", ".join(settings), row["test/accuracy, %"], row["train/epoch_loss"], row["MB sent per worker"]))
+    headings = "row", "test accuracy, %", "training loss", "MB sent per worker"
+    return _stamped(markdown(headings, sorted(lines)), file)
 
 
 def ten_tasks() -> str:

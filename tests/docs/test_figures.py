@@ -30,7 +30,7 @@ def test_generated_passages_are_up_to_date(page):
 
 
 def test_the_readme_has_no_figure_outside_its_generated_passages():
-    assert PASSAGE.findall(README) == ["headline", "papers"]
+    assert PASSAGE.findall(README) == ["headline", "eight_workers", "papers"]
     written = re.sub(f"{NO_MEASUREMENTS}|{VERSIONS}", "", PASSAGE.sub("", prose(ROOT / "README.md")))
     assert not re.findall(r".*\d.*", written)
 
@@ -51,6 +51,13 @@ def test_the_headline_names_a_method_that_beats_lean_in_both_time_and_accuracy(r
     file.write_text(re.sub(r"\| ddp, PowerSGD( \| [\d.]+){3}", "| ddp, PowerSGD | 0.1 | 1 | 9.0", text))
     assert "`torchft` is faster and more accurate than `lean`:** 99.0 % after 0.1." in passages.headline()
     assert "PowerSGD" not in passages.headline()
+
+
+def test_apmsqueeze_is_compared_with_all_reduce_over_adam(results):
+    file = results / passages.LONG
+    text = re.sub(r"(vs\. allreduce_adam:) \S+", r"\1 +7.77", file.read_text(encoding="utf-8"))
+    file.write_text(text, encoding="utf-8")
+    assert re.findall(r"`(\w+)`.*\+7\.77 ±", passages.end_of_training()) == ["apmsqueeze"]
 
 
 def test_a_result_file_without_its_version_is_refused(results):
