@@ -5,7 +5,7 @@ defaults:
   - override /strategy: slowmo
 
 optimizer:
-  lr: 0.08
+  lr: 0.32
 strategy:
   algorithm:
     sync_every: 12

@@ -5,4 +5,4 @@ defaults:
   - override /strategy: sgp
 
 optimizer:
-  lr: 0.08
+  lr: 0.16

@@ -5,7 +5,7 @@ defaults:
   - override /strategy: slowmo_sgp
 
 optimizer:
-  lr: 0.08
+  lr: 0.16
 strategy:
   algorithm:
     sync_every: 48

@@ -174,10 +174,10 @@ IMAGENET_SCALED = Rehearsal(
     {
         "imagenet_scaled/local_sgd": Row(0.08, 36, FLOAT * 36 * ALL_REDUCE),
         "imagenet_scaled/slowmo_local_sgd": Row(0.08, 36, FLOAT * 36 * ALL_REDUCE, 35, 0.7),
-        "imagenet_scaled/sgp": Row(0.08, 432, FLOAT * 432 * PEER),
-        "imagenet_scaled/slowmo_sgp": Row(0.08, 432, FLOAT * (423 * PEER + 9 * ALL_REDUCE), 8, 0.6),
+        "imagenet_scaled/sgp": Row(0.16, 432, FLOAT * 432 * PEER),
+        "imagenet_scaled/slowmo_sgp": Row(0.16, 432, FLOAT * (423 * PEER + 9 * ALL_REDUCE), 8, 0.6),
         "imagenet_scaled/ar_sgd": Row(0.32, 432, FLOAT * 432 * ALL_REDUCE),
-        "imagenet_scaled/double_averaging_local_sgd": Row(0.08, 36, FLOAT * 36 * 2 * ALL_REDUCE, 35, 0),
+        "imagenet_scaled/double_averaging_local_sgd": Row(0.32, 36, FLOAT * 36 * 2 * ALL_REDUCE, 35, 0),
     },
 )  # fmt: skip
 
