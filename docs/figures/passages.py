@@ -7,7 +7,7 @@ import re
 from dataclasses import fields, is_dataclass
 from typing import Any
 
-from docs.figures.result_files import Row, markdown, number, read, rows, tables, tasks, version
+from docs.figures.result_files import Row, markdown, number, parsed, read, rows, tables, tasks, version
 
 VERSUS = "vs. `ddp`"
 LONG = "cifar10_long/table.md"
@@ -174,6 +174,27 @@ def many_workers() -> str:
         lines.append((*setting, task["ddp"]["test"].split()[0], task["lean"][VERSUS]))
     headings = "workers", "learning rate", "`ddp`", "`lean`"
     return _stamped(markdown(headings, lines, labels=2), "many_workers_sgd/table.md")
+
+
+def distant_nodes() -> str:
+    """Return each strategy's step time over the round-trip time, with the ratio of ``slowmo-plan``'s estimate to it."""
+    cell = "{ms per step} ({planned ÷ measured})"
+    return _by_strategy("links/distant_nodes.md", heading="{round trip, ms} ms apart", cell=cell)
+
+
+def gpu_memory() -> str:
+    """Return each strategy's peak over all phases of a run, for each kind of model."""
+    return _by_strategy("memory/gpu.md", heading="`{model}`", cell="{all}")
+
+
+def _by_strategy(file: str, heading: str, cell: str) -> str:
+    """Return a file's table with one row per strategy. ``heading`` and ``cell`` are templates of its columns."""
+    found: dict[str, Row] = {}
+    for row in parsed(tables(file)[0]):
+        found.setdefault(row["strategy"], {})[heading.format_map(row)] = cell.format_map(row)
+    headings = [*next(iter(found.values()))]
+    lines = [(f"`{strategy}`", *(row[name] for name in headings)) for strategy, row in found.items()]
+    return _stamped(markdown(("strategy", *headings), lines), file)
 
 
 def trials(*files: str) -> str:

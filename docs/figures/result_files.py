@@ -27,20 +27,21 @@ def tables(file: str) -> list[str]:
 
 def rows(file: str, index: int = 0) -> dict[str, Row]:
     """Return the rows of one of a file's tables, by their first cells."""
-    return {next(iter(row.values())): row for row in _parsed(tables(file)[index])}
+    return {next(iter(row.values())): row for row in parsed(tables(file)[index])}
 
 
 def tasks(folder: str, index: int = 0) -> dict[str, dict[str, Row]]:
     """Return the rows of a table of ``benchmarks.accuracy``, by task and strategy."""
     found: dict[str, dict[str, Row]] = {}
-    for row in _parsed(tables(f"{folder}/table.md")[index]):
+    for row in parsed(tables(f"{folder}/table.md")[index]):
         if row["task"]:
             strategies = found[row["task"].partition(":")[0]] = {}
         strategies[row[""]] = row
     return found
 
 
-def _parsed(table: str) -> list[Row]:
+def parsed(table: str) -> list[Row]:
+    """Return the rows of a Markdown table."""
     headings, _, *lines = ([cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines())
     return [{heading: cells[headings.index(heading)] for heading in headings} for cells in lines]
 

@@ -7,6 +7,7 @@ import pytest
 
 import lightning_slowmo
 from docs.figures import PASSAGE, pages, passages, regenerated, result_files
+from lightning_slowmo.cost_model import PEAK
 from tests.docs.pages import ROOT, prose
 
 README = (ROOT / "README.md").read_text(encoding="utf-8")
@@ -58,6 +59,12 @@ def test_apmsqueeze_is_compared_with_all_reduce_over_adam(results):
     text = re.sub(r"(vs\. allreduce_adam:) \S+", r"\1 +7.77", file.read_text(encoding="utf-8"))
     file.write_text(text, encoding="utf-8")
     assert re.findall(r"`(\w+)`.*\+7\.77 ±", passages.end_of_training()) == ["apmsqueeze"]
+
+
+def test_the_planner_assumes_the_measured_peak_memory():
+    rows = result_files.parsed(result_files.tables("memory/gpu.md")[0])
+    peaks = {row["strategy"]: round(float(row["all"]), 1) for row in rows if row["model"] == "float32"}
+    assert {strategy: peaks[strategy] for strategy in PEAK} == PEAK
 
 
 def test_a_result_file_without_its_version_is_refused(results):
