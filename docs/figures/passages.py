@@ -67,7 +67,7 @@ def eight_workers() -> str:
     """Return what ``lean`` and ``slowmo`` cost and save in ``cifar10_long``."""
     ddp, lean, slowmo = (_ends_of_training()[name] for name in ("allreduce", "lean", "slowmo"))
     return (
-        f"With [eight workers at DDP's best learning rate](docs/results.md#the-end-of-training), `lean` ends at "
+        "With [eight simulated workers and a small ResNet](docs/results.md#the-end-of-training), `lean` ends at "
         f"{lean['difference']} points against DDP's {number(ddp['test/accuracy, %']):.1f} %, with {_share(lean, ddp)} "
         f"of its bytes.\n`slowmo` ends at {slowmo['difference']}, with {_share(slowmo, ddp)}."
     )
