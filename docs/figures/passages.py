@@ -65,7 +65,8 @@ def headline() -> str:
 
 def eight_workers() -> str:
     """Return what ``lean`` and ``slowmo`` cost and save in ``cifar10_long``."""
-    ddp, lean, slowmo = (_ends_of_training()[name] for name in ("allreduce", "lean", "slowmo"))
+    ends = _ends_of_training()
+    ddp, lean, slowmo = ends["allreduce"], ends["lean"], ends["slowmo"]
     return (
         "With [eight simulated workers and a small ResNet](docs/results.md#the-end-of-training), `lean` ends at "
         f"{lean['difference']} points against DDP's {number(ddp['test/accuracy, %']):.1f} %, with {_share(lean, ddp)} "
