@@ -31,11 +31,11 @@ from omegaconf import DictConfig, OmegaConf
 from recipes.configuration.config import check
 from recipes.configuration.overrides import quote_paths
 from recipes.configuration.simulated import resolved
-from recipes.reproduce.jobs import Job, composed
+from recipes.launching.jobs import Job, composed
 from recipes.storage import checkpoints
 from recipes.storage.run_folder import CHECKPOINTS, saved_config, saved_elsewhere
-from recipes.tracking.loggers import scratch_loggers
 from recipes.training import job
+from recipes.training.loggers import scratch_loggers
 from recipes.training.packages import local_environment, package_of
 
 GROUPS = ("data", "model", "optimizer", "schedule")

@@ -12,7 +12,7 @@ or srun are themselves the workers.
 
 from __future__ import annotations
 
-from recipes.launching import slurm
+from recipes.training import slurm
 
 if __name__ == "__main__":
     slurm.record_signals()  # before the imports, which can take minutes on a cluster's file system
@@ -40,17 +40,17 @@ from recipes.configuration.arguments import check_read
 from recipes.configuration.inventory import check_inventory
 from recipes.configuration.overrides import options, quote_paths
 from recipes.configuration.paper import deviation_notice
-from recipes.configuration.preflight import take_inventory
 from recipes.configuration.search_path import project_first, replacement_notice
 from recipes.configuration.simulated import is_simulated, resolved
+from recipes.launching.jobs import with_legacy_settings
+from recipes.launching.preflight import take_inventory
 from recipes.launching.processes import processes_of, start_workers
-from recipes.launching.ranks import is_first_process, name_launch, started_outside
 from recipes.launching.sweeps import check_choice, is_search
-from recipes.reproduce.jobs import with_legacy_settings
 from recipes.storage import run_folder
 from recipes.storage.lock import holding
 from recipes.storage.record import FILE, Record
 from recipes.tracking.logs import in_table, logged, note
+from recipes.training.ranks import is_first_process, name_launch, started_outside
 
 # torch and Lightning are imported only when a run starts, so that --help and --cfg are fast.
 

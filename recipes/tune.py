@@ -30,12 +30,12 @@ from hydra.errors import HydraException
 from omegaconf import OmegaConf
 
 from recipes.configuration.overrides import quote_paths, repeatable
-from recipes.configuration.preflight import ERRORS
-from recipes.reproduce.checks import check_data, checked_rows
-from recipes.reproduce.jobs import Job, composed, settings_of
+from recipes.configuration.tables import Row, chosen, compose_train, seed_list, table_named
+from recipes.launching.checks import check_data, checked_rows
+from recipes.launching.jobs import Job, composed, settings_of
+from recipes.launching.preflight import ERRORS
 from recipes.reproduce.launchers import Simulated, fitted
 from recipes.reproduce.pool import train_all
-from recipes.reproduce.tables import Row, chosen, compose_train, seed_list, table_named
 from recipes.storage.lines import read_json
 from recipes.storage.record import Record, validation_counterpart
 

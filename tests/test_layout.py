@@ -67,13 +67,26 @@ def test_strategies_change_an_engine_only_through_its_methods():
     assert not changed
 
 
-def test_each_layer_imports_only_from_earlier_ones():
-    layers = ["communication", "compression", "runtime", "algorithms", "engine", "elastic", "strategies"]
+LAYERS = {
+    "lightning_slowmo": "communication compression runtime algorithms engine elastic strategies",
+    "recipes": "compat configuration storage tracking training launching images text translation report reproduce "
+    "tune evaluate train",
+}
+
+
+@pytest.mark.parametrize("package", LAYERS)
+def test_each_layer_imports_only_from_earlier_ones(package):
+    layers = LAYERS[package].split()
 
     def level(module):
         return next((index for index, name in enumerate(layers) if module.split(".")[1:2] == [name]), -1)
 
-    assert not [(a, b) for a, imported in import_graph().items() for b in imported if 0 <= level(a) < level(b)]
+    assert not [(a, b) for a, imported in import_graph([package]).items() for b in imported if 0 <= level(a) < level(b)]
+
+
+def test_every_part_of_the_recipes_has_a_layer():
+    parts = {module.split(".")[1] for module in import_graph(["recipes"]) if "." in module}
+    assert parts == set(LAYERS["recipes"].split())
 
 
 def test_each_file_or_package_in_algorithms_defines_an_algorithm():

@@ -13,19 +13,17 @@ from typing import Any
 
 
 class MovedModules(MetaPathFinder, Loader):
-    """Finds the modules that have moved from the top level of a package into its subpackages.
+    """Finds the modules that have moved.
 
     Args:
         package: the name of the package.
-        subpackages: the names of the modules that each subpackage has received, separated by spaces.
+        subpackages: the names of the top-level modules that each subpackage has received, separated by spaces.
+        others: the current path within the package of each other moved module, by its earlier path.
     """
 
-    def __init__(self, package: str, subpackages: Mapping[str, str]) -> None:
-        self._moved = {
-            f"{package}.{name}": f"{package}.{subpackage}.{name}"
-            for subpackage, names in subpackages.items()
-            for name in names.split()
-        }
+    def __init__(self, package: str, subpackages: Mapping[str, str], others: Mapping[str, str] | None = None) -> None:
+        paths = {name: f"{subpackage}.{name}" for subpackage, names in subpackages.items() for name in names.split()}
+        self._moved = {f"{package}.{old}": f"{package}.{new}" for old, new in {**paths, **(others or {})}.items()}
 
     def install(self) -> None:
         """Take precedence over Python's finders, which would load a moved package's submodules a second time."""
@@ -33,8 +31,8 @@ class MovedModules(MetaPathFinder, Loader):
 
     def current_name(self, path: str) -> str:
         """Return the dotted path that a module, or a name within it, has now."""
-        top = ".".join(path.split(".")[:2])
-        return path.replace(top, self._moved.get(top, top), 1)
+        earlier = next((name for name in self._moved if f"{path}.".startswith(f"{name}.")), None)
+        return path.replace(earlier, self._moved[earlier], 1) if earlier else path
 
     def find_spec(self, fullname: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         """Return the specification of an earlier name; None for any other module."""

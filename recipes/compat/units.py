@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-
-from recipes.storage.record import Record
+from typing import Any
 
 History = dict[int, dict[str, float]]
 
@@ -13,8 +12,8 @@ IN_NATS = "train/epoch_loss"
 """The one loss that translation runs did not log in bits."""
 
 
-def with_current_units(record: Record, history: History) -> tuple[Record, History]:
-    """Return a run's record and its metrics by step, with all losses of a translation run in bits."""
+def with_current_units(record: Any, history: History) -> tuple[Any, History]:
+    """Return a run's ``Record`` and its metrics by step, with all losses of a translation run in bits."""
     is_translation = str((record.settings or {}).get("model._target_")).startswith("recipes.translation.")
     if not is_translation or record.inventory is not None:  # records have had an inventory since the unit changed
         return record, history

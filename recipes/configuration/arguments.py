@@ -12,7 +12,7 @@ from typing import Any
 from hydra.utils import get_object
 from omegaconf import DictConfig, OmegaConf
 
-from recipes.reproduce.tables import CONFIG_DIR
+from recipes.configuration.tables import CONFIG_DIR
 
 GROUPS = ("optimizer", "schedule")
 

@@ -9,7 +9,7 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from recipes.storage.record import PLACES
+from recipes.configuration.settings import PLACES
 
 ON_NODES = "If the data exist only on the compute nodes, add check_data=in_job."
 

@@ -14,7 +14,7 @@ from hydra.core.override_parser.types import Override, Quote, QuotedString
 from hydra.errors import HydraException
 from omegaconf import OmegaConf
 
-from recipes.storage.record import IRRELEVANT
+from recipes.configuration.settings import IRRELEVANT
 
 PATH_KEYS = ("ckpt_path", "data.root", "data.path", "data.cache", "data.text.cache", "hydra.run.dir", "hydra.sweep.dir")
 """Config keys whose values are paths."""

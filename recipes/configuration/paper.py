@@ -11,12 +11,12 @@ from hydra.errors import MissingConfigException
 from omegaconf import DictConfig, OmegaConf
 
 from recipes.compat.earlier import EARLIER_WARM_UP
+from recipes.configuration.composition import settings_of
 from recipes.configuration.inventory import Inventory, differences
 from recipes.configuration.replaced import DDP
 from recipes.configuration.search_path import CONF
-from recipes.reproduce.jobs import settings_of
-from recipes.reproduce.tables import compose_train
-from recipes.storage.record import default_of, settings
+from recipes.configuration.settings import default_of, settings
+from recipes.configuration.tables import compose_train
 
 EXECUTION_KEYS = {
     *("trainer.accelerator", "trainer.num_nodes", "trainer.devices", "trainer.precision", "trainer.benchmark"),
@@ -47,7 +47,7 @@ def departures(
 
     Args:
         experiment: file of ``conf/experiment``.
-        settings: the run's settings, see :func:`recipes.storage.record.settings`.
+        settings: the run's settings, see :func:`recipes.configuration.settings.settings`.
         workers: the run's number of workers.
         options: Hydra's own command-line options, such as ``--config-dir=mine``.
         inventories: the data that the run, or each of its seeds, has found.

@@ -12,7 +12,7 @@ from typing import Any
 from omegaconf import DictConfig, open_dict
 
 from recipes.configuration.config import check
-from recipes.reproduce.tables import compose_train
+from recipes.configuration.tables import compose_train
 
 DDP = "lightning.pytorch.strategies.DDPStrategy"
 

@@ -1,1 +1,1 @@
-"""Starts processes, sweeps and SLURM jobs."""
+"""Checks runs before they start, and starts their processes, sweeps and SLURM jobs."""

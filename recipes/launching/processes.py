@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING
 from omegaconf import DictConfig, OmegaConf
 
 from recipes.configuration.hydra_context import hydra_job, with_current_hydra
-from recipes.launching.ranks import is_first_process, started_outside  # noqa: F401  (re-exported)
-from recipes.launching.slurm import Requeued
 from recipes.tracking.logs import LOG
+from recipes.training.ranks import is_first_process, started_outside  # noqa: F401  (re-exported)
+from recipes.training.slurm import Requeued
 
 if TYPE_CHECKING:
     from recipes.storage.record import Record

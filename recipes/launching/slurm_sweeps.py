@@ -8,8 +8,8 @@ from hydra.conf import HydraConf
 from omegaconf import OmegaConf
 
 from recipes.configuration.machines import resources
+from recipes.launching.checks import check_data
 from recipes.launching.sweep_jobs import SIZING_KEYS, checked_jobs  # noqa: F401  (SIZING_KEYS is re-exported)
-from recipes.reproduce.checks import check_data
 
 DERIVED = {
     "nodes": "${trainer.num_nodes}",

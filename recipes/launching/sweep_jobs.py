@@ -11,12 +11,12 @@ from hydra.conf import HydraConf
 from hydra.core.override_parser.types import ValueType
 from omegaconf import DictConfig
 
-from recipes.configuration import preflight
 from recipes.configuration.hydra_context import hydra_job
 from recipes.configuration.overrides import options, task_overrides
 from recipes.configuration.search_path import CONF
-from recipes.reproduce.jobs import Job, composed, with_hydra_section
-from recipes.storage.record import PLACES
+from recipes.configuration.settings import PLACES
+from recipes.launching import preflight
+from recipes.launching.jobs import Job, composed, with_hydra_section
 
 SIZING_KEYS = ("trainer.num_nodes", "trainer.devices", "trainer.accelerator", "trainer.workers", "data.num_workers")
 """The keys that determine a job's resources."""

@@ -20,13 +20,13 @@ from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf, read_write
 
 from recipes.configuration.overrides import task_overrides
-from recipes.configuration.preflight import ERRORS
-from recipes.launching.ranks import is_first_process, started_outside
+from recipes.launching.checks import check_data
+from recipes.launching.preflight import ERRORS
 from recipes.launching.slurm_sweeps import check_slurm_sweep
 from recipes.launching.sweep_jobs import checked_jobs, is_predictable
-from recipes.reproduce.checks import check_data
 from recipes.storage.record import FILE, mode_of, validation_counterpart
 from recipes.tracking.logs import LOG, append
+from recipes.training.ranks import is_first_process, started_outside
 
 DIRECTIONS: dict[str, dict[str, Any]] = {
     "direction": {"max": "maximize", "min": "minimize"},  # Optuna

@@ -21,13 +21,13 @@ from itertools import zip_longest
 from pathlib import Path
 
 from lightning_slowmo.quantities import bandwidth, duration, latency
+from recipes.configuration.tables import compose_train, rows, table_named
 from recipes.report import escapes, summary
 from recipes.report.page import page
 from recipes.report.plots import Picture, draw
 from recipes.report.predicted import Network
 from recipes.report.runs import Problem, Run, find, group
 from recipes.report.target import Target, choose_target
-from recipes.reproduce.tables import compose_train, rows, table_named
 from recipes.storage.record import validation_counterpart
 
 

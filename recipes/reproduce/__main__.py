@@ -29,13 +29,13 @@ from pathlib import Path
 from hydra.errors import HydraException
 
 from recipes.configuration.overrides import quote_paths, repeatable
-from recipes.configuration.preflight import ERRORS
 from recipes.configuration.search_path import replacement_notice
+from recipes.configuration.tables import Row, Table, chosen, rows, seed_list, table_named, tables
+from recipes.launching.jobs import Job, legacy_overrides, settings_of
+from recipes.launching.preflight import ERRORS
 from recipes.reproduce import start
-from recipes.reproduce.jobs import Job, legacy_overrides, settings_of
 from recipes.reproduce.launchers import Launcher, Local, Simulated, Slurm, Torchrun, fitted
 from recipes.reproduce.pool import train_all
-from recipes.reproduce.tables import Row, Table, chosen, rows, seed_list, table_named, tables
 from recipes.storage.lines import read_json
 from recipes.storage.record import FILE
 from recipes.tracking.logs import IN_TABLE

@@ -13,9 +13,9 @@ from pathlib import Path
 from recipes.configuration.machines import resources
 from recipes.configuration.search_path import config_options
 from recipes.configuration.simulated import resolved
-from recipes.reproduce.jobs import Job, composed
+from recipes.configuration.tables import compose_train
+from recipes.launching.jobs import Job, composed
 from recipes.reproduce.states import JOB_ID, SLURM_TIMEOUT
-from recipes.reproduce.tables import compose_train
 from recipes.storage.run_folder import saved_config
 
 SIMULATED = "trainer=simulated"

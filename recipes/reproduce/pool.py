@@ -16,8 +16,8 @@ from tqdm import tqdm
 
 from recipes.configuration.hydra_context import hydra_job
 from recipes.configuration.machines import uses_gpus
-from recipes.configuration.preflight import checked
-from recipes.reproduce.jobs import Job, composed, with_hydra_section
+from recipes.launching.jobs import Job, composed, with_hydra_section
+from recipes.launching.preflight import checked
 from recipes.tracking.logs import IN_TABLE
 
 

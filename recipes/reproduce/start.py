@@ -6,14 +6,14 @@ import sys
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
-from recipes.configuration import preflight
 from recipes.configuration.node_data import is_checked_in_job
-from recipes.launching.ranks import started_outside
-from recipes.reproduce.checks import check_data, checked_rows, print_deviations
-from recipes.reproduce.jobs import Job
+from recipes.launching import preflight
+from recipes.launching.checks import check_data, checked_rows, print_deviations
+from recipes.launching.jobs import Job
 from recipes.reproduce.launchers import Launcher, Local, launch
 from recipes.reproduce.states import states_of
 from recipes.storage.lock import FolderInUse, holding
+from recipes.training.ranks import started_outside
 
 
 def print_commands(jobs: Mapping[Job, Launcher], metrics: Sequence[str] = ()) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from recipes.reproduce.jobs import Job
+from recipes.launching.jobs import Job
 from recipes.storage.lock import is_held
 from recipes.storage.run_folder import has_checkpoint
 from recipes.tracking.logs import LOG

@@ -6,16 +6,21 @@ import json
 import os
 import re
 import time
-from argparse import SUPPRESS
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from dataclasses import asdict, dataclass, field
-from inspect import signature
 from pathlib import Path
 from typing import Any, Literal, get_type_hints
 
-from recipes.compat.earlier import EARLIER_WARM_UP, with_current_names, with_earlier_warm_up
+from recipes.compat.earlier import with_current_names, with_earlier_warm_up
 from recipes.configuration.config import check_value
+from recipes.configuration.settings import (  # noqa: F401  (re-exported)
+    GROUPS,
+    IRRELEVANT,
+    PASSIVE_CALLBACKS,
+    PLACES,
+    default_of,
+    differing,
+    settings,
+)
 from recipes.storage.lines import read_json
 
 FILE = "result.json"
@@ -29,22 +34,6 @@ SUPERSEDED = "superseded"
 SWEPT = ("sync_every", "slow_momentum")
 """Numeric fields of a record that reports can plot a sweep over."""
 
-GROUPS = ("data", "model", "optimizer", "schedule", "strategy", "trainer", "callbacks")
-"""Config groups that affect a run's result."""
-
-IRRELEVANT = {
-    *("data.seed", "data.cache", "data.text.cache", "data.download", "data.num_workers", "strategy.log_syncs"),
-    *("trainer.enable_progress_bar", "trainer.enable_model_summary", "trainer.log_every_n_steps"),
-    "trainer.default_root_dir",
-}
-"""Keys in these groups that do not affect the result."""
-
-PASSIVE_CALLBACKS = {"Progress", "ModelCheckpoint", "LearningRateMonitor", "DeviceStatsMonitor", "TQDMProgressBar"}
-"""Callbacks that do not affect the result."""
-
-PLACES = ("data.root", "data.path")
-"""Keys of paths, which differ between machines: only the last component is compared."""
-
 
 def validation_counterpart(metric: str) -> str:
     """Return ``val/loss`` for ``test/loss`` and ``val_acc`` for ``test_acc``; other names are returned unchanged."""
@@ -55,54 +44,6 @@ def mode_of(metric: str) -> str | None:
     """Return ``"min"`` or ``"max"`` if a metric's name shows which values are better, and None otherwise."""
     lower, higher = metric.endswith(("loss", "nll", "perplexity")), metric.endswith(("accuracy", "acc", "bleu"))
     return "min" if lower else "max" if higher else None
-
-
-def settings(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the config values that affect a run's result, except the seed.
-
-    Args:
-        config: a resolved configuration.
-
-    Returns:
-        Values by dotted key, such as ``optimizer.lr``. Nulls are omitted, because new options default to null.
-    """
-    folder = config["run"]["folder"]
-    found = with_current_names(dict(entry for group in GROUPS for entry in _settings(group, config[group])))
-    found = with_earlier_warm_up(found, config.get("versions", {}))
-    return {key: value.replace(folder, ".") if isinstance(value, str) else value for key, value in found.items()}
-
-
-def _settings(place: str, value: Any) -> Iterator[tuple[str, Any]]:
-    if isinstance(value, Mapping):
-        if str(value.get("_target_")).rpartition(".")[2] not in PASSIVE_CALLBACKS:
-            for name, inner in value.items():
-                yield from _settings(f"{place}.{name}", inner)
-    elif place not in IRRELEVANT and value is not None:
-        yield place, Path(value).name if place in PLACES else value
-
-
-def differing(had: Mapping[str, Any], wanted: Mapping[str, Any]) -> list[str]:
-    """Return the keys in which an existing run's settings differ from the wanted ones.
-
-    An option that did not exist in the version that made the run counts as having had its default value. A run
-    keeps its version's warm-up by itself when it resumes, so that is no difference.
-    """
-    had = {key: default_of(wanted, key) for key in wanted if key not in had} | {**had}
-    return [key for key in {**wanted, **had} if had.get(key, ...) != wanted.get(key, ...) and key != EARLIER_WARM_UP]
-
-
-def default_of(config: Mapping[str, Any], key: str) -> Any:
-    """Return a setting's default in the signature of its ``_target_``; None if there is none."""
-    place, _, name = key.rpartition(".")
-    target = config.get(f"{place}._target_")
-    if target is None:
-        return None
-    from hydra.utils import get_object  # importing a target imports torch
-
-    with suppress(ValueError):  # a C function without a signature
-        if name in (parameters := signature(get_object(target)).parameters):
-            return None if parameters[name].default is SUPPRESS else parameters[name].default
-    return None
 
 
 @dataclass(frozen=True)
@@ -117,7 +58,7 @@ class Record:
         model: file of ``conf/model``.
         overrides: config overrides of the command line.
         options: Hydra's own command-line options, such as ``--config-dir=mine``.
-        settings: see :func:`settings`; None in older records.
+        settings: see :func:`recipes.configuration.settings.settings`; None in older records.
         command: the command that made the run, if it was not ``slowmo-train``.
         seed: random seed.
         metric: name of the metric.

@@ -18,7 +18,8 @@ from typing import Any
 
 import yaml
 
-from recipes.storage.record import FILE, METRICS, SUPERSEDED, differing, settings
+from recipes.configuration.settings import differing, settings
+from recipes.storage.record import FILE, METRICS, SUPERSEDED
 
 CONFIG = "resolved_config.yaml"
 """The configuration that a run was trained with. Hydra overwrites ``.hydra/`` before the old one could be read."""

@@ -1,1 +1,1 @@
-"""Builds the Trainer with its callbacks and schedules, and trains."""
+"""Builds the Trainer with its callbacks, loggers and schedules, and trains, also within a SLURM job."""

@@ -12,12 +12,13 @@ from typing import Any
 
 import lightning as L
 from lightning_utilities.core.rank_zero import rank_zero_only
+from omegaconf import DictConfig, OmegaConf
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR
 
-from recipes.compat.earlier import with_earlier_warm_up
+from recipes.compat.earlier import EARLIER_WARM_UP, with_earlier_warm_up
+from recipes.configuration.settings import differing, settings
 from recipes.storage import checkpoints, run_folder
-from recipes.storage.record import differing, settings
 
 KEY = "run_settings"
 """Checkpoint key of the run's settings, and of the hyperparameters with which its optimizers were built."""
@@ -61,6 +62,21 @@ def _optimizer_settings(checkpoint: Mapping[str, Any]) -> dict[str, Any]:
     only_rate_changes = all("lr_lambdas" in state for state in checkpoint["lr_schedulers"])
     found = {f"optimizer.{name}": value for name, value in group.items()} if only_rate_changes else {}
     return found | ({"optimizer.lr": group["initial_lr"]} if "initial_lr" in group else {})
+
+
+def keep_earlier_warm_up(config: DictConfig, had: Mapping[str, Any] | None) -> None:
+    """Give a configuration the warm-up of the checkpoint that it resumes from, unless it has other rates anyway.
+
+    Args:
+        config: the resolved configuration; it is modified in place.
+        had: the settings that the checkpoint was trained with; None for a new run.
+    """
+    if not had or EARLIER_WARM_UP not in had:
+        return
+    plain: Any = OmegaConf.to_container(config, resolve=True)
+    if any(key == "optimizer.lr" or key.startswith("schedule.") for key in differing(had, settings(plain))):
+        return
+    OmegaConf.update(config, EARLIER_WARM_UP, had[EARLIER_WARM_UP], force_add=True)
 
 
 class ApplyChangedSettings(L.Callback):

@@ -25,21 +25,20 @@ from omegaconf import DictConfig, OmegaConf
 
 import lightning_slowmo
 from lightning_slowmo.progress_bar import LIGHTNING_LOGGERS
-from recipes.compat.schedules import keep_earlier_warm_up
 from recipes.configuration import arguments
 from recipes.configuration.config import instantiated
-from recipes.launching import slurm
-from recipes.launching.ranks import is_first_process
+from recipes.configuration.settings import settings
 from recipes.storage import run_folder
 from recipes.storage.lock import holding
-from recipes.storage.record import Record, settings
+from recipes.storage.record import Record
 from recipes.tracking import wandb_runs
 from recipes.tracking.logs import in_table, logged, note
-from recipes.training import probe
+from recipes.training import probe, slurm
 from recipes.training.callbacks import EPOCH_LOSS, Progress, Watch, from_all_ranks
-from recipes.training.changed_settings import ApplyChangedSettings, trained_with
+from recipes.training.changed_settings import ApplyChangedSettings, keep_earlier_warm_up, trained_with
 from recipes.training.data_check import CheckData
 from recipes.training.packages import check_same_package, package_of
+from recipes.training.ranks import is_first_process
 from recipes.training.trainer import make_trainer
 from recipes.training.world_size import simulate_world_size
 

@@ -14,10 +14,10 @@ import lightning as L
 import torch.distributed as dist
 from omegaconf import DictConfig, OmegaConf
 
-from recipes.launching.ranks import is_first_process
-from recipes.tracking.loggers import scratch_loggers
 from recipes.training.callbacks import EPOCH_LOSS
+from recipes.training.loggers import scratch_loggers
 from recipes.training.packages import local_environment, package_of
+from recipes.training.ranks import is_first_process
 from recipes.training.trainer import configured_callbacks, configured_trainer
 
 TRAINER = {

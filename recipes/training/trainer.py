@@ -12,14 +12,14 @@ import lightning.pytorch
 from hydra.utils import get_object
 from omegaconf import DictConfig
 
-from recipes.launching import slurm
-from recipes.launching.requeue import Requeue
 from recipes.storage import run_folder
 from recipes.storage.checkpoint_io import TrackCheckpoints, write_atomically
-from recipes.tracking.loggers import make_loggers
 from recipes.tracking.logs import in_table
+from recipes.training import slurm
 from recipes.training.callbacks import CheckResume, EpochLoss, Progress, TransientProgressBar
+from recipes.training.loggers import make_loggers
 from recipes.training.packages import adopt_callbacks, instantiated_in
+from recipes.training.requeue import Requeue
 from recipes.training.resume import ExactResume
 
 

@@ -1,4 +1,4 @@
-"""The paths from before the layout of 0.8 still lead to their classes, in imports, pickles and YAML files."""
+"""The paths of earlier layouts still lead to their classes, in imports, pickles and YAML files."""
 
 import pickle
 import subprocess
@@ -14,8 +14,9 @@ from recipes.compat.earlier import with_current_names
 from recipes.training.callbacks import NativeConvolutions
 
 
-def test_every_module_still_has_the_names_that_it_defined():
-    lines = map(str.split, Path(__file__).with_name("modules_before_0.8.txt").read_text().splitlines())
+@pytest.mark.parametrize("listing", ["modules_before_0.8.txt", "recipe_modules_of_0.11.txt"])
+def test_every_module_still_has_the_names_that_it_defined(listing):
+    lines = map(str.split, Path(__file__).with_name(listing).read_text().splitlines())
     assert not [
         (module, name) for module, *names in lines for name in names if not hasattr(import_module(module), name)
     ]

@@ -11,9 +11,9 @@ from omegaconf import OmegaConf
 
 from recipes.configuration import config as configuration_check
 from recipes.configuration.simulated import resolved
+from recipes.configuration.tables import TABLES, rows
 from recipes.report import summary
 from recipes.report.runs import find, group
-from recipes.reproduce.tables import TABLES, rows
 from recipes.storage.record import Record
 from tests.recipes.data import write_mnist, write_tar, write_tree
 from tests.recipes.small_runs import CONF, configuration, configured, run_all

@@ -14,10 +14,10 @@ from scipy.io import savemat
 from torchvision import models
 from torchvision.transforms import v2
 
+from recipes.configuration.settings import differing, settings
 from recipes.images import ImageNet
 from recipes.images.networks import imagenet_resnet50
-from recipes.reproduce.jobs import legacy_overrides, settings_of
-from recipes.storage.record import differing, settings
+from recipes.launching.jobs import legacy_overrides, settings_of
 from recipes.storage.run_folder import Plan, prepare
 from tests.recipes.small_runs import configuration
 

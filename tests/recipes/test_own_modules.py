@@ -19,8 +19,8 @@ from recipes.configuration import arguments
 from recipes.configuration import config as configuration
 from recipes.configuration.simulated import resolved
 from recipes.images import Digits, ImageClassifier
+from recipes.launching.jobs import Job, composed
 from recipes.report.__main__ import main as report
-from recipes.reproduce.jobs import Job, composed
 from recipes.storage.record import Record
 from recipes.training import job
 from tests.harness import run_trainers

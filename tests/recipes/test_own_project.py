@@ -15,11 +15,11 @@ from pytorch_lightning.demos import boring_classes
 from torch.utils.data import DataLoader, DistributedSampler
 
 from recipes import evaluate, tune
-from recipes.configuration.preflight import checked
+from recipes.launching.jobs import Job, composed
+from recipes.launching.preflight import checked
 from recipes.report.runs import read_history
 from recipes.reproduce import pool
 from recipes.reproduce.__main__ import main as reproduce
-from recipes.reproduce.jobs import Job, composed
 from recipes.storage import checkpoints
 from recipes.storage.record import Record
 from recipes.training import job

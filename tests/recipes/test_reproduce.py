@@ -10,11 +10,13 @@ import pytest
 from hydra import compose, initialize_config_dir
 
 from recipes.configuration.paper import departures
+from recipes.configuration.settings import differing
+from recipes.configuration.tables import CONF, TABLES, composed, rows
+from recipes.launching import jobs
 from recipes.report.runs import read_history
-from recipes.reproduce import jobs, pool
+from recipes.reproduce import pool
 from recipes.reproduce.__main__ import main
-from recipes.reproduce.tables import CONF, TABLES, composed, rows
-from recipes.storage.record import Record, differing
+from recipes.storage.record import Record
 from recipes.training.callbacks import Progress
 from tests.recipes.outputs import commands
 

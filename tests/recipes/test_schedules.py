@@ -15,8 +15,8 @@ from torch.utils.data import DataLoader, IterableDataset
 from recipes.compat.earlier import EARLIER_WARM_UP
 from recipes.configuration.simulated import resolved
 from recipes.images import ImageClassifier
+from recipes.launching.jobs import Job, composed, legacy_overrides, with_legacy_settings
 from recipes.report.runs import find, group
-from recipes.reproduce.jobs import Job, composed, legacy_overrides, with_legacy_settings
 from recipes.storage.record import Record
 from recipes.storage.run_folder import saved_config
 from recipes.training import job, schedules

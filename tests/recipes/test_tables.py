@@ -14,10 +14,10 @@ from lightning_slowmo import PRESETS, __version__
 from recipes.configuration import config as configuration
 from recipes.configuration.paper import departures
 from recipes.configuration.simulated import resolved
+from recipes.configuration.tables import CONF, TABLES, read_table
 from recipes.images import MNIST
+from recipes.launching.jobs import Job, composed, legacy_overrides, settings_of, with_legacy_settings
 from recipes.reproduce.__main__ import main
-from recipes.reproduce.jobs import Job, composed, legacy_overrides, settings_of, with_legacy_settings
-from recipes.reproduce.tables import CONF, TABLES, read_table
 from recipes.storage.run_folder import Plan, prepare
 from tests.recipes.data import write_mnist
 from tests.recipes.outputs import commands

@@ -10,14 +10,14 @@ from omegaconf import OmegaConf
 from PIL import Image
 
 from recipes.configuration.inventory import differences, inventory_of
-from recipes.configuration.preflight import take_inventory
+from recipes.configuration.tables import TABLES, compose_train
 from recipes.images import Cifar10, Digits, ImageNet
+from recipes.launching.jobs import Job, composed, settings_of
+from recipes.launching.preflight import take_inventory
 from recipes.report import summary
 from recipes.report.runs import find, group
 from recipes.reproduce import pool
 from recipes.reproduce.__main__ import main
-from recipes.reproduce.jobs import Job, composed, settings_of
-from recipes.reproduce.tables import TABLES, compose_train
 from recipes.storage.record import Record
 from recipes.training import job
 from tests.harness import run_trainers

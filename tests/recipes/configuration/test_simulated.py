@@ -10,16 +10,16 @@ import torch
 from lightning_slowmo.cost_model import costs_on
 from recipes import tune
 from recipes.configuration.simulated import simulated
+from recipes.configuration.tables import TABLES, chosen
 from recipes.images import Digits
+from recipes.launching.jobs import Job, composed
 from recipes.report.__main__ import main as report
 from recipes.report.plots import draw
 from recipes.report.predicted import Network
 from recipes.report.runs import Group, Problem, Run
 from recipes.reproduce import pool
 from recipes.reproduce.__main__ import main as reproduce
-from recipes.reproduce.jobs import Job, composed
 from recipes.reproduce.pool import _train
-from recipes.reproduce.tables import TABLES, chosen
 from recipes.storage.record import Record
 from recipes.tracking.logs import IN_TABLE
 from tests.recipes.outputs import record

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from recipes.launching.ranks import name_launch
-from recipes.reproduce.tables import compose_train
+from recipes.configuration.tables import compose_train
+from recipes.training.ranks import name_launch
 
 
 @pytest.fixture(autouse=True)

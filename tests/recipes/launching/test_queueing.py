@@ -8,11 +8,11 @@ from concurrent.futures import ProcessPoolExecutor
 import pytest
 import torch
 
+from recipes.configuration.tables import CONF, TABLES, chosen, compose_train
 from recipes.launching import sweeps
+from recipes.launching.jobs import Job
 from recipes.reproduce import pool
 from recipes.reproduce.__main__ import main
-from recipes.reproduce.jobs import Job
-from recipes.reproduce.tables import CONF, TABLES, chosen, compose_train
 from recipes.storage.lock import FolderInUse, holding
 from tests.recipes import fake_slurm
 from tests.recipes.small_runs import train_here

@@ -11,11 +11,10 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from recipes.launching import requeue, slurm
 from recipes.report.runs import read_history
 from recipes.storage.checkpoint_io import AtomicCheckpointIO
 from recipes.storage.record import Record
-from recipes.training import callbacks
+from recipes.training import callbacks, requeue, slurm
 from tests.harness import run_trainers
 from tests.recipes import fake_slurm
 from tests.recipes.data import TINY_TRANSFORMER, write_sentences, write_tree

@@ -15,9 +15,9 @@ from statistics import fmean
 
 import pytest
 
+from recipes.configuration.tables import TABLES
 from recipes.reproduce import pool
 from recipes.reproduce.__main__ import main as reproduce
-from recipes.reproduce.tables import TABLES
 from recipes.storage.record import METRICS, Record
 from tests.recipes.rehearsal import stand_ins
 from tests.recipes.rehearsal.expected import OF_NO_PAPER, REHEARSALS, Rehearsal

@@ -8,8 +8,8 @@ import pytest
 import torch
 from hydra.utils import instantiate
 
+from recipes.configuration.tables import composed
 from recipes.images import Cifar10
-from recipes.reproduce.tables import composed
 from recipes.storage.lines import read_text
 from recipes.storage.sources import text_folder
 from tests.recipes.data import write_tree

@@ -15,7 +15,7 @@ from hydra.utils import instantiate
 from lightning.pytorch.loggers import CSVLogger, WandbLogger
 from wandb.sdk.launch.sweeps.utils import create_sweep_command_args
 
-from recipes.reproduce.jobs import Job
+from recipes.launching.jobs import Job
 from recipes.reproduce.pool import _train
 from recipes.storage.record import Record
 from recipes.training.job import versions

@@ -14,8 +14,8 @@ from omegaconf.errors import OmegaConfBaseException
 from recipes.configuration.arguments import check_read
 from recipes.configuration.config import check, check_names, instantiated
 from recipes.configuration.inventory import Inventory, inventory_of
+from recipes.configuration.settings import PLACES
 from recipes.configuration.simulated import resolved
-from recipes.storage.record import PLACES
 
 ERRORS = (ValueError, ImportError, OSError, HydraException, OmegaConfBaseException)
 """The exceptions with which a mistake in a configuration is reported."""

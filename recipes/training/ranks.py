@@ -7,7 +7,7 @@ import os
 
 from omegaconf import DictConfig
 
-from recipes.launching import slurm
+from recipes.training import slurm
 
 LAUNCH_NAME = "LIGHTNING_SLOWMO_LAUNCH"
 """Environment variable that replaces the microseconds in the default output folders of ``conf/train.yaml``."""

@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-import re
 import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
-from functools import cache
 from pathlib import Path
 from typing import Any
 
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig
 
 from recipes.compat.earlier import EARLIER_WARM_UP, ENDLESS_WARM_UP
-from recipes.configuration.node_data import with_placeholders
+from recipes.configuration.composition import HYDRA_KEY, compose_run, compose_with_hydra, settings_of  # noqa: F401
 from recipes.configuration.overrides import override
-from recipes.configuration.simulated import resolved
-from recipes.reproduce.tables import CONFIG_DIR, compose_train
-from recipes.storage.record import FILE, IRRELEVANT, PLACES, Record, default_of, differing, settings
+from recipes.configuration.settings import IRRELEVANT, PLACES, default_of, differing, settings
+from recipes.storage.record import FILE, Record
 from recipes.storage.run_folder import CHECKPOINTS, has_checkpoint, saved_config, started_by
 
 MAX_LISTED = 5
@@ -25,8 +22,6 @@ MAX_LISTED = 5
 
 IGNORED_KEYS = ("hydra", "ckpt_path", "weights_only", "check_data", "callbacks", "logger", "--config-dir")
 """Top-level keys whose overrides do not affect a run's result."""
-
-HYDRA_KEY = re.compile(r"\$\{hydra:\s*([\w./@]+)\s*\}")
 
 
 @dataclass(frozen=True)
@@ -185,50 +180,12 @@ def _saved_config(folder: Path) -> dict[str, Any] | None:
 
 def composed(job: Job) -> DictConfig:
     """Return a job's configuration as ``slowmo-train`` would compose it, with ``${hydra:...}`` filled in."""
-    config = with_hydra_section(job)
-    plain: Any = OmegaConf.to_container(config)
-    del plain["hydra"]
-    plain = _fill_in_hydra(plain, config.hydra)
-    plain["run"]["options"] = [each for each in job.overrides if each.startswith("--")]
-    result = with_placeholders(DictConfig(plain))
-    OmegaConf.set_struct(result, True)
-    OmegaConf.set_struct(result.run, False)
-    return result
+    return compose_run(job.overrides, job.folder)
 
 
 def with_hydra_section(job: Job) -> DictConfig:
     """Return a job's configuration with the ``hydra`` section that it has while it runs."""
-    config = compose_train([*job.overrides, override("hydra.run.dir", job.folder), "hydra.mode=RUN"])
-    config.hydra.runtime.output_dir = str(job.folder.absolute())
-    return config
-
-
-def _fill_in_hydra(node: Any, hydra: DictConfig) -> Any:
-    """Resolve ``${hydra:...}`` in plain values, and keep the other interpolations, which the checks read."""
-    if isinstance(node, dict):
-        return {key: _fill_in_hydra(value, hydra) for key, value in node.items()}
-    if isinstance(node, list):
-        return [_fill_in_hydra(value, hydra) for value in node]
-    if not isinstance(node, str):
-        return node
-    if whole := HYDRA_KEY.fullmatch(node):
-        return OmegaConf.select(hydra, whole[1])
-    return HYDRA_KEY.sub(lambda found: str(OmegaConf.select(hydra, found[1])), node)
-
-
-def settings_of(overrides: Iterable[str]) -> dict[str, Any]:
-    """Return the settings that the record of a run with these overrides will have."""
-    words = tuple(overrides)
-    if any(word.startswith(CONFIG_DIR) for word in words):  # custom settings may interpolate the seed
-        return _settings_of(words)
-    return _settings_of(tuple(word for word in words if not word.startswith("seed=")))
-
-
-@cache
-def _settings_of(overrides: tuple[str, ...]) -> dict[str, Any]:
-    job = Job("", Path("any_run_folder"), overrides)  # no other path may start with it, as settings omit it
-    config: Any = OmegaConf.to_container(resolved(composed(job)))
-    return settings(config)
+    return compose_with_hydra(job.overrides, job.folder)
 
 
 def _by_key(overrides: Iterable[str]) -> dict[str, str]:

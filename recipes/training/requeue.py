@@ -21,9 +21,9 @@ import torch.distributed as dist
 from lightning.fabric.utilities.rank_zero import rank_zero_warn
 
 from lightning_slowmo.strategies.base import EngineStrategy
-from recipes.launching import slurm
 from recipes.storage.run_folder import RESUME
 from recipes.tracking.wandb_runs import mark_preempting
+from recipes.training import slurm
 from recipes.training.callbacks import Progress, from_all_ranks
 
 MIN_INTERVAL = 60.0
