@@ -36,6 +36,9 @@ GROUP = 8
 CORRECTIONS = 2
 """Gradient steps on the support of an estimate. With only one, some blocks do not converge."""
 
+TIE = 256
+"""The relative difference up to which the recovery takes two numbers for equal, in units of the dtype's epsilon."""
+
 
 @dataclass(frozen=True)
 class SensedSGD(Algorithm):
@@ -49,7 +52,7 @@ class SensedSGD(Algorithm):
         measurements: number of measurements as a fraction of the model size, in (0, 1].
         sparsity: fraction of the elements that are updated per step, in (0, 1]; a fifth of ``measurements`` is a good
             choice.
-        iterations: iterations of the recovery, each of which costs seven transforms.
+        iterations: iterations of the recovery, each of which costs up to eight transforms.
         momentum: momentum factor; the inner optimizer must have none.
         block: length of the blocks that are measured, a power of two.
         uncompressed_below: gradients of tensors with fewer elements are averaged exactly, with momentum.
@@ -165,14 +168,15 @@ class Sensing:
         2015, and for the step sizes Blumensath and Davies, "Normalized iterative hard thresholding", 2010.
         """
         before = x = best = torch.zeros_like(valid)
-        phi_before = phi_x = torch.zeros_like(y)
+        phi_x = torch.zeros_like(y)
         nearest = squares(y)
-        tie = 1 + 16 * torch.finfo(y.dtype).eps  # prefer the later of equally good estimates, despite rounding
+        tie = 1 + TIE * torch.finfo(y.dtype).eps  # prefer the later of equally good estimates, despite rounding
         for iteration in range(iterations + 1):
-            change = phi_x - phi_before
+            # Near convergence, a difference of two measurements would be mostly rounding, which the ratio magnifies.
+            change = self.measure(x - before) if iteration > 1 else phi_x  # until then, ``before`` is 0
             momentum = ratio(((y - phi_x) * change).sum(0), squares(change)).clamp(0, 1)
             ahead, phi_ahead = x + momentum * (x - before), phi_x + momentum * change
-            before, phi_before = x, phi_x
+            before = x
             direction = self.adjoint(y - phi_ahead) * valid
             step = largest(direction, k)
             x = largest(ahead + ratio(squares(step), squares(self.measure(step))) * direction, k)
@@ -198,12 +202,27 @@ def largest(x: Tensor, k: int) -> Tensor:
     """Return the k largest elements of each column, and 0 for the others."""
     magnitudes, groups = x.abs(), len(x) // GROUP
     if groups < 2 * k:
-        indices = magnitudes.topk(k, dim=0, sorted=False).indices
+        indices = _top_rows(magnitudes, k)
     else:  # they are in the k groups with the largest maxima, which leaves few elements to sort
-        best = magnitudes.view(GROUP, groups, -1).amax(0).topk(k, dim=0, sorted=False).indices
+        best = _top_rows(magnitudes.view(GROUP, groups, -1).amax(0), k)
         candidates = torch.cat([best + member * groups for member in range(GROUP)])
-        indices = candidates.gather(0, magnitudes.gather(0, candidates).topk(k, dim=0, sorted=False).indices)
+        indices = candidates.gather(0, _top_rows(magnitudes.gather(0, candidates), k))
     return torch.zeros_like(x).scatter_(0, indices, x.gather(0, indices))
+
+
+def _top_rows(magnitudes: Tensor, k: int) -> Tensor:
+    """Return the rows of the k largest magnitudes of each column. Of those that are equal but for rounding, the first.
+
+    Ties are common in short blocks: columns of Phi have only two values, so two pairs of them often have the same
+    difference. Once one pair is fitted, the gradient is equal on the other. Rounding must not choose between them,
+    or the same run would take another course on another device.
+    """
+    kth = magnitudes.topk(k, dim=0, sorted=False).values.amin(0)
+    margin = kth * (TIE * torch.finfo(magnitudes.dtype).eps)
+    rows = len(magnitudes)
+    earliness = torch.arange(rows, 0, -1, dtype=torch.int32, device=magnitudes.device).unsqueeze(1)
+    priority = torch.where(magnitudes >= kth - margin, earliness, 0).add_(magnitudes > kth + margin, alpha=rows)
+    return priority.topk(k, dim=0).indices
 
 
 def squares(x: Tensor) -> Tensor:

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from lightning_slowmo import SensedSGD, SketchedSGD, Workers
-from lightning_slowmo.algorithms.sensed_sgd import Sensing
+from lightning_slowmo.algorithms.sensed_sgd import Sensing, largest
 from lightning_slowmo.algorithms.sketched_sgd import CountSketch
 from lightning_slowmo.compression import index_bytes, seeded_generator, top_indices
 from tests.algorithms.training import CHANGING, STEPS, Training, assert_resumes_bit_exactly, differ, same, train
@@ -324,3 +324,15 @@ def test_the_recovery_residual_is_no_larger_than_the_measurements(kept, iteratio
         found = sensing.recover(sensing.measure(x), kept, iterations, torch.ones_like(x))
         assert (found.count_nonzero(0) <= kept).all()
         assert (sensing.measure(x - found).norm(dim=0) < sensing.measure(x).norm(dim=0)).all()
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize(("height", "kept"), [(8, 3), (64, 2), (64, 7), (512, 10)])
+def test_hard_thresholding_keeps_the_largest_elements_however_their_ties_are_rounded(height, kept, dtype):
+    generator = seeded_generator(0)
+    x = vectors(height, 50, dtype=dtype).mul(2).round()
+    rounded = torch.nextafter(x, x * torch.randint(3, x.shape, generator=generator))
+    found = largest(x, kept)
+    assert torch.equal(found.abs().sort(0).values[-kept:], x.abs().sort(0).values[-kept:])
+    assert (found.count_nonzero(0) <= kept).all()
+    assert torch.equal(largest(rounded, kept) != 0, found != 0)
