@@ -11,7 +11,7 @@ from typing import Any
 from weakref import finalize
 
 import torch
-from torch import Tensor
+from torch import Tensor, inference_mode  # bound now: Lightning may wrap it, and clear autocast's cache on exit
 
 from lightning_slowmo.communication.direct import all_to_all, direct_all_gather
 from lightning_slowmo.communication.process_groups import new_subgroup
@@ -37,7 +37,7 @@ class RelayedGather:
         gather, self._gather, self._cause = self._gather, None, earlier_cause
         try:
             if gather and earlier_cause is None:
-                with torch.inference_mode():  # the output may have been created in it
+                with inference_mode():  # the output may have been created in it
                     gather()
         except Exception as error:
             self._cause = str(error)

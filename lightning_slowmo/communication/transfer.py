@@ -16,7 +16,7 @@ from threading import Event, Thread, current_thread
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, inference_mode  # bound now: Lightning may wrap it, and clear autocast's cache on exit
 
 from lightning_slowmo.communication.buckets import fetched
 
@@ -44,7 +44,7 @@ class Job:
         function, self._function = self._function, None  # its tensors are freed when it returns
         try:
             if function and not self.error:
-                with torch.inference_mode(self._inference_mode):
+                with inference_mode(self._inference_mode):
                     function()
         except BaseException as error:  # if the thread ended, the next job would be awaited forever
             self.error = error

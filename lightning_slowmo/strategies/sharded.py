@@ -36,6 +36,7 @@ from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.strategies import typed_bases
 from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
 from lightning_slowmo.strategies.command_line import naming_settings
+from lightning_slowmo.strategies.lightning_patches import require_internals
 from lightning_slowmo.strategies.qsdp import QSDP
 from lightning_slowmo.strategies.sharded_checkpoint import ShardedCheckpoint, load_whole_weights
 from lightning_slowmo.strategies.sharded_folder import finish_save, folder_path, local_path, remove_folder
@@ -218,6 +219,7 @@ class ShardedMixin(EngineStrategy, typed_bases.ModelParallelStrategy):
         super().setup(trainer)
         if trainer.state.fn != "fit":
             return
+        require_internals(trainer, feature="FSDP")
         self._check_destinations(trainer)
         module, plugin = trainer.lightning_module, self.precision_plugin
         shards = next((p.device for p in module.parameters()), self.root_device)  # the CPU with CPUOffloadPolicy

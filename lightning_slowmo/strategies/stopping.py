@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.runtime.base import Runtime
-from lightning_slowmo.strategies.lightning_patches import Patches, at_end_of_previous_batch
+from lightning_slowmo.strategies.lightning_patches import Patches, at_end_of_previous_batch, supports
 from lightning_slowmo.strategies.typed_bases import Trainer
 
 if TYPE_CHECKING:
@@ -51,9 +51,11 @@ class Stopping:
             for each_loop in (loop, loop.epoch_loop):
                 patches.set(each_loop, "on_advance_end", partial(self._with_stop_checks, each_loop.on_advance_end))
         patches.set(loop.epoch_loop, "_broadcast_sigterm_tensor", lambda: None)  # sent as a request instead
-        patches.set(signals, "_sigterm_notifier_fn", self._on_sigterm)
-        self.requeue = signals._slurm_sigusr_handler_fn
-        patches.set(signals, "_slurm_sigusr_handler_fn", self._on_slurm)
+        if supports(trainer, "stopping together on SIGTERM"):
+            patches.set(signals, "_sigterm_notifier_fn", self._on_sigterm)
+        if supports(trainer, "saving together on SLURM's signal"):
+            self.requeue = signals._slurm_sigusr_handler_fn
+            patches.set(signals, "_slurm_sigusr_handler_fn", self._on_slurm)
 
     @property
     def _engine(self) -> Engine:
@@ -71,7 +73,8 @@ class Stopping:
     def receive_stop(self) -> None:
         """Tell the Trainer if the workers have agreed to stop or to terminate."""
         self._trainer.should_stop |= self._engine.has_agreed("stop")
-        self._trainer._signal_connector.received_sigterm |= self._engine.has_agreed("terminate")
+        if self._engine.has_agreed("terminate"):
+            self._trainer._signal_connector.received_sigterm = True
 
     def before_batch(self) -> None:
         """Save and requeue if the workers have agreed to."""

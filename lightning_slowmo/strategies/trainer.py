@@ -35,6 +35,7 @@ from lightning_slowmo.strategies.ddp_options import (
     initial_tensors,
     syncs_buffers,
 )
+from lightning_slowmo.strategies.lightning_patches import require_internals
 
 
 class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
@@ -194,6 +195,7 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
         senders = split_over_node(self.workers, self.workers.node) if self.workers.node else self.workers
         broadcast_if_different(senders, list(tensors.values()))
         if self.workers.node:
+            require_internals(self, feature="DDP within a worker")
             self._patches.set(self, "_ddp_kwargs", {**self._ddp_kwargs, "process_group": self.workers.node})
             self.model = self._setup_model(cast(Module, self.model))
             self._register_hook(self._ddp_comm_state, self._ddp_comm_hook, self._ddp_comm_wrapper)

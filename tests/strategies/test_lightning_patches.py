@@ -1,20 +1,39 @@
 """What the strategies need inside of Lightning: the table has all of it, and this version of Lightning, too."""
 
 import ast
+import os
 import re
+import signal
+import sys
+from contextlib import ExitStack, nullcontext
+from datetime import timedelta
+from functools import reduce
 from pathlib import Path
+from unittest.mock import patch
 
 import lightning
 import pytest
+import torch
 from lightning.fabric.strategies import DDPStrategy as FabricDDPStrategy
 from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint, WeightAveraging
-from lightning.pytorch.loops import _FitLoop, _TrainingEpochLoop
+from lightning.pytorch.loops import _TrainingEpochLoop
 from lightning.pytorch.plugins import AsyncCheckpointIO
 from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy, StrategyRegistry
+from lightning.pytorch.trainer.connectors.signal_connector import _SignalConnector
+from lightning.pytorch.utilities.exceptions import SIGTERMException
 
 import lightning_slowmo
-from lightning_slowmo.strategies.lightning_patches import LIGHTNING_INTERNALS, missing
-from tests.strategies.models import Regression, data, trainer
+from lightning_slowmo import SimulatedStrategy, SlowMoStrategy
+from lightning_slowmo.communication.relay import RelayedGather
+from lightning_slowmo.communication.transfer import Job
+from lightning_slowmo.strategies.lightning_patches import (
+    LIGHTNING_INTERNALS,
+    OPTIONAL_FEATURES,
+    REQUESTED_FEATURES,
+    missing,
+)
+from tests.harness import run_trainers
+from tests.strategies.models import Regression, data, numbers, trainer
 
 KINDS = {
     "StrategyRegistry": lambda: StrategyRegistry,
@@ -47,16 +66,146 @@ def test_another_kind_of_checkpoint_callback_is_accepted(tmp_path):
     assert isinstance(fitting.checkpoint_callback, OnExceptionCheckpoint)
 
 
+def hidden(cls, name):
+    """Return a context in which Lightning has an attribute as before, and this package finds none."""
+    original = vars(cls).get(name)
+
+    def from_lightning():
+        return sys._getframe(2).f_globals["__name__"].startswith("lightning.")
+
+    def get(owner):
+        if not from_lightning():
+            raise AttributeError(name)
+        return original.__get__(owner) if original else vars(owner)[name]
+
+    def put(owner, value):
+        vars(owner)[name] = value
+
+    return patch.object(cls, name, property(get, put, lambda owner: vars(owner).pop(name)), create=True)
+
+
+def class_with(where):
+    """Return the class of Lightning in which a path ends."""
+    kind = next(kind for kind, rows in LIGHTNING_INTERNALS.items() if where in [row[0] for row in rows])
+    start = ready() if kind == "Trainer" else KINDS[kind]()
+    holder = reduce(getattr, where.split(".")[:-1], start)
+    return next((cls for cls in type(holder).__mro__ if where.split(".")[-1] in vars(cls)), type(holder))
+
+
+def without(where):
+    return hidden(class_with(where), where.split(".")[-1])
+
+
+class Logging(Regression):
+    def training_step(self, batch, batch_idx):
+        self.log("loss", loss := self.loss(batch), sync_dist=True)
+        return loss
+
+
+def fit(folder, strategy=None):
+    """Return the weights after a fit that validates, logs and has a timed checkpoint."""
+    module, saving = Logging(), ModelCheckpoint(folder, train_time_interval=timedelta(hours=1))
+    strategy = strategy or SlowMoStrategy("slowmo", sync_every=3)
+    trainer(1, strategy, max_epochs=1, callbacks=[saving], enable_checkpointing=True).fit(module, data(0), data(1))
+    return numbers(module)
+
+
+@pytest.fixture(scope="module")
+def usual_weights(tmp_path_factory):
+    return fit(tmp_path_factory.mktemp("usual"))
+
+
+@pytest.mark.parametrize("where", ["fit_loop.setup_data", "_layer_sync"])
+def test_a_missing_attribute_that_every_fit_needs_is_an_error_with_the_tested_versions(where, tmp_path):
+    message = rf"has no \S+{where} .* tested with 2\.6\.6.*pip install lightning=="
+    with without(where), pytest.raises(RuntimeError, match=message):
+        fit(tmp_path)
+
+
 @pytest.mark.parametrize(
-    ("owner", "name"),
-    [(_FitLoop, "setup_data"), (_TrainingEpochLoop, "_broadcast_sigterm_tensor"), (DDPStrategy, "_setup_model")],
+    ("feature", "where"),
+    [
+        (feature, where)
+        for feature, paths in OPTIONAL_FEATURES.items()
+        for where in paths
+        if where != "_configure_launcher"  # the strategy defines it itself
+    ],
 )
-def test_a_missing_private_attribute_is_an_error_with_the_tested_versions(owner, name, monkeypatch):
-    for cls in owner.__mro__:
-        if name in vars(cls):
-            monkeypatch.delattr(cls, name)
-    with pytest.raises(RuntimeError, match=rf"has no \S+{name} .* tested with 2\.6\.6.*pip install lightning=="):
-        trainer(1, "slowmo", max_epochs=1).fit(Regression(), data(0))
+def test_a_missing_attribute_of_an_optional_feature_is_a_warning(feature, where, usual_weights, tmp_path):
+    with without(where), pytest.warns(UserWarning, match=rf"has no \S+{where} .* continues without {feature}"):
+        assert fit(tmp_path) == usual_weights
+
+
+@pytest.mark.parametrize("where", [where for paths in REQUESTED_FEATURES.values() for where in paths])
+def test_a_missing_attribute_of_a_feature_that_is_not_requested_changes_nothing(
+    where, usual_weights, tmp_path, recwarn
+):
+    with without(where):
+        assert fit(tmp_path) == usual_weights
+    assert not [warning for warning in recwarn if "has no" in str(warning.message)]
+
+
+def test_simulated_workers_are_refused_without_an_attribute_that_they_need(tmp_path):
+    with without("lightning_module._call_batch_hook"), pytest.raises(RuntimeError, match=r"has no \S+_call_batch_hook"):
+        fit(tmp_path, SimulatedStrategy(workers=2))
+
+
+def train_without_signal_internals(rank):
+    """Train with a Lightning that lacks the broadcast of SIGTERM and both handlers, and then also ``_setup_model``."""
+
+    def weights(**options):
+        module = Regression()
+        trainer(2, SlowMoStrategy("slowmo", sync_every=3, **options)).fit(module, data(rank))
+        return numbers(module)
+
+    usual = weights()
+    with ExitStack() as stack:
+        stack.enter_context(patch.object(_SignalConnector, "register_signal_handlers"))
+        for name in ("_sigterm_notifier_fn", "_slurm_sigusr_handler_fn"):
+            stack.enter_context(hidden(_SignalConnector, name))
+        stack.enter_context(hidden(_TrainingEpochLoop, "_broadcast_sigterm_tensor"))
+        with pytest.warns(UserWarning, match="continues without") if rank == 0 else nullcontext():
+            assert weights() == usual
+    with hidden(DDPStrategy, "_setup_model"), pytest.raises(RuntimeError, match=r"has no \S+_setup_model"):
+        weights(processes_per_worker=2)
+    return usual
+
+
+@pytest.mark.processes
+def test_two_processes_train_as_usual_without_lightnings_signal_internals():
+    first, second = run_trainers(2, train_without_signal_internals)
+    assert first == second
+
+
+class Terminated(Regression):
+    def on_train_batch_start(self, batch, batch_idx):
+        if batch_idx == 2:
+            os.kill(os.getpid(), signal.SIGTERM)
+
+
+@pytest.mark.parametrize("where", OPTIONAL_FEATURES["stopping together on SIGTERM"])
+def test_sigterm_is_left_to_lightning_without_the_attributes_for_stopping_together(where):
+    fitting = trainer(1, "slowmo")
+    with without(where), pytest.warns(UserWarning, match="on SIGTERM"), pytest.raises(SIGTERMException):
+        fitting.fit(Terminated(), data(0))
+    assert fitting.global_step == 3
+    assert not fitting.strategy.engine.has_agreed("terminate")
+
+
+def test_background_threads_do_not_enter_a_wrapper_of_inference_mode():
+    """Leaving Lightning's wrapper would clear the autocast cache of the training thread."""
+    ran = []
+    with patch.object(torch, "inference_mode") as wrapper:
+        Job(lambda: ran.append("transfer")).run()
+        RelayedGather(lambda: ran.append("relay")).run(None)
+    assert ran == ["transfer", "relay"]
+    wrapper.assert_not_called()
+
+
+def test_each_feature_names_rows_of_the_table_that_no_other_needs():
+    paths = [where for paths in (OPTIONAL_FEATURES | REQUESTED_FEATURES).values() for where in paths]
+    assert len(set(paths)) == len(paths)
+    assert set(paths) <= {row[0] for rows in LIGHTNING_INTERNALS.values() for row in rows}
 
 
 def test_the_table_lists_every_private_attribute_that_is_used():
