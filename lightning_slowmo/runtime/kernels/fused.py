@@ -17,6 +17,7 @@ from lightning_slowmo.runtime.kernels import codec_loops, loops
 from lightning_slowmo.runtime.kernels.addresses import addresses_of, are_plain_arrays, is_in_host_memory
 from lightning_slowmo.runtime.kernels.codec import Codec
 from lightning_slowmo.runtime.kernels.fused_codecs import fused_codec
+from lightning_slowmo.runtime.kernels.fused_groups import FusedGroupQuantizer
 from lightning_slowmo.runtime.kernels.owned_blocks import OwnedBlocks
 from lightning_slowmo.runtime.kernels.plain import AdamSettings, Kernels, Reduction, RowRule
 from lightning_slowmo.runtime.orthogonalize import in_blocks, orthogonal_factor, orthogonalized
@@ -111,6 +112,9 @@ class FusedKernels(Kernels):
 
     def codec(self, compressor: Compressor, segments: Sequence[int], dtype: torch.dtype) -> Codec:
         return fused_codec(compressor, segments, dtype)
+
+    def group_quantizer(self, bits: int) -> FusedGroupQuantizer:
+        return FusedGroupQuantizer(bits)
 
     def difference(self, a: Bucket, b: Bucket, out: Tensor) -> Tensor:
         if (addresses := addresses_of(a.sizes, out, a, b)) is None:

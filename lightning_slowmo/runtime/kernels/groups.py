@@ -1,0 +1,95 @@
+"""Stochastic quantization of groups of elements, in plain torch: the interface, the reference, and what a GPU runs.
+
+The levels are those of ``QSGD(bits, bucket=128, norm="max")``. But each group is a *record* of its own, with its step
+size in float32 and then its packed codes. So records can be divided among any number of owners by a view, and no
+method's kernel launches grow with the tensors or the owners.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from lightning_slowmo.compression.packing import pack, packed_bytes, unpack
+
+GROUP = 128
+"""The number of elements that share a step size."""
+
+STEP_BYTES = 4
+TINY = torch.finfo(torch.float32).tiny
+
+
+class Noise(NamedTuple):
+    """Random int32 words, from which element i of group g gets the upper 16 bits of ``groups[g] * columns[i]``.
+
+    This is multiply-shift hashing. It makes each element's noise uniform and any two elements' independent, which is
+    all that the mean and the covariance of the rounding errors depend on, with one draw per group.
+
+    Attributes:
+        groups: a word for each group.
+        columns: an odd word for each position in a group.
+    """
+
+    groups: Tensor
+    columns: Tensor
+
+
+def padded(tensors: Sequence[Tensor], length: int) -> Tensor:
+    """Concatenate vectors, and append zeros up to a length."""
+    return torch.cat([*tensors, tensors[0].new_zeros(length - sum(map(len, tensors)))])
+
+
+def scatter(x: Tensor, tensors: Sequence[Tensor]) -> None:
+    """Invert :func:`padded`: overwrite the vectors with consecutive parts of ``x``."""
+    lengths = [len(t) for t in tensors]
+    torch._foreach_copy_(list(tensors), list(x[: sum(lengths)].to(tensors[0].dtype).split(lengths)))
+
+
+def mean_of_rows(rows: Tensor) -> Tensor:
+    """Return the mean over the first dimension in float64, where the order of summing float32 values does not show."""
+    return rows.sum(0, dtype=torch.float64).mul_(1 / len(rows))
+
+
+class GroupQuantizer:
+    """Rounds each element at random to one of the two nearest of ``2 s + 1`` levels, so that it is unbiased.
+
+    The outermost levels are plus and minus the group's largest magnitude. A group with an element that is not finite
+    decodes to values that are not finite. Records are ``uint8`` tensors of [messages, groups, :attr:`record_bytes`],
+    whose messages need not be adjacent.
+
+    Args:
+        bits: the bits per element, 4 or 8.
+    """
+
+    def __init__(self, bits: int) -> None:
+        self.bits, self.s = bits, 2 ** (bits - 1) - 1
+        self.record_bytes = STEP_BYTES + packed_bytes(GROUP, bits)
+
+    def encode(self, tensors: Sequence[Tensor], noise: Noise, records: Tensor) -> None:
+        """Overwrite records with the groups of some vectors. Any further records stand for zeros."""
+        self._quantize(padded(tensors, len(noise.groups) * GROUP).float(), noise, records)
+
+    def average(self, received: Tensor, noise: Noise, records: Tensor) -> None:
+        """Overwrite the records of one message with the mean of several messages."""
+        self._quantize(mean_of_rows(self._values(received, torch.float64)).float(), noise, records)
+
+    def decode(self, records: Tensor, tensors: Sequence[Tensor]) -> None:
+        """Overwrite vectors with the first groups. Every implementation and device gives the same bits."""
+        scatter(self._values(records, torch.float32).view(-1), tensors)
+
+    def _quantize(self, x: Tensor, noise: Noise, records: Tensor) -> None:
+        """Write ``floor(x / step + u) + s`` with ``u`` uniform in [0, 1). This overwrites ``x``."""
+        x = x.view(-1, GROUP)
+        step = torch.maximum(x.amax(1, keepdim=True), -x.amin(1, keepdim=True)).mul_(1 / self.s).clamp_(min=TINY)
+        x.mul_(step.reciprocal()).add_(self.s + 0.5)
+        x.add_((noise.groups[:, None] * noise.columns).bitwise_right_shift_(16), alpha=2**-16)  # from -0.5 to 0.5
+        codes = x.clamp_(0, 2 * self.s).to(torch.uint8)
+        records[..., :STEP_BYTES] = step.view(torch.uint8).view(len(records), -1, STEP_BYTES)
+        records[..., STEP_BYTES:] = pack(codes, self.bits).unflatten(0, records.shape[:2])
+
+    def _values(self, records: Tensor, dtype: torch.dtype) -> Tensor:
+        step = records[..., :STEP_BYTES].view(torch.float32)
+        return unpack(records[..., STEP_BYTES:], GROUP, self.bits).to(dtype).sub_(self.s).mul_(step)

@@ -1,0 +1,53 @@
+"""The quantized all-reduce in numpy: a function of all workers' gradients, without buckets, owners or messages."""
+
+import numpy as np
+import torch
+
+from lightning_slowmo.compression.base import seeded_generator
+
+GROUP = 128
+
+
+def random_words(seed, rank, backward_pass, groups):
+    """Return a word for each group of the model, and an odd one for each column. The mean's rank is -1."""
+    words = torch.empty(groups + GROUP, dtype=torch.int32)
+    words = words.random_(-(2**31), 2**31, generator=seeded_generator(seed, rank, backward_pass)).numpy()
+    return words[:groups], words[groups:] | 1
+
+
+def quantize(x, bits, words, columns):
+    """Return the codes from -s to s of [groups, 128] elements, and each group's step size."""
+    x, s = x.astype(np.float32), np.float32(2 ** (bits - 1) - 1)
+    step = np.maximum(np.abs(x).max(1, keepdims=True) * np.float32(1 / float(s)), np.finfo(np.float32).tiny)
+    noise = ((words[:, None] * columns) >> 16).astype(np.float32) / np.float32(2**16)
+    return np.floor(np.clip(x * (1 / step) + (s + np.float32(0.5)) + noise, 0, 2 * s)) - s, step
+
+
+def whole_groups(shape, elements):
+    return elements // GROUP if sum(size > 1 for size in shape) > 1 else 0
+
+
+def averaged(gradients, first_group, groups, model_groups, backward_pass, bits=4, seed=0):
+    """Return the result for one tensor, given each worker's gradient as a vector whose first groups are quantized."""
+    result, n = np.mean(gradients, 0, dtype=np.float64), len(gradients)
+
+    def rounded(x, rank):
+        words, columns = random_words(seed, rank, backward_pass, model_groups)
+        return quantize(x[: groups * GROUP].reshape(-1, GROUP), bits, words[first_group:][:groups], columns)
+
+    if groups:
+        messages = [rounded(gradient, rank) for rank, gradient in enumerate(gradients)]
+        codes, step = rounded((sum(codes.astype(np.float64) * step for codes, step in messages) * (1 / n)).ravel(), -1)
+        result[: groups * GROUP] = (codes * step).ravel()
+    return result
+
+
+def averaged_model(gradients_by_worker, backward_pass, **options):
+    """Return the result for each tensor of a model, given each worker's list of contiguous gradients."""
+    counts = [whole_groups(g.shape, g.size) for g in gradients_by_worker[0]]
+    return [
+        averaged([g.ravel() for g in each], sum(counts[:index]), counts[index], sum(counts), backward_pass, **options)
+        .reshape(each[0].shape)
+        .astype(each[0].dtype)
+        for index, each in enumerate(zip(*gradients_by_worker, strict=True))
+    ]
