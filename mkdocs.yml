@@ -89,6 +89,7 @@ nav:
       - Use your own model and configurations: recipes/own-model.md
   - Algorithms:
       - Overview: algorithms/index.md
+      - The quantized all-reduce: algorithms/quantized.md
       - Lean: algorithms/lean.md
       - Local SGD, SlowMo and DiLoCo: algorithms/local-steps.md
       - Compression and error feedback: algorithms/compressed.md

@@ -21,10 +21,11 @@ import lightning as L
 
 from lightning_slowmo import quantities
 from lightning_slowmo.algorithms.all_reduce import AllReduce
+from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.checks import check_integer
 from lightning_slowmo.colours import COLOURS
 from lightning_slowmo.communication.workers import SyncError
-from lightning_slowmo.cost_model import RECOMMENDED, hidden_by_ddp, seconds
+from lightning_slowmo.cost_model import RECOMMENDED, hidden_by_ddp, hook_buckets, seconds
 from lightning_slowmo.plot_labels import literal
 from lightning_slowmo.presets import configuration
 from lightning_slowmo.progress_bar import RunsProgress, quiet_lightning
@@ -181,7 +182,7 @@ class Watch(L.Callback):
 def compare(
     module: L.LightningModule,
     data: Any,
-    algorithms: str | Iterable[str] | Mapping[str, Algorithm] = ("lean", "slowmo", "qprsgd"),
+    algorithms: str | Iterable[str] | Mapping[str, Algorithm] = ("quantized", "lean", "slowmo", "qprsgd"),
     *,
     monitor: str = "val_loss",
     mode: Literal["min", "max"] = "min",
@@ -264,7 +265,8 @@ def compare(
             hidden = hidden_by_ddp(params) if name == "ddp" else algorithm.overlap_steps
             how = algorithm.messages(workers)[0], made / max(total.count, 1), hidden
             link = params, workers, rate, delay
-            minutes = made * seconds(computing, total.bytes_sent / made, *how, *link) / 60
+            waves = hook_buckets(params) if isinstance(algorithm, Quantized) else None
+            minutes = made * seconds(computing, total.bytes_sent / made, *how, *link, waves=waves) / 60
             curve = {step: fmean(each[step] for each in curves) for step in watch.curve}
             results[name] = Result(curve, total.bytes_sent / 1e6, minutes, [each[max(each)] for each in curves])
     return Comparison(monitor, mode, results, f"{workers} workers at {rate / 1e6:g} Mbit/s and {1e3 * delay:g} ms")
@@ -289,7 +291,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser("slowmo-compare", description="Compare algorithms on your own model and data.")
     add = parser.add_argument
     add("function", metavar="MODULE:FUNCTION", help="a function that returns your LightningModule and its data")
-    add("--algorithms", type=lambda text: text.split(","), help="presets besides ddp (default: lean,slowmo,qprsgd)")
+    add("--algorithms", type=lambda text: text.split(","), help="besides ddp (default: quantized,lean,slowmo,qprsgd)")
     add("--monitor", help="a metric that the module logs in validation (default: val_loss)")
     add("--mode", choices=("min", "max"), help="whether lower or higher values are better (default: min)")
     add("--steps", type=quantities.count, help="optimizer steps per run (default: 500)")

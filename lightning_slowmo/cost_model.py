@@ -20,6 +20,7 @@ EXCHANGES: dict[str, Callable[[int], tuple[float, float]]] = {
 ROWS = {
     "ddp": (1, "all-reduce", 4.0, 0.0),
     "allreduce": (1, "all-reduce", 4.0, 0.0),
+    "quantized": (1, "two-shot", 0.531, 0.0),
     "local_sgd": (12, "all-reduce", 4.0, 0.0),
     "slowmo": (12, "all-reduce", 4.0, 2.0),
     "bmuf": (50, "all-reduce", 4.0, 2.0),
@@ -54,6 +55,7 @@ KEPT = {name: row[3] for name, row in ROWS.items()}
 
 COMPUTATION = {
     "allreduce": (2.2, 5, 11),
+    "quantized": (3.0, 4, 59),
     "local_sgd": (8.8, 9, 11),
     "lean": (8.0, 25, 91),
     "lean_auto": (8.7, 28, 89),
@@ -87,13 +89,22 @@ a period."""
 GPU_BYTES_PER_SECOND = 1e12
 """The memory bandwidth for which a GPU's cost is estimated."""
 
-PEAK = {"ddp": 5.0, "slowmo": 7.6, "lean": 9.7}
+PEAK = {"ddp": 5.0, "quantized": 5.2, "slowmo": 7.6, "lean": 9.7}
 """A GPU's peak over a whole run in copies of the parameters, from ``benchmarks.memory``: float32, Adam, two workers."""
 
-HIDDEN = {"ddp": 0.6, "lean": 2.0, "lean_auto": 2.0, "osgp": 1.0, "slowmo_osgp": 1.0, "dpsgd": 1.0, "slowmo_dpsgd": 1.0}
-"""Steps of computation that overlap with communication; for DDP, the backward pass's fraction of a step."""
+HIDDEN = {
+    "ddp": 0.6,
+    "quantized": 0.55,
+    "lean": 2.0,
+    "lean_auto": 2.0,
+    "osgp": 1.0,
+    "slowmo_osgp": 1.0,
+    "dpsgd": 1.0,
+    "slowmo_dpsgd": 1.0,
+}
+"""Steps of computation that overlap with communication; for DDP and its hook, the backward pass's part of a step."""
 
-IN_BACKGROUND = [name for name in HIDDEN if name != "ddp"]
+IN_BACKGROUND = [name for name in HIDDEN if name not in ("ddp", "quantized")]
 """The presets whose messages a background thread sends over gloo, also where the others use NCCL."""
 
 PARTS = {"lean": 12}
@@ -103,7 +114,10 @@ AT_FIRST = {"lean": (6, 1200)}
 """Initial period, and the step at which the period of the table is reached."""
 
 RECOMMENDED = "lean"
-"""The preset to try first; :doc:`choosing` says why."""
+"""The preset with local steps to try first; :doc:`choosing` says why."""
+
+BY_ACCURACY = "ddp", "quantized", RECOMMENDED
+"""The strategies that ``slowmo-plan`` chooses from, the most accurate first."""
 
 INITIAL_WINDOW, LARGEST_WINDOW = 14_480, 2 * 2**20
 """The bytes in flight on a connection: after a pause, when TCP restarts its slow start, and at most."""
@@ -140,6 +154,11 @@ def hidden_by_ddp(params: float) -> float:
     return HIDDEN["ddp"] * max(0.0, 1 - DDP_BUCKET / (4 * params))
 
 
+def hook_buckets(params: float) -> float:
+    """Return the buckets that ``quantized`` all-reduces one after another on a GPU."""
+    return -(-params // min(max(params / 32, 2**20), 2**22))
+
+
 def seconds(
     step: float,
     sent: float,
@@ -151,6 +170,8 @@ def seconds(
     bandwidth: float,
     latency: float,
     fragments: float | None = None,
+    *,
+    waves: float | None = None,
 ) -> float:
     """Estimate the step time in seconds, with gloo and Linux's default TCP settings.
 
@@ -165,8 +186,9 @@ def seconds(
         bandwidth: bandwidth of each worker's link, in bits per second.
         latency: round-trip time, in seconds.
         fragments: the number of fragments of a streamed algorithm, which does not wait for control messages.
+        waves: the parts of an exchange that follow one another; by default, two of the engine's buckets are one part.
     """
-    waves = -(-params // (fragments or 1) // 2**23)  # two buckets of 2**22 elements are in flight at a time
+    waves = waves or -(-params // (fragments or 1) // 2**23)
     connections = max(1, workers - 1) if messages == 2 else 1  # a two-shot all-reduce sends to all workers at once
     per_connection, sending = sent * every / connections, 8 * sent / bandwidth
     exchange = max(every * sending + waves * messages * latency, per_connection / LARGEST_WINDOW * latency)
@@ -215,5 +237,7 @@ def plan(
         sent = (counted or {}).get(name, payloads * payload * params / every)
         fragments = every / between if name.startswith("lean") else None
         computing = step + cost.per_step(params, every, between)
-        rows[name] = {"step": seconds(computing, sent, messages, between, hidden, *link, fragments), "sent": sent}
+        waves = hook_buckets(params) if name == "quantized" else None
+        estimate = seconds(computing, sent, messages, between, hidden, *link, fragments, waves=waves)
+        rows[name] = {"step": estimate, "sent": sent}
     return dict(sorted(rows.items(), key=lambda row: row[1]["step"]))

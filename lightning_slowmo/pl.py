@@ -5,7 +5,8 @@ from typing import ClassVar
 import pytorch_lightning
 from pytorch_lightning import strategies
 
-from lightning_slowmo.presets import PRESETS, register
+from lightning_slowmo.presets import SIMULATED, register
+from lightning_slowmo.strategies.quantized import QuantizedMixin, register_quantized
 from lightning_slowmo.strategies.sharded import SHARDED_PRESETS, ShardedMixin
 from lightning_slowmo.strategies.simulated import SimulatedMixin
 from lightning_slowmo.strategies.trainer import SlowMoMixin
@@ -13,6 +14,12 @@ from lightning_slowmo.strategies.trainer import SlowMoMixin
 
 class SlowMoStrategy(SlowMoMixin, strategies.DDPStrategy):  # type: ignore[misc]  # noqa: D101
     __doc__ = SlowMoMixin.__doc__
+
+    package: ClassVar = pytorch_lightning
+
+
+class QuantizedStrategy(QuantizedMixin, strategies.DDPStrategy):  # type: ignore[misc]  # noqa: D101
+    __doc__ = QuantizedMixin.__doc__
 
     package: ClassVar = pytorch_lightning
 
@@ -30,7 +37,8 @@ class SlowMoModelParallelStrategy(ShardedMixin, strategies.ModelParallelStrategy
 
 
 register(strategies.StrategyRegistry, SlowMoStrategy)
-for _name in PRESETS:
+register_quantized(strategies.StrategyRegistry, QuantizedStrategy)
+for _name in SIMULATED:
     strategies.StrategyRegistry.register(f"{_name}_simulated", SimulatedStrategy, override=True, algorithm=_name)
 for _name in SHARDED_PRESETS:
     strategies.StrategyRegistry.register(f"{_name}_fsdp", SlowMoModelParallelStrategy, override=True, algorithm=_name)

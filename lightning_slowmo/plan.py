@@ -18,7 +18,19 @@ from statistics import fmean
 from typing import Any, Literal
 
 from lightning_slowmo.compat import flags
-from lightning_slowmo.cost_model import FREE, IN_BACKGROUND, KEPT, PEAK, RECOMMENDED, Cost, costs_on, plan, seconds
+from lightning_slowmo.cost_model import (
+    BY_ACCURACY,
+    FREE,
+    IN_BACKGROUND,
+    KEPT,
+    PEAK,
+    RECOMMENDED,
+    Cost,
+    costs_on,
+    hook_buckets,
+    plan,
+    seconds,
+)
 from lightning_slowmo.quantities import bandwidth, count, duration, latency
 
 globals().update(flags.EARLIER_NAMES)
@@ -37,14 +49,23 @@ NEED_WHOLE_TENSORS = "iso_loco", "choco_sgd", "sparq_sgd", "squarm_sgd", "apmsqu
 
 
 def advise(rows: dict[str, dict[str, float]]) -> tuple[str, str]:
-    """Return the recommended preset and the reason."""
-    best = rows[RECOMMENDED]["step"]
-    if rows["ddp"]["step"] < best:
-        return "ddp", f"Stay with DDP: it is faster than {RECOMMENDED}, whose syncs compute more than they save."
-    if rows["ddp"]["step"] < 1.1 * best:
-        return "ddp", f"Stay with DDP: {RECOMMENDED} would save less than a tenth of the time."
-    faster = " Faster presets were less accurate." if min(row["step"] for row in rows.values()) < 0.99 * best else ""
-    return RECOMMENDED, f"Use {RECOMMENDED}, at DDP's learning rate.{faster}"
+    """Return the most accurate of ``ddp``, ``quantized`` and ``lean`` within a tenth of their fastest, and why."""
+    steps = {name: rows[name]["step"] for name in BY_ACCURACY if name in rows}
+    fastest = min(steps, key=steps.__getitem__)
+    name = next(name for name, step in steps.items() if step <= 1.1 * steps[fastest])
+    if name == fastest == "ddp":
+        return name, f"Stay with DDP: it is faster than {RECOMMENDED}, whose syncs compute more than they save."
+    if name == "ddp":
+        return name, f"Stay with DDP: {fastest} would save less than a tenth of the time."
+    if name == "quantized":
+        return name, f"Use quantized, with DDP's settings: {RECOMMENDED} would save less than a tenth of the time."
+    text = f"Use {name}, at DDP's learning rate."
+    if "quantized" in steps:
+        slower = steps["quantized"] / steps[name]
+        text += f" quantized ends closer to DDP's result, and takes {slower:.1f} times as long."
+    elif min(row["step"] for row in rows.values()) < 0.99 * steps[name]:
+        text += " Faster presets were less accurate."
+    return name, text
 
 
 def written(text: str) -> Any:
@@ -125,6 +146,7 @@ def plan_of(
     cost: Cost = FREE,
 ) -> dict[str, float]:
     """Return the estimate of :func:`plan` for any configuration, with its state in float32 copies of the model."""
+    from lightning_slowmo.algorithms.quantized import Quantized
     from lightning_slowmo.runtime.schedules import fragment_count, with_constant_period
 
     algorithm = with_constant_period(algorithm, at_first)
@@ -137,8 +159,9 @@ def plan_of(
     if getattr(algorithm, "streamed", False):
         between, fragments, _ = algorithm.schedule().stage(0, 0)
     computing = step + (cost if workers > 1 else FREE).per_step(params, every, between)
+    waves = hook_buckets(params) if isinstance(algorithm, Quantized) else None
     return {
-        "step": seconds(computing, sent, messages, between, algorithm.overlap_steps, *link, fragments),
+        "step": seconds(computing, sent, messages, between, algorithm.overlap_steps, *link, fragments, waves=waves),
         "sent": sent,
         "kept": kept,
     }
@@ -146,15 +169,15 @@ def plan_of(
 
 def cost_of(algorithm: Any, device: Literal["cpu", "gpu"]) -> Cost:
     """Return the cost of any configuration: that of the preset which is most like it."""
-    from lightning_slowmo.presets import PRESETS
+    from lightning_slowmo.presets import SIMULATED
 
     def kind(each: Any) -> tuple[type, ...]:
         return type(each), type(getattr(each, "base", None)), type(getattr(each, "compressor", None))
 
     def likeness(name: str) -> tuple[bool, ...]:
-        return PRESETS[name] == algorithm, *map(operator.is_, kind(PRESETS[name]), kind(algorithm))
+        return SIMULATED[name] == algorithm, *map(operator.is_, kind(SIMULATED[name]), kind(algorithm))
 
-    return costs_on(device)[max(PRESETS, key=likeness)]
+    return costs_on(device)[max(SIMULATED, key=likeness)]
 
 
 def own_device(wanted: str | None) -> str:
@@ -244,7 +267,9 @@ def find_costs(given: argparse.Namespace, shown: Sequence[str]) -> tuple[dict[st
     if given.measure:
         device = own_device(given.device)
         costs = costs_on("cpu" if device == "cpu" else "gpu") | measure_costs(shown, device)
-        return costs, f"measured on {device}" + (" for ddp, slowmo and lean" if given.json and not given.all else "")
+        return costs, f"measured on {device}" + (
+            " for ddp, quantized, slowmo and lean" if given.json and not given.all else ""
+        )
     kind: Literal["cpu", "gpu"] = given.device or "gpu"
     return costs_on(kind) | {own: cost_of(written(own), kind) for own in given.algorithm}, SOURCES[kind]
 
@@ -265,12 +290,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
         each | {"params": given.params / given.shards, "bandwidth": each["bandwidth"] / given.shards}
         for each in (inputs, inputs | given.background)
     )
-    shown = [*(KEPT if given.all else ["ddp", "slowmo", RECOMMENDED]), *given.algorithm]
+    shown = [*(KEPT if given.all else ["ddp", "quantized", "slowmo", RECOMMENDED]), *given.algorithm]
     costs, source = find_costs(given, shown)
     rows = plan_over_both_links(of_process, in_background, sync_every=given.sync_every, costs=costs)
     first = plan_over_both_links(of_process, in_background, sync_every=given.sync_every, at_first=True, costs=costs)
     if given.shards > 1:
-        rows = {row: found for row, found in rows.items() if row not in NEED_WHOLE_TENSORS}
+        rows = {row: found for row, found in rows.items() if row not in (*NEED_WHOLE_TENSORS, "quantized")}
     name, text = advise(rows)
     strategy = f'"{name}"'
     if given.shards > 1 and name == "ddp":
@@ -283,7 +308,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         text += " With this many workers, also try half the rate."
     kept = dict(KEPT)  # by the row's name
     for own in given.algorithm:
-        path = in_background if written(own).overlap_steps else of_process
+        path = in_background if written(own).overlap_steps >= 1 else of_process
         rows[own] = plan_of(written(own), **path, cost=costs[own])
         first[own] = plan_of(written(own), **path, at_first=True, cost=costs[own])
         kept[own] = max(rows[own]["kept"], first[own]["kept"])
@@ -298,7 +323,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         return
     times = f"{'ms/step':>10}{'at start':>10}{'speed-up':>10}"
     print(f"{'':14}{times}{'MB sent/step':>16}{'state, GB':>10}{'peak, GB':>10}")
-    for row in rows if given.all else shown:
+    for row in rows if given.all else [row for row in shown if row in rows]:
         step, sent, begins, more = (rows[row][column] for column in ("step", "sent", "first", "kept"))
         numbers = f"{1e3 * step:10.0f}{1e3 * begins:10.0f}{rows['ddp']['step'] / step:10.1f}{sent / 1e6:16.2f}"
         if len(row) > 13:

@@ -21,6 +21,7 @@ from lightning_slowmo.algorithms.lean import Lean
 from lightning_slowmo.algorithms.local_sgd import LocalSGD
 from lightning_slowmo.algorithms.noloco import NoLoCo
 from lightning_slowmo.algorithms.qprsgd import QPRSGD
+from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.algorithms.sensed_sgd import SensedSGD
 from lightning_slowmo.algorithms.sketched_sgd import SketchedSGD
 from lightning_slowmo.algorithms.slowmo import SlowMo
@@ -64,6 +65,9 @@ PRESETS: dict[str, Algorithm] = {
 }
 """The algorithm configuration behind each name in ``Trainer(strategy="...")``."""
 
+SIMULATED: dict[str, Algorithm] = PRESETS | {"quantized": Quantized()}
+"""The names that simulated workers take. ``quantized`` is no preset of the engine: processes run it within DDP."""
+
 LAUNCHERS = {"": "popen", "_spawn": "spawn", "_fork": "fork", "_notebook": "fork"}
 """Suffixes of the registered names, and the start method of each, as for ``ddp``."""
 
@@ -85,13 +89,14 @@ def configuration(algorithm: Algorithm | str) -> Algorithm:
     if isinstance(algorithm, type) and issubclass(algorithm, Algorithm):
         raise ValueError(f"algorithm must be a configuration, not a class: write {algorithm.__name__}().")
     name = algorithm.lower() if isinstance(algorithm, str) else algorithm  # Trainer ignores case, too
-    if not isinstance(name, str) or name not in PRESETS:
-        hint = f" Did you mean {nearest(name, PRESETS)!r}?" if nearest(name, PRESETS) else ""
+    known = SIMULATED | PRESETS  # a user may have added a preset
+    if not isinstance(name, str) or name not in known:
+        hint = f" Did you mean {nearest(name, known)!r}?" if nearest(name, known) else ""
         raise ValueError(
             f"Unknown algorithm {algorithm!r}.{hint} Give a configuration such as SlowMo(), or one of these names: "
-            f"{', '.join(PRESETS)}."
+            f"{', '.join(known)}."
         )
-    return PRESETS[name]
+    return known[name]
 
 
 def with_settings(caller: str, algorithm: Algorithm | str, given: dict[str, Any], *consumers: Any) -> Algorithm:
@@ -160,6 +165,10 @@ class Names(list[str]):
             return known
         kind, suggestion = wanted if isinstance(wanted, type) else type(wanted), nearest(wanted, self)
         expression = f"{kind.__name__}()" if isinstance(wanted, type) else repr(wanted)
+        if isinstance(wanted, Quantized):
+            own = "QuantizedFabricStrategy" if "Fabric" in self.strategy.__name__ else "QuantizedStrategy"
+            arguments = expression.removeprefix(kind.__name__)
+            raise ValueError(f"This configuration is for simulated workers: use strategy={own}{arguments}.")
         if issubclass(kind, Algorithm):
             raise ValueError(f"A configuration goes into a strategy: strategy={self.strategy.__name__}({expression}).")
         if isinstance(wanted, type):
@@ -167,7 +176,7 @@ class Names(list[str]):
         if kind.__name__ in (self.strategy.__name__, "SlowMoStrategy", "SlowMoFabricStrategy"):
             module = "lightning_slowmo.pl" if self.strategy.__module__.endswith(".pl") else "lightning_slowmo"
             raise ValueError(f"{kind.__name__} is for another loop. Here, use {module}.{self.strategy.__name__}.")
-        if suggestion and suggestion.startswith(tuple(PRESETS)):
+        if suggestion and suggestion.startswith(tuple(SIMULATED)):
             raise ValueError(f"Unknown strategy {wanted!r}. Did you mean {suggestion!r}?")
         return False
 

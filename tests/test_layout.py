@@ -90,7 +90,7 @@ def test_every_part_of_the_recipes_has_a_layer():
 
 
 def test_each_file_or_package_in_algorithms_defines_an_algorithm():
-    defining = {type(preset).__module__.split(".")[2] for preset in lightning_slowmo.PRESETS.values()}
+    defining = {type(preset).__module__.split(".")[2] for preset in lightning_slowmo.presets.SIMULATED.values()}
     assert {module.name for module in pkgutil.iter_modules(lightning_slowmo.algorithms.__path__)} == defining
 
 

@@ -27,19 +27,20 @@ from lightning_slowmo.cost_model import (
     costs_on,
     plan,
 )
-from lightning_slowmo.plan import cost_of, find_costs, main, plan_of, written
+from lightning_slowmo.plan import advise, cost_of, find_costs, main, plan_of, written
+from lightning_slowmo.presets import SIMULATED
 from lightning_slowmo.runtime.schedules import fragment_count
 from lightning_slowmo.strategies.sharded import _supports_shards
 
-QUICK = ("slowmo", "iso_loco", "lean", "qprsgd", "sparse_loco", "apmsqueeze")
+QUICK = ("quantized", "slowmo", "iso_loco", "lean", "qprsgd", "sparse_loco", "apmsqueeze")
 """What `make test` counts; `make faults` counts all."""
 
 COMMAND = ["--params", "25.6M", "--step-ms", "170", "--workers", "32", "--bandwidth", "1gbit"]
 
 
 def test_the_cost_table_agrees_with_the_presets():
-    assert COMPUTATION.keys() == PRESETS.keys()
-    for name, algorithm in PRESETS.items():
+    assert COMPUTATION.keys() == SIMULATED.keys()
+    for name, algorithm in SIMULATED.items():
         assert EXCHANGES[TRAFFIC[name][1]](8) == algorithm.messages(8), name
         assert HIDDEN.get(name, 0) == algorithm.overlap_steps, name
         periods = getattr(algorithm, "sync_every", None)
@@ -75,10 +76,10 @@ def count_control_messages(workers: Workers) -> list[int]:
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[] if name in QUICK else pytest.mark.slow) for name in PRESETS]
+    "name", [pytest.param(name, marks=[] if name in QUICK else pytest.mark.slow) for name in SIMULATED]
 )
 def test_workers_send_what_is_planned(name):
-    algorithm, every = PRESETS[name], TRAFFIC[name][0]
+    algorithm, every = SIMULATED[name], TRAFFIC[name][0]
     if every >= 12:
         algorithm, every = replace(algorithm, sync_every=2), 2
     if name == "apmsqueeze":
@@ -111,7 +112,7 @@ def test_a_configuration_is_planned_as_its_preset(name):
     link = {"params": 2**18, "step": 0.1, "workers": 4, "bandwidth": 1e9, "latency": 0}
     kept = []
     for at_first in (False, True):
-        own = plan_of(PRESETS[name], **link, at_first=at_first, cost=cost_of(PRESETS[name], "cpu"))
+        own = plan_of(SIMULATED[name], **link, at_first=at_first, cost=cost_of(SIMULATED[name], "cpu"))
         table = plan(**link, at_first=at_first, costs=costs_on("cpu"))[name]
         assert own["step"] == pytest.approx(table["step"], rel=0.02)
         assert own["sent"] == pytest.approx(table["sent"], rel=0.1, abs=600)
@@ -145,7 +146,7 @@ def test_the_plan_mentions_memory_only_if_it_is_large(capsys):
     main([*COMMAND, "--params", "7B", "--algorithm", "DiLoCo(24, overlap=1)"])
     printed = capsys.readouterr().out
     assert "lean keeps 79 GB" in printed
-    assert [line.split()[-1] for line in printed.splitlines()[1:4]] == ["140", "213", "272"]  # the peaks
+    assert [line.split()[-1] for line in printed.splitlines()[1:5]] == ["140", "146", "213", "272"]  # the peaks
     assert "DiLoCo(24, overlap=1)" in printed
 
 
@@ -170,10 +171,14 @@ def test_a_step_computes_its_share_of_the_syncs_even_if_they_overlap():
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[] if name in ("slowmo", "qprsgd") else pytest.mark.slow) for name in PRESETS]
+    "name",
+    [
+        pytest.param(name, marks=[] if name in ("slowmo", "qprsgd", "quantized") else pytest.mark.slow)
+        for name in SIMULATED
+    ],
 )
 def test_the_table_has_the_passes_of_the_plain_kernels(name):
-    assert COMPUTATION[name][2] == pytest.approx(passes(PRESETS[name]), rel=0.1)
+    assert COMPUTATION[name][2] == pytest.approx(passes(SIMULATED[name]), rel=0.1)
 
 
 @pytest.mark.parametrize(
@@ -181,6 +186,7 @@ def test_the_table_has_the_passes_of_the_plain_kernels(name):
     [
         ("Lean(12)", "lean"),
         ("SlowMo(Gossip(), 24)", "slowmo_sgp"),
+        ("Quantized(8)", "quantized"),
         ("QPRSGD(3)", "qprsgd"),
         ("LocalSGD(2)", "local_sgd"),
     ],
@@ -229,22 +235,38 @@ def test_the_command_needs_no_torch_and_leaves_the_exports_available():
     subprocess.run([sys.executable, "-c", f"{code}; from lightning_slowmo import SlowMo", *COMMAND], check=True)
 
 
-def test_the_command_prints_three_rows(capsys):
+def test_the_command_prints_four_rows(capsys):
     main(COMMAND)
     printed = capsys.readouterr().out
-    names = [line.split()[0] for line in printed.splitlines()[1:4]]
-    assert names == ["ddp", "slowmo", "lean"]
+    names = [line.split()[0] for line in printed.splitlines()[1:5]]
+    assert names == ["ddp", "quantized", "slowmo", "lean"]
     assert "estimated for a GPU" in printed
     assert printed.endswith('\n    Trainer(strategy="lean")\n')
 
 
-@pytest.mark.parametrize(("bandwidth", "name"), [("10000gbit", "ddp"), ("1gbit", "lean")])
+@pytest.mark.parametrize(
+    ("bandwidth", "name"), [("10000gbit", "ddp"), ("100gbit", "ddp"), ("5gbit", "quantized"), ("1gbit", "lean")]
+)
 def test_the_advice_depends_on_the_link_and_is_valid_code(bandwidth, name, capsys):
     main([*COMMAND, "--bandwidth", bandwidth, "--json"])
     printed = json.loads(capsys.readouterr().out)
     assert (printed["recommended"], printed["strategy"]) == (name, f'"{name}"')
-    assert set(printed["predicted"]) == {"ddp", *PRESETS}
+    assert set(printed["predicted"]) == {"ddp", *SIMULATED}
     assert printed["inputs"]["params"] == 25.6e6
+
+
+@pytest.mark.parametrize(
+    ("steps", "name"),
+    [
+        ((1.09, 1.0, 1.0), "ddp"),
+        ((1.11, 1.0, 1.05), "quantized"),
+        ((2, 1.09, 1.0), "quantized"),
+        ((2, 1.11, 1), "lean"),
+    ],
+)
+def test_the_most_accurate_strategy_within_a_tenth_of_the_fastest_is_recommended(steps, name):
+    rows = {row: {"step": step} for row, step in zip(("ddp", "quantized", "lean"), steps, strict=True)}
+    assert advise(rows | {"squarm_sgd": {"step": 0.5}})[0] == name
 
 
 def test_numbers_may_have_decimal_commas_and_thousands_separators(capsys):

@@ -39,6 +39,7 @@ from lightning_slowmo import (
     LocalSGD,
     NoLoCo,
     PostLocal,
+    Quantized,
     Ramp,
     SensedSGD,
     SketchedSGD,
@@ -222,6 +223,8 @@ FEW: dict[str, Make] = {
     "ddp": _of(AllReduce()),
     "lean": _of(PRESETS["lean"]),
     "lean, every 2": _of(replace(PRESETS["lean"], sync_every=2)),
+    "quantized": _of(Quantized()),
+    "quantized, 8 bits": _of(Quantized(8)),
     "slowmo": _of(PRESETS["slowmo"]),
     "ddp, PowerSGD": _of(PowerSGD(2)),
 }
@@ -317,6 +320,7 @@ TABLES = {
     ),
     **TEN,
     **LONG,
+    "images_sorted": replace(TEN["images_adamw"], training=Training(10, 8, 600, 30, sorted_shards=10)),
     "distilgpt2": of_minutes(DistilGPT2, "AdamW", 5e-5, Training(4, 4, 96, 5), "text"),
 }
 """All tables by task name."""

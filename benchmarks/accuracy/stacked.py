@@ -32,12 +32,15 @@ class Training:
         batch: batch size per worker.
         steps: number of optimizer steps.
         warmup: number of learning-rate warm-up steps, which a cosine decay to 0 follows.
+        sorted_shards: above 1, the examples are sorted by class and cut into this many shards, which contribute equally
+            to each step. With as many workers, each trains on one shard.
     """
 
     workers: int = 8
     batch: int = 8
     steps: int = 240
     warmup: int = 12
+    sorted_shards: int = 1
 
 
 class Outcome(NamedTuple):
@@ -90,6 +93,9 @@ def train(
     learn, rating = problem.data(held_out)
     count = len(learn[0])
     order = torch.randperm(count, generator=torch.Generator().manual_seed(1000 + seed))
+    if training.sorted_shards > 1:
+        order = order[learn[1][order].argsort(stable=True)]
+    shards = order[: count - count % training.sorted_shards].view(training.sorted_shards, -1)
     stacked = [value.repeat(training.workers, *[1] * value.dim()).requires_grad_() for value in problem.initial(seed)]
     models = [[nn.Parameter(value.detach()[i]) for value in stacked] for i in range(training.workers)]
     optimizers = [inner(model, rate) for model in models]
@@ -98,7 +104,7 @@ def train(
     workers = Workers.simulated(training.workers)
     engines = together(workers, lambda own: Engine(algorithm, optimizers[own.rank], own, modules[own.rank]))
     steps, warmup = training.steps // accumulate, training.warmup // accumulate
-    step_examples = training.workers * training.batch * accumulate
+    of_shard = training.workers * training.batch * accumulate // len(shards)
     for engine in engines:
         engine._set_steps_left(steps)  # as a Trainer does; APMSqueeze's warm-up depends on it
 
@@ -111,7 +117,7 @@ def train(
 
     sent = [own.sent for own in workers]
     for step in range(steps):
-        chosen = order[torch.arange(step * step_examples, (step + 1) * step_examples) % count]
+        chosen = shards[:, torch.arange(step * of_shard, (step + 1) * of_shard) % shards.shape[1]].flatten()
         examples = tuple(each[chosen].view(training.workers, -1, *each.shape[1:]) for each in learn)
         loss = problem.loss(stacked, examples)
         gradients = [each.contiguous() for each in torch.autograd.grad(loss, stacked)]  # fused optimizers assume it

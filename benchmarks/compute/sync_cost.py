@@ -19,7 +19,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from tqdm import tqdm
 
-from lightning_slowmo import PRESETS, Algorithm
+from lightning_slowmo import Algorithm
+from lightning_slowmo.presets import SIMULATED
 from lightning_slowmo.runtime.kernels import SWITCH
 from lightning_slowmo.sync_cost import WORKERS, Trial, measure_cost
 
@@ -61,11 +62,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--strategies", nargs="+", choices=PRESETS, default=[*PRESETS], metavar="PRESET")
+    parser.add_argument("--strategies", nargs="+", choices=SIMULATED, default=[*SIMULATED], metavar="PRESET")
     names = parser.parse_args(arguments).strategies
     torch.set_num_threads(1)
     for name in tqdm(names, unit="preset"):
-        cost, count = measure_cost(PRESETS[name], "cpu"), passes(PRESETS[name])
+        cost, count = measure_cost(SIMULATED[name], "cpu"), passes(SIMULATED[name])
         tqdm.write(f'    "{name}": ({1e3 * cost.per_sync:.1f}, {1e9 * cost.per_parameter:.0f}, {count:.0f}),')
 
 

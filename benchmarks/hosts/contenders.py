@@ -9,11 +9,22 @@ from typing import Any
 
 from lightning.pytorch import Callback
 from lightning.pytorch.strategies import DDPStrategy
+from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook, fp16_compress_hook
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 
 from benchmarks.hosts import torchft_peer
-from lightning_slowmo import PRESETS, Algorithm, APMSqueeze, LocalSGD, SensedSGD, SketchedSGD, SlowMo, SlowMoStrategy
+from lightning_slowmo import (
+    PRESETS,
+    Algorithm,
+    APMSqueeze,
+    LocalSGD,
+    QuantizedStrategy,
+    SensedSGD,
+    SketchedSGD,
+    SlowMo,
+    SlowMoStrategy,
+)
 from lightning_slowmo.plan import written
 from lightning_slowmo.runtime.schedules import Schedule, with_constant_period
 
@@ -112,6 +123,9 @@ def rows(sync_every: int = 12, warmup: int = 2) -> dict[str, Row]:
         "ddp_powersgd": Row(partial(powersgd, 1)),
         "ddp_powersgd_rank_2": Row(partial(powersgd, 2)),
         "ddp_powersgd_rank_4": Row(partial(powersgd, 4)),
+        "ddp_noop": Row(partial(HookedDDP, lambda: (None, noop_hook))),  # DDP's own work, the floor of any hook
+        "quantized": Row(QuantizedStrategy),
+        "quantized_8_bits": Row(partial(QuantizedStrategy, 8)),
         **{name: ours(algorithm, sync_every, warmup) for name, algorithm in PRESETS.items()},
         "lean_at_first": ours(with_constant_period(PRESETS["lean"], first=True), sync_every),
         "lean_in_stages": Row(lambda: SlowMoStrategy("lean"), 24),

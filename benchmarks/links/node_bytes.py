@@ -2,15 +2,15 @@
 
     sudo python -m benchmarks.links.node_bytes --processes 1 2 4
 
-Two emulated hosts train a network of a million parameters with ``processes_per_worker="all"``. The counts are of a
-whole fit of 48 steps, with its initial broadcast and its final average.
+Two emulated hosts train a network of a million parameters, the presets with ``processes_per_worker="all"``. The
+counts are of a whole fit of 48 steps, with its initial broadcast and its final average.
 """
 
 from __future__ import annotations
 
 import argparse
 from collections.abc import Sequence
-from functools import partial
+from math import isnan, nan
 
 import torch
 from lightning.pytorch.demos.boring_classes import BoringModel
@@ -23,6 +23,9 @@ from lightning_slowmo import SlowMoStrategy
 
 HOSTS, STEPS = 2, 48
 
+OF_DDP = "ddp", "quantized"
+"""The strategies that need no setting for nodes of several processes."""
+
 
 def train(hosts: Hosts, rank: int, strategies: Sequence[str]) -> list[tuple[int, int]]:
     """Return for each strategy the bytes that this process's host has sent, and those that the package reports."""
@@ -31,10 +34,10 @@ def train(hosts: Hosts, rank: int, strategies: Sequence[str]) -> list[tuple[int,
         torch.manual_seed(rank)
         module, before = BoringModel(), interface_bytes()[0]
         module.layer = torch.nn.Sequential(torch.nn.Linear(32, 1024), torch.nn.Linear(1024, 1024))
-        row = Row(partial(SlowMoStrategy, name, processes_per_worker="all"))
+        row = Row(lambda name=name: name if name in OF_DDP else SlowMoStrategy(name, processes_per_worker="all"))
         strategy = hosts.fit(module, loader_of(torch.randn(STEPS, 1, 32)), row, STEPS).strategy
         strategy.barrier()
-        counts.append((interface_bytes()[0] - before, strategy.report.bytes_sent))
+        counts.append((interface_bytes()[0] - before, nan if name == "ddp" else strategy.report.bytes_sent))
     return counts
 
 
@@ -52,12 +55,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Print one row per number of processes and strategy."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--processes", nargs="+", type=int, default=[1, 2, 4], help="processes per node")
-    parser.add_argument("--strategies", nargs="+", default=["slowmo", "lean"])
+    parser.add_argument("--strategies", nargs="+", default=[*OF_DDP, "slowmo", "lean"])
     given = parser.parse_args(arguments)
     with printed_table(["strategy"], ["processes per node", "interface, MB", "reported, MB"]) as print_row:
         for processes in given.processes:
             for name, (sent, reported) in zip(given.strategies, measure(processes, given.strategies), strict=True):
-                print_row(name, processes, f"{sent / 1e6:.2f}", f"{reported / 1e6:.2f}")
+                print_row(name, processes, f"{sent / 1e6:.2f}", "" if isnan(reported) else f"{reported / 1e6:.2f}")
 
 
 if __name__ == "__main__":

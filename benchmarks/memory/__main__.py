@@ -24,7 +24,10 @@ from benchmarks.memory.life import PHASES, Setting, measure
 from benchmarks.printed_table import printed_table
 
 MODELS = "float32", "bf16-true", "lora"
-STRATEGIES = {"cpu": ("ddp", "slowmo", "lean"), "gpu": ("ddp", "slowmo", "lean", "slowmo+offload", "lean+offload")}
+STRATEGIES = {
+    "cpu": ("ddp", "quantized", "slowmo", "lean"),
+    "gpu": ("ddp", "quantized", "slowmo", "lean", "slowmo+offload", "lean+offload"),
+}
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -18,7 +18,7 @@ from benchmarks.emulated_gpu.device import CARD, PretendAccelerator
 from benchmarks.hosts import processes
 from benchmarks.memory.meters import DeviceMeter, ProcessMeter
 from benchmarks.memory.models import QLoRA, Shapes
-from benchmarks.memory.stand_ins import InHostMemory, OneRankOfDDP, OneWorker
+from benchmarks.memory.stand_ins import InHostMemory, OneRankOfDDP, OneRankOfQuantized, OneWorker
 from lightning_slowmo import SlowMoStrategy
 from lightning_slowmo.communication.checksums import checksums
 from lightning_slowmo.presets import configuration
@@ -52,6 +52,8 @@ class Setting:
         device = CARD if self.device == "gpu" else torch.device("cpu")
         if name == "ddp":
             return name if self.has_real_peers else OneRankOfDDP(device)
+        if name == "quantized":
+            return name if self.has_real_peers else OneRankOfQuantized(device, self.workers)
         algorithm: Any = configuration(name)
         if isinstance(period := getattr(algorithm, "sync_every", None), int):
             algorithm = replace(algorithm, sync_every=min(period, LONGEST_PERIOD))

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +16,10 @@ from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
 from benchmarks.compute.launches import SilentWorkers
+from lightning_slowmo.algorithms.quantized import Quantized, QuantizedAllReduce
+from lightning_slowmo.communication.transfer import side_stream
 from lightning_slowmo.strategies.base import EngineStrategy
+from lightning_slowmo.strategies.quantized_hook import cut, piece_numel
 
 
 class AmongStandIns(SilentWorkers):
@@ -56,6 +61,34 @@ class OneRankOfDDP(SingleDeviceStrategy):
     def teardown(self) -> None:
         super().teardown()
         self.buckets = []
+
+
+class OneRankOfQuantized(OneRankOfDDP):
+    """DDP's buckets, and the quantized all-reduce of each on a side stream, for one of ``size`` workers."""
+
+    def __init__(self, device: torch.device, size: int) -> None:
+        super().__init__(device)
+        self.size = size
+
+    def post_backward(self, closure_loss: Tensor) -> None:
+        parameters = [p for p in self.model.parameters() if p.requires_grad]
+        all_reduce, piece = QuantizedAllReduce(Quantized(), parameters), piece_numel(parameters)
+        words, on_gpu = all_reduce.draw(0, 0, self.root_device), self.root_device.type == "cuda"
+        with torch.cuda.stream(side_stream(self.root_device)) if on_gpu else nullcontext():
+            for p, bucket in zip(parameters, self.buckets, strict=True):
+                for spans in cut(all_reduce.spans([p]), piece):
+                    all_reduce.average(bucket.view(-1), spans, words, SilentPeers(1), SilentPeers(self.size))
+
+
+@dataclass
+class SilentPeers:
+    """The peers of the first process in a quantized all-reduce, which send zeros."""
+
+    size: int
+    rank: int = 0
+
+    def all_to_all(self, rows: Tensor) -> Tensor:
+        return rows.new_zeros(rows.shape)
 
 
 class InHostMemory(CheckpointIO):

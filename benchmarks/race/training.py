@@ -6,6 +6,7 @@ import math
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
@@ -20,14 +21,19 @@ from benchmarks.hosts.contenders import Row
 from benchmarks.hosts.network import Network, interface_bytes
 from benchmarks.hosts.training import Hosts, Learner, loader_of
 from benchmarks.trade_off import methods
-from benchmarks.trade_off.methods import ALONE, DEFAULT
+from benchmarks.trade_off.methods import ALONE, DEFAULT, Method
 from benchmarks.trade_off.tasks import HELD_OUT
+from lightning_slowmo import QuantizedStrategy, SlowMoStrategy
+from lightning_slowmo.colours import COLOURS
 from recipes.images.batches import Batch, Batches, CropAndFlip, TensorBatches
 from recipes.images.module import views
 from recipes.images.networks import small_cnn
 from recipes.training.schedules import cosine
 
-METHODS = {name: method for name, method in methods.METHODS.items() if name != "ddp, float16"}
+METHODS = methods.METHODS | {
+    "quantized": Method({DEFAULT: Row(QuantizedStrategy)}, COLOURS["quantized"]),
+    "lean, every 2": Method({DEFAULT: Row(partial(SlowMoStrategy, "lean", sync_every=2))}, "#7FCEB9"),
+}
 METHODS[ALONE] = replace(METHODS[ALONE], variants={DEFAULT: Row(SingleDeviceStrategy)})  # not even to validate
 
 WARM_UP = 1 / 6

@@ -10,6 +10,8 @@ import torch
 from torch import Tensor, nn
 from torchvision.models import resnet18
 
+from recipes.images.networks import small_cnn
+
 CONTEXT = 64
 """The tokens per sequence."""
 
@@ -36,6 +38,11 @@ class GPT(nn.Module):
         for layer in self.layers:
             x = layer(x, self.mask, is_causal=True)
         return self.head(self.norm(x))
+
+
+def medium_cnn() -> nn.Module:
+    """Return the network of the race."""
+    return small_cnn(10, 64, 3, "GELU", 0.2).to(memory_format=torch.channels_last)
 
 
 def random_text(vocabulary: int, samples: int) -> list[Tensor]:
@@ -71,5 +78,6 @@ MODELS = {
     "tiny_gpt": Model(partial(GPT, 80, 64, 2, tied=False), partial(random_text, 80), 8, 1, steps=96),
     "gpt_1m": Model(partial(GPT, 1600, 128, 4, tied=True), partial(random_text, 1600), 4, 1, steps=24),
     "gpt_10m": Model(partial(GPT, 8000, 320, 6, tied=True), partial(random_text, 8000), 4, 1, steps=4),
+    "medium_cnn": Model(medium_cnn, random_images, 128, 2, steps=12),
     "resnet18": Model(partial(resnet18, num_classes=10), random_images, 32, 2, steps=4),
 }

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from itertools import chain
 
 import torch
 from torch import Tensor
@@ -45,17 +46,24 @@ def finiteness(gradients: Sequence[Tensor]) -> float:
     return 0.0 if wait_for(launch_finite_check(gradients)) else math.inf
 
 
-def average_gradients(workers: Workers, optimizer: Optimizer) -> None:
-    """Collective: all-reduce the gradients. A gradient that is missing on some workers counts as zero there."""
+def dense_gradients(workers: Workers, optimizer: Optimizer) -> list[list[Tensor]]:
+    """Collective: return the parameters with a gradient on any worker, by group, and give each a dense one here."""
     groups = trainable(optimizer)
     has = [p.grad is not None for group in groups for p in group]
     if gather_gradient_summary(workers, sum(has))[:, 0].min() < len(has):
         has = wait_for(workers.gather_numbers(torch.tensor(has, dtype=torch.float64))).any(0).tolist()
     anywhere = iter(has)
-    for bucket in buckets([[p for p in group if next(anywhere)] for group in groups], bucket_numel(groups)):
-        for p in bucket.parameters:
-            if p.grad is None or p.grad.layout is not torch.strided:
-                p.grad = torch.zeros_like(p) if p.grad is None else p.grad.to_dense()
+    used = [[p for p in group if next(anywhere)] for group in groups]
+    for p in chain.from_iterable(used):
+        if p.grad is None or p.grad.layout is not torch.strided:
+            p.grad = torch.zeros_like(p) if p.grad is None else p.grad.to_dense()
+    return used
+
+
+def average_gradients(workers: Workers, optimizer: Optimizer) -> None:
+    """Collective: all-reduce the gradients. A gradient that is missing on some workers counts as zero there."""
+    groups = dense_gradients(workers, optimizer)
+    for bucket in buckets(groups, bucket_numel(groups)):
         gradients = Bucket(bucket.parameters, bucket.group, [p.grad for p in bucket.parameters if p.grad is not None])
         gradients.write(wait_for(workers.mean(gradients.read())))
 

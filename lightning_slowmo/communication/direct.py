@@ -31,12 +31,12 @@ def all_to_all(
     if on_background_thread() and async_op and messages.is_cpu:
         incoming = out.split(list(received)) if received else out.tensor_split(group.size())
         outgoing = messages.split(list(sent)) if sent else messages.tensor_split(group.size())
-        return _receive_and_send(incoming, outgoing, group)
+        return receive_and_send(incoming, outgoing, group)
     splits = {"output_split_sizes": list(received), "input_split_sizes": list(sent)}
     return dist.all_to_all_single(out, messages, group=group, async_op=async_op, **splits)
 
 
-def _receive_and_send(incoming: Sequence[Tensor], outgoing: Sequence[Tensor], group: Any) -> list[Any]:
+def receive_and_send(incoming: Sequence[Tensor], outgoing: Sequence[Tensor], group: Any, tag: int = 0) -> list[Any]:
     """Launch an all-to-all over gloo that uses both directions of each connection at once.
 
     gloo's own all-to-all sends first. The later of two ranks then reports that it is ready to receive only behind its
@@ -44,8 +44,8 @@ def _receive_and_send(incoming: Sequence[Tensor], outgoing: Sequence[Tensor], gr
     """
     rank, size = group.rank(), group.size()
     peers = [(rank + distance) % size for distance in range(1, size)]
-    works = [group.recv([incoming[peer]], peer, 0) for peer in peers if incoming[peer].numel()]
-    works += [group.send([outgoing[peer]], peer, 0) for peer in peers if outgoing[peer].numel()]
+    works = [group.recv([incoming[peer]], peer, tag) for peer in peers if incoming[peer].numel()]
+    works += [group.send([outgoing[peer]], peer, tag) for peer in peers if outgoing[peer].numel()]
     incoming[rank].copy_(outgoing[rank])
     return works
 

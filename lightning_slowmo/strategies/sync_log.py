@@ -113,6 +113,15 @@ class SyncLog:
         self.blocking_steps.clear()
 
 
+def describe_volume(sent: float, ddp_bytes: float) -> str:
+    """Compare the bytes that a worker has sent with those that DDP would have sent."""
+
+    def megabytes(count: float) -> str:
+        return f"{count / 1e6:.1f}" if count >= 1e6 or not count else f"{count / 1e6:.3g}"
+
+    return f"{megabytes(sent)} MB sent per worker (DDP would have sent {megabytes(ddp_bytes)})"
+
+
 def describe(total: SyncReport, ddp_bytes: float, seconds: float, fragments: int = 1) -> str:
     """Summarize the syncs of a fit in one line.
 
@@ -126,11 +135,7 @@ def describe(total: SyncReport, ddp_bytes: float, seconds: float, fragments: int
         >>> describe(SyncReport(21_800_000, 21_800_000, 0.12, 0.01, count=24, largest_drift=0.034), 261_800_000, 4.0)
         '24 syncs, 21.8 MB sent per worker (DDP would have sent 261.8), 3 % of the time in syncs, largest drift 0.034'
     """
-
-    def megabytes(count: float) -> str:
-        return f"{count / 1e6:.1f}" if count >= 1e6 or not count else f"{count / 1e6:.3g}"
-
-    sent = f"{megabytes(total.bytes_sent)} MB sent per worker (DDP would have sent {megabytes(ddp_bytes)})"
+    sent = describe_volume(total.bytes_sent, ddp_bytes)
     if not total.count:
         return f"0 syncs, {sent}: the fit ended before its first sync, so train for longer or lower sync_every"
     each = f" (each of one fragment, at the end 1/{fragments} of the model)" if fragments > 1 else ""

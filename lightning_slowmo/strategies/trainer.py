@@ -149,10 +149,7 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
         """Fork in a notebook, and return the sync report from spawned and forked processes."""
         fork_in_notebooks(self)
         super()._configure_launcher()
-        launcher: Any = self.launcher
-        if hasattr(launcher, "get_extra_results"):
-            launcher.get_extra_results = partial(_send_report, launcher.get_extra_results)
-            launcher.update_main_process_results = partial(_receive_report, launcher.update_main_process_results)
+        return_report(self.launcher)
 
     @override
     @nccl_settings("TORCH_NCCL_DUMP_ON_TIMEOUT")  # read when the first process group is created
@@ -208,6 +205,13 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
         if hook:
             ddp = cast(DistributedDataParallel, self.model)
             ddp.register_comm_hook(node if state is None else state, wrapper(hook) if wrapper else hook)
+
+
+def return_report(launcher: Any) -> None:
+    """Let a launcher that spawns or forks copy the first process's ``strategy.report`` to the main process."""
+    if hasattr(launcher, "get_extra_results"):
+        launcher.get_extra_results = partial(_send_report, launcher.get_extra_results)
+        launcher.update_main_process_results = partial(_receive_report, launcher.update_main_process_results)
 
 
 def _send_report(results: Callable[[Any], dict[str, Any]], trainer: Trainer) -> dict[str, Any]:

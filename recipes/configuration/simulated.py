@@ -16,6 +16,8 @@ from recipes.configuration.replaced import use_ddp_for_baseline, with_replaced_s
 SUPPORTED = ("algorithm", "on_nonfinite", "offload_slow_state", "log_syncs", "sync_every", "save_worker_state")
 """Strategy options that carry over to ``SimulatedStrategy``."""
 
+QUANTIZED = "lightning_slowmo.QuantizedStrategy"
+
 INERT = (
     *("_target_", "_convert_", "timeout", "sync_timeout", "process_group_backend", "start_method", "local_metrics"),
     *("processes_per_worker", "workers_per_node", "use_ddp", "ddp_kwargs"),
@@ -51,6 +53,10 @@ def simulated(config: DictConfig) -> DictConfig:
     if "tensor_parallel_size" in strategy:
         raise ValueError("Workers of several processes cannot be simulated in one: use strategy=slowmo.")
     is_ours = strategy["_target_"].startswith("lightning_slowmo.")
+    if strategy["_target_"] == QUANTIZED:
+        settings = {name: strategy.pop(name) for name in ("bits", "seed") if name in strategy}
+        strategy["algorithm"] = {"_target_": "lightning_slowmo.Quantized", **settings}
+        is_ours = False  # as with DDP, processes would synchronize batch norm
     lost = [
         f"strategy.{key}" for key, value in strategy.items() if value is not None and key not in (*SUPPORTED, *INERT)
     ]

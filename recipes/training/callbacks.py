@@ -16,6 +16,7 @@ from lightning.pytorch.callbacks import TQDMProgressBar
 from lightning.pytorch.callbacks.progress.tqdm_progress import Tqdm
 
 from lightning_slowmo.strategies.base import EngineStrategy
+from lightning_slowmo.strategies.quantized import QuantizedMixin
 
 COUNTING_STRATEGIES = (EngineStrategy,)
 """Strategies that count their workers and the bytes that each worker sends."""
@@ -132,6 +133,8 @@ class Progress(L.Callback):
             if strategy.engine is not None:
                 self._sent = strategy.engine.workers.sent
             return self._earlier_megabytes + self._sent / 1e6
+        if isinstance(strategy, QuantizedMixin):
+            return self._earlier_megabytes + (strategy.report.bytes_sent / 1e6 if strategy.report else 0.0)
         steps = trainer.global_step - self._first_step
         gradients = sum(p.numel() * p.element_size() for p in trainer.lightning_module.parameters() if p.requires_grad)
         return self._earlier_megabytes + steps * gradients * 2 * (self.workers - 1) / self.workers / 1e6

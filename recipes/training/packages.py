@@ -17,6 +17,7 @@ STANDALONE = "pytorch_lightning"
 
 STANDALONE_STRATEGIES = {
     "SlowMoStrategy": "lightning_slowmo.pl.SlowMoStrategy",
+    "QuantizedStrategy": "lightning_slowmo.pl.QuantizedStrategy",
     "SimulatedStrategy": "recipes.training.pl.SimulatedStrategy",
 }
 

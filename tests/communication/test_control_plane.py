@@ -96,7 +96,7 @@ def record_round_trips(per_machine):
 
     for name in [name for name in vars(dist.ProcessGroup) if ring_round_trips(name, 2)]:
         setattr(dist.ProcessGroup, name, recording(name, getattr(dist.ProcessGroup, name)))
-    direct._receive_and_send = recording("alltoall", direct._receive_and_send)
+    direct.receive_and_send = recording("alltoall", direct.receive_and_send)
     return recorded
 
 

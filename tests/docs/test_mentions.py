@@ -107,7 +107,7 @@ def test_the_menu_of_the_site_has_every_page_once():
 def test_every_preset_is_among_the_algorithms():
     index = (ROOT / "docs" / "algorithms" / "index.md").read_text()
     cells = re.findall(r"^\| \[(`.+?`)\]", index, flags=re.M)
-    assert {name for cell in cells for name in re.findall(r"\w+", cell)} == set(lightning_slowmo.PRESETS)
+    assert {name for cell in cells for name in re.findall(r"\w+", cell)} == set(lightning_slowmo.presets.SIMULATED)
 
 
 def test_each_argument_with_a_hint_is_in_the_guide_for_other_libraries():

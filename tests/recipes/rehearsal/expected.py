@@ -65,6 +65,7 @@ ALL_REDUCE, PEER, RING = 4 / 3, 1, 2  # of three workers
 
 FLOAT = 32
 THREE_BITS = 3 + 32 / 512  # and a scale for each 512 elements
+FOUR_BITS = (75 * (4 * 128 + 32) + 267 * FLOAT) / 9738  # 74 groups and 266 exact elements, padded for three owners
 SIGNS_OF_TOP_1 = 0.01 * (1 + 8.6) + 0.02  # a sign and an Elias-Fano index for each, and five tensors' scales
 
 RARE_VALIDATION = "trainer.check_val_every_n_epoch=25"
@@ -352,6 +353,8 @@ CIFAR10_LONG = Rehearsal(
         "cifar10_long/qprsgd": compressed(0.4, 20, 20 * ALL_REDUCE * (THREE_BITS + 1)),
         "cifar10_long/squarm_sgd": compressed(0.4, 48, 48 * RING * SIGNS_OF_TOP_1),
         "cifar10_long/lean": compressed(0.4, 120, THREE_BITS * ALL_REDUCE * 240 / 6),
+        "cifar10_long/lean_every_2": compressed(0.4, 120, THREE_BITS * ALL_REDUCE * 240 / 2),
+        "cifar10_long/quantized": Row(0.4, 240, 240 * ALL_REDUCE * FOUR_BITS),
     },
 )  # fmt: skip
 

@@ -1,0 +1,11 @@
+# DDP with a quantized all-reduce of the gradients, which overlaps with the backward pass.
+defaults:
+  - /compressor@algorithm.compressor: null  # none; lets it replace the strategy of an experiment that selects one
+
+_target_: lightning_slowmo.QuantizedStrategy
+bits: 4  # or 8
+seed: 0  # of the rounding
+log_syncs: true
+timeout:
+  _target_: datetime.timedelta
+  minutes: 10

@@ -1,0 +1,174 @@
+"""Runs the exchanges of a DDP communication hook beside the backward pass: on a GPU's stream, or on threads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import timedelta
+from itertools import count
+from threading import Lock
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.futures import Future
+
+from lightning_slowmo.communication.direct import receive_and_send
+from lightning_slowmo.communication.process_groups import TIMEOUT, SyncError, new_subgroup
+from lightning_slowmo.communication.transfer import side_stream
+
+TAGS = range(2**30, 2**31 - 1)
+"""The tags of the hooks' messages, far above those that a user's own sends on the same group are likely to have."""
+
+
+class CollectivePeers:
+    """The ranks of a process group, which exchange rows with its all-to-all; None stands for this process alone.
+
+    Attributes:
+        sent: the bytes that this process has sent to the others.
+    """
+
+    def __init__(self, group: Any) -> None:
+        self.group, self.sent = group, 0
+        self.rank: int = 0 if group is None else group.rank()
+        self.size: int = 1 if group is None else group.size()
+
+    def all_to_all(self, rows: Tensor) -> Tensor:
+        """Collective: send row i to rank i; row j of the result is from rank j."""
+        received = rows.new_empty(rows.shape)
+        self._exchange(rows, received)
+        self.sent += rows[0].nbytes * (self.size - 1)
+        return received
+
+    def _exchange(self, rows: Tensor, received: Tensor) -> None:
+        work: Any = dist.all_to_all_single(received, rows.contiguous(), group=self.group, async_op=True)
+        work.wait()  # over NCCL, only the current stream waits
+
+
+class TaggedPeers(CollectivePeers):
+    """The ranks of a gloo group, which exchange rows under a tag, so that other threads can use the group meanwhile."""
+
+    def __init__(self, group: Any, tag: int) -> None:
+        super().__init__(group)
+        self._tag = tag
+
+    def _exchange(self, rows: Tensor, received: Tensor) -> None:
+        try:
+            for work in receive_and_send(received.unbind(), rows.unbind(), self.group, self._tag):
+                work.wait()
+        except RuntimeError as error:
+            raise SyncError(
+                "The all-reduce has failed, because another rank has exited or timed out: look for the first error in "
+                f"the ranks' output. ({error})"
+            ) from error
+
+
+@dataclass
+class _Shared:
+    """What all hooks on one process group share: the sequence of tags, and the groups of each partition into nodes."""
+
+    tags: Iterator[int] = field(default_factory=count)
+    groups: dict[str, tuple[Any, Any]] = field(default_factory=dict)
+
+
+_shared: WeakKeyDictionary[Any, _Shared] = WeakKeyDictionary()
+
+Job = Callable[[CollectivePeers, CollectivePeers], None]
+"""An all-reduce, as a function of the processes of this node and of one process per worker."""
+
+
+class Transport:
+    """Collective: connect the processes within each worker, and those with the same rank in each worker.
+
+    Args:
+        group: DDP's process group.
+        workers: the ranks of each worker. Workers of several ranks need DDP's group to have all processes.
+        device: the device of the gradients.
+
+    Attributes:
+        worker: the index of this process's worker.
+        workers: the number of workers.
+        sent: the bytes that this worker has sent to other workers, with all its processes.
+    """
+
+    def __init__(self, group: Any, workers: Sequence[Sequence[int]], device: torch.device) -> None:
+        self._shared, self._device = _shared.setdefault(group, _Shared()), device
+        self._node, self._across = None, group
+        if len(workers) < group.size():
+            if str(workers) not in self._shared.groups:
+                backend, timeout = dist.get_backend(group), _timeout_of(group, device)
+                partitions = workers, [*zip(*workers, strict=True)]
+                node, across = (new_subgroup(partition, backend, timeout) for partition in partitions)
+                self._shared.groups[str(workers)] = node, across
+            self._node, self._across = self._shared.groups[str(workers)]
+        self.worker, self.workers, self.sent = self._across.rank(), len(workers), 0
+
+    def launch(self, jobs: Sequence[Job], result: Tensor) -> Future[Tensor]:
+        """Queue jobs on a side stream, after the current stream's work. Waiting for the future makes a stream wait."""
+        node, across = CollectivePeers(self._node), CollectivePeers(self._across)
+        stream, future = side_stream(self._device), Future[Tensor](devices=[self._device])
+        stream.wait_stream(torch.cuda.current_stream(self._device))
+        with torch.cuda.stream(stream):
+            for job in jobs:
+                job(node, across)
+            future.set_result(result)
+        self.sent += node.size * across.sent
+        return future
+
+
+class ThreadedTransport(Transport):
+    """The transport for CPUs. While some threads wait for their messages, others keep the link busy."""
+
+    in_flight = 3
+
+    def __init__(self, group: Any, workers: Sequence[Sequence[int]], device: torch.device) -> None:
+        super().__init__(group, workers, device)
+        self._threads = ThreadPoolExecutor(self.in_flight, "slowmo-hook")
+        self._lock = Lock()
+
+    def launch(self, jobs: Sequence[Job], result: Tensor) -> Future[Tensor]:
+        """Queue jobs for the threads. All ranks start them in the same order, so the oldest can always finish."""
+        futures: list[Future[None]] = [Future() for _ in jobs]
+        for job, future in zip(jobs, futures, strict=True):
+            self._threads.submit(self._run, job, TAGS[next(self._shared.tags) % len(TAGS)], future)
+
+        def result_or_error(_: Future[Any]) -> Tensor:  # DDP sees an error only if a callback raises it
+            for future in futures:
+                future.wait()
+            return result
+
+        return torch.futures.collect_all(futures).then(result_or_error)
+
+    def _run(self, job: Job, tag: int, future: Future[None]) -> None:
+        node, across = TaggedPeers(self._node, tag), TaggedPeers(self._across, tag)
+        try:
+            job(node, across)
+        except Exception as error:
+            for peers in (node, across):
+                _disconnect(peers)
+            future.set_exception(error)  # type: ignore[arg-type]
+        else:
+            with self._lock:
+                self.sent += node.size * across.sent
+            future.set_result(None)
+
+
+def _disconnect(peers: CollectivePeers) -> None:
+    """Close a gloo group's connections, so that ranks and threads which wait for this rank fail too.
+
+    gloo has no call for this, but does it when a wait times out.
+    """
+    for rank in set(range(peers.size)) - {peers.rank}:
+        with suppress(RuntimeError):
+            peers.group.recv([torch.empty(1, device="cpu")], rank, TAGS.stop).wait(timedelta(milliseconds=1))
+
+
+def _timeout_of(group: Any, device: torch.device) -> timedelta:
+    """Return the timeout of a process group, or the default if this version of torch does not show it."""
+    with suppress(AttributeError, RuntimeError):
+        return group._get_backend(device).options._timeout
+    return TIMEOUT

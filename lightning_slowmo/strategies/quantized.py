@@ -1,0 +1,236 @@
+"""``strategy="quantized"``: the DDPStrategy of the Trainer and of Fabric, with the quantized all-reduce as its hook."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from itertools import product
+from typing import Any, ClassVar, cast
+
+import lightning.fabric.strategies
+import lightning.pytorch
+from lightning.pytorch import strategies
+from torch import Tensor
+from torch.nn import Module
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+from typing_extensions import override
+
+from lightning_slowmo.algorithms.quantized import PASSES_PER_STEP, Quantized
+from lightning_slowmo.communication.byte_counts import all_reduce_bytes
+from lightning_slowmo.communication.interfaces import name_interface
+from lightning_slowmo.engine.report import SyncReport
+from lightning_slowmo.presets import LAUNCHERS, fork_in_notebooks
+from lightning_slowmo.strategies import typed_bases
+from lightning_slowmo.strategies.quantized_hook import QuantizedHook, bucket_cap_mb, register_quantized_hook
+from lightning_slowmo.strategies.sync_log import describe_volume
+from lightning_slowmo.strategies.trainer import return_report
+
+OWN_HOOK_OPTIONS = "ddp_comm_state", "ddp_comm_hook", "ddp_comm_wrapper"
+
+DDP_SUFFIXES = {
+    "": {},
+    "_find_unused_parameters_true": {"find_unused_parameters": True},
+    "_find_unused_parameters_false": {"find_unused_parameters": False},
+}
+
+PASSES_KEY = "quantized_passes"
+"""The entry of Fabric's checkpoints with each model's number of backward passes. The Trainer has its global step."""
+
+
+def _with_bucket_size(options: Mapping[str, Any], model: Module) -> dict[str, Any]:
+    """Return DDP's options with the bucket size that suits the hook, unless the user has chosen one."""
+    chosen = options.get("bucket_cap_mb") or options.get("bucket_cap_mb_list")
+    return {**options} if chosen else {**options, "bucket_cap_mb": bucket_cap_mb(model.parameters())}
+
+
+class QuantizedMixin(typed_bases.DDPStrategy):
+    """DDP with an all-reduce of 4 or 8 bits, which overlaps with the backward pass; see :class:`Quantized`.
+
+    On several nodes, the processes of each node first reduce exactly among themselves. Everything but the all-reduce is
+    DDP's, also the checkpoints.
+
+    Args:
+        bits: the bits per element, 4 or 8.
+        seed: the seed of the rounding.
+        log_syncs: whether to log the communication volume every ``log_every_n_steps`` steps, and a line after the fit.
+        options: arguments of DDPStrategy and of DistributedDataParallel. ``bucket_cap_mb`` follows the model's size.
+
+    Raises:
+        ValueError: if an option is invalid, or is another communication hook.
+
+    Example::
+
+        trainer = Trainer(strategy=QuantizedStrategy(bits=8, find_unused_parameters=True), devices=8, num_nodes=2)
+    """
+
+    package: ClassVar[Any]
+
+    def __init__(self, bits: int = 4, seed: int = 0, *, log_syncs: bool = True, **options: Any) -> None:
+        if given := [name for name in OWN_HOOK_OPTIONS if options.get(name) is not None]:
+            raise ValueError(f"DDP takes one communication hook, and this strategy has its own: remove {given[0]}.")
+        super().__init__(**options)
+        self.algorithm, self.log_syncs = Quantized(bits, seed), log_syncs
+        self._hook: QuantizedHook | None = None
+        self._report: SyncReport | None = None
+
+    @property
+    def report(self) -> SyncReport | None:
+        """The all-reduces and the bytes of this worker in the latest fit; None before the first."""
+        return self._report
+
+    @override
+    def _configure_launcher(self) -> None:
+        """Fork in a notebook, and return the report from spawned and forked processes."""
+        fork_in_notebooks(self)
+        super()._configure_launcher()
+        return_report(self.launcher)
+
+    @override
+    def setup_environment(self) -> None:
+        """Join the process group, with gloo on the interface that leads to the main node."""
+        name_interface(getattr(self.cluster_environment, "main_address", None))
+        super().setup_environment()
+
+    @override
+    def _setup_model(self, model: Module) -> DistributedDataParallel:
+        """Wrap the model in DDP, and register the hook, which Lightning would do only on a GPU."""
+        given, self._ddp_kwargs = self._ddp_kwargs, _with_bucket_size(self._ddp_kwargs, model)
+        try:
+            ddp = super()._setup_model(model)
+        finally:
+            self._ddp_kwargs = given
+        self._hook = register_quantized_hook(ddp, self.algorithm.bits, self.algorithm.seed, node=self.node_rank)
+        self._report = self._logged = SyncReport(count=0)
+        return ddp
+
+    @property
+    def _trainer(self) -> typed_bases.Trainer:
+        return cast(typed_bases.Trainer, cast(lightning.pytorch.LightningModule, self.lightning_module).trainer)
+
+    @override
+    def pre_backward(self, closure_loss: Tensor) -> None:
+        """Seed the rounding from the global step, so that an exact resume needs nothing but DDP's checkpoint."""
+        super().pre_backward(closure_loss)
+        if self._hook:
+            self._hook.passes = max(self._hook.passes, self._trainer.global_step * PASSES_PER_STEP)
+
+    @override
+    def post_backward(self, closure_loss: Tensor) -> None:
+        """Add the pass's all-reduce to the report, if it had one, and log the report when it is due."""
+        super().post_backward(closure_loss)
+        if self._hook and self._report and (sent := self._hook.bytes_sent - self._report.bytes_sent):
+            self._report += SyncReport(sent, sent, payload_bytes=sent)
+            step, every = self._trainer.fit_loop.epoch_loop._batches_that_stepped, self._trainer.log_every_n_steps
+            if every and (step + 1) % every == 0:
+                self._log_volume(step)
+
+    def _log_volume(self, step: int) -> None:
+        """Log the bytes since the previous entry, and the number of all-reduces so far."""
+        report = self._report
+        if not (self.log_syncs and self._trainer.log_every_n_steps and report and report != self._logged):
+            return
+        sent, self._logged = float(report.bytes_sent - self._logged.bytes_sent), report
+        metrics = dict.fromkeys(("sync/bytes_sent", "sync/bytes_received", "sync/payload_bytes"), sent)
+        for logger in self._trainer.loggers:
+            logger.log_metrics(metrics=metrics | {"sync/count": float(report.count)}, step=step)
+
+    @override
+    def on_train_end(self) -> None:
+        """Log the remaining bytes, and a line with the volume of the fit."""
+        super().on_train_end()
+        self._log_volume(max(0, self._trainer.fit_loop.epoch_loop._batches_that_stepped - 1))
+        if self.log_syncs and self.is_global_zero and self._report and self._report.count:
+            gradients = sum(p.nbytes for p in self._trainer.lightning_module.parameters() if p.requires_grad)
+            ddp = self._report.count * all_reduce_bytes(gradients, self.world_size)
+            volume = describe_volume(self._report.bytes_sent, ddp)
+            logging.getLogger(self.package.__name__).info(
+                f"{self._report.count} all-reduces in {self.algorithm.bits} bits, {volume}"
+            )
+
+    @override
+    def teardown(self) -> None:
+        """Release the hook and its threads."""
+        self._hook = None
+        super().teardown()
+
+
+class QuantizedStrategy(QuantizedMixin, strategies.DDPStrategy):  # noqa: D101
+    __doc__ = QuantizedMixin.__doc__
+
+    package: ClassVar = lightning.pytorch
+
+
+class QuantizedFabricStrategy(lightning.fabric.strategies.DDPStrategy):
+    """Fabric's DDP with an all-reduce of 4 or 8 bits, as :class:`QuantizedStrategy` is for the Trainer.
+
+    ``fabric.save`` adds each model's number of backward passes to a state with an optimizer, so that a resume rounds as
+    the uninterrupted run does.
+
+    Args:
+        bits: the bits per element, 4 or 8.
+        seed: the seed of the rounding.
+        options: arguments of Fabric's DDPStrategy and of DistributedDataParallel.
+
+    Attributes:
+        hooks: the hook of each model, in the order in which they were set up.
+    """
+
+    def __init__(self, bits: int = 4, seed: int = 0, **options: Any) -> None:
+        super().__init__(**options)
+        self.algorithm = Quantized(bits, seed)
+        self.hooks: list[QuantizedHook] = []
+        self._resumed_passes: list[int] = []
+
+    @override
+    def _configure_launcher(self) -> None:
+        """Fork in a notebook."""
+        fork_in_notebooks(self)
+        super()._configure_launcher()
+
+    @override
+    def setup_environment(self) -> None:
+        """Join the process group, with gloo on the interface that leads to the main node."""
+        name_interface(getattr(self.cluster_environment, "main_address", None))
+        super().setup_environment()
+
+    @override
+    def setup_module(self, module: Module) -> DistributedDataParallel:
+        """Wrap a model in DDP, and register the hook."""
+        given, self._ddp_kwargs = self._ddp_kwargs, _with_bucket_size(self._ddp_kwargs, module)
+        try:
+            ddp = super().setup_module(module)
+        finally:
+            self._ddp_kwargs = given
+        self.hooks.append(register_quantized_hook(ddp, self.algorithm.bits, self.algorithm.seed, node=self.node_rank))
+        if self._resumed_passes:  # the checkpoint was loaded first
+            self.hooks[-1].passes = self._resumed_passes.pop(0)
+        return ddp
+
+    @override
+    def save_checkpoint(self, path: Any, state: dict[str, Any], *args: Any, **kwargs: Any) -> None:
+        """Save a state; if it has an optimizer, with the hooks' numbers of backward passes."""
+        if any(isinstance(entry, Optimizer) for entry in state.values()):
+            state = state | {PASSES_KEY: [hook.passes for hook in self.hooks]}
+        super().save_checkpoint(path, state, *args, **kwargs)
+
+    @override
+    def load_checkpoint(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
+        """Load a state, and the hooks' numbers of backward passes if the checkpoint has them."""
+        remainder = super().load_checkpoint(*args, **kwargs)
+        passes = remainder.pop(PASSES_KEY, [])
+        for hook, count in zip(self.hooks, passes, strict=False):
+            hook.passes = count
+        self._resumed_passes = passes[len(self.hooks) :]
+        return remainder
+
+
+def register_quantized(registry: Any, strategy: type) -> None:
+    """Register ``quantized`` with the prefix and the suffixes of the presets, and with those of ``ddp``."""
+    for prefix, launcher, suffix in product(("", "ddp_"), LAUNCHERS, DDP_SUFFIXES):
+        options: dict[str, Any] = {"start_method": LAUNCHERS[launcher], **DDP_SUFFIXES[suffix]}
+        registry.register(f"{prefix}quantized{launcher}{suffix}", strategy, repr(Quantized()), override=True, **options)
+
+
+register_quantized(strategies.StrategyRegistry, QuantizedStrategy)
+register_quantized(lightning.fabric.strategies.STRATEGY_REGISTRY, QuantizedFabricStrategy)

@@ -1,0 +1,93 @@
+"""The quantized all-reduce on simulated workers, against its numpy reference."""
+
+import numpy as np
+import pytest
+import torch
+
+from lightning_slowmo import Engine, Quantized, Workers, together
+from lightning_slowmo.runtime.kernels import SWITCH
+from tests.algorithms.quantized_reference import averaged_model
+
+SHAPES = (16, 24), (300,), (5, 3, 3, 7), (1, 200, 1), (4, 4), (), (64, 20)
+"""Whole groups, a vector, groups with a rest, a vector with further dimensions, and tensors without a whole group."""
+
+
+def gradients_of(rank, step, dtype=torch.float32):
+    generator = torch.Generator().manual_seed(100 * step + rank)
+    return [torch.randn(shape, generator=generator, dtype=dtype) * 10**index for index, shape in enumerate(SHAPES)]
+
+
+def exchanged(size, config, steps=2, gradients=gradients_of):
+    """Return each worker's gradients after each step's all-reduce, and its payload."""
+
+    def train(workers):
+        parameters = [torch.nn.Parameter(torch.zeros_like(g)) for g in gradients(0, 0)]
+        optimizer, results = torch.optim.SGD(parameters, 0.1), []
+        engine = Engine(config, [optimizer], workers)
+        for step in range(steps):
+            for p, gradient in zip(parameters, gradients(workers.rank, step), strict=True):
+                p.grad = gradient
+            engine.after_backward()
+            results.append([p.grad.numpy().copy() for p in parameters])
+            optimizer.step()
+            engine.after_step()
+        return results, workers.payload
+
+    return zip(*together(Workers.simulated(size), train), strict=True)
+
+
+@pytest.mark.parametrize("kernels", ["", "plain"])
+@pytest.mark.parametrize(
+    ("size", "bits", "dtype"),
+    [(2, 4, torch.float32), (3, 8, torch.float32), (20, 4, torch.float32), (2, 4, torch.float64)],
+)
+def test_every_worker_gets_the_bits_of_the_reference(size, bits, dtype, kernels, monkeypatch):
+    monkeypatch.setenv(SWITCH, kernels)
+    results, _ = exchanged(size, Quantized(bits, seed=3), gradients=lambda *at: gradients_of(*at, dtype))
+    for step in range(2):
+        given = [[g.numpy() for g in gradients_of(rank, step, dtype)] for rank in range(size)]
+        expected = averaged_model(given, step * 2**20, bits=bits, seed=3)
+        assert all(all(map(np.array_equal, of_worker[step], expected)) for of_worker in results)
+
+
+def test_vectors_and_what_fills_no_group_are_averaged_exactly():
+    ((results, *_), *_), _ = exchanged(2, Quantized())
+    means = [((a + b) / 2).numpy() for a, b in zip(gradients_of(0, 0), gradients_of(1, 0), strict=True)]
+    assert [*map(np.array_equal, results, means)] == [False, True, False, True, True, True, False]
+    assert np.array_equal(results[2].ravel()[256:], means[2].ravel()[256:])
+
+
+def test_the_errors_of_a_constant_gradient_cancel_over_the_steps():
+    gradient = torch.randn(64, 128, generator=torch.Generator().manual_seed(0))
+
+    def error(steps):
+        (results, *_), _ = exchanged(2, Quantized(), steps, lambda *_: [gradient.clone()])
+        return (
+            np.linalg.norm(np.mean([result for (result,) in results], 0) - gradient.numpy()) / gradient.numel() ** 0.5
+        )
+
+    one_rounding = gradient.abs().amax(1).square().mean().sqrt().item() / 7 / 6**0.5  # of uniform offsets
+    # The mean of two workers has half of that variance. It is halfway between two levels a third of the time, so its
+    # own rounding adds the other half.
+    assert error(1) == pytest.approx(one_rounding, rel=0.05)
+    assert error(100) == pytest.approx(one_rounding / 10, rel=0.05)
+
+
+def test_workers_round_independently():
+    gradient = torch.full((128, 128), 0.5).index_fill_(1, torch.tensor(0), 7.0)
+    gradients = lambda rank, _: [gradient * (1 - 2 * (torch.arange(128) > 0) * rank)]  # noqa: E731
+    ((([result],), _), _) = exchanged(2, Quantized(), 1, gradients)
+    # With the same noise, 0.5 and -0.5 would round to 1 and 0, or to 0 and -1, and their mean would never be 0.
+    assert np.mean(result[:, 1:] == 0) == pytest.approx(0.75, abs=0.015)
+
+
+@pytest.mark.parametrize(("bits", "share"), [(4, 4.25 / 32), (8, 8.25 / 32)])
+def test_a_matrix_takes_its_bits_and_a_step_size_per_group(bits, share):
+    _, payloads = exchanged(4, Quantized(bits), 1, lambda *_: [torch.ones(64, 128)])
+    assert set(payloads) == {share * 2 * 3 / 4 * 4 * 64 * 128}
+
+
+@pytest.mark.parametrize("options", [{"bits": 3}, {"bits": 4.0}, {"seed": -1}])
+def test_invalid_settings_are_refused(options):
+    with pytest.raises(ValueError, match=f"{next(iter(options))} must be"):
+        Quantized(**options)

@@ -1,0 +1,156 @@
+"""The quantized hook on the emulated GPU over NCCL: it only queues work on a side stream, and has the CPU's results."""
+
+import threading
+from functools import cache
+from types import SimpleNamespace
+from unittest.mock import patch
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from benchmarks.compute.launches import CountingGPU
+from benchmarks.emulated_gpu.device import CARD
+from benchmarks.emulated_gpu.streams import PretendWithStreams, Stream
+from benchmarks.memory.stand_ins import SilentPeers
+from lightning_slowmo import Quantized, register_quantized_hook
+from lightning_slowmo.algorithms.quantized import QuantizedAllReduce
+from lightning_slowmo.communication import hook_transport
+from lightning_slowmo.strategies.quantized_hook import cut, piece_numel
+from tests.algorithms.quantized_reference import averaged_model
+from tests.gpu.nccl import PretendNCCL
+from tests.harness import run
+
+SHAPES = (24, 16), (300,), (5, 3, 3, 7), (64, 20), (4,)
+
+
+class FutureOnStreams:
+    """A CUDA future: it records the current stream's work with its result, and makes a waiting stream follow that."""
+
+    __class_getitem__ = classmethod(lambda cls, _: cls)
+
+    def __init__(self, devices):
+        assert devices == [CARD]
+
+    def set_result(self, result):
+        self.result, self.recorded = result, Stream()
+        self.recorded.wait_stream(torch.cuda.current_stream(CARD))
+
+    def wait(self):
+        torch.cuda.current_stream(CARD).wait_stream(self.recorded)
+        return self.result
+
+
+class Reducer(DistributedDataParallel):
+    """Calls the hook as DDP does, whose C++ does not know the emulated GPU."""
+
+    def __init__(self, parameters):
+        nn.Module.__init__(self)
+        self.module, self.process_group = nn.ParameterList(parameters), dist.group.WORLD
+
+    def register_comm_hook(self, state, hook):
+        self.state, self.hook = state, hook
+
+    def backward(self, gradients, buckets):
+        """Fill each bucket and launch it; then wait for all, and read the results."""
+        futures = []
+        for index, members in enumerate(buckets):
+            buffer, parameters = torch.cat([gradients[i].flatten() for i in members]), [self.module[i] for i in members]
+            methods = {"index": index, "buffer": buffer, "parameters": parameters}
+            futures.append(self.hook(self.state, SimpleNamespace(**{k: (lambda v=v: v) for k, v in methods.items()})))
+        results = {}
+        for members, future in zip(buckets, futures, strict=True):
+            parts = future.wait().clone().split([gradients[i].numel() for i in members])
+            results |= {i: part.view_as(gradients[i]) for i, part in zip(members, parts, strict=True)}
+        return [results[i] for i in range(len(gradients))]
+
+
+def gradients_of(rank, step):
+    generator = torch.Generator().manual_seed(100 * step + rank)
+    return [torch.randn(shape, generator=generator) for shape in SHAPES]
+
+
+def draw_on_the_cpu(all_reduce, backward_pass, worker, device, draw=QuantizedAllReduce.draw):
+    """Draw on the GPU, but return the CPU's words, which the reference knows."""
+    words = draw(all_reduce, backward_pass, worker, device)
+    return words.copy_(draw(all_reduce, backward_pass, worker, torch.device("cpu")), non_blocking=True)
+
+
+def on_emulated_gpus(rank):
+    found = {}
+    with (
+        PretendWithStreams() as card,
+        PretendNCCL() as nccl,
+        patch.object(hook_transport, "Future", FutureOnStreams),
+        patch.object(QuantizedAllReduce, "draw", draw_on_the_cpu),
+    ):
+        for per_node in (1, 2):
+            model = Reducer([torch.zeros(shape, device=CARD) for shape in SHAPES])
+            register_quantized_hook(model, node=rank // per_node)
+            gradients = [[g.to(CARD) for g in gradients_of(rank, step)] for step in range(3)]
+            with patch.object(threading.Thread, "start") as start:
+                results = [model.backward(gradients[0], [range(5)])]  # which copies a constant to the GPU
+                card.waits = nccl.launched = 0
+                results += [model.backward(each, [(4, 3), (2, 1, 0)]) for each in gradients[1:]]  # DDP's new buckets
+            found[per_node] = {
+                "waits": card.waits,
+                "new threads": start.call_count,
+                "collectives per bucket": nccl.launched / 4,
+                "races": card.races,
+                "results": [[g.cpu() for g in step] for step in results],
+            }
+    return found
+
+
+@cache
+def four_ranks():
+    return run(4, on_emulated_gpus)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("per_node", [1, 2])
+def test_every_rank_gets_the_bits_of_the_reference(per_node):
+    for step in range(3):
+        by_tensor = zip(*(gradients_of(rank, step) for rank in range(4)), strict=True)
+        means = [torch.stack(ranks).unflatten(0, (-1, per_node)).mean(1).numpy() for ranks in by_tensor]
+        expected = [*map(torch.from_numpy, averaged_model([*zip(*means, strict=True)], step))]
+        for found in four_ranks():
+            assert all(map(torch.equal, found[per_node]["results"][step], expected))
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("per_node", "collectives"), [(1, 2), (2, 5)])
+def test_the_hook_needs_no_thread_and_no_wait_and_has_no_race(per_node, collectives):
+    for found in four_ranks():
+        expected = {"waits": 0, "new threads": 0, "collectives per bucket": collectives, "races": []}
+        assert {name: found[per_node][name] for name in expected} == expected
+
+
+def counted(shapes, per_node, workers, bits=4):
+    """Return the launches and the peak of temporary bytes, for one bucket of all tensors."""
+    with CountingGPU() as card:
+        parameters = [torch.empty(shape, device=CARD) for shape in shapes]
+        bucket = torch.empty(sum(p.numel() for p in parameters), device=CARD)
+        all_reduce = QuantizedAllReduce(Quantized(bits), parameters)
+        words = all_reduce.draw(0, 0, CARD)
+        for spans in cut(all_reduce.spans(parameters), piece_numel(parameters)):
+            all_reduce.average(bucket, spans, words, SilentPeers(per_node), SilentPeers(workers))
+    return sum(
+        count for (kind, _), count in card.counts.items() if kind == "launches"
+    ), card.peak.total() / bucket.nbytes
+
+
+@pytest.mark.parametrize("per_node", [1, 8])
+def test_the_launches_of_a_bucket_grow_neither_with_its_tensors_nor_with_the_ranks(per_node):
+    layer = [(128, 250), (250,)]
+    counts = [counted(layer * layers, per_node, workers)[0] for layers in (2, 50) for workers in (2, 64)]
+    assert counts == [counts[0]] * 4
+    assert 30 < counts[0] < 90
+
+
+@pytest.mark.parametrize(("per_node", "bits"), [(1, 4), (8, 8)])
+def test_temporary_memory_stays_below_half_a_copy_with_the_whole_model_in_one_bucket(per_node, bits):
+    _, copies = counted([(50257, 768), *[(768, 3072), (3072,)] * 12], per_node, 2, bits)
+    assert 0.05 < copies < 0.3
