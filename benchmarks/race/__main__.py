@@ -4,12 +4,13 @@
 
 Two hosts of :mod:`benchmarks.hosts.network`, with a core each, train with the Trainer.
 
-1. Each method gets the same number of short trials, which train a narrower network on a fast link and are scored on
-   held-out training images.
-2. Each then trains for the same epochs on the slow link. This needs an idle machine. The clock runs from the launch of
-   the processes, whose Python has imported torch and Lightning, until the final model has been tested. It includes the
-   start-up, a validation on all test images after each epoch, and the final average. The last test averages six
-   shifted and mirrored views of each image.
+1. DDP and the other libraries' methods get the same number of short trials, which train a narrower network on a fast
+   link and are scored on held-out training images. This package's strategies and the float16 hook take DDP's rate.
+2. Each method then trains for the same epochs with each seed. The link does not change the result, so the first seed is
+   timed on the first link, the second on the second, and further seeds train on a fast link. Timed runs need an idle
+   machine. The clock runs from the launch of the processes, whose Python has imported torch and Lightning, until the
+   final model has been tested. It includes the start-up, a validation on all test images after each epoch, and the
+   final average. The last test averages six shifted and mirrored views of each image.
 
 Writes table.md, race.png and measurements.json. A repeated command takes finished runs from that file, so delete it
 after a change to an algorithm.
@@ -21,6 +22,7 @@ import argparse
 import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -38,6 +40,9 @@ from lightning_slowmo.quantities import bandwidth, count
 from recipes.training.job import versions
 
 HOSTS, TUNING_SEED = 2, 101
+
+AT_DDP_RATE = "quantized", "lean", "lean, every 2", "slowmo", "ddp, float16"
+"""The methods that take DDP's best learning rate, as after a change of the flag alone."""
 
 
 @dataclass(frozen=True)
@@ -61,11 +66,11 @@ class Measurements:
         return json.loads(self.file.read_text()) if self.file.exists() else []
 
     def points(self, run: Run) -> list[Point]:
-        """Return the validations of a run, and train it unless the file has them."""
+        """Return the validations of a run, and train it unless the file has them. An untimed run may be of any link."""
         finished = self.finished()
         settings = asdict(run) | {"data": self.source}
         for entry in finished:
-            if entry["run"] == settings:
+            if entry["run"] | ({"rate": FAST} if run.rate == FAST else {}) == settings:
                 return [Point(**point) for point in entry["points"]]
         points = train(run, self.network, self.data)
         finished.append({"run": settings, "versions": versions(), "points": [point._asdict() for point in points]})
@@ -85,16 +90,21 @@ class Measurements:
 
 
 def race(measurements: Measurements, given: argparse.Namespace) -> dict[str, Result]:
-    """Tune all methods, and then time them."""
-    alone = Run(ALONE, DEFAULT, given.lr, given.epochs, given.batch, given.width, given.rate, given.seed)
-    tuned = [(alone, {})]
+    """Tune the methods, and then train each with every seed."""
+    first = Run(ALONE, DEFAULT, given.lr, given.epochs, given.batch, given.width, FAST, given.seeds[0])
+    tuned = [(first, {})] if given.rate else []
     for name in tqdm(given.methods, desc="tuning", unit="method"):
-        short = replace(alone, method=name, epochs=given.trial_epochs, width=given.trial_width)
+        leader = "ddp" if name in AT_DDP_RATE and not given.own_rates else name
+        short = replace(first, method=leader, epochs=given.trial_epochs, width=given.trial_width)
         trials = measurements.trials(short, given.trials)
         variant, lr = max(trials, key=trials.__getitem__)
-        tuned.append((replace(alone, method=name, variant=variant, lr=lr), trials))
-    timed = tqdm(tuned, desc="racing", unit="method")
-    return {run.method: Result(run, measurements.points(run), trials) for run, trials in timed}
+        tuned.append((replace(first, method=name, variant=variant, lr=lr), trials if leader == name else {}))
+    results = {}
+    for run, trials in tqdm(tuned, desc="racing", unit="method"):
+        links = zip_longest(given.seeds, given.rate, fillvalue=FAST)
+        runs = [replace(run, seed=seed, rate=rate) for seed, rate in links]
+        results[run.method] = Result({each: measurements.points(each) for each in runs}, trials)
+    return results
 
 
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
@@ -105,7 +115,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add, methods = parser.add_argument, [name for name in reversed(METHODS) if name != ALONE]
     add("--data", type=Path, help="CIFAR-10 as a folder or an archive; synthetic images by default")
     add("--methods", nargs="+", choices=methods, default=methods, metavar="NAME", help="; ".join(methods))
-    add("--rate", type=bandwidth, default="100mbit", help="bandwidth of the links (default: %(default)s)")
+    add("--rate", nargs="*", type=bandwidth, default=[1e8, 2.5e7], help="timed links, if any (default: 100mbit 25mbit)")
     add("--epochs", type=count, default=6, help="length of the race (default: %(default)s)")
     add("--batch", type=count, default=128, help="batch size per host (default: %(default)s)")
     add("--width", type=count, default=64, help="channels of the network's first stage (default: %(default)s)")
@@ -113,9 +123,12 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--trials", type=count, default=5, help="trials per method (default: %(default)s)")
     add("--trial-epochs", type=count, default=2, help="length of a trial (default: %(default)s)")
     add("--trial-width", type=count, default=16, help="--width of a trial (default: %(default)s)")
-    add("--seed", type=int, default=1, help="seed of the timed runs (default: %(default)s)")
+    add("--own-rates", action="store_true", help="tune every method's learning rate, instead of taking DDP's")
+    add("--seeds", "--seed", nargs="+", type=int, default=[1, 2, 3], help="at least one per link (default: 1 2 3)")
     add("--out", type=Path, default=Path("outputs/race"), help="output folder (default: %(default)s)")
     given = parser.parse_args(arguments)
+    if len(given.rate) > len(given.seeds):
+        parser.error("Each link times one seed: give more --seeds, or fewer links with --rate.")
     if given.lr <= 0:
         parser.error("--lr must be above 0.")
     if given.data and not given.data.exists():
@@ -136,9 +149,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
         measurements = Measurements(network, folder, source, given.out / "measurements.json")
         results = race(measurements, given)
     measured_by = stamp(entry["versions"]["lightning_slowmo"] for entry in measurements.finished())
-    report = f"{table(results)}\n{trials_table(results)}{measured_by}"
+    report = f"{table(results, given.rate)}\n{trials_table(results)}{measured_by}"
     (given.out / "table.md").write_text(report)
-    draw(results, given.out / "race.png")
+    if given.rate:
+        draw(results, given.rate, given.out / "race.png")
     print(report)
 
 

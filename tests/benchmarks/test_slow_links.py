@@ -208,7 +208,7 @@ def test_the_trade_off_tunes_tests_and_times_each_method_and_reuses_its_runs(rig
 @pytest.mark.faults
 @pytest.mark.processes
 def test_the_race_times_whole_runs_over_the_limited_link_and_reuses_them(rights, tmp_path):
-    options = "--epochs 2 --width 4 --batch 250 --trials 1 --trial-epochs 1 --trial-width 2 --rate 1mbit"
+    options = "--epochs 2 --width 4 --batch 250 --trials 1 --trial-epochs 1 --trial-width 2 --rate 1mbit --seed 1"
     command = [sys.executable, "-m", "benchmarks.race", *options.split(), "--out", str(tmp_path)]
     command += ["--methods", "ddp, accumulate 4", "lean"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=900)
