@@ -41,7 +41,7 @@ PASSES_KEY = "quantized_passes"
 def _with_bucket_size(options: Mapping[str, Any], model: Module) -> dict[str, Any]:
     """Return DDP's options with the bucket size that suits the hook, unless the user has chosen one."""
     chosen = options.get("bucket_cap_mb") or options.get("bucket_cap_mb_list")
-    return {**options} if chosen else {**options, "bucket_cap_mb": bucket_cap_mb(model.parameters())}
+    return {**options} if chosen else {**options, "bucket_cap_mb": bucket_cap_mb(model)}
 
 
 class QuantizedMixin(typed_bases.DDPStrategy):

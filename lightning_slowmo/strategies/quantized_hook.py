@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import socket
 from collections import Counter
-from collections.abc import Hashable, Iterable, Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from functools import partial
 from hashlib import sha256
 from math import gcd
@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
+from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
 from lightning_slowmo.algorithms.quantized import Quantized, QuantizedAllReduce, Span
@@ -77,7 +78,7 @@ class QuantizedHook:
     """
 
     def __init__(self, model: DistributedDataParallel, config: Quantized, node: Hashable) -> None:
-        parameters = [p for p in model.parameters() if p.requires_grad]
+        parameters = reduced_parameters(model.module)
         self._group, self._device = model.process_group, _device_of(parameters)
         self._all_reduce = QuantizedAllReduce(config, parameters)
         kind = ThreadedTransport if self._device.type == "cpu" else Transport
@@ -125,15 +126,26 @@ class QuantizedHook:
         return pieces
 
 
+def reduced_parameters(module: Module) -> list[Tensor]:
+    """Return the parameters whose gradients DDP all-reduces. Those that it ignores may differ between the ranks."""
+    ignored = set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
+    found = {}
+    for prefix, owner in module.named_modules():
+        for name, p in owner.named_parameters(recurse=False):
+            if p.requires_grad and f"{prefix}.{name}" not in ignored:  # as DDP's reducer names it, also at the top
+                found[id(p)] = p
+    return [*found.values()]
+
+
 def piece_numel(parameters: Sequence[Tensor]) -> int:
     """Return the most elements that are all-reduced with one message to each owner."""
     fewest, most = PIECE_LIMITS[_device_of(parameters).type]
     return min(max(sum(p.numel() for p in parameters) // PIECES, fewest), most)
 
 
-def bucket_cap_mb(parameters: Iterable[Tensor]) -> float | None:
+def bucket_cap_mb(module: Module) -> float | None:
     """Return DDP's bucket size for a model: half a piece, since DDP closes a bucket only when it has exceeded that."""
-    trained = [p for p in parameters if p.requires_grad]
+    trained = reduced_parameters(module)
     if not trained:  # DDP has its own error
         return None
     numel = min(sum(p.numel() for p in trained) // PIECES, piece_numel(trained)) // 2

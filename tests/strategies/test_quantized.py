@@ -52,6 +52,18 @@ class Overflows(Module):
         return self.network(batch) + scale * self.network.hidden.weight[500, 3]
 
 
+class OwnExpert(Module):
+    """Has a parameter that DDP ignores, and that is large on one rank."""
+
+    def __init__(self):
+        super().__init__()
+        self.expert = torch.nn.Linear(128, 30_000 if os.environ["RANK"] == "1" else 1, bias=False)
+        self._ddp_params_and_buffers_to_ignore = ["expert.weight"]
+
+    def on_train_batch_end(self, *_):
+        self.history.append(digest(self.network))
+
+
 def fit(strategy, kind=Module, devices=None, ckpt_path=None, **options):
     module, rank = kind(), int(os.environ["RANK"])
     fitting = trainer(devices or int(os.environ["WORLD_SIZE"]), strategy, **options)
@@ -114,6 +126,7 @@ def on_one_node(rank, folder):
         "reference": fit(ReferenceDDP())[0].history,
         "one bucket": fit(QuantizedStrategy(bucket_cap_mb=100, gradient_as_bucket_view=True))[0].history,
         "compiled": fit("quantized", lambda: torch.compile(Module(), backend="eager"))[0].history,
+        "own expert": fit("quantized_find_unused_parameters_true", OwnExpert)[0].history,
         "standalone": standalone.history,
         "errors": [
             float((weights(m) - exact).norm() / (weights(Module()) - exact).norm()) for m in (module, eight_bits)
@@ -146,6 +159,19 @@ def test_all_ranks_have_the_bits_of_the_reference_after_every_step_whatever_thei
     assert len(set(expected)) == 8
     for found in three_ranks():
         assert found["history"] == found["one bucket"] == found["compiled"] == found["standalone"] == expected
+
+
+def test_parameters_that_ddp_ignores_may_differ_between_the_ranks():
+    for found in three_ranks():
+        assert found["own expert"] == found["history"]
+
+
+@pytest.mark.slow
+def test_spawned_processes_return_the_weights_and_the_report():
+    module, fitting = Module(), trainer(2, "quantized_spawn")
+    fitting.fit(module, loader(0))
+    assert digest(module) != digest(Module())
+    assert fitting.strategy.report.count == 8
 
 
 def test_simulated_workers_have_the_bits_of_processes():
