@@ -107,6 +107,7 @@ class CompressedGossip(GossipRuntime):
         self.W = self.topology = make(config.topology, config.mixing).on(workers.size)
         self._kernels = kernels_for_messages(optimizer, config.compressor)
         self._vectors = VectorPool()
+        self._last_model: dict[Tensor, Tensor] = {}  # the last round's result, while messages carry the whole model
         self._sends: list[Callable[[], object]] = []  # of the last round, which may still be in flight
 
     def start(self) -> None:
@@ -143,7 +144,7 @@ class CompressedGossip(GossipRuntime):
                 generators[sharding] = bucket_generator(self.config.seed, self, x)
             codec = kernels.codec(C, x.sizes, precise(x.tensors[0].dtype))
             with on_device_of(x, self.slow_bucket(x, "h")) as h, on_device_of(x, self.slow_bucket(x, "Wh")) as Wh:
-                message = codec.encode(self._difference(x, h), generators.get(sharding)) if triggered else None
+                message = codec.encode(self._change(x, h), generators.get(sharding)) if triggered else None
                 q = self._exchange(codec, message, to, sources, x.tensors[0].device)
                 if triggered:
                     q[i].add_to(h)
@@ -158,7 +159,14 @@ class CompressedGossip(GossipRuntime):
         self.skipped = int(not triggered)
         self.syncs += 1
         if self.syncs < self.cold_syncs:
+            self._last_model = {p: self.state[p]["Wh"] for group in groups for p in group}
             self.restart()
+
+    def _change(self, x: Bucket, h: Bucket) -> Tensor:
+        """Return what a message encodes. A diverged worker leaves its neighbours' estimate at its last finite model."""
+        if self._diverged and self._last_model:
+            return x.of([self._last_model[p] for p in x.parameters]).read().to(x.tensors[0].device)
+        return self._difference(h if self._diverged else x, h)
 
     def _difference(self, x: Bucket, h: Bucket) -> Tensor:
         return self._kernels.difference(x, h, self._vectors.scratch(x, reuse=self._kernels is not PLAIN))
@@ -166,6 +174,7 @@ class CompressedGossip(GossipRuntime):
     def _release(self) -> None:
         self._vectors.release()
         self._sends.clear()
+        self._last_model = {}
 
     def _exchange_triggers(
         self, groups: Sequence[Sequence[Tensor]], to: list[int], sources: list[int]

@@ -11,19 +11,17 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import timedelta
 from math import inf
-from secrets import token_hex
 from threading import Condition, Event, Thread
 from typing import Any
 
 import torch
-import torch.distributed as dist
 
 from lightning_slowmo.communication.buckets import wait_for
 from lightning_slowmo.communication.control_plane import ControlPlane
 from lightning_slowmo.communication.gate import Action, Gate, Position
 from lightning_slowmo.communication.process_groups import SyncError
+from lightning_slowmo.communication.waits import waiting_for
 from lightning_slowmo.communication.watchdog import STORE_SECONDS, best_effort
 
 ANSWER_BYTES = 16
@@ -51,6 +49,9 @@ class Calls(ABC):
         Raises:
             SyncError: if a process is lost, or does not answer within the timeout.
         """
+
+    def stop_probing(self) -> None:
+        """Keep answering calls, but no longer take a process that has closed its calls for a lost one."""
 
     def close(self) -> None:
         """Stop answering calls."""
@@ -81,22 +82,18 @@ class SimulatedCalls(Calls):
 
 
 class ThreadedCalls(Calls):
-    """The calls of real processes. Constructing them is a collective.
+    """The calls of real processes.
 
     Args:
-        rank: the index of this worker, for error messages.
-        machine: the index of this process's machine.
-        timeout: how long to wait for the other processes.
+        plane: carries the answers, and nothing else. It is closed with the calls.
+        store: an empty store, through a connection that the training thread does not use.
         poll_seconds: the interval at which the store is polled for a call.
     """
 
-    def __init__(self, rank: int, machine: int, timeout: timedelta, poll_seconds: float) -> None:
+    def __init__(self, plane: ControlPlane, store: Any, poll_seconds: float) -> None:
         super().__init__()
-        self._plane = ControlPlane(timeout=timeout)
-        self._plane.rank = rank
-        self._plane._connect_control(machine, leader=-1)  # the first process has the workers' sockets
-        store, prefix = self._plane._store_entry(self._plane.gather_objects(token_hex(8))[0])
-        self._store: Any = dist.PrefixStore(prefix, store)  # torchrun's store keeps the keys of earlier attempts
+        self._plane, self._store = plane, store
+        self._may_probe = True
         self._number = 0  # of the next call
         self._wake, self._closed, self._probing, self._probed_at = Event(), False, False, 0.0
         self._join_until = inf  # the thread may be stuck in the store, if its host is frozen
@@ -107,7 +104,7 @@ class ThreadedCalls(Calls):
     def ask(self, question: Callable[[], Action]) -> Action:
         """See :class:`Calls`."""
         deadline = time.monotonic() + self._plane.timeout.total_seconds()
-        with self.lock, self._plane.detecting_loss():
+        with self.lock, self._plane.detecting_loss(), waiting_for("the answers to a call for an agreement"):
             while self._failure is None:
                 if (action := question()) is not Action.WAIT:
                     return action
@@ -122,13 +119,17 @@ class ThreadedCalls(Calls):
         Raises:
             RuntimeError: if one is lost. NCCL does not notice that, and no control all-gather is in flight that would.
         """
-        if waited < PROBE_SECONDS or self._closed:
+        if waited < PROBE_SECONDS or self._closed or not self._may_probe:
             return
         if self._failure is not None:
             raise RuntimeError(self._failure)
         if time.monotonic() - self._probed_at >= PROBE_SECONDS:
             self._probing, self._probed_at = True, time.monotonic()
             self._wake.set()
+
+    def stop_probing(self) -> None:
+        """See :class:`Calls`."""
+        self._may_probe = False
 
     def abort(self) -> None:
         """Announce a probe and leave it unanswered, so that all processes fail, and not only this one's peers."""

@@ -27,6 +27,7 @@ from lightning_slowmo.communication.transfer import (
     BackgroundThread,
     on_background_thread,
 )
+from lightning_slowmo.communication.waits import WaitMonitor, waiting_for
 from lightning_slowmo.communication.watchdog import Watchdog, abort_groups, nccl_groups
 
 log = logging.getLogger("lightning.pytorch")
@@ -34,9 +35,15 @@ log = logging.getLogger("lightning.pytorch")
 JOIN_SECONDS = 30.0
 """How long :meth:`Workers.close` waits for a background transfer."""
 
+TENSORS = "the tensors of a sync or of the averaged model"
+"""What a wait outside the control group is for."""
+
 
 class Connections(ByteCounts):
     """The part of :class:`Workers` that owns its process groups and threads, and handles their failures."""
+
+    _control_purpose = "a barrier or broadcast"
+    """What a wait in the control group is for."""
 
     def __init__(self, group: Any = None, control: Any = None, timeout: timedelta = TIMEOUT) -> None:
         super().__init__()
@@ -51,6 +58,8 @@ class Connections(ByteCounts):
         self._control_work: Any = None  # the latest control all-gather, which may still be in flight
         self._works: dict[object, list[Any]] = {}  # the operations in flight, which keep their groups' sockets open
         self._watchdog: Watchdog | None = None
+        self._monitor: WaitMonitor | None = None
+        self._thread_store: Any = None  # the background threads' connection to the store
         self._calls: list[Any] = []  # the ThreadedCalls of gossip, which have process groups of their own
 
     @property
@@ -64,11 +73,16 @@ class Connections(ByteCounts):
             works = operation(*tensors, group=group, async_op=True)
         if self.over_nccl and group is self.control:
             self._control_work = works
+        what = self._control_purpose if group is self.control else TENSORS
+        return self._waiting_for(works if isinstance(works, list) else [works], what)
+
+    def _waiting_for(self, works: list[Any], what: str = TENSORS) -> Callable[[], None]:
+        """Return a function that waits for operations in flight."""
         key, in_flight = object(), {} if on_background_thread() else self._works  # close() joins the threads
-        in_flight[key] = works if isinstance(works, list) else [works]
+        in_flight[key] = works
 
         def wait() -> None:
-            with self.detecting_loss():
+            with self.detecting_loss(), waiting_for(what):
                 for work in in_flight.get(key, ()):
                     self._wait(work)
             in_flight.pop(key, None)
@@ -112,6 +126,11 @@ class Connections(ByteCounts):
             f"Look for the first error in the output of the others. ({error})"
         )
 
+    def _publish_step(self, step: int) -> None:
+        """Set the step that other ranks name if they wait long for this one."""
+        if self._monitor:
+            self._monitor.step = step
+
     def _start_watchdog(self, store: Any) -> None:
         self.over_nccl, self._watchdog = True, Watchdog(store, self._abort_nccl)
         atexit.unregister(_abort_at_exit)  # all ranks have recovered from an earlier error
@@ -146,8 +165,10 @@ class Connections(ByteCounts):
         """Destroy the process groups. Workers that still wait for this one get an error."""
         if self._watchdog:
             self._watchdog.stop()
+        if self._monitor:
+            self._monitor.stop()
         # gloo closes its sockets with the last reference. These would also keep the store and its addresses alive.
-        self._watchdog = self._control_work = None
+        self._watchdog = self._monitor = self._thread_store = self._control_work = None
         self._works.clear()
         while self._calls:
             self._calls.pop().close()

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from datetime import timedelta
 from secrets import token_hex
 from typing import Any
+from weakref import finalize
 
 import torch
 import torch.distributed as dist
@@ -21,6 +22,7 @@ from lightning_slowmo.communication.direct import direct_all_gather
 from lightning_slowmo.communication.process_groups import new_group, new_lazy_group
 from lightning_slowmo.communication.relay import Relay
 from lightning_slowmo.communication.sockets import raise_file_limit, require_files
+from lightning_slowmo.communication.waits import WaitMonitor
 
 LENGTH_BYTES, FIRST_BYTES = 8, 128
 """The first message of :meth:`Workers.gather_objects` holds the length of a pickle and as much of it as fits."""
@@ -30,7 +32,7 @@ class ControlPlane(Connections):
     """The part of :class:`Workers` that exchanges control messages, over gloo and from CPU memory."""
 
     poll_seconds = 1.0
-    """The interval at which a worker polls the store for a step that another worker has proposed."""
+    """The interval at which a worker polls the store to learn whether another worker needs it."""
 
     def _connect_control(self, machine: int, leader: int = 0) -> list[tuple[int, str]]:
         """Collective: connect all processes of ``torch.distributed``; return each one's machine index and host name."""
@@ -53,9 +55,23 @@ class ControlPlane(Connections):
 
     def watch_nccl(self) -> None:
         """Collective: declare that the groups for tensors use NCCL, and abort them if another rank fails."""
+        self._start_watchdog(self._store_for_thread())
+
+    def _watch_waits(self) -> None:
+        """Collective: start to explain this thread's long waits, until this object is closed or dropped."""
+        self._monitor = WaitMonitor(self._store_for_thread(), self.control.rank(), self.processes)
+        finalize(self, self._monitor.stop)
+
+    def _store_for_thread(self) -> Any:
+        """Collective: return the store for a background thread, with a prefix that no other has.
+
+        The training thread's connection will not do: ``new_group`` keeps it locked until all ranks have arrived.
+        """
         token = self.gather_objects(token_hex(8))[0]  # torchrun's store keeps the keys of earlier attempts
         store, prefix = self._store_entry(token)
-        self._start_watchdog(dist.PrefixStore(prefix, store))
+        if self._thread_store is None:
+            self._thread_store = store.clone()
+        return dist.PrefixStore(prefix, self._thread_store)
 
     def gather_numbers(self, header: Tensor) -> Callable[[], Tensor]:
         """Gather a small CPU tensor from each process, as the rows of the result."""
@@ -118,6 +134,14 @@ class ControlPlane(Connections):
             return None
         store, key = self._store_entry(name)
         return int(store.get(key)) if store.check([key]) else None
+
+    def _compare_and_set(self, name: str, expected: str, desired: str) -> str:
+        """Replace the value under a name if it is the expected one, which at first is "", and return the new value."""
+        if self.control is None:
+            return desired
+        store, key = self._store_entry(name)
+        with self.detecting_loss():
+            return store.compare_set(key, expected, desired).decode()
 
     def timed_barrier(self, name: str, seconds: float) -> bool:
         """Return whether all processes arrive before one of them has waited this long. All get the same answer."""

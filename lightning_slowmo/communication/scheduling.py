@@ -15,11 +15,13 @@ from weakref import finalize
 import torch
 from torch import Tensor
 
+from lightning_slowmo.communication.connections import TENSORS
 from lightning_slowmo.communication.control_plane import ControlPlane
 from lightning_slowmo.communication.process_groups import (
     TIMEOUT,
     new_subgroup,
 )
+from lightning_slowmo.communication.sockets import keep_connections_alive
 from lightning_slowmo.communication.transfer import (
     BackgroundThread,
     FirstPhase,
@@ -29,6 +31,7 @@ from lightning_slowmo.communication.transfer import (
     single_phase,
     through_host,
 )
+from lightning_slowmo.communication.waits import waiting_for
 
 T = TypeVar("T")
 
@@ -71,6 +74,7 @@ class Scheduling(ControlPlane):
         with self.detecting_loss(), _starting_threads_that_do_not_preempt():
             for _ in range(LANES):
                 self.lanes.append({of: new_subgroup(ranks, "gloo", self.timeout) for of, ranks in partitions.items()})
+        keep_connections_alive()
 
     @contextmanager
     def in_background(self, enabled: bool = True) -> Iterator[Transfer | None]:
@@ -158,7 +162,8 @@ class Scheduling(ControlPlane):
             self._threads.append(thread)
 
     def _join(self, job: Job, counting: bool) -> None:
-        self._timed(job.wait)
+        with waiting_for(TENSORS):
+            self._timed(job.wait)
         while counting and job.volumes:
             self._add_bytes(*job.volumes.pop(), payload=True)
 

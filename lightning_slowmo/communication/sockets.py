@@ -1,4 +1,4 @@
-"""The operating system's limits on gloo's sockets: the number of open files, and TCP's slow start."""
+"""The operating system's limits on gloo's sockets: the number of open files, idle connections, and TCP's slow start."""
 
 from __future__ import annotations
 
@@ -21,13 +21,16 @@ OPEN_FILES = Path("/proc/self/fd")
 FILES_PER_GROUP = 4
 """The files that a gloo group opens besides its connections, such as its listening socket."""
 
-FILES_PER_PROCESS, OTHER_FILES = 10, 512
+FILES_PER_PROCESS, OTHER_FILES = 11, 512
 """An upper bound of the connections to one other process, over all groups and stores, and room for data loaders."""
 
 SLOW_START_AFTER_IDLE = Path("/proc/sys/net/ipv4/tcp_slow_start_after_idle")
 
 DISTANT = 0.01
 """The round-trip time, in seconds, from which slow start is worth a warning."""
+
+KEEPALIVE_SECONDS = 60
+"""The idle time after which a connection sends a keepalive. Firewalls forget a silent one after a few minutes."""
 
 MIN_RTT = struct.Struct("148xI")
 """The field ``tcpi_min_rtt`` of Linux's ``struct tcp_info``, in microseconds."""
@@ -73,6 +76,23 @@ def warning_of_slow_start() -> Iterator[None]:
         )
 
 
+def keep_connections_alive() -> None:
+    """Turn on TCP's keepalive, which gloo and the store never do, for this process's sockets that lack it.
+
+    That includes those of the default process group, which are idle between validations here, and busy under DDP.
+    """
+    for descriptor in open_sockets().values():
+        with suppress(OSError), _duplicate(descriptor) as connection:  # it may be closed by now, or not use TCP
+            if not connection.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE):
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_SECONDS)
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+
+
+def _duplicate(descriptor: int) -> socket.socket:
+    """Return a socket for a descriptor. The flag keeps Python from applying its default timeout to the original."""
+    return socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+
+
 def open_sockets() -> dict[str, int]:
     """Return the file descriptors of this process's sockets, by the kernel's name for each; none except on Linux."""
     sockets = {}
@@ -85,7 +105,7 @@ def open_sockets() -> dict[str, int]:
 
 def _restarts_slowly(descriptor: int) -> bool:
     """Ask the kernel about a connection: a route may override the machine's congestion control."""
-    with suppress(OSError, struct.error), socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as connection:
+    with suppress(OSError, struct.error), _duplicate(descriptor) as connection:
         (microseconds,) = MIN_RTT.unpack(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, MIN_RTT.size))
         distant = 1e6 * DISTANT < microseconds < 2**32 - 1  # the largest value stands for no measurement
         exempt = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).startswith(b"bbr")

@@ -70,12 +70,14 @@ class BackgroundThread(Thread):
 
     Attributes:
         volumes: those of the job that is running.
+        epilogue: what that job leaves to be run after it has ended, and before the next job starts.
     """
 
     def __init__(self, groups: Mapping[Any, Any]) -> None:
         super().__init__(name="slowmo-transfer", daemon=True)
         self.groups = groups
         self.volumes: list[tuple[int, int]] = []
+        self.epilogue: Callable[[], None] | None = None
         self._jobs: SimpleQueue[Job | None] = SimpleQueue()
 
     def submit(self, function: Callable[[], None]) -> Job:
@@ -96,6 +98,10 @@ class BackgroundThread(Thread):
             job.run()
             error = job.error
             job.end()
+            if self.epilogue:
+                job, self.epilogue = Job(self.epilogue), None
+                job.run()
+                error = error or job.error
 
 
 def on_background_thread() -> bool:
@@ -125,14 +131,17 @@ class Transfer:
     Attributes:
         started: whether the transfer has been handed to its thread.
         seconds: time from the first launch until the last result has arrived; None until then.
+        detaches_sends: whether the results arrive without waiting until the peers have received what is sent to them.
+        sent: whether they have. Until then, the messages' memory must not change.
     """
 
     def __init__(self, run_in_background: Callable[[Callable[[], None]], Callable[[], None]]) -> None:
-        self.started = False
+        self.started = self.detaches_sends = self.sent = False
         self.seconds: float | None = None
         self._run_in_background = run_in_background
         self._phases: list[FirstPhase] = []
         self._results: dict[int, Any] = {}
+        self._sends: list[Callable[[], None]] = []  # the detached ones
         self._gpus: set[torch.device] = set()
 
     def add(self, first_phase: FirstPhase, device: torch.device) -> Callable[[], Any]:
@@ -148,6 +157,10 @@ class Transfer:
             return self._results.pop(index)
 
         return cache(result)
+
+    def detach(self, wait: Callable[[], None]) -> None:
+        """Leave the wait for a send until the results are out. Only the transfer's thread calls this."""
+        self._sends.append(wait)
 
     def start(self) -> None:
         """Collective: hand the transfer to its thread, unless it has been started."""
@@ -170,6 +183,16 @@ class Transfer:
         self._wait_for_side_streams()
         self._phases.clear()
         self.seconds = time.perf_counter() - start
+        if self._sends and isinstance(thread := current_thread(), BackgroundThread):
+            thread.epilogue = self._wait_for_sends
+        else:
+            self.sent = True
+
+    def _wait_for_sends(self) -> None:
+        while self._sends:
+            wait = self._sends.pop()
+            wait()
+        self.sent = True
 
     def _run_pipeline(self) -> None:
         scattering: deque[Callable[[], Callable[[], Any]]] = deque()

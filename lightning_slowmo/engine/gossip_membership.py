@@ -19,7 +19,6 @@ from typing import Any
 import numpy as np
 from lightning_utilities.core.rank_zero import rank_zero_info
 
-from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.calls import ANSWER_BYTES, Calls
 from lightning_slowmo.communication.gate import Action, GateState
 from lightning_slowmo.communication.workers import Workers
@@ -40,9 +39,6 @@ KINDS = "parameters", "buffers"
 UNCHANGED, CHANGED, OVERDUE = 0, 1, 2
 """What a control message says of each kind. OVERDUE lets a change take effect although not all workers have one."""
 
-URGENT = {"save", "terminate"}
-"""The requests for which a straggler skips the steps that it is behind, because the job is about to be killed."""
-
 
 def gossip_in(runtime: Runtime | None) -> GossipRuntime | None:
     """Return a runtime if it gossips, or the gossip under its slow updates."""
@@ -62,9 +58,7 @@ class GossipMembership(FixedMembership):
     def __init__(self, workers: Workers) -> None:
         super().__init__(workers)
         self._opened_calls: Calls | None = None
-        self._called = False  # whether call_for_agreement() is still to be served
         self._diverged_in = inf  # the round before which this worker has found NaN or infinity
-        self._hurried_in = -1  # the number of the last agreement for which this worker has hurried the others
         self._in_round = False  # whether the current sync is a gossip round that could do without an agreement
         self._buffer_digest: int | None = None  # in the current sync, if that compares the buffers
         self._unsettled = False  # whether the last control all-gather has left a worker waiting, or a change pending
@@ -82,19 +76,16 @@ class GossipMembership(FixedMembership):
         """The calls; None if every sync needs an agreement, or once the workers are closed."""
         return self._opened_calls if self.workers.size > 1 else None
 
-    @property
-    def agrees_on_demand(self) -> bool:  # type: ignore[override]
-        """See :class:`Membership`."""
-        return self._calls is not None and gossip_in(self.replica.runtimes[0]) is not None
-
-    def call_for_agreement(self) -> None:
-        """See :class:`Membership`."""
-        self._called = True
+    def has_diverged(self) -> bool:
+        """See :class:`Membership`. A round may since have replaced the parameters by the peers'."""
+        return self._diverged_in < inf
 
     def close(self) -> None:
-        """Stop answering calls. Any later sync starts with a control all-gather."""
+        """Collective: stop answering calls. Any later sync starts with a control all-gather."""
         calls, self._opened_calls = self._opened_calls, None
         if calls:
+            calls.stop_probing()
+            self.workers.gather_objects(None)  # a process that still waits for NCCL would take this one for lost
             calls.close()
 
     def _reason_to_agree(self) -> str | None:
@@ -128,31 +119,19 @@ class GossipMembership(FixedMembership):
         calls = self._calls
         if calls and not self.replica.runtimes[index].due():
             action = calls.ask(partial(calls.gate.after_step, self._has_request()))
-            if calls.gate.state is GateState.LIMITED:
-                self._hurry_stragglers()
             if action is Action.AGREE:
                 ends_epoch = last_batch and not self.equal_lengths and not self.epoch_ended
                 return Trigger(index, last_batch=ends_epoch, called=True)
         return super().after_step(index, last_batch)
 
-    def poll_sync_request(self, steps: int, last: bool) -> bool:
-        """Poll the store only while no call is possible: one has been made, or every round has an agreement."""
-        can_call = self._calls and self._calls.gate.state in (GateState.GOSSIPING, GateState.PROMISED)
-        return last if can_call else super().poll_sync_request(steps, last)
-
-    def _needs_early_sync(self) -> bool:
-        """Return False if a call has set a limit, at which all workers serve the requests after the same step."""
-        limited = self._calls and self._calls.gate.state is GateState.LIMITED
-        return not limited and super()._needs_early_sync()
-
-    def _hurry_stragglers(self) -> None:
-        """For an urgent request, propose a step that all have passed: each then joins within seconds, limit or not."""
-        if URGENT & (self.requests - self.agreed_requests) and self._hurried_in != self.round:
-            self._hurried_in = self.round
-            self.workers.propose(self.round, 0)
+    def _agrees_early(self, last_batch: bool) -> bool:
+        """Use the lease only while no call is possible, because every round has an agreement."""
+        if self._calls and self._calls.gate.state is not GateState.AGREEING:
+            return last_batch
+        return super()._agrees_early(last_batch)
 
     def _has_request(self) -> bool:
-        return self._called or self.requests != self.agreed_requests or self._reason_to_agree() is not None
+        return self.requests != self.agreed_requests or self._reason_to_agree() is not None
 
     def _note_changes(self, runtime: Runtime, gossip: GossipRuntime) -> None:
         """Set a deadline for each kind that has changed on this worker."""
@@ -189,18 +168,18 @@ class GossipMembership(FixedMembership):
         was_agreeing = gate.state is GateState.AGREEING
         if gossip and self._in_round:
             self._note_changes(runtime, gossip)
-            has_news = self.replica.change_deadlines or runtime.reported_changes or self._diverged_in < inf
+            has_news = self.replica.change_deadlines or runtime.reported_changes or self.has_diverged()
             action = calls.ask(partial(gate.before_round, bool(has_news) or self._has_request()))
         else:
             action = calls.ask(gate.halt)
         if action is Action.PROCEED:
             return self._round_among_peers(runtime, catching_up=not self._in_round)
         if not was_agreeing:
-            self._hurry_stragglers()
             volume = ANSWER_BYTES * (self.workers.processes - self.workers.processes // self.workers.size)
             self.workers._count(volume, volume, control=True)
-        self._called, self._unsettled = False, gossip is None
+        self._unsettled = gossip is None
         agreement = super().agree(replace(trigger, non_blocking=False) if gossip else trigger)
+        self._diverged_in = inf  # it has been reset, or the agreement would have raised an error
         if agreement is None or self._must_keep_agreeing():
             with calls.lock:
                 gate.keep_agreeing()
@@ -213,9 +192,8 @@ class GossipMembership(FixedMembership):
             part.rates = part.local_rates()
         if catching_up and runtime.base:  # a schedule may have given this worker a shorter period than the others
             runtime.period = max(runtime.period, runtime.steps_since_sync + 1)
-        if self._diverged_in < inf:  # all fail at the limit; until then, peers and compressors need finite values
-            for p in self.replica.parameters():
-                local_tensor(p).nan_to_num_(0.0, 0.0, 0.0)
+        if gossip := gossip_in(runtime):  # all fail at the limit; until then, the peers need a message in each round
+            gossip._diverged = self.has_diverged()
         return Agreement([0], provisional=catching_up, peers_only=True)
 
     def _must_keep_agreeing(self) -> bool:
@@ -227,7 +205,7 @@ class GossipMembership(FixedMembership):
     # What the control message adds ------------------------------------------------------------------------------------
 
     def _has_nonfinite_parameters(self, trigger: Trigger) -> bool:
-        return self._diverged_in < inf if self._calls else super()._has_nonfinite_parameters(trigger)
+        return self.has_diverged() if self._calls else super()._has_nonfinite_parameters(trigger)
 
     def _more_fields(self, trigger: Trigger) -> dict[str, Sequence[float]]:
         if self._calls is None:
@@ -236,11 +214,10 @@ class GossipMembership(FixedMembership):
         changes = dict.fromkeys(KINDS, OVERDUE if trigger.due and not self._in_round else UNCHANGED)
         for kind, deadline in deadlines.items():
             changes[kind] = max(changes[kind], OVERDUE if gossip and gossip.syncs >= deadline else CHANGED)
-        diverged_in, self._diverged_in = self._diverged_in, inf
-        return {"changes": [*changes.values()], "diverged_in": [diverged_in]}
+        return {"changes": [*changes.values()], "diverged_in": [self._diverged_in]}
 
     def _diverged(self, gathered: Gathered) -> np.ndarray[Any, Any]:
-        """Name the processes that have diverged first: gossip may have spread their NaN since."""
+        """Name the processes that have diverged first, whatever has happened until the agreement."""
         if self._calls is None or self.on_nonfinite == "skip":
             return super()._diverged(gathered)
         rounds = gathered["diverged_in"][:, 0]
@@ -277,7 +254,7 @@ class GossipMembership(FixedMembership):
     def _agree_on_rates(self, runtime: Runtime, gathered: Gathered) -> None:
         """Keep each worker's own rate in a round, so that its result does not depend on whether it had an agreement."""
         is_round = runtime.base is None or runtime.steps_since_sync < runtime.period
-        if not (is_round and self.agrees_on_demand and not self._reason_to_agree()):
+        if not (is_round and self._calls and gossip_in(runtime) and not self._reason_to_agree()):
             super()._agree_on_rates(runtime, gathered)
 
     def _report_changing_buffers(self) -> None:

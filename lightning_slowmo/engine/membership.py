@@ -17,8 +17,9 @@ from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.report import SyncReport
 from lightning_slowmo.runtime.base import Algorithm
 
-REQUESTS = "stop", "terminate", "save", "validate"
-"""Actions that all workers take once one of them requests it: end training, exit after SIGTERM, save, validate."""
+REQUESTS = "stop", "terminate", "save", "validate", "clock"
+"""Actions that all workers take once one of them requests it: end training, exit after SIGTERM, save, validate, or run
+the callbacks whose time is up."""
 
 EQUAL_BATCHES = (
     "All workers have taken the same steps: they train on the same batches, and do the work of one. Give each rank its "
@@ -85,11 +86,9 @@ class Membership(ABC):
         joined: whether this worker has the state of the run and may train.
         active: whether other workers need this one in further syncs although it has ended training.
         on_nonfinite: ``"raise"`` or ``"skip"``, as for the engine.
-        agrees_on_demand: whether syncs involve only peers, unless a worker needs an agreement of all.
     """
 
     joined, active, on_nonfinite = True, False, "raise"
-    agrees_on_demand = False
 
     def __init__(self, workers: Workers) -> None:
         self.workers, self.worker_id = workers, workers.rank
@@ -134,13 +133,14 @@ class Membership(ABC):
     def sync_buffers(self) -> None:
         """Collective: let the buffers follow the last syncs. As with DDP, they change only before a forward pass."""
 
-    def call_for_agreement(self) -> None:
-        """Let all workers agree within a few steps, if :attr:`agrees_on_demand`; otherwise the next sync does."""
-
     def clear_request(self, request: str) -> None:
         """Forget a request on which all workers have acted."""
         self.requests.discard(request)
         self.agreed_requests.discard(request)
+
+    def has_diverged(self) -> bool:
+        """Return whether a sync has found NaN or infinity on this worker, and no reset has followed."""
+        return False
 
     def drain(self) -> None:
         """Wait for control messages that are in flight, and discard them."""

@@ -18,6 +18,7 @@ class GossipRuntime(Runtime):
     topology: Rounds
 
     _sends_early = False  # whether a round's messages are launched at the end of the previous round
+    _diverged = False  # whether this worker's parameters are known to be NaN or infinite
 
     def _first_round_that_waits(self) -> int:
         """Return the first round that no worker can enter for as long as this one stalls before the current round."""

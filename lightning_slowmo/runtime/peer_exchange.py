@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from lightning_slowmo.communication.buckets import Bucket
+from lightning_slowmo.communication.transfer import Transfer
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.runtime.vector_pool import VectorPool
 
@@ -22,6 +23,7 @@ class PeerExchange:
     def __init__(self) -> None:
         self._pool = VectorPool()
         self._lent: dict[int, Tensor] = {}  # the vectors in use, by address
+        self._leaving: list[tuple[Transfer, Tensor]] = []  # the messages that a peer may not have received yet
 
     def message(self, bucket: Bucket) -> Tensor:
         """Return a copy of a bucket of float32 or float64 values, for :meth:`launch`."""
@@ -34,6 +36,9 @@ class PeerExchange:
     ) -> Callable[[], Tensor]:
         """Collective: send a message, and return a function that waits for the weighted mean of those received.
 
+        A diverged peer's message is replaced by this worker's own. In the background, the result does not wait until
+        the peers have received ``message``: a straggler then holds up only the workers that it sends to.
+
         Args:
             workers: the workers that train together.
             message: the result of :meth:`message`.
@@ -41,15 +46,20 @@ class PeerExchange:
             sources: the positive weight of each worker that sends to this one. Without any, the mean is ``message``.
         """
         buffers = [self._take(len(message), message.dtype) for _ in sources] if message.is_cpu else []
+        transfer = workers._open_transfer() if sources else None
+        if transfer:
+            transfer.detaches_sends = True
         wait = workers.send(message, to, [*sources], out=buffers)
 
         def weighted_mean() -> Tensor:
-            mean, *others = wait() or [message]
+            mean, *others = [_finite_or(x, message) for x in wait()] or [message]
             total, *weights = sources.values() or [1.0]
             for other, weight in zip(others, weights, strict=True):
                 total += weight
                 mean.lerp_(other, weight / total)
-            for x in (message, *buffers):
+            if transfer and message.is_cpu:
+                self._leaving.append((transfer, message))
+            for x in buffers if transfer else (message, *buffers):
                 if x is not mean:
                     self.recycle(x)
             return mean
@@ -64,8 +74,20 @@ class PeerExchange:
     def release(self) -> None:
         """Free the vectors that are not in use."""
         self._pool.release()
+        while self._leaving:  # a send in flight keeps its own reference
+            self._lent.pop(self._leaving.pop()[1].data_ptr(), None)
 
     def _take(self, numel: int, dtype: torch.dtype) -> Tensor:
+        while self._leaving and self._leaving[0][0].sent:
+            self.recycle(self._leaving.pop(0)[1])
         vector = self._pool.take(numel, dtype, torch.device("cpu"))
         self._lent[vector.data_ptr()] = vector
         return vector
+
+
+def _finite_or(x: Tensor, other: Tensor) -> Tensor:
+    """Return ``x``, overwritten with ``other`` unless all its elements are finite. This does not wait for a GPU."""
+    finite = x.sum().isfinite()
+    if x.is_cpu:
+        return x if finite else x.copy_(other)
+    return torch.where(finite, x, other, out=x)

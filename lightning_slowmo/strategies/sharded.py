@@ -15,6 +15,7 @@ from typing import Any, ClassVar, Literal
 
 import lightning.pytorch
 import torch
+import torch.distributed as dist
 from fsspec.core import url_to_fs
 from lightning.pytorch import Trainer
 from lightning.pytorch.strategies import ModelParallelStrategy, StrategyRegistry
@@ -267,6 +268,16 @@ class ShardedMixin(EngineStrategy, typed_bases.ModelParallelStrategy):
         if not self._single_file:
             folder_path(filepath)
         super().save_checkpoint(checkpoint, filepath, storage_options)
+
+    @override
+    def _diverged_before_exception(self) -> bool:
+        """Collective among the ranks that take part in a save: return whether any shard of worker 0 has diverged."""
+        if self.engine is None or self._collectives_usable:
+            return False
+        shards = [False] * self.device_mesh.size()
+        if dist.get_rank(self._writers) >= 0:
+            dist.all_gather_object(shards, self.engine._has_diverged(), self._writers)
+        return any(shards) if self._single_file else self.broadcast(any(shards))
 
     @override
     def _write_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any) -> None:

@@ -110,13 +110,21 @@ class Stopping:
         engine, launcher = self._strategy.engines[0], self._strategy.launcher
         if "terminate" not in engine.membership.requests and launcher is not None:
             launcher.kill(signum)
-        engine.request("terminate")
+        self._request(engine, "terminate")
 
     def _on_slurm(self, *_: Any) -> None:
         """Request a checkpoint: at once during a validation, which may be long, else once all workers agree."""
-        self._strategy.engines[0].request("save")
+        self._request(self._strategy.engines[0], "save")
         if self.interruptible and not self._strategy.active_worker:
             self._save_and_requeue()
+
+    @staticmethod
+    def _request(engine: Engine, action: str) -> None:
+        """Make a request, and have the run say so if a straggler delays it, as the job may be killed first."""
+        engine.request(action)
+        if monitor := engine.workers._monitor:
+            membership = engine.membership
+            monitor.expect(action, lambda: action in membership.requests and action not in membership.agreed_requests)
 
     def _save_and_requeue(self) -> None:
         """Run Lightning's handler of SLURM's signal, if all workers have agreed to or reach a barrier in time."""

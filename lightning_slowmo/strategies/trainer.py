@@ -135,7 +135,7 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
     @override
     def __getstate__(self) -> dict[str, Any]:
         """Omit the state of a fit: process groups cannot be pickled."""
-        omitted = "workers", "engines", "_patches", "_stopping", "_sync_log", "_failures"
+        omitted = "workers", "engines", "_patches", "_stopping", "_sync_log", "_failures", "_clocks", "_skipping"
         return {k: v for k, v in super().__getstate__().items() if k not in omitted}
 
     @override

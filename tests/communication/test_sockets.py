@@ -2,6 +2,7 @@
 
 import os
 import resource
+import socket
 import sys
 import warnings
 
@@ -12,7 +13,7 @@ import torch.distributed as dist
 from benchmarks.hosts.network import Network, Unavailable, check, enter
 from lightning_slowmo import Engine, SyncError, Workers
 from lightning_slowmo.communication.scheduling import LANES
-from lightning_slowmo.communication.sockets import OPEN_FILES, SLOW_START_AFTER_IDLE, open_sockets
+from lightning_slowmo.communication.sockets import KEEPALIVE_SECONDS, OPEN_FILES, SLOW_START_AFTER_IDLE, open_sockets
 from lightning_slowmo.communication.startup import FailureChannel
 from tests.harness import run, run_trainers
 from tests.on_workers import timeout
@@ -42,6 +43,21 @@ def test_sockets_grow_with_the_nodes_and_lanes_exist_only_for_an_overlap(nodes, 
     tensors, control, failures = nodes + per_node, nodes + 2 * per_node, per_node + 1
     assert blocking == tensors + control + failures
     assert overlapping == blocking + LANES * tensors
+
+
+def idle_times(rank):
+    engine, found = start_engine(Workers.from_world(timeout()), "osgp"), set()
+    for descriptor in open_sockets().values():
+        with socket.socket(fileno=os.dup(descriptor)) as connection:
+            if connection.family != socket.AF_UNIX:
+                enabled = connection.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+                found.add(enabled and connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE))
+    engine.finish()
+    return found
+
+
+def test_all_connections_have_keepalive():
+    assert run(2, idle_times) == [{KEEPALIVE_SECONDS}] * 2
 
 
 def start_with_few_files(rank):

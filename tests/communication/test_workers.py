@@ -13,11 +13,9 @@ import torch
 import torch.distributed as dist
 from lightning.pytorch.plugins.environments import LightningEnvironment
 
-from lightning_slowmo import Engine, Lean, LocalSGD, SlowMoStrategy, SyncError, Workers, together
+from lightning_slowmo import Engine, Lean, SlowMoStrategy, SyncError, Workers
 from lightning_slowmo.communication.simulated import take_turns
 from lightning_slowmo.communication.watchdog import abort_groups
-from lightning_slowmo.communication.workers import SimulatedWorkers
-from lightning_slowmo.engine.fixed_membership import FixedMembership
 from tests.harness import run
 from tests.on_workers import timeout as limit
 
@@ -126,55 +124,6 @@ def test_nccl_timeout_dumps_are_off_when_a_trainer_creates_its_first_group(monke
     ).setup_environment()
     assert seen == [own or "0"]
     assert os.environ.get(name) == own
-
-
-def test_processes_of_a_worker_join_a_requested_sync_after_the_same_step(monkeypatch):
-    """They wait for one another within each step, and look at the clock at different moments."""
-    now, store = 0.0, {}
-    monkeypatch.setattr("lightning_slowmo.engine.fixed_membership.time.monotonic", lambda: now)
-
-    def process(rank):
-        workers = SimulatedWorkers(rank, 2, store)
-        workers.poll_seconds, workers.processes = 1.0, 4
-        return FixedMembership(workers)
-
-    slow, first = process(1), process(0)
-    now = 0.5
-    second, met = process(0), {}
-    for step in range(1, 2000):
-        now += 0.004
-        if step % 20 == 0:
-            slow.requests |= {"stop"} if step == 500 else set()
-            slow.poll_sync_request(step // 20, last=False)
-        for place, own in enumerate((first, second)):
-            if own.poll_sync_request(step, last=False):
-                met.setdefault(place, step)
-    assert met[0] == met[1] > 500
-
-
-@pytest.mark.parametrize(("round_trip", "polls"), [(0.001, 40), (0.1, 8), (1.0, 4)])
-def test_all_ranks_poll_less_often_if_one_has_a_slow_round_trip(round_trip, polls, monkeypatch):
-    clocks, polled, current = [0.0, 0.0], [[], []], [0]
-    monkeypatch.setattr("lightning_slowmo.engine.fixed_membership.time.monotonic", lambda: clocks[current[0]])
-
-    def train(workers):
-        def proposed(_):
-            polled[workers.rank].append(step)
-            clocks[workers.rank] += round_trip * workers.rank
-
-        optimizer = torch.optim.SGD([p := torch.nn.Parameter(torch.zeros(1))], lr=0.1)
-        workers.poll_seconds, workers.proposed, p.grad = 1.0, proposed, torch.ones(1) * workers.rank
-        engine = Engine(LocalSGD(40), [optimizer], workers)
-        for step in range(200):  # noqa: B007
-            engine.after_backward()
-            optimizer.step()
-            current[0] = workers.rank
-            clocks[workers.rank] += 0.25
-            engine.after_step()
-
-    together(Workers.simulated(2), train)
-    for steps in polled:  # in the 40 seconds after the first sync
-        assert sum(step >= 40 for step in steps) == pytest.approx(polls, abs=1.5)
 
 
 def test_simulated_workers_average_a_parameter_whose_storage_is_swapped_in_one_module():

@@ -1,5 +1,6 @@
 """Gossip rounds involve only peers, and no result depends on how far the workers have run ahead of each other."""
 
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 
@@ -32,9 +33,18 @@ class Net(nn.Sequential):
         return super().forward(x) + self.offset
 
 
-def train(workers, algorithm, hook=None, steps=STEPS, **options):
+class WithConstant(Net):
+    def __init__(self):
+        super().__init__()
+        self.constant = nn.Parameter(torch.ones(2))
+
+    def forward(self, x):
+        return super().forward(x) + 0 * self.constant.sum()
+
+
+def train(workers, algorithm, hook=None, steps=STEPS, net=None, **options):
     """Return the worker's parameters after each step. ``hook(step, engine)`` precedes each step."""
-    net, generator, history = Net(), torch.Generator().manual_seed(workers.rank), []
+    net, generator, history = net or Net(), torch.Generator().manual_seed(workers.rank), []
     optimizer = torch.optim.SGD(net.parameters(), 0.05)
     engine = Engine(algorithm, [optimizer], workers, net, defer_outer_step=True, **options)
     for step in range(steps):
@@ -175,8 +185,8 @@ def test_a_stop_of_one_worker_is_agreed_after_the_same_step_on_all(name):
         assert [*histories] == undisturbed
 
 
-@pytest.mark.parametrize(("action", "steps"), [("stop", range(18, 19)), ("save", range(9, 12))])
-def test_a_straggler_skips_the_steps_that_it_is_behind_only_for_an_urgent_request(action, steps):
+@pytest.mark.parametrize("action", ["stop", "save", "terminate"])
+def test_a_straggler_takes_all_its_steps_before_a_request_is_agreed(action):
     def work(workers):
         agreed = []
 
@@ -190,20 +200,41 @@ def test_a_straggler_skips_the_steps_that_it_is_behind_only_for_an_urgent_reques
         train(workers, SQuARM(sync_every=5), hook)
         return agreed.index(True)
 
-    assert interleave(7, work, seed=0)[0] in steps
+    first, *others = interleave(7, work, seed=0)
+    assert first >= 18
+    assert others == [first] * 6
 
 
-@pytest.mark.parametrize("name", GOSSIP)
-def test_all_workers_name_the_one_that_has_diverged(name):
-    def poison(step, engine):
-        if (step, engine.workers.rank) == (8, 3):
-            engine.module[0].weight.data.fill_(torch.nan)
+OTHER_MESSAGES = {
+    "whole models": replace(GOSSIP["qprsgd_gossip"], message="model"),
+    "estimates from zero": replace(GOSSIP["squarm_sgd"], initial_estimate="zero"),
+}
 
-    def work(workers):
-        with pytest.raises(SyncError, match="The parameters of rank 3 have become NaN"):
-            train(workers, GOSSIP[name], poison)
 
-    interleave(SIZE, work, seed=2)
+@pytest.mark.parametrize("value", [torch.nan, torch.inf])
+@pytest.mark.parametrize("name", GOSSIP | OVER_GOSSIP | OTHER_MESSAGES)
+def test_all_workers_name_the_one_that_has_diverged_and_none_mixes_with_it(name, value):
+    """A parameter without a gradient is 1 on all workers, unless a zero or NaN enters a round."""
+
+    def work(workers, diverges):
+        engines, history = [], []
+
+        def poison(step, engine):
+            engines.append(engine)
+            history.append(engine.module.constant.detach().clone())
+            if diverges and (step, workers.rank) == (8, 3):
+                wait_until(lambda: workers.network.idle)  # its peers wait in the round
+                engine.module.constant.register_hook(lambda gradient: gradient + value)
+
+        with pytest.raises(SyncError, match="The parameters of rank 3 have become NaN") if diverges else nullcontext():
+            train(workers, (GOSSIP | OVER_GOSSIP | OTHER_MESSAGES)[name], poison, net=WithConstant())
+        return torch.stack([*history, engines[0].module.constant.detach()]), engines[0]._has_diverged()
+
+    histories, diverged = zip(*interleave(SIZE, partial(work, diverges=True), seed=2), strict=True)
+    assert diverged == (False, False, False, True, False)
+    healthy = torch.cat([*histories[:3], *histories[4:]])
+    undisturbed = torch.cat([history for history, _ in in_lockstep(partial(work, diverges=False))])
+    assert (healthy - 1).abs().max() <= (undisturbed - 1).abs().max() + 1e-6
 
 
 @pytest.mark.parametrize("name", SOME)
@@ -229,15 +260,19 @@ class FollowsTheRate(Schedule):
 
 
 def test_workers_whose_schedules_give_different_periods_still_take_their_slow_updates_together():
-    def lower_rate(step, engine):
-        if engine.workers.rank % 2:
-            engine.runtimes[0].optimizer.param_groups[0]["lr"] = 0.01
+    def work(workers):
+        slow_updates = {}
+
+        def hook(step, engine):
+            slow_updates.setdefault(engine.runtimes[0].syncs, step)
+            if workers.rank % 2:
+                engine.runtimes[0].optimizer.param_groups[0]["lr"] = 0.01
+
+        train(workers, SlowMo(Gossip(), FollowsTheRate()), hook)
+        return [*slow_updates.values()][1:]
 
     for seed in range(3):
-        first, *others = interleave(
-            SIZE, lambda each: train(each, SlowMo(Gossip(), FollowsTheRate()), lower_rate), seed
-        )
-        assert all(other[-1] == first[-1] for other in others)
+        assert interleave(SIZE, work, seed) == [[6, 12, 18]] * SIZE
 
 
 def test_a_model_from_before_the_step_is_sent_before_the_step_and_counts_once():

@@ -1,100 +1,227 @@
-"""In any order of the workers, with uneven epochs, requests and barriers, all launch the same collectives and finish.
+"""In any order of the workers, all launch the same collectives and finish, and act on a request after the same batch.
 
-The workers raise an error if their collectives differ, or if all of them wait.
+A draw has uneven epochs or streams, or else collectives of Lightning and the user within and between any batches,
+skipped steps and signals. All have stragglers, barriers, expired clocks and probes. The workers raise an error if their
+collectives differ, or if all of them wait. ``python -m tests.engine.test_interleavings 1000`` plays more draws.
 """
 
-from dataclasses import dataclass
+import sys
+from dataclasses import dataclass, field
 from random import Random
+from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 import torch
 from torch import nn
 
 from lightning_slowmo import Engine, Gossip, Lean, LocalSGD, NoLoCo, SlowMo, SQuARM, Stages
+from lightning_slowmo.communication.calls import ThreadedCalls
+from lightning_slowmo.communication.gate import Gate, GateState
 from lightning_slowmo.engine.control_protocol import ControlProtocol
+from lightning_slowmo.engine.lease import Lease
+from lightning_slowmo.engine.skipped_steps import SkippedSteps
+from lightning_slowmo.strategies.clocks import Clocks
 from tests.engine.interleaved import Deadlock, Mismatch, interleave, wait_until
 
-EPOCHS, LONGEST = 3, 9
+EPOCHS, LONGEST, SEEDS = 3, 9, 12
 
 ALGORITHMS = {
-    "blocking": LocalSGD(3),
+    "blocking": LocalSGD(7),
     "streamed": Lean(Stages({0: 4})),
     "every step": Gossip(overlap=1),
     "gossip under slow updates": SlowMo(Gossip(), 4),
-    "pairs": NoLoCo(3),
+    "pairs": NoLoCo(5),
     "neighbours": SQuARM(sync_every=2),
 }
+
+PLACES = "before the backward pass", "after the step", "after the batch"
 
 
 @dataclass(frozen=True)
 class Plan:
-    """What the workers do. Steps are counted within an epoch."""
+    """What the workers do. A batch is given by its epoch and its index in that."""
 
     size: int
-    streams: bool  # whether the workers announce their last batches; otherwise the others train on
+    kind: str  # "even"; "streams", whose last batches are announced; or "uneven", where the others train on
     lengths: list[list[int]]  # by epoch and worker
-    barriers: set[tuple[int, int]]  # epoch and step
-    requests: set[tuple[int, int, int]]  # epoch, step and worker
+    barriers: set[tuple[int, int]]
+    expiry: tuple[int, int]  # of a clock, which then stays overdue
+    stalls: set[tuple[int, int, int]]  # batch and worker: it waits until no other worker can continue
+    requests: set[tuple[int, int, int]]
+    signals: set[tuple[int, int, int]] = field(default_factory=set)
+    skips: set[tuple[int, int, int]] = field(default_factory=set)
+    collectives: set[tuple[int, int, str]] = field(default_factory=set)  # batch and place
 
     @classmethod
     def drawn(cls, seed):
         random = Random(seed)
-        size = random.choice([3, 4])
-        lengths = [[random.randint(1, LONGEST) for _ in range(size)] for _ in range(EPOCHS)]
+        size, kind = random.choice([3, 4]), ("even", "streams", "even", "uneven")[seed % 4]
+        batches = [(epoch, index) for epoch in range(EPOCHS) for index in range(LONGEST)]
+
+        def on_single_workers(count):
+            return {(*random.choice(batches), random.randrange(size)) for _ in range(count)}
+
+        lengths = [
+            [LONGEST if kind == "even" else random.randint(1, LONGEST) for _ in range(size)] for _ in range(EPOCHS)
+        ]
         lengths[random.randrange(EPOCHS)] = [LONGEST] * size
-        barriers = {(epoch, random.randint(1, LONGEST)) for epoch in range(EPOCHS)}
-        barriers = {(epoch, step) for epoch, step in barriers if step < min(lengths[epoch])}
-        requests = {(random.randrange(EPOCHS), random.randint(1, LONGEST), random.randrange(size)) for _ in range(2)}
-        return cls(size, random.random() < 0.5, lengths, barriers, requests)
+        barriers = {(epoch, index) for epoch, index in random.sample(batches, 2) if index + 1 < min(lengths[epoch])}
+        common = size, kind, lengths, barriers, random.choice(batches), on_single_workers(3), on_single_workers(2)
+        if kind != "even":
+            return cls(*common)
+        share = random.choice([0.05, 0.2, 1])
+        collectives = {(*batch, place) for batch in batches for place in PLACES if random.random() < share}
+        skips = {skip for skip in on_single_workers(4) if skip[:2] != (0, 0)}  # a step's place is not yet known there
+        return cls(*common, on_single_workers(2), skips, collectives)
 
 
-def train(workers, algorithm, plan):
-    """Return the final model, the number of syncs, and the requests that were made but never agreed."""
-    net = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
-    optimizer, generator = torch.optim.SGD(net.parameters(), 0.01), torch.Generator().manual_seed(workers.rank)
-    engine = Engine(algorithm, [optimizer], workers, net, defer_outer_step=True)
-    engine.set_equal_lengths(not plan.streams)
-    for epoch, lengths in enumerate(plan.lengths):
-        engine.start_epoch()
-        for step in range(1, lengths[workers.rank] + 1):
-            wait_until()
-            engine.before_batch()
-            optimizer.zero_grad()
-            net(torch.randn(4, 2, generator=generator)).sin().mean().backward()
-            engine.after_backward()
-            optimizer.step()
-            if (epoch, step, workers.rank) in plan.requests:
-                engine.request("validate")
-            engine.after_step(last=step == lengths[workers.rank])
-            if engine.has_agreed("validate"):
-                engine.clear_request("validate")
-            if engine.membership.epoch_ended:
-                break
-            if (epoch, step) in plan.barriers:
-                engine.barrier()
-        if plan.streams:
-            workers.gather_objects("a collective of the user at the end of an epoch")
-        engine.barrier()
-    engine.finish()
-    unheard = engine.membership.requests - engine.membership.agreed_requests
-    return [p.tolist() for p in net.parameters()], engine.total.count, unheard
+class Loop:
+    """One worker's loop, which calls the engine, the clocks and the search for skipped steps as the Trainer does.
+
+    Attributes:
+        served: the batches after which it has saved or has run a clock's callback.
+    """
+
+    def __init__(self, workers, algorithm, plan):
+        self.workers, self.plan, self.batch, self.served = workers, plan, (0, 0), []
+        self.net = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
+        self.optimizer = torch.optim.SGD(self.net.parameters(), 0.01)
+        self.generator = torch.Generator().manual_seed(workers.rank)
+        self.engine = Engine(algorithm, [self.optimizer], workers, self.net, defer_outer_step=True)
+        self.engine.set_equal_lengths(plan.kind != "streams")
+        self.timer = SimpleNamespace(time_remaining=lambda: 0 if self.batch >= plan.expiry else 1)
+        self.clocks, self.steps = Clocks([self.timer], workers.rank == 0), SkippedSteps(self.engine, self.count_skipped)
+
+    def run(self):
+        for epoch, lengths in enumerate(self.plan.lengths):
+            self.engine.start_epoch()
+            for index in range(lengths[self.workers.rank]):
+                self.batch, self.last = (epoch, index), index + 1 == lengths[self.workers.rank]
+                self.train_batch()
+                self.end_batch()
+                if self.engine.membership.epoch_ended:
+                    break
+                if self.batch in self.plan.barriers:
+                    self.engine.barrier()
+            if self.plan.kind != "uneven":
+                self.workers.foreign_collective(f"the vote at the end of epoch {epoch}")
+            self.engine.barrier()
+        self.engine.finish()
+        return self
+
+    def is_drawn(self, events):
+        return (*self.batch, self.workers.rank) in events
+
+    def collective(self, place):
+        if (*self.batch, place) in self.plan.collectives:
+            self.steps.before_collective()
+            self.workers.foreign_collective((*self.batch, place))
+
+    def train_batch(self):
+        wait_until(lambda: self.workers.network.idle or not self.is_drawn(self.plan.stalls))
+        self.clocks.due = False
+        self.engine.before_batch()
+        self.steps.start_batch(self.batch[1], self.last)
+        for action, events in (("validate", self.plan.requests), ("save", self.plan.signals)):
+            if self.is_drawn(events):
+                self.engine.request(action)
+        self.optimizer.zero_grad()
+        loss = self.net(torch.randn(4, 2, generator=self.generator)).sin().mean()
+        self.collective("before the backward pass")
+        self.steps.before_backward()
+        (loss * (torch.inf if self.is_drawn(self.plan.skips) else 1)).backward()
+        self.steps.after_backward()
+        self.engine.exchange_gradients()
+        if not self.is_drawn(self.plan.skips):
+            self.steps.before_step(0)
+            self.engine.prepare_step()
+            self.engine.before_update()
+            self.optimizer.step()
+            self.steps.after_step(0)
+            self.count()
+        self.collective("after the step")
+        self.steps.end_batch()
+
+    def count_skipped(self, index):
+        self.engine._skip_step(index)
+        self.count()
+
+    def count(self):
+        self.clocks.send(self.engine)
+        self.engine.after_step(last=self.last)
+        self.clocks.receive(self.engine)
+
+    def end_batch(self):
+        self.clocks.run_if_due(self.timer, self.serve, "clock")
+        if self.engine.has_agreed("validate"):
+            self.engine.clear_request("validate")
+        if self.engine.has_agreed("save"):
+            self.serve("save")
+            self.engine.barrier()
+            self.engine.clear_request("save")
+        self.collective("after the batch")
+
+    def serve(self, action):
+        self.workers.foreign_collective(action)
+        self.served.append((action, self.batch))
 
 
 def play(name, seed):
-    plan = Plan.drawn(seed)
-    return interleave(plan.size, lambda workers: train(workers, ALGORITHMS[name], plan), seed)
+    """Play a draw, check what must hold in any, and return the first worker's loop."""
+    plan, random = Plan.drawn(seed), Random(seed)
+    with patch.object(Lease, "_length", lambda *_: random.randint(1, 5)):
+        first, *others = interleave(plan.size, lambda each: Loop(each, ALGORITHMS[name], plan).run(), seed, probes=0.3)
+    for loop in (first, *others):
+        assert all(map(torch.equal, loop.net.parameters(), first.net.parameters())), seed
+        assert loop.engine.total.count == first.engine.total.count, seed
+        assert loop.engine.membership.requests - {"clock"} == loop.engine.membership.agreed_requests, seed
+        assert [action for action, _ in loop.served].count("clock") <= 1, seed
+        if plan.kind == "even":
+            assert loop.served == first.served, seed
+            assert loop.engine.replica.steps == EPOCHS * LONGEST, seed
+    return first
 
 
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_all_workers_launch_the_same_collectives_and_finish(name):
-    for seed in range(12):
-        models, syncs, unheard = zip(*play(name, seed), strict=True)
-        assert all(model == models[0] for model in models), seed
-        assert len(set(syncs)) == 1, seed
-        assert not any(unheard), seed
+    served = {action for seed in range(SEEDS) for action, _ in play(name, seed).served}
+    assert served == {"clock", "save"}
 
 
-def test_a_worker_that_leaves_the_epoch_before_the_others_know_fails_that_test(monkeypatch):
-    monkeypatch.setattr(ControlProtocol, "must_join_next_sync", False)
-    with pytest.raises((Deadlock, Mismatch)):
-        [play("streamed", seed) for seed in range(12)]
+def test_the_draws_have_calls_that_a_probe_makes_void(monkeypatch):
+    conclude, void = Gate.conclude, []
+
+    def noting(gate, answers):
+        void.append(gate.state is GateState.PROMISED and None in answers)
+        conclude(gate, answers)
+
+    monkeypatch.setattr(Gate, "conclude", noting)
+    assert any(play("every step", seed) and any(void) for seed in range(SEEDS))
+
+
+def cut_a_straggler_short(lease, step, agreement):
+    lease._compare_and_set(lease._end if lease._value else 0, lease._closed_for)
+    return lease._closed_for == agreement
+
+
+FAULTS = {
+    "leaves the epoch before the others know": ("streamed", ControlProtocol, "must_join_next_sync", False),
+    "does not count a skipped step": ("blocking", SkippedSteps, "_count_if_skipped", lambda *_: None),
+    "cuts a straggler short": ("blocking", Lease, "ends_after", cut_a_straggler_short),
+    "serves an overdue clock again": ("pairs", Clocks, "_has_expired", lambda _, timer: not timer.time_remaining()),
+    "probes a worker that has finished": ("every step", ThreadedCalls, "stop_probing", ThreadedCalls.close),
+}
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_worker_fails_that_test_if_it(fault, monkeypatch):
+    name, *replacement = FAULTS[fault]
+    monkeypatch.setattr(*replacement)
+    with pytest.raises((Deadlock, Mismatch, AssertionError, RuntimeError)):
+        [play(name, seed) for seed in range(SEEDS)]
+
+
+if __name__ == "__main__":
+    for seed in range(SEEDS, SEEDS + int(sys.argv[1])):
+        play([*ALGORITHMS][seed // 4 % len(ALGORITHMS)], seed)

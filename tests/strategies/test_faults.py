@@ -1,5 +1,6 @@
 """Workers that die, freeze, fail or diverge, drawn at random: the others end soon, and nothing wrong is saved.
 
+Half of the draws are :mod:`~tests.strategies.disturbances` instead, in which the ranks must stay in step.
 ``make test-integration`` plays a few; ``python -m tests.strategies.test_faults --seed 1 --count 100`` plays more.
 """
 
@@ -19,9 +20,11 @@ import pytest
 import torch
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 
-from lightning_slowmo import PRESETS, SlowMo, SlowMoStrategy
+from lightning_slowmo import PRESETS, SimulatedStrategy, SlowMo, SlowMoStrategy, SyncError
 from lightning_slowmo.runtime.schedules import shortest
 from tests.harness import WorkerFailed, busy, run_trainers
+from tests.strategies import disturbances
+from tests.strategies.disturbances import GOSSIP, Disturbance
 from tests.strategies.models import TAKE_ADAM, Regression, all_finite, data, numbers, trainer
 
 TIMEOUT = 10.0
@@ -32,10 +35,6 @@ SOON = TIMEOUT + 8.0
 
 FAULTS = ("killed", "stopped", "raises", "NaN", "NaN, skipped")
 PLACES = ("on_train_batch_end", "on_before_backward", "on_validation_batch_end", "on_save_checkpoint")
-
-GOSSIP = [name for name in PRESETS if name.endswith(("sgp", "dpsgd", "gossip", "noloco"))]
-GOSSIP += ["choco_sgd", "sparq_sgd", "squarm_sgd"]
-"""Every other scenario takes one of these presets."""
 
 
 @dataclass(frozen=True)
@@ -174,6 +173,31 @@ def test_gossiping_workers_end_soon_if_the_host_of_the_store_fails(fault):
     assert not play(Scenario("osgp", 4, fault, 0, 10, "on_train_batch_end", stalls=1))
 
 
+DISTURBANCES = {
+    "a signal while the others are in the epoch's vote": Disturbance("slowmo", straggler=1, ending="SIGTERM", victim=1),
+    "the same under gossip": Disturbance("noloco", straggler=1, ending="SIGTERM", victim=1),
+    "skipped steps": Disturbance("sgp", skips=((7, 1),), collectives=((7, "sync_dist after the step"),)),
+    "a call during new_group": Disturbance("noloco", clock=True, collectives=((12, "new_group"),)),
+    "a peer diverges": Disturbance("noloco", straggler=1, batch=19, ending="diverges", victim=1),
+    "rank 0 diverges": Disturbance("sgp", ending="diverges"),
+}
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("name", DISTURBANCES)
+def test_the_ranks_stay_in_step(name):
+    assert not disturbances.play(DISTURBANCES[name])
+
+
+def test_the_link_to_the_last_checkpoint_stays_if_an_exception_finds_the_weights_diverged(tmp_path):
+    saving = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=4, save_last="link", save_on_exception=True)
+    callbacks = [saving, Strike(Scenario("slowmo", 1, "NaN", 0, 5, "on_train_batch_end"))]
+    fitting = trainer(1, SimulatedStrategy(SlowMo(sync_every=3), 2), callbacks=callbacks, enable_checkpointing=True)
+    with pytest.warns(UserWarning, match="No checkpoint is written"), pytest.raises(SyncError, match="NaN"):
+        fitting.fit(Regression(), data(0, 64))
+    assert {file.resolve().name for file in tmp_path.glob("*.ckpt")} == {"step=4.ckpt"}
+
+
 def poison(rank: int, on_nonfinite: str) -> tuple[Any, str]:
     strategy = SlowMoStrategy(SlowMo(sync_every=4), on_nonfinite=on_nonfinite)
     module = Regression()
@@ -204,7 +228,11 @@ def main() -> int:
     findings = 0
     for index in range(given.count) if given.only is None else [given.only]:
         scenario, start = Scenario.drawn(given.seed, index), time.monotonic()
-        found = play(scenario)
+        if index % 4 < 2:
+            found = play(scenario)
+        else:
+            scenario = Disturbance.drawn(random.Random(f"{given.seed}/{index}/disturbance"), scenario.preset)
+            found = disturbances.play(scenario)
         findings += bool(found)
         print(
             f"{index:4} {'FOUND' if found else 'ok':5} {time.monotonic() - start:5.1f} s {scenario}", *found, flush=True

@@ -74,9 +74,10 @@ def test_all_workers_act_at_the_same_step(tmp_path):
     first, second = run_trainers(2, disturb, str(tmp_path), [free_port() for _ in range(5)])
     assert first["exchanged gradients"] == second["exchanged gradients"]
     assert len(first["exchanged gradients"][1]) == 1
-    assert first["metrics"] == second["metrics"] == (20, [8], "")
-    assert first["SIGTERM"] == second["SIGTERM"] == (8, [], "SIGTERMException")
-    assert "slowmo" in torch.load(tmp_path / "SIGTERM" / "step=8.ckpt", weights_only=True)
+    until_the_sync = range(5, 9)  # the lease may end before it
+    assert first["metrics"] == second["metrics"] in [(20, [step], "") for step in until_the_sync]
+    assert first["SIGTERM"] == second["SIGTERM"] in [(step, [], "SIGTERMException") for step in until_the_sync]
+    assert "slowmo" in torch.load(tmp_path / "SIGTERM" / f"step={first['SIGTERM'][0]}.ckpt", weights_only=True)
     assert first["clock"][0] == 20
     assert first["error"] == (4, [], "ValueError")
     assert second["error"][2] == "SyncError"

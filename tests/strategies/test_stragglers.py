@@ -72,6 +72,25 @@ def test_workers_run_ahead_of_a_stalled_one_and_reach_the_same_weights(tmp_path)
     assert first[::2] == first[1::2]
 
 
+def run_ahead_of_a_receiver(rank, folder):
+    """Rank 2 stalls. Rank 1 sends to it, and receives from rank 0, whose message of step 7 does not depend on it."""
+    file, deadline = Path(folder, "ahead"), time.monotonic() + timeout().total_seconds()
+
+    def stall(step, _):
+        if (step, rank) == (8, 1):
+            file.touch()
+        while (step, rank) == (6, 2) and not file.exists():
+            assert time.monotonic() < deadline, "rank 1 waits for the worker that it sends to"
+            time.sleep(0.01)
+
+    directed_ring = (0.5 * (torch.eye(3) + torch.eye(3).roll(1, 0))).tolist()
+    train(Workers.from_world(timeout()), torch.nn.Linear(4, 4), Gossip(directed_ring, overlap=1), 12, stall)
+
+
+def test_an_overlapped_round_does_not_wait_for_the_worker_that_it_sends_to(tmp_path):
+    run(3, run_ahead_of_a_receiver, str(tmp_path))
+
+
 class Disturbs(Callback):
     """Makes the first rank a straggler; the last one stops, or gets SLURM's signal."""
 

@@ -1,0 +1,103 @@
+"""Counts the optimizer steps that a module skips on some workers, so that all sync after the same batch."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from lightning_slowmo.engine.skipped_steps import SkippedSteps, may_skip_alone
+from lightning_slowmo.strategies.lightning_patches import Patches, untoggled
+from lightning_slowmo.strategies.typed_bases import Trainer
+
+if TYPE_CHECKING:
+    from lightning_slowmo.strategies.base import EngineStrategy
+
+
+class Skipping:
+    """Counts a skipped step like one that a gradient scaler skips, during one fit.
+
+    With automatic optimization, each call of the module's ``optimizer_step`` is a step, whatever it does. With manual
+    optimization, :class:`SkippedSteps` infers the steps that are missing.
+
+    Args:
+        strategy: the strategy, whose engines exist.
+        trainer: its Trainer.
+        patches: collects the replacement of the module's hook.
+    """
+
+    def __init__(self, strategy: EngineStrategy, trainer: Trainer, patches: Patches) -> None:
+        self._strategy, self._trainer, self._warned = strategy, trainer, False
+        self._steps = [SkippedSteps(engine, self._count) for engine in strategy.engines]
+        self._direct: dict[int, bool] = {}  # by optimizer, whether its steps bypass Lightning's global_step
+        self._stepped: set[int] = set()  # the optimizers, in this batch
+        self._positions: dict[Any, Any] = {}  # of each scheduler, before this batch
+        self._follows_steps: dict[Any, bool] = {}  # whether the training step has advanced it with every step
+        module = trainer.lightning_module
+        if type(module).optimizer_step is not strategy.package.LightningModule.optimizer_step:
+            patches.set(module, "optimizer_step", partial(self._step_or_count, module.optimizer_step))
+
+    @property
+    def steps(self) -> SkippedSteps:
+        """The active worker's steps. It expects none with automatic optimization, or outside a batch."""
+        return self._steps[self._strategy.active_worker]
+
+    def start_batch(self, batch_idx: int) -> None:
+        """Begin a batch for all workers in this process."""
+        if not self._trainer.lightning_module.automatic_optimization:
+            schedulers = (
+                config.scheduler for config in self._strategy.lr_scheduler_configs if not config.reduce_on_plateau
+            )
+            self._stepped, self._positions = set(), {each: getattr(each, "last_epoch", None) for each in schedulers}
+            for steps in self._steps:
+                steps.start_batch(batch_idx, self._trainer.fit_loop.epoch_loop._num_ready_batches_reached())
+
+    def before_step(self, index: int, direct: bool) -> None:
+        """Note an optimizer's step; ``direct`` if the module calls the optimizer without Lightning's wrapper."""
+        self._direct[index] = direct
+        self._stepped.add(index)
+        self.steps.before_step(index)
+
+    def after_training_step(self) -> None:
+        """Count the active worker's missing steps, also in ``global_step``, from which Lightning saves and stops."""
+        skipped = self.steps.end_batch()
+        self._align_schedulers(skipped)
+        for index in skipped:
+            self._warn()
+            if not self._direct.get(index, index >= len(self._strategy.optimizers)):
+                progress = self._trainer.fit_loop.epoch_loop.manual_optimization.optim_step_progress
+                progress.increment_ready()
+                progress.increment_completed()
+
+    def _align_schedulers(self, skipped: set[int]) -> None:
+        """Step the schedulers that were skipped with their optimizer, so that all workers keep the same rates."""
+        indices = {optimizer: index for index, optimizer in enumerate(self._strategy.optimizers)}
+        for scheduler, before in self._positions.items():
+            index, advanced = indices.get(scheduler.optimizer), getattr(scheduler, "last_epoch", None) != before
+            if index in self._stepped:
+                self._follows_steps[scheduler] = advanced and self._follows_steps.get(scheduler, True)
+            elif index in skipped and not advanced and self._follows_steps.get(scheduler):
+                scheduler.step()
+
+    def _step_or_count(self, optimizer_step: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        engine = self._strategy.engine
+        before = engine.runtimes[0].steps
+        optimizer_step(*args, **kwargs)
+        if engine.runtimes[0].steps == before and may_skip_alone(engine, 0):
+            self._count(0)
+
+    def _count(self, index: int) -> None:
+        with untoggled(self._trainer.lightning_module):
+            self._strategy.engine._skip_step(index)
+        self._strategy._count_step(index)
+
+    def _warn(self) -> None:
+        if not self._warned:
+            self._warned = True
+            warnings.warn(
+                f"Rank {self._strategy.own_rank} has skipped an optimizer step at global_step "
+                f"{self._trainer.global_step}. Such steps count towards sync_every and global_step, because the other "
+                "workers have their own gradients, and may have taken them.",
+                stacklevel=2,
+            )
