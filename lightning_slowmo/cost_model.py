@@ -55,7 +55,7 @@ KEPT = {name: row[3] for name, row in ROWS.items()}
 
 COMPUTATION = {
     "allreduce": (2.2, 5, 11),
-    "quantized": (3.0, 4, 59),
+    "quantized": (3.0, 5, 95),
     "local_sgd": (8.8, 9, 11),
     "lean": (8.0, 25, 91),
     "lean_auto": (8.7, 28, 89),

@@ -29,7 +29,7 @@ class Quantized(Algorithm):
     """Average the gradients at every step with a reduce-scatter and an all-gather of 4 or 8 bits.
 
     With the gradient ``g_i`` of each of n workers, all ranks get the same bits of ``Q(mean_i Q(g_i))``. ``Q`` rounds
-    each group of 128 elements of a matrix stochastically, to levels that reach the group's largest magnitude. It is
+    each group of 64 elements of a matrix stochastically, to levels that reach the group's largest magnitude. It is
     unbiased, so there is no error-feedback residual. Vectors, such as biases and the scales of norms, are sent exactly.
 
     Processes run this as a communication hook of DDP: see :class:`~lightning_slowmo.QuantizedStrategy`. This
@@ -40,7 +40,7 @@ class Quantized(Algorithm):
         seed: the seed of the rounding, which is independent between workers, steps and the two phases.
 
     References:
-        Alistarh et al. 2017 (arXiv 1610.02132) for the quantizer.
+        Alistarh et al. 2017 (arXiv 1610.02132) for stochastic rounding.
     """
 
     bits: int = 4

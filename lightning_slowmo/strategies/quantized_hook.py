@@ -159,7 +159,7 @@ def cut(spans: Sequence[Span], most: int) -> Iterator[list[Span]]:
 
     Example:
         >>> [[tuple(span) for span in piece] for piece in cut([Span(0, 4, None), Span(4, 512, 7)], 300)]
-        [[(0, 4, None), (4, 256, 7)], [(260, 256, 9)]]
+        [[(0, 4, None), (4, 256, 7)], [(260, 256, 11)]]
     """
     total = sum(span.length for span in spans)
     size = room = total / max(1, -(-total // most))

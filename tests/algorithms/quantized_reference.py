@@ -5,7 +5,7 @@ import torch
 
 from lightning_slowmo.compression.base import seeded_generator
 
-GROUP = 128
+GROUP = 64
 
 
 def random_words(seed, rank, backward_pass, groups):
@@ -16,11 +16,17 @@ def random_words(seed, rank, backward_pass, groups):
 
 
 def quantize(x, bits, words, columns):
-    """Return the codes from -s to s of [groups, 128] elements, and each group's step size."""
+    """Return [groups, 64] elements rounded to the levels ``scale * k * |k|``. The arithmetic is float32."""
     x, s = x.astype(np.float32), np.float32(2 ** (bits - 1) - 1)
-    step = np.maximum(np.abs(x).max(1, keepdims=True) * np.float32(1 / float(s)), np.finfo(np.float32).tiny)
+    scale = np.maximum(np.abs(x).max(1, keepdims=True) * np.float32(1 / float(s * s)), np.finfo(np.float32).tiny)
+    mantissa, exponent = np.frexp(scale)
+    scale = np.ldexp(np.ceil(mantissa * 256) / 256, exponent)  # bfloat16 has eight significant bits
+    magnitude = np.abs(x) * (1 / scale)
+    below = np.floor(np.sqrt(magnitude))
+    position = np.copysign((magnitude + below * below + below) / (2 * below + 1), x)  # between the two nearest k
     noise = ((words[:, None] * columns) >> 16).astype(np.float32) / np.float32(2**16)
-    return np.floor(np.clip(x * (1 / step) + (s + np.float32(0.5)) + noise, 0, 2 * s)) - s, step
+    k = np.floor(np.clip(position + (s + np.float32(0.5)) + noise, 0, 2 * s)) - s
+    return k * np.abs(k) * scale
 
 
 def whole_groups(shape, elements):
@@ -36,9 +42,8 @@ def averaged(gradients, first_group, groups, model_groups, backward_pass, bits=4
         return quantize(x[: groups * GROUP].reshape(-1, GROUP), bits, words[first_group:][:groups], columns)
 
     if groups:
-        messages = [rounded(gradient, rank) for rank, gradient in enumerate(gradients)]
-        codes, step = rounded((sum(codes.astype(np.float64) * step for codes, step in messages) * (1 / n)).ravel(), -1)
-        result[: groups * GROUP] = (codes * step).ravel()
+        total = sum(rounded(gradient, rank).astype(np.float64) for rank, gradient in enumerate(gradients))
+        result[: groups * GROUP] = rounded(total.ravel() * (1 / n), -1).ravel()
     return result
 
 

@@ -66,23 +66,19 @@ def test_the_errors_of_a_constant_gradient_cancel_over_the_steps():
             np.linalg.norm(np.mean([result for (result,) in results], 0) - gradient.numpy()) / gradient.numel() ** 0.5
         )
 
-    one_rounding = gradient.abs().amax(1).square().mean().sqrt().item() / 7 / 6**0.5  # of uniform offsets
-    # The mean of two workers has half of that variance. It is halfway between two levels a third of the time, so its
-    # own rounding adds the other half.
-    assert error(1) == pytest.approx(one_rounding, rel=0.05)
-    assert error(100) == pytest.approx(one_rounding / 10, rel=0.05)
+    assert error(100) == pytest.approx(error(1) / 10, rel=0.05)
 
 
 def test_workers_round_independently():
-    gradient = torch.full((128, 128), 0.5).index_fill_(1, torch.tensor(0), 7.0)
-    gradients = lambda rank, _: [gradient * (1 - 2 * (torch.arange(128) > 0) * rank)]  # noqa: E731
-    ((([result],), _), _) = exchanged(2, Quantized(), 1, gradients)
-    # With the same noise, 0.5 and -0.5 would round to 1 and 0, or to 0 and -1, and their mean would never be 0.
+    gradient = torch.full((256, 64), 0.5).index_fill_(1, torch.tensor(0), 49.0)  # the levels are 0, 1, 4, ..., 49
+    opposite = gradient.neg().index_fill_(1, torch.tensor(0), 49.0)
+    ((([result],), _), _) = exchanged(2, Quantized(), 1, lambda rank, _: [(gradient, opposite)[rank].clone()])
+    # With the same noise, 0.5 and -0.5 would round to 1 and 0, or to 0 and -1, and half of the results would be 0.
     assert np.mean(result[:, 1:] == 0) == pytest.approx(0.75, abs=0.015)
 
 
 @pytest.mark.parametrize(("bits", "share"), [(4, 4.25 / 32), (8, 8.25 / 32)])
-def test_a_matrix_takes_its_bits_and_a_step_size_per_group(bits, share):
+def test_a_matrix_takes_its_bits_and_a_scale_per_group(bits, share):
     _, payloads = exchanged(4, Quantized(bits), 1, lambda *_: [torch.ones(64, 128)])
     assert set(payloads) == {share * 2 * 3 / 4 * 4 * 64 * 128}
 

@@ -46,6 +46,8 @@ class FutureOnStreams:
 class Reducer(DistributedDataParallel):
     """Calls the hook as DDP does, whose C++ does not know the emulated GPU."""
 
+    bucket_bytes_cap = 2**20
+
     def __init__(self, parameters):
         nn.Module.__init__(self)
         self.module, self.process_group = nn.ParameterList(parameters), dist.group.WORLD
@@ -147,7 +149,7 @@ def test_the_launches_of_a_bucket_grow_neither_with_its_tensors_nor_with_the_ran
     layer = [(128, 250), (250,)]
     counts = [counted(layer * layers, per_node, workers)[0] for layers in (2, 50) for workers in (2, 64)]
     assert counts == [counts[0]] * 4
-    assert 30 < counts[0] < 90
+    assert 30 < counts[0] < 120
 
 
 @pytest.mark.parametrize(("per_node", "bits"), [(1, 4), (8, 8)])

@@ -4,7 +4,6 @@ import numpy as np
 import pytest
 import torch
 
-from lightning_slowmo import QSGD
 from lightning_slowmo.runtime.kernels.fused_groups import FusedGroupQuantizer
 from lightning_slowmo.runtime.kernels.groups import GROUP, GroupQuantizer, Noise
 from tests.algorithms.quantized_reference import quantize, random_words
@@ -42,8 +41,8 @@ def test_several_tensors_are_rounded_as_by_the_reference_into_messages_that_are_
     x, noise = values(10), noise_of(12)
     records = torch.ones(3, 5, quantizer.record_bytes, dtype=torch.uint8)[:, :4]
     quantizer.encode([x[:3].flatten(), x[3:].flatten()], noise, records)
-    codes, step = quantize(x.numpy(), quantizer.bits, noise.groups[:10].numpy(), noise.columns.numpy())
-    assert np.array_equal(decoded(quantizer, records), np.pad(codes * step, ((0, 2), (0, 0))))
+    expected = quantize(x.numpy(), quantizer.bits, noise.groups[:10].numpy(), noise.columns.numpy())
+    assert np.array_equal(decoded(quantizer, records), np.pad(expected, ((0, 2), (0, 0))))
 
 
 def test_the_average_is_the_rounded_mean_of_the_messages(quantizer):
@@ -51,23 +50,29 @@ def test_the_average_is_the_rounded_mean_of_the_messages(quantizer):
     records = torch.empty_like(received[:1])
     quantizer.average(received, noise, records)
     mean = decoded(quantizer, received).view(5, 6, GROUP).double().mean(0)
-    codes, step = quantize(mean.numpy(), quantizer.bits, noise.groups.numpy(), noise.columns.numpy())
-    assert np.allclose(decoded(quantizer, records), codes * step, 1e-6, 0)
+    expected = quantize(mean.numpy(), quantizer.bits, noise.groups.numpy(), noise.columns.numpy())
+    assert np.array_equal(decoded(quantizer, records), expected)
 
 
-def test_the_levels_are_those_of_qsgd_with_the_largest_magnitude(quantizer):
-    x, qsgd = values(8), QSGD(quantizer.bits, bucket=GROUP, norm="max")
-    on_levels = qsgd.decompress(qsgd.compress(x.flatten(), generator=torch.Generator()), [x.numel()]).view_as(x)
-    assert torch.allclose(decoded(quantizer, encoded(quantizer, on_levels)), on_levels, 1e-6, 0)
+def test_the_levels_are_squares_that_just_reach_the_largest_magnitude(quantizer):
+    x = values(40)
+    records = encoded(quantizer, x)
+    scale = records[0, :, :2].view(torch.bfloat16).float()
+    reach = scale * quantizer.s**2 / x.abs().amax(1, keepdim=True)
+    assert 1 - 1e-6 < reach.min() <= reach.max() < 1 + 2**-7
+    assert set((decoded(quantizer, records) / scale).abs().flatten().tolist()) <= {
+        k * k for k in range(quantizer.s + 1)
+    }
 
 
 def test_rounding_errors_have_no_bias_and_no_correlation(quantizer):
-    x, draws = torch.randn(2, GROUP, generator=torch.Generator().manual_seed(0)), 1500
-    step = x.abs().amax(1, keepdim=True) / quantizer.s
+    x, draws = torch.randn(3, GROUP, generator=torch.Generator().manual_seed(0)), 1500
+    scale = encoded(quantizer, x)[0, :, :2].view(torch.bfloat16).float()
+    gap = scale * (2 * (x.abs() / scale).sqrt().floor() + 1)  # between the two nearest levels
     results = torch.stack([decoded(quantizer, encoded(quantizer, x, seed)) for seed in range(draws)])
-    errors = ((results - x) / step).flatten(1)
+    errors = ((results - x) / gap).flatten(1)
     assert errors.abs().max() < 1
-    assert errors.mean(0).abs().max() < 4.5 * 0.5 / draws**0.5  # an error's deviation is at most half a step
+    assert errors.mean(0).abs().max() < 4.5 * 0.5 / draws**0.5  # an error's deviation is at most half a gap
     covariances = (errors.T @ errors / draws).fill_diagonal_(0)
     assert covariances.abs().max() < 5.5 * 0.25 / draws**0.5
 
@@ -81,7 +86,7 @@ def test_zeros_stay_zero(quantizer):
 @pytest.mark.parametrize("value", [torch.inf, -torch.inf, torch.nan])
 def test_a_value_that_is_not_finite_reaches_the_mean_of_its_group_alone(quantizer, value):
     x = values(3)
-    x[1, 70] = value
+    x[1, 40] = value
     received = torch.cat([encoded(quantizer, values(3, 1)), encoded(quantizer, x)])
     records = torch.empty_like(received[:1])
     quantizer.average(received, noise_of(3), records)

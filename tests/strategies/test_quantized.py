@@ -180,7 +180,7 @@ def test_simulated_workers_have_the_bits_of_processes():
     assert module.history == three_ranks()[0]["history"]
 
 
-def test_the_distance_from_ddps_weights_is_proportional_to_the_step_size():
+def test_the_distance_from_ddps_weights_is_inverse_to_the_number_of_levels():
     four, eight = three_ranks()[0]["errors"]
     assert four / eight == pytest.approx(127 / 7, rel=0.2)
 
@@ -211,7 +211,7 @@ def test_the_logged_bytes_sum_to_the_report_and_to_the_size_of_the_messages():
     logs, report = three_ranks()[0]["logs"], three_ranks()[0]["report"]
     assert [(step, metrics["sync/count"]) for step, metrics in logs] == [(2, 3), (5, 6), (7, 8)]
     assert sum(metrics["sync/bytes_sent"] for _, metrics in logs) == report.bytes_sent == report.payload_bytes
-    quantized = 128 * (540 // 128 + 160_080 // 128 + 6003 // 128)
+    quantized = 64 * (540 // 64 + 160_080 // 64 + 6003 // 64)
     size = quantized * 4.25 / 8 + 4 * (len(weights(Network())) - quantized)
     assert report.bytes_sent == pytest.approx(8 * 4 / 3 * size, rel=0.01)
 

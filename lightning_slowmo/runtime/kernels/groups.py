@@ -1,8 +1,7 @@
 """Stochastic quantization of groups of elements, in plain torch: the interface, the reference, and what a GPU runs.
 
-The levels are those of ``QSGD(bits, bucket=128, norm="max")``. But each group is a *record* of its own, with its step
-size in float32 and then its packed codes. So records can be divided among any number of owners by a view, and no
-method's kernel launches grow with the tensors or the owners.
+Each group is a *record* of its own, with its scale in bfloat16 and then its packed codes. So records can be divided
+among any number of owners by a view, and no method's kernel launches grow with the tensors or the owners.
 """
 
 from __future__ import annotations
@@ -15,10 +14,10 @@ from torch import Tensor
 
 from lightning_slowmo.compression.packing import pack, packed_bytes, unpack
 
-GROUP = 128
-"""The number of elements that share a step size."""
+GROUP = 64
+"""The number of elements that share a scale."""
 
-STEP_BYTES = 4
+SCALE_BYTES = 2
 TINY = torch.finfo(torch.float32).tiny
 
 
@@ -54,11 +53,13 @@ def mean_of_rows(rows: Tensor) -> Tensor:
 
 
 class GroupQuantizer:
-    """Rounds each element at random to one of the two nearest of ``2 s + 1`` levels, so that it is unbiased.
+    """Rounds each element at random to one of its two nearest levels, so that it is unbiased.
 
-    The outermost levels are plus and minus the group's largest magnitude. A group with an element that is not finite
-    decodes to values that are not finite. Records are ``uint8`` tensors of [messages, groups, :attr:`record_bytes`],
-    whose messages need not be adjacent.
+    The levels are ``scale * k * |k|`` for k from ``-s`` to ``s``, and the outermost just reach the group's largest
+    magnitude. They are densest near zero, where most elements of a gradient are, and where Adam magnifies an error
+    most. A group with an element that is not finite decodes to values that are not finite.
+
+    Records are ``uint8`` tensors of [messages, groups, :attr:`record_bytes`], whose messages need not be adjacent.
 
     Args:
         bits: the bits per element, 4 or 8.
@@ -66,7 +67,7 @@ class GroupQuantizer:
 
     def __init__(self, bits: int) -> None:
         self.bits, self.s = bits, 2 ** (bits - 1) - 1
-        self.record_bytes = STEP_BYTES + packed_bytes(GROUP, bits)
+        self.record_bytes = SCALE_BYTES + packed_bytes(GROUP, bits)
 
     def encode(self, tensors: Sequence[Tensor], noise: Noise, records: Tensor) -> None:
         """Overwrite records with the groups of some vectors. Any further records stand for zeros."""
@@ -81,15 +82,25 @@ class GroupQuantizer:
         scatter(self._values(records, torch.float32).view(-1), tensors)
 
     def _quantize(self, x: Tensor, noise: Noise, records: Tensor) -> None:
-        """Write ``floor(x / step + u) + s`` with ``u`` uniform in [0, 1). This overwrites ``x``."""
+        """Write the scales, and the codes ``floor(t + u) + s``. ``t`` interpolates k linearly, and ``u`` is uniform."""
         x = x.view(-1, GROUP)
-        step = torch.maximum(x.amax(1, keepdim=True), -x.amin(1, keepdim=True)).mul_(1 / self.s).clamp_(min=TINY)
-        x.mul_(step.reciprocal()).add_(self.s + 0.5)
-        x.add_((noise.groups[:, None] * noise.columns).bitwise_right_shift_(16), alpha=2**-16)  # from -0.5 to 0.5
-        codes = x.clamp_(0, 2 * self.s).to(torch.uint8)
-        records[..., :STEP_BYTES] = step.view(torch.uint8).view(len(records), -1, STEP_BYTES)
-        records[..., STEP_BYTES:] = pack(codes, self.bits).unflatten(0, records.shape[:2])
+        t = x.abs()
+        scale = _rounded_up(t.amax(1, keepdim=True).mul_(1 / self.s**2).clamp_(min=TINY))
+        k = t.mul_(scale.reciprocal()).sqrt().floor_()  # of the level below
+        t.addcmul_(k, k).add_(k).div_(k.mul_(2).add_(1))  # k + (t - k²) / ((k + 1)² - k²)
+        del k
+        t.copysign_(x).add_(self.s + 0.5)
+        t.add_((noise.groups[:, None] * noise.columns).bitwise_right_shift_(16), alpha=2**-16)  # from -0.5 to 0.5
+        codes = t.clamp_(0, 2 * self.s).to(torch.uint8)
+        records[..., :SCALE_BYTES] = scale.bfloat16().view(torch.uint8).view(len(records), -1, SCALE_BYTES)
+        records[..., SCALE_BYTES:] = pack(codes, self.bits).unflatten(0, records.shape[:2])
 
     def _values(self, records: Tensor, dtype: torch.dtype) -> Tensor:
-        step = records[..., :STEP_BYTES].view(torch.float32)
-        return unpack(records[..., STEP_BYTES:], GROUP, self.bits).to(dtype).sub_(self.s).mul_(step)
+        k = unpack(records[..., SCALE_BYTES:], GROUP, self.bits).short().sub_(self.s)
+        return k.mul_(k.abs()).to(dtype).mul_(records[..., :SCALE_BYTES].view(torch.bfloat16))
+
+
+def _rounded_up(x: Tensor) -> Tensor:
+    """Round positive float32 numbers in place, up to those that bfloat16 has. NaN becomes infinity."""
+    bits = x.nan_to_num_(torch.inf, torch.inf).view(torch.int32)
+    return bits.add_(0xFFFF).bitwise_and_(-0x10000).view(torch.float32)

@@ -65,7 +65,7 @@ ALL_REDUCE, PEER, RING = 4 / 3, 1, 2  # of three workers
 
 FLOAT = 32
 THREE_BITS = 3 + 32 / 512  # and a scale for each 512 elements
-FOUR_BITS = (75 * (4 * 128 + 32) + 267 * FLOAT) / 9738  # 74 groups and 266 exact elements, padded for three owners
+FOUR_BITS = (150 * (4 * 64 + 16) + 267 * FLOAT) / 9738  # 148 groups and 266 exact elements, padded for three owners
 SIGNS_OF_TOP_1 = 0.01 * (1 + 8.6) + 0.02  # a sign and an Elias-Fano index for each, and five tensors' scales
 
 RARE_VALIDATION = "trainer.check_val_every_n_epoch=25"
