@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 from datetime import timedelta
-from typing import Literal
+from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
@@ -14,10 +14,14 @@ from torch import Tensor
 from lightning_slowmo.communication.scheduling import LANES
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.link import measure_link
+from lightning_slowmo.self_check.job import Job
 from lightning_slowmo.self_check.monitor import TRAINING_PATIENCE, Monitor
 
 LENGTH = 20_011
 """The elements of a message, which is too long for the path of small messages, and does not divide evenly."""
+
+FULL_LENGTH_UP_TO = 8
+"""The number of workers above which the messages shrink, so that a worker's bytes do not grow with that number."""
 
 ADVICE = {
     "gloo": "open the ephemeral TCP ports between all nodes, and name their interface in GLOO_SOCKET_IFNAME.",
@@ -32,7 +36,7 @@ def check_collectives(monitor: Monitor, processes_per_worker: int | Literal["all
     """Collective: create the workers as a strategy does, check each of their paths, and return them."""
     job = monitor.job
     monitor.begin_stage("collectives", "known patterns through each kind, and the speed of the links")
-    workers = connect(monitor, processes_per_worker)
+    workers = connect(monitor, job, processes_per_worker)
     paths = [("blocking collectives", job.backend, workers, False), ("background transfers", "gloo", workers, True)]
     if workers.node:
         within = Workers(workers.node, timeout=workers.timeout)
@@ -55,14 +59,17 @@ def check_collectives(monitor: Monitor, processes_per_worker: int | Literal["all
     return workers
 
 
-def connect(monitor: Monitor, processes_per_worker: int | Literal["all"]) -> Workers:
-    """Collective: create the default process group and the workers."""
-    job, environment = monitor.job, monitor.job.environment
+def connect(monitor: Monitor, job: Job, processes_per_worker: int | Literal["all"], team: int | None = None) -> Workers:
+    """Collective: create the default process group and the workers, of the whole job or of the team with an index."""
+    environment = job.environment
     timeout = timedelta(seconds=2 * TRAINING_PATIENCE * monitor.timeout)  # the monitor is first
     with monitor.step(f"connecting over {job.backend}", ADVICE[job.backend]):
-        os.environ.update(MASTER_ADDR=environment.main_address, MASTER_PORT=str(environment.main_port))
-        gpu = job.device if job.backend == "nccl" else None
-        dist.init_process_group(job.backend, timeout=timeout, world_size=job.size, rank=job.rank, device_id=gpu)
+        address, port = environment.main_address, environment.main_port
+        os.environ.update(MASTER_ADDR=address, MASTER_PORT=str(port))
+        options: dict[str, Any] = {"device_id": job.device if job.backend == "nccl" else None}
+        if team is not None:
+            options["store"] = dist.PrefixStore(f"slowmo/team/{team}", dist.TCPStore(address, port, timeout=timeout))
+        dist.init_process_group(job.backend, timeout=timeout, world_size=job.size, rank=job.rank, **options)
     with monitor.step("connecting the workers over gloo", ADVICE["gloo"]):
         return Workers.from_world(timeout, job.device, job.backend, processes_per_worker, environment.node_rank())
 
@@ -70,9 +77,10 @@ def connect(monitor: Monitor, processes_per_worker: int | Literal["all"]) -> Wor
 def patterns(workers: Workers, device: torch.device, round: int) -> Iterator[tuple[str, Launch, Tensor]]:
     """Yield for each kind of collective its name, a function that launches it, and its right result on the CPU."""
     rank, ranks = workers.rank, range(workers.size)
-    sizes = [LENGTH - other for other in ranks]
+    length = min(LENGTH, LENGTH * FULL_LENGTH_UP_TO // workers.size)
+    sizes = [length - other % length for other in ranks]
 
-    def message(sender: int, receiver: int = 0, length: int = LENGTH) -> Tensor:
+    def message(sender: int, receiver: int = 0) -> Tensor:
         """Return positive integers that depend on sender, receiver and round, and whose sums are exact."""
         return ((torch.arange(length) + 101 * sender + 11 * receiver + round) % 1021 + 1).float()
 

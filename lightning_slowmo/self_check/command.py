@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import logging
+import os
 import sys
 import tempfile
 import warnings
@@ -17,19 +18,23 @@ import torch.distributed as dist
 from torch.multiprocessing import ProcessExitedException
 
 from lightning_slowmo.communication.process_groups import ranks_by_worker
+from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.presets import configuration
 from lightning_slowmo.quantities import count
-from lightning_slowmo.self_check.collectives import check_collectives
+from lightning_slowmo.self_check.collectives import check_collectives, connect
 from lightning_slowmo.self_check.fits import check_fits
-from lightning_slowmo.self_check.job import Job, find_job, launcher, start_processes
+from lightning_slowmo.self_check.job import Job, find_job, launcher, named_node, start_processes
 from lightning_slowmo.self_check.monitor import Monitor
 from lightning_slowmo.self_check.ranks import check_ranks
+from lightning_slowmo.self_check.shortened import HOOK
 from lightning_slowmo.self_check.syncs import check_syncs
+from lightning_slowmo.self_check.teams import TEAM, form_teams, job_of_team
 
-DEFAULT_PRESETS = "slowmo", "lean", "slowmo_osgp", "qprsgd"
-"""A blocking all-reduce, a compressed one in the background, gossip, and a quantized ring."""
+DEFAULT_PRESETS = "slowmo", "lean", "slowmo_osgp", "qprsgd", HOOK
+"""A blocking all-reduce, a compressed one in the background, gossip, a quantized ring, and DDP's quantized hook."""
 
 UNCONFIRMED = "The limits were chosen on an emulated GPU. No real GPU has confirmed them yet."
+BUG = "report this output as a bug."
 
 
 def check(options: argparse.Namespace, job: Job) -> None:
@@ -39,7 +44,8 @@ def check(options: argparse.Namespace, job: Job) -> None:
     monitor = Monitor(job, options.timeout)
     monitor.say(f"slowmo-check of {', '.join(options.presets)}, processes_per_worker={options.processes_per_worker}")
     monitor.say(UNCONFIRMED)
-    nodes = [rank.node for rank in check_ranks(monitor)]
+    ranks = check_ranks(monitor)
+    nodes = [rank.node for rank in ranks]
     with monitor.step("forming the workers", "start as many processes on each node, or change --processes-per-worker."):
         try:
             ranks_by_worker(nodes, "all")  # a Trainer needs as many processes on each node
@@ -48,14 +54,27 @@ def check(options: argparse.Namespace, job: Job) -> None:
         except ValueError as error:
             monitor.fail(str(error))
     workers = check_collectives(monitor, options.processes_per_worker)
+    if len(teams := form_teams(nodes, options.processes_per_worker)) > 1:
+        monitor.say(f"The next stages run in {len(teams)} teams of at most {TEAM} workers, side by side.")
+        _disconnect(monitor, workers)
+        index = next(index for index, team in enumerate(teams) if any(job.rank in members for members in team))
+        job = job_of_team(job, teams[index], ranks)
+        workers = connect(monitor, job, options.processes_per_worker, index)
     check_syncs(monitor, workers, options.presets)
-    check_fits(monitor, workers, options.presets, len(set(nodes)), options.processes_per_worker, options.folder)
-    with monitor.step("closing the process groups", "report this output as a bug."):
-        monitor.store = None  # it ends with rank 0
-        workers.gather_objects(None)
+    check_fits(monitor, job, workers, options.presets, options.processes_per_worker, options.folder)
+    _disconnect(monitor, workers)
+    with monitor.step("the end", BUG):
+        monitor.leave()
+    monitor.say("All checks passed.")
+
+
+def _disconnect(monitor: Monitor, workers: Workers) -> None:
+    """Collective: destroy all process groups."""
+    with monitor.step("closing the process groups", BUG):
+        monitor.gather(None)
         workers.close()
         dist.destroy_process_group()
-    monitor.say("All checks passed.")
+        monitor.gather(None)  # NCCL can start again only when all ranks have ended it
 
 
 def _silence_lightning() -> None:
@@ -86,13 +105,14 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         "slowmo-check",
         description="Verify lightning-slowmo on this machine's GPUs, or on two CPU processes. Under torchrun or srun, "
-        "verify it on that job's nodes.",
+        "verify it on that job's nodes. With MASTER_ADDR, MASTER_PORT and NODE_RANK, start it on each node.",
         epilog=UNCONFIRMED,
     )
     add = parser.add_argument
     add("presets", nargs="*", type=preset, default=DEFAULT_PRESETS, metavar="PRESET",
         help=f"the presets to check (default: {' '.join(DEFAULT_PRESETS)})")  # fmt: skip
     add("--processes-per-worker", type=processes, default=1, metavar="N", help="as in the strategy: a number, or all")
+    add("--nodes", type=count, metavar="N", help="the number of nodes that are started with NODE_RANK (default: 2)")
     add("--backend", choices=("nccl", "gloo"), help="of blocking collectives (default: nccl on GPUs, else gloo)")
     add(
         "--folder",
@@ -108,6 +128,21 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     return options
 
 
+def _own_node(nodes: int | None) -> tuple[int, int]:
+    """Return the number of nodes and this one's rank, without a launcher; exit if the variables do not fit."""
+    node = named_node()
+    nodes = nodes or (1 if node is None else 2)
+    if nodes == 1:
+        return 1, 0
+    if node is None or not {"MASTER_ADDR", "MASTER_PORT"} <= os.environ.keys():
+        sys.exit(f"FAILED before stage 1: each of {nodes} nodes needs MASTER_ADDR, MASTER_PORT and NODE_RANK.")
+    if not 0 <= node < nodes:
+        sys.exit(f"FAILED before stage 1: NODE_RANK={node} is not among {nodes} nodes. Pass their number as --nodes.")
+    where = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
+    print(f"NODE_RANK={node}: one of {nodes} nodes that meet at {where}. --nodes sets their number.", flush=True)
+    return nodes, node
+
+
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command; ``arguments`` default to ``sys.argv``."""
     options = parse(arguments)
@@ -118,10 +153,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if environment:
         check(options, find_job(environment, options.backend))
         return
+    nodes, node = _own_node(options.nodes)
     try:
-        start_processes(partial(check, options), options.backend)
+        start_processes(partial(check, options), options.backend, nodes, node)
     except ProcessExitedException as error:
         if error.signal_name:
-            print(f"\nFAILED in the last stage above: rank {error.error_index} was ended by {error.signal_name}.")
+            print(f"\nFAILED in the last stage above: process {error.error_index} was ended by {error.signal_name}.")
             print("Next: look for a lack of memory in `dmesg`. Otherwise report this output as a bug.")
         sys.exit(1)
+    if node:
+        print("All checks passed. Node 0 has printed the results.")

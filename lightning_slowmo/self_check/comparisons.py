@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.nn import Parameter
 from torch.optim import Optimizer
 
+from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.algorithms.sensed_sgd import SensedSGD
 from lightning_slowmo.algorithms.sketched_sgd import SketchedSGD
 from lightning_slowmo.communication.simulated import together
@@ -73,7 +74,7 @@ def train(
             for state in states:
                 engine.load_state(state)
         if workers.group is not None:
-            _delay_a_stream(parameters[0].device, step)
+            delay_a_stream(parameters[0].device, step)
         for p, gradient in zip(parameters, gradients, strict=True):
             p.grad = gradient
         engine.after_backward()
@@ -135,15 +136,16 @@ def device_against_cpu(
     return distance(torch.stack(found), torch.stack(expected), torch.stack(unsynced))
 
 
-def limit_against_cpu(algorithm: Algorithm, dtype: torch.dtype) -> float | None:
+def limit_against_cpu(algorithm: Algorithm, dtype: torch.dtype, on_gpu: bool = True) -> float | None:
     """Return the limit of :func:`device_against_cpu`; None if a healthy device may update other coordinates."""
     if isinstance(algorithm, SketchedSGD):  # many elements have the same estimate, and devices break ties differently
         return None
-    if isinstance(getattr(algorithm, "compressor", None), QSGD):  # its noise is from the device's generator
+    stochastic = isinstance(algorithm, Quantized) or isinstance(getattr(algorithm, "compressor", None), QSGD)
+    if on_gpu and stochastic:  # the noise is from the device's generator
         return NOISY
     if dtype == torch.float64:
         return EXACT
-    return None if isinstance(algorithm, SensedSGD) else ROUNDED  # its recovery amplifies the rounding
+    return None if isinstance(algorithm, SensedSGD) else ROUNDED  # a near tie sends its recovery elsewhere
 
 
 def _model(algorithm: Algorithm, device: Device, dtype: torch.dtype) -> tuple[list[Parameter], Optimizer]:
@@ -170,7 +172,7 @@ def _values(parameters: list[Parameter]) -> Tensor:
     return torch.cat([p.detach().flatten() for p in parameters]).cpu().double()
 
 
-def _delay_a_stream(device: torch.device, step: int) -> None:
+def delay_a_stream(device: torch.device, step: int) -> None:
     """Keep the training stream, the transfers' stream or neither busy, in turn: short kernels would hide a race."""
     if device.type == "cuda" and step % 3:
         with torch.cuda.stream(side_stream(device) if step % 3 == 1 else torch.cuda.current_stream(device)):

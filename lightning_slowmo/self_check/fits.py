@@ -1,4 +1,4 @@
-"""Stage 4: short fits of a Trainer. ``allreduce`` must equal ``ddp``, and each preset must resume exactly."""
+"""Stage 4: short fits of a Trainer, compared with ``ddp``, with their own resumes, and with simulated workers."""
 
 from __future__ import annotations
 
@@ -10,113 +10,162 @@ from secrets import token_hex
 from typing import Any, Literal
 
 import torch
-from lightning.pytorch import LightningModule, Trainer
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch import Trainer
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from lightning.pytorch.strategies import DDPStrategy, Strategy
-from torch import Tensor, nn
-from torch.utils.data import DataLoader, TensorDataset
+from torch import Tensor
+from torch.utils.data import DataLoader
 
+from lightning_slowmo.communication.process_groups import ranks_by_worker
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine.checkpoint import broadcast_object
+from lightning_slowmo.runtime.outer_loop import OuterLoop
+from lightning_slowmo.self_check.comparisons import EXACT, NOISY, delay_a_stream, distance, limit_against_cpu
 from lightning_slowmo.self_check.job import Job
 from lightning_slowmo.self_check.monitor import TRAINING_PATIENCE, Monitor
-from lightning_slowmo.self_check.shortened import inner_optimizer, shortened
-from lightning_slowmo.self_check.syncs import judge
+from lightning_slowmo.self_check.regression import EPOCHS, Regression, batches, train_alone, train_simulated
+from lightning_slowmo.self_check.shortened import HOOK, shortened
+from lightning_slowmo.self_check.syncs import REPORT, judge
+from lightning_slowmo.strategies.quantized import QuantizedStrategy
 from lightning_slowmo.strategies.trainer import SlowMoStrategy
-
-EPOCH, BATCH, WIDTH = 9, 8, 24
-"""The steps of an epoch, which ends between two syncs and with one of ``lean`` in flight; the sizes of a batch."""
 
 LIKE_DDP = 1e-4
 """The limit of the difference from DDP's weights, relative to their change. The sums are in another order."""
 
+BUCKET_MB = 1e-3
+"""The size of DDP's buckets under the quantized hook, at which the tiny model has several in flight."""
+
 AGAINST_DDP = "if a script with strategy='ddp' fails here too, mend that first. Otherwise report this output as a bug."
+AGAINST_SIMULATION = f"rerun with --backend gloo, then with --processes-per-worker 1. {REPORT}"
 RESUME = "rerun with a --folder that all ranks can write to. If it remains, report this output as a bug."
 
 
-class Regression(LightningModule):
-    """Two layers that start from the same weights in every process."""
+class Fits:
+    """Runs the fits of a job, or of a team, whose workers are connected.
 
-    def __init__(self, algorithm: Any = None) -> None:
-        super().__init__()
-        torch.manual_seed(0)
-        self.algorithm = algorithm
-        self.layers = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, WIDTH))
+    Args:
+        monitor: the monitor.
+        job: the job or team.
+        workers: its workers.
+        processes_per_worker: as in the strategy.
+    """
 
-    def training_step(self, batch: list[Tensor], batch_idx: int) -> Tensor:
-        """Return the loss of a batch."""
-        return nn.functional.mse_loss(self.layers(batch[0]), batch[0].flip(1))
+    def __init__(
+        self, monitor: Monitor, job: Job, workers: Workers, processes_per_worker: int | Literal["all"]
+    ) -> None:
+        self.monitor, self.job, self.workers, self.processes_per_worker = monitor, job, workers, processes_per_worker
+        nodes = workers.gather_objects(job.environment.node_rank())
+        self.node_ranks, self.nodes = nodes, len(set(nodes))
 
-    def configure_optimizers(self) -> torch.optim.Optimizer:
-        """Return an optimizer that suits the algorithm."""
-        return inner_optimizer(self.algorithm, self.parameters(), lr=0.01)
+    def check_against_ddp(self) -> None:
+        """Collective: compare ``allreduce`` with Lightning's DDP."""
+        expected = self.fit(DDPStrategy(process_group_backend=self.job.backend)).weights()
+        found = self.fit(self.strategy("allreduce")).weights()
+        judge(self.monitor, "allreduce against ddp", distance(found, expected, Regression().weights()), LIKE_DDP)
 
-    def weights(self) -> Tensor:
-        """Return all weights as a vector on the CPU."""
-        return torch.cat([p.detach().cpu().flatten() for p in self.parameters()])
+    def check_resume(self, name: str, parent: Path) -> Tensor:
+        """Collective: compare the ranks of a fit, and that fit with a resumed one. Return its weights."""
+        with _folder(self.workers, parent) as folder:
+            whole = self.fit(self.strategy(name), save_in=folder).weights()
+            checkpoint = _on_every_node(self.workers, self.job, folder / "epoch=0.ckpt")
+            resumed = self.fit(self.strategy(name), resume=checkpoint).weights()
+            like_first = torch.equal(whole, broadcast_object(self.workers, whole))
+            findings = self.monitor.gather((like_first, torch.equal(resumed, whole)))
+        for rank, (like_first, exact) in enumerate(findings):
+            if not like_first:
+                self.monitor.fail("After the fit, its weights are not finite or differ from the first rank's.", rank)
+            if not exact:
+                self.monitor.fail("The resumed fit ends with other weights than the uninterrupted one.", rank)
+        self.monitor.say(f"  {name}: all ranks end with equal weights, and the resume is exact")
+        return whole
+
+    def check_against_simulation(self, name: str, in_float32: Tensor) -> None:
+        """Collective: compare a fit in float64, and the weights of one in float32, with simulated workers.
+
+        Only float64 has a tight limit: in float32, a flipped quantized value changes all later gradients.
+        """
+        algorithm, strategy = shortened(name), self.strategy(name)
+        module = self.fit(strategy, precision="64-true")
+        ranks = ranks_by_worker(self.node_ranks, self._per_worker(name))
+        expected = train_simulated(algorithm, ranks, _owners(strategy, module), self.job.device)
+        unsynced = train_alone(algorithm, ranks[0])
+        what = f"{name}, Trainer in float64 against simulation"
+        judge(self.monitor, what, distance(module.weights(), expected, unsynced), EXACT)
+        if limit_against_cpu(algorithm, torch.float32) is not None:
+            what = f"{name}, Trainer in float32 against simulation"
+            judge(self.monitor, what, distance(in_float32, expected, unsynced), NOISY)
+
+    def _per_worker(self, name: str) -> int | Literal["all"]:
+        """Return the processes that form a worker. The hook has no such setting: each of several nodes is one."""
+        if name == HOOK:
+            return "all" if self.nodes > 1 else 1
+        return self.processes_per_worker
+
+    def strategy(self, name: str) -> Strategy:
+        """Return the strategy of a shortened preset, or that of the hook."""
+        if name == HOOK:
+            return QuantizedStrategy(process_group_backend=self.job.backend, bucket_cap_mb=BUCKET_MB)
+        # Otherwise DDP within a worker would round the first step after a resume differently.
+        options: dict[str, Any] = {"find_unused_parameters": True} if self.workers.node else {}
+        options |= {"processes_per_worker": self.processes_per_worker, "process_group_backend": self.job.backend}
+        return SlowMoStrategy(shortened(name), **options)
+
+    def fit(
+        self,
+        strategy: Strategy,
+        save_in: Path | None = None,
+        resume: Path | None = None,
+        precision: Literal["32-true", "64-true"] = "32-true",
+    ) -> Regression:
+        """Collective: train until the end of the last epoch, each rank on its own data, and return the module."""
+        job, module = self.job, Regression(getattr(strategy, "algorithm", None))
+        delaying = LambdaCallback(on_before_backward=lambda run, *_: delay_a_stream(job.device, run.global_step))
+        trainer = Trainer(
+            accelerator=job.accelerator,
+            strategy=strategy,
+            devices=job.gpu_indices if job.gpu_indices and job.accelerator == "cuda" else job.size // self.nodes,
+            num_nodes=self.nodes,
+            precision=precision,
+            plugins=[job.environment],
+            max_epochs=EPOCHS,
+            callbacks=[delaying, ModelCheckpoint(save_in, "{epoch}", save_top_k=-1)] if save_in else [delaying],
+            enable_checkpointing=save_in is not None,
+            default_root_dir=save_in or (resume and resume.parent),
+            logger=False,
+            enable_progress_bar=False,
+            enable_model_summary=False,
+            use_distributed_sampler=False,
+        )
+        trainer.fit(module, DataLoader(batches(job.rank), batch_size=None), ckpt_path=resume)  # type: ignore[arg-type]
+        return module
 
 
 def check_fits(
     monitor: Monitor,
+    job: Job,
     workers: Workers,
     names: Sequence[str],
-    nodes: int,
     processes_per_worker: int | Literal["all"],
     parent: Path,
 ) -> None:
-    """Collective: run the fits, with their checkpoints in a temporary folder below ``parent``."""
-    job = monitor.job
-    monitor.begin_stage("Trainer", "allreduce against ddp, and exact resumes")
-
-    def strategy(algorithm: Any) -> Strategy:
-        # Otherwise DDP within a worker would round the first step after a resume differently.
-        ddp: dict[str, Any] = {"find_unused_parameters": True} if workers.node else {}
-        return SlowMoStrategy(
-            algorithm, processes_per_worker=processes_per_worker, process_group_backend=job.backend, **ddp
-        )
-
+    """Collective: run the fits of a job or team, with their checkpoints in a temporary folder below ``parent``."""
+    monitor.begin_stage("Trainer", "allreduce against ddp, exact resumes, and the fits against simulated workers")
     with monitor.step("allreduce against ddp", AGAINST_DDP, TRAINING_PATIENCE):
-        expected = fit(job, nodes, DDPStrategy(process_group_backend=job.backend))
-        difference = (fit(job, nodes, strategy("allreduce")) - expected).norm()
-        distance = (difference / (expected - Regression().weights()).norm()).nan_to_num(torch.inf)
-        judge(monitor, workers, "allreduce against ddp", float(distance), LIKE_DDP)
+        fits = Fits(monitor, job, workers, processes_per_worker)
+        fits.check_against_ddp()
     for name in names:
-        with monitor.step(f"the resume of {name}", RESUME, TRAINING_PATIENCE), _folder(workers, parent) as folder:
-            whole = fit(job, nodes, strategy(shortened(name)), save_in=folder)
-            checkpoint = _on_every_node(workers, job, folder / "epoch=0.ckpt")
-            resumed = fit(job, nodes, strategy(shortened(name)), resume=checkpoint)
-            like_first = torch.equal(whole, broadcast_object(workers, whole))
-            findings = workers.gather_objects((like_first, torch.equal(resumed, whole)))
-        with monitor.step(f"the resume of {name}", RESUME):
-            for rank, (like_first, exact) in enumerate(findings):
-                if not like_first:
-                    monitor.fail("After the fit, its weights are not finite or differ from those of rank 0.", rank)
-                if not exact:
-                    monitor.fail("The resumed fit ends with other weights than the uninterrupted one.", rank)
-        monitor.say(f"  {name}: all ranks end with equal weights, and the resume is exact")
+        with monitor.step(f"the resume of {name}", RESUME, TRAINING_PATIENCE):
+            in_float32 = fits.check_resume(name, parent)
+        with monitor.step(f"{name}, Trainer against simulation", AGAINST_SIMULATION, TRAINING_PATIENCE):
+            fits.check_against_simulation(name, in_float32)
 
 
-def fit(job: Job, nodes: int, strategy: Strategy, save_in: Path | None = None, resume: Path | None = None) -> Tensor:
-    """Collective: train until the end of the second epoch, each rank on its own data, and return the weights."""
-    module = Regression(getattr(strategy, "algorithm", None))
-    inputs = torch.randn(EPOCH * BATCH, WIDTH, generator=torch.Generator().manual_seed(job.rank))
-    trainer = Trainer(
-        accelerator=job.accelerator,
-        strategy=strategy,
-        devices=job.size // nodes,
-        num_nodes=nodes,
-        plugins=[job.environment],
-        max_epochs=2,
-        callbacks=[ModelCheckpoint(save_in, "{epoch}", save_top_k=-1)] if save_in else [],
-        enable_checkpointing=save_in is not None,
-        default_root_dir=save_in or (resume and resume.parent),
-        logger=False,
-        enable_progress_bar=False,
-        enable_model_summary=False,
-        use_distributed_sampler=False,
-    )
-    trainer.fit(module, DataLoader(TensorDataset(inputs), BATCH), ckpt_path=resume)
-    return module.weights()
+def _owners(strategy: Strategy, module: Regression) -> list[int]:
+    """Return the process of a worker that has synced each parameter in a fit; 0 unless they have divided the syncs."""
+    runtime = strategy.engine.runtimes[0] if isinstance(strategy, SlowMoStrategy) else None
+    if isinstance(runtime, OuterLoop) and runtime.shards.owners:
+        return [runtime.shards.owners[p] for p in runtime.trained_parameters()]
+    return [0 for _ in module.parameters()]
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""Finds the job that torchrun or srun has started, or starts one on this machine."""
+"""Finds the job that torchrun or srun has started, or starts this machine's processes of one."""
 
 from __future__ import annotations
 
@@ -22,12 +22,16 @@ class Job:
         device: the device of this process.
         accelerator: the Trainer's argument for that device.
         backend: the backend of blocking collectives.
+        visible_gpus: the number of GPUs that this process sees.
+        gpu_indices: those of the job's processes on this node, if they are not the first ones.
     """
 
     environment: ClusterEnvironment
     device: torch.device
     accelerator: str | Accelerator
     backend: str
+    visible_gpus: int = 0
+    gpu_indices: list[int] | None = None
 
     @property
     def rank(self) -> int:
@@ -41,7 +45,7 @@ class Job:
 
 
 def launcher() -> ClusterEnvironment | None:
-    """Return the environment of a launcher that has started several processes; None if this one is alone."""
+    """Return the environment of a launcher that has started several processes; None if it has started only this."""
     if "RANK" in os.environ and "LOCAL_RANK" in os.environ and int(os.environ.get("WORLD_SIZE", 1)) > 1:
         return TorchElasticEnvironment()
     if int(os.environ.get("SLURM_STEP_NUM_TASKS", 1)) > 1:  # SLURM_NTASKS is also set in a batch script without srun
@@ -49,28 +53,48 @@ def launcher() -> ClusterEnvironment | None:
     return None
 
 
+def named_node() -> int | None:
+    """Return ``NODE_RANK`` if this command was started on each node by hand, as Lightning allows; else None."""
+    if "NODE_RANK" not in os.environ or "TORCHELASTIC_RUN_ID" in os.environ:
+        return None
+    node = int(os.environ["NODE_RANK"])
+    return node if node or "MASTER_PORT" in os.environ else None  # some clouds set NODE_RANK=0 on every machine
+
+
 def find_job(environment: ClusterEnvironment, backend: str | None) -> Job:
-    """Return the job of a launched process, with its GPU if there are any. Surplus processes share GPUs."""
+    """Return the job of a launched process, with its GPU if there are any. Stage 1 refuses surplus processes."""
     if gpus := torch.cuda.device_count():
-        return Job(environment, torch.device("cuda", environment.local_rank() % gpus), "cuda", backend or "nccl")
+        return Job(environment, torch.device("cuda", environment.local_rank() % gpus), "cuda", backend or "nccl", gpus)
     return Job(environment, torch.device("cpu"), "cpu", backend or "gloo")
 
 
-def start_processes(check: Callable[[Job], None], backend: str | None) -> None:
-    """Call a function in one process per GPU, or in two without several GPUs. On a single GPU, these two use gloo.
+def start_processes(check: Callable[[Job], None], backend: str | None, nodes: int = 1, node: int = 0) -> None:
+    """Call a function in one process per GPU, or in one without GPUs.
+
+    A single node starts at least two. On a single GPU, these two use gloo.
+
+    Args:
+        check: the function.
+        backend: the backend that the user has chosen, if any.
+        nodes: the number of nodes. Several meet at ``MASTER_ADDR`` and ``MASTER_PORT``.
+        node: the rank of this one.
 
     Raises:
         ProcessExitedException: if a process fails, after the others have been ended.
     """
     gpus = torch.cuda.device_count()
-    if gpus == 1:
+    size, shares_gpu = max(gpus, 1 if nodes > 1 else 2), gpus == nodes == 1
+    if shares_gpu:
         print("NCCL needs two GPUs, so it is not checked: two processes share this one over gloo.", flush=True)
-    size = max(gpus, 2)
-    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(find_free_network_port()), WORLD_SIZE=str(size))
-    torch.multiprocessing.spawn(_run_process, (check, backend, gpus == 1), size)
+    if nodes == 1:
+        os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(find_free_network_port()))
+    os.environ["WORLD_SIZE"] = str(nodes * size)
+    os.environ.pop("TORCHELASTIC_USE_AGENT_STORE", None)  # a torchrun that has started this process serves another port
+    per_node = 1 if shares_gpu else size  # Lightning gives the processes of a node distinct GPUs
+    torch.multiprocessing.spawn(_run_process, (check, "gloo" if shares_gpu else backend, node * size, per_node), size)
 
 
-def _run_process(rank: int, check: Callable[[Job], None], backend: str | None, shares_gpu: bool) -> None:
-    node, local_rank = (rank, 0) if shares_gpu else (0, rank)  # Lightning gives the processes of a node distinct GPUs
-    os.environ.update(RANK=str(rank), GROUP_RANK=str(node), LOCAL_RANK=str(local_rank))
-    check(find_job(TorchElasticEnvironment(), "gloo" if shares_gpu else backend))
+def _run_process(index: int, check: Callable[[Job], None], backend: str | None, first_rank: int, per_node: int) -> None:
+    rank = first_rank + index
+    os.environ.update(RANK=str(rank), GROUP_RANK=str(rank // per_node), LOCAL_RANK=str(rank % per_node))
+    check(find_job(TorchElasticEnvironment(), backend))

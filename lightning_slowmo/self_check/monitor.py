@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import faulthandler
+import json
 import os
 import socket
 import time
 import traceback
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from math import inf
 from threading import Lock, Thread
 from typing import Any, NoReturn
@@ -31,6 +32,15 @@ LAST_RESORT = 60.0
 TRAINING_PATIENCE = 5
 """The factor on the limit of steps that train, which may have to compile kernels."""
 
+BUSY_GPU = "busy or unavailable"
+"""Part of CUDA's error for a GPU that admits no further process."""
+
+EXCLUSIVE_GPU = (
+    "the GPU is probably in exclusive-process mode, which `nvidia-smi -q -d COMPUTE` shows, and has another process. "
+    "Alone on a single GPU, this check starts two: run it on two GPUs or two nodes instead, or on CPUs with "
+    "CUDA_VISIBLE_DEVICES= in front. Otherwise end the other process."
+)
+
 
 class Monitor:
     """Watches the steps of one rank from a thread, because a rank that waits in NCCL or gloo cannot be interrupted.
@@ -50,7 +60,7 @@ class Monitor:
         self.store: Any = None
         self._stage = self._step = self._advice = ""
         self._deadline, self._limit = inf, timeout
-        self._ending = Lock()
+        self._ending, self._gathers = Lock(), 0
         Thread(target=self._watch, name="slowmo-check", daemon=True).start()
 
     def say(self, text: str) -> None:
@@ -75,10 +85,38 @@ class Monitor:
             self._fail_waiting(str(error))
         except Exception as error:
             traceback.print_exc()
+            if BUSY_GPU in str(error):
+                self._advice = EXCLUSIVE_GPU
+                self.fail(str(error).splitlines()[0])
             fail = self._fail_waiting if isinstance(error, RuntimeError) else self.fail  # as torch reports a lost peer
             fail(f"{type(error).__name__}: {error}")
         self._deadline = inf
         faulthandler.cancel_dump_traceback_later()
+
+    def gather(self, value: Any) -> list[Any]:
+        """Collective: return a JSON value from each rank of the whole job. This needs no process group."""
+        self._gathers += 1
+        name = f"gather/{self._gathers}"
+        self.store.set(f"{name}/{self.job.rank}", json.dumps(value))
+        self.store.add(name, 1)
+        self._wait_for_all(name)
+        return [json.loads(text) for text in self.store.multi_get([f"{name}/{rank}" for rank in range(self.job.size)])]
+
+    def leave(self) -> None:
+        """Collective: stop watching the other ranks. Rank 0 waits until all have, because the store ends with it."""
+        if self.job.rank == 0:
+            self.store.add("left", 1)
+            self._wait_for_all("left")
+            self.store = None
+        else:
+            store, self.store = self.store, None
+            with suppress(RuntimeError):  # rank 0 may exit before it has replied
+                store.add("left", 1)
+
+    def _wait_for_all(self, counter: str) -> None:
+        store = self.store
+        while store.add(counter, 0) < self.job.size:  # a blocking read would lock the client, which the thread needs
+            time.sleep(0.02)
 
     def fail(self, problem: str, rank: int | None = None) -> NoReturn:
         """End the check because of a problem of this rank or another one, unless a failure is already known."""
@@ -119,6 +157,8 @@ class Monitor:
             store.add(f"alive/{self.job.rank}", 1)
             return store.get("failure").decode() if store.check(["failure"]) else ""
         except RuntimeError:
+            if not self.store:  # this rank has left meanwhile
+                return ""
             self.store, self._advice = None, "look for the first error in the output of rank 0's node."
             self.fail("Rank 0 has exited or cannot be reached.")
 

@@ -15,6 +15,9 @@ import lightning_slowmo
 PERIOD = 4
 """The longest constant period of a shortened preset. The stages of ``lean`` start short enough."""
 
+HOOK = "quantized"
+"""The strategy that is no preset of the engine, but a communication hook of DDP. It has nothing to shorten."""
+
 SETTINGS: dict[str, dict[str, Any]] = {
     "apmsqueeze": {"warmup_steps": 4, "uncompressed_below": 4},
     "sketched_sgd": {"k": 0.05, "columns": 0.1, "uncompressed_below": 4},
@@ -28,6 +31,8 @@ OVER_PLAIN_SGD = "SketchedSGD", "SensedSGD"
 
 def shortened(name: str) -> Any:
     """Return the configuration of a shortened preset."""
+    if name == HOOK:
+        return lightning_slowmo.Quantized()
     preset: Any = lightning_slowmo.PRESETS[name]
     period = getattr(preset, "sync_every", 1)
     shorter = {"sync_every": PERIOD} if isinstance(period, int) and period > PERIOD else {}

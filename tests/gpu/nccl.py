@@ -14,7 +14,25 @@ import torch.distributed as dist
 from torch.distributed import device_mesh, distributed_c10d
 
 from benchmarks.emulated_gpu.device import CARD
+from benchmarks.emulated_gpu.streams import Stream
 from lightning_slowmo.communication import workers
+
+
+class FutureOnStreams:
+    """A CUDA future: it records the current stream's work with its result, and makes a waiting stream follow that."""
+
+    __class_getitem__ = classmethod(lambda cls, _: cls)
+
+    def __init__(self, devices):
+        assert devices == [CARD]
+
+    def set_result(self, result):
+        self.result, self.recorded = result, Stream()
+        self.recorded.wait_stream(torch.cuda.current_stream(CARD))
+
+    def wait(self):
+        torch.cuda.current_stream(CARD).wait_stream(self.recorded)
+        return self.result
 
 
 class PretendNCCL(ExitStack):

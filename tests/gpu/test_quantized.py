@@ -13,34 +13,17 @@ from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.compute.launches import CountingGPU
 from benchmarks.emulated_gpu.device import CARD
-from benchmarks.emulated_gpu.streams import PretendWithStreams, Stream
+from benchmarks.emulated_gpu.streams import PretendWithStreams
 from benchmarks.memory.stand_ins import SilentPeers
 from lightning_slowmo import Quantized, register_quantized_hook
 from lightning_slowmo.algorithms.quantized import QuantizedAllReduce
 from lightning_slowmo.communication import hook_transport
 from lightning_slowmo.strategies.quantized_hook import cut, piece_numel
 from tests.algorithms.quantized_reference import averaged_model
-from tests.gpu.nccl import PretendNCCL
+from tests.gpu.nccl import FutureOnStreams, PretendNCCL
 from tests.harness import run
 
 SHAPES = (24, 16), (300,), (5, 3, 3, 7), (64, 20), (4,)
-
-
-class FutureOnStreams:
-    """A CUDA future: it records the current stream's work with its result, and makes a waiting stream follow that."""
-
-    __class_getitem__ = classmethod(lambda cls, _: cls)
-
-    def __init__(self, devices):
-        assert devices == [CARD]
-
-    def set_result(self, result):
-        self.result, self.recorded = result, Stream()
-        self.recorded.wait_stream(torch.cuda.current_stream(CARD))
-
-    def wait(self):
-        torch.cuda.current_stream(CARD).wait_stream(self.recorded)
-        return self.result
 
 
 class Reducer(DistributedDataParallel):

@@ -1,18 +1,21 @@
-"""``slowmo-check`` passes on CPUs, and names a rank that is missing, killed or stuck, and a wrong resume."""
+"""``slowmo-check`` passes on CPUs, and names a rank that is missing, killed or stuck, and each planted fault."""
 
 import os
 import signal
 import subprocess
 import sys
 import time
+from contextlib import contextmanager
 from unittest.mock import patch
 
 import pytest
 
-from lightning_slowmo import Engine
+from lightning_slowmo import Engine, Workers
+from lightning_slowmo.communication.hook_transport import CollectivePeers
 from lightning_slowmo.engine.replica import Replica
-from lightning_slowmo.self_check import command
-from tests.harness import busy
+from lightning_slowmo.self_check import command, teams
+from lightning_slowmo.self_check.fits import Fits
+from tests.harness import busy, free_port
 from tests.self_check.launching import FAILED, PASSED, run_check
 
 pytestmark = pytest.mark.processes
@@ -27,17 +30,40 @@ def test_two_processes_pass_and_leave_no_files(tmp_path):
     assert not [*(tmp_path / "checkpoints").iterdir()]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("launcher", [[], ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "3"]])
-def test_the_command_passes_alone_and_under_torchrun(launcher):
+def start_command(*arguments, launcher=(), **variables):
     words = [sys.executable, *launcher, "-m", "lightning_slowmo.self_check", "--timeout", str(round(60 * busy()))]
-    done = subprocess.run(
-        words, capture_output=True, text=True, timeout=900 * busy(), env=os.environ | {"CUDA_VISIBLE_DEVICES": ""}
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stdout.count("gloo uses") == (3 if launcher else 2)
-    assert done.stdout.count("the resume is exact") == 4
-    assert done.stdout.endswith("All checks passed.\n")
+    environment = os.environ | {"CUDA_VISIBLE_DEVICES": "", **variables}
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    return subprocess.Popen([*words, *arguments], text=True, env=environment, **pipes)
+
+
+def output_of(process):
+    try:
+        output, errors = process.communicate(timeout=900 * busy())
+    finally:
+        process.kill()
+    assert process.returncode == 0, output + errors
+    return output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("launched", "ranks"), [(None, 2), (1, 2), (3, 3)])
+def test_the_command_passes_alone_and_under_torchrun(launched, ranks):
+    torchrun = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(launched)]
+    output = output_of(start_command(launcher=torchrun if launched else []))
+    assert output.count("gloo uses") == ranks
+    assert output.count("the resume is exact") == len(command.DEFAULT_PRESETS)
+    assert output.endswith("All checks passed.\n")
+
+
+@pytest.mark.slow
+def test_nodes_that_are_started_with_node_rank_check_each_other():
+    where = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
+    first, second = map(output_of, [start_command("slowmo", NODE_RANK=node, **where) for node in "01"])
+    assert first.count("gloo uses") == 2
+    assert first.endswith("All checks passed.\n")
+    assert "gloo uses" not in second
+    assert second.endswith("All checks passed. Node 0 has printed the results.\n")
 
 
 def expecting_a_third_rank(rank):
@@ -89,6 +115,100 @@ def test_a_resume_that_loses_the_slow_state_is_named(tmp_path):
     endings, outputs = run_check(tmp_path, "slowmo", prepare=forgetting_the_state_in_the_trainer)
     assert endings == [FAILED] * 2
     assert "at the resume of slowmo, on rank 0:\n  The resumed fit ends with other weights" in "".join(outputs)
+
+
+def dropping_outer_steps_in_the_fused_kernel(rank):
+    return patch("lightning_slowmo.runtime.kernels.fused.FusedKernels.add_decoded", lambda *_: None)
+
+
+def test_a_fused_kernel_that_drops_the_outer_steps_is_found(tmp_path):
+    pytest.importorskip("numba")
+    endings, outputs = run_check(tmp_path, "lean", prepare=dropping_outer_steps_in_the_fused_kernel)
+    assert endings == [FAILED] * 2
+    assert "FAILED in stage 3 of 4 (syncs), at lean, float32 against float64" in "".join(outputs)
+    assert "Next: rerun with SLOWMO_KERNELS=plain" in "".join(outputs)
+
+
+def dropping_them_only_in_the_trainer(rank):
+    return patch.object(command, "check_fits", dropping_outer_steps_in_the_fused_kernel(rank)(command.check_fits))
+
+
+def test_a_fault_of_the_trainers_float32_path_is_found(tmp_path):
+    pytest.importorskip("numba")
+    endings, outputs = run_check(tmp_path, "lean", prepare=dropping_them_only_in_the_trainer)
+    assert endings == [FAILED] * 2
+    assert "lean, Trainer in float64 against simulation: distance" in outputs[0]
+    assert "FAILED in stage 4 of 4 (Trainer), at lean, Trainer against simulation" in "".join(outputs)
+
+
+@contextmanager
+def shrinking_the_second_shard(rank):
+    """Let the second process of each worker get averages that are 1 % short, in the presets' fits alone."""
+    mean = Workers.mean
+    shrinking = patch.object(Workers, "mean", lambda workers, x: mean(workers, x.mul_(0.99 if rank % 2 else 1)))
+    names = "check_resume", "check_against_simulation"
+    with patch.multiple(Fits, **{name: shrinking(getattr(Fits, name)) for name in names}):
+        yield
+
+
+def test_a_repeatable_fault_in_a_divided_sync_is_found(tmp_path):
+    arguments = "slowmo", "--processes-per-worker", "all"
+    endings, outputs = run_check(tmp_path, *arguments, size=4, prepare=shrinking_the_second_shard)
+    assert endings == [FAILED] * 4
+    assert "FAILED in stage 4 of 4 (Trainer), at slowmo, Trainer against simulation" in "".join(outputs)
+
+
+@contextmanager
+def in_teams_of_two(rank):
+    """Let four workers stand for a large job, and check that no process simulates more than its team."""
+    with patch.object(teams, "TEAM", 2), patch.object(Workers, "simulated", wraps=Workers.simulated) as simulated:
+        yield
+    assert {call.args[0] for call in simulated.call_args_list} == {2, 3}  # three stand for any number in float32
+
+
+@pytest.mark.parametrize("per_node", [1, pytest.param(4, marks=pytest.mark.slow)])
+def test_a_large_job_passes_in_teams(per_node, tmp_path):
+    endings, outputs = run_check(tmp_path, "slowmo_osgp", size=4, per_node=per_node, prepare=in_teams_of_two)
+    assert endings == [PASSED] * 4, outputs
+    assert "run in 2 teams" in outputs[0]
+    assert outputs[0].endswith("All checks passed.\n")
+
+
+@contextmanager
+def shrinking_in_the_second_team(rank):
+    with patch.object(teams, "TEAM", 2), shrinking_the_second_shard(rank if rank > 1 else 0):
+        yield
+
+
+def test_a_fault_in_another_team_is_named_with_its_rank_in_the_job(tmp_path):
+    endings, outputs = run_check(tmp_path, "slowmo", size=4, per_node=1, prepare=shrinking_in_the_second_team)
+    assert endings == [FAILED] * 4
+    assert "at slowmo, Trainer against simulation, on rank 2:" in outputs[0]
+    assert "Ranks above it: 2, 3." in outputs[0]
+
+
+@pytest.mark.parametrize("per_node", [2, pytest.param(1, marks=pytest.mark.slow)])
+def test_the_quantized_hook_passes_in_a_real_ddp(per_node, tmp_path):
+    endings, outputs = run_check(tmp_path, "quantized", per_node=per_node)
+    assert endings == [PASSED] * 2, outputs
+    assert "quantized, Trainer in float64 against simulation: distance" in outputs[0]
+
+
+def repeating_the_first_peers_gradient(rank):
+    """Let each owner get rank 0's part from everybody. The ranks still agree, and a resume is still exact."""
+    all_to_all = CollectivePeers.all_to_all
+
+    def from_the_first(peers, rows):
+        received = all_to_all(peers, rows)
+        return received[:1].repeat(peers.size, 1) if rows.stride(0) else received  # an all-gather has one row
+
+    return patch.object(CollectivePeers, "all_to_all", from_the_first)
+
+
+def test_a_fault_in_the_quantized_hook_is_found_although_the_ranks_agree(tmp_path):
+    endings, outputs = run_check(tmp_path, "quantized", prepare=repeating_the_first_peers_gradient)
+    assert endings == [FAILED] * 2
+    assert "FAILED in stage 4 of 4 (Trainer), at quantized, Trainer against simulation" in "".join(outputs)
 
 
 def test_a_single_worker_is_refused(tmp_path):

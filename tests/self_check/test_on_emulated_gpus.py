@@ -15,7 +15,9 @@ pytestmark = pytest.mark.processes
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("processes_per_worker", "presets"), [("all", ["lean"]), ("1", command.DEFAULT_PRESETS)])
+@pytest.mark.parametrize(
+    ("processes_per_worker", "presets"), [("all", ["lean", "quantized"]), ("1", command.DEFAULT_PRESETS)]
+)
 def test_two_nodes_of_two_gpus_pass(processes_per_worker, presets, tmp_path):
     endings, outputs = run_check(tmp_path, *presets, "--processes-per-worker", processes_per_worker, size=4, gpus=True)
     assert endings == [PASSED] * 4, outputs
@@ -23,6 +25,7 @@ def test_two_nodes_of_two_gpus_pass(processes_per_worker, presets, tmp_path):
     assert "blocking collectives over nccl: right" in outputs[0]
     assert ("within a worker over nccl: right" in outputs[0]) == (processes_per_worker == "all")
     assert outputs[0].count("against CPU: distance") == 2 * len(presets)
+    assert "Warning" not in outputs[0]
     assert outputs[0].endswith("All checks passed.\n")
 
 
@@ -77,3 +80,27 @@ def test_two_ranks_on_one_gpu_are_named_once_before_nccl_starts(tmp_path):
     assert endings == [FAILED] * 2
     assert "".join(outputs).count("on rank 1:\n  Ranks 0 and 1 share the GPU GPU-0") == 1
     assert "Stage 2" not in outputs[0]
+
+
+def test_processes_that_see_only_their_own_gpu_are_told_sruns_option(tmp_path):
+    endings, outputs = run_check(tmp_path, gpus=True, gpus_seen=1)
+    assert endings == [FAILED] * 2
+    assert "FAILED in stage 1 of 4 (ranks), at the GPUs, on rank 0:\n  Its node has 2 processes" in "".join(outputs)
+    assert "replace --gpus-per-task" in "".join(outputs)
+
+
+def finding_the_gpu_busy(rank):
+    error = RuntimeError("CUDA error: CUDA-capable device(s) is/are busy or unavailable\nFor debugging consider ...")
+    return rank == 1 and patch("torch.cuda.set_device", side_effect=error)
+
+
+def test_a_gpu_in_exclusive_process_mode_is_explained(tmp_path):
+    endings, outputs = run_check(tmp_path, gpus=True, prepare=finding_the_gpu_busy)
+    assert endings == [FAILED] * 2
+    assert "busy or unavailable\nNext: the GPU is probably in exclusive-process mode" in "".join(outputs)
+
+
+def test_gpus_without_a_process_are_named(tmp_path):
+    endings, outputs = run_check(tmp_path, "local_sgd", per_node=1, gpus=True, gpus_seen=8)
+    assert endings == [PASSED] * 2, outputs
+    assert "has 8 GPUs, of which this job checks only 1." in outputs[0]
