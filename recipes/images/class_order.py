@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 from lightning.fabric.utilities.rank_zero import rank_zero_warn
 
-from recipes.images.label_rows import Row, rows_of
+from recipes.images.label_rows import Row, split, without_predictions, words_in
+from recipes.storage.cache import once_per_node
+from recipes.storage.lines import iterate_lines
 
 FIRST_IMAGES = {
     "ILSVRC2012_val_00000001": "n01751748",
@@ -18,6 +21,11 @@ FIRST_IMAGES = {
     "ILSVRC2012_val_00000005": "n03125729",
 }
 """The classes of ImageNet's first validation images, which tell its orders apart."""
+
+LONG_LIST_BYTES = 2**20
+"""The size above which one process of a node reads a list of training images for all."""
+
+_IMAGE_NUMBER = re.compile(r"_\d+(?=\.[A-Za-z])")
 
 
 def classes_of_indices(path: Path, rows: Mapping[str, tuple[Row, str]], classes: Sequence[str]) -> dict[str, str]:
@@ -84,19 +92,42 @@ def _could_be_other_indices(rows: Mapping[str, tuple[Row, str]], classes: Sequen
 
 def _stated_order(path: Path, classes: Sequence[str]) -> dict[int, str]:
     """Return the class of each index in a list of training images, such as ``n01440764/1.JPEG 0``, if it exists."""
-    if not path.is_file() or not path.stat().st_size:
+    if not path.is_file() or not (size := path.stat().st_size):
         return {}
-    known, order = set(classes), dict[int, str]()
-    for row in rows_of(path):
-        if len(row.words) < 2 or not row.words[-1].isdecimal():
+    read = partial(_read_order, path, classes)
+    return dict(once_per_node(path, f"order 1 {list(classes)}", read) if size > LONG_LIST_BYTES else read())
+
+
+def _read_order(path: Path, classes: Sequence[str]) -> list[tuple[int, str]]:
+    known = {" ".join(words_in(name)): name for name in classes} | {name: name for name in classes}
+    order: dict[int, str] = {}
+    for row in without_predictions(split(path, _distinct_lines(path))):
+        cells = [cell for cell in row.cells if cell]
+        is_table = len(cells) > 1 and cells[-1].isdecimal()
+        *before, index = cells if is_table else row.words
+        if not before or not index.isdecimal():
             continue
-        *folders, file = row.words[-2].split("/")
-        name = next((part for part in (*reversed(folders), file.partition("_")[0]) if part in known), None)
-        if name is None or (name.isdecimal() and not folders):
-            continue
-        if (earlier := order.setdefault(int(row.words[-1]), name)) != name:
+        paths = (" ".join(before[start:]) for start in range(len(before) - 1 if is_table else 0, len(before)))
+        name = next(filter(None, (_class_in(each, known) for each in paths)), None)
+        if name is not None and (earlier := order.setdefault(int(index), name)) != name:
             raise row.error(f"has the index that earlier lines give to {earlier}. Give each class an index of its own.")
-    return order if len(order) == len(set(order.values())) else {}  # else the numbers count the images
+    return list(order.items()) if len(order) == len(set(order.values())) else []  # else the numbers count the images
+
+
+def _distinct_lines(path: Path) -> Iterator[tuple[int, str]]:
+    """Yield a list's numbered lines, except those that differ from the line before only in their image's number."""
+    before = None
+    for number, line in enumerate(iterate_lines(path), 1):
+        if (general := _IMAGE_NUMBER.sub("", line)) != before:
+            yield number, line
+        before = general
+
+
+def _class_in(path: str, classes: Mapping[str, str]) -> str | None:
+    """Return the class that an image's path has as a folder, or at the start of its file's name."""
+    *folders, file = path.split("/")
+    name = next((classes[part] for part in (*reversed(folders), file.partition("_")[0]) if part in classes), None)
+    return None if name is not None and name.isdecimal() and not folders else name
 
 
 def _check_one_sort_order(path: Path, classes: Sequence[str], fix: str) -> None:

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 
 from recipes.images.class_order import classes_of_indices
-from recipes.images.label_rows import Row, image_rows, rows_of
+from recipes.images.label_rows import WORDNET_ID, Row, image_rows, rows_of, without_predictions
 
 DEVKIT = "ILSVRC2012_devkit_t12"
 
 GROUND_TRUTH = "ILSVRC2012_validation_ground_truth.txt"
-
-WORDNET_ID = re.compile(r"n\d{8}")
 
 VALIDATION_IMAGES = 50_000
 
@@ -65,7 +62,7 @@ def _by_index(path: Path, classes: Sequence[str], images: Collection[str]) -> La
 def _by_line(path: Path, classes: Sequence[str], images: Collection[str]) -> Labels:
     """Read one class per line, in the order of ImageNet's numbered validation images."""
     known = set(classes)
-    return _in_order(path, lambda word: word in known or bool(WORDNET_ID.fullmatch(word)), images)
+    return _in_order(path, lambda word: word in known or bool(WORDNET_ID.fullmatch(word)), images, classes)
 
 
 def _by_devkit_id(path: Path, classes: Sequence[str], images: Collection[str]) -> Labels:
@@ -79,9 +76,11 @@ def _by_devkit_id(path: Path, classes: Sequence[str], images: Collection[str]) -
     return {image: names[label] for image, label in _in_order(path, names.__contains__, images).items()}
 
 
-def _in_order(path: Path, is_label: Callable[[str], bool], images: Collection[str]) -> Labels:
+def _in_order(
+    path: Path, is_label: Callable[[str], bool], images: Collection[str], classes: Sequence[str] = ()
+) -> Labels:
     """Read a list whose n-th label is that of the n-th image. A line too many or too few would shift all later ones."""
-    rows = rows_of(path)
+    rows = list(without_predictions(rows_of(path, classes)))
     if len(rows) == 1:  # all labels are on one line
         rows = [rows[0]._replace(words=[word]) for word in rows[0].words]
     rows = [_without_remarks(row, is_label) for row in rows]

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import os
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from secrets import token_hex
-from tempfile import TemporaryDirectory
-from typing import IO
+from tempfile import TemporaryDirectory, gettempdir
+from typing import IO, Any
 
+from filelock import FileLock
 from lightning.fabric.utilities.rank_zero import rank_zero_warn
+
+WAIT_SECONDS = 120
+"""How long a process waits for the result of another one before it computes its own."""
 
 
 def cache_file(cache: Path, source: Path, settings: str, suffix: str, names: Iterable[str] = ("",)) -> Path:
@@ -60,6 +65,33 @@ def atomic_folder(path: Path) -> Iterator[Path]:
         except OSError:
             if not path.is_dir():  # otherwise another process has written the same result first
                 raise
+
+
+def once_per_node(source: Path, settings: str, read: Callable[[], Any]) -> Any:
+    """Return a function's result, which the first process of this user and machine keeps as JSON for the others.
+
+    Args:
+        source: the file that the function reads.
+        settings: everything else that determines the result.
+        read: the function. Every process calls it if the machine's temporary folder is unusable.
+    """
+    folder = Path(gettempdir(), f"lightning-slowmo-{os.getuid()}")
+    file = cache_file(folder, source, settings, ".json")
+    with ExitStack() as held:
+        try:
+            folder.mkdir(mode=0o700, exist_ok=True)
+            if folder.lstat().st_uid != os.getuid():
+                raise PermissionError(f"{folder} belongs to another user")
+            held.enter_context(FileLock(file.with_suffix(".lock"), timeout=WAIT_SECONDS))
+        except OSError as error:  # also the lock's timeout
+            rank_zero_warn(f"Every process reads {source} itself ({error}). Set TMPDIR to a local, writable folder.")
+            return read()
+        with suppress(FileNotFoundError, ValueError):  # missing or damaged
+            return json.loads(file.read_bytes())
+        result = read()
+        with suppress(OSError), atomic_write(file) as out:  # a full disk only costs the next process time
+            out.write(json.dumps(result).encode())
+        return result
 
 
 def warn_unwritable(cache: Path, error: Exception) -> None:

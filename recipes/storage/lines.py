@@ -104,6 +104,16 @@ def read_lines(path: Path) -> list[str]:
     return read_text(path).removesuffix("\n").split("\n")
 
 
+def iterate_lines(path: Path) -> Iterator[str]:
+    """Yield the lines of :func:`read_lines`, for files of any size."""
+    rest = ""
+    for chunk in read_chunks(path):
+        *lines, rest = (rest + chunk).split("\n")
+        yield from lines
+    if rest:
+        yield rest
+
+
 def read_json(path: Path) -> Any:
     """Parse a JSON file, decoded by :func:`read_text`.
 

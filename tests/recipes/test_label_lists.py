@@ -1,9 +1,11 @@
 """Lists of validation labels are read right or refused: as spreadsheets save them, and in any order of the classes."""
 
+import tempfile
 from pathlib import Path
 
 import pytest
 
+from recipes.images import class_order
 from recipes.images.layouts import find_images
 
 pytestmark = pytest.mark.filterwarnings("error")
@@ -16,14 +18,17 @@ IMAGES = [f"ILSVRC2012_val_{number:08d}" for number in range(1, 6)]
 KAGGLE, SYNSETS = "LOC_val_solution.csv", "synset_labels.txt"
 
 
-def listed(form, classes=CLASSES, index=int):
-    rows = enumerate(zip(IMAGES, TRUTH, strict=True))
-    return "".join(form.format(row=row, image=i, name=classes[c], index=index(c)) + "\n" for row, (i, c) in rows)
+def listed(form, classes=CLASSES, index=int, images=IMAGES):
+    lines = []
+    for row, (image, label) in enumerate(zip(images, TRUTH, strict=True)):
+        right, wrong = {"name": classes[label], "index": index(label)}, {"other": classes[label - 1], "guess": row}
+        lines.append(form.format(row=row, image=image, **right, **wrong) + "\n")
+    return "".join(lines)
 
 
-def read(root, lists, classes=CLASSES, encoding="utf-8"):
+def read(root, lists, classes=CLASSES, encoding="utf-8", images=IMAGES):
     """Write a data set with these lists, and return the class folder of each validation image."""
-    for name in (*(f"train/{name}/1.JPEG" for name in classes), *(f"val/{image}.JPEG" for image in IMAGES)):
+    for name in (*(f"train/{name}/1.JPEG" for name in classes), *(f"val/{image}.JPEG" for image in images)):
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).touch()
     for name, text in lists.items():
@@ -53,6 +58,14 @@ def right(classes=CLASSES):
         ("val.txt", "", "{image}.JPEG {index:.18e}"),
         (SYNSETS, "label,remarks\n", "{name},checked twice"),
         (SYNSETS, ",0\n", "{row},{name}"),
+        ("val.txt", "Class labels,,\n", "{guess},{image}.JPEG,{index}"),
+        (SYNSETS, "prediction,label\n", "{other},{name}"),
+        ("val.txt", "image,prediction,label\n", "{image}.JPEG,{other},{name}"),
+        ("val.txt", "file;y_pred;y_true\n", "{image}.JPEG;{guess};{index},0"),
+        ("val.txt", "image PredictedClass class\n", "{image}.JPEG {guess} {index}"),
+        ("val.txt", "label\timage\twidth\n", "{index}\t{image}.JPEG\t{guess}"),
+        ("val.txt", '"image" "width" "label"\n', '"{row}" "{image}.JPEG" {guess} {index}'),
+        ("val.txt", "image,class_id,class_name\n", "{image}.JPEG,{guess},{name}"),
     ],
 )
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
@@ -77,12 +90,60 @@ def test_labels_may_share_one_line(tmp_path):
         ("val.txt", listed("{image}.JPEG {index}").replace(" 4", " #N/A"), "line 2 .* has #N/A where"),
         (SYNSETS, listed("{name}").replace(CLASSES[1], "#N/A"), "line 3 .* should have one class"),
         (SYNSETS, listed("{name}").replace(CLASSES[0], "#N/A"), "line 1 .* a header or a damaged label"),
+        ("val.txt", listed("{image}.JPEG,{other},{name}"), "line 1 .* has the labels n09193705 and n01751748"),
+        ("val.txt", "image,prediction\n" + listed("{image}.JPEG,{name}"), "line 1 .* predictions, but none of labels"),
+        ("val.txt", "image,label,guess\n" + listed("{image}.JPEG,,{name}"), "line 2 .* no label"),
         (SYNSETS, listed("{name} {name}"), "line 1 .* should have one class"),
     ],
 )
 def test_a_list_that_cannot_be_read_is_refused_with_its_line(name, text, message, tmp_path):
     with pytest.raises(ValueError, match=f"{name}.* {message}"):
         read(tmp_path, {name: text})
+
+
+FRUITS = ["Lemon", "Lemon Meyer", "Pear", "Pear Red", "Plum, dried"]
+PHOTOS = ["IMG (1)", "IMG (2)", "IMG (2) copy", "Pear 1", "Pear Red 1"]
+
+
+@pytest.mark.parametrize(
+    ("header", "form"),
+    [
+        ("", "{image}.JPEG {name}"),
+        ("", "{name} val/{image}.JPEG"),
+        ("", "{image}\t{name}"),
+        ("", '"{image}.JPEG" "{name}"'),
+        ("file name,prediction,true label\n", '{image}.JPEG,"{other}","{name}"'),
+        ("image prediction label\n", "{image}.JPEG {other} {name}"),
+    ],
+)
+def test_names_may_have_spaces(header, form, tmp_path):
+    text = header + listed(form, FRUITS, images=PHOTOS)
+    found = read(tmp_path, {"val.txt": text}, FRUITS, images=PHOTOS)
+    truth = sorted(zip((f"{name}.JPEG" for name in PHOTOS), right(FRUITS), strict=True))
+    assert found == [label for _, label in truth]
+
+
+def test_a_name_is_not_taken_for_the_class_that_it_starts_with(tmp_path):
+    with pytest.raises(ValueError, match="has Pear Green where the name of a folder"):
+        read(tmp_path, {"val.txt": listed("{image}.JPEG;{name}", FRUITS).replace("Red", "Green")}, FRUITS)
+
+
+@pytest.mark.parametrize("form", ["{name}/a b.JPEG {index}", '{row},"train/{name}/1.JPEG",{index}'])
+def test_a_training_list_may_have_spaces_too(form, tmp_path):
+    lists = {"val.txt": listed("{image}.JPEG {index}", index=backwards), "train.txt": listed(form, FRUITS, backwards)}
+    assert read(tmp_path, lists, FRUITS) == right(FRUITS)
+
+
+def test_a_long_training_list_is_parsed_once_until_it_changes(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    calls, parse = [], class_order._read_order
+    monkeypatch.setattr(class_order, "_read_order", lambda *arguments: calls.append(1) or parse(*arguments))
+    lines = [f"{name}/{name}_{n}.JPEG {index}\n" for index, name in enumerate(CLASSES) for n in range(8000)]
+    lists = {"val.txt": listed("{image}.JPEG {index}"), "train.txt": "".join(lines)}
+    assert read(tmp_path / "data", lists) == read(tmp_path / "data", {}) == right()
+    assert len(calls) == 1
+    with pytest.raises(ValueError, match=r"line 40001 .* earlier lines give to n01751748"):
+        read(tmp_path / "data", {"train.txt": "".join([*lines, lines[-1].replace(" 4", " 0")])})
 
 
 def backwards(index):
