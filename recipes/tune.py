@@ -35,6 +35,7 @@ from recipes.launching.checks import check_data, checked_rows
 from recipes.launching.jobs import Job, composed, settings_of
 from recipes.launching.preflight import ERRORS
 from recipes.reproduce.launchers import Simulated, fitted
+from recipes.reproduce.options import check_overrides, value_of
 from recipes.reproduce.pool import train_all
 from recipes.storage.lines import read_json
 from recipes.storage.record import Record, validation_counterpart
@@ -188,6 +189,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     file = folder / "tuned.json"
     try:
         wanted = chosen(table_named(a.table, a.config_dir), a.rows)
+        if (seed := value_of("seed", a.overrides)) is not None:
+            raise ValueError(f"seed={seed} would be replaced by each trial's. Write --seeds {seed}.")
+        check_overrides(quote_paths(a.overrides))
     except (ValueError, HydraException) as error:
         parser.error(str(error))
     if not wanted:

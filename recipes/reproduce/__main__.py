@@ -23,21 +23,31 @@ import os
 import re
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from hydra.errors import HydraException
 
 from recipes.configuration.overrides import quote_paths, repeatable
 from recipes.configuration.search_path import replacement_notice
-from recipes.configuration.tables import Row, Table, chosen, rows, seed_list, table_named, tables
+from recipes.configuration.settings import differing
+from recipes.configuration.tables import Row, Table, chosen, compose_train, rows, seed_list, table_named, tables
 from recipes.launching.jobs import Job, legacy_overrides, settings_of
 from recipes.launching.preflight import ERRORS
 from recipes.reproduce import start
 from recipes.reproduce.launchers import Launcher, Local, Simulated, Slurm, Torchrun, fitted
+from recipes.reproduce.options import (
+    AS_OPTIONS,
+    check_launch,
+    check_overrides,
+    check_row,
+    positive,
+    take_seeds,
+    value_of,
+)
 from recipes.reproduce.pool import train_all
 from recipes.storage.lines import read_json
-from recipes.storage.record import FILE
+from recipes.storage.record import FILE, Record
 from recipes.tracking.logs import IN_TABLE
 
 
@@ -51,10 +61,12 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--list", action="store_true", help="list the tables")
     parser.add_argument("--config-dir", metavar="FOLDER", help="a folder with your own table/, experiment/, ...")
     parser.add_argument("--launch", choices=("local", "simulated", "torchrun", "slurm"), default="local")
-    parser.add_argument("--nodes", type=int, help="nodes per run (default: the experiment's)")
-    parser.add_argument("--processes", type=int, help="processes per node (default: the experiment's)")
+    parser.add_argument("--nodes", type=positive, help="nodes per run (default: the experiment's)")
+    parser.add_argument("--processes", type=positive, help="processes per node (default: the experiment's)")
     parser.add_argument("--workers", default="auto", help="simulated workers per run (default: the experiment's)")
-    parser.add_argument("--parallel", type=int, metavar="RUNS", help="simulated runs at a time (default: one per GPU)")
+    parser.add_argument(
+        "--parallel", type=positive, metavar="RUNS", help="simulated runs at a time (default: one per GPU)"
+    )
     parser.add_argument("--tuned", type=Path, help="tuned.json from slowmo-tune, with each row's hyperparameters")
     parser.add_argument("--rendezvous", default="", help="HOST:PORT of one node, for torchrun")
     parser.add_argument(
@@ -80,19 +92,25 @@ def main(arguments: Sequence[str] | None = None) -> None:
     a = parser.parse_intermixed_args(arguments)
     try:
         if a.list or a.table is None:
-            found = tables(a.config_dir)
+            alone = vars(parser.parse_args([])) | {"list": a.list, "table": a.table, "config_dir": a.config_dir}
+            if unused := [name for name, value in vars(a).items() if value != alone[name]]:
+                name = a.overrides[0] if a.overrides else f"--{unused[0].replace('_', '-')}"
+                parser.error(f"{name} has no effect on the list of tables. Name a table, without --list.")
+            found = {a.table: table_named(a.table, a.config_dir)} if a.table else tables(a.config_dir)
             for name, table in found.items():
                 print(f"{name:{max(map(len, found))}}  {table.title}; seeds {', '.join(map(str, table.seeds))}")
             return
         table, folder = table_named(a.table, a.config_dir), a.folder / a.table
         wanted = chosen(table, a.rows)
+        take_seeds(a)
+        check_overrides(quote_paths(a.overrides))
+        check_launch(a)
     except (ValueError, HydraException) as error:
         parser.error(str(error))
-    if a.launch == "torchrun" and not a.rendezvous:
-        parser.error("--launch torchrun needs --rendezvous HOST:PORT, the same on every node.")
     seeds = a.seeds or table.seeds
-    if not wanted:
-        parser.error(f"--rows {a.rows}: no row matches; the rows are {', '.join(row.name for row in rows(table))}.")
+    for pattern in a.rows.split(",") if a.rows else ():
+        if not chosen(table, pattern):
+            parser.error(f"--rows {pattern}: no row matches; the rows are {', '.join(r.name for r in rows(table))}.")
     try:
         tuned = read_tuned(a.tuned) if a.tuned else {}
     except (OSError, ValueError) as error:
@@ -108,17 +126,21 @@ def main(arguments: Sequence[str] | None = None) -> None:
     print(f"# Seeds of each row: {', '.join(map(str, seeds))}", flush=True)
     jobs: dict[Job, Launcher] = {}
     for row in wanted:
-        own = launcher(a, row)
         also = (*tuned.get(row.name, ()), *quote_paths(a.overrides))
-        jobs |= dict.fromkeys(jobs_of(row, seeds, folder, also, own), own)
+        try:
+            own = launcher(a, row, also)
+            of_row = jobs_of(row, seeds, folder, also, own)
+            check_row(a, settings_of(of_row[0].overrides))
+        except ERRORS as error:
+            sys.exit(f"{row.name}: {error}")
+        jobs |= dict.fromkeys(of_row, own)
     os.environ.setdefault("WANDB_RUN_GROUP", a.table)  # W&B's own variable: with logger=wandb, a table is a group
     os.environ[IN_TABLE] = "1"
     if finished_before := sum(job.done for job in jobs):
         print(f"# {finished_before} of {len(jobs)} runs have already finished", flush=True)
     own_trainer = any(word.startswith("trainer=") for word in a.overrides)
-    simulated = a.launch == "simulated" or (
-        a.launch == "local" and not own_trainer and all(r.simulated for r in wanted)
-    )
+    by_rows = a.launch == "local" and not own_trainer and all(row.simulated for row in wanted)
+    simulated = a.launch == "simulated" or by_rows or a.parallel is not None
     if a.dry_run:
         start.print_commands(jobs, metrics)
         return
@@ -136,6 +158,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         else:
             finished = [run.parent for row in rows(table) for run in (folder / row.name).glob(f"seed_*/{FILE}")]
             command = made_by(table, finished, sys.argv[1:] if arguments is None else arguments)
+            if not all(_is_made_by(a, row, folder, tuned) for row in rows(table)):
+                command = None  # the report has the commands of each row
             report.main([*map(str, finished), "--out", str(folder / "report"), *options], command)
 
 
@@ -167,6 +191,26 @@ def jobs_of(row: Row, seeds: Sequence[int], folder: Path, overrides: Sequence[st
     return jobs
 
 
+def _is_made_by(options: argparse.Namespace, row: Row, folder: Path, tuned: Mapping[str, Sequence[str]]) -> bool:
+    """Return whether a command would train a row's finished runs as they were trained, possibly by other commands."""
+    runs = [run.parent for run in (folder / row.name).glob(f"seed_*/{FILE}")]
+    if not runs:
+        return True
+    if options.tuned and row.name not in tuned:
+        return False
+    also = (*tuned.get(row.name, ()), *quote_paths(options.overrides))
+    try:
+        given = (*row.overrides, *also)
+        words = (*given, *fitted(launcher(options, row, also).overrides, given, folder / row.name))
+        for record in map(Record.read, runs):
+            wanted = settings_of((*words, f"seed={record.seed}"))
+            if record.parts or (record.settings is not None and differing(record.settings, wanted)):
+                return False
+    except (*ERRORS, SystemExit):  # the options do not fit a row that they have not selected
+        return False
+    return True
+
+
 def made_by(table: Table, finished: Sequence[Path], words: Sequence[str]) -> str | None:
     """Return a single command that would reproduce all finished runs of a table.
 
@@ -184,8 +228,12 @@ def made_by(table: Table, finished: Sequence[Path], words: Sequence[str]) -> str
     if len(finished) != len(made) * len(seeds):
         return None
     kept, left_out = [], ("--folder", "--rows", "--seeds")  # rebuilt below, or specific to this machine
+
+    def is_left_out(option: str) -> bool:
+        return len(option) > 2 and any(name.startswith(option) for name in left_out)  # argparse takes abbreviations
+
     for before, word in zip(["", *words], words, strict=False):
-        if before not in left_out and word.partition("=")[0] not in left_out:
+        if not is_left_out(before) and not is_left_out(word.partition("=")[0]) and value_of("seed", [word]) is None:
             kept.append(word)
     kept += [] if made == every else ["--rows", ",".join(f"^{re.escape(row)}$" for row in made)]
     kept += [] if seeds == sorted(table.seeds) else ["--seeds", ",".join(map(str, seeds))]
@@ -205,18 +253,32 @@ def read_tuned(path: Path) -> dict[str, list[str]]:
         raise ValueError(f'{path} must have {{"overrides": [...]}} for each row, as slowmo-tune writes it.') from None
 
 
-def launcher(options: argparse.Namespace, row: Row) -> Launcher:
-    """Return the launcher of a row's runs, sized by the options or else by the experiment.
+def launcher(options: argparse.Namespace, row: Row, overrides: Sequence[str] = ()) -> Launcher:
+    """Return the launcher of a row's runs, sized by the options, or else by the overrides, or else by the experiment.
 
     Raises:
-        SystemExit: if neither gives the number of processes.
+        SystemExit: if none gives the number of processes.
+        ValueError: if the workers that ``--workers`` counts are not simulated, or an override is no size.
     """
+    given = (*row.overrides, *overrides)
     if options.launch == "simulated":
-        return Simulated(options.workers)
+        own = compose_train(row.overrides).trainer.get("workers") if row.simulated else None
+        workers = options.workers if options.workers != "auto" else value_of("trainer.workers", given)
+        return Simulated(str(workers or own or "auto"))
+    if options.workers != "auto" and compose_train(given).trainer.get("workers") is None:
+        raise ValueError("--workers counts simulated workers. Add --launch simulated, or use --processes and --nodes.")
     if options.launch == "local":
-        sizes = {"trainer.num_nodes": options.nodes, "trainer.devices": options.processes}
-        return Local(tuple(f"{name}={size}" for name, size in sizes.items() if size is not None))
+        sizes = {key: getattr(options, name) for key, name in AS_OPTIONS.items()}
+        return Local(tuple(f"{name}={size}" for name, size in sizes.items() if size not in (None, "auto")))
+    if options.workers != "auto":
+        raise ValueError(f"--workers has no effect with --launch {options.launch}. Write trainer.workers= instead.")
     nodes, processes = options.nodes or row.nodes, options.processes or row.processes
+    if value_of("trainer.num_nodes", overrides):
+        nodes = compose_train(given).trainer.num_nodes
+    if value_of("trainer.devices", overrides):
+        processes = compose_train(given).trainer.devices
+        if not isinstance(processes, int) or processes < 1:
+            raise ValueError(f"trainer.devices={processes} is no number of processes. Give that with --processes.")
     if processes is None:
         sys.exit(f"{row.name} uses all GPUs of a node: give their number with --processes.")
     if options.launch == "torchrun":

@@ -250,3 +250,61 @@ def test_an_unknown_row_is_refused(capsys):
     with pytest.raises(SystemExit):
         main(["digits", "--rows", "adam"])
     assert "the rows are digits_ddp, digits_local_sgd, digits_slowmo" in capsys.readouterr().err
+
+
+ONE_ROW = ("digits", "--rows", "ddp")
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("digits --rows ddp seed=7", [{"seed": "7"}]),
+        ("digits --rows ddp seed=7,8", [{"seed": "7"}, {"seed": "8"}]),
+        ("digits --rows ddp --seeds 1 --launch simulated trainer.workers=3", [{"trainer.workers": "3"}]),
+        ("digits --rows ddp --seeds 1 --workers 3 trainer=simulated", [{"trainer.workers": "3"}]),
+        ("digits --rows ddp --seeds 1 --launch slurm trainer.devices=3", [{"trainer.devices": "3"}]),
+        ("mnist_slowmo --rows sgp --seeds 1 --workers 3", [{"trainer.workers": "3"}]),
+    ],
+)
+def test_an_option_or_an_override_reaches_each_run(words, expected, capsys):
+    made = [shlex.split(" ".join(command)) for command in commands(capsys, *words.split())]
+    values = [dict(word.partition("=")[::2] for word in command) for command in made]
+    assert [{key: own[key] for key in expected[0]} for own in values] == expected
+
+
+@pytest.mark.parametrize(
+    ("words", "named"),
+    [
+        ("--workers 3", "--workers counts simulated workers"),
+        ("--parallel 2", "--parallel is for runs of simulated workers"),
+        ("--launch simulated --processes 2", "--processes has no effect"),
+        ("--launch slurm --nodes 2 trainer=simulated", "--nodes has no effect"),
+        ("--sbatch=--time=1", "--sbatch has no effect"),
+        ("--rendezvous 127.0.0.1:29500", "--rendezvous has no effect"),
+        ("--processes 2 trainer.devices=3", "trainer.devices=3 contradicts --processes 2"),
+        ("--seeds 1 seed=7", "seed=7 contradicts --seeds"),
+        ("--nodes 0", "--nodes: give a whole number"),
+        ("--rows ddp,nothing", "--rows nothing: no row matches"),
+        ("--list", "--rows has no effect"),
+        ("optimizer.lr=0.1,0.2", "optimizer.lr=0.1,0.2 has several values. Run the table once per value"),
+        ("hydra.run.dir=here", "hydra.run.dir=here cannot be obeyed"),
+        ("experiment=digits/lean", "experiment=digits/lean cannot be obeyed"),
+    ],
+)
+def test_an_option_that_would_have_no_effect_is_refused_by_name(words, named, capsys):
+    with pytest.raises(SystemExit) as refusal:
+        main([*ONE_ROW, *words.split(), "--dry-run"])
+    assert named in f"{refusal.value} {capsys.readouterr().err}"
+
+
+def test_a_report_has_one_command_only_if_that_gives_all_its_rows(tmp_path, monkeypatch):
+    monkeypatch.setattr("recipes.reproduce.__main__.train_all", lambda jobs, _: [*filter(None, map(pool._train, jobs))])
+    made_by = []
+    monkeypatch.setattr("recipes.report.__main__.main", lambda _, command: made_by.append(command))
+    short = ["--launch", "simulated", "--workers", "2", "trainer.max_steps=2"]
+    for more in (["--rows", "ddp"], ["--row", "local_sgd"], ["--rows", "sgp", "optimizer.lr=0.01"]):
+        main(["digits", *short, "seed=7", "--folder", str(tmp_path), *more])
+    assert shlex.split(made_by[1]) == [
+        *("slowmo-reproduce", "digits", *short, "--rows", "^digits_ddp$,^digits_local_sgd$", "--seeds", "7")
+    ]
+    assert made_by[2] is None
