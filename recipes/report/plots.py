@@ -20,6 +20,7 @@ from matplotlib.ticker import LogLocator, NullLocator
 
 from lightning_slowmo.colours import COLOURS
 from lightning_slowmo.plot_labels import literal
+from recipes.report import parts
 from recipes.report.intervals import half_interval
 from recipes.report.predicted import Network, is_simulated
 from recipes.report.runs import EVERY_STEP, PAYLOAD, Group, Problem, with_unit
@@ -199,7 +200,9 @@ def sweeps(problem: Problem, name: str) -> dict[str, list[Group]]:
     for group in problem.groups:
         record = group.record
         if getattr(record, name) is not None:
-            rest = str({key: value for key, value in group.settings.items() if key not in places})
+            rest = str({key: value for key, value in group.settings.items() if key not in places}) + parts.identity(
+                record
+            )
             series.setdefault((record.label, getattr(record, other), rest), []).append(group)
     long = {
         key: sorted(groups, key=lambda group: getattr(group.record, name))

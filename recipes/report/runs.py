@@ -16,6 +16,7 @@ from lightning_slowmo import PRESETS
 from recipes.compat.units import with_current_units
 from recipes.configuration.overrides import rounded, shorten_path
 from recipes.configuration.paper import departures
+from recipes.report import parts
 from recipes.report.intervals import half_interval
 from recipes.storage.lines import read_numbers
 from recipes.storage.record import FILE, METRICS, SUPERSEDED, SWEPT, Record
@@ -79,9 +80,10 @@ class Group:
         if not record.paper:
             return []
         if record.settings is None:  # older records store only the overrides
-            return list(self.changed)
+            return [*self.changed, *parts.phrases(record)]
         inventories = [run.record.inventory or {} for run in self.runs]
-        return departures(record.experiment, record.settings, record.workers, record.options, inventories, record.paper)
+        own = departures(record.experiment, record.settings, record.workers, record.options, inventories, record.paper)
+        return own + parts.departures(record)
 
     @property
     def changed(self) -> tuple[str, ...]:
@@ -95,8 +97,8 @@ class Group:
 
     @property
     def values(self) -> dict[int, float]:
-        """The final metric by seed."""
-        return {run.record.seed: run.record.value for run in self.runs}
+        """The final metric, by the seed with which each run began."""
+        return {run.record.first_seed: run.record.value for run in self.runs}
 
     @property
     def mean(self) -> float:
@@ -128,7 +130,8 @@ class Group:
 
     def values_of(self, metric: str) -> dict[int, float]:
         """Return the final value of any logged metric by seed, for the runs that have it."""
-        return {run.record.seed: run.record.metrics[metric] for run in self.runs if metric in run.record.metrics}
+        records = [run.record for run in self.runs]
+        return {record.first_seed: record.metrics[metric] for record in records if metric in record.metrics}
 
     def average(self, name: str) -> float:
         """Return the mean of a numeric field of the records."""
@@ -195,7 +198,8 @@ class Problem:
         apart = [_short(setting) for setting in _overridden_in_every_run(group) if setting not in stated_once]
         if group.record.settings is None and any(record.settings is not None for record in namesakes):
             apart.append("by an older version")
-        return ", ".join([stem, *(f"{name}={getattr(group.record, name)}" for name in numbers), *apart])
+        history = parts.phrases(group.record)
+        return ", ".join([stem, *(f"{name}={getattr(group.record, name)}" for name in numbers), *apart, *history])
 
 
 def with_unit(metric: str, problem: Problem) -> str:
@@ -218,7 +222,9 @@ def find(folders: Iterable[Path]) -> tuple[list[Run], list[str]]:
     unfinished: list[str] = []
     for folder in sorted({found.resolve() for top in folders for found in _candidates(top)}):
         try:
-            runs.append(Run(folder, *with_current_units(Record.read(folder), read_history(folder))))
+            runs.append(
+                Run(folder, *with_current_units(parts.with_origin(Record.read(folder), folder), read_history(folder)))
+            )
         except FileNotFoundError:
             unfinished.append(_tail(folder))
         except (OSError, ValueError) as error:
@@ -251,7 +257,7 @@ def read_history(folder: Path) -> dict[int, dict[str, float]]:
 
 
 def group(runs: Iterable[Run]) -> tuple[list[Problem], list[str]]:
-    """Group runs by their settings, and the groups by data, model and metric.
+    """Group runs by their settings and earlier parts, and the groups by data, model and metric.
 
     Args:
         runs: the runs, in any order.
@@ -267,12 +273,12 @@ def group(runs: Iterable[Run]) -> tuple[list[Problem], list[str]]:
     ):
         record = run.record
         paper = {key: value for key, value in (record.paper or {}).items() if key not in _DESCRIPTIONS}
-        alike = json.dumps([settings(record), paper], sort_keys=True)
+        alike = json.dumps([settings(record), paper, parts.identity(record)], sort_keys=True)
         key = (record.data, record.model, record.metric, record.label, alike)
-        replaced = seeds.setdefault(key, {}).get(record.seed)
+        replaced = seeds.setdefault(key, {}).get(record.first_seed)
         if replaced is not None:
             remarks.append(f"{_tail(replaced.folder)} is skipped: {_tail(run.folder)} is a later run of the same seed.")
-        seeds[key][record.seed] = run
+        seeds[key][record.first_seed] = run
     problems: dict[tuple, list[Group]] = {}
     for key, by_seed in seeds.items():
         problems.setdefault(key[:3], []).append(Group(tuple(by_seed[seed] for seed in sorted(by_seed))))
@@ -359,7 +365,8 @@ def _rank(group: Group) -> tuple:
     record = group.record
     place = _ORDER.index(group.base) if group.base in _ORDER else len(_ORDER)
     numbers = (record.sync_every or 0, record.slow_momentum or 0.0)
-    return (place, group.base, group.slow, numbers, record.experiment or "", group.changed)
+    steps = [part.step or 0 for part in record.parts or ()]
+    return (place, group.base, group.slow, numbers, record.experiment or "", group.changed, steps)
 
 
 def _tail(folder: Path) -> str:

@@ -11,8 +11,7 @@ from itertools import combinations, zip_longest
 from statistics import fmean
 from typing import Any
 
-from recipes.configuration.overrides import repeatable
-from recipes.report import escapes
+from recipes.report import escapes, parts
 from recipes.report.intervals import Difference, difference, half_interval, spread
 from recipes.report.predicted import Network, is_simulated
 from recipes.report.runs import EVERY_STEP, Group, Problem, with_unit
@@ -298,9 +297,12 @@ def commands(problem: Problem) -> list[str]:
         if record.command is not None:
             lines.append(record.command)
             continue
+        edits = [f"++{PLACES.get(key, key)}={_for_hydra(value)}" for key, value in problem.edited(group).items()]
+        if record.parts:
+            lines += [line for run in group.runs for line in parts.commands(run.record, edits)]
+            continue
         words = ["slowmo-train", *record.options, *(["--multirun"] if len(group.runs) > 1 else [])]
-        words += repeatable(o for o in record.overrides if o.partition("=")[0] not in ("seed", "ckpt_path"))
-        words += [f"++{PLACES.get(key, key)}={_for_hydra(value)}" for key, value in problem.edited(group).items()]
+        words += [*parts.from_scratch(record.overrides), *edits]
         lines.append(f"{shlex.join(words)} seed={','.join(map(str, group.values))}")
     return list(dict.fromkeys(lines))
 
@@ -360,6 +362,8 @@ def _in_the_paper(group: Group) -> str:
 def _comparable(base: Group, slow: Group) -> bool:
     a, b = base.record, slow.record
     same_period = a.sync_every == b.sync_every or base.base != "local_sgd"
+    if parts.identity(a, COMPARED) != parts.identity(b, COMPARED):
+        return False
     return a.workers == b.workers and same_period and all(_of(base, part) == _of(slow, part) for part in COMPARED)
 
 

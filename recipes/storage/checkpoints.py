@@ -28,6 +28,7 @@ TRAINING_STATE = (
     "random_states",
     "run_folder",
     "run_settings",
+    "pace",
 )
 """Checkpoint keys that only resuming needs."""
 

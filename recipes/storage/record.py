@@ -47,6 +47,27 @@ def mode_of(metric: str) -> str | None:
 
 
 @dataclass(frozen=True)
+class Part:
+    """An earlier part of a run, from whose checkpoint it has resumed with other settings or another seed.
+
+    Attributes:
+        step: the optimizer step at which the part ended; None if it is unknown.
+        settings: the part's settings; None if they are unknown.
+        seed: its random seed; None if it is unknown.
+        label: its file of ``conf/strategy``; None if it is unknown.
+        arguments: its arguments of ``slowmo-train``; None if they are unknown.
+        checkpoint: the checkpoint that ended it, if its arguments are unknown.
+    """
+
+    step: int | None = None
+    settings: dict[str, Any] | None = None
+    seed: int | None = None
+    label: str | None = None
+    arguments: list[str] | None = None
+    checkpoint: str | None = None
+
+
+@dataclass(frozen=True)
 class Record:
     """A finished run.
 
@@ -78,6 +99,7 @@ class Record:
         payload_mb: the part of ``mb_sent`` in the algorithm's own messages; None in older records.
         metrics: final values of all logged metrics; empty in older records.
         inventory: the sizes of the data, see :mod:`recipes.configuration.inventory`; None in older records.
+        parts: the run's earlier parts, oldest first; None in older records.
     """
 
     experiment: str | None
@@ -108,6 +130,13 @@ class Record:
     metrics: dict[str, float] = field(default_factory=dict)
     finished: float | None = field(default=None, compare=False)  # Unix time of the first write; survives copying
     inventory: dict[str, int | str] | None = None
+    parts: list[Part] | None = None
+
+    @property
+    def first_seed(self) -> int:
+        """The seed with which the run began. Runs that share it are not independent."""
+        first = self.parts[0].seed if self.parts else None
+        return self.seed if first is None else first
 
     def write(self, folder: str | Path) -> None:
         """Write ``result.json`` atomically."""
@@ -135,6 +164,8 @@ class Record:
                 values["settings"] = {key: value for key, value in values["settings"].items() if key not in IRRELEVANT}
                 values["settings"] = with_current_names(values["settings"])
                 values["settings"] = with_earlier_warm_up(values["settings"], values.get("versions", {}))
+            if values.get("parts"):
+                values["parts"] = [Part(**part) for part in values["parts"]]
             return cls(**{name: value for name, value in values.items() if name in known})
         except (AttributeError, TypeError, ValueError) as error:
             raise ValueError(f"{path} is not the record of a run: {error}.") from None

@@ -213,6 +213,15 @@ def _is_inside(path: str | None, folder: Path) -> bool:
     return file.is_relative_to(folder) and not file.is_relative_to(folder / SUPERSEDED)
 
 
+def origin(config: Mapping[str, Any]) -> str | None:
+    """Return a saved configuration's ``ckpt_path`` if it is another run's, also after the folders have moved."""
+    path, folder = config.get("ckpt_path"), Path(config["run"]["folder"])
+    if not path or path == "last":
+        return None
+    tails = (parent.parts for parent in Path(os.path.normpath(path)).parents if parent.name)
+    return path if SUPERSEDED in Path(path).parts or all(folder.parts[-len(tail) :] != tail for tail in tails) else None
+
+
 def _identity(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the values that must be equal for two configurations to be the same run."""
     origin = None if _is_inside(config.get("ckpt_path"), Path(config["run"]["folder"])) else config.get("ckpt_path")

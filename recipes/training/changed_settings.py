@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection, Mapping
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -19,15 +20,40 @@ from torch.optim.lr_scheduler import LambdaLR
 from recipes.compat.earlier import EARLIER_WARM_UP, with_earlier_warm_up
 from recipes.configuration.settings import differing, settings
 from recipes.storage import checkpoints, run_folder
+from recipes.storage.record import Part
 
 KEY = "run_settings"
-"""Checkpoint key of the run's settings, and of the hyperparameters with which its optimizers were built."""
+"""Checkpoint key of the run's settings, command and earlier parts, and of its optimizers' first hyperparameters."""
 
 INITIALIZATION = ("model.network.zero_init_residual", "model.network.weights")
 """Settings that only choose the first weights."""
 
 RATES = ("lr", "initial_lr")
 """The learning rate in a parameter group. Most schedulers keep its configured value under the second name."""
+
+
+def with_seed(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of a resolved configuration, and its seed."""
+    return settings(config) | {"seed": config["seed"]}
+
+
+def peek(path: str | None, config: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return a checkpoint without reading its tensors; None if it is no local file."""
+    if not path or not os.path.exists(path):
+        return None
+    return checkpoints.load(Path(path), False, config.get("weights_only", True))
+
+
+def _config_beside(path: str | None) -> dict[str, Any] | None:
+    """Return the configuration of the run whose folder has a checkpoint."""
+    folders = Path(path).resolve().parents[:3] if path and os.path.exists(path) else ()
+    return next(filter(None, map(run_folder.saved_config, folders)), None)
+
+
+def _command_of(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of a :class:`~recipes.storage.record.Part` that say how a run was started."""
+    run = config["run"]
+    return {"label": run.get("strategy"), "arguments": [*run.get("options", ()), *run.get("overrides", ())]}
 
 
 def trained_with(path: str | None, config: Mapping[str, Any]) -> dict[str, Any] | None:
@@ -40,15 +66,13 @@ def trained_with(path: str | None, config: Mapping[str, Any]) -> dict[str, Any] 
         path: the checkpoint to resume from, if any.
         config: the resolved configuration of the run that resumes.
     """
-    if not path or not os.path.exists(path):
+    if not path or (checkpoint := peek(path, config)) is None:
         return None
-    checkpoint = checkpoints.load(Path(path), False, config.get("weights_only", True))
     if KEY in checkpoint:
         return checkpoint[KEY]["settings"]
-    for folder in Path(path).resolve().parents[:3]:
-        if saved := run_folder.saved_config(folder):
-            return settings(saved) | {"seed": saved["seed"]}
-    guessed = settings(config) | {"seed": config["seed"]}
+    if saved := _config_beside(path):
+        return with_seed(saved)
+    guessed = with_seed(config)
     guessed |= {key: value for key, value in _optimizer_settings(checkpoint).items() if key in guessed}
     is_of_recipes = "progress" in checkpoint
     return with_earlier_warm_up(guessed, {"lightning_slowmo": "0.10"}) if is_of_recipes else guessed
@@ -85,10 +109,16 @@ class ApplyChangedSettings(L.Callback):
     Args:
         config: the resolved configuration.
         had: the result of :func:`trained_with`.
+        path: the checkpoint to resume from, if any. Its folder must still have the configuration that saved it.
+
+    Attributes:
+        parts: the earlier parts of the run, once the checkpoint has been loaded.
     """
 
-    def __init__(self, config: Mapping[str, Any], had: Mapping[str, Any] | None) -> None:
-        self._wanted, self._had = settings(config) | {"seed": config["seed"]}, had
+    def __init__(self, config: Mapping[str, Any], had: Mapping[str, Any] | None, path: str | None = None) -> None:
+        self._wanted, self._had = with_seed(config), had
+        self._command, self._path, self._beside = _command_of(config), path, _config_beside(path)
+        self.parts: list[Part] = []
         self._changed: list[str] = []
         self._configured: list[list[dict[str, Any]]] = []
         self._configured_before: list[list[dict[str, Any]]] | None = None
@@ -99,8 +129,9 @@ class ApplyChangedSettings(L.Callback):
         self._configured = [[_hyperparameters(group) for group in each.param_groups] for each in trainer.optimizers]
 
     def on_save_checkpoint(self, trainer: L.Trainer, pl_module: L.LightningModule, checkpoint: dict[str, Any]) -> None:
-        """Add the settings."""
+        """Add the settings and the run's history."""
         checkpoint[KEY] = {"settings": self._wanted, "param_groups": self._configured}
+        checkpoint[KEY] |= {"command": self._command, "parts": [asdict(part) for part in self.parts]}
 
     def on_load_checkpoint(self, trainer: L.Trainer, pl_module: L.LightningModule, checkpoint: dict[str, Any]) -> None:
         """Find the changed settings.
@@ -114,10 +145,27 @@ class ApplyChangedSettings(L.Callback):
         self._had, self._configured_before = saved.get("settings", self._had), saved.get("param_groups")
         self._changed = differing(self._had, self._wanted) if self._had else []
         self._first_step = checkpoint["global_step"]
+        self.parts = self._history(saved)
         replaced = [key for key in self._changed if key in ("optimizer._target_", *INITIALIZATION)]
         replaced += [key for key in self._changed if key.rpartition(".")[2] in self._saved_state(key, checkpoint)]
         if replaced:
             raise self._refusal(replaced, "the checkpoint's state would replace it")
+
+    def _history(self, saved: Mapping[str, Any]) -> list[Part]:
+        """Return the checkpoint's earlier parts, and its own if that has other settings than this run."""
+        if not self._had or not (saved or self._beside):
+            return [Part(self._first_step, checkpoint=self._path)]
+        if "parts" in saved:
+            parts, command = [Part(**part) for part in saved["parts"]], saved["command"]
+        elif self._beside and not differing(with_seed(self._beside), self._had):  # of 0.11 or earlier
+            origin = run_folder.origin(self._beside)
+            parts, command = [Part(checkpoint=origin)] if origin else [], _command_of(self._beside)
+        else:
+            parts, command = [], {"checkpoint": self._path}
+        if self._changed:
+            own = {key: value for key, value in self._had.items() if key != "seed"}
+            parts.append(Part(self._first_step, own, self._had["seed"], **command))
+        return parts
 
     def _saved_state(self, key: str, checkpoint: Mapping[str, Any]) -> Collection[str]:
         """Return the names in the saved state of the callback or the data module that a setting belongs to."""

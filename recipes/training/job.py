@@ -27,7 +27,7 @@ import lightning_slowmo
 from lightning_slowmo.progress_bar import LIGHTNING_LOGGERS
 from recipes.configuration import arguments
 from recipes.configuration.config import instantiated
-from recipes.configuration.settings import settings
+from recipes.configuration.settings import differing, settings
 from recipes.storage import run_folder
 from recipes.storage.lock import holding
 from recipes.storage.record import Record
@@ -35,8 +35,9 @@ from recipes.tracking import wandb_runs
 from recipes.tracking.logs import in_table, logged, note
 from recipes.training import probe, slurm
 from recipes.training.callbacks import EPOCH_LOSS, Progress, Watch, from_all_ranks
-from recipes.training.changed_settings import ApplyChangedSettings, keep_earlier_warm_up, trained_with
+from recipes.training.changed_settings import ApplyChangedSettings, keep_earlier_warm_up, peek, trained_with, with_seed
 from recipes.training.data_check import CheckData
+from recipes.training.pace import KeepPace
 from recipes.training.packages import check_same_package, package_of
 from recipes.training.ranks import is_first_process
 from recipes.training.trainer import make_trainer
@@ -71,7 +72,9 @@ def run(config: DictConfig) -> Record | None:
         model, data, factories = _checked(config)
         watch = Watch(lambda: arguments.check_read(config, [name for name, each in factories.items() if each.called]))
         found = CheckData(config)
-        trainer = make_trainer(config, start, watch, found, ApplyChangedSettings(plain, had), package=package_of(model))
+        pace = KeepPace(peek(start.ckpt_path, plain), had, differing(had, with_seed(plain)) if had else [])
+        changes = ApplyChangedSettings(plain, had, start.ckpt_path)  # after the pace, which reads the restored rate
+        trainer = make_trainer(config, start, watch, found, pace, changes, package=package_of(model))
         if trainer.is_global_zero:
             run_folder.prepare(plain, start)
         with wandb_runs.closing(trainer.loggers):
@@ -82,7 +85,7 @@ def run(config: DictConfig) -> Record | None:
             trainer.fit(
                 model, datamodule=data, ckpt_path=start.ckpt_path, weights_only=config.get("weights_only", True)
             )
-            measured = measure(trainer) | {"inventory": found.inventory}
+            measured = measure(trainer) | {"inventory": found.inventory, "parts": changes.parts}
             metrics = final_metrics(config.metric, trainer, model, data, watch.validated, config.get("test") is True)
             return _conclude(config, plain, trainer, model, measured, metrics) if trainer.is_global_zero else None
 

@@ -84,6 +84,10 @@ class ExactResume(L.Callback):
         """Restore the random states. The position follows once Lightning has set the sampler's epoch."""
         if not self._pending:
             return
+        epochs = trainer.fit_loop.epoch_progress.total
+        if trainer.fit_loop.restarted_mid_epoch and epochs.processed == epochs.started:
+            # Saved after an epoch's last batch. Lightning would not count the next epoch's start, nor run its hooks.
+            trainer.fit_loop.reset_restart_stage()
         self._epoch_start = self._saved.get("epoch_start")
         restore(trainer, self._saved.get("now"))
         if self._seekable_loader(trainer) is not None:

@@ -20,20 +20,32 @@ def scheduled(trainer: Any, optimizer: Optimizer, make: Callable[..., LambdaLR])
     Args:
         trainer: the Lightning Trainer.
         optimizer: the optimizer whose learning rates are scheduled.
-        make: one of the functions below. A length that a stream of data leaves unknown reaches it as NaN.
+        make: one of the functions below. A length that a stream of data leaves unknown reaches it as NaN, and
+            that of a run which only a callback ends as infinity.
 
     Raises:
         ValueError: if training has no end, or the schedule needs a length that is unknown.
     """
-    if trainer.max_epochs == -1 and trainer.max_steps == -1:
-        raise ValueError("The schedule needs an end: set trainer.max_epochs or trainer.max_steps.")
-    per_epoch = _steps_per_epoch(trainer)
+    is_endless = trainer.max_epochs == -1 and trainer.max_steps == -1
+    if is_endless and not any(_can_stop(callback) for callback in trainer.callbacks):
+        raise ValueError("The run needs an end: set trainer.max_epochs, trainer.max_steps or +trainer.max_time.")
+    per_epoch = current = _steps_per_epoch(trainer)
     total = math.nan if trainer.max_steps == -1 and math.isnan(per_epoch) else trainer.estimated_stepping_batches
     for callback in trainer.callbacks:
         if hasattr(callback, "earlier_steps_per_epoch"):  # see recipes.compat.schedules
             per_epoch = callback.earlier_steps_per_epoch(trainer)
+    for callback in trainer.callbacks:
+        first = getattr(callback, "first_steps_per_epoch", None)  # see recipes.training.pace
+        if first and first != current and current > 0:
+            per_epoch = per_epoch * first / current
+    total = math.inf if is_endless else total
     schedule = make(optimizer, total_steps=total, steps_per_epoch=per_epoch)
     return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "interval": "step", "name": "train/lr"}}
+
+
+def _can_stop(callback: Any) -> bool:
+    """Return whether a callback of either Lightning package ends a run. ``max_time`` adds a ``Timer``."""
+    return any(base.__name__ in ("Timer", "EarlyStopping") for base in type(callback).__mro__)
 
 
 def _steps_per_epoch(trainer: Any) -> float:
@@ -161,6 +173,11 @@ def inverse_sqrt(
 
 
 def _require_end(total_steps: float) -> None:
+    if total_steps == math.inf:
+        raise ValueError(
+            "The schedule needs an end in steps: set trainer.max_epochs or trainer.max_steps, or choose "
+            "schedule=constant or schedule=inverse_sqrt."
+        )
     if math.isnan(total_steps):
         raise ValueError(
             "The schedule needs the number of steps, but the training data have no length. Set trainer.max_steps, or "

@@ -59,6 +59,14 @@ def test_a_run_of_steps_resumes_with_the_batches_of_an_uninterrupted_one(setting
     assert logged_rates(tmp_path / "parts") == logged_rates(tmp_path / "whole")
 
 
+def test_two_resumes_after_the_last_batch_of_an_epoch_repeat_no_epoch(tmp_path):
+    words = "callbacks.checkpoint.every_n_epochs=null", "+callbacks.checkpoint.every_n_train_steps=4"
+    whole = events(tmp_path / "whole", *words)
+    for crash in (5, 9):
+        events(tmp_path / "parts", *words, crash=crash)
+    assert events(tmp_path / "parts", *words) == [event for event in whole if event[0] >= 8]
+
+
 @pytest.mark.parametrize("first", [6, 8])
 def test_a_run_that_is_given_more_steps_continues_its_last_epoch(first, tmp_path):
     whole = events(tmp_path / "whole", *BY_STEPS)

@@ -72,6 +72,7 @@ def rates_on_a_stream(schedule, **length) -> list[float]:
     ("schedule", "length", "message"),
     [
         (schedules.constant, {"max_epochs": -1}, "needs an end"),
+        (schedules.cosine, {"max_epochs": -1, "max_time": "00:01:00:00"}, "needs an end in steps.* schedule=constant"),
         (schedules.cosine, {"max_epochs": 2}, "needs the number of steps.* trainer.max_steps"),
         (partial(schedules.milestones, warmup_epochs=0), {"max_epochs": 2}, "needs the number of steps"),
         (schedules.milestones, {"max_steps": 8}, "warmup_epochs=5 would never end.* trainer.limit_train_batches"),
@@ -89,6 +90,10 @@ def test_a_stream_trains_if_its_schedule_has_the_lengths_that_it_needs():
     assert rates_on_a_stream(schedules.cosine, max_steps=2) == pytest.approx([0.1, 0.05])
     warm = partial(schedules.milestones, warmup_epochs=1, warmup_from=0.2)
     assert rates_on_a_stream(warm, max_epochs=4, limit_train_batches=3) == pytest.approx(RATES)
+
+
+def test_a_time_limit_alone_ends_a_run_whose_schedule_needs_no_length():
+    assert rates_on_a_stream(schedules.constant, max_epochs=-1, max_time={"seconds": 0}) == [0.1]
 
 
 @pytest.fixture
