@@ -85,6 +85,7 @@ FOREIGN_ARGUMENTS = {
         "slowmo_sgp_average_params": "write SlowMo(base=Gossip(), average={!r})",
         "slowmo_memory_efficient": "to save memory, give the strategy offload_slow_state='cpu'",
         "slowmo_num_shards": "to save memory, give the strategy offload_slow_state='cpu'",
+        "synch_freq": "gossip has no counterpart, and Gossip(overlap=k) delays every message by k steps",
     },
     "PyTorch's post-local SGD": {
         "period": "write sync_every={!r}",
@@ -96,6 +97,8 @@ FOREIGN_ARGUMENTS = {
     "DeepSpeed's 1-bit Adam": {
         "freeze_step": "write APMSqueeze(warmup_steps={!r})",
         "comm_backend_name": "give the strategy process_group_backend='nccl' or 'gloo'",
+        "cuda_aware": "MPI is not used, so give the strategy process_group_backend='nccl' or 'gloo'",
+        "exp_avg_mask": "remove it, as APMSqueeze masks elements without gradients by itself",
     },
 }
 """The arguments of other libraries, each with what to do instead; the braces stand for its value."""

@@ -132,3 +132,11 @@ def test_an_upgrade_that_leaves_the_file_of_a_loop_alone_compiles_it_again(packa
     monkeypatch.setattr(jit, "TINY", 3.0)
     assert package.start()[1] == []
     assert package.loop(2.0) == 6
+
+
+def test_only_a_process_that_compiles_says_so(package, capsys, monkeypatch):
+    monkeypatch.delenv("LOCAL_RANK", raising=False)
+    package.start()
+    assert capsys.readouterr().err.count("Compiling the fused kernels") == 1
+    package.start()
+    assert "Compiling" not in capsys.readouterr().err

@@ -203,6 +203,9 @@ def test_an_unknown_argument_is_refused_with_a_suggestion(arguments, named, answ
         ("nprocs_per_node", "processes_per_worker=3"),
         ("warmup_steps", "PostLocal(start=3, every=...)"),
         ("freeze_step", "APMSqueeze(warmup_steps=3)"),
+        ("synch_freq", "Gossip(overlap=k)"),
+        ("cuda_aware", "process_group_backend='nccl'"),
+        ("exp_avg_mask", "masks elements without gradients"),
     ],
 )
 def test_an_argument_of_another_library_is_translated(make, name, answer):

@@ -57,8 +57,10 @@ def _load_fused() -> Kernels:
             return PLAIN
         import_module("numba")
         failed = "compile the kernels"
-        from lightning_slowmo.runtime.kernels.fused import FusedKernels
-        from lightning_slowmo.runtime.kernels.jit import cache_failures
+        from lightning_slowmo.runtime.kernels.jit import announcing_compilation, cache_failures
+
+        with announcing_compilation():
+            from lightning_slowmo.runtime.kernels.fused import FusedKernels
     except Exception as error:
         cause = shorten(f"{type(error).__name__}: {error}", 300)  # the compiler's errors take pages
         warnings.warn(

@@ -5,8 +5,10 @@ Inner loops count from 0 over pointers or slices, since numba vectorizes no inde
 
 from __future__ import annotations
 
+import os
+import sys
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from hashlib import sha256
 from inspect import getfile
@@ -15,6 +17,7 @@ from typing import Any
 
 import numba
 import numpy as np
+from numba.core import event
 from numba.extending import intrinsic
 from numpy import float32, int32
 
@@ -29,6 +32,27 @@ cache_failures: list[str] = []
 """The errors of numba's cache in this process. The loops were compiled nevertheless."""
 
 _njit: Any = partial(numba.njit, error_model="numpy", no_cfunc_wrapper=True, _nrt=False)  # the loops allocate nothing
+
+
+class _Announcer(event.Listener):
+    """Prints one line per machine when numba starts to compile, which it does only after a miss in its cache."""
+
+    def __init__(self) -> None:
+        self._is_due = os.environ.get("LOCAL_RANK", os.environ.get("SLURM_LOCALID", "0")) == "0"
+
+    def on_start(self, event: Any) -> None:
+        if self._is_due:
+            self._is_due = False
+            with suppress(OSError):  # a log on a full disk
+                print("Compiling the fused kernels for numba's cache. That takes about half a minute.", file=sys.stderr)
+
+    def on_end(self, event: Any) -> None:
+        pass
+
+
+def announcing_compilation() -> AbstractContextManager[Any]:
+    """Return a context in which the first compilation prints a line."""
+    return event.install_listener("numba:compile", _Announcer())
 
 
 def inner(*fastmath: str) -> Callable[[Any], Any]:
