@@ -93,7 +93,13 @@ class KeepPace(L.Callback):
         """Restore the Trainer."""
         self._patches.close()
 
-    on_train_end = on_exception = on_fit_start
+    def on_train_end(self, *_: Any) -> None:
+        """Restore the module."""
+        self._patches.close()
+
+    def on_exception(self, *_: Any) -> None:
+        """Restore the Trainer and the module."""
+        self._patches.close()
 
     def on_train_start(self, trainer: Any, pl_module: L.LightningModule) -> None:
         """Compare the length of an epoch with the checkpoint's, and set the schedule's pace."""

@@ -15,7 +15,9 @@ from statistics import fmean
 
 import pytest
 
+from recipes.configuration.composition import settings_of
 from recipes.configuration.tables import TABLES
+from recipes.launching.jobs import Job
 from recipes.reproduce import pool
 from recipes.reproduce.__main__ import main as reproduce
 from recipes.storage.record import METRICS, Record
@@ -49,13 +51,15 @@ def test_every_row_of_a_papers_table_has_a_rehearsal():
 
 
 @pytest.fixture(scope="module")
-def rehearsed(request, tmp_path_factory) -> Callable[[str], Path]:
+def corpus(tmp_path_factory) -> Callable[[], Path]:
+    """A function that returns the folder of the binarized corpus."""
+    return cache(lambda: stand_ins.write_counting(tmp_path_factory.mktemp("corpus"), sentences=4000))
+
+
+@pytest.fixture(scope="module")
+def rehearsed(request, tmp_path_factory, corpus) -> Callable[[str], Path]:
     """A function that returns the folder of a row's run. One command trains the selected rows of each rehearsal."""
     selected = {item.callspec.id for item in request.session.items if "rehearsed" in getattr(item, "fixturenames", ())}
-
-    @cache
-    def corpus() -> Path:
-        return stand_ins.write_counting(tmp_path_factory.mktemp("corpus"), sentences=4000)
 
     @cache
     def train(rehearsal: Rehearsal) -> Path:
@@ -87,6 +91,13 @@ def logged(folder: Path, *names: str) -> list[tuple[int, float]]:
         return [(int(row["step"]), float(row[name])) for row in csv.DictReader(file) for name in names if row.get(name)]
 
 
+def skip_without_fairseq(experiment: str) -> None:
+    # WMT'16's rows train on digits here, but the comparison with the paper's settings imports their own classes.
+    needs_fairseq = REHEARSAL_OF[experiment].images is None or experiment.startswith("wmt16/")
+    if needs_fairseq and find_spec("fairseq") is None:
+        pytest.skip("fairseq is not installed: pip install 'lightning-slowmo[translation]'")
+
+
 def total(folder: Path, name: str) -> float:
     return sum(value for _, value in logged(folder, name))
 
@@ -96,10 +107,7 @@ def total(folder: Path, name: str) -> float:
 )
 def test_a_row_trains_what_its_file_says(experiment, rehearsed):
     rehearsal = REHEARSAL_OF[experiment]
-    # WMT'16's rows train on digits here, but the comparison with the paper's settings imports their own classes.
-    needs_fairseq = rehearsal.images is None or experiment.startswith("wmt16/")
-    if needs_fairseq and find_spec("fairseq") is None:
-        pytest.skip("fairseq is not installed: pip install 'lightning-slowmo[translation]'")
+    skip_without_fairseq(experiment)
     row, folder = rehearsal.rows[experiment], rehearsed(experiment)
     record = Record.read(folder)
     assert (record.steps, record.workers) == (rehearsal.steps, rehearsal.workers)
@@ -124,3 +132,32 @@ def test_a_row_trains_what_its_file_says(experiment, rehearsed):
     assert all(map(math.isfinite, losses))
     assert fmean(losses[-20:]) < losses[0] / 2
     assert record.metrics["test/loss"] < losses[0] / 2, "of the averaged model"
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:The checkpoint was saved by", "ignore:This fit has")
+@pytest.mark.parametrize("experiment", IN_CI)
+def test_a_row_keeps_its_schedule_on_twice_and_on_half_the_workers(experiment, corpus, tmp_path):
+    skip_without_fairseq(experiment)
+    rehearsal, half = REHEARSAL_OF[experiment], 16
+    words = [f"experiment={experiment}", "trainer=simulated", *COMMON[:3], "callbacks=checkpoint"]
+    if rehearsal.images is None:
+        words += [*TRANSFORMER, f"data.root={corpus()}"]
+    else:
+        words += [word for word in rehearsal.overrides.split() if not word.startswith("trainer.")]
+        words += [*CLASSIFIER, f"+data.images={8 * settings_of(words)['data.batch_size']}"]  # four steps of two workers
+    by_epochs = settings_of(words)["trainer.max_steps"] == -1
+    words += ["trainer.max_epochs=8" if by_epochs else f"trainer.max_steps={2 * half}", "trainer.limit_test_batches=1"]
+
+    def rates(workers: int, *more: str) -> list[float]:
+        job = Job("", tmp_path / str(workers), (*words, f"trainer.workers={workers}", *more))
+        assert not pool._train(job)
+        return [rate for _, rate in logged(job.folder, "train/lr", "train/lr/pg1")]
+
+    saving = f"{{every_n_epochs:null,every_n_train_steps:{half},filename:'{{step}}',save_top_k:-1}}"
+    whole = rates(2, f"++callbacks.checkpoint={saving}")
+    assert len(whole) == 2 * half
+    for workers in (4, 1):
+        left = half * 2 // workers if by_epochs else half
+        rest = rates(workers, f"ckpt_path='{tmp_path}/2/checkpoints/step={half}.ckpt'")
+        assert rest == [whole[half + step * half // left] for step in range(left)], workers
