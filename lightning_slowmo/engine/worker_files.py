@@ -1,10 +1,11 @@
-"""The per-worker files beside a checkpoint: their paths, and how they are written, read and removed."""
+"""The per-worker files of a checkpoint: their paths, and how they are written, read and removed."""
 
 from __future__ import annotations
 
 import os
 import re
 import socket
+import time
 import warnings
 from collections.abc import Mapping
 from contextlib import suppress
@@ -13,6 +14,7 @@ from typing import Any
 
 import torch
 from fsspec.core import url_to_fs
+from lightning.fabric.plugins import TorchCheckpointIO
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
@@ -21,21 +23,72 @@ from lightning_slowmo.engine.checkpoint_io import StreamingCheckpointIO, is_loca
 SUFFIX = ".state"
 """The suffix of our files, which a script's search for ``*.ckpt`` or ``*.pt`` must not find."""
 
+EXTENSION = ".slowmo"
+"""The name of our hidden folder among the checkpoints, and the suffix of each checkpoint's folder within it."""
 
-def worker_file(path: Any, rank: int | str) -> str:
-    """Return the path from which a rank reads its per-worker state, following a symlinked checkpoint."""
-    path = str(path)
-    return worker_file_to_write(os.path.realpath(path) if is_local(path) else path, rank)
+HIDDEN = f"{EXTENSION}/workers"
+"""Where the per-worker folders are, relative to the checkpoints.
+
+Scripts resume from the last entry of a folder, by name or by time. A name with a dot sorts first, and the second level
+keeps the first one's times from changing whenever a checkpoint is added or removed.
+"""
+
+
+def worker_folder(path: Any) -> str:
+    """Return the folder of a checkpoint's per-worker files."""
+    path = str(path).rstrip("/")
+    name = os.path.basename(path)
+    return f"{path.removesuffix(name)}{HIDDEN}/{name}{EXTENSION}"
+
+
+def worker_file(path: Any, rank: int | str, beside: bool = False) -> str:
+    """Return the path from which a rank reads its per-worker state, following a symlinked checkpoint.
+
+    Args:
+        path: path of Lightning's file.
+        rank: the rank.
+        beside: whether the per-worker folder is beside the checkpoint, as up to format 6.
+    """
+    path = os.path.realpath(path) if is_local(str(path)) else str(path)
+    return f"{path}{EXTENSION}/rank{rank}{SUFFIX}" if beside else worker_file_to_write(path, rank)
 
 
 def worker_file_to_write(path: str, rank: int | str) -> str:
     """Return the path to which a rank writes its per-worker state. Saving replaces a symlink, so none is followed."""
-    return f"{path}.slowmo/rank{rank}{SUFFIX}"
+    return f"{worker_folder(path)}/rank{rank}{SUFFIX}"
 
 
 def with_earlier_suffix(file: str) -> str:
     """Return the name that one of our files had up to format 5."""
     return f"{file.removesuffix(SUFFIX)}.ckpt"
+
+
+def checkpoint_at(path: Any) -> Any:
+    """Return the checkpoint that a script means by a path, which may be a per-worker folder beside it.
+
+    Raises:
+        FileNotFoundError: if the path is such a folder without a checkpoint.
+    """
+    name = str(path).rstrip("/")
+    if not name.endswith(EXTENSION) or not os.path.isdir(name) or os.path.exists(os.path.join(name, "meta.pt")):
+        return path
+    if os.path.basename(name) == EXTENSION or not os.path.exists(checkpoint := name.removesuffix(EXTENSION)):
+        raise FileNotFoundError(
+            f"{path} is no checkpoint, but a folder with lightning-slowmo's per-worker state. Resume from one of the "
+            "checkpoints beside it, or remove it if there is none."
+        )
+    return checkpoint
+
+
+def make_hidden_folder(path: Any, io: Any) -> None:
+    """Create the hidden folder beside a checkpoint that is about to be written, so that the checkpoint is newer."""
+    plugin = io.checkpoint_io if hasattr(io, "_executor") else io
+    if not is_local(str(path)) or not isinstance(plugin, TorchCheckpointIO):  # other plugins may write elsewhere
+        return
+    with suppress(OSError):  # it exists; or the disk is read-only, of which write() warns
+        folder = Path(worker_folder(os.path.expanduser(path))).parent
+        folder.mkdir(parents=True)
+        os.utime(folder.parent, (time.time() - 2,) * 2)  # some file systems round times to seconds
 
 
 def remove(path: str, io: Any, rank: int = 0, processes: int = 1) -> None:
@@ -47,18 +100,24 @@ def remove(path: str, io: Any, rank: int = 0, processes: int = 1) -> None:
         rank: global rank of this process.
         processes: number of processes that remove files. A node may hold only the files of its own ranks.
     """
-    _remove_link(f"{path}.slowmo")
-    fs, folder = url_to_fs(f"{path}.slowmo")
+    for folder in (worker_folder(path), f"{path}{EXTENSION}"):
+        _remove_share(folder, io, rank, processes)
+
+
+def _remove_share(folder: str, io: Any, rank: int, processes: int) -> None:
+    _remove_link(folder)
+    fs, place = url_to_fs(folder)
     fs.invalidate_cache()
-    if not fs.exists(folder):
+    if not fs.exists(place):
         return
-    for file in fs.ls(folder, detail=False):
-        name = os.path.basename(file)
-        if (number := re.match(r"rank(\d+)", name)) and int(number[1]) % processes == rank:
-            with suppress(OSError):  # a read-only disk, of which save() warns
-                io.remove_checkpoint(f"{path}.slowmo/{name}")
+    with suppress(FileNotFoundError):  # another rank has removed the last file, and the folder
+        for file in fs.ls(place, detail=False):
+            name = os.path.basename(file)
+            if (number := re.match(r"rank(\d+)", name)) and int(number[1]) % processes == rank:
+                with suppress(OSError):  # a read-only disk, of which save() warns
+                    io.remove_checkpoint(f"{folder}/{name}")
     with suppress(OSError):  # other ranks still have files there, or have removed the folder
-        fs.rmdir(folder)
+        fs.rmdir(place)
 
 
 def _remove_link(folder: str) -> None:
@@ -97,8 +156,7 @@ def _write_or_warn(io: Any, state: Mapping[str, Any], file: str, tolerated: type
     """Write a per-worker file. A full or read-only disk must not end training, which can resume without the file."""
     try:
         io.save_checkpoint(state, file)
-        if os.path.exists(replaced := with_earlier_suffix(file)):
-            os.remove(replaced)
+        _remove_replaced(file)
     except tolerated as error:
         with suppress(OSError):
             io.remove_checkpoint(file)  # a partial file would keep the disk full
@@ -108,6 +166,18 @@ def _write_or_warn(io: Any, state: Mapping[str, Any], file: str, tolerated: type
             "disk space.",
             stacklevel=2,
         )
+
+
+def _remove_replaced(file: str) -> None:
+    """Remove the local file that a new per-worker file replaces, if an earlier version has saved to the same path."""
+    top, _, name = file.rpartition(f"{HIDDEN}/")
+    folder = os.path.dirname(earlier := top + name)
+    _remove_link(folder)
+    for replaced in (earlier, with_earlier_suffix(earlier)):
+        with suppress(OSError):  # usually there is none
+            os.remove(replaced)
+    with suppress(OSError):
+        os.rmdir(folder)
 
 
 def can_map(io: Any, file: str) -> bool:

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import atexit
+import weakref
+from functools import partial
 from typing import Any, Literal
 
+import torch
 import torch.distributed as dist
 from lightning.fabric.strategies import STRATEGY_REGISTRY, DDPStrategy
 from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 from typing_extensions import override
 
 from lightning_slowmo.communication.control_plane import ControlPlane
@@ -19,6 +23,7 @@ from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings
 from lightning_slowmo.communication.startup import roll_call
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine import checkpoint as checkpoints
+from lightning_slowmo.engine import worker_files
 from lightning_slowmo.engine.checkpoint_io import StreamsCheckpoints
 from lightning_slowmo.engine.engine import check_options
 from lightning_slowmo.presets import fork_in_notebooks, register, with_settings
@@ -120,6 +125,9 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
     @override
     def setup_module(self, module: Module) -> DistributedDataParallel:
         """Wrap a model in DDP, so that its training methods are called as under ``ddp``."""
+        if not self._models:
+            hook = register_optimizer_step_pre_hook(partial(_check_optimizer, weakref.ref(self), weakref.WeakSet()))
+            weakref.finalize(self, hook.remove)
         self._models.append(model := super().setup_module(module))
         model.require_forward_param_sync = False  # no buffer broadcast in each forward pass
         return model
@@ -160,7 +168,7 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
     def save_checkpoint(self, path: Any, state: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         """Write the averaged model and, if the state has an optimizer, the per-worker state."""
         self.load_averaged_model()
-        if any(isinstance(entry, Optimizer) for entry in state.values()):
+        if self.engine and any(isinstance(entry, Optimizer) for entry in state.values()):
             state = dict(state)
             checkpoints.save(self.engine, state, path, self.global_rank, self.checkpoint_io, {})
         super().save_checkpoint(path, state, *args, **kwargs)
@@ -168,6 +176,7 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
     @override
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> dict[str, Any]:
         """Restore the state: exactly if it has an optimizer; otherwise the algorithm restarts from the weights."""
+        path = worker_files.checkpoint_at(path)
         remainder = super().load_checkpoint(path, state, *args, **kwargs)
         if self.engine and isinstance(state, dict) and any(isinstance(entry, Optimizer) for entry in state.values()):
             files, weights_only = (path, self.checkpoint_io), kwargs.get("weights_only")
@@ -187,6 +196,23 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
                 "The workers' models differ at the end of this process. Call fabric.strategy.finish() or fabric.save() "
                 "after training, before you use the weights: both load the averaged model."
             )
+
+
+@torch.compiler.disable
+def _check_optimizer(reference: weakref.ref, checked: weakref.WeakSet, optimizer: Optimizer, *_: Any) -> None:
+    """Warn at an optimizer's first step if it trains a model of the strategy, which has not been given it."""
+    if optimizer in checked or (strategy := reference()) is None:
+        return
+    checked.add(optimizer)
+    known = {p for each in strategy._optimizers for group in each.param_groups for p in group["params"]}
+    unknown = {p for model in strategy._models for p in model.parameters() if p.requires_grad} - known
+    if unknown.isdisjoint(p for group in optimizer.param_groups for p in group["params"]):
+        return
+    effect = "its parameters are never averaged" if strategy.engine else "the workers all-reduce in every step, as DDP"
+    rank_zero_warn(
+        f"Fabric has not set up the optimizer {type(optimizer).__name__}, so {effect}. Pass it to "
+        "fabric.setup(model, optimizer) or fabric.setup_optimizers(optimizer), and step the optimizer that is returned."
+    )
 
 
 register(STRATEGY_REGISTRY, SlowMoFabricStrategy)

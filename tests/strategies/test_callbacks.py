@@ -167,7 +167,7 @@ def test_every_mode_of_model_checkpoint_saves_the_mean_of_the_workers_and_leaves
     for name, file in files.items():
         step = at[file.resolve().name]
         assert distance(weights(file), mean(first[step - 1], second[step - 1])) < 1e-6, name
-    beside = {file.name for file in (folder / mode).glob("*") if file.name not in files}
+    beside = {file.name for file in (folder / mode).glob(".slowmo/workers/*")}
     owners = {f"{name}.slowmo" for name, file in files.items() if not file.is_symlink()}
     assert beside == (set() if mode == "weights only" else owners)
 

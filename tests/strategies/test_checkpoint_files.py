@@ -50,7 +50,7 @@ def matrices(file):
 def test_per_worker_files_repeat_nothing_and_are_not_taken_for_checkpoints(tmp_path, preset):
     fit(whole := Regression(adam=True), preset, tmp_path)
     assert sorted(file.name for file in tmp_path.rglob("*.ckpt")) == ["epoch=0.ckpt", "epoch=1.ckpt"]
-    first, second = (tmp_path / "epoch=0.ckpt.slowmo").iterdir()
+    first, second = (tmp_path / ".slowmo/workers/epoch=0.ckpt.slowmo").iterdir()
     assert matrices(tmp_path / "epoch=0.ckpt").isdisjoint(matrices(first) | matrices(second))
     fit(resumed := Regression(adam=True), preset, resume=tmp_path / "epoch=0.ckpt")
     assert numbers(resumed) == numbers(whole)

@@ -33,5 +33,5 @@ def test_old_per_worker_files_are_removed_through_the_plugin(tmp_path, weights_o
     saving = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=1, **options)
     strategy = SimulatedStrategy(SlowMo(sync_every=2), workers=2, checkpoint_io=plugin)
     trainer(1, strategy, callbacks=[saving], enable_checkpointing=True, max_steps=6).fit(Regression(), data(0))
-    suffixes = ("",) if weights_only else ("", ".slowmo/rank0.state", ".slowmo/rank1.state")
-    assert set(plugin.files) == {f"{tmp_path}/step={step}.ckpt{suffix}" for step in (5, 6) for suffix in suffixes}
+    forms = ["{}", *(f".slowmo/workers/{{}}.slowmo/rank{rank}.state" for rank in (0, 1) if not weights_only)]
+    assert set(plugin.files) == {f"{tmp_path}/{form.format(f'step={n}.ckpt')}" for n in (5, 6) for form in forms}

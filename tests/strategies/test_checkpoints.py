@@ -1,6 +1,5 @@
 """Checkpoints: exact resume, other numbers of workers, other strategies, and what happens to damaged ones."""
 
-import os
 import shutil
 import warnings
 from pathlib import Path
@@ -11,6 +10,7 @@ import torch.distributed as dist
 from lightning.pytorch.callbacks import ModelCheckpoint
 
 from lightning_slowmo import BMUF, DiLoCo, LocalSGD, SlowMo, SlowMoStrategy
+from lightning_slowmo.engine.worker_files import worker_folder
 from tests.harness import run_trainers
 from tests.strategies.models import Regression, data, distance, numbers, trainer
 
@@ -197,7 +197,8 @@ def test_a_missing_per_worker_file_resumes_from_the_averaged_model_with_a_warnin
         path = tmp_path / damage.__name__ / "model.ckpt"
         path.parent.mkdir()
         shutil.copy(folder / "ours" / "step=8.ckpt", path)
-        damage(Path(shutil.copytree(folder / "ours" / "step=8.ckpt.slowmo", f"{path}.slowmo"), f"rank{rank}.state"))
+        copied = shutil.copytree(worker_folder(folder / "ours" / "step=8.ckpt"), worker_folder(path))
+        damage(Path(copied, f"rank{rank}.state"))
         paths.append(str(path))
     first, second = run_trainers(2, go_on_from_each, paths)
     for (damage, rank), path, one, other in zip(DAMAGES.items(), paths, first, second, strict=True):
@@ -212,7 +213,8 @@ def test_a_missing_per_worker_file_resumes_from_the_averaged_model_with_a_warnin
 
 
 def listing(folder):
-    return sorted(os.listdir(folder))
+    """Return the names of the checkpoints in a folder, and of their per-worker folders."""
+    return sorted(path.name for path in (*folder.glob("[!.]*"), *folder.glob(".slowmo/workers/*")))
 
 
 def save_in_many_ways(rank, folder):
@@ -252,7 +254,7 @@ def test_symlinks_top_k_weights_only_and_saves_after_fit_are_supported(tmp_path)
     assert listing(tmp_path / "newest") == ["step=24.ckpt", "step=24.ckpt.slowmo"]
     assert listing(tmp_path / "best") == ["step=15.ckpt", "step=15.ckpt.slowmo", "step=20.ckpt", "step=20.ckpt.slowmo"]
     assert listing(tmp_path / "weights") == beside
-    assert not (tmp_path / "after_weights.ckpt.slowmo").exists()
+    assert not (tmp_path / ".slowmo/workers/after_weights.ckpt.slowmo").exists()
     assert weights(tmp_path / "after.ckpt") == weights(tmp_path / "after_weights.ckpt") == whole
     for name, (model, complaints) in resumed.items():
         assert not complaints, name

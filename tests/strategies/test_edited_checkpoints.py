@@ -8,6 +8,7 @@ from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from torch.utils.data import DataLoader
 
 from lightning_slowmo import LocalSGD, SimulatedStrategy, SlowMo
+from lightning_slowmo.engine.worker_files import worker_folder
 from tests.algorithms.presets import configured
 from tests.strategies.models import Regression, data, distance, numbers, trainer
 
@@ -91,7 +92,8 @@ def test_edits_to_a_checkpoint_apply_to_every_worker(saved, tmp_path, edit, wher
     if where == "file":
         content = torch.load(path, weights_only=True)
         edit(content)
-        (tmp_path / "edited.ckpt.slowmo").symlink_to(f"{path}.slowmo")
+        (tmp_path / ".slowmo/workers").mkdir(parents=True)
+        (tmp_path / ".slowmo/workers/edited.ckpt.slowmo").symlink_to(worker_folder(path))
         path = tmp_path / "edited.ckpt"
         torch.save(content, path)
     module, told = fit(SlowMo(sync_every=5), Edited(edit if where == "hook" else None), path, steps=12)

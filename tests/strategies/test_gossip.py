@@ -113,9 +113,9 @@ def test_checkpoints_hold_the_average_including_messages_in_flight(trained: tupl
     folder, _ = trained
     for name in SITUATIONS:
         saved = torch.load(folder / name / "step=8.ckpt", weights_only=True)["state_dict"]
-        for key, expected in mean_of_mass(folder / name / "step=8.ckpt.slowmo").items():
+        for key, expected in mean_of_mass(folder / name / ".slowmo/workers/step=8.ckpt.slowmo").items():
             torch.testing.assert_close(saved[key], expected, rtol=0, atol=1e-6, msg=f"{name}: {key}")
-        own = torch.load(folder / name / "step=8.ckpt.slowmo" / "rank1.state", weights_only=True)["tensors"]
+        own = torch.load(folder / name / ".slowmo/workers/step=8.ckpt.slowmo/rank1.state", weights_only=True)["tensors"]
         assert max(float((own[key] - saved[key]).abs().max()) for key in own) > 1e-4  # the workers differ
 
 

@@ -105,20 +105,23 @@ def test_timed_validations_run_at_the_same_steps_on_all_workers(fitted):
     assert len(validated) > 1
 
 
+WORKERS_FOLDER = ".slowmo/workers/step=16.ckpt.slowmo"
+
+
 @pytest.mark.processes
 def test_files_are_removed_after_the_workers_have_written_them(fitted):
     folder, (first, second) = fitted
     assert first["slow disk"] == second["slow disk"]
-    assert files(folder / "slow") == ["step=16.ckpt", *(f"step=16.ckpt.slowmo/rank{rank}.state" for rank in (0, 1))]
-    assert {file.name for file in (folder / "slow").iterdir()} == {"step=16.ckpt", "step=16.ckpt.slowmo"}
+    assert files(folder / "slow") == [*(f"{WORKERS_FOLDER}/rank{rank}.state" for rank in (0, 1)), "step=16.ckpt"]
+    assert os.listdir(folder / "slow/.slowmo/workers") == ["step=16.ckpt.slowmo"]
 
 
 @pytest.mark.processes
 def test_each_worker_removes_its_files_from_its_local_disk(fitted):
     folder, _ = fitted
-    assert files(folder / "disk0") == ["saved/step=16.ckpt", "saved/step=16.ckpt.slowmo/rank0.state"]
-    assert files(folder / "disk1") == ["saved/step=16.ckpt.slowmo/rank1.state"]
-    assert os.listdir(folder / "disk1" / "saved") == ["step=16.ckpt.slowmo"]
+    assert files(folder / "disk0") == [f"saved/{WORKERS_FOLDER}/rank0.state", "saved/step=16.ckpt"]
+    assert files(folder / "disk1") == [f"saved/{WORKERS_FOLDER}/rank1.state"]
+    assert os.listdir(folder / "disk1/saved/.slowmo/workers") == ["step=16.ckpt.slowmo"]
 
 
 class Manual(Regression):
@@ -179,4 +182,4 @@ def test_a_checkpoint_that_replaces_a_symlink_gets_its_own_per_worker_files(tmp_
             fitting = trainer(1, "slowmo", max_epochs=epochs, callbacks=saving, enable_checkpointing=True)
             fitting.fit(Regression(), data(0), ckpt_path=resume)
         resume = tmp_path / ("last.ckpt" if epochs == 2 else "epoch=1.ckpt")  # to which the link led
-    assert (tmp_path / "last.ckpt.slowmo" / "rank0.state").exists()
+    assert (tmp_path / ".slowmo/workers/last.ckpt.slowmo" / "rank0.state").exists()

@@ -408,6 +408,37 @@ def test_stages_by_epoch_follow_set_epoch_in_fabric():
     assert run_trainers(2, count_fabrics_syncs_by_epoch) == [SYNCS_BY_EPOCH] * 2
 
 
+def train_with_optimizers(rank, folder):
+    """Return the warnings and whether the workers stay equal, when Fabric gets none, one or both of two optimizers."""
+    found = []
+    for given in range(3):
+        fabric, model = launched("slowmo"), nn.Linear(4, 1)
+        optimizers = [torch.optim.SGD([parameter], lr=0.1) for parameter in model.parameters()]
+        model = fabric.setup(model)
+        optimizers[:given] = map(fabric.setup_optimizers, optimizers[:given])
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            for _ in range(14):
+                fabric.backward(model(torch.full((1, 4), 0.1 * rank)).square().mean())
+                for optimizer in optimizers:
+                    optimizer.step()
+                    optimizer.zero_grad()
+        fabric.save(f"{folder}/{given}.ckpt", {"model": model, "optimizer": optimizers[0]})
+        said = {str(each.message).partition(". ")[0] for each in caught if "set up" in str(each.message)}
+        found.append((said, torch.equal(*fabric.all_gather(model.bias.detach()))))
+    return found
+
+
+@pytest.mark.processes
+def test_fabric_names_an_optimizer_that_it_has_not_been_given(tmp_path):
+    start = "Fabric has not set up the optimizer SGD, so"
+    assert run_trainers(2, train_with_optimizers, str(tmp_path))[0] == [
+        ({f"{start} the workers all-reduce in every step, as DDP"}, True),
+        ({f"{start} its parameters are never averaged"}, False),
+        (set(), True),
+    ]
+
+
 def train_on_two_levels(rank):
     algorithm = SlowMo(sync_every=SYNC_EVERY)
     fabric = launched(SlowMoFabricStrategy(algorithm, processes_per_worker=2), size=4)

@@ -14,6 +14,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 from lightning.pytorch.strategies import ModelParallelStrategy
 
 from lightning_slowmo import Lean, SlowMo, SlowMoStrategy
+from lightning_slowmo.engine.worker_files import worker_folder
 from lightning_slowmo.strategies import sharded_folder
 from tests.harness import run, run_trainers
 from tests.strategies.models import trainer
@@ -175,8 +176,9 @@ def save_to_links(rank, folder):
     as_folder.save_checkpoint(folder / "best/x.ckpt")
     before = contents(folder / "best")
     for name in ("folder", "file", "removed") if rank == 0 else ():
-        for suffix in (".ckpt", ".ckpt.slowmo"):
-            (folder / f"{name}{suffix}").symlink_to(f"best/x{suffix}")
+        (folder / f"{name}.ckpt").symlink_to("best/x.ckpt")
+        (folder / ".slowmo/workers").mkdir(parents=True, exist_ok=True)
+        (folder / f".slowmo/workers/{name}.ckpt.slowmo").symlink_to(worker_folder(folder / "best/x.ckpt"))
     torch.distributed.barrier()
     trained(TWO_SHARDS(), ModelCheckpoint(folder, "folder", enable_version_counter=False, every_n_train_steps=1))
     as_file.save_checkpoint(folder / "file.ckpt")
@@ -187,7 +189,7 @@ def save_to_links(rank, folder):
 
 def test_saving_to_a_link_or_removing_it_leaves_its_target_alone(tmp_path):
     run_trainers(2, save_to_links, tmp_path)
-    assert not any(path.is_symlink() or "removed" in path.name for path in tmp_path.iterdir())
+    assert not any(path.is_symlink() or "removed" in path.name for path in tmp_path.rglob("*"))
     assert (tmp_path / "folder.ckpt/meta.pt").is_file()
     assert (tmp_path / "file.ckpt").is_file()
 
@@ -221,7 +223,7 @@ def save_to_urls(rank, folder):
 def test_a_single_file_is_saved_to_a_url_and_a_folder_is_refused(tmp_path):
     run_trainers(2, save_to_urls, tmp_path)
     found = {str(path.relative_to(tmp_path)) for path in tmp_path.glob("*/*")}
-    assert found == {"remote/run", "home/x.ckpt", "home/x.ckpt.slowmo"}
+    assert found == {"remote/run", "home/x.ckpt", "home/.slowmo"}
 
 
 def save_below_a_file(rank, folder):

@@ -141,7 +141,7 @@ def test_slurms_signal_saves_at_once_in_a_validation(tmp_path):
     assert first["in a validation"][1] == first["before it"][1] == first["never"][1]
     assert (tmp_path / "asked").read_text().split() == ["requeue", "4711"] * 2
     for when in ("in a validation", "before it"):
-        assert (tmp_path / when / "hpc_ckpt_1.ckpt.slowmo" / "rank1.state").exists()
+        assert (tmp_path / when / ".slowmo/workers/hpc_ckpt_1.ckpt.slowmo" / "rank1.state").exists()
 
 
 @pytest.mark.parametrize("batch", range(5, 9))

@@ -10,7 +10,6 @@ import warnings
 from contextlib import redirect_stderr, redirect_stdout
 from datetime import timedelta
 from functools import partial
-from pathlib import Path
 from unittest.mock import patch
 
 import lightning as L
@@ -231,8 +230,8 @@ def test_each_trainer_feature_trains_as_with_ddp(trained, row):
         assert files(folder / name / row) == files(folder / "ddp" / row)
         assert first[name, row][2] == pytest.approx(loss, rel=0.3)
     assert row != "ModelPruning" or seen[-1] > 0
-    beside = {str(file).removesuffix(".slowmo") for file in (folder / "slowmo" / row).rglob("*.slowmo")}
-    assert all(Path(file).exists() for file in beside)
+    per_worker = (folder / "slowmo" / row).rglob(".slowmo/workers/*")
+    assert all((each.parents[2] / each.stem).exists() for each in per_worker)
 
 
 def test_the_table_covers_every_feature_of_the_installed_lightning(tmp_path):

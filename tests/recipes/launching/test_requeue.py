@@ -198,7 +198,8 @@ def test_a_job_that_cannot_be_requeued_trains_on(tmp_path):
 def test_periodic_checkpoints_change_no_loss_and_add_no_bytes(strategy, tmp_path, monkeypatch):
     words = [*RUN, f"strategy={strategy}", "trainer.limit_train_batches=7"]
     expected, kept = train_here(tmp_path / "whole", *words), []
-    monkeypatch.setattr(Signal, "on_before_backward", lambda *_: kept.append(sorted(tmp_path.glob("*/*/resume/*"))))
+    files = "*/*/resume/**/step_*"
+    monkeypatch.setattr(Signal, "on_before_backward", lambda *_: kept.append(sorted(tmp_path.glob(files))))
     monkeypatch.setattr(requeue, "MIN_INTERVAL", 0)
     monkeypatch.setattr(requeue, "MAX_OVERHEAD", float("inf"))
     enter_job(tmp_path)
@@ -208,7 +209,7 @@ def test_periodic_checkpoints_change_no_loss_and_add_no_bytes(strategy, tmp_path
         record.payload_mb < record.mb_sent <= expected.mb_sent
     )  # a checkpoint's barrier may replace a control message
     assert losses(tmp_path / "saving") == losses(tmp_path / "whole")
-    assert [path.name for path in kept[-1]] == ["step_13.ckpt", "step_13.ckpt.slowmo"]
+    assert [path.name for path in kept[-1]] == ["step_13.ckpt.slowmo", "step_13.ckpt"]
 
 
 def test_a_requeued_job_does_not_repeat_a_finished_run(tmp_path):
