@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import weakref
-from functools import partial
 from typing import Any, Literal
 
 import torch
@@ -15,6 +13,7 @@ from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.utils.hooks import RemovableHandle
 from typing_extensions import override
 
 from lightning_slowmo.communication.control_plane import ControlPlane
@@ -62,6 +61,8 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
     """
 
     _processes: ControlPlane | None = None  # not the workers', whose control messages may be in flight at a barrier
+    _watch: RemovableHandle | None = None  # of the hook on all optimizers, until one is set up
+    _has_warned = False
 
     def __init__(
         self,
@@ -87,7 +88,7 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
 
     def __getstate__(self) -> dict[str, Any]:
         """Omit the state of training: Fabric's wrapper refers to its strategy, and so do its pickles and copies."""
-        connections = dict.fromkeys(("engine", "_workers", "_processes"))
+        connections = dict.fromkeys(("engine", "_workers", "_processes", "_watch"))
         return vars(self) | vars(LocalSteps()) | connections | {"_models": [], "_optimizers": []}
 
     @override
@@ -125,16 +126,29 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
     @override
     def setup_module(self, module: Module) -> DistributedDataParallel:
         """Wrap a model in DDP, so that its training methods are called as under ``ddp``."""
-        if not self._models:
-            hook = register_optimizer_step_pre_hook(partial(_check_optimizer, weakref.ref(self), weakref.WeakSet()))
-            weakref.finalize(self, hook.remove)
+        if not self._optimizers and self._watch is None:
+            self._watch = register_optimizer_step_pre_hook(self._warn_of_missing_optimizer)
         self._models.append(model := super().setup_module(module))
         model.require_forward_param_sync = False  # no buffer broadcast in each forward pass
         return model
 
+    @torch.compiler.disable
+    def _warn_of_missing_optimizer(self, optimizer: Optimizer, *_: Any) -> None:
+        """Warn once if any optimizer trains a model before one has been set up."""
+        trained = {p for group in optimizer.param_groups for p in group["params"]}
+        if self._has_warned or all(trained.isdisjoint(model.parameters()) for model in self._models):
+            return
+        self._has_warned = True
+        rank_zero_warn(
+            f"Fabric has not set up the optimizer {type(optimizer).__name__}, so the workers all-reduce in every step, "
+            "as with DDP. Pass it to fabric.setup(model, optimizer) or to fabric.setup_optimizers(optimizer)."
+        )
+
     @override
     def setup_optimizer(self, optimizer: Optimizer) -> Optimizer:
         """Add an optimizer to the algorithm. If training has begun, finish it first and drop other models'."""
+        if self._watch is not None:
+            self._watch.remove()
         if self.engine and any(runtime.steps for runtime in self.engine.runtimes):
             self.finish()
             trained = {p for group in optimizer.param_groups for p in group["params"]}
@@ -196,23 +210,6 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
                 "The workers' models differ at the end of this process. Call fabric.strategy.finish() or fabric.save() "
                 "after training, before you use the weights: both load the averaged model."
             )
-
-
-@torch.compiler.disable
-def _check_optimizer(reference: weakref.ref, checked: weakref.WeakSet, optimizer: Optimizer, *_: Any) -> None:
-    """Warn at an optimizer's first step if it trains a model of the strategy, which has not been given it."""
-    if optimizer in checked or (strategy := reference()) is None:
-        return
-    checked.add(optimizer)
-    known = {p for each in strategy._optimizers for group in each.param_groups for p in group["params"]}
-    unknown = {p for model in strategy._models for p in model.parameters() if p.requires_grad} - known
-    if unknown.isdisjoint(p for group in optimizer.param_groups for p in group["params"]):
-        return
-    effect = "its parameters are never averaged" if strategy.engine else "the workers all-reduce in every step, as DDP"
-    rank_zero_warn(
-        f"Fabric has not set up the optimizer {type(optimizer).__name__}, so {effect}. Pass it to "
-        "fabric.setup(model, optimizer) or fabric.setup_optimizers(optimizer), and step the optimizer that is returned."
-    )
 
 
 register(STRATEGY_REGISTRY, SlowMoFabricStrategy)

@@ -418,25 +418,24 @@ def train_with_optimizers(rank, folder):
         optimizers[:given] = map(fabric.setup_optimizers, optimizers[:given])
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
-            for _ in range(14):
+            for _ in range(26):
                 fabric.backward(model(torch.full((1, 4), 0.1 * rank)).square().mean())
                 for optimizer in optimizers:
                     optimizer.step()
                     optimizer.zero_grad()
+        is_equal = torch.equal(*fabric.all_gather(model.weight.detach()))
         fabric.save(f"{folder}/{given}.ckpt", {"model": model, "optimizer": optimizers[0]})
-        said = {str(each.message).partition(". ")[0] for each in caught if "set up" in str(each.message)}
-        found.append((said, torch.equal(*fabric.all_gather(model.bias.detach()))))
+        found.append(([str(each.message) for each in caught if "optimizer" in str(each.message)], is_equal))
     return found
 
 
 @pytest.mark.processes
 def test_fabric_names_an_optimizer_that_it_has_not_been_given(tmp_path):
-    start = "Fabric has not set up the optimizer SGD, so"
-    assert run_trainers(2, train_with_optimizers, str(tmp_path))[0] == [
-        ({f"{start} the workers all-reduce in every step, as DDP"}, True),
-        ({f"{start} its parameters are never averaged"}, False),
-        (set(), True),
-    ]
+    none, one, both = run_trainers(2, train_with_optimizers, str(tmp_path))[0]
+    assert [is_equal for _, is_equal in (none, one, both)] == [True, False, False]
+    assert ["has not set up the optimizer SGD" in text for text in none[0]] == [True]
+    assert ["is never averaged" in text for text in one[0]] == [True]
+    assert not both[0]
 
 
 def train_on_two_levels(rank):
