@@ -151,8 +151,8 @@ def image_rows(path: Path, classes: Sequence[str], images: Collection[str]) -> d
     for row in rows:
         cells, place = _with_image(row, spelling)
         if place is None:
-            is_header = not found and len(row.words) > 1
-            header = row if is_header else header
+            if not found and _is_header(row, known):
+                header = row
             continue
         image = spelling.get(_stem(cells[place]).lower(), _stem(cells[place]))
         labels = _labels(row, cells, place, header, known)
@@ -175,6 +175,12 @@ def image_rows(path: Path, classes: Sequence[str], images: Collection[str]) -> d
             "images. Replace the list."
         )
     return found
+
+
+def _is_header(row: Row, classes: set[str]) -> bool:
+    """Return whether a row without an image has titles of labels or predictions, and not the class of a lost image."""
+    has_titles = bool(label_columns(row.words) or prediction_columns(row.words))
+    return has_titles and len(row.words) > 1 and all(word.isdecimal() or word not in classes for word in row.words)
 
 
 def _with_image(row: Row, spelling: Collection[str]) -> tuple[Sequence[str], int | None]:

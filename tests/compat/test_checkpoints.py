@@ -199,5 +199,5 @@ def test_a_missing_file_and_a_later_format_are_named(folders, tmp_path):
     with pytest.warns(UserWarning, match=r"slow state cannot be read \(shared.pt: .*without slow state"):
         runs.fit("slowmo", resume=str(tmp_path / "alone.ckpt"))
     torch.save(checkpoint | {"slowmo": {"format": 99}}, tmp_path / "later.ckpt")
-    with pytest.raises(ValueError, match=r"has format 99, and this version .* reads formats up to 6"):
+    with pytest.raises(ValueError, match=r"has format 99, and this version .* reads formats up to 7"):
         runs.fit("slowmo", resume=str(tmp_path / "later.ckpt"))

@@ -61,6 +61,7 @@ def right(classes=CLASSES):
         ("val.txt", "Class labels,,\n", "{guess},{image}.JPEG,{index}"),
         (SYNSETS, "prediction,label\n", "{other},{name}"),
         ("val.txt", "image,prediction,label\n", "{image}.JPEG,{other},{name}"),
+        ("val.txt", "image,prediction,label\nremoved,0,1\n", "{image},{guess},{index}"),
         ("val.txt", "file;y_pred;y_true\n", "{image}.JPEG;{guess};{index},0"),
         ("val.txt", "image PredictedClass class\n", "{image}.JPEG {guess} {index}"),
         ("val.txt", "label\timage\twidth\n", "{index}\t{image}.JPEG\t{guess}"),
