@@ -366,7 +366,7 @@ def _rank(group: Group) -> tuple:
     place = _ORDER.index(group.base) if group.base in _ORDER else len(_ORDER)
     numbers = (record.sync_every or 0, record.slow_momentum or 0.0)
     steps = [part.step or 0 for part in record.parts or ()]
-    return (place, group.base, group.slow, numbers, record.experiment or "", group.changed, steps)
+    return (place, group.base, group.slow, numbers, record.experiment or "", steps, group.changed)
 
 
 def _tail(folder: Path) -> str:
