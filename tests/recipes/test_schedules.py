@@ -93,7 +93,7 @@ def test_a_stream_trains_if_its_schedule_has_the_lengths_that_it_needs():
 
 
 def test_a_time_limit_alone_ends_a_run_whose_schedule_needs_no_length():
-    assert rates_on_a_stream(schedules.constant, max_epochs=-1, max_time={"seconds": 0}, min_steps=3) == [0.1] * 3
+    assert rates_on_a_stream(schedules.constant, max_epochs=-1, max_time={"seconds": 0}, min_epochs=1) == [0.1] * 5
 
 
 @pytest.fixture
