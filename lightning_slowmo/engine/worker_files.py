@@ -102,6 +102,10 @@ def remove(path: str, io: Any, rank: int = 0, processes: int = 1) -> None:
     """
     for folder in (worker_folder(path), f"{path}{EXTENSION}"):
         _remove_share(folder, io, rank, processes)
+    if is_local(path):
+        with suppress(OSError):  # other checkpoints have files there
+            for parent in Path(worker_folder(path)).expanduser().parents[:2]:
+                parent.rmdir()
 
 
 def _remove_share(folder: str, io: Any, rank: int, processes: int) -> None:
