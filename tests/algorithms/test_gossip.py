@@ -1,6 +1,7 @@
 """Gossip against a plain numpy reference, and the identities that hold between its forms."""
 
 import pickle
+import time
 from dataclasses import replace
 from functools import partial
 from unittest.mock import patch
@@ -12,10 +13,11 @@ import torch
 from torch.nn import Parameter
 
 from lightning_slowmo import PRESETS, Engine, Gossip, LocalSGD, SlowMo, Workers, topology
+from lightning_slowmo.runtime.peer_exchange import PeerExchange
 from tests.algorithms import gossip_reference
 from tests.algorithms.reference import gradients, rates
 from tests.algorithms.training import CHANGING, MOMENTUM, Training, assert_resumes_bit_exactly, same, train
-from tests.on_workers import on_workers, simulate, taking_turns
+from tests.on_workers import on_workers, simulate, taking_turns, timeout
 
 SHORT = replace(CHANGING, rates=CHANGING.rates[:7])
 
@@ -197,11 +199,20 @@ def rounds_in_buckets(workers, algorithm):
     return values, [{x.data_ptr() for x in vectors} for vectors in used]
 
 
+def take_after_earlier_sends(exchange, *arguments, take=PeerExchange._take):
+    """Take a vector as if no peer were late: each message that a peer has yet to receive would need another one."""
+    deadline = time.monotonic() + timeout().total_seconds()
+    while not all(transfer.sent for transfer, _ in exchange._leaving) and time.monotonic() < deadline:
+        time.sleep(0.001)
+    return take(exchange, *arguments)
+
+
 @on_workers(3)
 def test_rounds_reuse_their_vectors_and_no_message_in_flight_is_overwritten(workers):
     for algorithm, vectors in ((PRESETS["sgp"], 2 * 2), (PRESETS["dpsgd"], 4 * 3), (Gossip(overlap=2), 2 * 2 * 4)):
-        values, addresses = rounds_in_buckets(workers, algorithm)
-        assert len(set().union(*addresses[3:])) == vectors
+        with patch.object(PeerExchange, "_take", take_after_earlier_sends):
+            assert len(set().union(*rounds_in_buckets(workers, algorithm)[1][3:])) == vectors
+        values, _ = rounds_in_buckets(workers, algorithm)
         expected = simulate(3, lambda workers, algorithm=algorithm: rounds_in_buckets(workers, algorithm)[0])
         assert torch.equal(values, expected[workers.rank])
 
