@@ -102,10 +102,11 @@ def search(rank, seeds, folder):
     warnings.simplefilter("ignore")
     failures = []
     for seed in tqdm(seeds, unit="draw", disable=bool(rank) or len(seeds) <= QUICK):
+        narrow = {name: value for name, value in draw(seed).items() if name != "max_norm"}  # its table fills a group
         wide = draw_wide(seed)
         bits = 8 if "8 bits" in wide else 4
         comparisons = (
-            (Model, draw(seed), DDPStrategy, QuantizedStrategy),
+            (Model, narrow, DDPStrategy, QuantizedStrategy),
             (WideModel, wide, partial(ReferenceDDP, bits), partial(QuantizedStrategy, bits, bucket_cap_mb=0.001)),
         )
         for comparison in comparisons:

@@ -20,6 +20,7 @@ from lightning import Callback
 from omegaconf import OmegaConf
 
 from lightning_slowmo import PRESETS
+from lightning_slowmo.presets import SIMULATED
 from recipes import train
 from recipes.configuration import config as configuration_check
 from recipes.configuration.simulated import simulated
@@ -47,7 +48,7 @@ def composed(*overrides: str):
 
 
 def test_there_is_a_strategy_for_each_preset_and_ddp():
-    assert {path.stem for path in (CONF / "strategy").glob("[!_]*.yaml")} == {*PRESETS, "ddp", "slowmo_fsdp"}
+    assert {path.stem for path in (CONF / "strategy").glob("[!_]*.yaml")} == {*SIMULATED, "ddp", "slowmo_fsdp"}
 
 
 @pytest.mark.parametrize("name", PRESETS)
