@@ -30,6 +30,15 @@ environment = pytest.fixture(restore_environment, autouse=True, name="environmen
 module_environment = pytest.fixture(restore_environment, autouse=True, scope="module", name="module_environment")
 
 
+@pytest.fixture(autouse=True)
+def rank_zero_again() -> Iterator[None]:
+    """Reset the rank that a Trainer has given this process, as any other silences the warnings of later tests."""
+    yield
+    from lightning.fabric.utilities.rank_zero import rank_zero_only
+
+    rank_zero_only.rank = 0
+
+
 @pytest.fixture(autouse=True, scope="module")
 def no_global_state_left() -> Iterator[None]:
     """End what a fit in this process leaves to the next file: its process group, and W&B's copy of the environment."""
