@@ -19,6 +19,7 @@ from torch.futures import Future
 
 from lightning_slowmo.communication.direct import receive_and_send
 from lightning_slowmo.communication.process_groups import TIMEOUT, SyncError, new_subgroup
+from lightning_slowmo.communication.scheduling import _starting_threads_that_do_not_preempt
 from lightning_slowmo.communication.transfer import side_stream
 
 TAGS = range(2**30, 2**31 - 1)
@@ -98,14 +99,17 @@ class Transport:
     def __init__(self, group: Any, workers: Sequence[Sequence[int]], device: torch.device) -> None:
         self._shared, self._device = _shared.setdefault(group, _Shared()), device
         self._node, self._across = None, group
-        if len(workers) < group.size():
-            if str(workers) not in self._shared.groups:
+        if self._needs_own_groups(group, workers):
+            key = f"{device.type} {workers}"
+            if key not in self._shared.groups:
                 backend, timeout = dist.get_backend(group), _timeout_of(group, device)
-                partitions = workers, [*zip(*workers, strict=True)]
-                node, across = (new_subgroup(partition, backend, timeout) for partition in partitions)
-                self._shared.groups[str(workers)] = node, across
-            self._node, self._across = self._shared.groups[str(workers)]
+                node = new_subgroup(workers, backend, timeout) if len(workers) < group.size() else None
+                self._shared.groups[key] = node, new_subgroup([*zip(*workers, strict=True)], backend, timeout)
+            self._node, self._across = self._shared.groups[key]
         self.worker, self.workers, self.sent = self._across.rank(), len(workers), 0
+
+    def _needs_own_groups(self, group: Any, workers: Sequence[Sequence[int]]) -> bool:
+        return len(workers) < group.size()
 
     def launch(self, jobs: Sequence[Job], result: Tensor) -> Future[Tensor]:
         """Queue jobs on a side stream, after the current stream's work. Waiting for the future makes a stream wait."""
@@ -126,9 +130,14 @@ class ThreadedTransport(Transport):
     in_flight = 3
 
     def __init__(self, group: Any, workers: Sequence[Sequence[int]], device: torch.device) -> None:
-        super().__init__(group, workers, device)
+        with _starting_threads_that_do_not_preempt():
+            super().__init__(group, workers, device)
         self._threads = ThreadPoolExecutor(self.in_flight, "slowmo-hook")
         self._lock = Lock()
+
+    def _needs_own_groups(self, group: Any, workers: Sequence[Sequence[int]]) -> bool:
+        """Avoid DDP's group if all processes can create others: its event loop would spin on the training's core."""
+        return 1 < group.size() == dist.get_world_size()
 
     def launch(self, jobs: Sequence[Job], result: Tensor) -> Future[Tensor]:
         """Queue jobs for the threads. All ranks start them in the same order, so the oldest can always finish."""
