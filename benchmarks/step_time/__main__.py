@@ -54,7 +54,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         "python -m benchmarks.step_time", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("--models", nargs="+", choices=MODELS, default=[name for name in MODELS if name != papers.MODEL])
+    add("--models", nargs="+", choices=MODELS, default=["tiny_gpt", "gpt_10m", "resnet18"])
     add(
         "--rate", nargs="+", type=link, help="bandwidths (default: free 1gbit 100mbit; for the papers, 1gbit to 10mbit)"
     )

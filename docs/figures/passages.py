@@ -151,6 +151,30 @@ def ten_tasks() -> str:
     return _stamped(markdown(headings, lines, labels=2), "ten_tasks/table.md", "tenth_of_the_rate/table.md")
 
 
+def quantized_tasks() -> str:
+    """Return ``quantized``'s difference to DDP in the ten tasks, and with classes sorted by worker."""
+    measures = {task: measure for task, (_, measure) in TEN_TASKS.items()} | {"images_sorted": "accuracy, %"}
+    lines = [
+        (f"`{name}`", measures[name], task["ddp"]["test"].split()[0], task["quantized"][VERSUS])
+        for name, task in (tasks("quantized") | tasks("quantized", 1)).items()
+    ]
+    return _stamped(markdown(("task", "measure", "`ddp`", "`quantized`"), lines, labels=2), "quantized/table.md")
+
+
+def quantized_step_time() -> str:
+    """Return the step time of ``quantized`` for each model, and its ratio to that of DDP's other hooks."""
+    file, lines = "quantized/step_time.md", []
+    for index, model in enumerate(re.findall(r"^## (\w+)", read(file), re.MULTILINE)):
+        found = rows(file, index)
+        column = next(heading for heading in found["quantized"] if heading.endswith(": ms"))
+        ms = {name: number(row[column]) for name, row in found.items()}
+        ratios = (f"{ms['quantized'] / ms[name]:.2f}" if name in ms else "" for name in ("ddp, float16", "ddp_noop"))
+        times = (f"{ms[name]:.0f}" for name in ("training alone", "quantized"))
+        lines.append((f"`{model}`", column.removesuffix(": ms"), *times, *ratios))
+    headings = "model", "link", "alone, ms", "`quantized`, ms", "÷ float16 hook", "÷ DDP without any all-reduce"
+    return _stamped(markdown(headings, lines, labels=2), file)
+
+
 def further_runs() -> str:
     """Return ``lean``'s difference to DDP in variants of the ten tasks."""
     lines = []
