@@ -28,10 +28,21 @@ from lightning_slowmo.algorithms.slowmo import SlowMo
 from lightning_slowmo.algorithms.sparse_loco import SparseLoCo
 from lightning_slowmo.algorithms.squarm import SQuARM, Threshold
 from lightning_slowmo.checks import argument_for, foreign_advice, nearest
-from lightning_slowmo.compression import QSGD
+from lightning_slowmo.compression import QSGD, SignTopK
 from lightning_slowmo.runtime.base import Algorithm
 
 _DPSGD = Gossip("ring", push_sum=False, order="combine_while_adapt")
+
+_OF_PRESET = "_of_preset"
+"""The attribute that tells a preset's setting from an equal one of the user's. A run keeps its version's presets."""
+
+
+def _marked(setting: Any) -> Any:
+    object.__setattr__(setting, _OF_PRESET, True)
+    return setting
+
+
+_CHOCO = SQuARM(sync_every=1, compressor=_marked(SignTopK(1.0)))
 
 PRESETS: dict[str, Algorithm] = {
     "allreduce": AllReduce(),
@@ -56,9 +67,9 @@ PRESETS: dict[str, Algorithm] = {
     "slowmo_dpsgd": SlowMo(_DPSGD, sync_every=48),
     "qprsgd": QPRSGD(),
     "qprsgd_gossip": QPRSGD(transport="gossip"),
-    "choco_sgd": SQuARM(sync_every=1),
-    "sparq_sgd": SQuARM(trigger=Threshold(initial=2.0, growth=1.0, every=100)),
-    "squarm_sgd": SQuARM(trigger=Threshold(initial=2.5, growth=1.5, every=100)),
+    "choco_sgd": _CHOCO,
+    "sparq_sgd": replace(_CHOCO, sync_every=2, trigger=_marked(Threshold(initial=2.0, growth=1.0, every=100))),
+    "squarm_sgd": replace(_CHOCO, sync_every=2, trigger=_marked(Threshold(initial=2.5, growth=1.5, every=100))),
     "apmsqueeze": APMSqueeze(),
     "sketched_sgd": SketchedSGD(),
     "sensed_sgd": SensedSGD(),

@@ -1,7 +1,7 @@
 # CHOCO-SGD: gossip of compressed differences at every step.
 defaults:
   - _base
-  - /compressor@algorithm.compressor: sign_top_k
+  - /compressor@algorithm.compressor: all_signs
   - _self_
 
 algorithm:

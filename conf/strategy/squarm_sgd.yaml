@@ -1,13 +1,13 @@
 # SQuARM-SGD: gossip of compressed differences that exceed a threshold; with Nesterov momentum.
 defaults:
   - _base
-  - /compressor@algorithm.compressor: sign_top_k
+  - /compressor@algorithm.compressor: all_signs
   - _self_
 
 algorithm:
   _target_: lightning_slowmo.SQuARM
   topology: ring
-  sync_every: 5
+  sync_every: 2
   consensus_step: null
   trigger:
     _target_: lightning_slowmo.Threshold

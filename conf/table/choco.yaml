@@ -13,3 +13,4 @@ rows:
   - choco/top_10
   - choco/top_1
   - choco/sign
+report: --also test/own_accuracy

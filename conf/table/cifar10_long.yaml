@@ -7,10 +7,11 @@ rows:
   - cifar10_long/sgp
   - cifar10_long/slowmo_sgp
   - cifar10_long/qprsgd
+  - cifar10_long/choco_sgd
   - cifar10_long/squarm_sgd
   - cifar10_long/lean
   - cifar10_long/lean_every_2
   - cifar10_long/quantized
   - cifar10_long/allreduce_adam
   - cifar10_long/apmsqueeze
-report: --also train/epoch_loss --target 75
+report: --also train/epoch_loss --also test/own_accuracy --target 75

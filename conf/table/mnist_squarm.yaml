@@ -6,4 +6,4 @@ rows:
   - mnist_squarm/sparq_sgd
   - mnist_squarm/squarm_sgd
   - mnist_squarm/lean
-report: --target 90 --bandwidth 10mbit --latency 1ms --step-ms 1
+report: --also test/own_accuracy --target 90 --bandwidth 10mbit --latency 1ms --step-ms 1

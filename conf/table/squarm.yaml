@@ -5,3 +5,4 @@ rows:
   - squarm/choco_sgd
   - squarm/sparq_sgd
   - squarm/squarm_sgd
+report: --also test/own_accuracy

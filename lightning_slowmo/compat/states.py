@@ -18,14 +18,16 @@ from lightning_slowmo.algorithms.iso_loco import IsoLoCo
 from lightning_slowmo.algorithms.lean import Lean
 from lightning_slowmo.algorithms.lean.loop import LeanLoop
 from lightning_slowmo.algorithms.noloco import Pairs
+from lightning_slowmo.algorithms.slowmo import SlowMo
+from lightning_slowmo.algorithms.squarm import SQuARM
 from lightning_slowmo.communication.buckets import Bucket, buckets, precise, wait_for
 from lightning_slowmo.communication.layout import WHOLE, local_shard
 from lightning_slowmo.communication.sharding import is_sharded
 from lightning_slowmo.compat.lean import LeanOf07, lean_of_0_5, lean_of_0_6, restore_rules, with_rules_of
-from lightning_slowmo.compression import QSGD, Uniform
+from lightning_slowmo.compression import QSGD, SignTopK, Uniform
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.state import parameter_names, trained_as_agreed
-from lightning_slowmo.presets import PRESETS
+from lightning_slowmo.presets import _OF_PRESET, PRESETS
 from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean
 from lightning_slowmo.runtime.all_reduce.residuals import ERRORS
 from lightning_slowmo.runtime.base import Algorithm, Runtime
@@ -38,6 +40,8 @@ PRESETS_OF_0_4 = {
     "iso_loco": IsoLoCo(4, compressor=QSGD(4, norm="max", bucket=512)),
 }
 """The settings in 0.4 of presets that have changed since."""
+
+_SQUARM_PERIOD = getattr(PRESETS["squarm_sgd"], "sync_every", None)
 
 
 def guess_version(algorithm: Algorithm, state: Mapping[str, Any]) -> str:
@@ -63,6 +67,23 @@ def settings_of(version: str, algorithm: Algorithm) -> Algorithm:
     return algorithm
 
 
+def _with_sparse_signs(algorithm: Algorithm, saved: Mapping[str, Any]) -> Algorithm:
+    """Return a configuration with the compressor and the period that SQuARM's presets had up to 0.11.
+
+    A setting that the user has chosen stays. For the period, that shows in the runtime's ``saved`` state.
+    """
+    if isinstance(algorithm, SlowMo) and isinstance(algorithm.base, SQuARM):
+        return replace(algorithm, base=_with_sparse_signs(algorithm.base, saved.get("base", {})))
+    if not isinstance(algorithm, SQuARM):
+        return algorithm
+    if hasattr(algorithm.compressor, _OF_PRESET):
+        algorithm = replace(algorithm, compressor=SignTopK(0.01))
+    has_presets_period = hasattr(algorithm.trigger, _OF_PRESET) and algorithm.sync_every == _SQUARM_PERIOD
+    if has_presets_period and saved.get("counters", {}).get("period") == 5:
+        return replace(algorithm, sync_every=5)
+    return algorithm
+
+
 @contextmanager
 def loading(replica: Replica, state: Mapping[str, Any]) -> Iterator[None]:
     """Give a replica the settings with which its run started, and convert an old state once it is loaded."""
@@ -70,6 +91,8 @@ def loading(replica: Replica, state: Mapping[str, Any]) -> Iterator[None]:
     if old:
         replica.started_with = guess_version(replica.algorithm, state)
     replica.rebind(settings_of(replica.started_with, replica.algorithm))
+    if state["units"] and [*map(int, replica.started_with.split(".")[:2])] < [0, 12]:
+        replica.rebind(_with_sparse_signs(replica.algorithm, state["units"][0]))
     if old:
         for runtime in replica.all_runtimes():  # vectors of the shared state, which were converted before
             if isinstance(runtime, Pairs | SqueezedAdam):

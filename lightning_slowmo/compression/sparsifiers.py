@@ -63,16 +63,27 @@ class TopK(_Sparsifier):
         """Whether the compressor of the kept values is stochastic."""
         return self.values.stochastic
 
+    @property
+    def _is_dense(self) -> bool:
+        """Whether all elements are sent, so that a message is that of ``values``, without indices."""
+        return self.fraction == 1 and self.k is None
+
     def _layout(self, segments: Sequence[int], dtype: torch.dtype) -> Layout:
+        if self._is_dense:
+            return self.values._layout(segments, dtype)
         kept = [self.kept(d) for d in segments]
         return [*self.values._layout(kept, dtype), (torch.uint8, index_bytes(sum(segments), sum(kept)))]
 
     def _encode(self, x: Tensor, segments: Sequence[int], seed: int | None) -> Sequence[Tensor]:
+        if self._is_dense:
+            return self.values._encode(x, segments, seed)
         indices = self._indices(x, segments).sort().values
         values = self.values._encode(x[indices], [self.kept(d) for d in segments], seed)
         return [*values, encode_indices(indices, x.numel())]
 
     def _decode(self, parts: Sequence[Tensor], segments: Sequence[int]) -> Tensor:
+        if self._is_dense:
+            return self.values._decode(parts, segments)
         kept = [self.kept(d) for d in segments]
         values = self.values._decode(parts[:-1], kept)
         indices = decode_indices(parts[-1], sum(segments), sum(kept))
@@ -88,7 +99,8 @@ class SignTopK(TopK):
     """Sends the signs of the largest elements of each tensor, times their mean magnitude: SQuARM-SGD's compressor.
 
     Args:
-        fraction: fraction of each tensor that is kept, above 0 and at most 1, rounded up to whole elements.
+        fraction: fraction of each tensor that is kept, above 0 and at most 1, rounded up to whole elements. With 1,
+            the message is that of :class:`Sign`.
         k: number of elements kept per tensor; overrides ``fraction``.
 
     References:

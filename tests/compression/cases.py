@@ -40,6 +40,7 @@ COMPRESSORS = [
     RandomK(k=5, rescale=True),
     RandomK(fraction=0.5, values=QSGD(bits=8, norm="max")),
     SignTopK(fraction=0.1),
+    SignTopK(fraction=1.0),
 ]
 
 

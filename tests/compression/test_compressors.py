@@ -474,3 +474,9 @@ def test_uniform_levels_leave_zeros_alone(bits):
     x = vector((700,))
     x[::3] = 0
     assert not decode(Uniform(bits), x)[::3].any()
+
+
+def test_a_top_k_of_all_elements_sends_no_indices():
+    x, segments = vector([70, 9]), [70, 9]
+    assert torch.equal(SignTopK(1.0).compress(x, segments), Sign().compress(x, segments))
+    assert TopK(1.0).payload_bytes(segments) == x.nbytes

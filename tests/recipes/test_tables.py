@@ -158,6 +158,20 @@ def test_a_choco_row_that_0_6_started_keeps_its_settings(tmp_path):
     assert set(legacy_overrides(tmp_path, row)) == {*old, "model.network.projection=False"}
 
 
+@pytest.mark.parametrize(
+    ("row", "old"),
+    [
+        ("cifar10_long/squarm_sgd", ["strategy.algorithm.sync_every=5", "strategy.algorithm.compressor.fraction=0.01"]),
+        ("choco/top_1", ["optimizer.lr=1.6", "schedule.warmup_from=0.0625", "strategy.algorithm.consensus_step=null"]),
+    ],
+)
+def test_a_gossip_row_that_0_11_started_keeps_its_settings(row, old, tmp_path):
+    saved = OmegaConf.to_container(configured(tmp_path / "seed_1", [f"experiment={row}", *old]))
+    saved["run"]["overrides"] = [f"experiment={row}"]
+    prepare(saved | {"versions": {"lightning_slowmo": "0.11.0"}}, Plan(None))
+    assert set(legacy_overrides(tmp_path, [f"experiment={row}"])) == set(old)
+
+
 def test_mnist_is_downloaded_once_and_the_training_set_is_tested_too(tmp_path, monkeypatch):
     downloads = []
 

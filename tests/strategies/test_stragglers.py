@@ -4,6 +4,7 @@ import logging
 import os
 import signal
 import time
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from unittest.mock import Mock
@@ -30,7 +31,7 @@ STALL = 19
 LEADS = {
     "overlap": (Gossip(overlap=4), 4, {}),
     "noloco": (NoLoCo(5), 5, {}),
-    "squarm": (PRESETS["squarm_sgd"], 5, {}),
+    "squarm": (replace(PRESETS["squarm_sgd"], sync_every=5), 5, {}),
     "dpsgd under slow updates": (SlowMo(PRESETS["dpsgd"], 30), 2, {}),
     "a time limit": (Gossip(overlap=4), 4, {"max_time": "01:00:00:00"}),
     "nodes": (SlowMo(Gossip(overlap=3), 30), 3, {"processes_per_worker": 2}),

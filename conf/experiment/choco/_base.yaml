@@ -1,6 +1,6 @@
 # @package _global_
 # CHOCO-SGD, Table 1: CIFAR-10, ResNet-20 on 8 workers in a ring, batch size 128 per worker, 300 epochs, 5 warm-up
-# epochs, learning rate x0.1 at epochs 150 and 225. The paper tests each worker's model; this tests the averaged model.
+# epochs, learning rate x0.1 at epochs 150 and 225. The paper tests each worker's model, as test/own_accuracy does.
 # The learning rate, the shortcuts and QSGD's levels follow the authors' code: github.com/epfml/ChocoSGD, dl_code.
 defaults:
   - override /data: cifar10
@@ -37,9 +37,10 @@ paper:
   arxiv: "1907.09356"
   table: Table 1
   unit: "% test accuracy"
+  metric: test/own_accuracy  # the figure is of each worker's own model
   data: {classes: 10, training_images: 50000, test_images: 10000, pixels: original}
   norm_batch: 128  # images per BatchNorm
   unstated:
-    - learning rate and weight decay (tuned for each row; here 1.6 and 1e-4, as in the authors' all-reduce and sign examples)
+    - learning rate and weight decay (tuned for each row; here 1.6 and 1e-4 where nothing else is said, as in the authors' all-reduce and sign examples)
     - augmentation (here crops of padded images, and flips)
     - consensus step (tuned for each row; here from suggest_consensus_step where nothing else is said)

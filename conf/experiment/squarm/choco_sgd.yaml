@@ -3,6 +3,7 @@
 defaults:
   - /experiment/squarm/_base
   - override /strategy: choco_sgd
+  - override /compressor@strategy.algorithm.compressor: sign_top_k
 
 optimizer:
   momentum: 0.0

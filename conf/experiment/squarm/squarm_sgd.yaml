@@ -3,6 +3,7 @@
 defaults:
   - /experiment/squarm/_base
   - override /strategy: squarm_sgd
+  - override /compressor@strategy.algorithm.compressor: sign_top_k
 
 strategy:
   algorithm:

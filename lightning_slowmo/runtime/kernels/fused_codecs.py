@@ -25,6 +25,8 @@ from lightning_slowmo.runtime.kernels.codec import FUSED_CODECS, Codec, Decoded
 def fused_codec(compressor: Compressor, segments: Sequence[int], dtype: torch.dtype) -> Codec:
     """Return the fused codec of a compressor, or the plain one if it has none."""
     name = FUSED_CODECS.get(type(compressor))
+    if name and isinstance(compressor, TopK) and compressor._is_dense:
+        return fused_codec(compressor.values, segments, dtype)
     has_wide_codes = isinstance(compressor, QSGD) and compressor._code_bits > 8
     if name is None or has_wide_codes or dtype is not torch.float32 or not any(segments):
         return Codec(compressor, segments, dtype)

@@ -239,9 +239,13 @@ CHOCO = Rehearsal(
         # An index takes 2 + log2(1 / fraction) bits, or all indices take a bitmap.
         "choco/top_50": compressed(1.6, 300, 300 * RING * (0.5 * FLOAT + 1)),
         "choco/top_10": compressed(1.6, 300, 300 * RING * 0.1 * (FLOAT + 5.3)),
-        "choco/top_1": compressed(1.6, 300, 300 * RING * 0.01 * (FLOAT + 8.6)),
         "choco/sign": compressed(1.6, 300, 300 * RING * 1),
     },
+)  # fmt: skip
+
+CHOCO_TOP_1 = Rehearsal(
+    "choco", 3, 384, RARE_VALIDATION, 300, CHOCO.rates | {0: 0.2404, 4: 0.8481},  # from 0.1 to 1.13
+    {"choco/top_1": compressed(1.13, 300, 300 * RING * 0.01 * (FLOAT + 8.6))},
 )  # fmt: skip
 
 SQUARM = Rehearsal(
@@ -351,7 +355,8 @@ CIFAR10_LONG = Rehearsal(
         "cifar10_long/sgp": Row(0.4, 240, FLOAT * 240 * PEER),
         "cifar10_long/slowmo_sgp": Row(0.4, 240, FLOAT * (235 * PEER + 5 * ALL_REDUCE), 4, 0.5),
         "cifar10_long/qprsgd": compressed(0.4, 20, 20 * ALL_REDUCE * (THREE_BITS + 1)),
-        "cifar10_long/squarm_sgd": compressed(0.4, 48, 48 * RING * SIGNS_OF_TOP_1),
+        "cifar10_long/choco_sgd": compressed(0.4, 240, 240 * RING * 1),
+        "cifar10_long/squarm_sgd": compressed(0.4, 120, 120 * RING * 1),
         "cifar10_long/lean": compressed(0.4, 120, THREE_BITS * ALL_REDUCE * 240 / 6),
         "cifar10_long/lean_every_2": compressed(0.4, 120, THREE_BITS * ALL_REDUCE * 240 / 2),
         "cifar10_long/quantized": Row(0.4, 240, 240 * ALL_REDUCE * FOUR_BITS),
@@ -361,7 +366,7 @@ CIFAR10_LONG = Rehearsal(
 REHEARSALS = (
     *(CIFAR10, IMAGENET, WMT16, CIFAR10_SCALED, CIFAR10_SCALED_LEAN, CIFAR10_GOSSIP),
     *(IMAGENET_SCALED, IMAGENET_SCALED_LEAN, MULTI30K_SCALED, MULTI30K_SCALED_LEAN, MULTI30K_LONG),
-    *(MULTI30K_LONG_SLOWMO, CHOCO, SQUARM, QPRSGD, APMSQUEEZE, APMSQUEEZE_WMT16),
+    *(MULTI30K_LONG_SLOWMO, CHOCO, CHOCO_TOP_1, SQUARM, QPRSGD, APMSQUEEZE, APMSQUEEZE_WMT16),
     *(MNIST_SLOWMO, MNIST_SQUARM, MNIST_QPRSGD, MNIST_APMSQUEEZE, CIFAR10_LONG),
 )
 """CI runs the first row of each table."""
