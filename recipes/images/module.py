@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from recipes.images._own_models import OwnModels
 from recipes.images.batches import Batch
 from recipes.images.captured import CapturedObjective, Objective
 from recipes.training.metrics import batch_weight
@@ -27,7 +28,8 @@ class ImageClassifier(L.LightningModule):
     """Trains a network with cross-entropy.
 
     Logs ``train/loss``, and ``loss`` and ``accuracy`` (in percent) under ``val/`` and ``test/``. A second
-    test dataloader is taken for the training set, and logged under ``train_set/``.
+    test dataloader is taken for the training set, and logged under ``train_set/``. These are of the averaged model.
+    Under gossip, ``own_accuracy`` is the mean accuracy of the workers' own models, as the papers on gossip report it.
 
     Args:
         network: a module from images to logits.
@@ -47,6 +49,7 @@ class ImageClassifier(L.LightningModule):
     """
 
     logged_metrics = ("train/loss", *(f"{split}/{name}" for split in SPLITS for name in ("loss", "accuracy")))
+    _metrics_of_gossip = tuple(f"{split}/own_accuracy" for split in SPLITS)
 
     def __init__(
         self,
@@ -67,6 +70,7 @@ class ImageClassifier(L.LightningModule):
         self.loss = nn.CrossEntropyLoss(label_smoothing=label_smoothing)
         self.decay_norms, self.average_views = decay_norms, average_views
         self.memory_format = torch.channels_last if channels_last else torch.contiguous_format
+        self._own_models = OwnModels()
         self.objective: Objective = self._objective
         if compile is not None:
             self.objective = torch.compile(self._objective, mode=compile)
@@ -117,21 +121,37 @@ class ImageClassifier(L.LightningModule):
         ):
             raise ValueError("capture=True bypasses DDP's hooks. Use strategy=allreduce instead.")
 
+    def on_validation_start(self) -> None:
+        """Read the workers' own models, if this validation is part of a fit."""
+        if self.trainer.state.fn == "fit":
+            self._own_models.read(self)
+
+    def on_validation_end(self) -> None:
+        """Release them before training continues."""
+        if self.trainer.state.fn == "fit":
+            self._own_models.release()
+
+    def on_train_end(self) -> None:
+        """Keep the workers' own models for the test, since the fit leaves only their average."""
+        self._own_models.read(self)
+
     def validation_step(self, batch: Batch, batch_idx: int) -> None:
         """Log the loss and accuracy of a batch."""
-        self._evaluate("val", self(batch[0]), batch[1])
+        self._evaluate("val", [batch[0]], batch[1])
 
     def test_step(self, batch: Batch, batch_idx: int, dataloader_idx: int = 0) -> None:
         """Log the loss and accuracy of a batch."""
         images, labels = batch
-        seen = views(images) if self.average_views else [images]
-        self._evaluate(SPLITS[dataloader_idx], torch.stack([self(view) for view in seen]).mean(0), labels)
+        self._evaluate(SPLITS[dataloader_idx], views(images) if self.average_views else [images], labels)
 
-    def _evaluate(self, split: str, logits: Tensor, labels: Tensor) -> None:
+    def _evaluate(self, split: str, seen: list[Tensor], labels: Tensor) -> None:
+        logits = torch.stack([self(view) for view in seen]).mean(0)
         values = {
             f"{split}/loss": nn.functional.cross_entropy(logits, labels),
-            f"{split}/accuracy": 100 * (logits.argmax(1) == labels).float().mean(),
+            f"{split}/accuracy": _accuracy(logits, labels),
         }
+        if self._own_models:
+            values[f"{split}/own_accuracy"] = _accuracy(self._own_models.logits(self, seen), labels)
         weight = batch_weight(self, len(labels))
         self.log_dict(values, on_epoch=True, sync_dist=True, batch_size=weight, prog_bar=True, add_dataloader_idx=False)
 
@@ -148,6 +168,10 @@ class ImageClassifier(L.LightningModule):
             {"params": [p for p in parameters if p.dim() > 1]},
             {"params": [p for p in parameters if p.dim() <= 1], "weight_decay": 0.0},
         ]
+
+
+def _accuracy(logits: Tensor, labels: Tensor) -> Tensor:
+    return 100 * (logits.argmax(1) == labels).float().mean()
 
 
 def views(images: Tensor) -> list[Tensor]:

@@ -53,8 +53,9 @@ def check_values(config: DictConfig, metrics: Iterable[str] = ()) -> None:
             model, data = job.build(config)
         logged = getattr(model, "logged_metrics", ())
         probe.check_logged(config.metric, logged, model, data)
+        known = *logged, *getattr(model, "_metrics_of_gossip", ()), probe.EPOCH_LOSS, "train/lr"
         for name in metrics:
-            if name not in (*logged, probe.EPOCH_LOSS, "train/lr") and not name.startswith(("sync/", "progress/")):
+            if name not in known and not name.startswith(("sync/", "progress/")):
                 warnings.warn(f"The report asks for {name}, but the model logs {', '.join(logged)}.", stacklevel=1)
 
 

@@ -257,7 +257,7 @@ def order_lines(problem: Problem) -> list[str]:
         seen = reversed_ = 0
         for a, b in pairs:
             theirs = (paper_value(b) or 0) - (paper_value(a) or 0)
-            ours = difference(b.values, a.values)
+            ours = difference(_as_in_paper(b), _as_in_paper(a))
             if ours is not None and ours.is_seen:
                 seen += ours.mean * theirs > 0
                 reversed_ += ours.mean * theirs < 0
@@ -266,6 +266,11 @@ def order_lines(problem: Problem) -> list[str]:
             f"are reversed, and {len(pairs) - seen - reversed_} are not significant."
         )
     return lines
+
+
+def _as_in_paper(group: Group) -> dict[int, float]:
+    """Return the metric that the paper reports, by seed. Rows without gossip have only the table's own."""
+    return group.values_of((group.record.paper or {}).get("metric", "")) or group.values
 
 
 def paper_lines(problem: Problem) -> list[str]:
@@ -285,6 +290,8 @@ def paper_lines(problem: Problem) -> list[str]:
             continue
         known = f"{_in_the_paper(group)} {paper.get('unit') or ''}".strip()
         figure = "its figure is unknown" if paper_value(group) is None else known
+        if own := group.values_of(paper.get("metric", "")):
+            figure += f"; compare it with {paper['metric']}, which is {_mean([*own.values()])}"
         papers.setdefault(about, []).append(f"{problem.name(group)} corresponds to {place}: {figure}.")
     return [line for about, rows in papers.items() for line in (about, *rows)]
 
