@@ -18,8 +18,12 @@ from torch import Tensor
 from torch.futures import Future
 
 from lightning_slowmo.communication.direct import receive_and_send
-from lightning_slowmo.communication.process_groups import TIMEOUT, SyncError, new_subgroup
-from lightning_slowmo.communication.scheduling import _starting_threads_that_do_not_preempt
+from lightning_slowmo.communication.process_groups import (
+    TIMEOUT,
+    SyncError,
+    _starting_threads_that_do_not_preempt,
+    new_subgroup,
+)
 from lightning_slowmo.communication.transfer import side_stream
 
 TAGS = range(2**30, 2**31 - 1)

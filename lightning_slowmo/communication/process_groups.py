@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from typing import Any, Literal
 
@@ -119,3 +119,18 @@ def ranks_by_worker(machines: Sequence[float], per_worker: int | Literal["all"])
     if len({len(worker) for worker in workers}) > 1:
         raise ValueError(f"All machines must have as many processes, got {[len(worker) for worker in workers]}.")
     return workers
+
+
+@contextmanager
+def _starting_threads_that_do_not_preempt() -> Iterator[None]:
+    """Let the threads that start in this context wait for a busy core's time slice to end, where Linux allows it.
+
+    gloo's event loop spins while another thread holds a connection's lock. If a reply wakes it on the core of a sender
+    that still has the lock, it would spin for a whole time slice. The threads keep their share of the CPU.
+    """
+    with ExitStack() as stack:
+        with suppress(AttributeError, OSError):
+            if os.sched_getscheduler(0) == os.SCHED_OTHER:
+                os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))  # new threads inherit it
+                stack.callback(os.sched_setscheduler, 0, os.SCHED_OTHER, os.sched_param(0))
+        yield

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from threading import current_thread
@@ -19,6 +18,7 @@ from lightning_slowmo.communication.connections import TENSORS
 from lightning_slowmo.communication.control_plane import ControlPlane
 from lightning_slowmo.communication.process_groups import (
     TIMEOUT,
+    _starting_threads_that_do_not_preempt,
     new_subgroup,
 )
 from lightning_slowmo.communication.sockets import keep_connections_alive
@@ -38,21 +38,6 @@ T = TypeVar("T")
 LANES = 3
 """The number of background transfers that run at once. One keeps the link busy while another waits for a reply, and a
 third carries the buffers."""
-
-
-@contextmanager
-def _starting_threads_that_do_not_preempt() -> Iterator[None]:
-    """Let the threads that start in this context wait for a busy core's time slice to end, where Linux allows it.
-
-    gloo's event loop spins while another thread holds a connection's lock. If a reply wakes it on the core of a sender
-    that still has the lock, it would spin for a whole time slice. The threads keep their share of the CPU.
-    """
-    with ExitStack() as stack:
-        with suppress(AttributeError, OSError):
-            if os.sched_getscheduler(0) == os.SCHED_OTHER:
-                os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))  # new threads inherit it
-                stack.callback(os.sched_setscheduler, 0, os.SCHED_OTHER, os.sched_param(0))
-        yield
 
 
 class Scheduling(ControlPlane):

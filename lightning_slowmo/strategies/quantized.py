@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable
 from itertools import product
 from typing import Any, ClassVar, cast
 
@@ -38,13 +38,37 @@ PASSES_KEY = "quantized_passes"
 """The entry of Fabric's checkpoints with each model's number of backward passes. The Trainer has its global step."""
 
 
-def _with_bucket_size(options: Mapping[str, Any], model: Module) -> dict[str, Any]:
-    """Return DDP's options with the bucket size that suits the hook, unless the user has chosen one."""
-    chosen = options.get("bucket_cap_mb") or options.get("bucket_cap_mb_list")
-    return {**options} if chosen else {**options, "bucket_cap_mb": bucket_cap_mb(model)}
+class _HookedDDP:
+    """What the strategies of the Trainer and of Fabric share. Each has its own DDPStrategy as a further base."""
+
+    algorithm: Quantized
+    _ddp_kwargs: dict[str, Any]
+
+    def _configure_launcher(self: Any) -> None:
+        """Fork in a notebook."""
+        fork_in_notebooks(self)
+        super()._configure_launcher()  # type: ignore[misc]
+
+    def setup_environment(self: Any) -> None:
+        """Join the process group, with gloo on the interface that leads to the main node."""
+        name_interface(getattr(self.cluster_environment, "main_address", None))
+        super().setup_environment()  # type: ignore[misc]
+
+    def _wrap_and_hook(
+        self, wrap: Callable[[Module], DistributedDataParallel], model: Module, node: int
+    ) -> tuple[DistributedDataParallel, QuantizedHook]:
+        """Wrap a model in DDP, with the bucket size that suits the hook unless the user has chosen one."""
+        given = self._ddp_kwargs
+        if not (given.get("bucket_cap_mb") or given.get("bucket_cap_mb_list")):
+            self._ddp_kwargs = given | {"bucket_cap_mb": bucket_cap_mb(model)}
+        try:
+            ddp = wrap(model)
+        finally:
+            self._ddp_kwargs = given
+        return ddp, register_quantized_hook(ddp, self.algorithm.bits, self.algorithm.seed, node=node)
 
 
-class QuantizedMixin(typed_bases.DDPStrategy):
+class QuantizedMixin(_HookedDDP, typed_bases.DDPStrategy):
     """DDP with an all-reduce of 4 or 8 bits, which overlaps with the backward pass; see :class:`Quantized`.
 
     On several nodes, the processes of each node first reduce exactly among themselves. Everything but the all-reduce is
@@ -81,26 +105,14 @@ class QuantizedMixin(typed_bases.DDPStrategy):
 
     @override
     def _configure_launcher(self) -> None:
-        """Fork in a notebook, and return the report from spawned and forked processes."""
-        fork_in_notebooks(self)
+        """Return the report from spawned and forked processes."""
         super()._configure_launcher()
         return_report(self.launcher)
 
     @override
-    def setup_environment(self) -> None:
-        """Join the process group, with gloo on the interface that leads to the main node."""
-        name_interface(getattr(self.cluster_environment, "main_address", None))
-        super().setup_environment()
-
-    @override
     def _setup_model(self, model: Module) -> DistributedDataParallel:
         """Wrap the model in DDP, and register the hook, which Lightning would do only on a GPU."""
-        given, self._ddp_kwargs = self._ddp_kwargs, _with_bucket_size(self._ddp_kwargs, model)
-        try:
-            ddp = super()._setup_model(model)
-        finally:
-            self._ddp_kwargs = given
-        self._hook = register_quantized_hook(ddp, self.algorithm.bits, self.algorithm.seed, node=self.node_rank)
+        ddp, self._hook = self._wrap_and_hook(super()._setup_model, model, self.node_rank)
         self._report = self._logged = SyncReport(count=0)
         return ddp
 
@@ -161,7 +173,7 @@ class QuantizedStrategy(QuantizedMixin, strategies.DDPStrategy):  # noqa: D101
     package: ClassVar = lightning.pytorch
 
 
-class QuantizedFabricStrategy(lightning.fabric.strategies.DDPStrategy):
+class QuantizedFabricStrategy(_HookedDDP, lightning.fabric.strategies.DDPStrategy):
     """Fabric's DDP with an all-reduce of 4 or 8 bits, as :class:`QuantizedStrategy` is for the Trainer.
 
     ``fabric.save`` adds each model's number of backward passes to a state with an optimizer, so that a resume rounds as
@@ -183,28 +195,12 @@ class QuantizedFabricStrategy(lightning.fabric.strategies.DDPStrategy):
         self._resumed_passes: list[int] = []
 
     @override
-    def _configure_launcher(self) -> None:
-        """Fork in a notebook."""
-        fork_in_notebooks(self)
-        super()._configure_launcher()
-
-    @override
-    def setup_environment(self) -> None:
-        """Join the process group, with gloo on the interface that leads to the main node."""
-        name_interface(getattr(self.cluster_environment, "main_address", None))
-        super().setup_environment()
-
-    @override
     def setup_module(self, module: Module) -> DistributedDataParallel:
         """Wrap a model in DDP, and register the hook."""
-        given, self._ddp_kwargs = self._ddp_kwargs, _with_bucket_size(self._ddp_kwargs, module)
-        try:
-            ddp = super().setup_module(module)
-        finally:
-            self._ddp_kwargs = given
-        self.hooks.append(register_quantized_hook(ddp, self.algorithm.bits, self.algorithm.seed, node=self.node_rank))
+        ddp, hook = self._wrap_and_hook(super().setup_module, module, self.node_rank)
+        self.hooks.append(hook)
         if self._resumed_passes:  # the checkpoint was loaded first
-            self.hooks[-1].passes = self._resumed_passes.pop(0)
+            hook.passes = self._resumed_passes.pop(0)
         return ddp
 
     @override
