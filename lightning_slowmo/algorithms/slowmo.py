@@ -34,7 +34,6 @@ from lightning_slowmo.runtime.base import Algorithm, Runtime, learning_rates
 from lightning_slowmo.runtime.inner_state import InnerBuffers, check_buffers
 from lightning_slowmo.runtime.optimizer_probes import proportional
 from lightning_slowmo.runtime.outer_loop import OuterLoop
-from lightning_slowmo.runtime.over_base import OverBase
 from lightning_slowmo.runtime.schedules import (
     Ramp,
     Schedule,
@@ -118,10 +117,6 @@ class SlowMoLoop(OuterLoop):
         for count, means in enumerate(self.rate_means, 1):
             rates = _running_mean(rates, [*means, *rates[len(means) :]][: len(rates)], count)
         return rates
-
-
-class _SlowMoOverBase(SlowMoLoop, OverBase):
-    """SlowMo around another algorithm than plain local steps."""
 
 
 def _running_mean(means: Sequence[float], values: Sequence[float], count: int) -> list[float]:
@@ -226,8 +221,7 @@ class SlowMo(Algorithm):
             base = None
         else:
             base = OuterLoop(optimizer, workers, self.base.sync_every, average=average)
-        loop = _SlowMoOverBase if base else SlowMoLoop
-        return loop(
+        return SlowMoLoop(
             optimizer,
             workers,
             self.sync_every,

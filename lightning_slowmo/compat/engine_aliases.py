@@ -35,7 +35,6 @@ from lightning_slowmo.engine.state import broadcast_if_different, shared_tensors
 from lightning_slowmo.runtime import base as algorithm
 from lightning_slowmo.runtime import optimizer_probes
 from lightning_slowmo.runtime.outer_loop import OuterLoop
-from lightning_slowmo.runtime.over_base import OverBase
 
 Engine: Any = engine.Engine
 original_init = Engine.__init__
@@ -207,7 +206,7 @@ def outer_period(loop: Any) -> Any:
 attribute(OuterLoop, "every", outer_period, "outer_schedule")
 moved(OuterLoop, alone="skip_average", largest="bucket_numel", on_their_way="in_flight", turn="fragment_index")
 renamed_argument(OuterLoop, "__init__", "alone", "skip_average")
-for runtime in (algorithm.Runtime, OuterLoop, OverBase, PushSum):
+for runtime in (algorithm.Runtime, OuterLoop, PushSum):
     renamed_argument(runtime, "state_dict", "common", "replicated")
 moved(ElasticSampler, handed="consumed")
 method(ElasticSampler, "deal", lambda self, handed, names, own: self.reshard(handed, names, own), "reshard()")

@@ -121,8 +121,10 @@ RENAMED = {
     "runtime.averaging": "runtime.all_reduce.evaluation",
     "runtime.compressed_all_reduce": "runtime.all_reduce.compressed",
     "runtime.owned_ranges": "runtime.all_reduce.owned_ranges",
+    # Of 0.11:
+    "runtime.over_base": "runtime.outer_loop",
 }
-"""Modules of 0.5, 0.7 and 0.9 that programs, pickles or deprecation warnings refer to, and their current names."""
+"""Modules of 0.5 to 0.11 that programs, pickles or deprecation warnings refer to, and their current names."""
 
 MOVED = {
     "algorithms": "all_reduce base block_momentum compressed_gossip consensus_step des_loc diloco gossip local_sgd"
@@ -236,6 +238,7 @@ class InertHook:
 
 vars(local_sgd)["local_steps"] = lambda *_, **__: None  # the base of an outer loop in 0.2
 vars(outer)["RunningOuterLoop"] = RunningOuterLoop
+vars(outer)["OverBase"] = outer.OuterLoop  # 0.11
 vars(rendezvous)["listen_at"] = listen_at
 vars(import_module("lightning_slowmo.engine.state"))["BeforeLoading"] = InertHook  # 0.5
 vars(overwrites)["LoadHook"] = InertHook  # 0.6

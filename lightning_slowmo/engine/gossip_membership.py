@@ -31,7 +31,7 @@ from lightning_slowmo.engine.membership import Agreement, Trigger
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.runtime.gossip_base import GossipRuntime
-from lightning_slowmo.runtime.over_base import OverBase
+from lightning_slowmo.runtime.outer_loop import OuterLoop
 
 KINDS = "parameters", "buffers"
 """What can change on a worker."""
@@ -42,7 +42,7 @@ UNCHANGED, CHANGED, OVERDUE = 0, 1, 2
 
 def gossip_in(runtime: Runtime | None) -> GossipRuntime | None:
     """Return a runtime if it gossips, or the gossip under its slow updates."""
-    inner = runtime.base if isinstance(runtime, OverBase) else runtime
+    inner = runtime.base if isinstance(runtime, OuterLoop) else runtime
     return inner if isinstance(inner, GossipRuntime) else None
 
 

@@ -13,8 +13,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import cache, partial
-from typing import Any, ClassVar
+from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -35,6 +35,7 @@ from lightning_slowmo.communication.transfer import Transfer
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.runtime import anchors
 from lightning_slowmo.runtime import fragments as fragment_schedule
+from lightning_slowmo.runtime._enclosing import EnclosingRuntime
 from lightning_slowmo.runtime.all_reduce.base import EXACT, Average, FragmentMean, as_fragment_mean
 from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean
 from lightning_slowmo.runtime.all_reduce.evaluation import load_eval_average
@@ -50,7 +51,7 @@ OuterOptimizer = Callable[[Iterable[Any]], Optimizer]
 """Creates an optimizer from parameter groups, as ``functools.partial(torch.optim.Adam, lr=1e-3)`` does."""
 
 
-class OuterLoop(Runtime):
+class OuterLoop(EnclosingRuntime):
     """Local steps, followed by an average and a step of an outer optimizer.
 
     Args:
@@ -59,8 +60,7 @@ class OuterLoop(Runtime):
         sync_every: the number of inner steps between two outer steps (tau or H in the papers), or a schedule.
         outer: creates the outer optimizer. With None the average becomes the global parameters, which is Local SGD.
         average: a compressed all-reduce, as an object or as a function of each bucket; None averages exactly.
-        base: the runtime of the steps between two syncs, such as gossip. The loop then becomes an
-            :class:`~lightning_slowmo.runtime.over_base.OverBase`.
+        base: the runtime of the steps between two syncs, such as gossip, which then also does the averaging.
         inner_buffers: what happens to the inner optimizer's state at a sync.
         overlap: the number of steps of the next period during which the all-reduce is in flight.
         fragments: the number of parts into which the parameters are split. One part is averaged every
@@ -82,7 +82,6 @@ class OuterLoop(Runtime):
     offloadable_keys = (*replicated_keys, *ERRORS)
     counters = (*Runtime.counters, "fragment_index", "fragments", "bucket_numel")
 
-    _over_base: ClassVar[type[OuterLoop]]  # OverBase, which registers itself because it extends this class
     _residual_keys: tuple[str, ...] = ERRORS  # the state that belongs to earlier pseudo-gradients
     _skips_outer_optimizer = False  # whether the average of the current sync simply becomes the global parameters
 
@@ -124,14 +123,6 @@ class OuterLoop(Runtime):
             self._kernels = kernels_for_messages(optimizer, average.compressor)
         if skip_average:
             self.replicated_keys, self.needs_fixed_workers = (), True
-        if base is not None and not isinstance(self, self._over_base):
-            self.__class__ = self._class_over_base()
-
-    @classmethod
-    @cache
-    def _class_over_base(cls) -> Any:
-        """Return a class in which OverBase comes between a custom loop's overrides and this class."""
-        return cls._over_base if cls is OuterLoop else type(cls.__name__, (cls, cls._over_base), {})
 
     @property
     def parameters_identical(self) -> bool:  # type: ignore[override]
@@ -170,6 +161,7 @@ class OuterLoop(Runtime):
         self.shards.assign(self.trained_parameters())
         for p in self.trained_parameters():
             self._restart_parameter(p, overwritten=False)
+        super().start()
 
     # One sync: lines 6 and 2, then lines 7 and 8 ----------------------------------------------------------------------
 
@@ -190,6 +182,10 @@ class OuterLoop(Runtime):
         with preserving(self.overwritten.intersection(sync.slices)):
             self._apply(sync)
             self.shards.broadcast(sync.slices)
+        if self.base and (self.skip_average or self.base.parameters_identical):
+            self.base.after_local_outer_step()
+        elif self.base:
+            self.base.restart()
 
     def _apply(self, sync: PendingSync) -> None:
         """Apply a sync's outer step to this process's rows, on top of the progress made during its overlap."""
@@ -209,8 +205,21 @@ class OuterLoop(Runtime):
     # The average ------------------------------------------------------------------------------------------------------
 
     def sync(self) -> None:
-        """Collective: average the current fragment."""
-        self._sync(fragment_schedule.count_at(self.outer_schedule, self) if self.has_fragments else 1)
+        """Collective: average the current fragment, or run the base's sync if only that is due."""
+        if self.base and self._is_turn_of_base:
+            self.base.sync()
+        else:
+            self._sync(fragment_schedule.count_at(self.outer_schedule, self) if self.has_fragments else 1)
+
+    def _send_early(self) -> None:
+        """Let the base send early, unless a slow update is due or is likely to replace its next round.
+
+        All workers must decide alike, so this counts the base's rounds: a worker at a barrier takes no steps.
+        """
+        if self.base is None or self.outer_step_due:
+            return
+        if self.skip_average or (self.base.syncs + 1) % self.outer_schedule.shortest:
+            self.base._send_early()
 
     def sync_all(self) -> None:
         """Collective: average all fragments without compression, and start the next period."""
@@ -219,6 +228,12 @@ class OuterLoop(Runtime):
     def _average(self, slices: Slices, restarted: Slices, uncompressed: bool) -> PendingSync:
         """Collective: launch the all-reduce of some rows, and average the restarted parameters exactly."""
         sync = PendingSync(slices, (), self.steps, self.steps, tuple(restarted))
+        if self.base and not uncompressed:
+            if not self.skip_average:
+                self.base.average_as_base()
+            elif self.base.due():
+                self.base.sync()
+            return sync
         if self.skip_average:
             return sync
         average(self.workers, [[*restarted]])
@@ -264,7 +279,7 @@ class OuterLoop(Runtime):
         """Return the parameters that a sync has averaged after the last step."""
         if self.pending_syncs and not self.steps_since_sync and not self.skip_average:
             return [*self.pending_syncs[-1].slices, *self.pending_syncs[-1].restarted]
-        return []
+        return self.base.averaged_parameters() if self.base else []
 
     @property
     def _has_anchors(self) -> bool:
@@ -285,7 +300,8 @@ class OuterLoop(Runtime):
     # The outer step ---------------------------------------------------------------------------------------------------
 
     def apply_outer_step(self) -> None:
-        """Apply the outer steps that are due (lines 7 and 8)."""
+        """Apply the outer steps that are due (lines 7 and 8), the base's first."""
+        super().apply_outer_step()
         while self.result_due:
             self._apply_oldest()
 
@@ -350,7 +366,10 @@ class OuterLoop(Runtime):
 
     def load_eval_average(self) -> None:
         """See :class:`Runtime`."""
-        load_eval_average(self)
+        if self.base and not self.parameters_identical:
+            self.base.load_eval_average()
+        else:
+            load_eval_average(self)
 
     def finish(self) -> None:
         """End training: discard the results of the all-reduces in flight, and gather a sharded state."""
@@ -358,6 +377,7 @@ class OuterLoop(Runtime):
             self._discard_pending_syncs()
         self.gather_shards()
         self._release()
+        super().finish()
 
     def _release(self) -> None:
         self._all_reduce.release()
@@ -391,6 +411,8 @@ class OuterLoop(Runtime):
             if "anchor" in entries and self.shards.owns(p):
                 entries["anchor"].copy_(local_tensor(p))
         self.steps_since_sync = 0
+        if self.base:
+            self.base.restart()
 
     def state_dict(self, names: Mapping[Tensor, str], replicated: bool) -> dict[str, Any]:
         """Return the state for a checkpoint, including the results of in-flight averages."""

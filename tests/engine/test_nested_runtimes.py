@@ -5,6 +5,7 @@ import torch
 from torch import nn
 
 from lightning_slowmo import Engine, Gossip, Lean, PostLocal, SketchedSGD, SlowMo, SQuARM, Threshold, TopK, Workers
+from lightning_slowmo.runtime.outer_loop import OuterLoop
 from tests.engine.combinations import normal
 from tests.on_workers import taking_turns
 
@@ -84,3 +85,21 @@ def test_a_deprecated_name_is_an_error_in_the_tests(monkeypatch):
     monkeypatch.setattr("lightning_slowmo.compat.deprecated._warned", set())
     with pytest.raises(DeprecationWarning, match="look_seconds is deprecated"):
         Workers().look_seconds  # noqa: B018
+
+
+@taking_turns(2)
+def test_a_custom_loop_over_a_base_keeps_its_class_and_runs_both_syncs(workers):
+    class Custom(OuterLoop):
+        def __init__(self, optimizer, workers):
+            super().__init__(optimizer, workers, 4, base=Gossip().bind(optimizer, workers))
+
+    class Configuration(SlowMo):
+        def bind(self, optimizer, workers):
+            return Custom(optimizer, workers)
+
+    optimizer = torch.optim.SGD(model := new_model(), 0.1)
+    engine = Engine(Configuration(), [optimizer], workers, model)
+    for step in range(9):
+        take_step(engine, optimizer, step)
+    (loop,) = engine.runtimes
+    assert (type(loop), loop.syncs, loop.base.syncs) == (Custom, 2, 9)
