@@ -297,6 +297,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if given.shards > 1:
         rows = {row: found for row, found in rows.items() if row not in (*NEED_WHOLE_TENSORS, "quantized")}
     name, text = advise(rows)
+    all_reduce_steps = plan(**of_process | {"step": 0.0})["allreduce"]["step"] / given.step
     strategy = f'"{name}"'
     if given.shards > 1 and name == "ddp":
         text, strategy = text.replace("DDP", "FSDP2's hybrid sharding"), "ModelParallelStrategy()"
@@ -319,7 +320,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if given.json:
         advice = {"recommended": name, "strategy": strategy, "recommendation": text, "computation": source}
         measured = {"background": given.background} if given.background else {}
-        print(json.dumps({"inputs": inputs, **measured, "predicted": rows, **advice}, indent=2))
+        estimates = {"all_reduce_steps": all_reduce_steps, "predicted": rows}
+        print(json.dumps({"inputs": inputs, **measured, **estimates, **advice}, indent=2))
         return
     times = f"{'ms/step':>10}{'at start':>10}{'speed-up':>10}"
     print(f"{'':14}{times}{'MB sent/step':>16}{'state, GB':>10}{'peak, GB':>10}")
@@ -330,6 +332,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             print(row)
         print(f"{row if len(row) < 14 else '':14}{numbers}{more / 1e9:10.3g}{rows[row]['peak'] / 1e9:10.3g}")
     print(f"\nThe times include the syncs' computation, {source}.")
+    print(f"A float32 all-reduce takes {all_reduce_steps:,.{1 if all_reduce_steps >= 1 else 2}f} steps on this link.")
     print(f"\n{text}\n\n    Trainer(strategy={strategy})")
     if rows[name]["kept"] > LARGE:
         needs = rows[name]["kept"] / 1e9

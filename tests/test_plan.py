@@ -269,6 +269,27 @@ def test_the_most_accurate_strategy_within_a_tenth_of_the_fastest_is_recommended
     assert advise(rows | {"squarm_sgd": {"step": 0.5}})[0] == name
 
 
+@pytest.mark.parametrize(("params", "step", "workers"), [(25.6e6, 0.17, 4), (124e6, 0.8, 2), (1e9, 6.0, 16)])
+@pytest.mark.parametrize(("steps", "name"), [(0.3, "ddp"), (0.9, "quantized"), (4, "quantized"), (6, "lean")])
+def test_the_advice_follows_the_readmes_limits_on_the_steps_of_an_all_reduce(
+    params, step, workers, steps, name, capsys
+):
+    bits = 32 * params * 2 * (workers - 1) / workers
+    link = f"--bandwidth {bits / (steps * step) / 1e6:.0f}mbit --latency 0"
+    command = f"--params {params} --step-ms {1e3 * step} --workers {workers} {link}".split()
+    main([*command, "--json"])
+    printed = json.loads(capsys.readouterr().out)
+    assert (printed["all_reduce_steps"], printed["recommended"]) == (pytest.approx(steps, rel=0.01), name)
+    main(command)
+    assert f"A float32 all-reduce takes {steps}" in capsys.readouterr().out
+
+
+def test_quantized_is_not_recommended_where_its_computation_takes_over_a_tenth_of_a_step(capsys):
+    main(["--params", "1e9", "--step-ms", "2000", "--workers", "16", "--bandwidth", "15gbit", "--json"])
+    printed = json.loads(capsys.readouterr().out)
+    assert (round(printed["all_reduce_steps"]), printed["recommended"]) == (2, "lean")
+
+
 def test_numbers_may_have_decimal_commas_and_thousands_separators(capsys):
     main(["--params", "350.000", "--step-ms", "17,5", "--workers", "4", "--bandwidth", "2,5 Gbit/s", "--json"])
     inputs = json.loads(capsys.readouterr().out)["inputs"]
