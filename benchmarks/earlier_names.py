@@ -3,11 +3,11 @@
 from recipes.compat.aliases import MovedModules
 
 _PACKAGES = {
-    "accuracy": "hooks problems rows runs sensitivity shard_accuracy side_by_side stacked table",
+    "accuracy": "problems rows runs sensitivity shard_accuracy side_by_side stacked table",
     "compute": "launches sync_cost",
     "elastic": "elastic_sync goodput goodput_contenders",
     "hosts": "contenders delaying_switch images network preload processes torchft_peer",
-    "links": "distant_nodes node_bytes owner_balance sharded_links sizes slow_links",
+    "links": "distant_nodes node_bytes owner_balance sharded_links sizes",
 }
 
 MovedModules("benchmarks", _PACKAGES).install()

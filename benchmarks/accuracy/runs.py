@@ -54,14 +54,14 @@ class Runs:
     def run(self, name: str, rate: float, seed: int, held_out: bool = False) -> Record:
         """Return the record of a run; train it unless a result with the same settings is cached."""
         row, training, measure = self.table.rows[name], self.table.training, self.problem.measure
-        algorithm = row.make(rate)
+        algorithm = row.algorithm
         settings = {
             "optimizer": row.inner,
             "optimizer.lr": rate,
             "strategy.algorithm": repr(algorithm),
             "trainer.workers": training.workers,
-            "trainer.max_steps": training.steps // row.accumulate,
-            "data.batch": training.batch * row.accumulate,
+            "trainer.max_steps": training.steps,
+            "data.batch": training.batch,
         }
         kind = "search" if held_out else "runs"
         folder = self.out / kind / self.task / f"{name.replace('/', '_')} at {rate:g}, seed {seed}"
@@ -76,7 +76,7 @@ class Runs:
             training = replace(training, workers=1, batch=training.workers * training.batch)
         start = time.process_time()
         inner = inner_of(row.inner, self.problem)
-        outcome = train(self.problem, training, algorithm, inner, rate, seed, held_out, row.accumulate)
+        outcome = train(self.problem, training, algorithm, inner, rate, seed, held_out)
         seconds = time.process_time() - start
         steps, examples = settings["trainer.max_steps"], len(self.problem.data(held_out)[0][0])
         parameters, n = sum(value.numel() for value in self.problem.initial(seed)), self.table.training.workers
@@ -115,8 +115,7 @@ class Runs:
 
     def base_rate(self, name: str) -> float:
         """Return the learning rate at the centre of a row's search."""
-        row = self.table.rows[name]
-        return self.table.rates[row.inner] * row.accumulate**0.5
+        return self.table.rates[self.table.rows[name].inner]
 
     def search(self, name: str) -> dict[float, float]:
         """Return scores by learning rate. Start with three rates, and extend the grid while the best is at its edge."""

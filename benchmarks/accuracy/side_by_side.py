@@ -6,9 +6,7 @@
 
 Workers are simulated on one core (:mod:`benchmarks.accuracy.stacked`). The learning rate is tuned on held-out training
 data: the grid starts at 0.5, 1 and 2 times the task's base rate, and is extended while the best rate is at its edge.
-Each row is then trained and tested with every seed of ``--seeds``. In the tasks of ``ten``, all rows but Muon use
-``ddp``'s rate. In the other tasks each row is tuned separately, and presets for long runs (sync intervals of 30 to 500
-steps) sync every 12 or 48 steps, so that their communication volumes are comparable.
+Each row is then trained and tested with every seed of ``--seeds``. All rows but Muon use ``ddp``'s rate.
 
 Each run writes a ``result.json``: a repeated command skips finished runs, and ``recipes.report`` plots them.
 """
@@ -28,7 +26,6 @@ from pathlib import Path
 import torch
 
 import lightning_slowmo
-from benchmarks.accuracy import hooks
 from benchmarks.accuracy.rows import TABLES, TEN, Row
 from benchmarks.accuracy.runs import Runs
 from benchmarks.accuracy.table import Line, stamped_markdown
@@ -40,7 +37,7 @@ from recipes.storage.sources import GET_CIFAR10_JPEG, GET_MULTI30K
 
 def algorithm_of(expression: str) -> Algorithm:
     """Evaluate a Python expression for an algorithm, with the names of ``lightning_slowmo`` in scope."""
-    known = {**vars(compression), **vars(hooks), **vars(lightning_slowmo), "replace": replace}
+    known = {**vars(compression), **vars(lightning_slowmo), "replace": replace}
     try:
         algorithm = eval(expression, known)  # comes from the user's own command line
     except Exception as error:
@@ -64,7 +61,7 @@ def argument_parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    add("--task", nargs="+", choices=["ten", *TABLES], default=["images"], metavar="TASK", help=f"{', '.join(TABLES)}")
+    add("--task", nargs="+", choices=["ten", *TABLES], default=["images_sgd"], metavar="TASK", help=", ".join(TABLES))
     kinds = (
         "data paths. images=: CIFAR-10 as torchvision's files, a folder or a tar; text=: a text file (one caption per "
         "line for the caption tasks); pairs=: a folder with train.en.gz and train.de.gz. A bare path serves all kinds"
@@ -80,12 +77,13 @@ def argument_parser() -> argparse.ArgumentParser:
         help="an additional row, such as 'mine=SlowMo(24)'",
     )
     add("--seeds", default="1,2,3", help="comma-separated seeds of the final runs; if empty, only tune")
-    add("--tuning", help="seeds of the learning-rate search (default: 101; two or five seeds for the tasks of ten)")
+    add("--tuning", help="seeds of the learning-rate search (default: two or five, from 101)")
     add("--no-search", action="store_true", help="use each task's base learning rate instead of searching")
+    add("--held-out", action="store_true", help="score the final runs on held-out training data, to choose settings")
     add("--rate-factor", type=float, default=1.0, help="factor on the learning rate of the final runs")
     add("--workers", type=int, help="number of workers, each with the task's batch size")
     add("--out", type=Path, default=Path("outputs/side_by_side"), help="output folder")
-    add("--steps", type=int, help="optimizer steps per run (default: 240; 120 to 800 for the tasks of ten)")
+    add("--steps", type=int, help="optimizer steps per run (default: 120 to 800 for the tasks of ten)")
     add("--jobs", type=int, default=1, help="number of parallel processes")
     return parser
 
@@ -119,7 +117,7 @@ def chosen(arguments: tuple[str, ...]) -> dict[str, Runs]:
     for task in a.task:
         table = TABLES[task]
         inner = table.rows["ddp"].inner
-        more = {name: Row(lambda _, algorithm=algorithm: algorithm, inner) for name, algorithm in a.row}
+        more = {name: Row(algorithm, inner) for name, algorithm in a.row}
         training = replace(table.training, steps=a.steps or table.training.steps)
         tuning = tuple(map(int, a.tuning.split(","))) if a.tuning else table.tuning
         tuning = () if a.no_search else tuning
@@ -138,8 +136,8 @@ def search(arguments: tuple[str, ...], task: str, name: str) -> None:
 def final(arguments: tuple[str, ...], task: str, name: str, seed: int) -> Record:
     """Train one row and seed at the tuned learning rate; may run in a pool process."""
     torch.set_num_threads(1)
-    runs = chosen(arguments)[task]
-    return runs.run(name, parse(arguments).rate_factor * runs.rate(name), seed)
+    runs, given = chosen(arguments)[task], parse(arguments)
+    return runs.run(name, given.rate_factor * runs.rate(name), seed, given.held_out)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -73,7 +73,6 @@ def train(
     rate: float,
     seed: int,
     held_out: bool,
-    accumulate: int = 1,
 ) -> Outcome:
     """Train, and evaluate the final averaged model.
 
@@ -85,7 +84,6 @@ def train(
         rate: peak learning rate of the first optimizer; the others' rates are proportional to it.
         seed: seed of the initial weights and the sample order.
         held_out: whether to evaluate on held-out training data instead of the test data.
-        accumulate: gradient accumulation factor, which also divides the number of steps.
 
     Returns:
         The metric (NaN if the run diverged) and the MB sent per worker.
@@ -103,8 +101,8 @@ def train(
     modules = [embedding_layers(model, getattr(problem, "tables", ())) for model in models]
     workers = Workers.simulated(training.workers)
     engines = together(workers, lambda own: Engine(algorithm, optimizers[own.rank], own, modules[own.rank]))
-    steps, warmup = training.steps // accumulate, training.warmup // accumulate
-    of_shard = training.workers * training.batch * accumulate // len(shards)
+    steps, warmup = training.steps, training.warmup
+    of_shard = training.workers * training.batch // len(shards)
     for engine in engines:
         engine._set_steps_left(steps)  # as a Trainer does; APMSqueeze's warm-up depends on it
 

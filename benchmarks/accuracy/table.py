@@ -58,7 +58,9 @@ def markdown(tasks: Mapping[str, Sequence[Line]]) -> str:
             lines.append(f"| {' | '.join(cells)} | {len(values)} |")
             title = ""
     found = [f"* {name} is worse than ddp in {len(where)}: {', '.join(where)}" for name, where in worse.items()]
-    return "\n".join([*lines, "", *(found or ["No row is significantly worse than ddp (95 % interval)."])])
+    has_intervals = any(len(row.records) > 1 for rows in tasks.values() for row in rows)
+    verdict = "No row is significantly worse than ddp (95 % interval)." if has_intervals else "There is one seed."
+    return "\n".join([*lines, "", *(found or [verdict])])
 
 
 def stamped_markdown(tasks: Mapping[str, Sequence[Line]]) -> str:

@@ -92,6 +92,10 @@ def _ms_and_speed_up(claim: Claim, rate: float, timings: Sequence[Timing]) -> tu
     return (1e3 * median_seconds(own), median_seconds(baseline) / median_seconds(own)) if own and baseline else None
 
 
+def _timed(claims: Sequence[Claim], timings: Sequence[Timing]) -> list[Claim]:
+    return [claim for claim in claims if any(_ms_and_speed_up(claim, rate, timings) for rate in RATES)]
+
+
 def _mnist_steps(claim: Claim) -> str:
     """Return the steps that a strategy needs to reach its MNIST table's target, and those of the table's baseline."""
     if not claim.mnist:
@@ -107,7 +111,7 @@ def markdown(timings: Sequence[Timing]) -> str:
     """Return the table: the speed-up on each link, with the step time in parentheses."""
     lines = [["speed-up over ddp (ms per step)", "hosts", *map(link_name, RATES), "in the paper", "steps on MNIST"]]
     references = [Claim(row, hosts) for hosts in rows_by_hosts() for row in (ALONE, "ddp")]
-    for claim in (*references, *CLAIMS):
+    for claim in _timed((*references, *CLAIMS), timings):
         figures = (_ms_and_speed_up(claim, rate, timings) for rate in RATES)
         cells = [f"{each[1]:.2f} ({each[0]:,.0f})" if each else "" for each in figures]
         lines.append([claim.label, str(claim.hosts), *cells, claim.stated, _mnist_steps(claim)])
@@ -117,20 +121,21 @@ def markdown(timings: Sequence[Timing]) -> str:
 @rc_context(STYLE)
 def draw(timings: Sequence[Timing], path: Path) -> None:
     """Plot each strategy's speed-up on each link, over the paper's."""
-    figure = Figure(figsize=(8.5, 1.3 + 0.3 * len(CLAIMS)), layout="constrained")
+    claims = _timed(CLAIMS, timings)
+    figure = Figure(figsize=(8.5, 1.3 + 0.3 * len(claims)), layout="constrained")
     axes = figure.subplots()
-    stated = {index: claim.paper for index, claim in enumerate(CLAIMS) if claim.paper}
+    stated = {index: claim.paper for index, claim in enumerate(claims) if claim.paper}
     margin = 1.04  # so that a single value is a visible bar
     lowest, highest = [low / margin for low, _ in stated.values()], [high * margin for _, high in stated.values()]
     axes.hlines([*stated], lowest, highest, color="#CCCCCC", linewidth=14, capstyle="butt", label="in the paper")
     for rate, marker, colour in zip(RATES, "os^", ("#56B4E9", "#0072B2", "#D55E00"), strict=True):
-        figures = {index: _ms_and_speed_up(claim, rate, timings) for index, claim in enumerate(CLAIMS)}
+        figures = {index: _ms_and_speed_up(claim, rate, timings) for index, claim in enumerate(claims)}
         found = {index: each[1] for index, each in figures.items() if each}
         axes.plot([*found.values()], [*found], marker, color=colour, label=link_name(rate))
     axes.axvline(1, color="black", linewidth=0.8)
     axes.set_xscale("log")
     axes.xaxis.set_major_formatter("{x:g}")
-    axes.set_yticks(range(len(CLAIMS)), [literal(f"{claim.label} ({claim.hosts} hosts)") for claim in CLAIMS])
+    axes.set_yticks(range(len(claims)), [literal(f"{claim.label} ({claim.hosts} hosts)") for claim in claims])
     axes.invert_yaxis()
     axes.set_xlabel("speed-up per step, over ddp unless another baseline is named")
     figure.legend(loc="outside upper center", ncols=4, frameon=False)

@@ -20,8 +20,8 @@ from benchmarks.stamp import stamp
 from benchmarks.stragglers import measure, report
 from lightning_slowmo import __version__
 
-TIMED = "ddp", "slowmo", "lean", "sgp", "osgp", "Gossip(overlap=4)", "squarm_sgd"
-COUNTED = "ddp", "slowmo", "lean", "sgp", "choco_sgd", "squarm_sgd"
+TIMED = "ddp", "slowmo", "lean", "sgp", "osgp", "Gossip(overlap=4)", report.SPARSE_SQUARM
+COUNTED = "ddp", "slowmo", "lean", "sgp", report.SPARSE_CHOCO, report.SPARSE_SQUARM
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

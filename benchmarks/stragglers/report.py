@@ -23,12 +23,17 @@ SIZES = 4, 8, 16, 32, 64, 128, 256
 
 COMPUTED_STEPS, COMPUTED_SEEDS = 1200, 3
 
+SPARSE_SQUARM, SPARSE_CHOCO = "SQuARM(trigger=Threshold(2.5, 1.5, 100))", "SQuARM(sync_every=1)"
+"""SQuARM-SGD and CHOCO-SGD with the signs of the top 1 %."""
+
+LABELS = {SPARSE_SQUARM: "SQuARM, top 1 %", SPARSE_CHOCO: "CHOCO, top 1 %"}
+
 GOSSIP_COLOURS = {
     "sgp": "#56B4E9",
     "osgp": "#0072B2",
     "Gossip(overlap=4)": "black",
-    "squarm_sgd": "#CC79A7",
-    "choco_sgd": "#E69F00",
+    SPARSE_SQUARM: "#CC79A7",
+    SPARSE_CHOCO: "#E69F00",
 }
 
 Curves = dict[str, dict[int, float]]
@@ -98,7 +103,9 @@ def draw(results: Mapping[str, Any], times: Curves, volumes: Curves, path: Path)
 def _draw_curves(axes: Axes, points: Curves, lines: Curves) -> None:
     for name, curve in lines.items():
         colour = (COLOURS | GOSSIP_COLOURS).get(name)
-        (line,) = axes.plot([*curve], [*curve.values()], "--", color=colour, label=name, linewidth=1.2)
+        (line,) = axes.plot(
+            [*curve], [*curve.values()], "--", color=colour, label=LABELS.get(name, name), linewidth=1.2
+        )
         axes.scatter([*points[name]], [*points[name].values()], color=line.get_color(), zorder=3)
     axes.set_xscale("log", base=2)
     axes.set_xticks(SIZES, map(str, SIZES))

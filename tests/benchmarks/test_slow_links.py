@@ -19,7 +19,6 @@ from benchmarks.hosts.contenders import LATE, rows
 from benchmarks.hosts.network import MTU, Link, Network, Unavailable, build_commands, check, interface_bytes, stale
 from benchmarks.hosts.usage import Mark, per_step
 from benchmarks.links import node_bytes
-from benchmarks.links.slow_links import Outcome, curve, table
 from benchmarks.trade_off.tasks import ImageTask
 from lightning_slowmo import PRESETS
 from tests.harness import WorkerFailed, run_trainers
@@ -60,28 +59,19 @@ def test_missing_tools_rights_and_kernel_modules_are_named(monkeypatch):
 
 
 def test_whole_periods_after_the_warm_up_are_measured_and_workers_averaged():
-    quick = Outcome([Mark(0.1 * step, 10 * step) for step in range(1, 17)], [(4, 0.4, 30, 100), (8, 0.8, 60, 100)])
-    slow = Outcome([Mark(0.3 * step, 30 * step) for step in range(1, 17)], [(4, 1.2, 50, 100), (8, 2.4, 80, 100)])
-    assert per_step([quick.marks, slow.marks], 1) == pytest.approx((0.2, 20, 0, 0))
-    quick.marks[:4] = [Mark(0.0, 0)] * 3 + [quick.marks[3]]  # of the warm-up
-    quick.marks[11:] = [mark._replace(seconds=mark.seconds + 4) for mark in quick.marks[11:]]  # in one of three periods
-    assert per_step([quick.marks, slow.marks], 4) == pytest.approx((0.2, 20, 0, 0))
-    assert curve([quick, slow]) == [(4, pytest.approx(0.8), 40.0), (8, pytest.approx(1.6), 70.0)]
-
-
-def test_ratios_are_taken_within_a_run():
-    alone, own = Mark(0.1, 0, 0.06, 0.02), Mark(0.2, 1.25e6, 0.09, 0.04)
-    timings = {"compute": [alone, alone._replace(seconds=0.2), alone], "slowmo": [own, own._replace(seconds=0.3), own]}
-    lines = table(timings, {"slowmo": [(10, 2.0, 30.0), (20, 4.0, 55.5)]}, 1e8).splitlines()
-    assert lines[-1] == "| `slowmo` | 200 | 2.00 | 2.00 | 1.000 | 30 | 20 | 50 | 1.25 | 20 | 55.5 |"
-    assert len({line.count("|") for line in lines}) == 1
+    quick = [Mark(0.1 * step, 10 * step) for step in range(1, 17)]
+    slow = [Mark(0.3 * step, 30 * step) for step in range(1, 17)]
+    assert per_step([quick, slow], 1) == pytest.approx((0.2, 20, 0, 0))
+    quick[:4] = [Mark(0.0, 0)] * 3 + [quick[3]]  # of the warm-up
+    quick[11:] = [mark._replace(seconds=mark.seconds + 4) for mark in quick[11:]]  # in one of three periods
+    assert per_step([quick, slow], 4) == pytest.approx((0.2, 20, 0, 0))
 
 
 def test_every_preset_is_a_row_under_the_common_period():
     made = rows(36, warmup=3)
     assert set(PRESETS) < set(made)
     assert {made[name].period for name in ("slowmo", "diloco", "slowmo_sgp", "compute", "slowmo_overlap")} == {36}
-    assert (made["squarm_sgd"].period, made["sgp"].period, made["osgp"].period) == (5, 1, LATE)
+    assert (made["squarm_sgd"].period, made["sgp"].period, made["osgp"].period) == (2, 1, LATE)
     assert (made["lean_at_first"].period, made["lean"].period) == (6, 24)
     assert made["slowmo"].strategy().algorithm.base.sync_every == 36
     assert made["apmsqueeze"].strategy().algorithm.warmup_steps == 3
@@ -147,25 +137,12 @@ def test_a_round_trip_time_delays_messages_and_leaves_them_intact(rights, tmp_pa
         assert run_trainers(2, ping, [made.name(0), made.name(1)], tmp_path / "listening", limit=30)[1] > 0.1
 
 
-SMALL = ["--hosts", "2", "--runs", "1", "--budget", "1", "--sync-every", "4", "--batch", "2", "--test-images", "40"]
-SMALL_RUN = [sys.executable, "-m", "benchmarks.links.slow_links", *SMALL, "--rate", "1gbit"]
-
-
 @pytest.mark.faults
 @pytest.mark.processes
-def test_two_hosts_send_the_predicted_bytes_and_sigterm_removes_the_network(rights, tmp_path):
-    command = [*SMALL_RUN, "--out", str(tmp_path / "out"), "--strategies", "ddp", "slowmo", "--seconds"]
-    done = subprocess.run([*command, "2"], capture_output=True, text=True, timeout=500)
-    assert done.returncode == 0, done.stderr[-3000:]
-    found = json.loads((tmp_path / "out.json").read_text())
-    whole = 4 * 2_208_266  # 2 (n - 1) / n of it for two workers
-    sent = {name: runs[0][1] for name, runs in found["timings"].items()}
-    assert sent["compute"] < 1e3
-    assert sent["ddp"] == pytest.approx(whole, rel=0.02)
-    assert sent["slowmo"] == pytest.approx(whole / 4, rel=0.02)
-    assert all(len(points) == 10 and 0 <= points[-1][2] <= 100 for points in found["accuracy"].values())
-    assert (tmp_path / "out.png").stat().st_size > 10_000
-    process = subprocess.Popen([*command, "1000"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+def test_sigterm_removes_the_network_of_a_running_benchmark(rights, tmp_path):
+    options = "--models tiny_gpt --rate 1gbit --strategies ddp --steps 100000"
+    command = [sys.executable, "-m", "benchmarks.step_time", *options.split(), "--out", str(tmp_path / "out")]
+    process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     try:
         deadline = time.monotonic() + 200
         while len(alive(process.pid)) < 3:
@@ -241,12 +218,13 @@ def test_resnet_18_trains_on_two_hosts_that_all_reduce_its_gradients(rights, tmp
 @pytest.mark.faults
 @pytest.mark.processes
 def test_the_timed_steps_with_real_compute_cross_the_limited_link(rights, tmp_path):
-    options = "--models tiny_gpt --rate 20mbit --strategies ddp lean_at_first --steps 6 --rounds 1"
+    options = "--models tiny_gpt --rate 20mbit --strategies ddp slowmo lean_at_first --steps 6 --rounds 1"
     command = [sys.executable, "-m", "benchmarks.step_time", *options.split(), "--out", str(tmp_path / "out")]
     done = subprocess.run(command, capture_output=True, text=True, timeout=900)
     assert done.returncode == 0, done.stderr[-3000:]
-    alone, ddp, lean = json.loads((tmp_path / "out.json").read_text())
+    alone, ddp, slowmo, lean = json.loads((tmp_path / "out.json").read_text())
     assert ddp["bytes_sent"] == pytest.approx(4 * 114_432, rel=0.15)  # the gradients, and headers
+    assert slowmo["bytes_sent"] == pytest.approx(ddp["bytes_sent"] / 12, rel=0.05)
     assert alone["bytes_sent"] < lean["bytes_sent"] < ddp["bytes_sent"] / 10
     assert ddp["seconds"] > 0.9 * 8 * ddp["bytes_sent"] / 20e6
 
