@@ -1,0 +1,81 @@
+"""Lists every module, name, argument, member, preset and flag that a program can rely on.
+
+Each stays for good, so a new one must be added to the list on purpose::
+
+    python -m tests.compat.public_names > tests/compat/public_names.txt
+"""
+
+import argparse
+import ast
+import inspect
+import pkgutil
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import lightning_slowmo
+from lightning_slowmo.presets import SIMULATED
+from tests.compat.interface import REFERENCE, find, member_names
+
+ROOT = Path(__file__).parents[2]
+LISTED = Path(__file__).with_suffix(".txt")
+
+
+def exported() -> set[str]:
+    """Return the package's exports, and the further names that the reference documents."""
+    documented = re.findall(r"^::: lightning_slowmo\.(\S+)$", REFERENCE.read_text(), re.MULTILINE)
+    names = set(lightning_slowmo.__all__)
+    return names | {name for name in documented if name.rpartition(".")[2] not in names and "Mixin" not in name}
+
+
+def resolved(name: str) -> object:
+    """Return the object of an exported name, which may follow the path of its module."""
+    return find(name) if name.count(".") < 2 else pkgutil.resolve_name(f"lightning_slowmo.{name}")
+
+
+def arguments(thing: object) -> list[str]:
+    """Return the arguments of a function or class of this package, without those that it only passes on."""
+    function = thing.__init__ if isinstance(thing, type) else thing
+    if not inspect.isfunction(function) or not function.__module__.startswith("lightning_slowmo"):
+        return []
+    named = inspect.signature(function).parameters.values()
+    return [p.name for p in named if p.name != "self" and p.default is not argparse.SUPPRESS and p.name[0] != "_"]
+
+
+def flags(file: Path) -> set[str]:
+    """Return the options that a source file adds to a command line."""
+    calls = (node for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))) if isinstance(node, ast.Call))
+    adding = (call for call in calls if re.search(r"\badd(_argument)?$", ast.unparse(call.func)))
+    texts = (argument.value for call in adding for argument in call.args if isinstance(argument, ast.Constant))
+    return {text for text in texts if isinstance(text, str) and text.startswith("--")}
+
+
+def public_names() -> Iterator[tuple[str, set[str]]]:
+    """Yield each thing that has public names, with those names."""
+    yield "presets", set(SIMULATED)
+    files = sorted(
+        file.relative_to(ROOT) for top in ("lightning_slowmo", "recipes") for file in (ROOT / top).rglob("*.py")
+    )
+    for folder in dict.fromkeys(file.parent for file in files):
+        yield f"modules of {folder.as_posix()}", {f.stem for f in files if f.parent == folder and f.stem[0] != "_"}
+    for file in files:
+        if found := flags(ROOT / file):
+            yield f"flags of {file.as_posix()}", found
+    for name in sorted(exported()):
+        thing = resolved(name)
+        names = {f"{argument}=" for argument in arguments(thing)}
+        for member in member_names(thing) if isinstance(thing, type) else ():
+            names |= {
+                member,
+                *(f"{member}({each}=)" for each in arguments(inspect.getattr_static(thing, member, None))),
+            }
+        yield name, names
+
+
+def lines() -> list[str]:
+    """Return the list's lines."""
+    return [" ".join([f"{owner}:", *sorted(names)]) for owner, names in public_names()]
+
+
+if __name__ == "__main__":
+    print("\n".join(lines()))
