@@ -77,7 +77,7 @@ def trials_table(results: Mapping[str, Result]) -> str:
 @rc_context(STYLE)
 def draw(results: Mapping[str, Result], rates: Sequence[float], path: Path) -> None:
     """Plot the accuracy over the minutes on each link, and mark the end of training without communication."""
-    figure = Figure(figsize=(8.4, 3.9 * len(rates)), layout="constrained")
+    figure = Figure(figsize=(10, 3.9 * len(rates)), layout="constrained")
     for (axes,), rate in zip(figure.subplots(len(rates), squeeze=False), rates, strict=True):
         for name, result in sorted(results.items(), key=lambda item: item[1].on(rate)[-1].seconds):
             minutes, accuracies = [p.seconds / 60 for p in result.on(rate)], [p.accuracy for p in result.on(rate)]
@@ -89,5 +89,5 @@ def draw(results: Mapping[str, Result], rates: Sequence[float], path: Path) -> N
                 axes.plot(minutes, accuracies, "o-", markevery=[-1], color=colour, label=label)
         axes.set_title(f"{results[ALONE].first.epochs} epochs on two hosts at {link_name(rate)}", loc="left")
         axes.set(xlabel="minutes since the launch", ylabel="test accuracy, %", xlim=(0, None))
-        axes.legend(loc="lower right")
+        axes.legend(loc="center left", bbox_to_anchor=(1, 0.5), frameon=False)
     figure.savefig(path, dpi=150)
