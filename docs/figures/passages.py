@@ -2,15 +2,34 @@
 
 from __future__ import annotations
 
-import json
 import re
 from dataclasses import fields, is_dataclass
 from typing import Any
 
-from docs.figures.result_files import Row, markdown, number, parsed, read, rows, tables, tasks, version
+from docs.figures.result_files import Row, markdown, number, parsed, read, rows, tables, tasks, values_by_seed, version
+from lightning_slowmo import PRESETS, Sign, SignTopK, SQuARM
+from lightning_slowmo.cost_model import costs_on, plan
+from lightning_slowmo.engine._mixing import mixing_time
+from lightning_slowmo.plan import advise
+from recipes.report.intervals import difference
 
 VERSUS = "vs. `ddp`"
-LONG = "cifar10_long/table.md"
+RACE = "race/table.md"
+END_OF_TRAINING = "docs/results.md#the-end-of-training"
+
+LONG = "cifar10_long/table", "cifar10_long/added"
+"""The reports of ``cifar10_long``. A row of the second replaces its namesake in the first."""
+
+OVER_ADAM = "allreduce_adam", "apmsqueeze"
+
+PARAMETERS, STEP, LATENCY = 25.6e6, 0.17, 2e-4
+"""ResNet-50, the seconds of its step, and the default latency of ``slowmo-plan``."""
+
+LINKS = (
+    ("less than half a step", "4 nodes at 25 Gbit/s", 4, 25e9),
+    ("up to five steps", "4 nodes at 10 Gbit/s", 4, 10e9),
+    ("longer", "2 sites at 100 Mbit/s", 2, 1e8),
+)
 
 TEN_TASKS = {
     "images_sgd": ("CIFAR-10, 21,000 parameters, SGD", "accuracy, %"),
@@ -23,6 +42,18 @@ TEN_TASKS = {
     "new_token": ("one new embedding row in a frozen model, synthetic", "squared error"),
     "bag_of_words": ("classifying bags of mostly rare words, synthetic", "loss"),
     "recommender": ("a matrix-factorization recommender, synthetic", "squared error"),
+}
+
+GOSSIP_SETTINGS = {
+    "top 1 %, every 5": SQuARM(),
+    "top 1 %, every 1": SQuARM(sync_every=1),
+    "top 10 %, every 2": SQuARM("ring", 2, SignTopK(0.1)),
+    "signs, every 5": SQuARM("ring", 5, Sign()),
+    "signs, every 2": SQuARM("ring", 2, Sign()),
+    "signs, every 1": SQuARM("ring", 1, Sign()),
+    "signs, every 2, step 0.3": SQuARM("ring", 2, Sign(), 0.3),
+    "signs, every 2, step 0.6": SQuARM("ring", 2, Sign(), 0.6),
+    "signs, every 2, torus": SQuARM("torus", 2, Sign()),
 }
 
 FURTHER_RUNS = (
@@ -46,32 +77,44 @@ def table(file: str, index: str = "0") -> str:
 # The README -----------------------------------------------------------------------------------------------------------
 
 
+def choice() -> str:
+    """Return the three strategies to choose from, each with a link for which ``slowmo-plan`` recommends it."""
+    race, long = rows(RACE), _ends_of_training()
+    in_race = {name: f"{row['vs. ddp']} points in the race" for name, row in race.items()}
+    costs = {
+        "ddp": "",
+        "quantized": f"{in_race['quantized']}; [close in ten tasks](docs/results.md#ten-tasks)",
+        "lean": f"{in_race['lean']}; [{long['lean']['difference']} with eight workers]({END_OF_TRAINING})",
+    }
+    lines = []
+    for limit, place, workers, bandwidth in LINKS:
+        name, _ = advise(plan(PARAMETERS, STEP, workers, bandwidth, LATENCY, costs=costs_on("gpu")))
+        steps = plan(PARAMETERS, 0.0, workers, bandwidth, LATENCY)["allreduce"]["step"] / STEP
+        lines.append((limit, f"{place}: {steps:.2g}", f'`"{name}"`', costs[name]))
+    headings = (
+        "the all-reduce takes",
+        f"such as ResNet-50 at {1e3 * STEP:.0f} ms per step on",
+        "take",
+        "accuracy against DDP",
+    )
+    return markdown(headings, lines, labels=4)
+
+
 def headline() -> str:
-    """Return the outcome of the race, and name any method that is both faster and more accurate than ``lean``."""
-    ends = rows("race/table.md")
-    alone = ends.pop("no communication")
-    minutes = {name: number(row["minutes"]) for name, row in ends.items()}
-    accuracy = {name: number(row["test accuracy, %"]) for name, row in ends.items()}
+    """Return the outcome of the race, and name any method that is both faster and more accurate than ``quantized``."""
+    ends = rows(RACE)
+    minutes = {name: number(row["minutes at 100 Mbit/s"]) for name, row in ends.items()}
+    accuracy = {name: round(number(row["test accuracy, %"]), 1) for name, row in ends.items()}  # as they are shown
+    end = {name: f"{accuracy[name]:.1f} % after {minutes[name]}" for name in ends}
     text = (
-        f"`lean` ends at {accuracy['lean']} % after {minutes['lean']} minutes, `slowmo` at {accuracy['slowmo']} % "
-        f"after {minutes['slowmo']}, and `ddp` at {accuracy['ddp']} % after {minutes['ddp']}.\n"
-        f"Training without communication takes {alone['minutes']} minutes, and ends at {alone['test accuracy, %']} %."
+        f"`quantized` ends at {end['quantized']} minutes, `lean` at {end['lean']}, and `slowmo` at {end['slowmo']}.\n"
+        f"`ddp` ends at {end['ddp']}, with its float16 hook at {end['ddp, float16']}, and training without "
+        f"communication at {end['no communication']}."
     )
     for name in ends:
-        if minutes[name] < minutes["lean"] and accuracy[name] > accuracy["lean"]:
-            text += f"\n**`{name}` is faster and more accurate than `lean`:** {accuracy[name]} % after {minutes[name]}."
+        if minutes[name] < minutes["quantized"] and accuracy[name] > accuracy["quantized"]:
+            text += f"\n**`{name}` is faster and more accurate than `quantized`:** {end[name]}."
     return text
-
-
-def eight_workers() -> str:
-    """Return what ``lean`` and ``slowmo`` cost and save in ``cifar10_long``."""
-    ends = _ends_of_training()
-    ddp, lean, slowmo = ends["allreduce"], ends["lean"], ends["slowmo"]
-    return (
-        "With [eight simulated workers and a small ResNet](docs/results.md#the-end-of-training), `lean` ends at "
-        f"{lean['difference']} points against DDP's {number(ddp['test/accuracy, %']):.1f} %, with {_share(lean, ddp)} "
-        f"of its bytes.\n`slowmo` ends at {slowmo['difference']}, with {_share(slowmo, ddp)}."
-    )
 
 
 def papers() -> str:
@@ -81,12 +124,11 @@ def papers() -> str:
     slowmo = f"{local} points over Local SGD on CIFAR-10; {gossip} over gossip, in which workers average with one peer"
 
     ends = _ends_of_training()
-    quantized, sparse = ends["qprsgd"], ends["squarm_sgd"]
+    quantized, gossiping = ends["qprsgd"], ends["squarm_sgd"]
     qprsgd = f"{_share(quantized, ends['local_sgd'])} of Local SGD's bytes on CIFAR-10; {quantized['difference']} "
     qprsgd += f"points against DDP, where Local SGD has {ends['local_sgd']['difference']}"
-    squarm = f"{_share(sparse, ends['allreduce'], 'MB of payload')} of DDP's payload on CIFAR-10, and "
-    squarm += f"{_share(sparse, ends['allreduce'])} of its total bytes; **{sparse['difference']} points** with its "
-    squarm += "defaults, which send too little for this run"
+    squarm = f"{_share(gossiping, ends['allreduce'])} of DDP's bytes on CIFAR-10; {gossiping['difference']} points "
+    squarm += "against DDP, with the signs of all elements instead of the top 1 %"
 
     bert = tasks("apmsqueeze_bert")["captions"]
     slow, fast = (number(speed["apmsqueeze, 15 % warm-up"][link]) for link in ("100 Mbit/s", "1 Gbit/s"))
@@ -96,9 +138,9 @@ def papers() -> str:
 
     lines = [
         ("[SlowMo](recipes/results/slowmo/README.md)", "slow momentum on the workers' average", slowmo),
-        ("[QPRSGD](docs/results.md#the-end-of-training)", "local steps with quantized messages", qprsgd),
-        ("[SQuARM-SGD](docs/results.md#why-squarm_sgd-fails)", "gossip of sparse, quantized changes", squarm),
-        ("[APMSqueeze](docs/results.md#apmsqueeze-on-a-bert)", "Adam with 1-bit momentum after a warm-up", apmsqueeze),
+        (f"[QPRSGD]({END_OF_TRAINING})", "local steps with quantized messages", qprsgd),
+        (f"[SQuARM-SGD]({END_OF_TRAINING})", "gossip of compressed changes", squarm),
+        ("[APMSqueeze](recipes/results/apmsqueeze_bert/README.md)", "Adam with 1-bit momentum", apmsqueeze),
     ]
     return markdown(("paper", "idea", "our result, ± a 95 % interval"), lines, labels=3)
 
@@ -110,24 +152,33 @@ def _share(part: Row, whole: Row, column: str = "MB sent per worker") -> str:
 # The results ----------------------------------------------------------------------------------------------------------
 
 
+def race() -> str:
+    """Return the race's learning rates, times, accuracies and bytes."""
+    columns = "learning rate", "minutes at 100 Mbit/s", "test accuracy, %", "training loss", "MB sent per host"
+    lines = [(name, *(row[column] for column in columns)) for name, row in rows(RACE).items()]
+    lines.sort(key=lambda line: number(line[2]))
+    return _stamped(markdown(("method", "learning rate", "minutes", *columns[2:]), lines), RACE)
+
+
 def end_of_training() -> str:
     """Return each preset's accuracy, loss and bytes in ``cifar10_long``, against all-reduce over the same optimizer."""
-    lines = []
-    for name, row in _ends_of_training().items():
-        columns = "test/accuracy, %", "difference", "train/epoch_loss", "MB sent per worker", "MB of payload"
-        lines.append((f"`{name}`", *(row[column] for column in columns)))
-    headings = "row", "test accuracy, %", "vs. all-reduce", "training loss", "MB sent per worker", "of which payload"
-    return _stamped(markdown(headings, lines), LONG)
+    columns = "test/accuracy, %", "difference", "train/epoch_loss", "MB sent per worker"
+    lines = [(f"`{name}`", *(row[column] for column in columns)) for name, row in _ends_of_training().items()]
+    headings = "row", "test accuracy, %", "vs. all-reduce", "training loss", "MB sent per worker"
+    return _stamped(markdown(headings, lines), *(f"{report}.md" for report in LONG))
 
 
 def _ends_of_training() -> dict[str, Row]:
     """Return the rows of ``cifar10_long`` by their accuracy, with the two over Adam last, and their differences."""
-    by_accuracy = sorted(rows(LONG).items(), key=lambda item: -number(item[1]["test/accuracy, %"]))
-    ends = {name: row | {"difference": row["vs. allreduce"]} for name, row in by_accuracy}
-    (over_adam,) = re.findall(r"apmsqueeze vs\. allreduce_adam: ([-+][\d.]+ ± \d+\.\d+)", read(LONG))
-    for name, difference in (("allreduce_adam", ends["allreduce"]["difference"]), ("apmsqueeze", over_adam)):
-        ends[name] = ends.pop(name) | {"difference": difference}
-    return ends
+    ends: dict[str, Row] = {}
+    values: dict[str, dict[int, float]] = {}
+    for report in LONG:
+        ends |= rows(f"{report}.md")
+        values |= values_by_seed(f"{report}.csv")
+    for name, row in ends.items():
+        found = difference(values[name], values["allreduce_adam" if name in OVER_ADAM else "allreduce"])
+        row["difference"] = f"{found.mean:+.2f} ± {found.half:.2f}" if found and found.half else "–"
+    return dict(sorted(ends.items(), key=lambda end: (end[0] in OVER_ADAM, -number(end[1]["test/accuracy, %"]))))
 
 
 def other_settings() -> str:
@@ -141,24 +192,44 @@ def other_settings() -> str:
 
 
 def ten_tasks() -> str:
-    """Return ``lean``'s difference to DDP in each task, at DDP's best rate and at a tenth of it."""
-    best, tenth = tasks("ten_tasks"), tasks("tenth_of_the_rate")
+    """Return the differences of ``quantized`` and ``lean`` to DDP in each task."""
+    quantized, lean = tasks("quantized"), tasks("ten_tasks")
     lines = []
-    for task, (description, measure) in TEN_TASKS.items():
-        differences = best[task]["lean"][VERSUS], tenth[task]["lean"][VERSUS]
-        lines.append((f"`{task}`: {description}", measure, best[task]["ddp"]["test"].split()[0], *differences))
-    headings = "task", "measure", "`ddp`", "`lean`", "at a tenth of the rate"
-    return _stamped(markdown(headings, lines, labels=2), "ten_tasks/table.md", "tenth_of_the_rate/table.md")
+    for task, (_, measure) in TEN_TASKS.items():
+        differences = quantized[task]["quantized"][VERSUS], lean[task]["lean"][VERSUS]
+        lines.append((f"`{task}`", measure, lean[task]["ddp"]["test"].split()[0], *differences))
+    headings = "task", "measure", "`ddp`", "`quantized`", "`lean`"
+    return _stamped(markdown(headings, lines, labels=2), "ten_tasks/table.md", "quantized/table.md")
 
 
-def quantized_tasks() -> str:
-    """Return ``quantized``'s difference to DDP in the ten tasks, and with classes sorted by worker."""
-    measures = {task: measure for task, (_, measure) in TEN_TASKS.items()} | {"images_sorted": "accuracy, %"}
+def task_descriptions() -> str:
+    """Return what each task trains, and ``lean``'s difference to DDP in it at a tenth of DDP's best rate."""
+    tenth = tasks("tenth_of_the_rate")
+    lines = [(f"`{task}`", *about, tenth[task]["lean"][VERSUS]) for task, about in TEN_TASKS.items()]
+    headings = "task", "what is trained", "measure", "`lean` at a tenth of the rate"
+    return _stamped(markdown(headings, lines, labels=3), "tenth_of_the_rate/table.md")
+
+
+def workers_over_adamw() -> str:
+    """Return the differences of ``lean`` and ``slowmo`` to DDP over the number of workers."""
     lines = [
-        (f"`{name}`", measures[name], task["ddp"]["test"].split()[0], task["quantized"][VERSUS])
-        for name, task in (tasks("quantized") | tasks("quantized", 1)).items()
+        (re.findall(r"\d+", name)[0], task["ddp"]["test"].split()[0], task["lean"][VERSUS], task["slowmo"][VERSUS])
+        for name, task in tasks("over_workers").items()
     ]
-    return _stamped(markdown(("task", "measure", "`ddp`", "`quantized`"), lines, labels=2), "quantized/table.md")
+    return _stamped(markdown(("workers", "`ddp`", "`lean`", "`slowmo`"), lines), "over_workers/table.md")
+
+
+def gossip_defaults() -> str:
+    """Return each setting's difference to DDP on held-out data, with the mixing times that its run has lasted."""
+    runs = ("images", 8, 600), ("images", 32, 600), ("characters", 8, 600), ("characters", 32, 300)
+    lines = {name: [name] for name in GOSSIP_SETTINGS}
+    for index, (_, workers, steps) in enumerate(runs):
+        (found,) = tasks("gossip_defaults", index).values()
+        for name, algorithm in GOSSIP_SETTINGS.items():
+            mixings = steps / mixing_time(algorithm, workers)
+            lines[name].append(f"{found[name][VERSUS]} ({mixings:.2g})" if name in found else "")
+    headings = "setting", *(f"{task}, {workers} workers" for task, workers, _ in runs)
+    return _stamped(markdown(headings, lines.values()), "gossip_defaults/table.md")
 
 
 def quantized_step_time() -> str:
@@ -179,7 +250,7 @@ def further_runs() -> str:
     """Return ``lean``'s difference to DDP in variants of the ten tasks."""
     lines = []
     for folder, description, options in FURTHER_RUNS:
-        task, link = tasks(folder)[options.split()[0]], f"[{description}](../recipes/results/{folder}/table.md)"
+        task, link = tasks(folder)[options.split()[0]], f"[{description}](../{folder}/table.md)"
         lines.append((link, f"`--task {options}`", task["ddp"]["test"].split()[0], task["lean"][VERSUS]))
     files = (f"{folder}/table.md" for folder, _, _ in FURTHER_RUNS)
     return _stamped(markdown(("further runs", "options", "`ddp`", "`lean`"), lines, labels=2), *files)
@@ -222,29 +293,11 @@ def _by_strategy(file: str, heading: str, cell: str) -> str:
     return _stamped(markdown(("strategy", *headings), lines), file)
 
 
-def trials(*files: str) -> str:
-    """Return the scores of ``slowmo-tune`` over the learning rate, with each row's best in bold."""
-    cells: dict[str, dict[float, str]] = {}
-    for file in files:
-        for name, search in json.loads(read(file)).items():
-            for trial, score in search["scores"].items():
-                rate, *others = trial.split()
-                label = ", ".join(f"`{part.removeprefix('strategy.algorithm.')}`" for part in (name, *others))
-                cell = f"{-score:.3f}" if score < 0 else f"{score:.2f}"  # a loss is saved with a minus sign
-                row = cells.setdefault(label, {})
-                row[float(rate.removeprefix("optimizer.lr="))] = f"**{cell}**" if score == search["score"] else cell
-    rates = sorted({rate for row in cells.values() for rate in row})
-    lines = [(label, *(row.get(rate, "") for rate in rates)) for label, row in cells.items()]
-    return markdown(("learning rate", *(f"{rate:g}" for rate in rates)), lines)
-
-
 # The presets ----------------------------------------------------------------------------------------------------------
 
 
 def presets() -> str:
     """Return the configuration of each preset."""
-    from lightning_slowmo import PRESETS  # imports torch
-
     lines = [(f"`{name}`", f"`{_code(algorithm)}`") for name, algorithm in PRESETS.items()]
     return markdown(("preset", "configuration"), lines, labels=2)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import re
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -38,6 +39,14 @@ def tasks(folder: str, index: int = 0) -> dict[str, dict[str, Row]]:
             strategies = found[row["task"].partition(":")[0]] = {}
         strategies[row[""]] = row
     return found
+
+
+def values_by_seed(file: str) -> dict[str, dict[int, float]]:
+    """Return each run's final metric by seed, from a report's CSV file."""
+    return {
+        row["run"]: dict(zip(map(int, row["seeds"].split()), map(float, row["values"].split()), strict=True))
+        for row in csv.DictReader(read(file).splitlines())
+    }
 
 
 def parsed(table: str) -> list[Row]:

@@ -1,4 +1,15 @@
-"""Reads the lists that give the class of each image in a flat validation folder, also as spreadsheets save them."""
+"""Reads the lists that give the class of each image in a flat validation folder, also as spreadsheets save them.
+
+A list lies in the validation folder or beside it. One of its lines has
+
+* an id, whose class is in ``meta.mat``, in the devkit's ``ILSVRC2012_validation_ground_truth.txt``;
+* a class, in the order of the images' numbers, in ``imagenet_2012_validation_synset_labels.txt`` and
+  ``synset_labels.txt``;
+* an image, and its class or the index of that class, in ``val.txt``, ``val_map.txt``, Kaggle's ``LOC_val_solution.csv``
+  and Tiny ImageNet's ``val_annotations.txt``.
+
+:mod:`~recipes.images.label_rows` has the forms of a line, and :mod:`~recipes.images.class_order` the order of indices.
+"""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from tests.docs.pages import ROOT, prose
 
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 
-NO_MEASUREMENTS = r"\]\(.*?\)|`.*?`|<!--.*?-->|CIFAR-10|WMT'16|\d-bit|127\.0\.0\.1|100 Mbit/s"
+NO_MEASUREMENTS = r"\]\(.*?\)|`.*?`|<!--.*?-->|CIFAR-10|WMT'16|\d-bit|127\.0\.0\.1|100 Mbit/s|float(16|32)"
 VERSIONS = r"(Python|PyTorch|Lightning|Apache) [\d.]+( to [\d.]+)?"
 
 
@@ -31,14 +31,14 @@ def test_generated_passages_are_up_to_date(page):
 
 
 def test_the_readme_has_no_figure_outside_its_generated_passages():
-    assert PASSAGE.findall(README) == ["headline", "eight_workers", "papers"]
+    assert PASSAGE.findall(README) == ["choice", "headline", "papers"]
     written = re.sub(f"{NO_MEASUREMENTS}|{VERSIONS}", "", PASSAGE.sub("", prose(ROOT / "README.md")))
     assert not re.findall(r".*\d.*", written)
 
 
 @pytest.mark.parametrize(
     ("figure", "wrong"),
-    [(r"-(\d\.\d+ ±)", r"\1"), (r"(\d\.\d times)", r"1\1"), (r"`lean`( ends at .*?)`slowmo`", r"`slowmo`\1`lean`")],
+    [(r"-(\d\.\d+ ±)", r"\1"), (r"(\d\.\d times)", r"1\1"), (r"`lean`( at .*?)`slowmo`", r"`slowmo`\1`lean`")],
     ids=["sign", "size", "row"],
 )
 def test_a_wrong_figure_in_the_readme_is_out_of_date(figure, wrong):
@@ -46,19 +46,35 @@ def test_a_wrong_figure_in_the_readme_is_out_of_date(figure, wrong):
     assert edited != regenerated(edited) == README
 
 
-def test_the_headline_names_a_method_that_beats_lean_in_both_time_and_accuracy(results):
+def test_the_readme_names_each_of_the_three_strategies_for_its_link():
+    assert re.findall(r'`"(\w+)"`', passages.choice()) == ["ddp", "quantized", "lean"]
+
+
+def test_the_headline_names_a_method_that_beats_quantized_in_both_time_and_accuracy(results):
     file = results / "race/table.md"
-    text = re.sub(r"\| torchft( \| [\d.]+){3}", "| torchft | 0.1 | 1 | 99.0", file.read_text())
-    file.write_text(re.sub(r"\| ddp, PowerSGD( \| [\d.]+){3}", "| ddp, PowerSGD | 0.1 | 1 | 9.0", text))
-    assert "`torchft` is faster and more accurate than `lean`:** 99.0 % after 0.1." in passages.headline()
+    text = re.sub(r"\| torchft( \| [\d.]+){4}", "| torchft | 1 | 0.1 | 1 | 99.0", file.read_text())
+    file.write_text(re.sub(r"\| ddp, PowerSGD( \| [\d.]+){4}", "| ddp, PowerSGD | 1 | 0.1 | 1 | 9.0", text))
+    assert "`torchft` is faster and more accurate than `quantized`:** 99.0 % after 0.1." in passages.headline()
     assert "PowerSGD" not in passages.headline()
 
 
-def test_apmsqueeze_is_compared_with_all_reduce_over_adam(results):
-    file = results / passages.LONG
-    text = re.sub(r"(vs\. allreduce_adam:) \S+", r"\1 +7.77", file.read_text(encoding="utf-8"))
-    file.write_text(text, encoding="utf-8")
-    assert re.findall(r"`(\w+)`.*\+7\.77 ±", passages.end_of_training()) == ["apmsqueeze"]
+def test_the_differences_at_the_end_of_training_are_those_of_the_report():
+    report, table = result_files.read("cifar10_long/table.md"), passages.end_of_training()
+    (over_adam,) = re.findall(r"apmsqueeze vs\. allreduce_adam: (\S+ ± \d+\.\d+)", report)
+    over_sgd = result_files.rows("cifar10_long/table.md")["lean"]["vs. allreduce"]
+    assert [re.findall(rf"`(\w+)`.*{re.escape(each)}", table) for each in (over_adam, over_sgd)] == [
+        ["apmsqueeze"],
+        ["lean"],
+    ]
+
+
+@pytest.mark.parametrize(("folder", "strategy"), [("ten_tasks", "lean"), ("quantized", "quantized")])
+def test_each_of_the_ten_tasks_has_its_own_result(folder, strategy):
+    shown = result_files.parsed(passages.ten_tasks().partition("\n\n")[0])
+    table = result_files.tables(f"{folder}/table.md")[0]
+    measured = re.findall(rf"^\| (\w+): .*\n\|  \| {strategy} \| .*? \| .*? \| (.*?) \|", table, re.MULTILINE)
+    assert len(measured) == 10
+    assert {row["task"].strip("`"): row[f"`{strategy}`"] for row in shown} == dict(measured)
 
 
 def test_the_planner_assumes_the_measured_peak_memory():

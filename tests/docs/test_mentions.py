@@ -17,6 +17,7 @@ from lightning_slowmo.checks import FOREIGN_ARGUMENTS
 from tests.compat.interface import documented_members, find
 from tests.docs.pages import PAGES, ROOT, SCRIPTS, Block, blocks_of, commands_in_prose, prose, words_of
 
+RESULT_PAGES = sorted(ROOT.glob("recipes/results/*/README.md"))
 LANGUAGES = {"python", "bash", "console", "yaml", "ini", "text", "diff", ""}
 MAKE = set(re.findall(r"^([a-z][\w-]*):", (ROOT / "Makefile").read_text(), flags=re.M))
 LINK = re.compile(r"\]\((?!https?:|mailto:)([^)#\s]*)(?:#([^)\s]*))?\)")
@@ -48,7 +49,7 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+@pytest.mark.parametrize("page", PAGES + RESULT_PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_commands_name_existing_files_and_targets(page: Path):
     commands = commands_in_prose(page)
     for block in blocks_of(page):
@@ -57,7 +58,7 @@ def test_commands_name_existing_files_and_targets(page: Path):
     assert not [(command, wrong) for command in commands if (wrong := missing(command))]
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+@pytest.mark.parametrize("page", PAGES + RESULT_PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_links_have_existing_targets(page: Path):
     broken = []
     for path, anchor in LINK.findall(prose(page)):
@@ -79,13 +80,10 @@ def test_tables_have_rows(page: Path):
     assert not re.findall(r"^(\|.*\|)\n\|[-:| ]+\|\n(?!\|)", prose(page), flags=re.M)
 
 
-@pytest.mark.parametrize(("folder", "column"), [("ten_tasks", 2), ("tenth_of_the_rate", 3)])
-def test_each_of_the_ten_tasks_has_its_own_result(folder, column):
-    rows = re.findall(r"^\| `(\w+)`: .*? \| (.*) \|$", (ROOT / "docs" / "results.md").read_text(), re.MULTILINE)
-    table = (ROOT / "recipes" / "results" / folder / "table.md").read_text()
-    measured = re.findall(r"^\| (\w+): .*\n\|  \| lean \| .*? \| .*? \| (.*?) \|", table, re.MULTILINE)
-    assert len(measured) == 10
-    assert {task: cells.split(" | ")[column] for task, cells in rows} == dict(measured)
+def test_the_manual_stays_short_enough_to_read():
+    words = {page: len(page.read_text().split()) for page in (ROOT / "docs").rglob("*.md")}
+    assert sum(words.values()) <= 25_000
+    assert words[ROOT / "docs" / "results.md"] <= 2_500
 
 
 def pages_of(menu: list | dict | str) -> list[str]:

@@ -1,4 +1,4 @@
-"""The script of the page on Ray Train, in a network namespace that has only the loopback interface."""
+"""The manual's script for Ray Train, in a network namespace that has only the loopback interface."""
 
 import os
 import shutil
@@ -29,7 +29,7 @@ for name, epochs in [("whole", 2), ("resumed", 1), ("resumed", 2)]:
 def test_a_run_under_ray_resumes_exactly(tmp_path):
     if not shutil.which("ip") or subprocess.run([*ISOLATED, "true"], check=False).returncode:
         pytest.skip("needs network namespaces")
-    (block,) = blocks_of(ROOT / "docs/how-to/ray.md")
+    (block,) = (each for each in blocks_of(ROOT / "docs/how-to/other-loops.md") if "ray.train" in each.body)
     (tmp_path / "script.py").write_text(block.body)
     (tmp_path / "ray_bootstrap_config.yaml").write_text("{}")  # without it, Ray queries the clouds' metadata services
     local = {"HOME": str(tmp_path), "GLOO_SOCKET_IFNAME": "lo", "RAY_USAGE_STATS_ENABLED": "0"}
