@@ -22,7 +22,7 @@ from lightning_slowmo.communication.control_plane import ControlPlane
 from lightning_slowmo.communication.gate import Action, Gate, Position
 from lightning_slowmo.communication.process_groups import SyncError
 from lightning_slowmo.communication.waits import waiting_for
-from lightning_slowmo.communication.watchdog import STORE_SECONDS, best_effort
+from lightning_slowmo.communication.watchdog import _store_timeout, best_effort
 
 ANSWER_BYTES = 16
 """The size of one process's answer."""
@@ -141,7 +141,7 @@ class ThreadedCalls(Calls):
 
     def stop(self) -> None:
         """Let the thread end."""
-        self._closed, self._join_until = True, min(self._join_until, time.monotonic() + STORE_SECONDS)
+        self._closed, self._join_until = True, min(self._join_until, time.monotonic() + _store_timeout())
         self._wake.set()
 
     def close(self) -> None:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from threading import Event, Thread, current_thread, get_ident
 from typing import Any, NamedTuple
 
-from lightning_slowmo.communication.watchdog import STORE_SECONDS, best_effort
+from lightning_slowmo.communication.watchdog import _store_timeout, best_effort
 
 log = logging.getLogger("lightning.pytorch")
 
@@ -90,7 +90,7 @@ class WaitMonitor:
         """End the thread, and close its connection."""
         self._stopped.set()
         if current_thread() is not self._thread:  # the garbage collector may call this on any thread
-            self._thread.join(STORE_SECONDS)
+            self._thread.join(_store_timeout())
         self._store = self._signal = None
 
     def _watch(self) -> None:

@@ -26,12 +26,25 @@ ABORT_SECONDS = 10.0
 STORE_SECONDS = 4.0
 """How long :func:`best_effort` waits."""
 
+_SILENT_STORE_SECONDS = 0.5  # the same while an earlier call is still unanswered
+
+_unanswered_call: Thread | None = None
 _aborts: WeakKeyDictionary[Any, Thread] = WeakKeyDictionary()  # the thread that aborts each group, or has done so
 _starting_aborts = Lock()
 
 
+def _store_timeout() -> float:
+    """Return the seconds to wait for the store.
+
+    A rank that fails uses the store several times. If the store's host is frozen, only the first wait is a long one.
+    """
+    is_silent = _unanswered_call is not None and _unanswered_call.is_alive()
+    return _SILENT_STORE_SECONDS if is_silent else STORE_SECONDS
+
+
 def best_effort(function: Callable[[], Any]) -> Any:
     """Call a function that uses the store; return None if the store's host has exited or does not reply in time."""
+    global _unanswered_call
     results = [None]
 
     def call() -> None:
@@ -44,7 +57,9 @@ def best_effort(function: Callable[[], Any]) -> Any:
     except RuntimeError:  # Python 3.12 starts no thread while it exits
         call()
     else:
-        thread.join(STORE_SECONDS)
+        thread.join(_store_timeout())
+        if thread.is_alive():
+            _unanswered_call = thread
     return results[0]
 
 

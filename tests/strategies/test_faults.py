@@ -173,6 +173,12 @@ def test_gossiping_workers_end_soon_if_the_host_of_the_store_fails(fault):
     assert not play(Scenario("osgp", 4, fault, 0, 10, "on_train_batch_end", stalls=1))
 
 
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_worker_ends_soon_if_the_host_of_the_store_freezes_while_it_saves():
+    assert not play(Scenario("dpsgd", 2, "stopped", 0, 17, "on_save_checkpoint", stalls=200))
+
+
 DISTURBANCES = {
     "a signal while the others are in the epoch's vote": Disturbance("slowmo", straggler=1, ending="SIGTERM", victim=1),
     "the same under gossip": Disturbance("noloco", straggler=1, ending="SIGTERM", victim=1),
