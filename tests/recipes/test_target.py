@@ -62,7 +62,8 @@ def test_runs_of_older_versions_have_steps_and_time_but_no_payload():
 
 
 def test_the_payload_leaves_out_control_messages_and_validation_and_continues_after_a_resume(tmp_path):
-    overrides = ["strategy=choco_sgd", "callbacks=checkpoint", "trainer.workers=4"]
+    sparse_gossip = "strategy=choco_sgd", "strategy.algorithm.compressor.fraction=0.01"
+    overrides = [*sparse_gossip, "callbacks=checkpoint", "trainer.workers=4"]
     train_here(tmp_path, *overrides, "trainer.max_epochs=1")
     made = train_here(tmp_path, *overrides, "trainer.max_epochs=2", f"ckpt_path={tmp_path}/checkpoints/last.ckpt")
     message = SignTopK(0.01).payload_bytes([64 * 64, 64, 10 * 64, 10]) / 1e6

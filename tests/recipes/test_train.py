@@ -66,7 +66,8 @@ def test_a_compressor_can_be_put_into_a_strategy(name):
     config = composed("strategy=choco_sgd", f"compressor@strategy.algorithm.compressor={name}")
     configuration_check.check(config, groups=["strategy"])
     compressor = instantiate(config.strategy, _convert_="all").algorithm.compressor
-    assert type(compressor).__name__.lower() == name.removesuffix("_l2").removesuffix("_fit_range").replace("_", "")
+    kind = "sign_top_k" if name == "all_signs" else name.removesuffix("_l2").removesuffix("_fit_range")
+    assert type(compressor).__name__.lower() == kind.replace("_", "")
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in (CONF / "trainer").glob("*.yaml")))
