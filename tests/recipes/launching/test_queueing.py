@@ -98,7 +98,8 @@ def test_a_name_selects_one_row_and_a_pattern_all_that_match(rows, expected):
 
 
 def test_each_name_beside_the_papers_figures_selects_one_row():
-    lines = (CONF.parent / "recipes/results/README.md").read_text().partition("## The papers' tables")[2].splitlines()
+    page = (CONF.parent / "recipes/results/README.md").read_text()
+    lines = page.partition("## The papers' tables")[2].partition("\n## ")[0].splitlines()
     names = {name for line in lines if line.startswith("|") for name in re.findall(r"`(\w+)`", line)}
     assert len(names) > 20
     for name in names:
