@@ -28,7 +28,7 @@ from recipes.storage.record import SWEPT
 
 logging.getLogger("fontTools").setLevel(logging.WARNING)  # it logs every font table that it embeds in a PDF
 
-PALETTE = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#7A3B00", "#4B0082")
+PALETTE = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#7A3B00", COLOURS["quantized"])
 """Okabe and Ito's colour-blind-safe palette without its yellow, which is faint on white, plus brown and indigo."""
 
 MOST_LINES = 8

@@ -16,6 +16,7 @@ import numpy
 import pytest
 from matplotlib.figure import Figure
 
+from lightning_slowmo.colours import COLOURS
 from recipes.report import plots, summary
 from recipes.report.__main__ import main
 from recipes.report.intervals import difference, half_interval
@@ -482,6 +483,15 @@ def test_the_logged_rate_is_plotted_also_with_parameter_groups_and_without_valid
     (line,) = drawn_axes(problem, monkeypatch)["learning_rate"].lines
     assert list(line.get_xdata()) == [1, 2, 3, 4]
     assert list(line.get_ydata()) == pytest.approx([0.1, 0.1, 0.01, 0.001])
+
+
+@pytest.mark.filterwarnings("ignore:This fit has")
+@pytest.mark.parametrize("strategy", COLOURS)
+def test_a_strategy_with_a_colour_of_its_own_is_plotted_in_it(strategy, tmp_path, monkeypatch):
+    train_here(tmp_path, f"strategy={strategy}", "trainer.max_epochs=1", "trainer.log_every_n_steps=1")
+    (problem,), _ = group(find([tmp_path])[0])
+    (line,) = drawn_axes(problem, monkeypatch)["over_steps"].lines
+    assert line.get_color() == COLOURS[strategy]
 
 
 @pytest.mark.parametrize(("seeds", "bars"), [([1], 0), ([1, 2], 2)])
