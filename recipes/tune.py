@@ -49,6 +49,9 @@ GRID = (
 
 RATE = "optimizer.lr="
 
+_HELD_OUT = 0.1
+"""The fraction of the training samples that trials hold out, if the experiment itself holds out none."""
+
 SAVING = ("weights", "checkpoint", "average")
 """The files of ``conf/callbacks`` that only add checkpoints, which trials do not need."""
 
@@ -180,7 +183,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--grid", action="append", metavar="KEY=VALUES", help=f"repeatable; default: {' '.join(GRID)}")
     parser.add_argument("--workers", default="auto", help="number of simulated workers (default: the experiment's)")
     parser.add_argument("--seeds", type=seed_list, default="101", help="comma-separated; not those of the final runs")
-    parser.add_argument("--held-out", type=float, default=0.1, help="number or fraction of held-out training samples")
+    parser.add_argument(
+        "--held-out",
+        type=float,
+        help=f"number or fraction of held-out training samples (default: the experiment's, or else {_HELD_OUT})",
+    )
     parser.add_argument("--processes", type=int, help="runs at a time (default: one per GPU)")
     parser.add_argument("--beyond", type=int, default=4, help="maximum number of learning rates beyond the grid")
     parser.add_argument("--folder", type=Path, default=Path("outputs/tune"), help="parent folder of the runs")
@@ -201,8 +208,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     def tried(row: Row, grid: Sequence[str]) -> list[Trial]:
         given = quote_paths(a.overrides)
         common = [*fitted(Simulated(a.workers).overrides, (*row.overrides, *given), folder / row.name)]
-        common.append(f"data.held_out={a.held_out}")
-        if compose_train(row.overrides).hydra.runtime.choices.callbacks in SAVING:
+        config = compose_train(row.overrides)
+        own_held_out = config.data.get("held_out") or _HELD_OUT
+        common.append(f"data.held_out={own_held_out if a.held_out is None else a.held_out}")
+        if config.hydra.runtime.choices.callbacks in SAVING:
             common.append("callbacks=default")
         return trials(row, grid, a.seeds, folder, (*common, *rating(row), *given))
 
