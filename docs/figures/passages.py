@@ -80,12 +80,10 @@ def table(file: str, index: str = "0") -> str:
 def choice() -> str:
     """Return the three strategies to choose from, each with a link for which ``slowmo-plan`` recommends it."""
     race, long = rows(RACE), _ends_of_training()
-    in_race = {name: f"{row['vs. ddp']} points in the race" for name, row in race.items()}
-    costs = {
-        "ddp": "",
-        "quantized": f"{in_race['quantized']}; [close in ten tasks](docs/results.md#ten-tasks)",
-        "lean": f"{in_race['lean']}; [{long['lean']['difference']} with eight workers]({END_OF_TRAINING})",
-    }
+    costs = {"ddp": ""}
+    for name in ("quantized", "lean"):
+        with_eight = f"[{long[name]['difference']} with eight workers]({END_OF_TRAINING})"
+        costs[name] = f"{race[name]['vs. ddp']} points in the race; {with_eight}"
     lines = []
     for limit, place, workers, bandwidth in LINKS:
         name, _ = advise(plan(PARAMETERS, STEP, workers, bandwidth, LATENCY, costs=costs_on("gpu")))
