@@ -330,6 +330,9 @@ def play(seed: str, events: int, size: int | None = None, kinds: tuple[str, ...]
         await_sync()
         for _ in range(events):
             living = [number for number, process in workers.items() if process.is_alive()]
+            if not living:
+                server.kill()
+                return [f"error: no worker is left; the first one said\n{said(0)}"], f"{preset}: {happened}"
             event = draw.choice(kinds) if len(living) > 3 else draw.choice(("joins", "frozen", "rendezvous killed"))
             happened.append(event)
             if event == "joins":
@@ -745,6 +748,7 @@ def test_a_resumed_trainer_provides_its_state_to_a_fresh_one(tmp_path):
         process.join(100 * busy())
     for server in servers:
         server.kill()
+    assert fresh.exitcode == 0
     state = torch.load(tmp_path / "1.ckpt", weights_only=True)
     assert state["state_dict"]["number"] == 7
     assert 300 < state["global_step"] < 400
