@@ -22,7 +22,8 @@ FOLDER = CONF / "experiment"
 EXPERIMENTS = sorted(str(path.relative_to(FOLDER).with_suffix("")) for path in FOLDER.rglob("[!_]*.yaml"))
 MULTI30K = {"multi30k", "multi30k_scaled", "multi30k_long"}
 OWN = {"cifar10_small", "cifar10_scaled", "cifar10_gossip", "imagenet_scaled", "digits", "text", *MULTI30K}
-OWN |= {"cifar10_long", *(f"mnist_{paper}" for paper in ("slowmo", "squarm", "qprsgd", "apmsqueeze"))}
+OWN |= {"cifar10_long", "cifar10_fit", "squarm_scaled"}
+OWN |= {f"mnist_{paper}" for paper in ("slowmo", "squarm", "qprsgd", "apmsqueeze")}
 """Folders of experiments that are no paper's."""
 
 SMALL_NETWORK = ["model=resnet20", "model.network.depth=8", "model.network.width=4"]

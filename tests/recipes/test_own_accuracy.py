@@ -88,6 +88,7 @@ def test_a_papers_order_is_compared_with_the_metric_that_it_reports(tmp_path):
 
 
 STEPS = {"choco": 14_400, "squarm": 58_500, "cifar10_long": 3120, "mnist_qprsgd": 468, "mnist_slowmo": 351}
+STEPS |= {"squarm_scaled": 5850, "cifar10_fit": 3600}
 
 
 @pytest.mark.parametrize("table", STEPS)

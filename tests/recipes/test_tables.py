@@ -225,7 +225,7 @@ def test_a_wmt16_run_of_an_older_version_keeps_its_settings_at_every_restart(tmp
         assert (config.optimizer.lr, config.data.max_tokens, config.run.strategy) == (5e-4, 3125, "allreduce")
 
 
-@pytest.mark.parametrize("table", ["cifar10", "cifar10_scaled", "cifar10_gossip", "imagenet"])
+@pytest.mark.parametrize("table", ["cifar10", "cifar10_scaled", "cifar10_gossip", "cifar10_fit", "imagenet"])
 def test_the_osgp_rows_of_slowmos_tables_have_the_authors_form(table):
     for row, place in (("osgp", "strategy.algorithm"), ("slowmo_osgp", "strategy.algorithm.base")):
         settings = settings_of([f"experiment={table}/{row}"])

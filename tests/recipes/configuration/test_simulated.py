@@ -141,6 +141,24 @@ def test_a_search_of_some_rows_keeps_the_results_of_the_others(tmp_path, monkeyp
     }
 
 
+@pytest.mark.parametrize(
+    ("table", "options", "held_out"),
+    [("cifar10_scaled", [], 0.1), ("cifar10_fit", [], 47_696), ("cifar10_fit", ["--held-out", "0.5"], 0.5)],
+)
+def test_trials_keep_an_experiments_own_subset_of_training_images(table, options, held_out, tmp_path, monkeypatch):
+    found = []
+
+    def train_all(jobs, _):
+        for job in jobs:
+            found.append(composed(job).data.held_out)
+            record(overrides=list(job.overrides)).write(job.folder)
+
+    monkeypatch.setattr(tune, "train_all", train_all)
+    monkeypatch.setattr(tune, "check_data", lambda _: None)
+    tune.main([table, "--rows", "sgp", "--grid", "optimizer.lr=0.1", "--folder", str(tmp_path), *options])
+    assert found == [held_out]
+
+
 def test_slower_links_take_longer_and_a_simulated_step_is_that_of_one_worker(tmp_path):
     group = Group((Run(tmp_path, record(), {}),))
     assert Network(1e8, 1e-9).seconds_per_step(group) == pytest.approx(0.01 + 8 * 1e5 / 1e8)  # 1 MB in 10 steps

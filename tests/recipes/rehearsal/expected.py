@@ -166,6 +166,19 @@ CIFAR10_GOSSIP = Rehearsal(
     },
 )  # fmt: skip
 
+# 200 epochs of two steps, as in CIFAR10. The table's own subset gives 18 steps, and so 300 slow updates.
+CIFAR10_FIT = Rehearsal(
+    "cifar10_fit", 3, 1536, "data.held_out=0 trainer.limit_train_batches=2", 400, CIFAR10.rates,
+    {
+        "cifar10_fit/slowmo_sgp": Row(0.08, 400, FLOAT * (367 * PEER + 33 * ALL_REDUCE), 33, 0.4),
+        "cifar10_fit/local_sgd": Row(0.04, 33, FLOAT * 33 * ALL_REDUCE),
+        "cifar10_fit/slowmo_local_sgd": Row(0.02, 33, FLOAT * 33 * ALL_REDUCE, 33, 0.4),
+        "cifar10_fit/osgp": Row(0.08, 400, FLOAT * 400 * PEER),
+        "cifar10_fit/slowmo_osgp": Row(0.08, 400, FLOAT * (367 * PEER + 33 * ALL_REDUCE), 33, 0.4),
+        "cifar10_fit/sgp": Row(0.02, 400, FLOAT * 400 * PEER),
+    },
+)  # fmt: skip
+
 TINY_IMAGENET_WARM_UP = {0: 0.03927, 60: 0.5207, 118: 0.9861, 120: 1}
 """120 steps, or exactly 0.307 epochs of 390, from 1/32."""
 
@@ -257,6 +270,20 @@ SQUARM = Rehearsal(
         "squarm/sparq_sgd": compressed(0.1, 120, 120 * RING * SIGNS_OF_TOP_1),
         "squarm/choco_sgd": compressed(0.1, 600, 600 * RING * SIGNS_OF_TOP_1),
         "squarm/dpsgd": Row(0.1, 600, FLOAT * 600 * RING),
+    },
+)  # fmt: skip
+
+SQUARM_SCALED = Rehearsal(
+    "squarm_scaled", 3, 54 * 3 * 16, "trainer.check_val_every_n_epoch=5", 810,
+    # 15 epochs: a quarter of one for the warm-up, and drops after 1/2 and 3/4 of all.
+    {0: 0.1514, 12: 0.9057, 14: 1, 404: 1, 405: 0.1, 607: 0.1, 608: 0.01, 809: 0.01},
+    {
+        "squarm_scaled/squarm_sgd": compressed(0.14, 162, 162 * RING * SIGNS_OF_TOP_1),
+        "squarm_scaled/sparq_sgd": compressed(0.14, 162, 162 * RING * SIGNS_OF_TOP_1),
+        "squarm_scaled/choco_top_1": compressed(0.14, 810, 810 * RING * 0.01 * (FLOAT + 8.6)),
+        "squarm_scaled/choco_sign": compressed(0.14, 810, 810 * RING * 1),
+        "squarm_scaled/dpsgd": Row(0.14, 810, FLOAT * 810 * RING),
+        "squarm_scaled/all_reduce": Row(0.14, 810, FLOAT * 810 * ALL_REDUCE),
     },
 )  # fmt: skip
 
@@ -367,7 +394,7 @@ REHEARSALS = (
     *(CIFAR10, IMAGENET, WMT16, CIFAR10_SCALED, CIFAR10_SCALED_LEAN, CIFAR10_GOSSIP),
     *(IMAGENET_SCALED, IMAGENET_SCALED_LEAN, MULTI30K_SCALED, MULTI30K_SCALED_LEAN, MULTI30K_LONG),
     *(MULTI30K_LONG_SLOWMO, CHOCO, CHOCO_TOP_1, SQUARM, QPRSGD, APMSQUEEZE, APMSQUEEZE_WMT16),
-    *(MNIST_SLOWMO, MNIST_SQUARM, MNIST_QPRSGD, MNIST_APMSQUEEZE, CIFAR10_LONG),
+    *(MNIST_SLOWMO, MNIST_SQUARM, MNIST_QPRSGD, MNIST_APMSQUEEZE, CIFAR10_LONG, CIFAR10_FIT, SQUARM_SCALED),
 )
 """CI runs the first row of each table."""
 

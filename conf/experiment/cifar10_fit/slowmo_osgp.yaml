@@ -1,0 +1,15 @@
+# @package _global_
+# OSGP with SlowMo.
+defaults:
+  - /experiment/cifar10_fit/_base
+  - override /strategy: slowmo_osgp
+
+optimizer:
+  lr: 0.08
+strategy:
+  algorithm:
+    base:  # the authors' form of OSGP, as in the row osgp
+      overlap: 0
+      order: combine_while_adapt
+    sync_every: 12
+    slow_momentum: 0.4
