@@ -120,6 +120,7 @@ def papers() -> str:
     gains, speed = rows("slowmo/cifar10.md", 1), rows("speed_claims/table.md")
     local, gossip = gains["local_sgd"]["difference"], gains["sgp"]["difference"]
     slowmo = f"{local} points over Local SGD on CIFAR-10; {gossip} over gossip, in which workers average with one peer"
+    slowmo += ". No significant gain where the network overfits"
 
     ends = _ends_of_training()
     quantized, gossiping = ends["qprsgd"], ends["squarm_sgd"]
@@ -187,6 +188,15 @@ def other_settings() -> str:
         lines.append((", ".join(settings), row["test/accuracy, %"], row["train/epoch_loss"], row["MB sent per worker"]))
     headings = "row", "test accuracy, %", "training loss", "MB sent per worker"
     return _stamped(markdown(headings, sorted(lines)), file)
+
+
+def squarm_scaled() -> str:
+    """Return each row's accuracies, loss and payload in ``squarm_scaled``."""
+    file = "squarm_scaled/table.md"
+    columns = "test/accuracy, %", "vs. all_reduce", "test/own_accuracy, %", "train/epoch_loss", "MB of payload"
+    lines = [(f"`{name}`", *(row[column] for column in columns)) for name, row in rows(file).items()]
+    headings = "row", "test accuracy, %", "vs. all-reduce", "own models, %", "training loss", "MB of payload"
+    return _stamped(markdown(headings, lines), file)
 
 
 def ten_tasks() -> str:
