@@ -13,7 +13,8 @@ LOOPBACK, LATENCY = 1e10, 2e-4
 
 
 @cache
-def _parameters(model: str) -> int:
+def parameter_count(model: str) -> int:
+    """Return the number of a model's parameters."""
     return sum(p.numel() for p in MODELS[model].network().parameters())
 
 
@@ -26,7 +27,7 @@ def estimate(run: Run, alone: float) -> float | None:
         name: Cost(sharing * each.per_sync, sharing * each.per_parameter) for name, each in costs_on("cpu").items()
     }
     link = run.hosts, run.rate or LOOPBACK, LATENCY
-    rows = plan(_parameters(run.model), alone, *link, at_first=run.row == "lean_at_first", costs=costs)
+    rows = plan(parameter_count(run.model), alone, *link, at_first=run.row == "lean_at_first", costs=costs)
     seconds = {name: row["step"] for name, row in rows.items()}
     if run.row == END_TO_END:
         return WARM_UP_SHARE * seconds["allreduce"] + (1 - WARM_UP_SHARE) * seconds["apmsqueeze"]

@@ -6,11 +6,10 @@ import re
 from dataclasses import fields, is_dataclass
 from typing import Any
 
+from docs.figures.choice import LINES, links, planned
 from docs.figures.result_files import Row, markdown, number, parsed, read, rows, tables, tasks, values_by_seed, version
 from lightning_slowmo import PRESETS, Sign, SignTopK, SQuARM
-from lightning_slowmo.cost_model import costs_on, plan
 from lightning_slowmo.engine._mixing import mixing_time
-from lightning_slowmo.plan import advise
 from recipes.report.intervals import difference
 
 VERSUS = "vs. `ddp`"
@@ -22,11 +21,11 @@ LONG = "cifar10_long/table", "cifar10_long/added"
 
 OVER_ADAM = "allreduce_adam", "apmsqueeze"
 
-PARAMETERS, STEP, LATENCY = 25.6e6, 0.17, 2e-4
-"""ResNet-50, the seconds of its step, and the default latency of ``slowmo-plan``."""
+PARAMETERS, STEP = 25.6e6, 0.17
+"""ResNet-50, and the seconds of its step."""
 
 LINKS = (
-    ("less than half a step", "4 nodes at 25 Gbit/s", 4, 25e9),
+    ("less than a quarter of a step", "4 nodes at 100 Gbit/s", 4, 100e9),
     ("up to five steps", "4 nodes at 10 Gbit/s", 4, 10e9),
     ("longer", "2 sites at 100 Mbit/s", 2, 1e8),
 )
@@ -86,8 +85,8 @@ def choice() -> str:
         costs[name] = f"{race[name]['vs. ddp']} points in the race; {with_eight}"
     lines = []
     for limit, place, workers, bandwidth in LINKS:
-        name, _ = advise(plan(PARAMETERS, STEP, workers, bandwidth, LATENCY, costs=costs_on("gpu")))
-        steps = plan(PARAMETERS, 0.0, workers, bandwidth, LATENCY)["allreduce"]["step"] / STEP
+        advice = planned(PARAMETERS, STEP, workers, bandwidth)
+        name, steps = advice["recommended"], advice["all_reduce_steps"]
         lines.append((limit, f"{place}: {steps:.2g}", f'`"{name}"`', costs[name]))
     headings = (
         "the all-reduce takes",
@@ -96,6 +95,13 @@ def choice() -> str:
         "accuracy against DDP",
     )
     return markdown(headings, lines, labels=4)
+
+
+def accuracy_costs() -> dict[str, str]:
+    """Return the captions of the choice's picture: each strategy's difference to DDP at the end of training."""
+    ends = _ends_of_training()
+    costs = {name: f"{ends[name]['difference']} points\nof CIFAR-10 accuracy" for name in ("quantized", "lean")}
+    return {"ddp": "the exact gradient"} | costs
 
 
 def headline() -> str:
@@ -157,6 +163,17 @@ def race() -> str:
     lines = [(name, *(row[column] for column in columns)) for name, row in rows(RACE).items()]
     lines.sort(key=lambda line: number(line[2]))
     return _stamped(markdown(("method", "learning rate", "minutes", *columns[2:]), lines), RACE)
+
+
+def choice_step_times() -> str:
+    """Return the points of the choice's picture."""
+    lines = []
+    for link in links():
+        ratios = (f"{link.ratios[row]:.2f}" for row in LINES)
+        lines.append((link.name, f"{link.steps:.2g}", f"{1e3 * link.alone:.0f}", *ratios, str(link.rounds)))
+    strategies = "`ddp`", "`quantized`", "`lean`, first stage", "`lean`, last stage"
+    headings = "link", "all-reduce, steps", "alone, ms", *strategies, "rounds"
+    return _stamped(markdown(headings, lines), "choice/README.md")
 
 
 def end_of_training() -> str:

@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 import lightning_slowmo
-from docs.figures import PASSAGE, pages, passages, regenerated, result_files
+from docs.figures import PASSAGE, choice, pages, passages, regenerated, result_files
 from lightning_slowmo.cost_model import PEAK
 from tests.docs.pages import ROOT, prose
 
@@ -48,6 +48,26 @@ def test_a_wrong_figure_in_the_readme_is_out_of_date(figure, wrong):
 
 def test_the_readme_names_each_of_the_three_strategies_for_its_link():
     assert re.findall(r'`"(\w+)"`', passages.choice()) == ["ddp", "quantized", "lean"]
+
+
+def test_the_planner_recommends_each_strategy_within_its_limits():
+    for _, _, workers, bandwidth in passages.LINKS:
+        advice = choice.planned(passages.PARAMETERS, passages.STEP, workers, bandwidth)
+        within = [name for name, limit in choice.LIMITS.items() if advice["all_reduce_steps"] <= limit]
+        assert advice["recommended"] == within[0]
+
+
+def test_the_picture_of_the_choice_is_up_to_date():
+    assert choice.is_current(passages.accuracy_costs()), "run `make figures`"
+
+
+def test_another_measurement_or_accuracy_outdates_the_picture_of_the_choice(results):
+    costs, picture, file = passages.accuracy_costs(), results / "choice.png", results / "choice/measurements.json"
+    choice.draw(costs, picture)
+    assert choice.is_current(costs, picture)
+    assert not choice.is_current(costs | {"lean": "no points"}, picture)
+    file.write_text(file.read_text().replace('"seconds": 3.', '"seconds": 4.'))
+    assert not choice.is_current(costs, picture)
 
 
 def test_the_headline_names_a_method_that_beats_quantized_in_both_time_and_accuracy(results):
