@@ -5,6 +5,7 @@ These commands freeze a version's checkpoints of all cases that it knows, with t
     PYTHONPATH=<0.6> python tests/compat/runs.py FOLDER
     PYTHONPATH=<0.6> python tests/compat/runs.py FOLDER "sharded slow state"
     PYTHONPATH=<0.6> python tests/compat/runs.py FOLDER "elastic lean"    # beside its slowmo-rendezvous 29400
+    PYTHONPATH=<0.12> python tests/compat/runs.py FOLDER "quantized processes with a table"
     PYTHONPATH=<0.6> torchrun --nproc-per-node 4 tests/compat/runs.py FOLDER
     PYTHONPATH=<0.9> torchrun --nproc-per-node 4 tests/compat/runs.py FOLDER lean_fsdp
     tar --sort=name -cJf tests/compat/saved_by_0.6.tar.xz -C FOLDER .
@@ -86,6 +87,7 @@ CASES = {
     "divided means": (lambda: ls.IsoLoCo(4, compressor=compression.Uniform(3), divided=True), "momentum"),
     "stages": (lambda: SlowMo(sync_every=ls.Stages({0: 2, 4: 5}), slow_momentum=0.5), "momentum"),
     "lean with a table in flight": (lambda: ls.Lean(sync_every=4, fragments=2), "Adam"),
+    "quantized with a table": (lambda: ls.Quantized(), "Adam"),
 }
 """Configurations, with the optimizer of each."""
 
@@ -103,6 +105,9 @@ SHARDS, LEAN_SHARDS = "slowmo_fsdp", "lean_fsdp"
 
 ELASTIC = "elastic lean"
 """A further case: one elastic worker, whose outer learning rate makes it sync although it is alone."""
+
+QUANTIZED = "quantized processes with a table"
+"""A further case: DDP with the quantized hook. Only the table is large enough to be quantized."""
 
 OPTIONS = {"sharded slow state": {"shard_slow_state": True}}
 """Options of the strategy, which simulated workers did not have: these cases have two processes."""
@@ -174,6 +179,8 @@ def fit(case, save=None, resume=None, workers=2, callbacks=(), rendezvous="127.0
     elif case == ELASTIC:
         lean = ls.Lean(sync_every=3, outer_lr=0.9)
         place = {"devices": 1, "strategy": ls.SlowMoStrategy(lean, elastic=ls.Elastic(rendezvous))}
+    elif case == QUANTIZED:
+        place = {"devices": 2, "strategy": ls.QuantizedStrategy()}
     elif case in HIERARCHICAL:
         renamed = "processes_per_worker" in inspect.signature(ls.SlowMoStrategy).parameters
         option = "processes_per_worker" if renamed else "workers_per_node"

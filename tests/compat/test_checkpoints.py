@@ -132,6 +132,17 @@ def test_an_elastic_worker_continues_as_in_the_version_that_saved_it(folders, ve
     assert_continues(folders[version], version, runs.ELASTIC, resumed)
 
 
+def resume_quantized(rank, folder, version):
+    return resume(folder, version, runs.QUANTIZED)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("version", VERSIONS[VERSIONS.index("0.12") :])
+def test_quantized_processes_continue_with_the_rounding_of_the_version_that_saved_them(folders, version):
+    of_rank_0, _ = run_trainers(2, resume_quantized, folders[version], version)  # DDP ends with each rank's own buffers
+    assert_continues(folders[version], version, runs.QUANTIZED, of_rank_0)
+
+
 def resume_shards(rank, case, paths):
     losses = []
     for version, path in paths.items():
