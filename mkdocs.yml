@@ -5,6 +5,7 @@ docs_dir: docs
 exclude_docs: |
   /site_*.py
   /figures/
+  __pycache__/
 
 theme:
   name: material
