@@ -16,8 +16,8 @@ VERSUS = "vs. `ddp`"
 RACE = "race/table.md"
 END_OF_TRAINING = "docs/results.md#the-end-of-training"
 
-LONG = "cifar10_long/table", "cifar10_long/added"
-"""The reports of ``cifar10_long``. A row of the second replaces its namesake in the first."""
+LONG = "cifar10_long/table", "cifar10_long/added", "cifar10_long/lean_every_2"
+"""The reports of ``cifar10_long``. A row replaces its namesake in an earlier report."""
 
 OVER_ADAM = "allreduce_adam", "apmsqueeze"
 
