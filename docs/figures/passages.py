@@ -1,4 +1,4 @@
-"""The generated passages. Each public function returns one as Markdown."""
+"""The generated passages. Each public function returns one as Markdown, or the captions of a picture."""
 
 from __future__ import annotations
 
