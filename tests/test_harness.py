@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 
 from benchmarks.hosts.processes import Patience
-from tests.harness import WorkerFailed, run
+from tests.harness import WorkerFailed, run, run_trainers
 
 
 def total(rank: int, offset: float) -> float:
@@ -56,6 +56,18 @@ def test_a_failure_is_reported_with_its_rank() -> None:
 def test_a_process_that_does_not_end_fails_the_test_with_its_stack() -> None:
     with pytest.raises(WorkerFailed, match=r"Still alive after 5 s(.|\n)*hang_on_one"):
         run(2, hang_on_one, limit=5)
+
+
+def test_an_interrupt_ends_the_workers() -> None:
+    workers = []
+
+    def interrupt(processes: list) -> None:
+        workers.extend(processes)
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        run_trainers(2, hang_on_one, meanwhile=interrupt)
+    assert [worker.is_alive() for worker in workers] == [False, False]
 
 
 def test_a_process_that_ends_while_its_time_is_counted_is_no_failure() -> None:

@@ -164,17 +164,29 @@ def _run(
             )
             for rank in range(size)
         ]
-        for process in processes:
-            process.start()
-        for _, sender in pipes:
-            sender.close()
-        if meanwhile is not None:
-            meanwhile(processes)
-        outcomes = _collect(processes, [receiver for receiver, _ in pipes], limit, folder)
+        try:
+            for process in processes:
+                process.start()
+            for _, sender in pipes:
+                sender.close()
+            if meanwhile is not None:
+                meanwhile(processes)
+            outcomes = _collect(processes, [receiver for receiver, _ in pipes], limit, folder)
+        finally:
+            _kill(processes)
     if not expect_failure and any(failed for failed, _ in outcomes):
         texts = [f"--- rank {rank}\n{text}" for rank, (failed, text) in enumerate(outcomes) if failed]
         raise WorkerFailed("\n".join(texts))
     return [value for _, value in outcomes]
+
+
+def _kill(processes: list) -> None:
+    """End the workers that are still running. Python's own SIGTERM at exit does not, because a Trainer catches it."""
+    running = [process for process in processes if process.is_alive()]
+    for process in running:
+        process.kill()
+    for process in running:
+        process.join(10)
 
 
 def _collect(processes: list, receivers: list, limit: float, folder: str) -> list[tuple[bool, Any]]:
@@ -198,8 +210,6 @@ def _collect(processes: list, receivers: list, limit: float, folder: str) -> lis
             if process.is_alive():
                 os.kill(process.pid, signal.SIGUSR2)  # faulthandler writes the stacks
         time.sleep(0.5)
-        for process in processes:
-            process.kill()
         stacks = [f"--- rank {i}: {outcomes[i]}\n{Path(folder, str(i)).read_text()}" for i in range(len(processes))]
         raise WorkerFailed(f"Still alive after {limit} s:\n" + "\n".join(stacks))
     return outcomes
