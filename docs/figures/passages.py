@@ -14,6 +14,7 @@ from recipes.report.intervals import difference
 
 VERSUS = "vs. `ddp`"
 RACE = "race/table.md"
+FASTER_LINK, SLOWER_LINK = "minutes at 100 Mbit/s", "minutes at 25 Mbit/s"
 END_OF_TRAINING = "docs/results.md#the-end-of-training"
 
 LONG = "cifar10_long/table", "cifar10_long/added", "cifar10_long/lean_every_2"
@@ -107,17 +108,18 @@ def accuracy_costs() -> dict[str, str]:
 def headline() -> str:
     """Return the outcome of the race, and name any method that is both faster and more accurate than ``quantized``."""
     ends = rows(RACE)
-    minutes = {name: number(row["minutes at 100 Mbit/s"]) for name, row in ends.items()}
-    accuracy = {name: round(number(row["test accuracy, %"]), 1) for name, row in ends.items()}  # as they are shown
-    end = {name: f"{accuracy[name]:.1f} % after {minutes[name]}" for name in ends}
+    accuracy = {name: number(row["test accuracy, %"]) for name, row in ends.items()}
+    end = {name: f"{accuracy[name]:.1f} % after {row[FASTER_LINK]} or {row[SLOWER_LINK]}" for name, row in ends.items()}
     text = (
         f"`quantized` ends at {end['quantized']} minutes, `lean` at {end['lean']}, and `slowmo` at {end['slowmo']}.\n"
         f"`ddp` ends at {end['ddp']}, with its float16 hook at {end['ddp, float16']}, and training without "
         f"communication at {end['no communication']}."
     )
-    for name in ends:
-        if minutes[name] < minutes["quantized"] and accuracy[name] > accuracy["quantized"]:
-            text += f"\n**`{name}` is faster and more accurate than `quantized`:** {end[name]}."
+    for name, row in ends.items():
+        links = [link for link in (FASTER_LINK, SLOWER_LINK) if number(row[link]) < number(ends["quantized"][link])]
+        if links and accuracy[name] >= accuracy["quantized"] + 0.1:  # a smaller lead is below the shown precision
+            where = " and ".join(link.removeprefix("minutes ") for link in links)
+            text += f"\n**`{name}` is more accurate than `quantized`, and faster {where}:** {end[name]}."
     return text
 
 
@@ -158,11 +160,11 @@ def _share(part: Row, whole: Row, column: str = "MB sent per worker") -> str:
 
 
 def race() -> str:
-    """Return the race's learning rates, times, accuracies and bytes."""
-    columns = "learning rate", "minutes at 100 Mbit/s", "test accuracy, %", "training loss", "MB sent per host"
-    lines = [(name, *(row[column] for column in columns)) for name, row in rows(RACE).items()]
-    lines.sort(key=lambda line: number(line[2]))
-    return _stamped(markdown(("method", "learning rate", "minutes", *columns[2:]), lines), RACE)
+    """Return the race's times, accuracies and bytes, from the fastest method on the slower link to the slowest."""
+    ends = sorted(rows(RACE).items(), key=lambda end: number(end[1][SLOWER_LINK]))
+    columns = FASTER_LINK, SLOWER_LINK, "test accuracy, %", "vs. ddp", "training loss", "MB sent per host", "seeds"
+    lines = [(name, *(row[column] for column in columns)) for name, row in ends]
+    return _stamped(markdown(("method", *columns), lines), RACE)
 
 
 def choice_step_times() -> str:

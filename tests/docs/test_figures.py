@@ -12,7 +12,7 @@ from tests.docs.pages import ROOT, prose
 
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 
-NO_MEASUREMENTS = r"\]\(.*?\)|`.*?`|<!--.*?-->|CIFAR-10|WMT'16|\d-bit|127\.0\.0\.1|100 Mbit/s|float(16|32)"
+NO_MEASUREMENTS = r"\]\(.*?\)|`.*?`|<!--.*?-->|CIFAR-10|WMT'16|\d-bit|127\.0\.0\.1|(100|25) Mbit/s|float(16|32)"
 VERSIONS = r"(Python|PyTorch|Lightning|Apache) [\d.]+( to [\d.]+)?"
 
 
@@ -72,10 +72,14 @@ def test_another_measurement_or_accuracy_outdates_the_picture_of_the_choice(resu
 
 def test_the_headline_names_a_method_that_beats_quantized_in_both_time_and_accuracy(results):
     file = results / "race/table.md"
-    text = re.sub(r"\| torchft( \| [\d.]+){4}", "| torchft | 1 | 0.1 | 1 | 99.0", file.read_text())
-    file.write_text(re.sub(r"\| ddp, PowerSGD( \| [\d.]+){4}", "| ddp, PowerSGD | 1 | 0.1 | 1 | 9.0", text))
-    assert "`torchft` is faster and more accurate than `quantized`:** 99.0 % after 0.1." in passages.headline()
-    assert "PowerSGD" not in passages.headline()
+    ends = {"torchft": (99, 0.1, 99), "ddp, PowerSGD": (0.1, 0.1, 9), "ddp, accumulate 4": (99, 99, 99)}
+    for name, (faster_link, slower_link, accuracy) in ends.items():
+        cells = f"| {name} | 1 | {faster_link} | 1 | {slower_link} | 1 | {accuracy}"
+        file.write_text(re.sub(rf"\| {name}( \| [\d.]+){{6}}", cells, file.read_text()))
+    headline = passages.headline()
+    assert "`torchft` is more accurate than `quantized`, and faster at 25 Mbit/s:** 99.0 % after 99 or 0.1." in headline
+    assert "PowerSGD" not in headline
+    assert "accumulate" not in headline
 
 
 def test_the_differences_at_the_end_of_training_are_those_of_the_report():
