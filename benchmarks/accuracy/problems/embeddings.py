@@ -86,7 +86,7 @@ class Recommender(MadeUp):
     learned: int = 200_000
     people: int = 2000
     things: int = 1000
-    measure: ClassVar[Measure] = Measure("test/squared_error", 3, lower=True)
+    measure: ClassVar[Measure] = Measure("test/squared_error", 4, lower=True)  # 0.001 is over 1 % of the loss
 
     def module(self) -> nn.Module:
         """Return a matrix-factorization model."""
