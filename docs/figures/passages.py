@@ -162,7 +162,7 @@ def _share(part: Row, whole: Row, column: str = "MB sent per worker") -> str:
 def race() -> str:
     """Return the race's times, accuracies and bytes, from the fastest method on the slower link to the slowest."""
     ends = sorted(rows(RACE).items(), key=lambda end: number(end[1][SLOWER_LINK]))
-    columns = FASTER_LINK, SLOWER_LINK, "test accuracy, %", "vs. ddp", "training loss", "MB sent per host", "seeds"
+    columns = FASTER_LINK, SLOWER_LINK, "test accuracy, %", "vs. ddp", "training loss", "MB sent per host"
     lines = [(name, *(row[column] for column in columns)) for name, row in ends]
     return _stamped(markdown(("method", *columns), lines), RACE)
 
