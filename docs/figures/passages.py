@@ -259,9 +259,9 @@ def gossip_defaults() -> str:
     return _stamped(markdown(headings, lines.values()), "gossip_defaults/table.md")
 
 
-def quantized_step_time() -> str:
+def quantized_step_time(file: str) -> str:
     """Return the step time of ``quantized`` for each model, and its ratio to that of DDP's other hooks."""
-    file, lines = "quantized/step_time.md", []
+    lines = []
     for index, model in enumerate(re.findall(r"^## (\w+)", read(file), re.MULTILINE)):
         found = rows(file, index)
         column = next(heading for heading in found["quantized"] if heading.endswith(": ms"))
