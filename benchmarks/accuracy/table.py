@@ -44,7 +44,7 @@ def markdown(tasks: Mapping[str, Sequence[Line]]) -> str:
         title = f"{task}: {measure.name.removeprefix('test/')}{', lower is better' if measure.lower else ''}"
         ddp = next(row for row in rows if row.name == "ddp")
         for row in rows:
-            first, values = next(iter(row.records.values())), list(row.values.values())
+            first, values = next(iter(row.records.values())), [record.value for record in row.records.values()]
             half = half_interval(values)
             mean = f"{sum(values) / len(values):.{measure.digits}f}"
             mean += "" if half is None else f" ± {half:.{measure.digits}f}"

@@ -122,7 +122,7 @@ class NewToken(MadeUp):
 
     words: int = 500
     width: int = 64
-    measure: ClassVar[Measure] = Measure("test/squared_error", 3, lower=True)
+    measure: ClassVar[Measure] = Measure("test/squared_error", 6, lower=True)  # the loss ends near 0.0002
 
     def module(self) -> nn.Module:
         """Return the model; only the new row depends on the seed."""
