@@ -24,6 +24,7 @@ from lightning_slowmo.communication.process_groups import (
     _starting_threads_that_do_not_preempt,
     new_subgroup,
 )
+from lightning_slowmo.communication.sockets import keep_connections_alive
 from lightning_slowmo.communication.transfer import side_stream
 
 TAGS = range(2**30, 2**31 - 1)
@@ -111,6 +112,10 @@ class Transport:
                 self._shared.groups[key] = node, new_subgroup([*zip(*workers, strict=True)], backend, timeout)
             self._node, self._across = self._shared.groups[key]
         self.worker, self.workers, self.sent = self._across.rank(), len(workers), 0
+        keep_connections_alive()  # the default group may now be idle for a whole epoch
+
+    def close(self) -> None:
+        """Release the threads, if there are any. The groups stay, since other hooks share them."""
 
     def _needs_own_groups(self, group: Any, workers: Sequence[Sequence[int]]) -> bool:
         return len(workers) < group.size()
@@ -138,6 +143,10 @@ class ThreadedTransport(Transport):
             super().__init__(group, workers, device)
         self._threads = ThreadPoolExecutor(self.in_flight, "slowmo-hook")
         self._lock = Lock()
+
+    def close(self) -> None:
+        """Let the threads end after the jobs that are queued."""
+        self._threads.shutdown(wait=False)
 
     def _needs_own_groups(self, group: Any, workers: Sequence[Sequence[int]]) -> bool:
         """Avoid DDP's group if all processes can create others: its event loop would spin on the training's core."""

@@ -1,0 +1,167 @@
+"""Launches the quantized all-reduce of each bucket of gradients, beside the backward pass of DDP or of FSDP2."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections import Counter
+from collections.abc import Hashable, Iterator, Sequence
+from functools import partial
+from hashlib import sha256
+from math import gcd
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.futures import Future
+
+from lightning_slowmo.algorithms.quantized import Quantized, QuantizedAllReduce, Span
+from lightning_slowmo.communication.buckets import local_tensor
+from lightning_slowmo.communication.hook_transport import ThreadedTransport, Transport
+from lightning_slowmo.communication.process_groups import SyncError, ranks_by_worker
+from lightning_slowmo.runtime.kernels.groups import GROUP
+
+PIECES = 16
+"""The pieces in which a model is all-reduced. The plain kernels need temporary memory of three times a piece."""
+
+PIECE_LIMITS = {"cpu": (2**17, 2**21), "cuda": (2**21, 2**23)}
+"""The fewest and the most elements of a piece, each of which has a fixed cost."""
+
+
+class BucketAllReduce:
+    """Collective: connect the processes that average the gradients of some parameters, and choose the kernels.
+
+    Args:
+        config: the bits and the seed.
+        parameters: the trained parameters, in the same order and with the same local shapes on all ranks.
+        group: the process group over which the gradients are averaged.
+        node: a name or number that the processes behind one link share; None for the machine.
+
+    Attributes:
+        workers: the ranks of each worker in ``group``.
+    """
+
+    def __init__(self, config: Quantized, parameters: Sequence[Tensor], group: Any, node: Hashable) -> None:
+        self._device = _device_of(parameters)
+        self._all_reduce = QuantizedAllReduce(config, parameters)
+        self.workers = _find_workers(group, self._device, config, node)
+        kind = ThreadedTransport if self._device.type == "cpu" else Transport
+        self._transport = kind(group, self.workers, self._device)
+        self._piece = piece_numel(parameters)
+        self._pieces: dict[int, tuple[list[int], list[list[Span]]]] = {}
+
+    @property
+    def bytes_sent(self) -> int:
+        """The bytes that this worker has sent to other workers, with all its processes."""
+        return self._transport.sent
+
+    def begin_pass(self, number: int) -> None:
+        """Draw the rounding noise of a backward pass. The caller must have waited for the previous pass's buckets."""
+        self._words = self._all_reduce.draw(number, self._transport.worker, self._device)
+
+    def launch(self, index: int, parameters: Sequence[Tensor], gradients: Tensor) -> Future[Tensor]:
+        """Collective: start to overwrite a bucket with its mean. All ranks must launch their buckets in one order.
+
+        Args:
+            index: the number of the bucket, under which its pieces are kept while its parameters stay the same.
+            parameters: the parameters of the bucket.
+            gradients: their gradients as one contiguous vector, which is also the future's result.
+        """
+        members, pieces = self._pieces.get(index, ([], []))
+        if members != [*map(id, parameters)]:
+            pieces = [*cut(self._all_reduce.spans(parameters), self._piece)]
+            self._pieces[index] = [*map(id, parameters)], pieces
+        vector = gradients.detach()
+        vector = torch.view_as_real(vector).view(-1) if vector.is_complex() else vector
+        jobs = [partial(self._all_reduce.average, vector, spans, self._words) for spans in pieces]
+        return self._transport.launch(jobs, gradients)
+
+    def close(self) -> None:
+        """Release the threads and the memory, as dropping this object does. Only the attributes stay usable."""
+        self._transport.close()
+        self._pieces.clear()
+        vars(self).pop("_words", None)
+
+
+def piece_numel(parameters: Sequence[Tensor]) -> int:
+    """Return the most elements that are all-reduced with one message to each owner."""
+    fewest, most = PIECE_LIMITS[_device_of(parameters).type]
+    return min(max(sum(_local_numel(p) for p in parameters) // PIECES, fewest), most)
+
+
+def _local_numel(p: Tensor) -> int:
+    return local_tensor(p).numel() // (1 + p.is_complex())
+
+
+def cut(spans: Sequence[Span], most: int) -> Iterator[list[Span]]:
+    """Cut a bucket between groups, into the fewest pieces of nearly equal sizes up to about ``most`` elements.
+
+    DDP does not cut a large tensor, and puts the whole model into one bucket in the first step.
+
+    Example:
+        >>> [[tuple(span) for span in piece] for piece in cut([Span(0, 4, None), Span(4, 512, 7)], 300)]
+        [[(0, 4, None), (4, 256, 7)], [(260, 256, 11)]]
+    """
+    total = sum(span.length for span in spans)
+    size = room = total / max(1, -(-total // most))
+    piece: list[Span] = []
+    for start, length, group in spans:
+        while length:
+            taken = min(length, GROUP * int(-(-room // GROUP)))
+            piece.append(Span(start, taken, group))
+            start, length, room = start + taken, length - taken, room - taken
+            group = None if group is None else group + taken // GROUP
+            if room <= 0:
+                yield piece
+                piece, room = [], size
+    if piece:
+        yield piece
+
+
+def _device_of(parameters: Sequence[Tensor]) -> torch.device:
+    """Return the device of all parameters.
+
+    Raises:
+        ValueError: unless that is a CPU or one CUDA GPU.
+    """
+    device, *others = {p.device for p in parameters}
+    if others or device.type not in PIECE_LIMITS:
+        found = ", ".join(sorted(map(str, [device, *others])))
+        raise ValueError(f"The quantized all-reduce needs the model on a CPU or on one CUDA GPU, not on {found}.")
+    return device
+
+
+def _find_workers(group: Any, device: torch.device, config: Quantized, node: Hashable) -> list[list[int]]:
+    """Collective: return the ranks of each worker: of each node if there are several, and otherwise single ranks.
+
+    Nodes of unequal sizes are divided into the largest workers of equal size.
+
+    Raises:
+        SyncError: if the ranks have different configurations.
+        ValueError: if DDP's group spans nodes with several processes, and lacks some processes of the job.
+    """
+    if node is None:
+        node = socket.gethostname(), os.environ.get("GROUP_RANK", os.environ.get("NODE_RANK"))
+    table = torch.zeros(group.size(), 2, dtype=torch.int64, device="cpu")
+    table[group.rank(), 0], table[group.rank(), 1] = _digest(node), _digest(config)
+    table = table.to(device)
+    dist.all_reduce(table, group=group)
+    nodes, configs = table.T.tolist()
+    if differing := [str(rank) for rank, other in enumerate(configs) if other != configs[0]]:
+        raise SyncError(
+            f"Rank {', '.join(differing)} has other bits or another seed than rank 0; this rank has {config}. Give all "
+            "ranks the same: their rounding is independent nevertheless."
+        )
+    sizes = Counter(nodes).values()
+    per_worker = gcd(*sizes) if len(sizes) > 1 else 1
+    if per_worker > 1 and group.size() < dist.get_world_size():
+        raise ValueError(
+            "To reduce within each node, the hook creates process groups, which all processes of the job must do "
+            "together: let DDP use the default group, or pass node=rank to make each process a worker."
+        )
+    return sorted(ranks_by_worker(nodes, per_worker))
+
+
+def _digest(value: Any) -> int:
+    return int.from_bytes(sha256(repr(value).encode()).digest()[:7], "big")
