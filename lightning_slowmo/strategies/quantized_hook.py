@@ -12,10 +12,12 @@ from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
 from lightning_slowmo.algorithms.quantized import Quantized
-from lightning_slowmo.strategies._bucket_all_reduce import (
+from lightning_slowmo.strategies._bucket_all_reduce import (  # noqa: F401  # some only for earlier imports
+    PIECE_LIMITS,
     PIECES,
     BucketAllReduce,
     _device_of,
+    cut,
     piece_numel,
 )
 

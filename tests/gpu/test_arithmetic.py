@@ -43,7 +43,7 @@ BRANCHES = {
     "engine/report.py": "test_norms_and_drift_are_those_of_the_cpu",
     "engine/engine.py": "test_nodes.py: it only waits",
     "engine/overwrites.py": "test_an_overwrite_is_detected_and_a_step_is_not",
-    "strategies/quantized_hook.py": "test_quantized.py",
+    "strategies/_bucket_all_reduce.py": "test_quantized.py",
     "strategies/simulated.py": "tests/strategies/test_simulated.py: it only swaps the random number generators",
     "communication/transfer.py": "test_side_stream.py",
     "communication/workers.py": "test_engine.py, on a real GPU: NCCL moves bytes, and computes only sums",
