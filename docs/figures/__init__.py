@@ -12,9 +12,9 @@ The passages are committed, so that the pages are complete in the repository too
 from __future__ import annotations
 
 import re
+from importlib import import_module
 from pathlib import Path
 
-from docs.figures import passages
 from docs.figures.result_files import ROOT
 
 PASSAGE = re.compile(r"^<!-- generated: ([^\n]+) -->$.*?^<!-- end of generated -->$", re.MULTILINE | re.DOTALL)
@@ -31,6 +31,8 @@ def regenerated(text: str) -> str:
 
     def passage(match: re.Match[str]) -> str:
         name, *arguments = match[1].split()
-        return f"<!-- generated: {match[1]} -->\n\n{getattr(passages, name)(*arguments)}\n\n<!-- end of generated -->"
+        module, _, function = name.rpartition(".")
+        generate = getattr(import_module(f"docs.figures.{module or 'passages'}"), function)
+        return f"<!-- generated: {match[1]} -->\n\n{generate(*arguments)}\n\n<!-- end of generated -->"
 
     return PASSAGE.sub(passage, text)
