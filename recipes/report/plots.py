@@ -5,9 +5,9 @@ from __future__ import annotations
 import io
 import logging
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import cycle, pairwise
 from math import isfinite, nan
 from statistics import fmean
 from textwrap import wrap
@@ -307,6 +307,7 @@ def _sweep_plot(problem: Problem, lines: dict[str, list[Group]], name: str, labe
         ticks = sorted({getattr(group.record, name) for groups in lines.values() for group in groups})
         log = name == "sync_every" and min(ticks) > 0
         apart = min(b - a for a, b in pairwise(ticks))
+        colours = _series_colours([groups[0].record.label for groups in lines.values()])
         for i, (called, groups) in enumerate(lines.items()):
             # Offset the series horizontally, so that error bars do not overlap.
             shift = 0.06 * (i - (len(lines) - 1) / 2)
@@ -315,7 +316,7 @@ def _sweep_plot(problem: Problem, lines: dict[str, list[Group]], name: str, labe
                 [x * 2**shift if log else x + shift * apart for x in xs],
                 [group.mean for group in groups],
                 [group.half or nan for group in groups],  # a single seed has no interval, and NaN draws no bar
-                color=PALETTE[i % len(PALETTE)],
+                color=colours[i],
                 linestyle=("-", "--", ":")[i // len(PALETTE) % 3],
                 marker="osD^vP"[i % 6],
                 markersize=5,
@@ -335,6 +336,18 @@ def _sweep_plot(problem: Problem, lines: dict[str, list[Group]], name: str, labe
         axes.set_ylabel(literal(with_unit(problem.record.metric, problem)))
 
     return plot
+
+
+def _series_colours(strategies: Sequence[str]) -> list[str]:
+    """Return a colour for each series of a sweep. The first series of a strategy in ``COLOURS`` has that colour."""
+    fixed = {strategies.index(name): COLOURS[name] for name in strategies if name in COLOURS}
+    free = cycle(_free_colours(fixed.values()))
+    return [fixed.get(index) or next(free) for index in range(len(strategies))]
+
+
+def _free_colours(taken: Collection[str]) -> list[str]:
+    """Return the rest of the palette, with the colours that stand for a strategy last."""
+    return sorted((colour for colour in PALETTE if colour not in taken), key=[*COLOURS.values()].count)
 
 
 def _references(problem: Problem, lines: dict[str, list[Group]]) -> Iterable[Group]:
@@ -359,7 +372,7 @@ def _looks(groups: Sequence[Group]) -> dict[Group, Look]:
     firsts = [group for group, (_, index) in nth.items() if not index]
     fixed = {group: COLOURS[_name(group)] for group in firsts if _name(group) in COLOURS}
     coloured = list(dict.fromkeys(key for group, key in nth.items() if key[0] not in EVERY_STEP and group not in fixed))
-    free = sorted((colour for colour in PALETTE if colour not in fixed.values()), key=[*COLOURS.values()].count)
+    free = _free_colours(fixed.values())
     greys = (COLOURS["ddp"], "#404040", "#A8A8A8")
     looks = {}
     for group, (base, index) in nth.items():

@@ -503,3 +503,16 @@ def test_only_several_seeds_get_error_bars(seeds, bars, tmp_path, monkeypatch):
     for name in ("over_mb", "sync_every"):
         caps = [y for each in axes[name].containers for cap in each.lines[1][:1] for y in cap.get_ydata()]
         assert numpy.isfinite(numpy.array(caps, dtype=float)).sum() == bars
+
+
+@pytest.mark.filterwarnings("ignore:This fit has")
+def test_a_sweep_plots_a_strategy_in_its_colour_and_others_in_none_of_those(tmp_path, monkeypatch):
+    for strategy in ("slowmo", "qprsgd"):
+        for period in (1, 2):
+            overrides = f"strategy={strategy}", f"strategy.algorithm.sync_every={period}", "trainer.max_epochs=1"
+            train_here(tmp_path / f"{strategy}_{period}", *overrides)
+    (problem,), _ = group(find([tmp_path])[0])
+    series = drawn_axes(problem, monkeypatch)["sync_every"].containers
+    colours = {each.get_label(): each.lines[0].get_color() for each in series}
+    assert colours["slowmo"] == COLOURS["slowmo"]
+    assert colours["qprsgd"] not in COLOURS.values()
