@@ -22,8 +22,8 @@ class Line:
 
     @property
     def values(self) -> dict[int, float]:
-        """The metric by seed, rounded as printed, so that values that look equal compare equal."""
-        return {seed: round(record.value, self.measure.digits) for seed, record in self.records.items()}
+        """The metric by seed."""
+        return {seed: record.value for seed, record in self.records.items()}
 
     def versus(self, ddp: Line) -> tuple[str, int]:
         """Return the paired difference with its interval, in bold if significant; and 1 if significantly worse."""
@@ -64,6 +64,6 @@ def markdown(tasks: Mapping[str, Sequence[Line]]) -> str:
 
 
 def stamped_markdown(tasks: Mapping[str, Sequence[Line]]) -> str:
-    """Return the text of a result file: the table, and the versions of its runs."""
+    """Return the table, and the versions of its runs."""
     records = [record for lines in tasks.values() for line in lines for record in line.records.values()]
     return markdown(tasks) + "\n" + stamp(record.versions["lightning_slowmo"] for record in records)
