@@ -94,8 +94,12 @@ nav:
       - Compression and error feedback: algorithms/compressed.md
       - Gossip: algorithms/gossip.md
   - Results:
-      - Accuracy and step time: results.md
-      - The papers' figures: recipes/results/README.md
+      - Main results: results.md
+      - All results: recipes/results/README.md
+      - Accuracy: recipes/results/accuracy/README.md
+      - Speed: recipes/results/speed/README.md
+      - Memory: recipes/results/memory/README.md
+      - Papers: recipes/results/papers/README.md
       - Benchmarks: benchmarks/README.md
   - Reference: reference.md
   - Contributing:

@@ -1,4 +1,4 @@
-"""Prints a benchmark's rows as they are measured. The output is Markdown, and so is a result file as it stands."""
+"""Prints a benchmark's rows as a Markdown table, while they are measured."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LABEL_WIDTH, FIGURE_WIDTH = 19, 6
 def printed_table(labels: Sequence[str], figures: Sequence[str]) -> Iterator[Callable[..., None]]:
     """Print the command and a table's headings, and yield a function that prints a row from its cells.
 
-    Only a finished table ends with the package's version, without which the manual refuses a result file.
+    Only a finished table ends with the package's version.
 
     Args:
         labels: headings of the first columns, which are aligned left.

@@ -1,12 +1,16 @@
 """Stores results as JSON Lines: one flat, unrounded row per run, from which tables and plots are generated.
 
 A row has the run's settings and measurements, and then its provenance: ``seed``, ``machine``, ``commit``, ``version``,
-``torch`` and ``command``. A value that was not recorded is null. A row with ``"summary": true`` is not a run: it holds
-the rounded figures of runs that were not kept, with the half-width of the 95 % interval of ``x`` in ``x_interval``.
+``torch`` and ``command``. A value that was not recorded is null.
+
+A row with ``"summary": true`` has the figures of a printed table, which may be rounded to ``decimals``. Without a seed,
+they are means over a number of ``seeds``. Beside a column ``x``, it may have ``x_difference``, the paired difference to
+the strategy ``baseline``. The suffix ``_interval`` marks the half-width of a 95 % interval.
 """
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 import platform
@@ -39,6 +43,12 @@ def append_row(path: Path, values: Mapping[str, Any], seed: int | None = None) -
     with path.open("a", encoding="utf-8") as file:
         file.write(f"{line}\n")
     return row
+
+
+def add_out_argument(parser: argparse.ArgumentParser, name: str) -> None:
+    """Add ``--out`` to a benchmark whose only file is that of its rows."""
+    default = Path("outputs", f"{name}.jsonl")
+    parser.add_argument("--out", type=Path, default=default, help="file to append the rows to (default: %(default)s)")
 
 
 def read_rows(path: Path) -> list[Row]:

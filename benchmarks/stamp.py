@@ -1,4 +1,4 @@
-"""The line with which a result file names the versions that measured it. The manual shows it below each table."""
+"""The line with which a benchmark's report names the versions that measured it."""
 
 from __future__ import annotations
 

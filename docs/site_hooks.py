@@ -5,6 +5,7 @@
 * ``<!-- source: path.py name -->`` is replaced by the code of that function, without its docstring.
 * Formulas become MathML, which browsers render without JavaScript.
 * The header shows the version and the repository's origin.
+* The addresses of moved pages redirect to their sections.
 * The build fails on a broken link, or if a page loads a resource from another host.
 """
 
@@ -29,6 +30,29 @@ START = "index.md"
 """The README's path on the site."""
 PAGES = ["CHANGELOG.md", "CONTRIBUTING.md", "benchmarks/README.md", "recipes/README.md", "recipes/results/README.md"]
 PAGES += [str(page.relative_to(ROOT)) for page in sorted(ROOT.glob("recipes/results/*/*.md"))]
+
+MOVED_RESULTS = {
+    "apmsqueeze_bert": "papers/#apmsqueeze-on-a-bert",
+    "choice": "speed/#the-limits-of-the-choice",
+    "cifar10_long": "accuracy/#the-end-of-training",
+    "gossip_defaults": "accuracy/#the-defaults-of-compressed-gossip",
+    "launches": "speed/#kernel-launches",
+    "links": "speed/#distant-nodes",
+    "mnist": "papers/#mnist",
+    "quantized": "speed/#against-the-float16-hook",
+    "race": "speed/#the-race",
+    "shards": "accuracy/#shards",
+    "slowmo": "papers/#slowmo",
+    "speed_claims": "papers/#claims-about-speed",
+    "squarm_scaled": "papers/#choco-sgd-and-squarm-sgd",
+    "step_time": "speed/#step-time",
+    "stragglers": "speed/#stragglers",
+    "ten_tasks": "accuracy/#the-ten-tasks",
+    "trade_off": "speed/#time-to-accuracy-in-short-runs",
+}
+"""The sections that have replaced pages of ``recipes/results``."""
+
+REDIRECT = '<!doctype html><meta http-equiv="refresh" content="0; url=../{0}"><a href="../{0}">This page has moved.</a>'
 
 SHOWN = {
     "SlowMoMixin": "SlowMoStrategy",
@@ -75,7 +99,7 @@ def on_config(config: Any) -> Any:
 
 
 def on_files(files: Any, config: Any) -> Any:
-    """Add the pages and linked files from outside docs/."""
+    """Add the pages and linked files from outside docs/, and the redirects."""
     wanted, more = set(PAGES), ["README.md", *PAGES]
     for page in [*files.documentation_pages(), *(File.generated(config, p, abs_src_path=str(ROOT / p)) for p in more)]:
         folder = posixpath.dirname(in_repository(page.src_uri))
@@ -88,6 +112,8 @@ def on_files(files: Any, config: Any) -> Any:
         source = {"abs_src_path": str(ROOT / path)}
         source = {"content": code % (ROOT / path).read_text()} if path.endswith(".py") else source
         files.append(File.generated(config, site_path(path), **source))
+    for folder, section in MOVED_RESULTS.items():
+        files.append(File.generated(config, f"recipes/results/{folder}/index.html", content=REDIRECT.format(section)))
     return files
 
 

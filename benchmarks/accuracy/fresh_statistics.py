@@ -18,6 +18,7 @@ from typing import Any
 import lightning as L
 from torch.optim.swa_utils import update_bn
 
+from benchmarks.result_rows import add_out_argument, append_row
 from benchmarks.stamp import stamp
 from benchmarks.step_time.report import as_markdown
 from recipes.evaluate import configuration, select_checkpoints
@@ -39,7 +40,7 @@ class FreshStatistics(L.Callback):
 def with_fresh_statistics(folder: Path) -> float:
     """Return the test accuracy of a run's last weights, with statistics that belong to them."""
     model, data = job.build(configuration(folder, []))
-    quiet: dict[str, Any] = {"logger": False, "enable_progress_bar": False}  # the output is a result file
+    quiet: dict[str, Any] = {"logger": False, "enable_progress_bar": False}
     trainer = L.Trainer(devices=1, callbacks=[FreshStatistics()], use_distributed_sampler=False, **quiet)
     (weights,) = select_checkpoints(folder, 1)
     return trainer.test(model, datamodule=data, ckpt_path=weights, verbose=False)[0]["test/accuracy"]
@@ -49,13 +50,18 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Print a row for each run."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folders", nargs="+", type=Path, help="finished runs that have saved their weights")
+    add_out_argument(parser, "fresh_statistics")
+    given = parser.parse_args(arguments)
     job.silence_libraries()
     lines, versions = [["test accuracy, %", "seed", "own models", "average", "average with fresh statistics"]], []
-    for folder in parser.parse_args(arguments).folders:
+    for folder in given.folders:
         record = Record.read(folder)
         accuracies = record.metrics["test/own_accuracy"], record.metrics["test/accuracy"], with_fresh_statistics(folder)
         name = ", ".join([record.label, *(word for word in record.overrides if word.startswith("strategy."))])
-        lines.append([name.replace("strategy.algorithm.", ""), str(record.seed), *(f"{a:.2f}" for a in accuracies)])
+        name = name.replace("strategy.algorithm.", "")
+        scores = dict(zip(("own", "average", "fresh"), accuracies, strict=True))
+        append_row(given.out, {"strategy": name, **scores}, record.seed)
+        lines.append([name, str(record.seed), *(f"{a:.2f}" for a in accuracies)])
         versions.append(str(record.versions["lightning_slowmo"]))
     print(as_markdown(lines) + stamp(versions), end="")
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from benchmarks.accuracy.problems import Problem
 from benchmarks.accuracy.rows import Table, inner_of
 from benchmarks.accuracy.stacked import train
+from benchmarks.result_rows import append_row
 from lightning_slowmo import AllReduce
 from recipes.storage.record import Record
 from recipes.training.job import versions
@@ -104,6 +105,9 @@ class Runs:
             command=self.command,
         )
         record.write(folder)
+        run = {"task": self.task.partition(",")[0], "workers": n, "steps": steps, "held_out": held_out}
+        run |= {"strategy": name, "lr": rate, "value": record.value, "mb_sent": record.mb_sent}
+        append_row(self.out / "tasks.jsonl", run, seed)
         result = f"{record.value:.{measure.digits}f}, {record.mb_sent:.4g} MB"
         print(f"{kind}/{self.task}/{folder.name}: {result}", flush=True)
         return record

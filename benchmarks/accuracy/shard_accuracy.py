@@ -33,6 +33,7 @@ from benchmarks.accuracy.rows import TABLES, adam
 from benchmarks.accuracy.stacked import Training, rate_at
 from benchmarks.hosts.processes import run_trainers
 from benchmarks.printed_table import printed_table
+from benchmarks.result_rows import add_out_argument, append_row
 from lightning_slowmo import Lean, SlowMoModelParallelStrategy
 from lightning_slowmo.algorithms.lean import blocks
 
@@ -120,6 +121,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--shards", type=int, default=2, help="processes per worker")
     parser.add_argument("--steps", type=int, help="default: the task's")
     parser.add_argument("--seeds", type=int, nargs="+", default=[1])
+    add_out_argument(parser, "shards")
     given = parser.parse_args(arguments)
     table = TABLES[given.task]
     if given.shards < 2 or table.training.batch % given.shards:
@@ -128,7 +130,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     loss = partial(TASKS[given.task], table.problem(given.text), schedule, table.rates["AdamW"])
     losses = {}
     for seed in tqdm(given.seeds, unit="seed", leave=False, disable=None):
-        losses[str(seed)] = [loss(1, seed), loss(given.shards, seed)]
+        whole, sharded = losses[str(seed)] = [loss(1, seed), loss(given.shards, seed)]
+        run = {"task": given.task, "steps": schedule.steps, "shards": given.shards}
+        append_row(given.out, run | {"whole": whole, "sharded": sharded}, seed)
     if len(losses) > 1:
         losses["mean"] = [fmean(column) for column in zip(*losses.values(), strict=True)]
     with printed_table(["seed"], ["whole models", f"{given.shards} shards", "difference"]) as print_row:

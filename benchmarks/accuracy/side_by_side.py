@@ -9,6 +9,7 @@ data: the grid starts at 0.5, 1 and 2 times the task's base rate, and is extende
 Each row is then trained and tested with every seed of ``--seeds``. All rows but Muon use ``ddp``'s rate.
 
 Each run writes a ``result.json``: a repeated command skips finished runs, and ``recipes.report`` plots them.
+It also appends its row to ``tasks.jsonl``.
 """
 
 from __future__ import annotations

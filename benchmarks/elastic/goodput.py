@@ -35,6 +35,7 @@ from benchmarks.hosts.network import Network, Unavailable, check
 from benchmarks.hosts.processes import _context
 from benchmarks.hosts.torchft_peer import MISSING, PORT, installed
 from benchmarks.printed_table import printed_table
+from benchmarks.result_rows import add_out_argument, append_row
 
 DURATIONS = {"killed": 0.0, "frozen": 5.0, "cut off": 10.0}
 """Seconds for which each kind of fault lasts."""
@@ -168,6 +169,7 @@ def main() -> None:
     parser.add_argument("--checkpoint-every", type=float, default=10, help="seconds between fixed workers' checkpoints")
     parser.add_argument("--warm-up", type=float, help=argparse.SUPPRESS)  # measuring starts once all workers train
     parser.add_argument("--seed", type=int, default=1, help="seed of the first run's faults")
+    add_out_argument(parser, "goodput")
     options = parser.parse_args()
     if options.torchft and not installed():
         parser.error(MISSING)
@@ -186,6 +188,8 @@ def main() -> None:
         goodput.setdefault("fixed, computed", [fixed_goodput(faults, restart, options) for faults in schedules])
     with printed_table(["workers"], ["goodput, %", "in each run"]) as print_row:
         for name, shares in goodput.items():
+            for seed, share in zip(seeds, shares, strict=True):
+                append_row(options.out, {"strategy": name, "goodput": share}, seed)
             print_row(name, f"{100 * fmean(shares):.1f}", ", ".join(f"{100 * share:.1f}" for share in shares))
 
 

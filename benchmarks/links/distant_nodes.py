@@ -30,6 +30,7 @@ from benchmarks.hosts.network import Network, running
 from benchmarks.hosts.training import Hosts, loader_of
 from benchmarks.hosts.usage import Recorder
 from benchmarks.printed_table import printed_table
+from benchmarks.result_rows import add_out_argument, append_row
 from lightning_slowmo import Lean, SlowMo, SlowMoStrategy
 from lightning_slowmo.cost_model import HIDDEN, plan
 from lightning_slowmo.quantities import bandwidth, count, duration
@@ -97,12 +98,16 @@ def main(arguments: Sequence[str] | None = None) -> None:
     add("--step-ms", dest="step", type=duration, default=0.3, help="time of a step without communication")
     add("--strategies", nargs="+", choices=["ddp", *ALGORITHMS], default=["ddp", *ALGORITHMS])
     add("--slow-start-after-idle", type=int, choices=[0, 1], default=1, help="the hosts' TCP setting of that name")
+    add_out_argument(parser, "distant_nodes")
     given = parser.parse_args(arguments)
+    setup = {"hosts": given.hosts, "parameters": given.params, "rate": given.rate}
     with printed_table(["strategy"], ["round trip, ms", "processes", "ms per step", "planned ÷ measured"]) as print_row:
         for round_trip, processes in tqdm([*product(given.round_trips, given.processes)], leave=False, disable=None):
             planned = plan(given.params, given.step, given.hosts, given.rate, round_trip, PERIOD, at_first=True)
             for name, seconds in zip(given.strategies, measure(round_trip, processes, given), strict=True):
                 ratio = planned[name]["step"] / seconds
+                run = {"strategy": name, **setup, "processes": processes, "round_trip": round_trip}
+                append_row(given.out, run | {"seconds": seconds, "planned_ratio": ratio})
                 print_row(name, f"{1e3 * round_trip:g}", processes, f"{1e3 * seconds:.0f}", f"{ratio:.2f}")
 
 

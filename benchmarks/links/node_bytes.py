@@ -19,6 +19,7 @@ from benchmarks.hosts.contenders import Row
 from benchmarks.hosts.network import FAST, Network, interface_bytes
 from benchmarks.hosts.training import Hosts, loader_of
 from benchmarks.printed_table import printed_table
+from benchmarks.result_rows import add_out_argument, append_row
 from lightning_slowmo import SlowMoStrategy
 
 HOSTS, STEPS = 2, 48
@@ -56,10 +57,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--processes", nargs="+", type=int, default=[1, 2, 4], help="processes per node")
     parser.add_argument("--strategies", nargs="+", default=[*OF_DDP, "slowmo", "lean"])
+    add_out_argument(parser, "node_bytes")
     given = parser.parse_args(arguments)
     with printed_table(["strategy"], ["processes per node", "interface, MB", "reported, MB"]) as print_row:
         for processes in given.processes:
             for name, (sent, reported) in zip(given.strategies, measure(processes, given.strategies), strict=True):
+                counts = {"interface_mb": sent / 1e6, "reported_mb": None if isnan(reported) else reported / 1e6}
+                append_row(given.out, {"strategy": name, "processes": processes, **counts})
                 print_row(name, processes, f"{sent / 1e6:.2f}", "" if isnan(reported) else f"{reported / 1e6:.2f}")
 
 

@@ -17,6 +17,7 @@ import torch
 from benchmarks.accuracy.problems.images import Images
 from benchmarks.links.sizes import MODELS
 from benchmarks.printed_table import printed_table
+from benchmarks.result_rows import add_out_argument, append_row
 from lightning_slowmo.algorithms.lean.blocks import BLOCKS, assign_owners
 from lightning_slowmo.compression import Uniform
 from lightning_slowmo.compression.owner_messages import owner_messages
@@ -35,13 +36,16 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Print one line per model."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--workers", type=int, default=32)
-    workers = parser.parse_args(arguments).workers
-    if workers < 2:
+    add_out_argument(parser, "owner_balance")
+    given = parser.parse_args(arguments)
+    if given.workers < 2:
         parser.error("--workers must be at least 2: a single worker sends nothing.")
     models = MODELS | {"images": [tuple(p.shape) for p in Images("").initial(seed=0)]}
     with printed_table(["model"], ["parameters", "busiest owner ÷ mean"]) as print_row:
         for name, shapes in models.items():
-            print_row(name, f"{sum(map(prod, shapes)):,}", f"{imbalance(shapes, workers):.2f}")
+            size, ratio = sum(map(prod, shapes)), imbalance(shapes, given.workers)
+            append_row(given.out, {"model": name, "parameters": size, "workers": given.workers, "imbalance": ratio})
+            print_row(name, f"{size:,}", f"{ratio:.2f}")
 
 
 if __name__ == "__main__":

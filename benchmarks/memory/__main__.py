@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Sequence
+from dataclasses import asdict
 from itertools import product
 
 from tqdm import tqdm
@@ -22,6 +23,7 @@ from tqdm import tqdm
 from benchmarks.hosts import processes
 from benchmarks.memory.life import PHASES, Setting, measure
 from benchmarks.printed_table import printed_table
+from benchmarks.result_rows import add_out_argument, append_row
 
 MODELS = "float32", "bf16-true", "lora"
 STRATEGIES = {
@@ -38,6 +40,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--workers", nargs="+", type=int, default=(2, 16))
     parser.add_argument("--strategies", nargs="+", help="ddp or presets; NAME+offload offloads the slow state")
     parser.add_argument("--shrink", type=int, default=1, help="divides every dimension of the parameters")
+    add_out_argument(parser, "peaks")
     given = parser.parse_args(arguments)
     if "qlora" in given.models and given.device != "cpu":
         parser.error("bitsandbytes does not run on the emulated GPU: add --device cpu.")
@@ -45,7 +48,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     columns = *PHASES, "all", "disk"  # only real processes write whole checkpoints
     with printed_table(["model", "strategy"], ["workers", *columns]) as print_row:
         for model, workers, strategy in tqdm(rows, leave=False, disable=None):
-            found = measure(Setting(given.device, model, workers, strategy, given.shrink))
+            setting = Setting(given.device, model, workers, strategy, given.shrink)
+            found = measure(setting)
+            append_row(given.out, asdict(setting) | found)
             print_row(model, strategy, workers, *(f"{found[name]:.2f}" if name in found else "" for name in columns))
 
 

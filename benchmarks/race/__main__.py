@@ -12,8 +12,8 @@ Two hosts of :mod:`benchmarks.hosts.network`, with a core each, train with the T
    final model has been tested. It includes the start-up, a validation on all test images after each epoch, and the
    final average. The last test averages six shifted and mirrored views of each image.
 
-Writes table.md, race.png and measurements.json. A repeated command takes finished runs from that file, so delete it
-after a change to an algorithm.
+Writes table.md, race.png, a row per run in race.jsonl, and measurements.json. A repeated command takes finished runs
+from that file, so delete it after a change to an algorithm.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from benchmarks.hosts import torchft_peer
 from benchmarks.hosts.network import FAST, Network, running
 from benchmarks.race.report import Result, draw, table, trials_table
 from benchmarks.race.training import METHODS, Point, Run, train
+from benchmarks.result_rows import append_row
 from benchmarks.stamp import stamp
 from benchmarks.trade_off.methods import ALONE, DEFAULT
 from benchmarks.trade_off.search import tune
@@ -75,6 +76,8 @@ class Measurements:
         points = train(run, self.network, self.data)
         finished.append({"run": settings, "versions": versions(), "points": [point._asdict() for point in points]})
         self.file.write_text("[\n" + ",\n".join(map(json.dumps, finished)) + "\n]\n")
+        row = points[-1]._asdict() | settings | {"curve": finished[-1]["points"]}
+        append_row(self.file.with_name("race.jsonl"), {"strategy": row.pop("method"), **row}, run.seed)
         result = f"{points[-1].accuracy:.1f} % in {points[-1].seconds:.0f} s"
         tqdm.write(f"{run.method} ({run.variant}) at {run.lr:.2g}, {run.epochs} epochs: {result}")
         return points

@@ -15,7 +15,8 @@ warm-up of more than one period, which leaves out compilation. ``lean_at_first``
 ``lean`` is its last. torchft runs its Streaming DiLoCo with the period of the latter. Presets with a period above 48
 steps get one of 48. At 10 Mbit/s or less, the link sets most step times, so a run times only a sixth of the steps.
 
-Writes the measurements (``.json``) after each run, and at the end tables (``.md``) and a plot (``.png``).
+Writes the measurements (``.json``) and appends a row (``.jsonl``) after each run. At the end it writes tables (``.md``)
+and a plot (``.png``). ``--report`` reads either kind of measurements.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from tqdm import tqdm
 from benchmarks.hosts import torchft_peer
 from benchmarks.hosts.network import FAST, Network, running
 from benchmarks.hosts.processes import preload
+from benchmarks.result_rows import append_row
 from benchmarks.stamp import stamp
 from benchmarks.step_time import papers, report
 from benchmarks.step_time.models import MODELS
@@ -105,6 +107,7 @@ def measure_all(given: argparse.Namespace) -> list[Timing]:
         for run in (bar := tqdm(runs, unit="run", dynamic_ncols=True)):
             bar.set_description(f"{run.model}, {report.link_name(run.rate)}, {run.row}")
             timings.append(measure(run, network))
+            append_row(given.out.with_suffix(".jsonl"), report.row_of(timings[-1]))
             report.save(timings, given.out.with_suffix(".json"))
     return timings
 

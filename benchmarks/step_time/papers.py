@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -10,6 +9,7 @@ from pathlib import Path
 from matplotlib import rc_context
 from matplotlib.figure import Figure
 
+from benchmarks.result_rows import read_rows
 from benchmarks.step_time.report import LABELS, as_markdown, link_name, median_seconds
 from benchmarks.step_time.timing import ALONE, END_TO_END, Timing
 from lightning_slowmo.plot_labels import literal
@@ -17,8 +17,8 @@ from recipes.report.plots import STYLE
 
 MODEL, RATES = "gpt_1m", (1e9, 1e8, 1e7)
 
-MNIST = Path(__file__).parents[2] / "recipes/results/mnist"
-"""The published tables of the papers' claims on MNIST. The first row that is not ``lean`` is a table's baseline."""
+MNIST = Path(__file__).parents[2] / "recipes/results/papers/runs.jsonl"
+"""The published rows that include the MNIST tables. The first row that is not ``lean`` is a table's baseline."""
 
 
 @dataclass(frozen=True)
@@ -101,8 +101,8 @@ def _mnist_steps(claim: Claim) -> str:
     if not claim.mnist:
         return ""
     table, name = claim.mnist.split("/")
-    with (MNIST / f"{table}.csv").open(newline="") as file:
-        steps = {line["run"]: float(line["steps_to_target"]) for line in csv.DictReader(file)}
+    rows = [row for row in read_rows(MNIST) if row["table"] == f"mnist_{table}" and "steps_to_target" in row]
+    steps = {row["strategy"]: row["steps_to_target"] for row in rows}
     baseline = next(run for run in steps if run != "lean")
     return f"{steps[name]:.0f}" + ("" if name == baseline else f" ({baseline}: {steps[baseline]:.0f})")
 

@@ -6,6 +6,7 @@ import json
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import asdict
+from operator import itemgetter
 from pathlib import Path
 from statistics import median
 
@@ -13,6 +14,7 @@ from matplotlib import rc_context
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from benchmarks.result_rows import Row, read_rows
 from benchmarks.step_time.estimates import estimate
 from benchmarks.step_time.timing import ALONE, END_TO_END, Run, Timing
 from lightning_slowmo.colours import COLOURS
@@ -47,8 +49,23 @@ def save(timings: Sequence[Timing], path: Path) -> None:
 
 
 def load(path: Path) -> list[Timing]:
-    """Read the result of :func:`save`."""
+    """Read the result of :func:`save`, or a file of result rows."""
+    if path.suffix == ".jsonl":
+        return timings_of(read_rows(path))
     return [Timing(**entry | {"run": Run(**entry["run"])}) for entry in json.loads(path.read_text())]
+
+
+def row_of(timing: Timing) -> Row:
+    """Return a timing as a result row."""
+    usage = asdict(timing)
+    run = usage.pop("run")
+    return {"strategy": run.pop("row"), **run, **usage}
+
+
+def timings_of(rows: Sequence[Row]) -> list[Timing]:
+    """Return the timings of result rows."""
+    run = itemgetter("model", "hosts", "cores", "rate", "strategy", "steps")
+    return [Timing(Run(*run(row)), row["seconds"], row["cpu_seconds"], row["bytes_sent"]) for row in rows]
 
 
 def grouped(timings: Sequence[Timing]) -> dict[str, dict[str, Rounds]]:

@@ -11,11 +11,13 @@ from __future__ import annotations
 
 import argparse
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from benchmarks.hosts.network import FAST, Network, running
 from benchmarks.hosts.processes import preload
+from benchmarks.result_rows import append_row
 from benchmarks.stamp import stamp
 from benchmarks.stragglers import measure, report
 from lightning_slowmo import __version__
@@ -24,8 +26,17 @@ TIMED = "ddp", "slowmo", "lean", "sgp", "osgp", "Gossip(overlap=4)", report.SPAR
 COUNTED = "ddp", "slowmo", "lean", "sgp", report.SPARSE_CHOCO, report.SPARSE_SQUARM
 
 
+def save(results: Mapping[str, Any], kind: str, file: Path) -> None:
+    """Write all measurements, and append the rows of those of "time" or of "bytes" beside them."""
+    file.write_text(json.dumps(results, indent=1) + "\n")
+    for name, curve in report.measured(results, kind).items():
+        for workers, value in curve.items():
+            row = {"kind": kind, "strategy": name, "workers": workers, "steps": results[kind]["steps"], "value": value}
+            append_row(file.with_name("stragglers.jsonl"), row, results[kind].get("seed"))
+
+
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Measure, and write measurements.json, table.md and stragglers.png."""
+    """Measure, and write measurements.json, stragglers.jsonl, table.md and stragglers.png."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     sizes = "numbers of workers; with none, the measurements in --out are kept"
     parser.add_argument("--time", nargs="*", type=int, default=[4, 16], help=sizes)
@@ -45,12 +56,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if given.bytes:
         counts = {n: measure.bytes_per_step(given.strategies or COUNTED, n, given.steps) for n in given.bytes}
         results["bytes"] = {"version": __version__, "steps": given.steps, "by_workers": counts}
-        file.write_text(json.dumps(results, indent=1) + "\n")
+        save(results, "bytes", file)
     if given.time:
         names = given.strategies or TIMED
         ratios = {n: measure.time_under_stalls(names, n, given.steps, given.seed) for n in given.time}
         results["time"] = {"version": __version__, "steps": given.steps, "seed": given.seed, "by_workers": ratios}
-        file.write_text(json.dumps(results, indent=1) + "\n")
+        save(results, "time", file)
     if missing := {"time", "bytes"} - results.keys():
         parser.exit(message=f"The report needs --{min(missing)}, too. The measurements so far are in {file}.\n")
     curves = report.computed(results)

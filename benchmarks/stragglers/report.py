@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -12,6 +12,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
+from benchmarks.result_rows import Row
 from benchmarks.step_time.report import as_markdown
 from benchmarks.stragglers import extend
 from benchmarks.stragglers.measure import BEFORE, draw_sleeps
@@ -38,6 +39,16 @@ GOSSIP_COLOURS = {
 
 Curves = dict[str, dict[int, float]]
 """A figure by strategy and number of workers."""
+
+
+def results_of(rows: Sequence[Row]) -> dict[str, Any]:
+    """Return the measurements of result rows. Of several with one strategy and number of workers, the last counts."""
+    results: dict[str, Any] = {}
+    for row in rows:
+        kind = results.setdefault(row["kind"], {"by_workers": {}})
+        kind.update(version=row["version"], steps=row["steps"], seed=row["seed"])
+        kind["by_workers"].setdefault(row["workers"], {})[row["strategy"]] = row["value"]
+    return results
 
 
 def measured(results: Mapping[str, Any], kind: str) -> Curves:

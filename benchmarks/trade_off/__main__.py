@@ -12,8 +12,8 @@ of its own if there are enough. ResNet-18 trains on two hosts, and the two small
 3. The methods take turns in short timed runs on each link. These need an idle machine. The time to the target is the
    time per batch times the batches. It leaves out start-up, evaluation and the final average.
 
-Writes tables (``.md``), the measurements (``.json``) and a plot (``.png``). A repeated command takes the runs of 1 and
-2 from ``.runs.json``; delete that file after a change to an algorithm.
+Writes tables (``.md``), the measurements (``.json``), their rows (``.jsonl``) and a plot (``.png``). A repeated command
+takes the runs of 1 and 2 from ``.runs.json``; delete that file after a change to an algorithm.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from tqdm import tqdm
 
 from benchmarks.hosts import torchft_peer
 from benchmarks.hosts.network import FAST, Network, running
+from benchmarks.result_rows import append_row
 from benchmarks.stamp import stamp
 from benchmarks.trade_off.methods import ALONE, DEFAULT, METHODS
 from benchmarks.trade_off.report import Comparison, Result, draw, markdown
@@ -132,6 +133,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
             task.save(folder)
             testbed = Testbed(task, network, folder, setup, given.test_samples, given.out.with_suffix(".runs.json"))
             comparisons.append(compare(testbed, given))
+        for row in comparisons[-1].rows():
+            append_row(given.out.with_suffix(".jsonl"), row)
         given.out.with_suffix(".json").write_text(json.dumps([*map(asdict, comparisons)]) + "\n")
         given.out.with_suffix(".md").write_text(markdown(comparisons, given.rate) + stamp())
         if given.rate:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean, median
@@ -13,6 +13,7 @@ from matplotlib.figure import Figure
 
 from benchmarks.accuracy.problems.problem import Measure
 from benchmarks.hosts.usage import Mark
+from benchmarks.result_rows import Row
 from benchmarks.trade_off.methods import METHODS
 from benchmarks.trade_off.search import Needed, needed
 from benchmarks.trade_off.training import Run
@@ -57,6 +58,20 @@ class Comparison:
             for name, result in self.results.items()
         }
         return {name: needed(own, scores["ddp"][self.batches]) for name, own in scores.items() if own}
+
+    def rows(self) -> Iterator[Row]:
+        """Yield a result row for each trial, test run and timed run."""
+        for name, result in self.results.items():
+            run = {"task": self.task, "strategy": name, "variant": result.tuned.variant, "lr": result.tuned.lr}
+            trial = run | {"kind": "trial", "batches": self.batches, "seed": result.tuned.seed}
+            for variant, lr, value in result.trials:
+                yield trial | {"variant": variant, "lr": lr, "value": value}
+            for batches, values in result.metrics.items():
+                for seed, value in enumerate(values, 1):
+                    yield run | {"kind": "test", "batches": batches, "value": value, "seed": seed}
+            for rate, marks in result.usage.items():
+                for mark in marks:
+                    yield run | {"kind": "timing", "rate": rate, **mark._asdict()}
 
 
 def _link(rate: float) -> str:

@@ -1,6 +1,6 @@
 # @package _global_
 # Common to the four MNIST tables: a 784-128-10 ReLU network, 32 images per worker, and simulated workers.
-# Learning rates were selected on held-out training images, see recipes/results/mnist/README.md.
+# Learning rates were selected on held-out training images, see recipes/results/papers/README.md.
 defaults:
   - override /data: mnist
   - override /model: mlp

@@ -1,9 +1,9 @@
-"""Generates the manual's tables from the result files and the presets: ``make figures``.
+"""Generates the manual's tables from the result rows and the presets: ``make figures``.
 
-A page marks a generated passage as follows. The first word names a function of :mod:`docs.figures.passages`, and the
+A page marks a generated passage as follows. The first word names a module of this package and its function, and any
 others are its arguments::
 
-    <!-- generated: table race/table.md -->
+    <!-- generated: race.table -->
     <!-- end of generated -->
 
 The passages are committed, so that the pages are complete in the repository too. A test fails if one is out of date.
@@ -15,7 +15,7 @@ import re
 from importlib import import_module
 from pathlib import Path
 
-from docs.figures.result_files import ROOT
+from docs.figures.tables import ROOT
 
 PASSAGE = re.compile(r"^<!-- generated: ([^\n]+) -->$.*?^<!-- end of generated -->$", re.MULTILINE | re.DOTALL)
 
@@ -32,7 +32,7 @@ def regenerated(text: str) -> str:
     def passage(match: re.Match[str]) -> str:
         name, *arguments = match[1].split()
         module, _, function = name.rpartition(".")
-        generate = getattr(import_module(f"docs.figures.{module or 'passages'}"), function)
+        generate = getattr(import_module(f"docs.figures.{module}"), function)
         return f"<!-- generated: {match[1]} -->\n\n{generate(*arguments)}\n\n<!-- end of generated -->"
 
     return PASSAGE.sub(passage, text)

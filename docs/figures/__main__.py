@@ -1,7 +1,8 @@
-"""Rewrites the pages whose generated passages are out of date, and the choice's picture if it is."""
+"""Rewrites the generated tables and the pictures that are out of date."""
 
-from docs.figures import choice, pages, passages, regenerated
-from docs.figures.result_files import ROOT
+from docs.figures import pages, regenerated
+from docs.figures.pictures import pictures
+from docs.figures.tables import ROOT
 
 for page in pages():
     old = page.read_text(encoding="utf-8")
@@ -9,6 +10,7 @@ for page in pages():
         page.write_text(new, encoding="utf-8")
         print(f"Updated {page.relative_to(ROOT)}. Check the sentences beside its tables.")
 
-if not choice.is_current(costs := passages.accuracy_costs()):
-    choice.draw(costs)
-    print(f"Updated {choice.PICTURE.relative_to(ROOT)}.")
+for path, picture in pictures().items():
+    if not picture.is_in(path):
+        picture.save(path)
+        print(f"Updated {path.relative_to(ROOT)}.")

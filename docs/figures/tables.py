@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean
 
 from packaging.version import Version
 
-from benchmarks.result_rows import Row, read_rows
-from recipes.report.intervals import difference, half_interval
+from benchmarks.result_rows import Row, grouped, read_rows
+from recipes.report.intervals import Difference, difference, half_interval
 
 ROOT = Path(__file__).parents[2]
 RESULTS = ROOT / "recipes" / "results"
+
+
+@dataclass(frozen=True)
+class Estimate(Difference):
+    """A mean over seeds, of values or of differences. That of a rounded summary has only its ``decimals``."""
+
+    decimals: int | None = None
 
 
 def load(name: str, **where: object) -> list[Row]:
@@ -21,20 +29,49 @@ def load(name: str, **where: object) -> list[Row]:
 
 
 def by_seed(rows: Iterable[Row], column: str) -> dict[int, float]:
-    """Return a column by seed. Of several runs with one seed, the last counts."""
-    return {row["seed"]: row[column] for row in rows}
+    """Return a column by seed, without the summaries of unknown seeds. Of several rows with a seed, the last counts."""
+    single = [row for row in rows if row["seed"] is not None or not row.get("summary")]
+    return {row["seed"]: row[column] for row in single if column in row}
 
 
-def mean(rows: Sequence[Row], column: str, digits: int) -> str:
-    """Format a column's mean over the seeds, with its 95 % interval if there are several."""
+def estimate(rows: Sequence[Row], column: str) -> Estimate | None:
+    """Return a column's mean over the seeds; None if no row has it."""
     values = [*by_seed(rows, column).values()]
-    return with_interval(fmean(values), half_interval(values), digits)
+    of_runs = Estimate(fmean(values), half_interval(values), len(values)) if values else None
+    return _of_most_seeds(of_runs, rows, column)
+
+
+def paired(rows: Sequence[Row], baseline: Sequence[Row], column: str) -> Estimate | None:
+    """Return the difference to a baseline, paired by seed; None for the baseline itself, or without a common seed."""
+    if rows == baseline:
+        return None
+    found = difference(by_seed(rows, column), by_seed(baseline, column))
+    of_runs = Estimate(found.mean, found.half, found.seeds) if found else None
+    summaries = [row for row in rows if "baseline" in row and row["baseline"] == baseline[0]["strategy"]]
+    return _of_most_seeds(of_runs, summaries, f"{column}_difference")
+
+
+def _of_most_seeds(of_runs: Estimate | None, rows: Sequence[Row], column: str) -> Estimate | None:
+    """Choose between the runs and the summaries, which cannot be pooled. Among equals, runs and then later rows win."""
+    found = [of_runs] if of_runs else []
+    for row in reversed(rows):
+        if row.get("summary") and row["seed"] is None and column in row:
+            found.append(Estimate(row[column], row.get(f"{column}_interval"), row.get("seeds", 1), row.get("decimals")))
+    return max(found, key=lambda each: each.seeds, default=None)
+
+
+def mean(rows: Sequence[Row], column: str, digits: int, interval: bool = True) -> str:
+    """Format :func:`estimate`, by default with its 95 % interval."""
+    found = estimate(rows, column)
+    return with_interval(found.mean, found.half if interval else None, found.decimals or digits) if found else ""
 
 
 def versus(rows: Sequence[Row], baseline: Sequence[Row], column: str, digits: int) -> str:
-    """Format the difference to a baseline, paired by seed; empty for the baseline itself, or without a common seed."""
-    found = difference(by_seed(rows, column), by_seed(baseline, column))
-    return with_interval(found.mean, found.half, digits, "+") if found and rows != baseline else ""
+    """Format :func:`paired`, in bold if its interval excludes zero."""
+    if not (found := paired(rows, baseline, column)):
+        return ""
+    text = with_interval(found.mean, found.half, found.decimals or digits, "+")
+    return f"**{text}**" if found.is_seen else text
 
 
 def with_interval(value: float, half: float | None, digits: int, sign: str = "-") -> str:
@@ -50,9 +87,32 @@ def markdown(headings: Sequence[str], lines: Iterable[Sequence[object]], labels:
 
 def stamped(table: str, rows: Sequence[Row]) -> str:
     """Return a table with a line that names the versions and machines of its rows, and says if any is a summary."""
-    releases = sorted({Version(row["version"]).release[:2] for row in rows})
+    releases = sorted({Version(each).release[:2] for row in rows for each in row["version"].split(" or ")})
     parts = ["Version " + ", ".join(f"{major}.{minor}" for major, minor in releases)]
     parts += dict.fromkeys(row["machine"] for row in rows if row["machine"])
-    if any(row.get("summary") for row in rows):
-        parts.append("from summaries")
+    if summaries := sum(row.get("summary", False) for row in rows):
+        parts.append("from summaries" if summaries == len(rows) else "partly from summaries")
     return f"{table}\n\n*{'; '.join(parts)}.*"
+
+
+def per_machine(rows: Sequence[Row], table: Callable[[list[Row]], str]) -> str:
+    """Return a table for each machine, because times and memory compare only within one."""
+    return "\n\n".join(stamped(table(own), own) for own in grouped(rows, "machine").values())
+
+
+def pivot(rows: Sequence[Row], heading: Callable[[Row], str], cell: Callable[[Row], str]) -> str:
+    """Return each machine's table with a line per strategy and a column per heading. A cell shows its last row."""
+
+    def table(own: list[Row]) -> str:
+        cells = {(row["strategy"], heading(row)): cell(row) for row in own}
+        headings, strategies = dict.fromkeys(map(heading, own)), grouped(own, "strategy")
+        lines = [(f"`{name}`", *(cells.get((name, each), "") for each in headings)) for name in strategies]
+        return markdown(("strategy", *headings), lines)
+
+    return per_machine(rows, table)
+
+
+def listed(rows: Sequence[Row], columns: Mapping[str, str], labels: int = 1) -> str:
+    """Return a table with a line per row, given a template for each heading. Of equal labels, the last row counts."""
+    lines = [[template.format_map(row) for template in columns.values()] for row in rows]
+    return stamped(markdown([*columns], {tuple(line[:labels]): line for line in lines}.values(), labels), rows)

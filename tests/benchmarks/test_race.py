@@ -4,7 +4,7 @@ from benchmarks.hosts.network import FAST
 from benchmarks.race import __main__ as command
 from benchmarks.race.report import draw, table
 from benchmarks.race.training import Point
-from docs.figures.result_files import parsed
+from docs.figures import race, tables
 
 LINKS = 1e8, 2.5e7
 
@@ -28,12 +28,18 @@ def test_our_strategies_take_ddps_rate_and_each_link_times_one_seed(monkeypatch,
     results, trained = raced(monkeypatch, tmp_path)
     ours = [(run.lr, run.seed, run.rate) for run in trained if run.method == "quantized"]
     assert ours == [(0.8, 1, LINKS[0]), (0.8, 2, LINKS[1]), (0.8, 3, FAST)]
-    rows = {row["method"]: row for row in parsed(table(results, LINKS))}
-    assert rows["ddp, accumulate 4"]["learning rate"] == "0.2"
-    columns = "minutes at 100 Mbit/s", "÷ no communication", "minutes at 25 Mbit/s", "vs. ddp"
-    assert [rows["quantized"][column] for column in columns] == ["2.0", "2.00", "8.0", "-2.60 ± 2.48"]
+    text = table(results, LINKS)
+    assert "| ddp, accumulate 4 | 0.2 |" in text
+    assert "| quantized | 0.8 | 2.0 | 2.00 | 8.0 | 8.00 | 79.40 ± 0.00 | -2.60 ± 2.48 |" in text
     draw(results, LINKS, tmp_path / "race.png")
     assert (tmp_path / "race.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_the_manuals_table_follows_from_the_rows_that_the_race_appends(monkeypatch, tmp_path):
+    (tmp_path / "speed").mkdir()
+    raced(monkeypatch, tmp_path / "speed")
+    monkeypatch.setattr(tables, "RESULTS", tmp_path)
+    assert "| quantized | 2.0 | 8.0 | 79.40 ± 0.00 | **-2.60 ± 2.48** | 1.000 | 10 |" in race.table()
 
 
 def test_a_run_on_any_link_serves_as_an_untimed_one_and_not_as_one_on_another_link(monkeypatch, tmp_path):

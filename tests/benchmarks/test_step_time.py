@@ -58,6 +58,7 @@ def test_a_free_link_needs_no_network_and_the_rows_take_turns(tmp_path):
     options = "--models tiny_gpt --rate free --strategies ddp --steps 1 --rounds 2"
     main([*options.split(), "--out", str(tmp_path / "out")])
     timings = report.load(tmp_path / "out.json")
+    assert report.load(tmp_path / "out.jsonl") == timings
     assert [timing.run.row for timing in timings] == ["alone", "ddp"] * 2
     assert all(timing.seconds > 0 and timing.cpu_seconds > 0 for timing in timings)
 

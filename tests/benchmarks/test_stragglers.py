@@ -1,14 +1,15 @@
 """The benchmark of stragglers: its computation, and a short measurement."""
 
 import json
-from pathlib import Path
 
 import numpy as np
 import pytest
 
 from benchmarks.hosts import network
-from benchmarks.stragglers import extend
-from benchmarks.stragglers.__main__ import main
+from benchmarks.result_rows import read_rows
+from benchmarks.stragglers import extend, report
+from benchmarks.stragglers.__main__ import main, save
+from docs.figures.tables import load
 
 
 @pytest.mark.parametrize(
@@ -35,11 +36,16 @@ def test_the_fit_of_the_bytes_separates_the_payload_from_the_cost_of_each_worker
     assert extend.bytes_per_step("choco_sgd", dict.fromkeys((4, 16, 32), 3000), [256]) == pytest.approx([3000])
 
 
-def test_the_published_tables_follow_from_the_published_measurements(tmp_path):
-    published = Path(__file__).parents[2] / "recipes" / "results" / "stragglers"
-    (tmp_path / "measurements.json").write_text((published / "measurements.json").read_text())
+def test_the_published_rows_survive_a_save_and_give_a_report(tmp_path):
+    results = report.results_of(load("speed/stragglers", version="0.11.0.dev0"))
+    for kind in ("time", "bytes"):
+        save(results, kind, tmp_path / "measurements.json")
+        saved = report.results_of(read_rows(tmp_path / "stragglers.jsonl"))
+        assert report.measured(saved, kind) == report.measured(results, kind)
     main(["--time", "--bytes", "--out", str(tmp_path)])
-    assert (tmp_path / "table.md").read_text() == (published / "table.md").read_text()
+    table = (tmp_path / "table.md").read_text()
+    assert "| `lean` | 1.22 (1.15) | 1.65 (1.53) | 1.60 | 2.03 |" in table
+    assert "| `lean` | 8.0 | 12.6 | 17.9 | 81.8 |" in table
 
 
 @pytest.mark.slow

@@ -32,6 +32,9 @@ PAGES = sorted(
 )
 """Every page with something to run. The changelog speaks of versions that are gone."""
 
+RESULT_PAGES = sorted(ROOT.glob("recipes/results/*/README.md"))
+"""The pages whose commands take too long to run."""
+
 SCRIPTS = dict(re.findall(r'^(slowmo-\w+) = "(.+)"$', (ROOT / "pyproject.toml").read_text(), re.MULTILINE))
 """The installed commands, with their entry points."""
 

@@ -1,119 +1,137 @@
-"""The figures in the README and the manual's tables are those of the result files."""
+"""The tables and pictures of the README and the manual follow from the result rows."""
 
+import json
 import re
 import shutil
 
 import pytest
 
 import lightning_slowmo
-from docs.figures import PASSAGE, choice, pages, passages, regenerated, result_files
+from benchmarks.accuracy import side_by_side
+from benchmarks.result_rows import append_row, grouped, read_rows
+from docs.figures import PASSAGE, accuracy, choice, pages, presets, race, regenerated, speed, tables
+from docs.figures.pictures import IMAGES, pictures
+from docs.figures.tables import load
+from lightning_slowmo import plan
 from lightning_slowmo.cost_model import PEAK
-from tests.docs.pages import ROOT, prose
+from tests.docs.pages import PAGES, RESULT_PAGES, ROOT
 
-README = (ROOT / "README.md").read_text(encoding="utf-8")
-
-NO_MEASUREMENTS = r"\]\(.*?\)|`.*?`|<!--.*?-->|CIFAR-10|WMT'16|\d-bit|127\.0\.0\.1|(100|25) Mbit/s|float(16|32)"
-VERSIONS = r"(Python|PyTorch|Lightning|Apache) [\d.]+( to [\d.]+)?"
+TEXTS = {page: page.read_text(encoding="utf-8") for page in PAGES + RESULT_PAGES}
 
 
 @pytest.fixture
 def results(tmp_path, monkeypatch):
-    """A copy of the result files, from which the passages are generated."""
-    shutil.copytree(result_files.RESULTS, tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns("*.png"))
-    monkeypatch.setattr(result_files, "RESULTS", tmp_path)
+    """A copy of the result rows, from which the tables are generated."""
+    shutil.copytree(tables.RESULTS, tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns("*.png"))
+    monkeypatch.setattr(tables, "RESULTS", tmp_path)
     return tmp_path
 
 
 @pytest.mark.parametrize("page", pages(), ids=lambda page: str(page.relative_to(ROOT)))
-def test_generated_passages_are_up_to_date(page):
-    text = page.read_text(encoding="utf-8")
-    assert text == regenerated(text), "run `make figures`"
+def test_every_generated_figure_follows_from_the_rows_alone(page):
+    def falsified(passage):
+        marker, table = passage[0].split("\n", 1)
+        return marker + "\n" + re.sub(r"\d", "9", table)
+
+    assert regenerated(PASSAGE.sub(falsified, TEXTS[page])) == TEXTS[page], "run `make figures`"
 
 
-def test_the_readme_has_no_figure_outside_its_generated_passages():
-    assert PASSAGE.findall(README) == ["choice", "headline", "papers"]
-    written = re.sub(f"{NO_MEASUREMENTS}|{VERSIONS}", "", PASSAGE.sub("", prose(ROOT / "README.md")))
-    assert not re.findall(r".*\d.*", written)
+def test_no_marked_table_escapes_the_generator():
+    marked = {page: text.count("<!-- generated") for page, text in TEXTS.items() if "<!-- generated" in text}
+    assert marked == {page: len(PASSAGE.findall(TEXTS[page])) for page in pages()}
+
+
+def test_a_sentence_quotes_only_intervals_that_a_generated_table_has():
+    interval = re.compile(r"[\d.]+ ± [\d.]*\d")
+    generated = "".join(passage[0] for text in TEXTS.values() for passage in PASSAGE.finditer(text))
+    written = "".join(re.sub(r"(?s)```.*?```", "", PASSAGE.sub("", text)) for text in TEXTS.values())
+    assert set(interval.findall(written)) <= set(interval.findall(generated))
+
+
+def test_results_are_rows_with_their_provenance():
+    assert {file.name for file in tables.RESULTS.rglob("*.md")} == {"README.md"}
+    for file in tables.RESULTS.rglob("*.jsonl"):
+        assert all(row.keys() >= {"seed", "machine", "commit", "version"} for row in read_rows(file)), file
+
+
+def test_each_summary_of_a_task_agrees_with_a_summary_of_ddp():
+    for rows in grouped(load("accuracy/tasks", summary=True), "task", "workers", "steps", "seeds").values():
+        baselines = [row["value"] for row in rows if row["strategy"] == "ddp"]
+        for row in rows:
+            if "value_difference" in row:
+                three_roundings = 1.5 * 10 ** -row["decimals"]
+                assert pytest.approx(row["value"] - row["value_difference"], abs=three_roundings) in baselines, row
+
+
+def test_the_pictures_are_up_to_date():
+    assert not [path.name for path, picture in pictures().items() if not picture.is_in(path)], "run `make figures`"
+
+
+def test_a_new_seed_enters_the_readmes_table_and_outdates_its_picture(results):
+    picture = pictures()[IMAGES / "race.png"]
+    picture.save(results / "race.png")
+    assert picture.is_in(results / "race.png")
+    accuracies = [row["accuracy"] for row in grouped(race.final_runs(), "strategy")["ddp"]]
+    append_row(results / "speed/race.jsonl", grouped(picture.rows, "strategy")["ddp"][0] | {"accuracy": 0, "seed": 99})
+    assert f"| {sum(accuracies) / (len(accuracies) + 1):.1f} ± " in race.advice()
+    assert not pictures()[IMAGES / "race.png"].is_in(results / "race.png")
 
 
 @pytest.mark.parametrize(
-    ("figure", "wrong"),
-    [(r"-(\d\.\d+ ±)", r"\1"), (r"(\d\.\d times)", r"1\1"), (r"`lean`( at .*?)`slowmo`", r"`slowmo`\1`lean`")],
-    ids=["sign", "size", "row"],
+    ("name", "table"),
+    [("quantized", speed.quantized), ("choice", choice.table), ("distant_nodes", speed.distant_nodes)],
 )
-def test_a_wrong_figure_in_the_readme_is_out_of_date(figure, wrong):
-    edited = re.sub(figure, wrong, README, count=1)
-    assert edited != regenerated(edited) == README
+def test_another_machines_times_get_a_table_of_their_own(name, table, results):
+    before = table()
+    for row in load(f"speed/{name}"):
+        append_row(results / f"speed/{name}.jsonl", row | {"machine": "8 × H100", "seconds": row["seconds"] / 10})
+    after = table()
+    assert after.startswith(before)
+    assert "8 × H100" in after.removeprefix(before)
 
 
-def test_the_readme_names_each_of_the_three_strategies_for_its_link():
-    assert re.findall(r'`"(\w+)"`', passages.choice()) == ["ddp", "quantized", "lean"]
+def test_runs_replace_a_summary_once_they_have_as_many_seeds():
+    summary = {"summary": True, "seed": None, "seeds": 3, "decimals": 1, "loss": 5.0, "loss_interval": 0.5}
+    runs = [{"seed": seed, "loss": float(seed)} for seed in (1, 2, 3)]
+    assert tables.mean([summary, *runs[:2]], "loss", 2) == "5.0 ± 0.5"
+    assert tables.mean([*runs, summary], "loss", 2) == "2.00 ± 2.48"
 
 
-def test_the_planner_recommends_each_strategy_within_its_limits():
-    for _, _, workers, bandwidth in passages.LINKS:
-        advice = choice.planned(passages.PARAMETERS, passages.STEP, workers, bandwidth)
-        within = [name for name, limit in choice.LIMITS.items() if advice["all_reduce_steps"] <= limit]
-        assert advice["recommended"] == within[0]
+def test_differences_are_paired_by_seed_before_they_are_rounded():
+    ddp = [{"seed": seed, "loss": loss} for seed, loss in {1: 1.0, 2: 2.0, 3: 3.0, 4: 9.0}.items()]
+    own = [{"seed": seed, "loss": loss} for seed, loss in {3: 3.004, 1: 1.003, 2: 2.003}.items()]
+    assert tables.versus(own, ddp, "loss", 2) == "**+0.00 ± 0.00**"
 
 
-def test_the_picture_of_the_choice_is_up_to_date():
-    assert choice.is_current(passages.accuracy_costs()), "run `make figures`"
+def test_the_tables_find_the_rows_that_the_accuracy_benchmark_appends(results, capsys):
+    options = "--task new_token --steps 6 --workers 2 --rate-factor 0.1 --seeds 1,2 --no-search --rows ^slowmo$"
+    side_by_side.main([*options.split(), "--out", str(results / "accuracy")])
+    runs = grouped(accuracy.task_rows("new_token", 0.1, steps=6, workers=2), "strategy")
+    cells = tables.mean(runs["slowmo"], "value", 6), tables.versus(runs["slowmo"], runs["ddp"], "value", 6)
+    assert "| slowmo | 0.032 | {} | {} |".format(*cells) in capsys.readouterr().out
 
 
-def test_another_measurement_or_accuracy_outdates_the_picture_of_the_choice(results):
-    costs, picture, file = passages.accuracy_costs(), results / "choice.png", results / "choice/measurements.json"
-    choice.draw(costs, picture)
-    assert choice.is_current(costs, picture)
-    assert not choice.is_current(costs | {"lean": "no points"}, picture)
-    file.write_text(file.read_text().replace('"seconds": 3.', '"seconds": 4.'))
-    assert not choice.is_current(costs, picture)
-
-
-def test_the_headline_names_a_method_that_beats_quantized_in_both_time_and_accuracy(results):
-    file = results / "race/table.md"
-    ends = {"torchft": (99, 0.1, 99), "ddp, PowerSGD": (0.1, 0.1, 9), "ddp, accumulate 4": (99, 99, 99)}
-    for name, (faster_link, slower_link, accuracy) in ends.items():
-        cells = f"| {name} | 1 | {faster_link} | 1 | {slower_link} | 1 | {accuracy}"
-        file.write_text(re.sub(rf"\| {name}( \| [\d.]+){{6}}", cells, file.read_text()))
-    headline = passages.headline()
-    assert "`torchft` is more accurate than `quantized`, and faster at 25 Mbit/s:** 99.0 % after 99 or 0.1." in headline
-    assert "PowerSGD" not in headline
-    assert "accumulate" not in headline
-
-
-def test_the_differences_at_the_end_of_training_are_those_of_the_report():
-    report, table = result_files.read("cifar10_long/table.md"), passages.end_of_training()
-    (over_adam,) = re.findall(r"apmsqueeze vs\. allreduce_adam: (\S+ ± \d+\.\d+)", report)
-    over_sgd = result_files.rows("cifar10_long/table.md")["lean"]["vs. allreduce"]
-    assert [re.findall(rf"`(\w+)`.*{re.escape(each)}", table) for each in (over_adam, over_sgd)] == [
-        ["apmsqueeze"],
-        ["lean"],
-    ]
-
-
-@pytest.mark.parametrize(("folder", "strategy"), [("ten_tasks", "lean"), ("quantized", "quantized")])
-def test_each_of_the_ten_tasks_has_its_own_result(folder, strategy):
-    shown = result_files.parsed(passages.ten_tasks().partition("\n\n")[0])
-    table = result_files.tables(f"{folder}/table.md")[0]
-    measured = re.findall(rf"^\| (\w+): .*\n\|  \| {strategy} \| .*? \| .*? \| (.*?) \|", table, re.MULTILINE)
-    assert len(measured) == 10
-    assert {row["task"].strip("`"): row[f"`{strategy}`"] for row in shown} == dict(measured)
+@pytest.mark.parametrize(
+    ("link", "arguments"),
+    [
+        ("100 Gbit/s", "--workers 4 --bandwidth 100gbit"),
+        ("10 or 25 Gbit/s", "--workers 4 --bandwidth 10gbit"),
+        ("1 Gbit/s", "--workers 4 --bandwidth 1gbit"),
+        ("between sites", "--workers 2 --bandwidth 100mbit --latency 30ms"),
+    ],
+)
+def test_the_readme_names_the_strategy_that_the_planner_recommends_for_resnet_50(link, arguments, capsys):
+    plan.main(f"--params 25.6e6 --step-ms 170 {arguments} --json".split())
+    recommended = json.loads(capsys.readouterr().out)["recommended"]
+    assert [name for name, when in race.ADVICE.items() if link in when] == [recommended]
 
 
 def test_the_planner_assumes_the_measured_peak_memory():
-    rows = result_files.parsed(result_files.tables("memory/gpu.md")[0])
-    peaks = {row["strategy"]: round(float(row["all"]), 1) for row in rows if row["model"] == "float32"}
+    rows = load("memory/peaks", device="gpu", model="float32", workers=2, shrink=1)
+    peaks = {row["strategy"]: round(row["all"], 1) for row in rows}
     assert {strategy: peaks[strategy] for strategy in PEAK} == PEAK
 
 
-def test_a_result_file_without_its_version_is_refused(results):
-    file = results / "muon/table.md"
-    file.write_text(file.read_text().partition("Measured with")[0])
-    with pytest.raises(ValueError, match=r"muon/table\.md names no version"):
-        passages.muon()
-
-
 def test_the_listed_configurations_build_the_presets():
-    listed = re.findall(r"^\| `(\w+)` \| `(.+)` \|$", passages.presets(), flags=re.M)
+    listed = re.findall(r"^\| `(\w+)` \| `(.+)` \|$", presets.table(), flags=re.M)
     assert {name: eval(code, vars(lightning_slowmo).copy()) for name, code in listed} == lightning_slowmo.PRESETS

@@ -15,9 +15,8 @@ import lightning_slowmo
 from lightning_slowmo import compression
 from lightning_slowmo.checks import FOREIGN_ARGUMENTS
 from tests.compat.interface import documented_members, find
-from tests.docs.pages import PAGES, ROOT, SCRIPTS, Block, blocks_of, commands_in_prose, prose, words_of
+from tests.docs.pages import PAGES, RESULT_PAGES, ROOT, SCRIPTS, Block, blocks_of, commands_in_prose, prose, words_of
 
-RESULT_PAGES = sorted(ROOT.glob("recipes/results/*/README.md"))
 LANGUAGES = {"python", "bash", "console", "yaml", "ini", "text", "diff", ""}
 MAKE = set(re.findall(r"^([a-z][\w-]*):", (ROOT / "Makefile").read_text(), flags=re.M))
 LINK = re.compile(r"\]\((?!https?:|mailto:)([^)#\s]*)(?:#([^)\s]*))?\)")
@@ -81,8 +80,9 @@ def test_tables_have_rows(page: Path):
 
 
 def test_the_manual_stays_short_enough_to_read():
-    words = {page: len(page.read_text().split()) for page in (ROOT / "docs").rglob("*.md")}
-    assert sum(words.values()) <= 25_000
+    pages = [*ROOT.glob("docs/**/*.md"), *ROOT.glob("recipes/results/**/*.md")]
+    words = {page: len(page.read_text().split()) for page in pages}
+    assert sum(words.values()) <= 35_100
     assert words[ROOT / "docs" / "results.md"] <= 2_500
 
 

@@ -68,7 +68,7 @@ def test_processes_score_their_own_models_and_the_benchmark_adds_fresh_statistic
     run_all({tmp_path: [*APART, network, "trainer.devices=2", "data.dirichlet=0.1", "callbacks=weights"]})
     metrics = Record.read(tmp_path).metrics
     assert metrics["test/own_accuracy"] == metrics["val/own_accuracy"] != metrics["test/accuracy"]
-    fresh_statistics.main([str(tmp_path)])
+    fresh_statistics.main([str(tmp_path), "--out", str(tmp_path / "rows.jsonl")])
     (row,) = (line for line in capsys.readouterr().out.splitlines() if line.startswith("| choco_sgd"))
     own, average, fresh = map(float, row.split("|")[3:6])
     assert (own, average) == pytest.approx((metrics["test/own_accuracy"], metrics["test/accuracy"]), abs=0.01)

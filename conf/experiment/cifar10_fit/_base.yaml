@@ -1,7 +1,7 @@
 # @package _global_
 # SlowMo's Table 1 in the paper's regime, in which the network fits its training images: 200 epochs of a subset of
 # CIFAR-10, with 300 slow updates. The momentum, warm-up and drops are those of cifar10/_base.
-# Hyperparameters are selected on the other training images, see recipes/results/slowmo/README.md.
+# Hyperparameters are selected on the other training images, see recipes/results/papers/README.md.
 defaults:
   - override /data: cifar10
   - override /model: strided_cnn

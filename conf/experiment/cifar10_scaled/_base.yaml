@@ -1,7 +1,7 @@
 # @package _global_
 # The protocol of SlowMo's Table 1 on CIFAR-10, as in cifar10/_base: 32 workers, 2,400 steps, Nesterov momentum, a
 # warm-up over 2.5 % of the steps, and three drops of the learning rate. Only the network and the batch are smaller.
-# Hyperparameters are selected on held-out training images, see recipes/results/slowmo/README.md.
+# Hyperparameters are selected on held-out training images, see recipes/results/papers/README.md.
 defaults:
   - override /data: cifar10
   - override /model: strided_cnn

@@ -2,7 +2,7 @@
 # The protocol of SlowMo's Table 1 on ImageNet, as in imagenet/_base: 32 workers, Nesterov momentum, a warm-up over 5/90
 # of the steps, and drops of the learning rate after 30/90, 60/90 and 80/90. The data are Tiny ImageNet's 200 classes,
 # and the network, the crops, the batch and the number of steps are smaller.
-# Hyperparameters are selected on held-out training images, see recipes/results/slowmo/README.md.
+# Hyperparameters are selected on held-out training images, see recipes/results/papers/README.md.
 defaults:
   - override /data: imagenet
   - override /model: strided_cnn

@@ -1,6 +1,6 @@
 # @package _global_
 # multi30k_scaled with three times the steps, so that a run has 300 slow updates, and two thirds of the batch.
-# Each row's hyperparameters were selected on the validation set, see recipes/results/slowmo/README.md.
+# Each row's hyperparameters were selected on the validation set, see recipes/results/papers/README.md.
 defaults:
   - /experiment/multi30k_scaled/_base
 

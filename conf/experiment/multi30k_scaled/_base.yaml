@@ -1,7 +1,7 @@
 # @package _global_
 # The protocol of SlowMo's Table 1 on WMT'16, as in wmt16/_base, on Multi30k: 8 workers, Adam, and a warm-up followed by
 # the inverse square root. The run has 100 slow updates, and the network and the batch are far smaller.
-# Each row's hyperparameters were selected on the validation set, see recipes/results/slowmo/README.md.
+# Each row's hyperparameters were selected on the validation set, see recipes/results/papers/README.md.
 defaults:
   - override /data: multi30k
   - override /model: transformer_tiny

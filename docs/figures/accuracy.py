@@ -1,0 +1,182 @@
+"""The tables of accuracy at equal numbers of steps."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from math import isclose
+
+from benchmarks.accuracy.rows import TABLES, TEN
+from benchmarks.result_rows import Row, grouped
+from docs.figures.tables import by_seed, estimate, listed, load, markdown, mean, paired, stamped, versus
+from lightning_slowmo import Sign, SignTopK, SQuARM
+from lightning_slowmo.engine._mixing import mixing_time
+
+OVER_ADAM = "allreduce_adam", "apmsqueeze"
+QUANTIZED = "quantized", "quantized, 8 bits"
+
+WIDEST_INTERVAL = 10
+"""A difference whose interval is wider than this many points says nothing, and is not shown."""
+
+GOSSIP_SETTINGS = {
+    "top 1 %, every 5": SQuARM(),
+    "top 1 %, every 1": SQuARM(sync_every=1),
+    "top 10 %, every 2": SQuARM("ring", 2, SignTopK(0.1)),
+    "signs, every 5": SQuARM("ring", 5, Sign()),
+    "signs, every 2": SQuARM("ring", 2, Sign()),
+    "signs, every 1": SQuARM("ring", 1, Sign()),
+    "signs, every 2, step 0.3": SQuARM("ring", 2, Sign(), 0.3),
+    "signs, every 2, step 0.6": SQuARM("ring", 2, Sign(), 0.6),
+    "signs, every 2, torus": SQuARM("torus", 2, Sign()),
+}
+
+
+# The end of training --------------------------------------------------------------------------------------------------
+
+
+def end_of_training() -> str:
+    """Return each preset's accuracy, loss and bytes in ``cifar10_long``, against those with the same optimizer."""
+    rows = load("accuracy/cifar10_long", settings="")
+    runs, lines = grouped(rows, "strategy"), []
+    for name in sorted(runs, key=lambda name: (name in OVER_ADAM, -estimate(runs[name], "value").mean)):
+        own = runs[name]
+        if name in OVER_ADAM:
+            differences = [versus(own, runs["allreduce_adam"], "value", 2), ""]
+        else:
+            differences = [versus(own, runs[baseline], "value", 2) for baseline in ("allreduce", "quantized")]
+        costs = mean(own, "train/epoch_loss", 3), mean(own, "mb_sent", 0, interval=False)
+        lines.append((f"`{name}`", mean(own, "value", 2, interval=False), *differences, *costs))
+    headings = "row", "test accuracy, %", "vs. all-reduce", "vs. `quantized`", "training loss", "MB sent per worker"
+    return stamped(markdown(headings, lines), rows)
+
+
+def other_settings() -> str:
+    """Return the runs of ``cifar10_long`` with a changed setting, against those with the defaults."""
+    rows = load("accuracy/cifar10_long")
+    runs, lines = grouped(rows, "strategy", "settings"), []
+    for (name, settings), own in sorted(runs.items()):
+        if settings:
+            short = re.sub(r"\S*strategy\.algorithm\.", "", settings)
+            differences = (versus(own, runs[baseline, ""], "value", 2) for baseline in (name, "allreduce"))
+            costs = mean(own, "train/epoch_loss", 3, interval=False), mean(own, "mb_sent", 0, interval=False)
+            lines.append((f"`{name}`, `{short}`", *differences, *costs))
+    return stamped(markdown(("row", "vs. its default", "vs. all-reduce", "training loss", "MB sent"), lines), rows)
+
+
+def tested_models() -> str:
+    """Return the accuracies of a gossip run's three models."""
+    columns = {"own models": "{own:.2f}", "their average": "{average:.2f}", "with fresh statistics": "{fresh:.2f}"}
+    return listed(load("accuracy/fresh_statistics"), {"run": "`{strategy}`", "seed": "{seed}"} | columns, labels=2)
+
+
+# The small tasks ------------------------------------------------------------------------------------------------------
+
+
+def task_rows(task: str, factor: float = 1, **changes: object) -> list[Row]:
+    """Return a task's runs at a multiple of its rate, with its own workers and steps unless ``changes`` has others."""
+    table = TABLES[task]
+    where = {"workers": table.training.workers, "steps": table.training.steps, "held_out": False} | changes
+
+    def has_rate(row: Row) -> bool:
+        optimizer = table.rows.get(row["strategy"], table.rows["ddp"]).inner
+        return isclose(row["lr"], factor * table.rates[optimizer])
+
+    return [row for row in load("accuracy/tasks", task=task, **where) if has_rate(row)]
+
+
+def _digits(task: str) -> int:
+    return 2 if task.startswith("images") else {"recommender": 4, "new_token": 6}.get(task, 3)
+
+
+def _against_ddp(heading: str, settings: Mapping[str, list[Row]], strategies: Sequence[str]) -> str:
+    """Return a line per setting with DDP's result, each strategy's difference to it, and the numbers of their seeds."""
+    lines, shown = [], []
+    for label, rows in settings.items():
+        runs, digits = grouped(rows, "strategy"), _digits(rows[0]["task"])
+        cells, seeds = dict.fromkeys(strategies, ""), []
+        for name in strategies:
+            if found := paired(runs.get(name, []), runs["ddp"], "value"):
+                is_wide = (found.half or 0) > WIDEST_INTERVAL
+                cells[name] = "unresolved" if is_wide else versus(runs[name], runs["ddp"], "value", digits)
+                seeds.append(str(found.seeds))
+                shown += runs[name]
+        counts = "/".join(seeds if len(set(seeds)) > 1 else seeds[:1])
+        lines.append((label, mean(runs["ddp"], "value", digits, interval=False), *cells.values(), counts))
+    names = (re.sub(r"^\w+", r"`\g<0>`", name) for name in ("ddp", *strategies))
+    return stamped(markdown((heading, *names, "seeds"), lines), shown)
+
+
+def _tasks(*tasks: str, factor: float = 1) -> dict[str, list[Row]]:
+    return {f"`{task}`": task_rows(task, factor) for task in tasks}
+
+
+def ten_tasks() -> str:
+    """Return ``quantized`` and ``lean`` in each task."""
+    return _against_ddp("task", _tasks(*TEN), (*QUANTIZED, "lean"))
+
+
+def disjoint_classes() -> str:
+    """Return the task in which each worker has its own class."""
+    return _against_ddp("task", _tasks("images_sorted"), (*QUANTIZED, "lean, every 2"))
+
+
+def period_of_two() -> str:
+    """Return ``lean`` with its own periods and with one of two steps."""
+    return _against_ddp("task", _tasks("bag_of_words", "recommender", "photos"), ("lean", "lean, every 2"))
+
+
+def muon() -> str:
+    """Return ``lean`` over AdamW and DDP over Muon."""
+    return _against_ddp("task", _tasks("images_adamw", "characters", "translation"), ("lean", "ddp, Muon"))
+
+
+def further_tasks() -> str:
+    """Return ``lean`` in longer runs and with a larger model."""
+    return _against_ddp("task", _tasks("images_long", "characters_long", "distilgpt2"), ["lean"])
+
+
+def other_rates() -> str:
+    """Return ``lean`` and ``slowmo`` at a tenth of each task's rate, and at the ends of two tasks' sweeps."""
+    sweeps = [(task, factor) for task in ("images_adamw", "captions") for factor in (0.05, 2)]
+    points = [(task, 0.1) for task in TEN if task != "new_token"] + sweeps
+    settings = {f"`{task}`, {factor}": task_rows(task, factor) for task, factor in points}
+    return _against_ddp("task, rate factor", settings, ("lean", "slowmo"))
+
+
+def workers_over_adamw() -> str:
+    """Return the strategies over the number of workers, each at DDP's best rate for that number."""
+    factors = {2: 0.5, 8: 1, 32: 1, 64: 2}
+    settings = {str(n): task_rows("images_adamw", factor, workers=n) for n, factor in factors.items()}
+    return _against_ddp("workers", settings, ("quantized", "lean", "slowmo"))
+
+
+def workers_over_sgd() -> str:
+    """Return the same over SGD, and a tenth of the best rate."""
+    points = (8, 1), (32, 4), (64, 4), (32, 0.4)
+    settings = {f"{n}, {factor}": task_rows("images_sgd", factor, workers=n) for n, factor in points}
+    return _against_ddp("workers, rate factor", settings, ("lean", "lean, half of the rate", "slowmo"))
+
+
+def gossip_defaults() -> str:
+    """Return each setting's difference to DDP on held-out data, with the mixing times that its run has lasted."""
+    columns = ("images_sgd", 8, 600), ("images_sgd", 32, 600), ("characters", 8, 600), ("characters", 32, 300)
+    lines, shown = {name: [name] for name in GOSSIP_SETTINGS}, []
+    for task, workers, steps in columns:
+        rows = task_rows(task, workers=workers, steps=steps, held_out=True)
+        runs = grouped(rows, "strategy")
+        shown += rows
+        for name, algorithm in GOSSIP_SETTINGS.items():
+            cell = versus(runs.get(name, []), runs["ddp"], "value", _digits(task))
+            lines[name].append(f"{cell} ({steps / mixing_time(algorithm, workers):.2g})" if cell else "")
+    headings = "setting", *(f"`{task}`, {workers} workers" for task, workers, _ in columns)
+    return stamped(markdown(headings, lines.values()), shown)
+
+
+def shards() -> str:
+    """Return the loss of ``lean`` with whole models, and what sharding adds to it."""
+    rows, lines = load("accuracy/shards"), []
+    for (task, steps, count), own in grouped(rows, "task", "steps", "shards").items():
+        whole, sharded = ([row | {"loss": row[column]} for row in own] for column in ("whole", "sharded"))
+        losses = mean(whole, "loss", 4, interval=False), versus(sharded, whole, "loss", 4)
+        lines.append((f"`{task}`", steps, count, *losses, len(by_seed(whole, "loss"))))
+    return stamped(markdown(("task", "steps", "shards", "whole models", "on shards", "seeds"), lines), rows)

@@ -1,0 +1,93 @@
+"""The tables of the papers' claims at small scale."""
+
+from __future__ import annotations
+
+import yaml
+
+from benchmarks.result_rows import Row, grouped
+from benchmarks.step_time import papers as claims
+from benchmarks.step_time.report import timings_of
+from docs.figures.accuracy import task_rows
+from docs.figures.tables import ROOT, estimate, load, markdown, mean, per_machine, stamped, versus
+
+FULL_TABLES = {"cifar10": "cifar10", "imagenet": "imagenet", "multi30k": "wmt16"}
+"""The folders of ``conf/experiment`` with SlowMo's published figures, by the data of a scaled table."""
+
+
+def _runs(table: str) -> list[Row]:
+    return load("papers/runs", table=table, settings="")
+
+
+def _compared(rows: list[Row], name: str, baseline: str, digits: int = 2) -> tuple[str, str]:
+    """Return a strategy's difference to a baseline, and its share of that one's bytes."""
+    runs = grouped(rows, "strategy")
+    share = 100 * estimate(runs[name], "mb_sent").mean / estimate(runs[baseline], "mb_sent").mean
+    return versus(runs[name], runs[baseline], "value", digits), f"{share:.{0 if share >= 10 else 1}f} %"
+
+
+def overview() -> str:
+    """Return the README's table: each paper's method against its baseline."""
+    long, captions = load("accuracy/cifar10_long", settings=""), task_rows("captions")
+    sgd, adam = ("slowmo_local_sgd", "local_sgd"), ("slowmo_local_adam", "local_adam")
+    lines = [
+        ("SlowMo", "Local SGD", "CIFAR-10, accuracy", *_compared(_runs("cifar10_scaled"), *sgd)),
+        ("SlowMo", "Local SGD", "Tiny ImageNet, accuracy", *_compared(_runs("imagenet_scaled"), *sgd)),
+        ("SlowMo", "Local Adam", "Multi30k translation, BLEU", *_compared(_runs("multi30k_long"), *adam)),
+        ("QPRSGD", "Local SGD", "CIFAR-10, accuracy", *_compared(long, "qprsgd", "local_sgd")),
+        ("SQuARM-SGD", "DDP", "CIFAR-10, accuracy", *_compared(long, "squarm_sgd", "allreduce")),
+        ("APMSqueeze", "DDP", "fine-tuning a BERT, loss", *_compared(captions, "apmsqueeze", "ddp", 3)),
+    ]
+    return markdown(("method", "baseline", "task and metric", "difference", "bytes ÷ baseline's"), lines, labels=3)
+
+
+def _published_gain(table: str, base: str) -> str:
+    if not (full := FULL_TABLES.get(table.partition("_")[0])):
+        return ""
+    files = (ROOT / "conf" / "experiment" / full / f"{name}.yaml" for name in (base, f"slowmo_{base}"))
+    before, after = (yaml.safe_load(file.read_text(encoding="utf-8"))["paper"]["value"] for file in files)
+    return f"{after - before:+.2f}"
+
+
+def slow_momentum(*tables: str) -> str:
+    """Return what SlowMo adds to the metric and to the training loss of each base algorithm."""
+    rows = [row for table in tables for row in _runs(table)]
+    runs, lines = grouped(rows, "table", "strategy"), []
+    for (table, name), base in runs.items():
+        if slow := runs.get((table, f"slowmo_{name}")):
+            loss = "train_set/loss" if table.startswith("mnist") else "train/epoch_loss"
+            metrics = mean(base, "value", 2, interval=False), versus(slow, base, "value", 2)
+            losses = mean(base, loss, 4, interval=False), versus(slow, base, loss, 4)
+            seeds = estimate(slow, "value").seeds
+            lines.append((f"`{table}/{name}`", *metrics, _published_gain(table, name), *losses, seeds))
+    headings = "base", "test", "with SlowMo", "in the paper", "training loss", "with SlowMo", "seeds"
+    return stamped(markdown(headings, lines), rows)
+
+
+def against(*comparisons: str) -> str:
+    """Return a line for each comparison, which is written ``TABLE/ROW:BASELINE``."""
+    lines, shown = [], []
+    for comparison in comparisons:
+        experiment, baseline = comparison.split(":")
+        table, name = experiment.split("/")
+        rows = _runs(table)
+        shown += rows
+        value = mean(grouped(rows, "strategy")[name], "value", 2, interval=False)
+        lines.append((f"`{experiment}`", f"`{baseline}`", value, *_compared(rows, name, baseline)))
+    return stamped(markdown(("row", "baseline", "test", "difference", "bytes ÷ baseline's"), lines, labels=2), shown)
+
+
+def compressed_gossip() -> str:
+    """Return each row's accuracies, loss and payload in ``squarm_scaled``."""
+    rows = _runs("squarm_scaled")
+    runs, lines = grouped(rows, "strategy"), []
+    for name, own in runs.items():
+        columns = "value", "test/own_accuracy", "train/epoch_loss", "payload_mb"
+        accuracy, *others = (mean(own, column, 2, interval=False) for column in columns)
+        lines.append((f"`{name}`", accuracy, versus(own, runs["all_reduce"], "value", 2), *others))
+    headings = "row", "test accuracy, %", "vs. all-reduce", "own models, %", "training loss", "MB of payload"
+    return stamped(markdown(headings, lines), rows)
+
+
+def speed_claims() -> str:
+    """Return each preset's speed-up on each link, beside its paper's."""
+    return per_machine(load("papers/step_time"), lambda rows: claims.markdown(timings_of(rows)).strip())

@@ -1,0 +1,105 @@
+"""The tables of time and bytes."""
+
+from __future__ import annotations
+
+from statistics import median
+
+from benchmarks.result_rows import Row, grouped
+from benchmarks.step_time import estimates
+from benchmarks.step_time.report import link_name, timings_of
+from benchmarks.step_time.timing import ALONE
+from benchmarks.trade_off.search import needed
+from benchmarks.trade_off.tasks import ImageTask, ResNetTask, TextTask
+from docs.figures.tables import by_seed, listed, load, markdown, mean, per_machine, pivot, stamped
+
+STEP_TIMES = "speed/step_time", "speed/choice", "speed/quantized", "papers/step_time"
+
+
+def _median_seconds(rows: list[Row]) -> dict[str, float]:
+    return {name: median(row["seconds"] for row in own) for name, own in grouped(rows, "strategy").items()}
+
+
+def quantized() -> str:
+    """Return the step time of ``quantized`` for each model and link, and its ratio to that of DDP's float16 hook."""
+
+    def table(rows: list[Row]) -> str:
+        lines = []
+        for (model, rate), own in grouped(rows, "model", "rate").items():
+            seconds, rounds = _median_seconds(own), len(grouped(own, "strategy")["quantized"])
+            times = (f"{1e3 * seconds[name]:.0f}" for name in (ALONE, "quantized"))
+            ratio = seconds["quantized"] / seconds["ddp_fp16"]
+            lines.append((f"`{model}`, {link_name(rate)}", *times, f"{ratio:.2f}", rounds))
+        return markdown(("model and link", "alone, ms", "`quantized`, ms", "÷ float16 hook", "rounds"), lines)
+
+    return per_machine(load("speed/quantized"), table)
+
+
+def planner_error() -> str:
+    """Return the range of today's estimates over the measured step times, for each file of those."""
+    lines = []
+    for file in STEP_TIMES:
+        ratios = []
+        for rows in grouped(load(file), "machine", "model", "hosts", "rate").values():
+            seconds = _median_seconds(rows)
+            for run in {timing.run for timing in timings_of(rows)}:
+                if planned := estimates.estimate(run, seconds[ALONE]):
+                    ratios.append(planned / seconds[run.row])
+        lines.append((f"`{file}`", *(f"{of(ratios):.2f}" for of in (min, median, max))))
+    return markdown(("rows", "lowest", "median", "highest"), lines)
+
+
+def trade_off() -> str:
+    """Return the batches and the seconds with which each method reaches DDP's result in each task."""
+    cells = []
+    for task in (ResNetTask, ImageTask, TextTask):
+        scores = {}
+        for name, rows in grouped(load("speed/trade_off", task=task.name, kind="test"), "strategy").items():
+            lengths = {batches: by_seed(own, "value") for batches, own in grouped(rows, "batches").items()}
+            scores[name] = {n: [task.measure.merit(of[seed]) for seed in sorted(of)] for n, of in lengths.items()}
+        timings = [row for row in load("speed/trade_off", task=task.name, kind="timing") if row["strategy"] in scores]
+        for (name, _), own in grouped(timings, "strategy", "machine").items():
+            need = needed(scores[name], scores["ddp"][task.setup.steps])
+            span = f" ({need.batches / need.factor:.0f}–{need.batches * need.factor:.0f})" if need.factor > 1 else ""
+            links = grouped(own, "rate")
+            seconds = (f"{need.bound}{need.batches * _median_seconds(links[rate])[name]:.0f}" for rate in sorted(links))
+            cells.append(own[0] | {"heading": f"{task.name}: batches", "cell": f"{need.bound}{need.batches:.0f}{span}"})
+            cells.append(own[0] | {"heading": f"{task.name}: seconds", "cell": ", ".join(seconds)})
+    return pivot(cells, "{heading}".format_map, "{cell}".format_map)
+
+
+def distant_nodes() -> str:
+    """Return each strategy's step time over the round-trip time, with the ratio of ``slowmo-plan``'s estimate to it."""
+    return pivot(
+        load("speed/distant_nodes", hosts=4, processes=1, parameters=2e6, rate=1e9),
+        heading=lambda row: f"{1e3 * row['round_trip']:g} ms apart",
+        cell=lambda row: f"{1e3 * row['seconds']:.0f} ({row['planned_ratio']:.2f})",
+    )
+
+
+def node_bytes() -> str:
+    """Return the MB that leave a host over its number of processes, as counted and as reported."""
+
+    def cell(row: Row) -> str:
+        return f"{row['interface_mb']:.2f}" + (f" ({row['reported_mb']:.2f})" if row["reported_mb"] else "")
+
+    return pivot(load("speed/node_bytes"), "{processes} per node".format_map, cell)
+
+
+def owner_balance() -> str:
+    """Return the bytes of ``lean``'s busiest owner over the mean."""
+    columns = {"model": "`{model}`", "parameters": "{parameters:,}", "busiest owner ÷ mean": "{imbalance:.2f}"}
+    return listed(load("speed/owner_balance", workers=32), columns)
+
+
+def launches() -> str:
+    """Return the kernel launches and the waits per period of local steps."""
+    counts = {name: f"{{{name}}}" for name in ("period", "launches", "drains", "polls", "background")}
+    columns = {"strategy": "`{strategy}`", **counts, "copies": "{copies:.1f}"}
+    return listed(load("speed/launches", model="resnet50"), columns)
+
+
+def goodput() -> str:
+    """Return the goodput of elastic and of fixed workers."""
+    rows = [row | {"percent": 100 * row["goodput"]} for row in load("speed/goodput")]
+    lines = [(name, mean(own, "percent", 1)) for name, own in grouped(rows, "strategy").items()]
+    return stamped(markdown(("workers", "goodput, %"), lines), rows)
