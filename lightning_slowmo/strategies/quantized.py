@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from itertools import product
-from typing import Any, ClassVar, cast
+from typing import Any, ClassVar, Protocol, cast
 
 import lightning.fabric.strategies
 import lightning.pytorch
@@ -22,11 +22,13 @@ from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.engine.report import SyncReport
 from lightning_slowmo.presets import LAUNCHERS, fork_in_notebooks
 from lightning_slowmo.strategies import typed_bases
-from lightning_slowmo.strategies.quantized_hook import QuantizedHook, bucket_cap_mb, register_quantized_hook
-from lightning_slowmo.strategies.sync_log import describe_volume
+from lightning_slowmo.strategies._quantized_loop import EqualModels, EqualModelsInALoop
+from lightning_slowmo.strategies._quantized_options import OWN_HOOK_OPTIONS as OWN_HOOK_OPTIONS
+from lightning_slowmo.strategies._quantized_options import check_node, check_strategy_options
+from lightning_slowmo.strategies.base import as_timeout
+from lightning_slowmo.strategies.quantized_hook import QuantizedHook, _hook_in, bucket_cap_mb, register_quantized_hook
+from lightning_slowmo.strategies.sync_log import _describe_link, describe_volume
 from lightning_slowmo.strategies.trainer import return_report
-
-OWN_HOOK_OPTIONS = "ddp_comm_state", "ddp_comm_hook", "ddp_comm_wrapper"
 
 DDP_SUFFIXES = {
     "": {},
@@ -37,12 +39,35 @@ DDP_SUFFIXES = {
 PASSES_KEY = "quantized_passes"
 """The entry of Fabric's checkpoints with each model's number of backward passes. The Trainer has its global step."""
 
+_NAMED_PASSES_KEY = "quantized_passes_by_name"
+"""The same numbers under the models' keys in the state, for a script that sets up other models before it resumes."""
+
+
+class _Hook(Protocol):
+    """What a strategy needs of the hook of DDP or of FSDP2."""
+
+    passes: int
+
+    @property
+    def bytes_sent(self) -> int: ...
+
+    def _close(self) -> None: ...
+
 
 class _HookedDDP:
     """What the strategies of the Trainer and of Fabric share. Each has its own DDPStrategy as a further base."""
 
     algorithm: Quantized
     _ddp_kwargs: dict[str, Any]
+    _node: str | int | None = None
+
+    def _configure(self, bits: int, seed: int, node: str | int | None, options: dict[str, Any]) -> None:
+        """Check the constructor's arguments, and convert a timeout in seconds among the options."""
+        check_strategy_options(type(self), options)
+        check_node(node)
+        self.algorithm, self._node = Quantized(bits, seed), node
+        if isinstance(options.get("timeout"), int | float):
+            options["timeout"] = as_timeout("timeout", options["timeout"])
 
     def _configure_launcher(self: Any) -> None:
         """Fork in a notebook."""
@@ -55,7 +80,7 @@ class _HookedDDP:
         super().setup_environment()  # type: ignore[misc]
 
     def _wrap_and_hook(
-        self, wrap: Callable[[Module], DistributedDataParallel], model: Module, node: int
+        self, wrap: Callable[[Module], DistributedDataParallel], model: Module, node_rank: int
     ) -> tuple[DistributedDataParallel, QuantizedHook]:
         """Wrap a model in DDP, with the bucket size that suits the hook unless the user has chosen one."""
         given = self._ddp_kwargs
@@ -65,56 +90,32 @@ class _HookedDDP:
             ddp = wrap(model)
         finally:
             self._ddp_kwargs = given
+        node = node_rank if self._node is None else self._node
         return ddp, register_quantized_hook(ddp, self.algorithm.bits, self.algorithm.seed, node=node)
 
 
-class QuantizedMixin(_HookedDDP, typed_bases.DDPStrategy):
-    """DDP with an all-reduce of 4 or 8 bits, which overlaps with the backward pass; see :class:`Quantized`.
-
-    On several nodes, the processes of each node first reduce exactly among themselves. Everything but the all-reduce is
-    DDP's, also the checkpoints.
-
-    Args:
-        bits: the bits per element, 4 or 8.
-        seed: the seed of the rounding.
-        log_syncs: whether to log the communication volume every ``log_every_n_steps`` steps, and a line after the fit.
-        options: arguments of DDPStrategy and of DistributedDataParallel. ``bucket_cap_mb`` follows the model's size.
-
-    Raises:
-        ValueError: if an option is invalid, or is another communication hook.
-
-    Example::
-
-        trainer = Trainer(strategy=QuantizedStrategy(bits=8, find_unused_parameters=True), devices=8, num_nodes=2)
-    """
+class _QuantizedFit(EqualModels, typed_bases.Strategy):
+    """Seeds a hook's rounding from the Trainer's step, and reports and logs its bytes."""
 
     package: ClassVar[Any]
-
-    def __init__(self, bits: int = 4, seed: int = 0, *, log_syncs: bool = True, **options: Any) -> None:
-        if given := [name for name in OWN_HOOK_OPTIONS if options.get(name) is not None]:
-            raise ValueError(f"DDP takes one communication hook, and this strategy has its own: remove {given[0]}.")
-        super().__init__(**options)
-        self.algorithm, self.log_syncs = Quantized(bits, seed), log_syncs
-        self._hook: QuantizedHook | None = None
-        self._report: SyncReport | None = None
+    algorithm: Quantized
+    log_syncs: bool
+    _hook: _Hook | None = None
+    _report: SyncReport | None = None
 
     @property
     def report(self) -> SyncReport | None:
         """The all-reduces and the bytes of this worker in the latest fit; None before the first."""
         return self._report
 
-    @override
-    def _configure_launcher(self) -> None:
-        """Return the report from spawned and forked processes."""
-        super()._configure_launcher()
-        return_report(self.launcher)
-
-    @override
-    def _setup_model(self, model: Module) -> DistributedDataParallel:
-        """Wrap the model in DDP, and register the hook, which Lightning would do only on a GPU."""
-        ddp, self._hook = self._wrap_and_hook(super()._setup_model, model, self.node_rank)
+    def _start_report(self, hook: _Hook, link: str) -> None:
+        """Begin a fit with a new hook. ``link`` is a clause that says where its bytes are counted."""
+        self._hook, self._link = hook, link
         self._report = self._logged = SyncReport(count=0)
-        return ddp
+
+    def _ddp_bytes(self) -> float:
+        """Return the bytes that an exact all-reduce sends over the same link."""
+        raise NotImplementedError
 
     @property
     def _trainer(self) -> typed_bases.Trainer:
@@ -153,18 +154,67 @@ class QuantizedMixin(_HookedDDP, typed_bases.DDPStrategy):
         super().on_train_end()
         self._log_volume(max(0, self._trainer.fit_loop.epoch_loop._batches_that_stepped - 1))
         if self.log_syncs and self.is_global_zero and self._report and self._report.count:
-            gradients = sum(p.nbytes for p in self._trainer.lightning_module.parameters() if p.requires_grad)
-            ddp = self._report.count * all_reduce_bytes(gradients, self.world_size)
-            volume = describe_volume(self._report.bytes_sent, ddp)
+            volume = describe_volume(self._report.bytes_sent, self._report.count * self._ddp_bytes())
             logging.getLogger(self.package.__name__).info(
-                f"{self._report.count} all-reduces in {self.algorithm.bits} bits, {volume}"
+                f"{self._report.count} all-reduces in {self.algorithm.bits} bits, {volume}; {self._link}"
             )
 
     @override
     def teardown(self) -> None:
         """Release the hook and its threads."""
+        if self._hook:
+            self._hook._close()
         self._hook = None
         super().teardown()
+
+
+class QuantizedMixin(_HookedDDP, _QuantizedFit, typed_bases.DDPStrategy):
+    """DDP with an all-reduce of 4 or 8 bits, which overlaps with the backward pass; see :class:`Quantized`.
+
+    On several nodes, the processes of each node first reduce exactly among themselves. Everything but the all-reduce is
+    DDP's, also the checkpoints.
+
+    Args:
+        bits: the bits per element, 4 or 8.
+        seed: the seed of the rounding.
+        node: a name or number that the processes behind one slow link share: a site's, or the machine's if each GPU has
+            a pod of its own. By default it is Lightning's node rank.
+        log_syncs: whether to log the communication volume every ``log_every_n_steps`` steps, and a line after the fit.
+        options: arguments of DDPStrategy and of DistributedDataParallel. ``bucket_cap_mb`` follows the model's size.
+
+    Raises:
+        ValueError: if an option is invalid, or is another communication hook.
+        TypeError: if an option is unknown; the message suggests the closest one.
+
+    Example::
+
+        trainer = Trainer(strategy=QuantizedStrategy(bits=8, find_unused_parameters=True), devices=8, num_nodes=2)
+    """
+
+    def __init__(
+        self, bits: int = 4, seed: int = 0, *, log_syncs: bool = True, node: str | int | None = None, **options: Any
+    ) -> None:
+        self._configure(bits, seed, node, options)
+        super().__init__(**options)
+        self.log_syncs = log_syncs
+
+    @override
+    def _configure_launcher(self) -> None:
+        """Return the report from spawned and forked processes."""
+        super()._configure_launcher()
+        return_report(self.launcher)
+
+    @override
+    def _setup_model(self, model: Module) -> DistributedDataParallel:
+        """Wrap the model in DDP, and register the hook, which Lightning would do only on a GPU."""
+        ddp, hook = self._wrap_and_hook(super()._setup_model, model, self.node_rank)
+        self._start_report(hook, _describe_link(hook._all_reduce.workers))
+        return ddp
+
+    @override
+    def _ddp_bytes(self) -> float:
+        gradients = sum(p.nbytes for p in self._trainer.lightning_module.parameters() if p.requires_grad)
+        return all_reduce_bytes(gradients, self.world_size)
 
 
 class QuantizedStrategy(QuantizedMixin, strategies.DDPStrategy):  # noqa: D101
@@ -173,7 +223,51 @@ class QuantizedStrategy(QuantizedMixin, strategies.DDPStrategy):  # noqa: D101
     package: ClassVar = lightning.pytorch
 
 
-class QuantizedFabricStrategy(_HookedDDP, lightning.fabric.strategies.DDPStrategy):
+class _SavedPasses(EqualModelsInALoop, lightning.fabric.strategies.Strategy):
+    """Keeps the hooks of a Fabric strategy, and their numbers of backward passes in its checkpoints."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.hooks: list[Any] = []
+        self._resumed_passes: list[int] = []
+
+    def _add_hook(self, hook: _Hook) -> None:
+        self.hooks.append(hook)
+        if self._resumed_passes:  # the checkpoint was loaded first
+            hook.passes = self._resumed_passes.pop(0)
+
+    def _hook_of(self, model: Module) -> _Hook | None:
+        """Return the hook of a model in a state. Without one, only the order of the set-up identifies the model."""
+        return None
+
+    def _hooks_by_name(self, state: Any) -> dict[str, _Hook]:
+        entries = state if isinstance(state, dict) else {}
+        hooks = {name: self._hook_of(entry) for name, entry in entries.items() if isinstance(entry, Module)}
+        return {name: hook for name, hook in hooks.items() if hook is not None}
+
+    @override
+    def save_checkpoint(self, path: Any, state: dict[str, Any], *args: Any, **kwargs: Any) -> None:
+        """Save a state; if it has an optimizer, with the hooks' numbers of backward passes."""
+        if any(isinstance(entry, Optimizer) for entry in state.values()):
+            state = state | {PASSES_KEY: [hook.passes for hook in self.hooks]}
+            if named := self._hooks_by_name(state):
+                state[_NAMED_PASSES_KEY] = {name: hook.passes for name, hook in named.items()}
+        super().save_checkpoint(path, state, *args, **kwargs)
+
+    @override
+    def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> dict[str, Any]:
+        """Load a state, and the hooks' numbers of backward passes if the checkpoint has them."""
+        remainder = super().load_checkpoint(path, state, *args, **kwargs)
+        passes, named = remainder.pop(PASSES_KEY, []), remainder.pop(_NAMED_PASSES_KEY, {})
+        for hook, count in zip(self.hooks, passes, strict=False):
+            hook.passes = count
+        for name, hook in self._hooks_by_name(state).items():
+            hook.passes = named.get(name, hook.passes)
+        self._resumed_passes = passes[len(self.hooks) :]
+        return remainder
+
+
+class QuantizedFabricStrategy(_HookedDDP, _SavedPasses, lightning.fabric.strategies.DDPStrategy):
     """Fabric's DDP with an all-reduce of 4 or 8 bits, as :class:`QuantizedStrategy` is for the Trainer.
 
     ``fabric.save`` adds each model's number of backward passes to a state with an optimizer, so that a resume rounds as
@@ -182,43 +276,35 @@ class QuantizedFabricStrategy(_HookedDDP, lightning.fabric.strategies.DDPStrateg
     Args:
         bits: the bits per element, 4 or 8.
         seed: the seed of the rounding.
+        node: a name or number that the processes behind one slow link share: a site's, or the machine's if each GPU has
+            a pod of its own. By default it is Lightning's node rank.
         options: arguments of Fabric's DDPStrategy and of DistributedDataParallel.
 
     Attributes:
         hooks: the hook of each model, in the order in which they were set up.
     """
 
-    def __init__(self, bits: int = 4, seed: int = 0, **options: Any) -> None:
+    hooks: list[QuantizedHook]
+
+    def __init__(self, bits: int = 4, seed: int = 0, *, node: str | int | None = None, **options: Any) -> None:
+        self._configure(bits, seed, node, options)
         super().__init__(**options)
-        self.algorithm = Quantized(bits, seed)
-        self.hooks: list[QuantizedHook] = []
-        self._resumed_passes: list[int] = []
+
+    @property
+    def report(self) -> SyncReport:
+        """The all-reduces and the bytes of this worker, for all models."""
+        return sum((hook._report for hook in self.hooks), SyncReport(count=0))
 
     @override
     def setup_module(self, module: Module) -> DistributedDataParallel:
         """Wrap a model in DDP, and register the hook."""
         ddp, hook = self._wrap_and_hook(super().setup_module, module, self.node_rank)
-        self.hooks.append(hook)
-        if self._resumed_passes:  # the checkpoint was loaded first
-            hook.passes = self._resumed_passes.pop(0)
+        self._add_hook(hook)
         return ddp
 
     @override
-    def save_checkpoint(self, path: Any, state: dict[str, Any], *args: Any, **kwargs: Any) -> None:
-        """Save a state; if it has an optimizer, with the hooks' numbers of backward passes."""
-        if any(isinstance(entry, Optimizer) for entry in state.values()):
-            state = state | {PASSES_KEY: [hook.passes for hook in self.hooks]}
-        super().save_checkpoint(path, state, *args, **kwargs)
-
-    @override
-    def load_checkpoint(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
-        """Load a state, and the hooks' numbers of backward passes if the checkpoint has them."""
-        remainder = super().load_checkpoint(*args, **kwargs)
-        passes = remainder.pop(PASSES_KEY, [])
-        for hook, count in zip(self.hooks, passes, strict=False):
-            hook.passes = count
-        self._resumed_passes = passes[len(self.hooks) :]
-        return remainder
+    def _hook_of(self, model: Module) -> QuantizedHook | None:
+        return _hook_in(model)
 
 
 def register_quantized(registry: Any, strategy: type) -> None:

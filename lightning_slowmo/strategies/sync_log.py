@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from lightning_utilities.core.rank_zero import rank_zero_warn
@@ -120,6 +121,26 @@ def describe_volume(sent: float, ddp_bytes: float) -> str:
         return f"{count / 1e6:.1f}" if count >= 1e6 or not count else f"{count / 1e6:.3g}"
 
     return f"{megabytes(sent)} MB sent per worker (DDP would have sent {megabytes(ddp_bytes)})"
+
+
+def _describe_link(workers: Sequence[Sequence[int]]) -> str:
+    """Say on which link the quantized all-reduce counts its bytes, given the ranks of each worker.
+
+    Example:
+        >>> _describe_link([range(8), range(8, 15)])
+        'counted on the link from a node of 8 processes to the other node'
+    """
+    own, others = len(workers[0]), len(workers) - 1
+    if all(len(ranks) == 1 for ranks in workers):
+        source, singular, plural = "one process", "process", "processes"
+    else:
+        source, singular, plural = f"a node of {own} process{'' if own == 1 else 'es'}", "node", "nodes"
+    if others == 1:
+        return f"counted on the link from {source} to the other {singular}"
+    return (
+        f"counted on the link from {source} to the {others} other {plural}. "
+        "If several of them share a slow link, it carries more: give those the same node="
+    )
 
 
 def describe(total: SyncReport, ddp_bytes: float, seconds: float, fragments: int = 1) -> str:
