@@ -2,44 +2,56 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import signal
 from collections.abc import Callable
 from pathlib import Path
+from traceback import walk_stack
 from typing import Any
 
 import torch.distributed as dist
 from lightning_utilities.core.rank_zero import rank_zero_warn
 
+from lightning_slowmo.algorithms.quantized import PASSES_PER_STEP
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine import checkpoint as checkpoints
 from lightning_slowmo.engine.checkpoint_io import StreamingCheckpointIO
-from lightning_slowmo.engine.engine import Engine, check_options
+from lightning_slowmo.engine.engine import SyncReport, check_options
 from lightning_slowmo.engine.worker_files import SUFFIX, with_earlier_suffix
-from lightning_slowmo.presets import with_settings
 from lightning_slowmo.runtime.base import Algorithm
+from lightning_slowmo.strategies._quantized_loop import HookedSteps, algorithm_and_node, runs_as_hook
+from lightning_slowmo.strategies._quantized_options import check_known
 from lightning_slowmo.strategies.plain_loop import LocalSteps
 
 
 class SlowMoCallback(LocalSteps):
-    """Local steps in the Trainer of Hugging Face's transformers and its subclasses, such as trl's.
+    """The quantized all-reduce or local steps in the Trainer of transformers and its subclasses, such as trl's.
 
     Start the script with torchrun. Evaluation, checkpoints and the model after training use the averaged model, and
     ``resume_from_checkpoint`` resumes exactly from a folder in ``output_dir``. List callbacks that request an
     evaluation or a checkpoint before this one.
 
+    With ``"quantized"``, the callback only gives the Trainer's DDP model the hook. Checkpoints stay the Trainer's own,
+    and resume exactly from any folder.
+
     Args:
         algorithm: a configuration, or the name of a preset.
         options: settings of the algorithm, such as ``sync_every=6``, and options of :class:`~lightning_slowmo.Engine`.
+            ``"quantized"`` takes ``bits``, ``seed`` and ``node``, as :func:`~lightning_slowmo.register_quantized_hook`.
 
     Example::
 
         transformers.Trainer(model, arguments, train_dataset=data, callbacks=[SlowMoCallback(LocalSGD(sync_every=12))])
     """
 
+    _hooked: HookedSteps | None = None  # takes the place of the engine under "quantized"
+    _node: Any = None
+
     def __init__(self, algorithm: Algorithm | str = "slowmo", **options: Any) -> None:
         super().__init__()
-        self.algorithm, self.options = with_settings("SlowMoCallback", algorithm, options, Engine), options
+        self.algorithm, self._node = algorithm_and_node("SlowMoCallback", algorithm, options)
+        self.options = options
         check_options(**options)
         self._collectives, self._blocking_steps, self._warned_of_blocking = 0, 0, False
 
@@ -48,6 +60,11 @@ class SlowMoCallback(LocalSteps):
         if name.startswith("on_"):
             return lambda *_, **__: None
         raise AttributeError(name)
+
+    @property
+    def report(self) -> SyncReport:
+        """Totals of all syncs."""
+        return self._hooked.report if self._hooked else super().report
 
     def on_train_begin(self, args: Any, state: Any, control: Any, model: Any, optimizer: Any, **more: Any) -> None:
         """Attach the algorithm, and restore its state when resuming.
@@ -58,6 +75,12 @@ class SlowMoCallback(LocalSteps):
         kind = str(optimizer.accelerator_state.distributed_type.value)
         if kind not in ("NO", "MULTI_CPU", "MULTI_GPU"):
             raise ValueError(f"SlowMoCallback needs a whole model in each process, so it does not support {kind}.")
+        if runs_as_hook(self.algorithm):
+            check_known("SlowMoCallback", self.options, ["node"])  # the constructor may precede the process group
+            if self._hooked:  # an exception may have ended the previous train()
+                self._hooked.close()
+            self._hooked = HookedSteps([_calling_trainer(state).model_wrapped], self.algorithm, self._node)
+            return
         args.average_tokens_across_devices = False  # or workers would wait for one another at every step
         workers = Workers.from_world(args.ddp_timeout_delta, args.device)
         if workers.size > 1 and type(more.get("train_dataloader")).__name__ == "DataLoaderDispatcher":
@@ -80,6 +103,10 @@ class SlowMoCallback(LocalSteps):
 
     def on_step_begin(self, args: Any = None, state: Any = None, *_: Any, **__: Any) -> None:
         """Restore the worker's local weights, even if the step begins by generating text without gradients."""
+        if self._hooked:
+            for hook in self._hooked.hooks:  # the step seeds the rounding, so an exact resume needs no file of ours
+                hook.passes = state.global_step * PASSES_PER_STEP
+            return
         self.engine.before_batch()
         if state is not None:
             self.engine._set_steps_left(state.max_steps - state.global_step)
@@ -87,6 +114,8 @@ class SlowMoCallback(LocalSteps):
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Stop only when all workers do, and load the averaged model for an evaluation or checkpoint that is due."""
+        if self._hooked:
+            return
         self.set_epoch(int(state.epoch or 0))  # over a stream, it is the new epoch's only after its first step
         if control.should_training_stop and state.global_step < state.max_steps:
             self.engine.request("stop")
@@ -107,12 +136,16 @@ class SlowMoCallback(LocalSteps):
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Act as after a step. An exhausted stream ends training at once: no sync would follow to agree on it."""
+        if self._hooked:
+            return
         if control.should_training_stop and state.global_step == self._epoch_start:
             self.engine.request("stop", unanimous=True)
         self.on_step_end(args, state, control)
 
     def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:
         """Warn once if a whole period of steps has run collectives, which make workers wait for one another."""
+        if self._hooked:
+            return
         period = self.engine.runtimes[0].period
         self._blocking_steps = self._blocking_steps + 1 if _count_collectives() > self._collectives else 0
         if period > 1 and self._blocking_steps == max(period, 4) and not self._warned_of_blocking:
@@ -130,6 +163,8 @@ class SlowMoCallback(LocalSteps):
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Add the replicated and the per-worker state to the checkpoint's folder."""
+        if self._hooked:
+            return
         if not (args.save_only_model or state.is_hyper_param_search):  # trials save to other folders
             file, io = self._file(args, state), StreamingCheckpointIO()
             shared: dict[str, Any] = {}
@@ -139,11 +174,27 @@ class SlowMoCallback(LocalSteps):
 
     def on_train_end(self, *_: Any, **__: Any) -> None:
         """Leave the averaged model on all workers."""
+        if self._hooked:
+            self._hooked.close()
+            return
         self.finish()
         self.engine.workers.close()
 
     def _file(self, args: Any, state: Any) -> str:
         return f"{args.output_dir}/checkpoint-{state.global_step}/slowmo{SUFFIX}"
+
+
+def _calling_trainer(state: Any) -> Any:
+    """Return the Trainer that has sent an event. It passes neither itself nor its DDP wrapper to callbacks.
+
+    Raises:
+        RuntimeError: if no Trainer with this state is among the callers.
+    """
+    for frame, _ in walk_stack(inspect.currentframe()):
+        caller: Any = frame.f_locals.get("self")
+        if hasattr(caller, "model_wrapped") and getattr(caller, "state", None) is state:
+            return caller
+    raise RuntimeError("SlowMoCallback was not called by a Trainer: call register_quantized_hook on your DDP model.")
 
 
 def _count_collectives() -> int:
