@@ -98,13 +98,14 @@ class Compressor(ABC):
     def _joined(self, parts: Sequence[Tensor], segments: Sequence[int], dtype: torch.dtype) -> Tensor:
         """Return the payload with these parts."""
         layout = self._layout(segments, dtype)
-        return torch.cat([part.to(kind).view(torch.uint8) for part, (kind, _) in zip(parts, layout, strict=True)])
+        return torch.cat([part.to(kind).view(torch.uint8) for part, (kind, _) in zip(parts, layout, strict=True)], -1)
 
     def _split(self, payload: Tensor, segments: Sequence[int], dtype: torch.dtype) -> list[Tensor]:
         """Return the parts of a payload. They are copies, because ``view()`` needs aligned memory."""
         layout = self._layout(segments, dtype)
-        parts = payload.split([kind.itemsize * length for kind, length in layout])
-        return [part.clone().view(kind) for part, (kind, _) in zip(parts, layout, strict=True)]
+        parts = payload.split([kind.itemsize * length for kind, length in layout], -1)
+        copies = (part.clone(memory_format=torch.contiguous_format) for part in parts)
+        return [copy.view(kind) for copy, (kind, _) in zip(copies, layout, strict=True)]
 
 
 @dataclass(frozen=True)

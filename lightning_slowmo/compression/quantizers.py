@@ -80,9 +80,9 @@ class QSGD(Compressor):
 
     def _encode(self, x: Tensor, segments: Sequence[int], seed: int | None) -> Sequence[Tensor]:
         s, buckets = self._s, to_rows(x, segments, self._width)
-        norm = buckets.abs().amax(1) if self.norm == "max" else buckets.norm(dim=1)
+        norm = buckets.abs().amax(-1) if self.norm == "max" else buckets.norm(dim=-1)
         norm.clamp_(min=torch.finfo(norm.dtype).tiny)
-        levels = buckets.div_(norm[:, None]).mul_(s).add_(0.5)
+        levels = buckets.div_(norm[..., None]).mul_(s).add_(0.5)
         if seed is not None:  # without noise, this rounds to the nearest level
             levels.view(-1).add_(self._noise(levels.numel(), seed, x.device), alpha=2**-16)
         codes = levels.floor_().clamp_(-s, s).add_(s).to(torch.uint8 if s < 128 else torch.int32)
@@ -105,7 +105,7 @@ class QSGD(Compressor):
     def _decode(self, parts: Sequence[Tensor], segments: Sequence[int]) -> Tensor:
         norm, packed = parts
         codes = to_rows(unpack(packed, sum(segments), self._code_bits), segments, self._width)
-        return from_rows(codes.to(norm.dtype).sub_(self._s).mul_(norm[:, None] / self._s), segments)
+        return from_rows(codes.to(norm.dtype).sub_(self._s).mul_(norm[..., None] / self._s), segments)
 
 
 @dataclass(frozen=True)

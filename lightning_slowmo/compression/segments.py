@@ -83,13 +83,17 @@ def _row_runs(parts: tuple[tuple[int, ...], ...], width: int, rows: int) -> tupl
 
 
 def to_rows(x: Tensor, segments: Sequence[int], width: int, fill: float = 0) -> Tensor:
-    """Split every segment into rows of ``width`` elements, padding its last row with ``fill``."""
+    """Split every segment into rows of ``width`` elements, padding its last row with ``fill``.
+
+    The segments lie along the last dimension; any others are batch dimensions.
+    """
     pad_lengths = [-length % width for length in segments]
-    padding = x.new_full((sum(pad_lengths),), fill).split(pad_lengths)
-    pairs = zip(x.split(list(segments)), padding, strict=True)
-    return torch.cat([part for pair in pairs for part in pair]).view(-1, width)
+    padding = x.new_full((*x.shape[:-1], sum(pad_lengths)), fill).split(pad_lengths, -1)
+    pairs = zip(x.split(list(segments), -1), padding, strict=True)
+    return torch.cat([part for pair in pairs for part in pair], -1).view(*x.shape[:-1], -1, width)
 
 
 def from_rows(rows: Tensor, segments: Sequence[int]) -> Tensor:
     """Invert :func:`to_rows`."""
-    return torch.cat(rows.view(-1).split([part for d in segments for part in (d, -d % rows.shape[1])])[::2])
+    lengths = [part for d in segments for part in (d, -d % rows.shape[-1])]
+    return torch.cat(rows.flatten(-2).split(lengths, -1)[::2], -1)

@@ -9,10 +9,9 @@ and afterwards it sends them the gradients. Owners keep and step their shards in
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import compress
-from operator import not_
 from typing import Any
 
 import torch
@@ -22,12 +21,19 @@ from torch.nn import Module
 from typing_extensions import override
 
 from lightning_slowmo.checks import check_integer
-from lightning_slowmo.communication.buckets import precise
+from lightning_slowmo.communication.buckets import on_device
 from lightning_slowmo.communication.workers import all_gather
-from lightning_slowmo.compression import QSGD, Compressor, Layout, seeded_generator
-from lightning_slowmo.compression.base import compute_dtype
+from lightning_slowmo.compression import QSGD, Compressor, Identity, Layout, seeded_generator
+from lightning_slowmo.compression.base import compute_dtype, draw_seed
 from lightning_slowmo.compression.packing import pack, packed_bytes, unpack
-from lightning_slowmo.compression.segments import from_rows, row_counts, to_rows
+from lightning_slowmo.compression.segments import from_rows, joined, row_counts, to_rows
+from lightning_slowmo.strategies._fsdp_layout import Shard, parameter_groups, report_gradient_shards, weight_shards
+
+_EXACT = torch.uint8
+"""The dtype of the section of a message that is not quantized."""
+
+_LARGEST_BATCH = 2**26
+"""The number of elements that are encoded or decoded at once, which bounds the memory of the temporaries."""
 
 
 @dataclass(frozen=True)
@@ -54,23 +60,27 @@ class ShiftedGrid(Compressor):
     @override
     def _encode(self, x: Tensor, segments: Sequence[int], seed: int | None) -> Sequence[Tensor]:
         w, last = to_rows(x, segments, self.bucket), 2**self.bits - 1
-        low = to_rows(x, segments, self.bucket, fill=torch.inf).amin(1, keepdim=True)
-        high = to_rows(x, segments, self.bucket, fill=-torch.inf).amax(1, keepdim=True)
+        low = to_rows(x, segments, self.bucket, fill=torch.inf).amin(-1, keepdim=True)
+        high = to_rows(x, segments, self.bucket, fill=-torch.inf).amax(-1, keepdim=True)
         d = (high - low) / last
-        r = (w.view(torch.int32).sum(1, keepdim=True) * 2654435761 % 2**24) / 2**24 - 0.5
+        r = (w.view(torch.int32).sum(-1, keepdim=True) * 2654435761 % 2**24) / 2**24 - 0.5
         codes = ((w - low) / d.clamp(min=torch.finfo(x.dtype).tiny) - r).round().clamp(0, last)
-        return (low + d * r)[:, 0], d[:, 0], pack(from_rows(codes, segments).int(), self.bits)
+        return (low + d * r)[..., 0], d[..., 0], pack(from_rows(codes, segments).int(), self.bits)
 
     @override
     def _decode(self, parts: Sequence[Tensor], segments: Sequence[int]) -> Tensor:
         first, d, packed = parts
         codes = to_rows(unpack(packed, sum(segments), self.bits), segments, self.bucket)
-        return from_rows(codes * d[:, None] + first[:, None], segments)
+        return from_rows((codes * d[..., None]).add_(first[..., None]), segments)
 
 
 @dataclass(frozen=True)
 class QSDP:
     """Quantizes the all-gathers and reduce-scatters of modules sharded by ``torch.distributed.fsdp.fully_shard``.
+
+    Norms, biases and other vectors are sent exactly. So are weights that may be quantized already: integers, 8-bit
+    floats, tensor subclasses with their own all-gather, and the frozen weights of custom layers, such as QLoRA's. With
+    an integer ``reshard_after_forward``, the backward pass gathers the forward pass's weights without quantization.
 
     Args:
         weight_bits: bits for a weight, 1 to 16, see :class:`ShiftedGrid`; None sends weights as they are.
@@ -109,26 +119,33 @@ class QSDP:
             The generator of the stochastic rounding. Save its state for an exact resume.
 
         Raises:
-            ValueError: if there is no such module.
+            ValueError: if there is no such module, or if one shards its parameters over several meshes.
         """
-        modules: list[Any] = [module for module in model.modules() if hasattr(module, "set_custom_all_gather")]
-        groups = {module: module._get_fsdp_state()._fsdp_param_group for module in modules}
-        groups = {module: group for module, group in groups.items() if group}  # others have no parameters of their own
+        groups = parameter_groups(model)
         if not groups:
             raise ValueError(f"{type(model).__name__} has no fully_shard module, so QSDP has nothing to quantize.")
+        self._apply_to_weights(model)
         generator = seeded_generator(self.seed, next(iter(groups.values())).mesh_info.shard_mesh_rank)
-        for module, group in groups.items():
-            shards = [(p.padded_sharded_param_size.numel(), p.sharded_param.dim() > 1) for p in group.fsdp_params]
-            if self.weight_bits:
-                module.set_custom_all_gather(AllGather(ShiftedGrid(self.weight_bits, self.bucket), shards))
-            if self.gradient_bits:
-                compressor = QSGD(self.gradient_bits, bucket=self.bucket, norm="max")
-                module.set_custom_reduce_scatter(ReduceScatter(compressor, shards, generator))
+        if self.gradient_bits:
+            report_gradient_shards(_GradientScatter)
+            compressor = QSGD(self.gradient_bits, bucket=self.bucket, norm="max")
+            for module in groups:
+                module.set_custom_reduce_scatter(_GradientScatter(compressor, (), generator))
         return generator
+
+    def _apply_to_weights(self, model: Module) -> None:
+        """Collective: quantize the all-gathers, which is all that evaluation needs."""
+        if self.weight_bits:
+            compressor = ShiftedGrid(self.weight_bits, self.bucket)
+            for module, group in parameter_groups(model).items():
+                module.set_custom_all_gather(_WeightGather(compressor, group.fsdp_params))
 
 
 class Message:
     """Encodes and decodes the parameter shards that a ``fully_shard`` module sends.
+
+    A message has one section for the quantized shards of each dtype, and one for the bytes of all other shards. The
+    methods take one rank's vector, or a matrix with a row for each of several ranks.
 
     Args:
         compressor: the quantizer.
@@ -137,37 +154,70 @@ class Message:
     """
 
     def __init__(
-        self, compressor: Compressor, shards: Sequence[tuple[int, bool]], generator: torch.Generator | None = None
+        self,
+        compressor: Compressor,
+        shards: Sequence[Shard | tuple[int, bool]],
+        generator: torch.Generator | None = None,
     ) -> None:
-        self.compressor, self.shards, self.generator = compressor, shards, generator
+        self.compressor, self.generator = compressor, generator
+        self.shards = [Shard(*shard) for shard in shards]
 
     def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
         """Allocate a communication buffer; FSDP2 requires this method."""
         return torch.empty(*size, dtype=dtype, device=device)
 
     def encode(self, x: Tensor) -> Tensor:
-        """Return the message for one rank's shards."""
-        quantized, exact = self._parts(x)
-        payload = self.compressor.compress(torch.cat(quantized), [len(part) for part in quantized], self.generator)
-        return torch.cat([payload, torch.cat(exact).view(torch.uint8)])
+        """Return the message for a rank's shards."""
+        return self._encode(x, draw_seed(self.generator))
+
+    def _encode(self, x: Tensor, seed: int | None) -> Tensor:
+        payloads = []
+        for dtype, parts in self._sections(x).items():
+            values = torch.cat(parts, -1).view(dtype)
+            if dtype != _EXACT:
+                lengths = _lengths(parts, dtype)
+                fields = self.compressor._encode(values.to(compute_dtype(dtype)), lengths, seed)
+                values = self.compressor._joined(fields, lengths, dtype)
+            payloads.append(values)
+        return torch.cat(payloads, -1)
 
     def decode(self, message: Tensor, out: Tensor) -> Tensor:
         """Decode a message into ``out``, and return ``out``."""
-        quantized, exact = self._parts(out)
-        lengths = [len(part) for part in quantized]
-        size = self.compressor.payload_bytes(lengths, out.dtype)
-        values = self.compressor.decompress(message[:size], lengths, out.dtype)
-        torch._foreach_copy_(quantized, values.split(lengths))
-        torch._foreach_copy_(exact, message[size:].clone().view(out.dtype).split([len(part) for part in exact]))
+        for dtype, parts in self._sections(out).items():
+            compressor, lengths = Identity() if dtype == _EXACT else self.compressor, _lengths(parts, dtype)
+            payload, message = message.tensor_split([compressor.payload_bytes(lengths, dtype)], -1)
+            values = compressor.decompress(payload, lengths, dtype).view(out.dtype)
+            torch._foreach_copy_(parts, values.split(_lengths(parts, out.dtype), -1))
         return out
 
-    def _parts(self, x: Tensor) -> tuple[list[Tensor], list[Tensor]]:
-        """Split a flat vector into the shards that are quantized and the shards that are sent exactly."""
-        lengths, quantized = zip(*self.shards, strict=True)
-        if sum(lengths) != len(x):  # some parameters have no gradient, and FSDP2 does not say which
-            return [x], [x[:0]]
-        parts = x.split(lengths)
-        return [x[:0], *compress(parts, quantized)], [x[:0], *compress(parts, map(not_, quantized))]
+    def _sections(self, x: Tensor) -> dict[torch.dtype, list[Tensor]]:
+        """Return views of the shards in a buffer, grouped by the dtype in which they are encoded."""
+        lengths = [shard.length for shard in self.shards]
+        if sum(lengths) != x.shape[-1]:
+            raise RuntimeError(
+                f"QSDP expects {sum(lengths)} elements per rank, but the FSDP2 of torch {torch.__version__} sends "
+                f"{x.shape[-1]}: train without QSDP, and report this as a bug."
+            )
+        sections = defaultdict(list)
+        for shard, part in zip(self.shards, x.split(lengths, -1), strict=True):
+            if shard.length:
+                sections[(shard.dtype or x.dtype) if shard.quantized else _EXACT].append(part)
+        return sections
+
+    @property
+    def _is_exact(self) -> bool:
+        return not any(shard.length and shard.quantized for shard in self.shards)
+
+
+def _lengths(parts: Sequence[Tensor], dtype: torch.dtype) -> list[int]:
+    """Return the lengths that shards have if they are viewed as another dtype."""
+    return [part.shape[-1] * part.itemsize // dtype.itemsize for part in parts]
+
+
+def _batches(ranks: int, length: int) -> list[slice]:
+    """Return the ranks whose shards, of this total length each, are processed together: all, except in huge modules."""
+    step = max(1, _LARGEST_BATCH // length)
+    return [slice(first, first + step) for first in range(0, ranks, step)]
 
 
 class AllGather(Message):
@@ -177,11 +227,27 @@ class AllGather(Message):
         """Fill the output with the quantized shards of all ranks. With one rank, it is already filled."""
         if group.size() == 1:
             return
-        sent = self.encode(input_tensor)
-        received = sent.new_empty(group.size() * len(sent))
-        all_gather(received, sent, group=group)
-        for message, shard in zip(received.split(len(sent)), output_tensor.chunk(group.size()), strict=True):
-            self.decode(message, shard)
+        if self._is_exact:
+            all_gather(output_tensor, input_tensor, group=group)
+            return
+        sent, shards = self.encode(input_tensor), output_tensor.view(group.size(), -1)
+        received = sent.new_empty(group.size(), len(sent))
+        all_gather(received.view(-1), sent, group=group)
+        for batch in _batches(*shards.shape):
+            self.decode(received[batch], shards[batch])
+
+
+class _WeightGather(AllGather):
+    """The all-gather of a ``fully_shard`` module, whose layout depends on the current state of its parameters."""
+
+    def __init__(self, compressor: Compressor, parameters: Sequence[Any]) -> None:
+        super().__init__(compressor, ())
+        self._parameters = parameters
+
+    @override
+    def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, async_op: bool = False) -> None:
+        self.shards = weight_shards(self._parameters, input_tensor)
+        super().__call__(output_tensor, input_tensor, group, async_op)
 
 
 class ReduceScatter(Message):
@@ -191,11 +257,29 @@ class ReduceScatter(Message):
         """Fill the output with the sum or mean of all ranks' gradients for this rank's shards; its own is exact."""
         if op not in (dist.ReduceOp.SUM, dist.ReduceOp.AVG):
             raise ValueError(f"QSDP supports only SUM and AVG, not {op}: remove set_gradient_divide_factor.")
-        shards, rank = input_tensor.chunk(group.size()), group.rank()
-        sent = torch.stack([self.encode(shard) for shard in shards])
+        size, rank = group.size(), group.rank()
+        if size == 1:
+            output_tensor.copy_(input_tensor)
+            return
+        shards, peers = input_tensor.view(size, -1), (*range(rank), *range(rank + 1, size))
+        rows, batches = on_device(peers, shards.device), _batches(len(peers), len(output_tensor))
+        seeds = self._seeds(size)
+        sent = joined([self._encode(shards.index_select(0, rows[b]), seeds[peers[b.start]]) for b in batches])
+        sent = sent.new_empty(size, sent.shape[1]).index_copy_(0, rows, sent)  # this rank's row is never read
         received = torch.empty_like(sent)
         dist.all_to_all_single(received, sent, group=group)
-        total = shards[rank].to(precise(input_tensor.dtype), copy=True)
-        for message in (*received[:rank], *received[rank + 1 :]):
-            total += self.decode(message, torch.empty_like(output_tensor))
-        output_tensor.copy_(total / group.size() if op == dist.ReduceOp.AVG else total)
+        total = shards[rank].to(torch.promote_types(shards.dtype, torch.float32), copy=True)
+        for batch in batches:
+            messages = received.index_select(0, rows[batch])
+            total += self.decode(messages, shards.new_empty(len(messages), len(total))).sum(0, dtype=total.dtype)
+        output_tensor.copy_(total / size if op == dist.ReduceOp.AVG else total)
+
+    def _seeds(self, size: int) -> Sequence[int | None]:
+        """Draw a seed for each rank. The noise of a batch of messages is one stream, from its first receiver's seed."""
+        if self.generator is None or self._is_exact:
+            return [None] * size
+        return torch.randint(2**62, (size,), generator=self.generator, device=self.generator.device).tolist()
+
+
+class _GradientScatter(ReduceScatter):
+    """The reduce-scatter of a ``fully_shard`` module, whose layout :func:`report_gradient_shards` keeps current."""

@@ -91,7 +91,7 @@ def near_fsdp(rank):
     return ends
 
 
-def mean_gradient(rank, draws=64):
+def mean_gradient(rank, draws=128):
     """The mean of this rank's gradients over many roundings, beside the exact ones."""
 
     def own(model):
