@@ -116,7 +116,7 @@ class Progress(L.Callback):
         """
         strategy: Any = trainer.strategy
         if not isinstance(strategy, COUNTING_STRATEGIES):
-            return self.megabytes(trainer)
+            return self._earlier_payload + self._gradient_megabytes(trainer)
         if strategy.engines:
             self._payload = fmean(engine.total.payload_bytes for engine in strategy.engines) / 1e6
         return self._earlier_payload + self._payload
@@ -133,11 +133,16 @@ class Progress(L.Callback):
             if strategy.engine is not None:
                 self._sent = strategy.engine.workers.sent
             return self._earlier_megabytes + self._sent / 1e6
+        return self._earlier_megabytes + self._gradient_megabytes(trainer)
+
+    def _gradient_megabytes(self, trainer: L.Trainer) -> float:
+        """Return the megabytes that DDP's all-reduces, quantized or not, have sent since the start or the resume."""
+        strategy: Any = trainer.strategy
         if isinstance(strategy, QuantizedMixin):
-            return self._earlier_megabytes + (strategy.report.bytes_sent / 1e6 if strategy.report else 0.0)
+            return strategy.report.bytes_sent / 1e6 if strategy.report else 0.0
         steps = trainer.global_step - self._first_step
         gradients = sum(p.numel() * p.element_size() for p in trainer.lightning_module.parameters() if p.requires_grad)
-        return self._earlier_megabytes + steps * gradients * 2 * (self.workers - 1) / self.workers / 1e6
+        return steps * gradients * 2 * (self.workers - 1) / self.workers / 1e6
 
     def on_save_checkpoint(self, trainer: L.Trainer, pl_module: L.LightningModule, checkpoint: dict[str, Any]) -> None:
         """Save the counters."""

@@ -12,8 +12,9 @@ from recipes.report.__main__ import default_title, main
 from recipes.report.predicted import Network
 from recipes.report.runs import PAYLOAD, Group, Problem, Run, read_history
 from recipes.report.target import Cost, choose_target
+from recipes.storage.record import Record
 from tests.recipes.outputs import record
-from tests.recipes.small_runs import train_here
+from tests.recipes.small_runs import run_all, train_here
 
 LINK = Network(bandwidth=8e6, latency=0.0, step=0.01)
 """One megabyte takes one second."""
@@ -71,6 +72,17 @@ def test_the_payload_leaves_out_control_messages_and_validation_and_continues_af
     assert logged == pytest.approx({3: 4 * 2 * message, 7: 8 * 2 * message})
     assert made.payload_mb == pytest.approx(8 * 2 * message)
     assert made.mb_sent > 10 * made.payload_mb
+
+
+@pytest.mark.processes
+def test_a_resume_with_another_strategy_adds_to_the_payload_and_not_to_all_bytes(tmp_path):
+    short = "trainer.devices=2", "trainer.limit_train_batches=4"
+    first = train_here(tmp_path, "strategy.algorithm.sync_every=3", "callbacks=checkpoint", "trainer.max_epochs=1")
+    resume = "trainer.max_epochs=2", f"ckpt_path={tmp_path}/checkpoints/last.ckpt"
+    run_all({tmp_path / name: [f"strategy={name}", *short, *resume] for name in ("ddp", "quantized")})
+    model = 4 * first.parameters / 1e6
+    assert Record.read(tmp_path / "ddp").payload_mb == pytest.approx((1 + 4) * model)  # a sync, then four steps
+    assert (1 + 4 / 8) * model < Record.read(tmp_path / "quantized").payload_mb < (1 + 4 / 6) * model
 
 
 def test_a_report_shows_the_target_and_further_metrics_in_each_format(tmp_path, capsys):
