@@ -38,7 +38,7 @@ from recipes.compat.earlier import ignoring_removed_options
 from recipes.configuration import config as configuration
 from recipes.configuration.arguments import check_read
 from recipes.configuration.inventory import check_inventory
-from recipes.configuration.overrides import options, quote_paths
+from recipes.configuration.overrides import _with_absolute_interpolations, options, quote_paths
 from recipes.configuration.paper import deviation_notice
 from recipes.configuration.search_path import project_first, replacement_notice
 from recipes.configuration.simulated import is_simulated, resolved
@@ -82,6 +82,7 @@ def main(config: DictConfig) -> float | None:
     context = HydraConfig.get()
     with_report = is_simulated(config) and context.mode == RunMode.RUN and not in_table()
     with without_traceback():
+        config.run.overrides = _with_absolute_interpolations(context.overrides.task)
         check_choice(config, context)
         configuration.check_names(config)
         print_notices(config, context)

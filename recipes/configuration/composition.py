@@ -11,7 +11,7 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf
 
 from recipes.configuration.node_data import with_placeholders
-from recipes.configuration.overrides import override
+from recipes.configuration.overrides import _with_absolute_interpolations, override
 from recipes.configuration.settings import settings
 from recipes.configuration.simulated import resolved
 from recipes.configuration.tables import CONFIG_DIR, compose_train
@@ -24,6 +24,7 @@ def compose_run(overrides: Sequence[str], folder: Path) -> DictConfig:
     config = compose_with_hydra(overrides, folder)
     plain: Any = OmegaConf.to_container(config)
     del plain["hydra"]
+    plain["run"]["overrides"] = _with_absolute_interpolations(config.hydra.overrides.task)
     plain = _fill_in_hydra(plain, config.hydra)
     plain["run"]["options"] = [each for each in overrides if each.startswith("--")]
     result = with_placeholders(DictConfig(plain))

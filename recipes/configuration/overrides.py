@@ -54,11 +54,26 @@ def options(hydra: HydraConf) -> list[str]:
     return found + ([f"--config-name={hydra.job.config_name}"] if hydra.job.config_name != "train" else [])
 
 
+def _as_typed(overrides: Any) -> list[str]:
+    """Return one of Hydra's lists of overrides. Iterating over it would resolve interpolations that only a job can."""
+    words: Any = OmegaConf.to_container(overrides)
+    return words
+
+
+def _with_absolute_interpolations(overrides: Any) -> list[str]:
+    """Return Hydra's overrides with ``a.b=${.c}`` as ``a.b=${a.c}``, which also resolves in ``run.overrides``."""
+
+    def absolute(word: str) -> str:
+        keys = word.lstrip("+~").partition("=")[0].split(".")
+        return re.sub(r"(?<=\$\{)\.+", lambda dots: "".join(f"{key}." for key in keys[: -len(dots[0])]), word)
+
+    return [absolute(word) for word in _as_typed(overrides)]
+
+
 def task_overrides(hydra: HydraConf) -> dict[str, Override]:
     """Return the parsed overrides of ``hydra.sweeper.params`` and of the command line, the last for each key."""
     params = [f"{key}={value}" for key, value in (hydra.sweeper.get("params") or {}).items()]
-    given: Any = OmegaConf.to_container(hydra.overrides.task)  # unresolved: each job resolves its own interpolations
-    overrides = OverridesParser.create().parse_overrides([*params, *given])
+    overrides = OverridesParser.create().parse_overrides([*params, *_as_typed(hydra.overrides.task)])
     return {each.get_key_element().lstrip("+~"): each for each in overrides}
 
 

@@ -12,7 +12,7 @@ from hydra.core.override_parser.types import ValueType
 from omegaconf import DictConfig
 
 from recipes.configuration.hydra_context import hydra_job
-from recipes.configuration.overrides import options, task_overrides
+from recipes.configuration.overrides import _as_typed, options, task_overrides
 from recipes.configuration.search_path import CONF
 from recipes.configuration.settings import PLACES
 from recipes.launching import preflight
@@ -38,10 +38,7 @@ def checked_jobs(hydra: HydraConf) -> dict[Job, DictConfig]:
     Raises:
         ValueError: if a job would fail at its start.
     """
-    context = [
-        word for word in hydra.overrides.hydra if word.lstrip("+").startswith(("hydra.searchpath", "hydra.job."))
-    ]
-    context += ["hydra.job.num=0", "hydra.job.id=0"]
+    context = [*_as_typed(hydra.overrides.hydra), "hydra.job.num=0", "hydra.job.id=0"]
     configs = {}
     for words in _distinct_jobs(hydra):
         job = Job("", Path(hydra.sweep.dir), (*options(hydra), *words, *context))

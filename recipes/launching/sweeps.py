@@ -19,7 +19,7 @@ from hydra.experimental.callback import Callback
 from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf, read_write
 
-from recipes.configuration.overrides import task_overrides
+from recipes.configuration.overrides import _as_typed, task_overrides
 from recipes.launching.checks import check_data
 from recipes.launching.preflight import ERRORS
 from recipes.launching.slurm_sweeps import check_slurm_sweep
@@ -61,7 +61,7 @@ class Sweep(Callback):
         _override(config, "callbacks.sweep.swept", self.swept)
         if isinstance(hydra.sweeper.get("direction"), Enum):  # Optuna's default; a user's value is a string
             _override(config, "sweeper.direction", DIRECTIONS["direction"].get(config.mode, "minimize"))
-        given = {each.lstrip("+").partition("=")[0] for each in hydra.overrides.hydra}
+        given = {each.lstrip("+").partition("=")[0] for each in _as_typed(hydra.overrides.hydra)}
         if hydra.sweeper.get("max_failure_rate") == 0 and "hydra.sweeper.max_failure_rate" not in given:
             _override(config, "sweeper.max_failure_rate", 1.0)  # a diverging trial must not end the study
         try:
@@ -92,7 +92,7 @@ class Sweep(Callback):
         append(log, f"Failed: {error}")
         if self._failed is None:
             return
-        swept = [each for each in hydra.overrides.task if each.lstrip("+~").partition("=")[0] in self.swept]
+        swept = [each for each in _as_typed(hydra.overrides.task) if each.lstrip("+~").partition("=")[0] in self.swept]
         summary = (str(error).strip() or type(error).__name__).splitlines()[0]
         path = self._failed / str(hydra.job.num)
         path.parent.mkdir(parents=True, exist_ok=True)

@@ -146,6 +146,32 @@ def test_missing_data_of_a_later_job_stop_a_local_sweep_before_the_first(sweep_h
     assert not (tmp_path / "runs").exists()
 
 
+INTERPOLATIONS = (
+    "hydra.sweep.dir=runs/${hydra.runtime.choices.model}",
+    "hydra.sweep.subdir=job_${hydra.job.num}",
+    "+hydra.job.env_set.JOB=${hydra:job.num}",
+    "hydra.sweeper.max_batch_size=7",
+    "model.network.hidden=${hydra:sweeper.max_batch_size}",
+    "optimizer.weight_decay='${.lr}'",
+    "seed=${hydra:job.num}",
+)
+
+
+def test_a_sweep_with_interpolations_is_checked_before_its_first_job(sweep_here, tmp_path, monkeypatch):
+    monkeypatch.delenv("LOCAL_RANK")
+    code, _ = sweep_here("data=digits,cifar10", *INTERPOLATIONS)
+    assert "There is no data/cifar10" in code
+    assert not (tmp_path / "runs").exists()
+
+
+def test_a_sweep_with_interpolations_has_its_wandb_group_and_lists_its_failures(sweep_here, tmp_path):
+    _, output = sweep_here("optimizer.lr=0.1,1e30", "strategy.algorithm.sync_every=2", *INTERPOLATIONS)
+    assert "1 job failed:\n#1 optimizer.lr=1e+30\n" in output
+    assert os.environ["WANDB_RUN_GROUP"] == "runs_mlp"
+    settings = Record.read(tmp_path / "runs/mlp/job_0").settings
+    assert (settings["optimizer.weight_decay"], settings["model.network.hidden"]) == (0.1, 7)
+
+
 def test_a_sweep_suggests_one_report_of_all_its_jobs(sweep_here):
     _, output = sweep_here("seed=1,2")
     assert re.findall("slowmo-report .*", output) == ["slowmo-report runs/a"]
