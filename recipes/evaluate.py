@@ -4,6 +4,7 @@
     slowmo-evaluate outputs/wmt16 --average 5 model.generation.beam=4 model.generation.lenpen=0.6
     slowmo-evaluate outputs/multi30k/checkpoints/last.ckpt data.text.test=test2017
     slowmo-evaluate weights.ckpt experiment=cifar10/sgp data.root=data/cifar10
+    slowmo-evaluate outputs/wmt16 --average 5 --export en-de
 
 The model and the data are built from the configuration in the run's folder. Overrides change it as in slowmo-train;
 data=NAME replaces the whole data set. A checkpoint outside its run's folder needs experiment=NAME, or model=NAME and
@@ -15,6 +16,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -28,11 +30,13 @@ from hydra.core.config_store import ConfigStore
 from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 
-from recipes.configuration.config import check
+from recipes.configuration.config import check, instantiated
 from recipes.configuration.overrides import quote_paths
 from recipes.configuration.simulated import resolved
+from recipes.configuration.tables import _without_running_hydra
 from recipes.launching.jobs import Job, composed
 from recipes.storage import checkpoints
+from recipes.storage.cache import atomic_folder
 from recipes.storage.run_folder import CHECKPOINTS, saved_config, saved_elsewhere
 from recipes.training import job
 from recipes.training.loggers import scratch_loggers
@@ -40,6 +44,9 @@ from recipes.training.packages import local_environment, package_of
 
 GROUPS = ("data", "model", "optimizer", "schedule")
 """Config groups that an evaluation builds. The modules take an optimizer and a schedule, but do not use them here."""
+
+_IN_TORCHVISION = {"recipes.images.networks.imagenet_resnet50": "torchvision.models.resnet50"}
+"""The recipes' networks that differ from one of torchvision's only in their first weights."""
 
 
 def select_checkpoints(path: Path, last: int, weights_only: bool = True) -> list[Path]:
@@ -108,7 +115,7 @@ def configuration(checkpoint: Path, overrides: Sequence[str]) -> DictConfig:
         "logger": config.get("logger"),
     }
     ConfigStore.instance().store("evaluated_run", node)
-    with initialize(config_path=None, version_base="1.3"):
+    with _without_running_hydra(), initialize(config_path=None, version_base="1.3"):
         result = compose("evaluated_run", [each for each in overrides if each not in choices])
     check(result, GROUPS)
     return result
@@ -128,6 +135,60 @@ def _run_config(checkpoint: Path) -> dict[str, Any] | None:
 
 def _composed(overrides: Sequence[str]) -> Any:
     return OmegaConf.to_container(resolved(composed(Job("", Path(), tuple(overrides)))))
+
+
+def load_model(path: str | Path, *overrides: str, weights_only: bool = True) -> L.LightningModule:
+    """Return a trained LightningModule, on the CPU and in evaluation mode. No data are read.
+
+    The run's configuration names the classes to build, so open only runs that you trust.
+
+    Args:
+        path: a run's folder, whose newest checkpoint is used, or a checkpoint.
+        overrides: as for ``slowmo-evaluate``. A checkpoint outside its run's folder needs ``"experiment=NAME"``.
+        weights_only: False unpickles any object, which can run code.
+
+    Raises:
+        FileNotFoundError: if the path does not exist.
+        ValueError: if there is no intact checkpoint, or its model is unknown.
+    """
+    path = Path(path).expanduser()
+    checkpoint = checkpoints.average(select_checkpoints(path, 1, weights_only), weights_only)
+    return _restored(configuration(path, quote_paths(overrides)), checkpoint)
+
+
+def _restored(config: DictConfig, checkpoint: dict[str, Any]) -> L.LightningModule:
+    """Build a model and load its weights, with the hooks that ``load_from_checkpoint`` calls."""
+    model = job._build_model(config)
+    model.configure_model()
+    model.on_load_checkpoint(checkpoint)
+    model.load_state_dict(checkpoint["state_dict"], strict=model.strict_loading)
+    return model.eval()
+
+
+def _export(config: DictConfig, checkpoint: dict[str, Any], folder: Path) -> None:
+    """Write a translation model in fairseq's format, and any other as the state dict of its network.
+
+    Raises:
+        ValueError: if the module has weights outside its ``network``.
+    """
+    model: Any = _restored(config, checkpoint)
+    if not all(name.startswith("network.") for name in model.state_dict()):
+        raise ValueError(
+            f"--export needs a module with all its weights in self.network, and {type(model).__name__} has others. "
+            "Use --save, which writes a Lightning checkpoint."
+        )
+    translation = sys.modules.get("recipes.translation")  # importing it needs fairseq
+    with atomic_folder(folder) as made:
+        if translation and isinstance(model, translation.Translation):
+            from recipes.translation._export import export
+
+            export(model, instantiated(config.data), made, folder.resolve(), checkpoint.get("global_step", 0))
+            content = "fairseq's checkpoint, with " + ", ".join(sorted({*os.listdir(made)} - {"model.pt"}))
+        else:
+            torch.save(model.network.state_dict(), made / "model.pt")
+            built_by = OmegaConf.select(config.model, "network._target_", default=type(model.network).__name__)
+            content = f"the state dict of {_IN_TORCHVISION.get(built_by, built_by)}"
+    print(f"Exported {folder / 'model.pt'}: {content}.", flush=True)
 
 
 def evaluate(config: DictConfig, weights: Path, split: str, weights_only: bool = True) -> dict[str, float]:
@@ -167,12 +228,16 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--average", type=int, default=1, metavar="N", help="average the last N checkpoints")
     parser.add_argument("--split", choices=("test", "val"), default="test", help="data to evaluate on (default: test)")
     parser.add_argument("--save", type=Path, metavar="FILE", help="keep the evaluated weights in this new checkpoint")
+    parser.add_argument(
+        "--export", type=Path, metavar="FOLDER", help="write the network to this new folder, for fairseq or torchvision"
+    )
     parser.add_argument("--out", type=Path, metavar="FILE", help="write the metrics and their inputs to this JSON file")
     args = parser.parse_intermixed_args(arguments)
     if args.average < 1:
         parser.error(f"--average must be at least 1, got {args.average}.")
-    if args.save and args.save.exists():
-        parser.error(f"--save {args.save} exists already. Remove it, or choose another name.")
+    for flag, new in (("--save", args.save), ("--export", args.export)):
+        if new and new.exists():
+            parser.error(f"{flag} {new} exists already. Remove it, or choose another name.")
     loading = [word for word in args.overrides if word.startswith("weights_only=")]  # never from the run's own files
     weights_only = OmegaConf.from_dotlist(loading).get("weights_only") is not False
     try:
@@ -182,6 +247,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         steps = checkpoint.get(checkpoints.AVERAGED, [checkpoint.get("global_step")])
         sources = f"average of steps {', '.join(map(str, steps))}" if len(steps) > 1 else f"step {steps[0]}"
         print(f"Evaluating {paths[-1] if len(paths) == 1 else paths[-1].parent} ({sources}).", flush=True)
+        if args.export:
+            _export(config, checkpoint, args.export)
         for file in filter(None, (args.save, args.out)):
             file.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory() as scratch:

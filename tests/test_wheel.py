@@ -22,6 +22,7 @@ import torch
 
 from recipes.storage import checkpoints
 from tests.docs.pages import SCRIPTS, blocks_of
+from tests.recipes.small_runs import train_here
 
 pytestmark = pytest.mark.faults
 
@@ -107,6 +108,13 @@ def test_the_recipes_and_their_configuration_are_in_the_wheel(installed: Path, t
     assert {path for path in own if "__pycache__" not in path and not path.startswith("recipes/results")} == {
         path for path in there if "__pycache__" not in path
     }
+
+
+def test_a_script_opens_a_recipes_checkpoint_outside_a_clone(installed: Path, tmp_path: Path) -> None:
+    train_here(tmp_path / "run", "callbacks=weights", "trainer.max_epochs=1")
+    script = "from lightning_slowmo.recipes.evaluate import load_model; import inspect"
+    script += "; print(inspect.getfile(type(load_model('run'))))"
+    assert "bundled/recipes/images/module.py" in run(installed / "python", "-c", script, folder=tmp_path).stdout
 
 
 def test_the_wheel_has_its_typing_markers_licence_and_corpus(installed: Path) -> None:

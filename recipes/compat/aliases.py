@@ -48,3 +48,10 @@ class MovedModules(MetaPathFinder, Loader):
         """Return the program that ``python -m`` runs."""
         spec: Any = find_spec(self.current_name(fullname))
         return spec.loader.get_code(spec.name)
+
+
+class _PackageAlias(MovedModules):
+    """Finds all modules of a package under a second name."""
+
+    def __init__(self, alias: str, package: str) -> None:
+        self._moved = {alias: package}

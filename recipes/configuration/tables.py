@@ -6,7 +6,8 @@ import os
 import re
 import shlex
 from argparse import ArgumentTypeError
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, fields
 from functools import cache
 from itertools import product
@@ -215,10 +216,16 @@ def compose_train(overrides: Sequence[str]) -> DictConfig:
     """Compose as ``slowmo-train`` would, including the ``hydra`` section. Safe to call while that command runs."""
     options = [word for word in overrides if word.startswith("--")]
     words = [word for word in overrides if word not in options]
+    with _without_running_hydra(), project_first(options), initialize_config_dir(str(CONF), "train", "1.3"):
+        return compose(config_options(options)[1], words, return_hydra_config=True)
+
+
+@contextmanager
+def _without_running_hydra() -> Iterator[None]:
+    """Allow Hydra to be initialized in this context, even within a Hydra application."""
     running = GlobalHydra.instance().hydra
     GlobalHydra.instance().clear()
     try:
-        with project_first(options), initialize_config_dir(str(CONF), "train", version_base="1.3"):
-            return compose(config_options(options)[1], words, return_hydra_config=True)
+        yield
     finally:
         GlobalHydra.instance().hydra = running

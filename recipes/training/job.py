@@ -140,11 +140,15 @@ def build(
 ) -> tuple[L.LightningModule, L.LightningDataModule]:
     """Return the model and the data module of a configuration; ``factories`` default to :func:`make_factories`."""
     data = instantiated(config.data)
-    given = dict.fromkeys(arguments.requested(config.model)) | dict(factories or make_factories(config))
-    make_model = instantiated(config.model, _partial_=True)
-    model = make_model(**given)
+    model = _build_model(config, factories)
     check_same_package(model, data)
     return model, data
+
+
+def _build_model(config: DictConfig, factories: Mapping[str, Any] | None = None) -> L.LightningModule:
+    given = dict.fromkeys(arguments.requested(config.model)) | dict(factories or make_factories(config))
+    make_model = instantiated(config.model, _partial_=True)
+    return make_model(**given)
 
 
 def final_metrics(

@@ -1,0 +1,112 @@
+"""A recipe's model in other programs: through ``load_model``, and exported for fairseq and torchvision."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from hydra import compose, initialize
+
+import recipes.images.networks
+from lightning_slowmo.recipes.evaluate import load_model, main
+from recipes.training import job
+from tests.harness import busy
+from tests.recipes.data import write_tree
+from tests.recipes.small_runs import configuration, train_here
+from tests.strategies.models import trainer
+
+WITHOUT_US = "import sys; sys.modules.update(lightning_slowmo=None, recipes=None, lightning=None)\n"
+
+TORCHVISION = """
+import torch, torchvision
+
+network = torchvision.models.resnet50(num_classes=10).eval()
+network.load_state_dict(torch.load("exported/model.pt"), strict=True)
+with torch.no_grad():
+    torch.save(network(torch.load("images.pt")), "logits.pt")
+"""
+
+FAIRSEQ = """
+import json, pathlib, shutil, torch
+
+torch.jit.script = lambda function: function
+from fairseq.checkpoint_utils import load_model_ensemble
+from fairseq.models.transformer import TransformerModel
+
+load_model_ensemble(["exported/model.pt"])
+translator = TransformerModel.from_pretrained(shutil.move("exported", "moved")).eval()
+lines = pathlib.Path("test.en").read_text().splitlines()
+found = [[translator.encode(line).tolist(), translator.translate(line, beam=4)] for line in lines]
+pathlib.Path("found.json").write_text(json.dumps(found))
+"""
+
+
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def run_without_us(program):
+    subprocess.run([sys.executable, "-c", WITHOUT_US + program], check=True, timeout=300 * busy())
+
+
+def test_the_recipes_modules_are_the_same_under_both_names():
+    from lightning_slowmo.recipes.images import networks
+
+    assert networks is recipes.images.networks
+
+
+def test_a_loaded_model_and_its_export_have_the_loss_that_the_run_recorded(tmp_path):
+    record = train_here(tmp_path / "run", "callbacks=weights", "trainer.max_epochs=1", "model.network.hidden=16")
+    main(["run", "--export", "exported", "--save", "alone.ckpt"])
+    with initialize(version_base="1.3"):  # as in a script with a Hydra configuration of its own
+        models = [load_model("run"), load_model("alone.ckpt", "model=mlp", "model.network.hidden=16")]
+        assert compose(overrides=["+own=1"]) == {"own": 1}
+    exported = recipes.images.networks.mlp(hidden=16)
+    exported.load_state_dict(torch.load("exported/model.pt"))
+    images = torch.randn(4, 1, 8, 8)
+    assert all(not model.training and torch.equal(model(images), exported(images)) for model in models)
+    _, data = job.build(configuration(tmp_path, []))
+    scores = trainer(1, "auto").test(models[0], datamodule=data, verbose=False)
+    assert scores[0]["test/loss"] == pytest.approx(record.metrics["test/loss"])
+    with pytest.raises(SystemExit, match="2"):  # argparse's code: the folder exists
+        main(["run", "--export", "exported"])
+
+
+@pytest.mark.slow
+def test_torchvision_loads_an_exported_resnet_strictly_and_computes_the_same_logits(tmp_path):
+    write_tree(tmp_path / "images", train=2, held_out=1)
+    words = ["model=resnet50", "model.network.num_classes=10", "data=cifar10", "data.root=images", "data.cache=cache"]
+    words += ["data.batch_size=2", "trainer.limit_train_batches=1", "trainer.max_epochs=1", "strategy=local_sgd"]
+    train_here(tmp_path / "run", *words, "callbacks=weights")
+    main(["run", "--export", "exported"])
+    torch.save(images := torch.randn(2, 3, 32, 32), "images.pt")
+    run_without_us(f"import torch; torch.set_num_threads({torch.get_num_threads()})" + TORCHVISION)
+    with torch.no_grad():
+        assert torch.equal(torch.load("logits.pt"), load_model("run")(images))
+
+
+@pytest.mark.slow
+def test_fairseq_opens_an_exported_model_and_translates_raw_text_as_the_recipe_does(tmp_path):
+    pytest.importorskip("fairseq_cli", reason="needs the translation extra")
+    nouns = {"dog's": "Hund", "t-shirt": "Hemd", "salt & pepper": "Salz", "tree": "Baum"}
+    for split in ("train", "valid", "test"):
+        Path(f"{split}.en").write_text("".join(f"A {a}, no {b}.\n" for a in nouns for b in nouns))
+        Path(f"{split}.de").write_text("".join(f"Ein {nouns[a]}, kein {nouns[b]}.\n" for a in nouns for b in nouns))
+    words = ["model=transformer_tiny", "data=multi30k", f"data.root={tmp_path}", f"++data.text.cache={tmp_path}/cache"]
+    words += ["data.text.valid=valid", "data.text.test=test", "data.text.merges=20", "data.num_workers=0"]
+    words += ["optimizer=adam", "optimizer.lr=0.003", "strategy=local_sgd", "trainer.workers=1", "metric=test/bleu"]
+    train_here(tmp_path / "run", *words, "trainer.max_epochs=40", "callbacks=weights")
+    main(["run", "--export", "exported"])
+    run_without_us(FAIRSEQ)
+
+    model, (_, data) = load_model("run"), job.build(configuration(tmp_path, ["trainer=simulated", *words]))
+    data.setup("test")
+    expected = {}
+    for batch in data.test_dataloader():
+        for index, tokens in zip(batch["id"].tolist(), model.translate(batch), strict=True):
+            expected[index] = [data.task.dataset("test").src[index].tolist(), data.decode(tokens)]
+    assert len({text for _, text in expected.values()}) > 3, "the translations depend on the source"
+    assert dict(enumerate(json.loads(Path("found.json").read_text()))) == expected
