@@ -1,12 +1,14 @@
 """``strategy="quantized"`` on real processes: the Trainer, Fabric and plain PyTorch, on one node and on several."""
 
 import copy
+import logging
 import os
 import signal
 import time
 from functools import cache, partial
 from itertools import product
 from tempfile import TemporaryDirectory
+from unittest.mock import patch
 
 import pytest
 import pytorch_lightning
@@ -228,17 +230,48 @@ def on_two_nodes(rank, folder):
         "plain": with_plain_pytorch(rank),
         "uneven": with_plain_pytorch(rank, node=min(rank, 1)),
         "flat": with_plain_pytorch(rank, node="one"),
+        "pods": in_four_pods(rank),
     }
 
 
-def test_the_processes_of_a_node_reduce_exactly_and_send_each_message_once(tmp_path):
-    ranks = run_trainers(4, on_two_nodes, str(tmp_path))
+@cache
+def four_ranks():
+    with TemporaryDirectory() as folder:
+        return run_trainers(4, on_two_nodes, folder)
+
+
+def test_the_processes_of_a_node_reduce_exactly_and_send_each_message_once():
+    ranks = four_ranks()
     for found in ranks:
         assert found["history"] == ranks[0]["reference"]
         assert found["resumed"] == found["history"][4:]
         assert found["bytes"] == pytest.approx(found["flat"][1] * 2 / 3, rel=0.02)  # of two workers, not of four
         assert found["plain"] == (ranks[0]["plain"][0], pytest.approx(found["bytes"], rel=0.02))
         assert found["uneven"] == found["flat"]  # nodes of 1 and 3 processes have no larger workers of equal size
+
+
+def in_four_pods(rank):
+    """Each process is a node for Lightning, and two of them share a machine."""
+    os.environ |= {"GROUP_RANK": str(rank), "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"}
+    pods, machine = {"devices": 1, "num_nodes": 4}, f"machine {rank // 2}"
+    with patch.object(logging.getLogger("lightning.pytorch"), "info") as info:
+        fit("quantized", **pods, max_epochs=1)
+        module, _ = fit(QuantizedStrategy(node=machine), **pods)
+    fabric = Fabric(strategy=QuantizedFabricStrategy(node=machine), accelerator="cpu", **pods)
+    fabric.launch()
+    model = fabric.setup(Network())
+    fabric.backward(model(images(rank)[0]))
+    return module.history, fabric.strategy.report.bytes_sent, [call.args[0] for call in info.call_args_list]
+
+
+def test_pods_with_the_same_node_act_as_one_and_the_closing_line_names_the_link():
+    for found in four_ranks():
+        history, bytes_of_a_step, _ = found["pods"]
+        assert history == found["reference"]
+        assert 8 * bytes_of_a_step == pytest.approx(found["bytes"], rel=0.02)
+    separate, grouped = four_ranks()[0]["pods"][2]
+    assert "from one process to the 3 other processes. If several of them share a slow link" in separate
+    assert grouped.endswith("on the link from a node of 2 processes to the other node")
 
 
 def lose_the_last_rank(rank, per_node, folder):
