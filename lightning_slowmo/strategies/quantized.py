@@ -231,6 +231,11 @@ class _SavedPasses(EqualModelsInALoop, lightning.fabric.strategies.Strategy):
         self.hooks: list[Any] = []
         self._resumed_passes: list[int] = []
 
+    @property
+    def report(self) -> SyncReport:
+        """The all-reduces and the bytes of this worker, for all models."""
+        return sum((hook._report for hook in self.hooks), SyncReport(count=0))
+
     def _add_hook(self, hook: _Hook) -> None:
         self.hooks.append(hook)
         if self._resumed_passes:  # the checkpoint was loaded first
@@ -289,11 +294,6 @@ class QuantizedFabricStrategy(_HookedDDP, _SavedPasses, lightning.fabric.strateg
     def __init__(self, bits: int = 4, seed: int = 0, *, node: str | int | None = None, **options: Any) -> None:
         self._configure(bits, seed, node, options)
         super().__init__(**options)
-
-    @property
-    def report(self) -> SyncReport:
-        """The all-reduces and the bytes of this worker, for all models."""
-        return sum((hook._report for hook in self.hooks), SyncReport(count=0))
 
     @override
     def setup_module(self, module: Module) -> DistributedDataParallel:
