@@ -6,6 +6,7 @@ import inspect
 import sys
 from collections.abc import Iterable
 from dataclasses import fields, is_dataclass, replace
+from itertools import product
 from typing import Any
 
 from lightning.pytorch import Trainer
@@ -81,6 +82,13 @@ SIMULATED: dict[str, Algorithm] = PRESETS | {"quantized": Quantized()}
 
 LAUNCHERS = {"": "popen", "_spawn": "spawn", "_fork": "fork", "_notebook": "fork"}
 """Suffixes of the registered names, and the start method of each, as for ``ddp``."""
+
+_DDP_SUFFIXES = {
+    "": {},
+    "_find_unused_parameters_true": {"find_unused_parameters": True},
+    "_find_unused_parameters_false": {"find_unused_parameters": False},
+}
+"""The suffixes that can follow a launcher's, and the options of DDP that each sets."""
 
 
 def fork_in_notebooks(strategy: Any) -> None:
@@ -187,18 +195,28 @@ class Names(list[str]):
         if kind.__name__ in (self.strategy.__name__, "SlowMoStrategy", "SlowMoFabricStrategy"):
             module = "lightning_slowmo.pl" if self.strategy.__module__.endswith(".pl") else "lightning_slowmo"
             raise ValueError(f"{kind.__name__} is for another loop. Here, use {module}.{self.strategy.__name__}.")
+        if isinstance(wanted, str) and wanted.partition("_fsdp")[0] in SIMULATED:
+            raise ValueError(f"Unknown strategy {wanted!r}. {self._advice_for_shards(wanted)}")
         if suggestion and suggestion.startswith(tuple(SIMULATED)):
             raise ValueError(f"Unknown strategy {wanted!r}. Did you mean {suggestion!r}?")
         return False
 
+    def _advice_for_shards(self, wanted: str) -> str:
+        """Say what to take for a name with ``_fsdp``; the nearest name might not shard the model."""
+        sharded = [name for name in self if name.endswith("_fsdp") and name.removesuffix("_fsdp") in SIMULATED]
+        if name := next((name for name in sharded if wanted.startswith(name)), None):
+            return f"Take {name!r}: the sharded strategies have no suffixes."
+        here = f"one of {', '.join(map(repr, sharded))}, or " if sharded else ""
+        return f"To shard the model, take {here}SlowMoModelParallelStrategy(...) in lightning.Trainer."
+
 
 def register(registry: Any, strategy: type) -> None:
-    """Register all presets in a strategy registry, also with the prefix ``ddp_``, which some libraries check for."""
+    """Register all presets with ``ddp``'s suffixes, and also with the prefix ``ddp_``, which some libraries expect."""
     for name, algorithm in PRESETS.items():
-        for prefix in ("", "ddp_"):
-            for suffix, start_method in LAUNCHERS.items():
-                options = {"algorithm": name, "start_method": start_method}
-                registry.register(prefix + name + suffix, strategy, repr(algorithm), override=True, **options)
+        description = repr(algorithm)
+        for prefix, launcher, suffix in product(("", "ddp_"), LAUNCHERS, _DDP_SUFFIXES):
+            options = {"algorithm": name, "start_method": LAUNCHERS[launcher], **_DDP_SUFFIXES[suffix]}
+            registry.register(prefix + name + launcher + suffix, strategy, description, override=True, **options)
     available = registry.available_strategies
 
     def names() -> list[str]:

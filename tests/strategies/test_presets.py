@@ -2,11 +2,15 @@
 
 from itertools import product
 
+import lightning as L
 import pytest
+import pytorch_lightning
+from lightning.fabric.strategies import STRATEGY_REGISTRY
 from lightning.pytorch.strategies import StrategyRegistry
 
+import lightning_slowmo.pl
 from lightning_slowmo import SlowMoStrategy
-from lightning_slowmo.presets import PRESETS
+from lightning_slowmo.presets import PRESETS, SIMULATED
 from tests.harness import run_trainers
 from tests.strategies.models import TAKE_ADAM, Regression, all_finite, data, distance, numbers, trainer
 
@@ -17,7 +21,8 @@ def train_presets(rank, size):
     models = {}
     for name in PRESETS:
         module = Regression(adam=name in TAKE_ADAM)
-        trainer(size, name, max_epochs=4).fit(module, data(rank, examples=32 - 8 * rank if size == 3 else 32))
+        strategy = f"{name}_find_unused_parameters_true" if name == "lean" else name
+        trainer(size, strategy, max_epochs=4).fit(module, data(rank, examples=32 - 8 * rank if size == 3 else 32))
         models[name] = numbers(module)
     return models
 
@@ -36,10 +41,6 @@ def test_every_preset_trains_and_ends_with_the_same_bits_on_all_ranks(size):
 
 
 def test_every_name_is_registered_for_both_packages():
-    import pytorch_lightning
-
-    import lightning_slowmo.pl
-
     packages = (
         (StrategyRegistry, SlowMoStrategy),
         (pytorch_lightning.strategies.StrategyRegistry, lightning_slowmo.pl.SlowMoStrategy),
@@ -49,3 +50,37 @@ def test_every_name_is_registered_for_both_packages():
         assert type(strategy) is own, name + suffix
         assert strategy.algorithm == PRESETS[name], name + suffix
         assert strategy._start_method == SUFFIXES[suffix], name + suffix
+
+
+@pytest.mark.parametrize(
+    ("loop", "registry"),
+    [
+        (L.Trainer, StrategyRegistry),
+        (pytorch_lightning.Trainer, pytorch_lightning.strategies.StrategyRegistry),
+        (L.Fabric, STRATEGY_REGISTRY),
+    ],
+)
+def test_a_preset_can_replace_ddp_in_each_of_lightnings_names(loop, registry):
+    names = [name for name, entry in registry.items() if entry["strategy"].__name__ == "DDPStrategy"]
+    assert "ddp_spawn" in names
+    for name in names:
+        assert {name.replace("ddp", preset) for preset in SIMULATED} <= registry.keys()
+        ddp = registry.get(name)
+        for preset in ("slowmo", "quantized"):
+            ours = loop(strategy=name.replace("ddp", preset), accelerator="cpu", devices=2).strategy
+            assert ours.algorithm == SIMULATED[preset]
+            assert (ours._start_method, ours._ddp_kwargs) == (ddp._start_method, ddp._ddp_kwargs), name
+
+
+@pytest.mark.parametrize(
+    ("loop", "name", "advice"),
+    [
+        (L.Trainer, "lean_fsdp_spawn", "Take 'lean_fsdp'"),
+        (L.Trainer, "slowmo_fsdp_find_unused_parameters_true", "Take 'slowmo_fsdp'"),
+        (L.Trainer, "bmuf_fsdp", "take one of .*'lean_fsdp'.* or SlowMoModelParallelStrategy"),
+        (L.Fabric, "lean_fsdp", "SlowMoModelParallelStrategy.* in lightning.Trainer"),
+    ],
+)
+def test_an_unknown_sharded_name_is_refused_with_a_strategy_that_shards(loop, name, advice):
+    with pytest.raises(ValueError, match=advice):
+        loop(strategy=name, accelerator="cpu", devices=2)
