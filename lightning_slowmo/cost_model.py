@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from math import log2
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from lightning_slowmo.period_tuner import Timing, choose, sync_interval
 
@@ -84,10 +84,30 @@ COMPUTATION = {
 }
 """Per preset, from ``benchmarks.compute.sync_cost``: the ms of a sync regardless of its size; the ns per parameter and
 period on one core of a 2 GHz Xeon, with the fused kernels; and how often the plain kernels pass over the model in
-a period."""
+a period. The row of ``quantized`` is that of simulated workers, which have neither DDP nor its buckets."""
 
 GPU_BYTES_PER_SECOND = 1e12
 """The memory bandwidth for which a GPU's cost is estimated."""
+
+_LAUNCH, _COLLECTIVE = 15e-6, 40e-6
+"""The seconds that a GPU's host is assumed to take for launching a kernel, and a collective."""
+
+_HOOK_ON_GPU = {"nodes": (5, 4, 18), "shards": (3, 2, 11)}
+"""The Triton kernels and the collectives of ``quantized`` per bucket, and their bytes of memory traffic per parameter.
+Nodes are taken to have several GPUs, which first reduce among themselves. For shards, FSDP2 has done that."""
+
+_BUCKET_COPIES = 16
+"""The bytes of memory traffic per parameter for copying the gradients into their buckets and back."""
+
+_HOOK_ON_CPU = 1.8e-3, 20e-9
+"""The seconds per bucket and per parameter that ``quantized`` takes beyond its kernels, for copies, threads, gloo and
+the wait for the slower host. They are fitted to the results of ``benchmarks.step_time`` on the 2 GHz Xeon."""
+
+_HOOK_BUCKET = {"cpu": (2**15, 2**20), "gpu": (2**20, 2**22)}
+"""The fewest and the most elements at which a bucket of ``quantized`` is closed."""
+
+_PAYLOAD_OF_8_BITS = 66 / 64
+"""The bytes per parameter of ``Quantized(bits=8)``: 64 elements share a scale of two bytes."""
 
 PEAK = {"ddp": 5.0, "quantized": 5.2, "slowmo": 7.6, "lean": 9.7}
 """A GPU's peak over a whole run in copies of the parameters, from ``benchmarks.memory``: float32, Adam, two workers."""
@@ -140,13 +160,29 @@ class Cost(NamedTuple):
 FREE = Cost(0.0, 0.0)
 
 
-def costs_on(device: Literal["cpu", "gpu"]) -> dict[str, Cost]:
-    """Return each preset's cost: measured for a CPU, and estimated for a GPU. DDP gets that of ``allreduce``."""
+def costs_on(device: Literal["cpu", "gpu"], params: float = 1, sharded: bool = False) -> dict[str, Cost]:
+    """Return each preset's cost: measured for a CPU, and estimated for a GPU. DDP gets that of ``allreduce``.
+
+    The cost of ``quantized`` depends on the number of a process's parameters, and on whether they are shards.
+    """
     costs = {
         name: Cost(ms / 1e3, ns / 1e9 if device == "cpu" else 4 * passes / GPU_BYTES_PER_SECOND)
         for name, (ms, ns, passes) in COMPUTATION.items()
     }
-    return {"ddp": costs["allreduce"], **costs}
+    return {"ddp": costs["allreduce"], **costs, "quantized": _hook_cost(device, params, sharded)}
+
+
+def _hook_cost(device: Literal["cpu", "gpu"], params: float, sharded: bool, kernels: float | None = None) -> Cost:
+    """Return the cost of ``quantized``, optionally with the measured seconds per parameter of its ``kernels``."""
+    if device == "cpu":
+        per_bucket, per_parameter = _HOOK_ON_CPU
+        expected = COMPUTATION["quantized"][1] / 1e9
+    else:
+        launches, collectives, traffic = _HOOK_ON_GPU["shards" if sharded else "nodes"]
+        per_bucket = launches * _LAUNCH + collectives * _COLLECTIVE
+        per_parameter, expected = _BUCKET_COPIES / GPU_BYTES_PER_SECOND, traffic / GPU_BYTES_PER_SECOND
+    per_sync = COMPUTATION["allreduce"][0] / 1e3 + per_bucket * hook_buckets(params, device)
+    return Cost(per_sync, per_parameter + (expected if kernels is None else kernels))
 
 
 def hidden_by_ddp(params: float) -> float:
@@ -154,9 +190,10 @@ def hidden_by_ddp(params: float) -> float:
     return HIDDEN["ddp"] * max(0.0, 1 - DDP_BUCKET / (4 * params))
 
 
-def hook_buckets(params: float) -> float:
-    """Return the buckets that ``quantized`` all-reduces one after another on a GPU."""
-    return -(-params // min(max(params / 32, 2**20), 2**22))
+def hook_buckets(params: float, device: Literal["cpu", "gpu"] = "gpu") -> float:
+    """Return the buckets that ``quantized`` all-reduces in a step; a GPU takes them one after another."""
+    fewest, most = _HOOK_BUCKET[device]
+    return -(-params // min(max(params / 32, fewest), most))
 
 
 def seconds(
@@ -241,3 +278,12 @@ def plan(
         estimate = seconds(computing, sent, messages, between, hidden, *link, fragments, waves=waves)
         rows[name] = {"step": estimate, "sent": sent}
     return dict(sorted(rows.items(), key=lambda row: row[1]["step"]))
+
+
+def _slowdown_of_8_bits(inputs: Mapping[str, Any], costs: Mapping[str, Cost], device: Literal["cpu", "gpu"]) -> float:
+    """Return the step time of ``quantized`` with 8 bits over that with 4, given the arguments of :func:`plan`."""
+    four = plan(**inputs, costs=costs)["quantized"]
+    sent = four["sent"] * _PAYLOAD_OF_8_BITS / TRAFFIC["quantized"][2]
+    eight = plan(**inputs, counted={"quantized": sent}, costs=costs)["quantized"]
+    last_bucket = 8 * (sent - four["sent"]) / inputs["bandwidth"] / hook_buckets(inputs["params"], device)
+    return max(eight["step"], four["step"] + last_bucket) / four["step"]  # nothing overlaps with the last bucket

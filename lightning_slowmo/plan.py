@@ -13,7 +13,8 @@ import json
 import operator
 import os
 import pkgutil
-from collections.abc import Sequence
+import re
+from collections.abc import Iterable, Sequence
 from statistics import fmean
 from typing import Any, Literal
 
@@ -26,6 +27,8 @@ from lightning_slowmo.cost_model import (
     PEAK,
     RECOMMENDED,
     Cost,
+    _hook_cost,
+    _slowdown_of_8_bits,
     costs_on,
     hook_buckets,
     plan,
@@ -37,6 +40,12 @@ globals().update(flags.EARLIER_NAMES)
 
 LARGE = 1e10
 """Bytes of algorithm state above which the command suggests offloading."""
+
+_GPU_MEMORY = 80e9
+"""Bytes of DDP's peak above which the command suggests sharding."""
+
+_NO_SLOWER = 1.02
+"""The step time with 8 bits over that with 4, up to which the command advises 8."""
 
 MANY_WORKERS = 32
 """From this many workers on, DDP's best learning rate was too high for local steps in some benchmarks."""
@@ -169,6 +178,11 @@ def plan_of(
 
 def cost_of(algorithm: Any, device: Literal["cpu", "gpu"]) -> Cost:
     """Return the cost of any configuration: that of the preset which is most like it."""
+    return costs_on(device)[_most_like(algorithm)]
+
+
+def _most_like(algorithm: Any) -> str:
+    """Return the name of the preset that is most like a configuration."""
     from lightning_slowmo.presets import SIMULATED
 
     def kind(each: Any) -> tuple[type, ...]:
@@ -177,7 +191,7 @@ def cost_of(algorithm: Any, device: Literal["cpu", "gpu"]) -> Cost:
     def likeness(name: str) -> tuple[bool, ...]:
         return SIMULATED[name] == algorithm, *map(operator.is_, kind(SIMULATED[name]), kind(algorithm))
 
-    return costs_on(device)[max(SIMULATED, key=likeness)]
+    return max(SIMULATED, key=likeness)
 
 
 def own_device(wanted: str | None) -> str:
@@ -244,9 +258,9 @@ def parse(arguments: Sequence[str] | None) -> tuple[argparse.ArgumentParser, arg
     add = parser.add_argument
     add("--params", type=count, help="number of trainable parameters, such as 25.6e6 or 25.6M")
     add("--step-ms", dest="step", type=duration, help="step time of a single worker, such as 170 or 0.17s")
-    add("--workers", type=count, help="number of workers; in hierarchical training, the number of nodes")
+    add("--workers", type=count, help="number of workers: the nodes or sites that the slow links connect")
     add("--shards", type=count, default=1, help="processes that shard each worker's model; memory is per process")
-    add("--bandwidth", type=bandwidth, help="bandwidth per worker, such as 1gbit, 10GbE or 12.5MB/s (B is a byte)")
+    add("--bandwidth", type=bandwidth, help="speed of a worker's link, such as 1gbit, 10GbE or 12.5MB/s (B is a byte)")
     add("--latency", type=latency, help="round-trip time as ping shows it, such as 50us or 0 (default: 0.2ms)")
     add("--device", choices=SOURCES, help="what computes the syncs (default: gpu; with --measure, what is there)")
     add("--sync-every", type=count, help="sync interval in steps, for presets whose default is 12 or more")
@@ -262,16 +276,45 @@ def parse(arguments: Sequence[str] | None) -> tuple[argparse.ArgumentParser, arg
     return parser, parser.parse_args(arguments)
 
 
+def _device_kind(given: argparse.Namespace) -> Literal["cpu", "gpu"]:
+    """Return the kind of device that computes the syncs."""
+    device = own_device(given.device) if given.measure else given.device
+    return "cpu" if device == "cpu" else "gpu"
+
+
 def find_costs(given: argparse.Namespace, shown: Sequence[str]) -> tuple[dict[str, Cost], str]:
     """Return the cost of each preset and configuration, and where it comes from. Only shown rows are measured."""
-    if given.measure:
-        device = own_device(given.device)
-        costs = costs_on("cpu" if device == "cpu" else "gpu") | measure_costs(shown, device)
-        return costs, f"measured on {device}" + (
-            " for ddp, quantized, slowmo and lean" if given.json and not given.all else ""
-        )
-    kind: Literal["cpu", "gpu"] = given.device or "gpu"
-    return costs_on(kind) | {own: cost_of(written(own), kind) for own in given.algorithm}, SOURCES[kind]
+    kind, shards = _device_kind(given), getattr(given, "shards", 1)
+    model = getattr(given, "params", 1) / shards, shards > 1
+    costs = costs_on(kind, *model)
+    if not given.measure:
+        return costs | {own: costs[_most_like(written(own))] for own in given.algorithm}, SOURCES[kind]
+    device = own_device(given.device)
+    for name, cost in measure_costs(shown, device).items():
+        is_hook = name != "ddp" and _most_like(written(name)) == "quantized"  # simulated workers run only its kernels
+        costs[name] = _hook_cost(kind, *model, kernels=cost.per_parameter) if is_hook else cost
+    rows = " for ddp, quantized, slowmo and lean" if given.json and not given.all else ""
+    return costs, f"measured on {device}{rows}, with an estimate for the buckets of quantized"
+
+
+def _for_shards(name: str, text: str) -> tuple[str, str]:
+    """Return the code of a recommended strategy for a sharded model, and the advice in its terms."""
+    text = re.sub(r"\b(quantized|lean)\b", r"\1_fsdp", text)
+    if name == "ddp":
+        return "ModelParallelStrategy()", text.replace("DDP", "FSDP2's hybrid sharding")
+    return f'"{name}_fsdp"', text.replace("DDP", "FSDP2")
+
+
+def _print_table(rows: dict[str, dict[str, float]], names: Iterable[str]) -> None:
+    """Print the estimates of some rows."""
+    times = f"{'ms/step':>10}{'at start':>10}{'speed-up':>10}"
+    print(f"{'':14}{times}{'MB sent/step':>16}{'state, GB':>10}{'peak, GB':>10}")
+    for row in names:
+        step, sent, begins, more = (rows[row][column] for column in ("step", "sent", "first", "kept"))
+        numbers = f"{1e3 * step:10.0f}{1e3 * begins:10.0f}{rows['ddp']['step'] / step:10.1f}{sent / 1e6:16.2f}"
+        if len(row) > 13:
+            print(row)
+        print(f"{row if len(row) < 14 else '':14}{numbers}{more / 1e9:10.3g}{rows[row]['peak'] / 1e9:10.3g}")
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -295,18 +338,22 @@ def main(arguments: Sequence[str] | None = None) -> None:
     rows = plan_over_both_links(of_process, in_background, sync_every=given.sync_every, costs=costs)
     first = plan_over_both_links(of_process, in_background, sync_every=given.sync_every, at_first=True, costs=costs)
     if given.shards > 1:
-        rows = {row: found for row, found in rows.items() if row not in (*NEED_WHOLE_TENSORS, "quantized")}
+        rows = {row: found for row, found in rows.items() if row not in NEED_WHOLE_TENSORS}
     name, text = advise(rows)
     all_reduce_steps = plan(**of_process | {"step": 0.0})["allreduce"]["step"] / given.step
-    strategy = f'"{name}"'
-    if given.shards > 1 and name == "ddp":
-        text, strategy = text.replace("DDP", "FSDP2's hybrid sharding"), "ModelParallelStrategy()"
-    elif given.shards > 1:
-        strategy = f'"{name}_fsdp"'
     if name == RECOMMENDED and first[name]["step"] > rows["ddp"]["step"]:
         text += " At the start it is slower than DDP, so keep DDP for short runs."
     if name == RECOMMENDED and inputs["workers"] >= MANY_WORKERS:
         text += " With this many workers, also try half the rate."
+    strategy, text = _for_shards(name, text) if given.shards > 1 else (f'"{name}"', text)
+    bits = None
+    if name == "quantized":
+        bits = 8 if _slowdown_of_8_bits(of_process, costs, _device_kind(given)) <= _NO_SLOWER else 4
+    if bits == 8:
+        kind = "QuantizedModelParallelStrategy" if given.shards > 1 else "QuantizedStrategy"
+        text += f"\nOn this link 8 bits are as fast as 4, and more accurate: prefer {kind}(bits=8)."
+    if given.shards == 1 and _device_kind(given) == "gpu" and 4 * PEAK["ddp"] * given.params > _GPU_MEMORY:
+        text += "\nIf the peak does not fit one GPU, plan again with --shards and a node's number of GPUs."
     kept = dict(KEPT)  # by the row's name
     for own in given.algorithm:
         path = in_background if written(own).overlap_steps >= 1 else of_process
@@ -318,20 +365,14 @@ def main(arguments: Sequence[str] | None = None) -> None:
         found["peak"] = 4 * PEAK.get(row, PEAK["slowmo"] - KEPT["slowmo"] + kept[row]) * of_process["params"]
         found["sent"] *= given.shards
     if given.json:
-        advice = {"recommended": name, "strategy": strategy, "recommendation": text, "computation": source}
+        advice = {"recommended": name, "strategy": strategy, "bits": bits, "recommendation": text}
         measured = {"background": given.background} if given.background else {}
         estimates = {"all_reduce_steps": all_reduce_steps, "predicted": rows}
-        print(json.dumps({"inputs": inputs, **measured, **estimates, **advice}, indent=2))
+        print(json.dumps({"inputs": inputs, **measured, **estimates, **advice, "computation": source}, indent=2))
         return
-    times = f"{'ms/step':>10}{'at start':>10}{'speed-up':>10}"
-    print(f"{'':14}{times}{'MB sent/step':>16}{'state, GB':>10}{'peak, GB':>10}")
-    for row in rows if given.all else [row for row in shown if row in rows]:
-        step, sent, begins, more = (rows[row][column] for column in ("step", "sent", "first", "kept"))
-        numbers = f"{1e3 * step:10.0f}{1e3 * begins:10.0f}{rows['ddp']['step'] / step:10.1f}{sent / 1e6:16.2f}"
-        if len(row) > 13:
-            print(row)
-        print(f"{row if len(row) < 14 else '':14}{numbers}{more / 1e9:10.3g}{rows[row]['peak'] / 1e9:10.3g}")
+    _print_table(rows, rows if given.all else [row for row in shown if row in rows])
     print(f"\nThe times include the syncs' computation, {source}.")
+    print("Bandwidth and bytes are those of the link between one worker, which is a node or a site, and the others.")
     print(f"A float32 all-reduce takes {all_reduce_steps:,.{1 if all_reduce_steps >= 1 else 2}f} steps on this link.")
     print(f"\n{text}\n\n    Trainer(strategy={strategy})")
     if rows[name]["kept"] > LARGE:

@@ -16,6 +16,7 @@ import torch
 from benchmarks.compute.sync_cost import passes
 from lightning_slowmo import PRESETS, Engine, Stages, Workers, link, sync_cost, together
 from lightning_slowmo.cost_model import (
+    _PAYLOAD_OF_8_BITS,
     AT_FIRST,
     COMPUTATION,
     EXCHANGES,
@@ -25,12 +26,15 @@ from lightning_slowmo.cost_model import (
     TRAFFIC,
     Cost,
     costs_on,
+    hook_buckets,
     plan,
 )
-from lightning_slowmo.plan import advise, cost_of, find_costs, main, plan_of, written
+from lightning_slowmo.plan import advise, cost_of, find_costs, main, parse, plan_of, written
 from lightning_slowmo.presets import SIMULATED
 from lightning_slowmo.runtime.schedules import fragment_count
+from lightning_slowmo.strategies.quantized_hook import bucket_cap_mb
 from lightning_slowmo.strategies.sharded import _supports_shards
+from tests.harness import busy
 
 QUICK = ("quantized", "slowmo", "iso_loco", "lean", "qprsgd", "sparse_loco", "apmsqueeze")
 """What `make test` counts; `make faults` counts all."""
@@ -59,7 +63,8 @@ def test_shards_divide_the_state_but_not_the_bytes_and_limit_the_presets(capsys)
     assert sharded["strategy"] == '"lean_fsdp"'
     assert sharded["predicted"]["lean"]["kept"] == pytest.approx(whole["predicted"]["lean"]["kept"] / 8)
     assert sharded["predicted"]["lean"]["sent"] == pytest.approx(whole["predicted"]["lean"]["sent"])
-    assert set(sharded["predicted"]) == {"ddp", *(name for name in PRESETS if _supports_shards(PRESETS[name]))}
+    presets = {name for name in PRESETS if _supports_shards(PRESETS[name])}
+    assert set(sharded["predicted"]) == {"ddp", "quantized", *presets}
 
 
 def count_control_messages(workers: Workers) -> list[int]:
@@ -271,7 +276,7 @@ def test_the_most_accurate_strategy_within_a_tenth_of_the_fastest_is_recommended
 
 @pytest.mark.parametrize(("params", "step", "workers"), [(25.6e6, 0.17, 4), (124e6, 0.8, 2), (1e9, 6.0, 16)])
 @pytest.mark.parametrize(("steps", "name"), [(0.3, "ddp"), (0.9, "quantized"), (4, "quantized"), (6, "lean")])
-def test_the_advice_follows_the_readmes_limits_on_the_steps_of_an_all_reduce(
+def test_the_advice_follows_the_manuals_limits_on_the_steps_of_an_all_reduce(
     params, step, workers, steps, name, capsys
 ):
     bits = 32 * params * 2 * (workers - 1) / workers
@@ -285,9 +290,62 @@ def test_the_advice_follows_the_readmes_limits_on_the_steps_of_an_all_reduce(
 
 
 def test_quantized_is_not_recommended_where_its_computation_takes_over_a_tenth_of_a_step(capsys):
-    main(["--params", "1e9", "--step-ms", "2000", "--workers", "16", "--bandwidth", "15gbit", "--json"])
+    main(["--params", "1e9", "--step-ms", "500", "--workers", "4", "--bandwidth", "60gbit", "--json"])
     printed = json.loads(capsys.readouterr().out)
     assert (round(printed["all_reduce_steps"]), printed["recommended"]) == (2, "lean")
+
+
+def planned(capsys, arguments):
+    main([*arguments.split(), "--json"])
+    return json.loads(capsys.readouterr().out)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "strategy", "bits"),
+    [
+        ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 100gbit", "ddp", None),
+        ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 10gbit", "quantized", 8),
+        ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 2.5gbit", "quantized", 4),
+        ("--params 25.6e6 --step-ms 170 --workers 2 --bandwidth 100mbit --latency 30ms", "lean", None),
+        ("--params 124e6 --step-ms 300 --workers 4 --bandwidth 10gbit", "quantized", 8),
+        ("--params 1e6 --step-ms 50 --workers 4 --bandwidth 1gbit", "quantized", 4),  # one bucket hides nothing
+        ("--params 7e9 --step-ms 3000 --workers 2 --shards 8 --bandwidth 50gbit", "quantized_fsdp", 8),
+        ("--params 7e9 --step-ms 3000 --workers 2 --shards 8 --bandwidth 25gbit", "quantized_fsdp", 4),
+        ("--params 7e9 --step-ms 3000 --workers 2 --shards 8 --bandwidth 1gbit", "lean_fsdp", None),
+    ],
+)
+def test_common_setups_get_the_manuals_advice_and_8_bits_where_they_are_free(arguments, strategy, bits, capsys):
+    advice = planned(capsys, arguments)
+    assert (advice["strategy"], advice["bits"]) == (f'"{strategy}"', bits)
+    assert strategy in advice["recommendation"].lower()
+    assert ("(bits=8)" in advice["recommendation"]) == (bits == 8)
+
+
+def test_8_bits_send_what_is_planned():
+    sent = plan_of(written("Quantized(8)"), 1e6, 0.1, workers=2, bandwidth=1e9, latency=0)["sent"]
+    assert sent == pytest.approx(1e6 * _PAYLOAD_OF_8_BITS, rel=0.001)
+
+
+@pytest.mark.parametrize(("options", "advised"), [("7e9", True), ("7e9 --shards 8", False), ("1e9", False)])
+def test_a_model_too_large_for_one_gpu_is_advised_to_be_sharded(options, advised, capsys):
+    advice = planned(capsys, f"--step-ms 3000 --workers 2 --bandwidth 25gbit --params {options}")
+    assert ("--shards" in advice["recommendation"]) == advised
+
+
+@pytest.mark.parametrize("params", [2**17, 2**23, 2**28])
+def test_the_planned_buckets_have_the_size_that_the_strategy_gives_ddp(params):
+    module = torch.nn.ParameterList([torch.zeros(1).expand(params)])
+    assert hook_buckets(params, "cpu") == 4 * params / 2**20 / bucket_cap_mb(module)
+
+
+def test_measuring_quantized_replaces_only_the_time_of_its_kernels(monkeypatch):
+    measured = Cost(1e-3, COMPUTATION["quantized"][1] / 1e9 + 7e-9)
+    monkeypatch.setattr(sync_cost, "measure_cost", lambda *_: measured)
+    _, given = parse([*COMMAND, "--measure", "--device", "cpu"])
+    costs, _ = find_costs(given, ["ddp", "quantized", "Quantized(8)"])
+    per_sync, per_parameter = costs_on("cpu", given.params)["quantized"]
+    assert costs["quantized"] == costs["Quantized(8)"] == pytest.approx((per_sync, per_parameter + 7e-9))
+    assert costs["ddp"] == measured
 
 
 def test_numbers_may_have_decimal_commas_and_thousands_separators(capsys):
@@ -332,7 +390,7 @@ def tiny():
 def test_the_command_measures_under_torchrun():
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
     command = [*torchrun, "-m", "lightning_slowmo.plan", "--measure", "--step", "tests.test_plan:tiny", "--json"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=180)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=180 * busy())
     assert done.returncode == 0, done.stderr
     printed = json.loads(done.stdout[done.stdout.index("{") :])
     inputs = printed["inputs"]

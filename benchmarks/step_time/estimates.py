@@ -23,9 +23,8 @@ def estimate(run: Run, alone: float) -> float | None:
     if run.model not in MODELS:
         return None
     sharing = run.hosts / run.cores
-    costs = {
-        name: Cost(sharing * each.per_sync, sharing * each.per_parameter) for name, each in costs_on("cpu").items()
-    }
+    per_core = costs_on("cpu", parameter_count(run.model))
+    costs = {name: Cost(sharing * each.per_sync, sharing * each.per_parameter) for name, each in per_core.items()}
     link = run.hosts, run.rate or LOOPBACK, LATENCY
     rows = plan(parameter_count(run.model), alone, *link, at_first=run.row == "lean_at_first", costs=costs)
     seconds = {name: row["step"] for name, row in rows.items()}
