@@ -5,9 +5,9 @@ from __future__ import annotations
 import logging
 import re
 import sys
-import time
 from math import log2
 from statistics import fmean
+from types import SimpleNamespace
 
 import lightning as L
 import numpy as np
@@ -62,7 +62,15 @@ def test_trains_copies_counts_bytes_and_estimates_the_time_on_the_link(monkeypat
 
 
 def test_counts_the_time_that_an_algorithm_computes_at_its_syncs(monkeypatch):
-    monkeypatch.setattr("lightning_slowmo.algorithms.iso_loco.orthogonalize_gradients", lambda *_: time.sleep(0.3))
+    """Each reading advances the clock by 10 ms, and each orthogonalization by 300 ms."""
+    spent = []
+
+    def read_clock():
+        spent.append(0.01)
+        return sum(spent)
+
+    monkeypatch.setattr(sys.modules[Watch.__module__], "time", SimpleNamespace(perf_counter=read_clock))
+    monkeypatch.setattr("lightning_slowmo.algorithms.iso_loco.orthogonalize_gradients", lambda *_: spent.append(0.3))
     module, data = make()
     algorithms = {"quick": LocalSGD(2), "slow": IsoLoCo(2)}
     options = {"workers": 2, "steps": 20, "seeds": 1, "bandwidth": 1e12, "latency": 1e-9, "step_seconds": 0.03}

@@ -9,8 +9,9 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
+from unittest.mock import patch
 
-from benchmarks.hosts.processes import _context, free_port
+from benchmarks.hosts.processes import _context, busy, free_port
 from lightning_slowmo.elastic.rendezvous import (
     Rendezvous,
     main,
@@ -42,21 +43,36 @@ STATUS = {
 STATUS |= {"name": "", "address": "", "run_id": "ours", "sync_id": "start", "steps_at_sync": 0, "syncs": 0, "steps": 0}
 
 
+async def listening(address: tuple[str, int], secret: str = "") -> asyncio.Task[None]:
+    """Start a server, and return its task once its port is open."""
+    start_server, opened = asyncio.start_server, asyncio.Event()
+
+    async def start_and_notify(*arguments: Any, **options: Any) -> asyncio.Server:
+        server = await start_server(*arguments, **options)
+        opened.set()
+        return server
+
+    with patch("asyncio.start_server", start_and_notify):
+        task = asyncio.create_task(Rendezvous(secret).listen(address[1], address[0]))
+        await asyncio.wait_for(opened.wait(), 10 * busy())
+    return task
+
+
 @contextmanager
 def rendezvous(secret: str = "") -> Iterator[tuple[str, int]]:
     """Run a server in a thread."""
     address, ready, task = ("127.0.0.1", free_port()), threading.Event(), []
 
     async def listen() -> None:
-        task.append(asyncio.create_task(Rendezvous(secret).listen(address[1], address[0])))
-        asyncio.get_running_loop().call_later(0.1, ready.set)
+        task.append(await listening(address, secret))
+        ready.set()
         with suppress(asyncio.CancelledError):
             await task[0]
 
     thread = threading.Thread(target=asyncio.run, args=(listen(),), daemon=True)
     thread.start()
-    assert ready.wait(10)
+    assert ready.wait(10 * busy())
     yield address
     assert not task[0].done()
     task[0].get_loop().call_soon_threadsafe(task[0].cancel)
-    thread.join(10)
+    thread.join(10 * busy())

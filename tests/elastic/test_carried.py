@@ -7,6 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from enum import Enum
+from threading import Event
 from typing import Any
 
 import numpy as np
@@ -48,7 +49,7 @@ def train(
     """Train as one worker does."""
     net = net or Net()
     optimizer = optimizer or torch.optim.SGD(net.parameters(), lr=0.01, momentum=0.5)
-    elastic = Elastic("{}:{}".format(*address), grace=5, **options)
+    elastic = Elastic("{}:{}".format(*address), grace=5 * busy(), **options)
     with local_steps(net, optimizer, algorithm or SlowMo(sync_every=5), elastic) as loop:
         for index in range(count):
             before_step(loop.engine, index)
@@ -69,17 +70,25 @@ def pool() -> Any:
         yield threads
 
 
-def await_steps(count: int) -> tuple[Callable[[Any, int], None], Callable[[], None]]:
-    """Return what counts the steps of a worker, and what waits for some of them."""
+def await_steps(count: int, linger: Event | None = None) -> tuple[Callable[[Any, int], None], Callable[[], None]]:
+    """Return what counts the steps of a worker, and what waits for some of them.
+
+    After these, the worker slows down until ``linger`` is set, so that it does not finish before another has connected.
+    """
     done: list[int] = []
 
+    def note(_: Any, index: int) -> None:
+        done.append(index)
+        if linger and len(done) > count:
+            linger.wait(0.1 * busy())
+
     def wait() -> None:
-        limit = time.monotonic() + 60
+        limit = time.monotonic() + 60 * busy()
         while len(done) < count:
             assert time.monotonic() < limit
             time.sleep(0.01)
 
-    return lambda _, index: done.append(index), wait
+    return note, wait
 
 
 @pytest.mark.parametrize("in_optimizer", [True, False])
@@ -179,7 +188,7 @@ def test_schedules_that_move_with_epochs_stay_as_they_are(pool):
         net = Net()
         optimizer = torch.optim.SGD(net.parameters(), lr=0.01)
         schedule = StepLR(optimizer, 1)
-        elastic = Elastic("{}:{}".format(*address), grace=5, min_workers=2, state=[schedule])
+        elastic = Elastic("{}:{}".format(*address), grace=5 * busy(), min_workers=2, state=[schedule])
         with local_steps(net, optimizer, LocalSGD(5), elastic) as loop:
             for index in range(100):
                 net(INPUTS).square().mean().backward()
@@ -256,11 +265,12 @@ def test_state_that_cannot_be_sent_is_named(pool):
         train(address, note, state=[own], count=count)
 
     with rendezvous() as address:
-        come, wait = await_steps(20)
+        come, wait = await_steps(20, refused := Event())
         first = pool.submit(worker, come, 150)
         wait()
         with pytest.raises(SyncError, match="cannot load the state of Table"):
             worker(lambda *_: None, 20)
+        refused.set()
         first.result(60)
 
 
@@ -273,11 +283,12 @@ def test_a_second_run_at_one_rendezvous_needs_its_own_name(pool):
 
     with rendezvous() as address:
         alone = worker("alone", 0.01)
-        come, wait = await_steps(10)
+        come, wait = await_steps(10, refused := Event())
         first = pool.submit(worker, None, 0.01, come)
         wait()
         with pytest.raises(SyncError, match=r"optimizer of this worker .* lr=0.02 here, lr=0.01 there.* run="):
             worker(None, 0.02)
+        refused.set()
         other = pool.submit(worker, "other", 0.02, count=50)
         assert first.result(60) == alone != other.result(60)
 

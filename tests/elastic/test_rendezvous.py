@@ -12,6 +12,7 @@ import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from threading import Event
 from typing import Any
 from unittest.mock import ANY
 
@@ -21,12 +22,11 @@ from benchmarks.hosts.processes import busy, free_port
 from lightning_slowmo.elastic.client import VERSION, OtherVersion
 from lightning_slowmo.elastic.rendezvous import (
     MAX_MESSAGE_BYTES,
-    Rendezvous,
     RendezvousClient,
     RunCoordinator,
     WrongSecret,
 )
-from tests.elastic.servers import STATUS, rendezvous, serve, start
+from tests.elastic.servers import STATUS, listening, rendezvous, serve, start
 
 HELLO = b'{"worker": "me", "trained": true, "waited": 1, "version": %d}\n' % VERSION
 
@@ -141,7 +141,7 @@ def test_the_worker_authenticates_the_server():
         answered = pool.submit(echo)
         with pytest.raises(WrongSecret):
             RendezvousClient(server.getsockname(), "ours")
-        answered.result(10)
+        answered.result(10 * busy())
 
 
 def test_the_server_exits_when_a_coordinator_fails(monkeypatch):
@@ -153,8 +153,7 @@ def test_the_server_exits_when_a_coordinator_fails(monkeypatch):
 
     async def listen() -> None:
         port = free_port()
-        task = asyncio.create_task(Rendezvous().listen(port, "127.0.0.1"))
-        await asyncio.sleep(0.1)
+        task = await listening(("127.0.0.1", port))
         clients.append(await asyncio.to_thread(RendezvousClient, ("127.0.0.1", port)))
         clients[0].send(STATUS)
         await asyncio.wait_for(task, 10)
@@ -202,8 +201,14 @@ def test_a_sync_is_announced_once():
             assert [client.receive()["ok"] for client in clients] == [True] * 5
 
 
-def test_the_largest_connected_group_continues():
+def test_the_largest_connected_group_continues(monkeypatch):
     """The dropped worker learns which peers it cannot reach, and returns as a joining worker."""
+    handle, handled = RunCoordinator.handle, Event()
+
+    def handle_and_notify(*arguments: Any) -> None:
+        handle(*arguments)
+        handled.set()
+
     with rendezvous() as address, ThreadPoolExecutor(4) as pool:
         clients = [RendezvousClient(address) for _ in range(4)]
         sent = [STATUS | {"name": str(number), "address": f"10.0.0.{number}"} for number in range(4)]
@@ -216,13 +221,14 @@ def test_the_largest_connected_group_continues():
         replies = list(pool.map(RendezvousClient.request, clients, sent))
         assert replies[3] == {"apart": ["10.0.0.1", "10.0.0.2"]}
         assert [len(reply["members"]) for reply in replies[:3]] == [3] * 3
+        monkeypatch.setattr(RunCoordinator, "handle", handle_and_notify)
         asked = pool.submit(clients[3].request, sent[3])
-        time.sleep(0.5)  # the request must reach the server before the others' results
+        assert handled.wait(60)  # the request must reach the server before the others' results
         results = [{"sync": replies[0]["sync"], "ok": True, "unreached": []}] * 3
         assert all(
             reply == {"ok": True, "joining": 1} for reply in pool.map(RendezvousClient.request, clients[:3], results)
         )
-        assert asked.result(10)["load"] == replies[0]["sync"]
+        assert asked.result(10 * busy())["load"] == replies[0]["sync"]
 
 
 def test_a_worker_of_a_finished_run_is_refused():
@@ -268,7 +274,7 @@ def test_a_version_mismatch_is_reported(capsys):
         answered = pool.submit(serve)
         with pytest.raises(OtherVersion):
             RendezvousClient(server.getsockname())
-        answered.result(10)
+        answered.result(10 * busy())
 
 
 def test_sixty_workers_join_and_leave():
@@ -299,7 +305,7 @@ def test_sixty_workers_join_and_leave():
             for _ in range(100):
                 time.sleep(0.02)
                 leave(draw.choice(clients)) if len(clients) > 40 and draw.random() < 0.5 else join()
-            limit = time.monotonic() + 60
+            limit = time.monotonic() + 60 * busy()
             while sizes[-1] != len(clients) or len(sent) <= 10:
                 assert time.monotonic() < limit
                 time.sleep(0.05)
@@ -325,7 +331,7 @@ def test_a_worker_waits_for_a_quorum_while_the_server_answers_pings_and_gives_a_
             pings.extend(message.keys() & {"ping"})
             if len(pings) == 3:
                 os.kill(server.pid, signal.SIGSTOP)
-                time.sleep(0.1)
+                time.sleep(0.1 * busy())
             send(message)
 
         client.send = freeze_before_the_third_ping

@@ -1,6 +1,5 @@
 """Local steps are local: what is communicated in a fit, operation by operation, and that stragglers do not wait."""
 
-import time
 from collections import Counter
 from itertools import pairwise
 
@@ -9,7 +8,8 @@ import torch.distributed as dist
 
 from lightning_slowmo import LocalSGD, SlowMo, SlowMoStrategy
 from lightning_slowmo.communication import control_plane
-from tests.harness import run_trainers, waited
+from tests.harness import run_trainers
+from tests.on_workers import timeout
 from tests.strategies.models import Regression, data, trainer
 
 STEPS, SYNC_EVERY = 64, 16
@@ -81,36 +81,28 @@ def test_64_steps_of_which_every_16th_syncs_cost_4_syncs_plus_start_and_end():
         assert ddp[0]["broadcast"] >= STEPS
 
 
-SLEEP = 0.05
-
-
 class Straggling(Regression):
-    """Rank r is slow at every other step, in turn."""
-
-    def training_step(self, batch, batch_idx):
-        if batch_idx % 2 == self.global_rank:
-            time.sleep(SLEEP)
-        return super().training_step(batch, batch_idx)
+    """The ranks take turns to stall early in a period, until the other has reached that period's last step."""
 
     def on_train_start(self):
-        self.started = time.perf_counter() - waited()
+        self.stalls = []
 
-    def on_train_end(self):
-        self.seconds = time.perf_counter() - waited() - self.started
+    def training_step(self, batch, batch_idx):
+        store, (period, step) = dist.distributed_c10d._get_default_store(), divmod(batch_idx, SYNC_EVERY)
+        if step == 1 and period % 2 == self.global_rank:  # the first step of a run compares the weights
+            store.wait([f"last step of period {period}"], timeout())
+            self.stalls.append(period)
+        if step == SYNC_EVERY - 1:
+            store.set(f"last step of period {period}", "reached")
+        return super().training_step(batch, batch_idx)
 
 
 def straggle(rank):
-    seconds = []
-    for strategy in ("ddp", SlowMoStrategy(LocalSGD(sync_every=SYNC_EVERY))):
-        module = Straggling()
-        trainer(2, strategy, max_steps=32, max_epochs=-1).fit(module, data(rank, examples=4 * 32))
-        seconds.append(module.seconds)
-    return seconds
+    module, strategy = Straggling(), SlowMoStrategy(LocalSGD(sync_every=SYNC_EVERY))
+    trainer(2, strategy, max_steps=STEPS, max_epochs=-1).fit(module, data(rank, examples=4 * STEPS))
+    return module.stalls
 
 
 @pytest.mark.processes
 def test_alternating_stragglers_do_not_wait_for_one_another_between_syncs():
-    for waiting, local in run_trainers(2, straggle):
-        assert waiting > 32 * SLEEP  # somebody sleeps at every step, and all wait
-        assert local > 16 * SLEEP
-        assert local < 0.8 * waiting  # aim: half; the rest is what steps cost on a busy machine
+    assert run_trainers(2, straggle) == [[0, 2], [1, 3]]

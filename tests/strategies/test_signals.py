@@ -2,7 +2,6 @@
 
 import os
 import signal
-import time
 from pathlib import Path
 
 import pytest
@@ -179,8 +178,11 @@ def test_a_run_that_was_saved_for_a_requeue_validates_and_logs_at_the_steps_of_a
 def come(rank):
     workers = Workers.from_world()
     together = workers.timed_barrier("both are here", 60.0)
-    time.sleep(0.5 * rank)
-    return together, workers.timed_barrier("one is late", 0.0 if rank == 0 else 60.0)
+    for turn in range(2):
+        if turn == rank:
+            in_time = workers.timed_barrier("one is late", 0.0 if rank == 0 else 60.0)
+        workers.gather_objects(turn)
+    return together, in_time
 
 
 def test_a_timed_barrier_gives_the_same_answer_to_a_straggler():

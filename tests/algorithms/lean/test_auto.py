@@ -1,6 +1,6 @@
 """``sync_every="auto"``: the choice of period and overlap from timings, and a run on gloo over a delayed link."""
 
-import time
+import threading
 import warnings
 from dataclasses import replace
 from unittest.mock import patch
@@ -93,22 +93,36 @@ def test_a_validation_is_not_taken_for_link_time(workers):
     assert runtime.stages == [[0, 2, 1]]
 
 
+class Clock(threading.local):
+    """A clock for each thread, which moves only when the test advances it."""
+
+    now = 0.0
+
+    def taking(self, seconds, function):
+        """Return a function that also advances its thread's clock."""
+
+        def timed(*arguments):
+            self.now += seconds
+            return function(*arguments)
+
+        return timed
+
+
 @on_workers(2)
 def test_workers_agree_on_a_schedule_that_reproduces_the_run(workers):
-    """The last rank's link is slow: its transfers take as long as hundreds of steps."""
-    problem, all_gather = replace(CONSTANT, rates=CONSTANT.rates * 2), workers.all_gather
-
-    def delayed(message):
-        time.sleep(0.3 * workers.rank)
-        return all_gather(message)
-
-    workers.all_gather, training = delayed, Training(workers, PRESETS["lean_auto"], problem, MOMENTUM)
-    with warnings.catch_warnings(record=True) as caught:
+    """The link is slow, and the ranks measure different times: alone, each would choose another schedule."""
+    problem, all_gather, clock = replace(CONSTANT, rates=CONSTANT.rates * 2), workers.all_gather, Clock()
+    workers.all_gather = clock.taking((0.3, 0.4)[workers.rank], all_gather)
+    training = Training(workers, PRESETS["lean_auto"], problem, MOMENTUM)
+    training.step = clock.taking((0.01, 0.02)[workers.rank], training.step)
+    with warnings.catch_warnings(record=True) as caught, patch("time.perf_counter", lambda: clock.now):
         warnings.simplefilter("always")
         measured = training.trajectory()
     training.engine.finish()
     workers.all_gather, (runtime,) = all_gather, training.engine.runtimes
     assert len(set(workers.gather_objects(runtime.summary()))) == 1
+    agreed = Timing(*runtime.timings[-1])
+    assert (agreed.step, agreed.latency) == pytest.approx((0.02, 0.3))
     assert runtime.metrics()["sync/period"] >= runtime.metrics()["sync/overlap"] >= 12
     assert sum("can cost accuracy" in str(warning.message) for warning in caught) == (workers.rank == 0)
     same(train(workers, written(f"Lean({runtime.summary().partition(': ')[2]})"), problem, MOMENTUM), measured, 0)
