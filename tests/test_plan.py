@@ -7,13 +7,17 @@ import subprocess
 import sys
 from argparse import Namespace
 from dataclasses import replace
-from statistics import fmean
+from statistics import fmean, median
 from unittest.mock import DEFAULT, patch
 
 import pytest
 import torch
 
 from benchmarks.compute.sync_cost import passes
+from benchmarks.result_rows import grouped
+from benchmarks.step_time.estimates import estimate
+from benchmarks.step_time.report import timings_of
+from docs.figures.tables import load
 from lightning_slowmo import PRESETS, Engine, Stages, Workers, link, sync_cost, together
 from lightning_slowmo.cost_model import (
     _PAYLOAD_OF_8_BITS,
@@ -336,6 +340,16 @@ def test_a_model_too_large_for_one_gpu_is_advised_to_be_sharded(options, advised
 def test_the_planned_buckets_have_the_size_that_the_strategy_gives_ddp(params):
     module = torch.nn.ParameterList([torch.zeros(1).expand(params)])
     assert hook_buckets(params, "cpu") == 4 * params / 2**20 / bucket_cap_mb(module)
+
+
+@pytest.mark.parametrize("file", ["speed/quantized", "speed/choice"])
+def test_the_estimate_for_quantized_is_within_a_fifth_of_the_stored_times_of_the_xeon(file):
+    on_xeon = [row for row in load(file) if "Xeon" in (row["machine"] or "")]
+    assert on_xeon
+    for rows in grouped(on_xeon, "machine", "model", "hosts", "rate").values():
+        alone, quantized = ([t for t in timings_of(rows) if t.run.row == row] for row in ("alone", "quantized"))
+        estimated = estimate(quantized[0].run, median(t.seconds for t in alone))
+        assert estimated == pytest.approx(median(t.seconds for t in quantized), rel=0.2)
 
 
 def test_measuring_quantized_replaces_only_the_time_of_its_kernels(monkeypatch):
