@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 import torch
 from torch import Tensor
@@ -12,13 +12,15 @@ from torch.optim import Optimizer
 
 from lightning_slowmo.algorithms.all_reduce import AveragedGradients, dense_gradients
 from lightning_slowmo.checks import check, check_integer
-from lightning_slowmo.communication.buckets import local_tensor, precise, wait_for
+from lightning_slowmo.communication.buckets import local_tensor, wait_for
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression.base import seeded_generator
 from lightning_slowmo.cost_model import EXCHANGES, HIDDEN
 from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.kernels import kernels_for
-from lightning_slowmo.runtime.kernels.groups import GROUP, Noise, mean_of_rows, padded, scatter
+from lightning_slowmo.runtime.kernels._piece import Piece, Placement, Span
+from lightning_slowmo.runtime.kernels._piece_check import checked_kernels
+from lightning_slowmo.runtime.kernels.groups import GROUP
 
 PASSES_PER_STEP = 2**20
 """The backward passes of one optimizer step that get noise of their own. Step t starts at pass ``t * 2**20``."""
@@ -82,19 +84,8 @@ class Peers(Protocol):
     def all_to_all(self, rows: Tensor) -> Tensor:
         """Collective: send row i to peer i; row j of the result is from peer j."""
 
-
-class Span(NamedTuple):
-    """Consecutive elements of one gradient in a bucket.
-
-    Attributes:
-        start: the position of the first element in the bucket.
-        length: the number of elements.
-        group: the index of the first group among all groups of the model; None if the elements are sent exactly.
-    """
-
-    start: int
-    length: int
-    group: int | None
+    def _uneven_all_to_all(self, rows: Tensor, senders: int) -> Tensor:
+        """Collective: send rows to the first peers, and receive from the first ``senders``; for unequal nodes only."""
 
 
 class QuantizedAllReduce:
@@ -114,6 +105,14 @@ class QuantizedAllReduce:
         for p in parameters:
             self.first_group[id(p)] = self.groups
             self.groups += _groups_of(p)
+        self._worker_sizes: tuple[int, ...] = ()
+        self._fused: dict[torch.dtype, type[Piece]] = {}
+        self._pieces: dict[Hashable, Piece] = {}
+
+    def _prepare(self, place: Placement, device: torch.device, dtypes: Iterable[torch.dtype]) -> None:
+        """Set the sizes of the workers, which otherwise count as equal, and compile and check a GPU's kernels."""
+        self._worker_sizes = place.worker_sizes
+        self._fused = checked_kernels(device, dtypes, self.quantizer.bits, place)
 
     def spans(self, parameters: Iterable[Tensor]) -> list[Span]:
         """Return the spans of a bucket with these parameters' gradients: a matrix's whole groups, and the rest."""
@@ -135,10 +134,11 @@ class QuantizedAllReduce:
         words[:, self.groups :].bitwise_or_(1)
         return words
 
-    def average(self, bucket: Tensor, spans: Sequence[Span], words: Tensor, node: Peers, workers: Peers) -> None:
+    def average(self, bucket: Tensor, spans: Sequence[Span], words: Tensor, node: Peers, workers: Peers) -> int:
         """Collective: overwrite spans of a bucket with their mean over all processes.
 
         1. The processes of a node reduce-scatter exactly. Each then stands for its node in one shard.
+           The smallest node sets the number of shards, and the further processes of a larger one skip steps 2 and 3.
         2. Each worker quantizes its shard, and sends one part to each owner.
         3. Each owner averages its part over the workers, and quantizes the mean.
         4. The owners all-gather their means, and then the processes of a node all-gather their shards.
@@ -150,46 +150,28 @@ class QuantizedAllReduce:
             words: the result of :meth:`draw`.
             node: the processes that form one worker, or this one alone.
             workers: one process of each worker, all with the same rank in their node.
+
+        Returns:
+            The bytes that this worker has sent to the others, with all its processes.
         """
-        matrices = [bucket[start : start + length] for start, length, group in spans if group is not None]
-        vectors = [bucket[start : start + length] for start, length, group in spans if group is None]
-        owners = node.size * workers.size
-        groups = -(-sum(map(len, matrices)) // (GROUP * owners))  # of each owner
-        elements = -(-sum(map(len, vectors)) // owners)
-        messages = _Messages(groups, self.quantizer.record_bytes, elements, precise(bucket.dtype), bucket.device)
+        piece = self._piece(spans, bucket.dtype, node, workers)
+        gradients = _scatter_shards(piece.split(bucket), node) if piece.hierarchical else bucket  # 1.
+        if node.rank < piece.shards:
+            sent = piece.encode(gradients, words)  # 2.
+            del gradients
+            mean = piece.average(workers.all_to_all(sent), words)  # 3.
+            means = workers.all_to_all(mean)  # 4. Unlike a ring, this takes one round trip.
+        else:
+            means = bucket.new_empty(piece.workers, piece.message_bytes, dtype=torch.uint8)
+        piece.decode(_gather_shards(means, node, piece.shards), bucket)  # 5.
+        return 2 * piece.shards * (piece.workers - 1) * piece.message_bytes
 
-        # 1.
-        shard = _reduce_scatter(matrices, groups * GROUP * owners, node)
-        exact_shard = _reduce_scatter(vectors, elements * owners, node)
-        # 2.
-        sent = messages.new(workers.size)
-        if matrices:
-            of_gradient, of_mean = self._words_of(spans, words, groups * owners).view(2, node.size, -1)[:, node.rank]
-            self.quantizer.encode(shard, Noise(of_gradient, words[0, self.groups :]), messages.records(sent))
-        if vectors:
-            messages.exact(sent).copy_(padded(exact_shard, elements * workers.size).view(workers.size, -1))
-        del shard, exact_shard
-        received = workers.all_to_all(sent)
-        # 3.
-        mean = messages.new(1)
-        if matrices:
-            noise = Noise(of_mean.view(workers.size, -1)[workers.rank], words[1, self.groups :])
-            self.quantizer.average(messages.records(received), noise, messages.records(mean))
-        if vectors:
-            messages.exact(mean).copy_(mean_of_rows(messages.exact(received)))
-        # 4.
-        means = _all_gather(_all_gather(mean, workers), node).view(owners, -1)
-        # 5.
-        if matrices:
-            self.quantizer.decode(messages.records(means), matrices)
-        if vectors:
-            scatter(messages.exact(means).flatten(), vectors)
-
-    @staticmethod
-    def _words_of(spans: Sequence[Span], words: Tensor, count: int) -> Tensor:
-        """Return the words of the spans' groups, padded to a count."""
-        parts = [words[:, group : group + length // GROUP] for _, length, group in spans if group is not None]
-        return torch.cat([*parts, words.new_zeros(2, count - sum(part.shape[1] for part in parts))], 1)
+    def _piece(self, spans: Sequence[Span], dtype: torch.dtype, node: Peers, workers: Peers) -> Piece:
+        place = Placement(self._worker_sizes or (node.size,) * workers.size, node.size, node.rank, workers.rank)
+        key = tuple(spans), dtype, place
+        if key not in self._pieces:
+            self._pieces[key] = self._fused.get(dtype, Piece)(spans, dtype, place, self.quantizer)
+        return self._pieces[key]
 
 
 def _groups_of(p: Tensor) -> int:
@@ -197,38 +179,19 @@ def _groups_of(p: Tensor) -> int:
     return local_tensor(p).numel() // GROUP if sum(size > 1 for size in p.shape) > 1 else 0
 
 
-def _reduce_scatter(tensors: list[Tensor], length: int, node: Peers) -> list[Tensor]:
-    """Collective: return this process's equal shard of the exact mean of some vectors, which are padded to a length."""
-    if node.size == 1 or not tensors:
-        return tensors
-    rows = node.all_to_all(padded(tensors, length).view(node.size, -1))
-    return [mean_of_rows(rows).to(precise(rows.dtype))]
+def _scatter_shards(rows: Tensor, node: Peers) -> Tensor:
+    """Collective: return this process's shard from each process of the node, or no rows if it has no shard."""
+    if len(rows) < node.size:
+        return node._uneven_all_to_all(rows, node.size if node.rank < len(rows) else 0)
+    return node.all_to_all(rows) if node.size > 1 else rows
 
 
-def _all_gather(message: Tensor, peers: Peers) -> Tensor:
-    """Collective: return each peer's message as a row. Unlike a ring, this takes one round trip."""
-    return message if peers.size == 1 else peers.all_to_all(message.view(1, -1).expand(peers.size, -1))
-
-
-class _Messages(NamedTuple):
-    """The format of the messages to and from owners. Each is a row of bytes: the exact elements, then the records."""
-
-    groups: int
-    record_bytes: int
-    elements: int
-    dtype: torch.dtype
-    device: torch.device
-
-    def new(self, count: int) -> Tensor:
-        size = self.elements * self.dtype.itemsize + self.groups * self.record_bytes
-        return torch.zeros(count, size + -size % self.dtype.itemsize, dtype=torch.uint8, device=self.device)
-
-    def exact(self, rows: Tensor) -> Tensor:
-        return rows.view(self.dtype)[:, : self.elements]
-
-    def records(self, rows: Tensor) -> Tensor:
-        records = rows.narrow(1, self.elements * self.dtype.itemsize, self.groups * self.record_bytes)
-        return records.unflatten(1, (self.groups, self.record_bytes))
+def _gather_shards(means: Tensor, node: Peers, shards: int) -> Tensor:
+    """Collective: return the means of all shards. A process without a shard gives only the shape."""
+    if node.size == 1:
+        return means
+    copies = means.view(1, -1).expand(node.size if node.rank < shards else 0, -1)
+    return node._uneven_all_to_all(copies, shards) if shards < node.size else node.all_to_all(copies)
 
 
 class _SimulatedPeers:
@@ -239,6 +202,9 @@ class _SimulatedPeers:
 
     def all_to_all(self, rows: Tensor) -> Tensor:
         return wait_for(self._workers.all_to_all(rows))
+
+    def _uneven_all_to_all(self, rows: Tensor, senders: int) -> Tensor:
+        raise NotImplementedError("Simulated workers have one process each.")
 
 
 class _SimulatedHook(AveragedGradients):

@@ -21,8 +21,9 @@ from lightning_slowmo.communication.direct import receive_and_send
 from lightning_slowmo.communication.process_groups import (
     TIMEOUT,
     SyncError,
+    _backend_of,
+    _new_all_to_all_subgroup,
     _starting_threads_that_do_not_preempt,
-    new_subgroup,
 )
 from lightning_slowmo.communication.sockets import keep_connections_alive
 from lightning_slowmo.communication.transfer import side_stream
@@ -32,26 +33,29 @@ TAGS = range(2**30, 2**31 - 1)
 
 
 class CollectivePeers:
-    """The ranks of a process group, which exchange rows with its all-to-all; None stands for this process alone.
-
-    Attributes:
-        sent: the bytes that this process has sent to the others.
-    """
+    """The ranks of a process group, which exchange rows with its all-to-all; None stands for this process alone."""
 
     def __init__(self, group: Any) -> None:
-        self.group, self.sent = group, 0
+        self.group = group
         self.rank: int = 0 if group is None else group.rank()
         self.size: int = 1 if group is None else group.size()
 
     def all_to_all(self, rows: Tensor) -> Tensor:
         """Collective: send row i to rank i; row j of the result is from rank j."""
-        received = rows.new_empty(rows.shape)
+        return self._uneven_all_to_all(rows, self.size)
+
+    def _uneven_all_to_all(self, rows: Tensor, senders: int) -> Tensor:
+        """Collective: send rows to the first ranks, and receive one from each of the first ``senders``."""
+        received = rows.new_empty(senders, *rows.shape[1:])
         self._exchange(rows, received)
-        self.sent += rows[0].nbytes * (self.size - 1)
         return received
 
+    def _rows_per_rank(self, rows: Tensor) -> list[int]:
+        return [1] * len(rows) + [0] * (self.size - len(rows))
+
     def _exchange(self, rows: Tensor, received: Tensor) -> None:
-        work: Any = dist.all_to_all_single(received, rows.contiguous(), group=self.group, async_op=True)
+        splits: Any = () if len(rows) == len(received) == self.size else map(self._rows_per_rank, (received, rows))
+        work: Any = dist.all_to_all_single(received, rows.contiguous(), *splits, group=self.group, async_op=True)
         work.wait()  # over NCCL, only the current stream waits
 
 
@@ -63,8 +67,9 @@ class TaggedPeers(CollectivePeers):
         self._tag = tag
 
     def _exchange(self, rows: Tensor, received: Tensor) -> None:
+        incoming, outgoing = received.split(self._rows_per_rank(received)), rows.split(self._rows_per_rank(rows))
         try:
-            for work in receive_and_send(received.unbind(), rows.unbind(), self.group, self._tag):
+            for work in receive_and_send(incoming, outgoing, self.group, self._tag):
                 work.wait()
         except RuntimeError as error:
             raise SyncError(
@@ -83,8 +88,8 @@ class _Shared:
 
 _shared: WeakKeyDictionary[Any, _Shared] = WeakKeyDictionary()
 
-Job = Callable[[CollectivePeers, CollectivePeers], None]
-"""An all-reduce, as a function of the processes of this node and of one process per worker."""
+Job = Callable[[CollectivePeers, CollectivePeers], int]
+"""An all-reduce, as a function of the processes of this node and of one process per worker. It returns its bytes."""
 
 
 class Transport:
@@ -96,7 +101,7 @@ class Transport:
         device: the device of the gradients.
 
     Attributes:
-        worker: the index of this process's worker.
+        worker: the index of this process's worker; 0 if it sends nothing to other workers.
         workers: the number of workers.
         sent: the bytes that this worker has sent to other workers, with all its processes.
     """
@@ -104,21 +109,21 @@ class Transport:
     def __init__(self, group: Any, workers: Sequence[Sequence[int]], device: torch.device) -> None:
         self._shared, self._device = _shared.setdefault(group, _Shared()), device
         self._node, self._across = None, group
-        if self._needs_own_groups(group, workers):
+        # DDP's group serves only where no other can be created. Over NCCL its channels take gigabytes, and gloo's
+        # event loop would spin on the training's core.
+        if 1 < group.size() == dist.get_world_size():
             key = f"{device.type} {workers}"
             if key not in self._shared.groups:
-                backend, timeout = dist.get_backend(group), _timeout_of(group, device)
-                node = new_subgroup(workers, backend, timeout) if len(workers) < group.size() else None
-                self._shared.groups[key] = node, new_subgroup([*zip(*workers, strict=True)], backend, timeout)
+                backend, timeout = _backend_of(group, device), _timeout_of(group, device)
+                node = _new_all_to_all_subgroup(workers, backend, timeout) if len(workers) < group.size() else None
+                columns = [*zip(*workers, strict=False)]  # as many as the smallest worker has ranks
+                self._shared.groups[key] = node, _new_all_to_all_subgroup(columns, backend, timeout)
             self._node, self._across = self._shared.groups[key]
-        self.worker, self.workers, self.sent = self._across.rank(), len(workers), 0
+        self.worker, self.workers, self.sent = CollectivePeers(self._across).rank, len(workers), 0
         keep_connections_alive()  # the default group may now be idle for a whole epoch
 
     def close(self) -> None:
         """Release the threads, if there are any. The groups stay, since other hooks share them."""
-
-    def _needs_own_groups(self, group: Any, workers: Sequence[Sequence[int]]) -> bool:
-        return len(workers) < group.size()
 
     def launch(self, jobs: Sequence[Job], result: Tensor) -> Future[Tensor]:
         """Queue jobs on a side stream, after the current stream's work. Waiting for the future makes a stream wait."""
@@ -127,9 +132,8 @@ class Transport:
         stream.wait_stream(torch.cuda.current_stream(self._device))
         with torch.cuda.stream(stream):
             for job in jobs:
-                job(node, across)
+                self.sent += job(node, across)
             future.set_result(result)
-        self.sent += node.size * across.sent
         return future
 
 
@@ -148,10 +152,6 @@ class ThreadedTransport(Transport):
         """Let the threads end after the jobs that are queued."""
         self._threads.shutdown(wait=False)
 
-    def _needs_own_groups(self, group: Any, workers: Sequence[Sequence[int]]) -> bool:
-        """Avoid DDP's group if all processes can create others: its event loop would spin on the training's core."""
-        return 1 < group.size() == dist.get_world_size()
-
     def launch(self, jobs: Sequence[Job], result: Tensor) -> Future[Tensor]:
         """Queue jobs for the threads. All ranks start them in the same order, so the oldest can always finish."""
         futures: list[Future[None]] = [Future() for _ in jobs]
@@ -168,14 +168,14 @@ class ThreadedTransport(Transport):
     def _run(self, job: Job, tag: int, future: Future[None]) -> None:
         node, across = TaggedPeers(self._node, tag), TaggedPeers(self._across, tag)
         try:
-            job(node, across)
+            sent = job(node, across)
         except Exception as error:
             for peers in (node, across):
                 _disconnect(peers)
             future.set_exception(error)  # type: ignore[arg-type]
         else:
             with self._lock:
-                self.sent += node.size * across.sent
+                self.sent += sent
             future.set_result(None)
 
 

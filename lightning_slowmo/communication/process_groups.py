@@ -21,6 +21,10 @@ NCCL_SETTINGS = {
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "250",
 }
 
+_ALL_TO_ALL_CHANNELS = 4
+"""NCCL's channels in a group whose ranks all send to each other. Within a node, each peer and channel takes 12 MiB of
+GPU memory (``transport/p2p.cc``): among eight GPUs 336 MiB, where the 32 channels of NVLink would take 2.6 GiB."""
+
 TORCHRUN_DEFAULTS = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"}
 """Values that torchrun sets in every process, and that therefore do not count as the user's choice."""
 
@@ -54,7 +58,11 @@ def _environment(variables: Mapping[str, str]) -> Iterator[None]:
 
 def default_backend(device: torch.device) -> str:
     """Return the default group's backend for a device's tensors; if it has none, torch's default for that device."""
-    chosen = dict(entry.split(":") for entry in dist.get_backend_config().split(","))
+    return _backend_of(None, device)
+
+
+def _backend_of(group: Any, device: torch.device) -> str:
+    chosen = dict(entry.split(":") for entry in dist.get_backend_config(group).split(","))
     return chosen.get(device.type) or dist.Backend.default_device_backend_map[device.type]
 
 
@@ -88,6 +96,17 @@ def new_subgroup(partition: Sequence[Sequence[int]], backend: str, timeout: time
     """Collective: create a group for each list of ranks, and return this process's; None if it is in none."""
     with creating_groups(backend):
         return dist.new_subgroups_by_enumeration([*map(list, partition)], timeout=timeout, backend=backend)[0]
+
+
+def _new_all_to_all_subgroup(partition: Sequence[Sequence[int]], backend: str, timeout: timedelta) -> Any:
+    """Collective: do as :func:`new_subgroup`, with few of NCCL's channels. ``NCCL_MAX_CTAS`` overrides that."""
+    options: Any = None
+    if "nccl" in backend and dist.is_nccl_available():
+        options = dist.ProcessGroupNCCL.Options()
+        options.config.max_ctas = _ALL_TO_ALL_CHANNELS
+        options._timeout = timeout  # torch warns if the two differ
+    with creating_groups(backend):
+        return dist.new_subgroups_by_enumeration([*map(list, partition)], timeout, backend, options)[0]
 
 
 def new_lazy_group(timeout: timedelta) -> Any:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections import Counter
+import warnings
 from collections.abc import Hashable, Iterator, Sequence
 from functools import partial
 from hashlib import sha256
@@ -19,7 +19,8 @@ from torch.futures import Future
 from lightning_slowmo.algorithms.quantized import Quantized, QuantizedAllReduce, Span
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.hook_transport import ThreadedTransport, Transport
-from lightning_slowmo.communication.process_groups import SyncError, ranks_by_worker
+from lightning_slowmo.communication.process_groups import SyncError
+from lightning_slowmo.runtime.kernels._piece import Placement
 from lightning_slowmo.runtime.kernels.groups import GROUP
 
 PIECES = 16
@@ -48,6 +49,10 @@ class BucketAllReduce:
         self.workers = _find_workers(group, self._device, config, node)
         kind = ThreadedTransport if self._device.type == "cpu" else Transport
         self._transport = kind(group, self.workers, self._device)
+        if group.size() > 1:
+            own = next(ranks for ranks in self.workers if group.rank() in ranks)
+            place = Placement(tuple(map(len, self.workers)), len(own))
+            self._all_reduce._prepare(place, self._device, {local_tensor(p).dtype for p in parameters})
         self._piece = piece_numel(parameters)
         self._pieces: dict[int, tuple[list[int], list[list[Span]]]] = {}
 
@@ -58,6 +63,11 @@ class BucketAllReduce:
 
     def begin_pass(self, number: int) -> None:
         """Draw the rounding noise of a backward pass. The caller must have waited for the previous pass's buckets."""
+        if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():
+            raise RuntimeError(
+                "A CUDA graph cannot capture the quantized all-reduce, since every replay would round alike. Capture "
+                "only the model, as torch.compile(mode='reduce-overhead') does."
+            )
         self._words = self._all_reduce.draw(number, self._transport.worker, self._device)
 
     def launch(self, index: int, parameters: Sequence[Tensor], gradients: Tensor) -> Future[Tensor]:
@@ -135,8 +145,6 @@ def _device_of(parameters: Sequence[Tensor]) -> torch.device:
 def _find_workers(group: Any, device: torch.device, config: Quantized, node: Hashable) -> list[list[int]]:
     """Collective: return the ranks of each worker: of each node if there are several, and otherwise single ranks.
 
-    Nodes of unequal sizes are divided into the largest workers of equal size.
-
     Raises:
         SyncError: if the ranks have different configurations.
         ValueError: if DDP's group spans nodes with several processes, and lacks some processes of the job.
@@ -153,14 +161,21 @@ def _find_workers(group: Any, device: torch.device, config: Quantized, node: Has
             f"Rank {', '.join(differing)} has other bits or another seed than rank 0; this rank has {config}. Give all "
             "ranks the same: their rounding is independent nevertheless."
         )
-    sizes = Counter(nodes).values()
-    per_worker = gcd(*sizes) if len(sizes) > 1 else 1
-    if per_worker > 1 and group.size() < dist.get_world_size():
-        raise ValueError(
-            "To reduce within each node, the hook creates process groups, which all processes of the job must do "
-            "together: let DDP use the default group, or pass node=rank to make each process a worker."
-        )
-    return sorted(ranks_by_worker(nodes, per_worker))
+    workers = [[rank for rank, other in enumerate(nodes) if other == own] for own in dict.fromkeys(nodes)]
+    single_ranks = [[rank] for rank in range(group.size())]
+    if len(workers) in (1, group.size()):
+        return single_ranks
+    if group.size() == dist.get_world_size():
+        return workers
+    problem = (
+        "To reduce within each node, the hook creates process groups, which all processes of the job must do "
+        "together: let DDP use the default group, or pass node=rank to make each process a worker."
+    )
+    if gcd(*map(len, workers)) > 1:
+        raise ValueError(problem)
+    # Existing programs train with such nodes, so they are not refused.
+    warnings.warn(f"Each process sends its own messages between the nodes. {problem}", stacklevel=2)
+    return single_ranks
 
 
 def _digest(value: Any) -> int:

@@ -23,6 +23,7 @@ from lightning_slowmo.self_check.comparisons import ROUNDED, distance, limit_aga
 from tests.gpu.cases import CASES, noise_of_the_cpu, train
 
 BRANCHES = {
+    "runtime/kernels/_piece_check.py": "test_triton_kernels.py",
     "runtime/kernels/__init__.py": "tests/runtime/test_kernels.py: it only chooses the kernels",
     "runtime/kernels/addresses.py": "tests/runtime/test_kernels.py: it keeps a GPU from the fused kernels",
     "self_check/comparisons.py": "test_engine.py: it only delays the streams",

@@ -5,10 +5,12 @@ from functools import cache
 from types import SimpleNamespace
 from unittest.mock import patch
 
+import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed import distributed_c10d
 from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.compute.launches import CountingGPU
@@ -71,9 +73,11 @@ def on_emulated_gpus(rank):
         patch.object(hook_transport, "Future", FutureOnStreams),
         patch.object(QuantizedAllReduce, "draw", draw_on_the_cpu),
     ):
-        for per_node in (1, 2):
+        for per_node in (1, 2, 3):
             model = Reducer([torch.zeros(shape, device=CARD) for shape in SHAPES])
-            register_quantized_hook(model, node=rank // per_node)
+            with patch.object(distributed_c10d, "new_group", wraps=distributed_c10d.new_group) as new_group:
+                register_quantized_hook(model, node=rank // per_node)
+            options = [call.kwargs["pg_options"] for call in new_group.call_args_list]
             gradients = [[g.to(CARD) for g in gradients_of(rank, step)] for step in range(3)]
             with patch.object(threading.Thread, "start") as start:
                 results = [model.backward(gradients[0], [range(5)])]  # which copies a constant to the GPU
@@ -83,10 +87,20 @@ def on_emulated_gpus(rank):
                 "waits": card.waits,
                 "new threads": start.call_count,
                 "collectives per bucket": nccl.launched / 4,
+                "channels": {each and each.config.max_ctas for each in options},
                 "races": card.races,
                 "results": [[g.cpu() for g in step] for step in results],
             }
     return found
+
+
+def reference(nodes, step):
+    """Return the result in numpy. A node sends its sum, divided by the mean size of the nodes."""
+    workers = [[rank for rank, other in enumerate(nodes) if other == node] for node in dict.fromkeys(nodes)]
+    by_tensor = [*map(np.stack, zip(*(gradients_of(rank, step) for rank in range(len(nodes))), strict=True))]
+    share = len(workers) / len(nodes)
+    sent = [[np.float32(x[ranks].sum(0, np.float64) * share) for x in by_tensor] for ranks in workers]
+    return [*map(torch.from_numpy, averaged_model(sent, step))]
 
 
 @cache
@@ -95,22 +109,61 @@ def four_ranks():
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("per_node", [1, 2])
+@pytest.mark.parametrize("per_node", [1, 2, 3])
 def test_every_rank_gets_the_bits_of_the_reference(per_node):
     for step in range(3):
-        by_tensor = zip(*(gradients_of(rank, step) for rank in range(4)), strict=True)
-        means = [torch.stack(ranks).unflatten(0, (-1, per_node)).mean(1).numpy() for ranks in by_tensor]
-        expected = [*map(torch.from_numpy, averaged_model([*zip(*means, strict=True)], step))]
+        expected = reference([rank // per_node for rank in range(4)], step)
         for found in four_ranks():
             assert all(map(torch.equal, found[per_node]["results"][step], expected))
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize(("per_node", "collectives"), [(1, 2), (2, 5)])
+@pytest.mark.parametrize(("per_node", "collectives"), [(1, 2), (2, 4)])
 def test_the_hook_needs_no_thread_and_no_wait_and_has_no_race(per_node, collectives):
     for found in four_ranks():
         expected = {"waits": 0, "new threads": 0, "collectives per bucket": collectives, "races": []}
         assert {name: found[per_node][name] for name in expected} == expected
+
+
+@pytest.mark.processes
+@pytest.mark.skipif(not dist.is_nccl_available(), reason="needs a build of torch with NCCL")
+def test_every_all_to_all_has_a_group_with_few_channels():
+    assert [found["channels"] for found in four_ranks()[0].values()] == [{4}] * 3
+
+
+UNEQUAL_NODES = "aaabb", "abbbb", "aabcc", "ababa"
+
+
+def on_unequal_nodes(rank):
+    found = {}
+    for nodes in UNEQUAL_NODES:
+        model = Reducer([torch.zeros(shape) for shape in SHAPES])
+        hook, send, crossed = register_quantized_hook(model, node=nodes[rank]), dist.ProcessGroup.send, []
+
+        def counting(group, tensors, peer, tag, nodes=nodes, send=send, crossed=crossed):
+            crossed.append(tensors[0].nbytes * (nodes[dist.get_global_rank(group, peer)] != nodes[rank]))
+            return send(group, tensors, peer, tag)
+
+        with patch.object(dist.ProcessGroup, "send", counting):
+            found[nodes] = model.backward(gradients_of(rank, 0), [range(5)]), hook.bytes_sent, sum(crossed)
+    with (
+        patch.multiple(torch.cuda, is_initialized=lambda: True, is_current_stream_capturing=lambda: True),
+        pytest.raises(RuntimeError, match="A CUDA graph cannot capture"),
+    ):
+        model.backward(gradients_of(rank, 0), [range(5)])
+    return found
+
+
+@pytest.mark.processes
+def test_unequal_nodes_of_cpus_weight_each_process_alike_and_send_each_message_once():
+    ranks, exact = run(5, on_unequal_nodes), sum(gradients_of(rank, 0)[1] for rank in range(5)) / 5
+    for nodes in UNEQUAL_NODES:
+        results, reported, crossed = zip(*(found[nodes] for found in ranks), strict=True)
+        assert all(all(map(torch.equal, result, reference(nodes, 0))) for result in results)
+        torch.testing.assert_close(results[0][1], exact)
+        workers, message = len(set(nodes)), 30 * 34 + 363 * 4  # the groups and the exact elements of SHAPES
+        assert set(reported) == {sum(crossed) / workers}
+        assert sum(crossed) == pytest.approx(2 * (workers - 1) * message, rel=0.03)
 
 
 def counted(shapes, per_node, workers, bits=4):

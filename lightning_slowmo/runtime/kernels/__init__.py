@@ -20,7 +20,7 @@ from lightning_slowmo.runtime.kernels.codec import FUSED_CODECS
 from lightning_slowmo.runtime.kernels.plain import Kernels
 
 SWITCH = "SLOWMO_KERNELS"
-"""The environment variable that selects the plain kernels on a CPU, with the value ``plain``."""
+"""The environment variable that selects the ``plain`` kernels; or, for tests, those of ``triton`` even on a CPU."""
 
 PLAIN = Kernels()
 
@@ -39,7 +39,7 @@ def kernels_for(parameters: Sequence[Tensor]) -> Kernels:
         ValueError: if :data:`SWITCH` has an unknown value.
     """
     choice = os.environ.get(SWITCH, "")
-    if choice not in ("", "plain"):
+    if choice not in ("", "plain", "triton"):
         raise ValueError(f"{SWITCH} must be 'plain' or unset, got {choice!r}.")
     if choice == "plain" or not any(p.is_cpu and precise(p.dtype) == torch.float32 for p in parameters):
         return PLAIN

@@ -1,4 +1,4 @@
-"""Stochastic quantization of groups of elements, in plain torch: the interface, the reference, and what a GPU runs.
+"""Stochastic quantization of groups of elements, in plain torch: the interface, the reference, and the fallback.
 
 Each group is a *record* of its own, with its scale in bfloat16 and then its packed codes. So records can be divided
 among any number of owners by a view, and no method's kernel launches grow with the tensors or the owners.

@@ -1,0 +1,295 @@
+"""The four methods of ``_piece.py`` as one Triton kernel each, for float32, bfloat16 and float16.
+
+The first axis of a grid has a program for each tile of an owner's groups, followed by programs for its exact elements.
+The second axis counts owners. *Slots* number a piece's groups and then its exact elements, both with their padding, and
+a program finds a slot's place in the bucket by bisecting a table with one row per span.
+
+Places in the bucket have 64 bits. Those within a piece have 32, which the size of a piece must allow.
+"""
+
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from inspect import signature
+from tempfile import TemporaryDirectory
+from threading import Lock
+from typing import Any
+
+import torch
+import triton
+import triton.language as tl
+from torch import Tensor
+
+from lightning_slowmo.runtime.kernels._piece import Piece, Placement, Span
+from lightning_slowmo.runtime.kernels._triton_groups import (
+    GROUP,
+    load_float32,
+    load_values,
+    quantize,
+    store_records,
+    store_rounded,
+)
+from lightning_slowmo.runtime.kernels.groups import GroupQuantizer
+
+TILE, EXACT_TILE = tl.constexpr(16), tl.constexpr(256)
+"""The groups of one program, or its exact elements."""
+
+VECTOR = tl.constexpr(4)
+"""The gradients that a thread accesses at once, where all groups are aligned to as many."""
+
+OPTIONS = {"num_warps": 4, "enable_fp_fusion": False}  # a fused multiply-add would round differently
+
+_launching = Lock()  # the interpreter has global state, and a CPU's hook has several threads
+
+
+class TritonPiece(Piece):
+    """A piece whose methods launch one kernel each, on the current stream. All tensors must be contiguous."""
+
+    def __init__(self, spans: Sequence[Span], dtype: torch.dtype, place: Placement, quantizer: GroupQuantizer) -> None:
+        super().__init__(spans, dtype, place, quantizer)
+        self._table = self._span_table()
+        self._aligned = all(span.start % VECTOR.value == 0 for span in self.matrices)
+        self._programs = triton.cdiv(self.groups, TILE.value) + triton.cdiv(self.elements, EXACT_TILE.value)
+        self._sizes = len(self._table), self.groups, self.elements
+
+    def split(self, bucket: Tensor) -> Tensor:
+        """Return a row for each shard, with its groups and then its exact elements."""
+        rows = bucket.new_empty(self.shards, self.shard_length)
+        self._launch(
+            split, self.owners, bucket, rows, self.shard_length, self.owners, self.workers, self._is_aligned(bucket)
+        )
+        return rows
+
+    def encode(self, gradients: Tensor, words: Tensor) -> Tensor:
+        """Return a message for each worker."""
+        sent = gradients.new_empty(self.workers, self.message_bytes, dtype=torch.uint8)
+        rows = self.place.processes if self.hierarchical else 0
+        sizes = words.shape[1], self.message_bytes, self.shard_length, self.place.rank
+        constants = (
+            self.workers,
+            rows,
+            self.share,
+            self.hierarchical or self._is_aligned(gradients),
+            self.quantizer.bits,
+        )
+        self._launch(encode, self.workers, gradients, words, sent, *sizes, *constants)
+        return sent
+
+    def average(self, received: Tensor, words: Tensor) -> Tensor:
+        """Return the mean of the workers' messages as a message, once for each worker."""
+        means = received.new_empty(self.workers, self.message_bytes)
+        sizes = words.shape[1], self.message_bytes, self.place.rank * self.workers + self.place.worker
+        self._launch(average, 1, received, words, means, *sizes, self.workers, self.quantizer.bits)
+        return means
+
+    def decode(self, means: Tensor, bucket: Tensor) -> None:
+        """Overwrite the spans with the messages of all owners."""
+        constants = self._is_aligned(bucket), self.quantizer.bits
+        self._launch(decode, self.owners, means, bucket, self.message_bytes, self.owners, *constants)
+
+    def _span_table(self) -> Tensor:
+        """Return each span's first slot, start and first group, in a power of two of rows. Padding starts at -1."""
+        rows = []
+        for spans, slot, unit in (self.matrices, 0, GROUP.value), (self.vectors, self.groups * self.owners, 1):
+            for start, length, group in spans:
+                rows.append((slot, start, group or 0))
+                slot += length // unit
+            rows.append((slot, -1, 0))
+        rows += rows[-1:] * (triton.next_power_of_2(len(rows)) - len(rows))
+        return torch.tensor(rows, dtype=torch.int64, device="cpu")
+
+    def _is_aligned(self, bucket: Tensor) -> bool:
+        return self._aligned and bucket.data_ptr() % (VECTOR.value * bucket.itemsize) == 0
+
+    def _launch(self, function: Any, owners: int, source: Tensor, *arguments: Any) -> None:
+        self._table = self._table.to(source.device, non_blocking=True)  # copies only the first time
+        launch(function, (self._programs, owners), self._table, *self._sizes, source, *arguments)
+
+
+def launch(function: Any, grid: tuple[int, int], *arguments: Any) -> None:
+    """Launch a kernel. The first launch of a variant compiles it."""
+    with _launching:
+        function[grid](*arguments, **OPTIONS)
+
+
+@contextmanager
+def private_cache() -> Iterator[None]:
+    """Compile into a temporary folder of this process, unless ``TRITON_CACHE_DIR`` is set.
+
+    Triton's default is in the home folder, where ranks that compile at once over NFS read each other's stale files.
+    """
+    with triton.knobs.cache.scope(), TemporaryDirectory(prefix="slowmo-triton-", ignore_cleanup_errors=True) as folder:
+        triton.knobs.cache.dir = os.environ.get("TRITON_CACHE_DIR") or folder
+        yield
+
+
+def kernel(function: Callable[..., None]) -> Any:
+    """Define a kernel whose variants depend only on dtypes and constants, so that no size or address compiles one."""
+    variables = [name for name in signature(function).parameters if name.islower()]
+    return triton.jit(function, do_not_specialize=variables)
+
+
+@kernel
+def split(
+    table: tl.tensor, spans: int, groups: int, elements: int,
+    bucket: tl.tensor, rows: tl.tensor, shard_length: int, owners: int,
+    WORKERS: tl.constexpr, ALIGNED: tl.constexpr,
+) -> None:  # fmt: skip
+    """Copy each owner's groups and exact elements into the row of its shard."""
+    owner = tl.program_id(1)
+    row, worker = rows + owner // WORKERS * shard_length, owner % WORKERS
+    if tl.program_id(0) * TILE < groups:
+        group = _groups_of_program()
+        start, _, real = _find(table, spans, owner * groups + group, group < groups, GROUP)
+        x = tl.load(_tile(bucket + start, ALIGNED), real[:, None], 0.0)
+        tl.store(_tile(row + (worker * groups + group) * GROUP, True), x, (group < groups)[:, None])
+    else:
+        i = _elements_of_program(groups)
+        place, exists = _find_exact(table, spans, owners * groups + owner * elements + i, i < elements)
+        tl.store(
+            row + WORKERS * groups * GROUP + worker * elements + i, tl.load(bucket + place, exists, 0.0), i < elements
+        )
+        if worker == 0:
+            padding = WORKERS * (groups * GROUP + elements) + i
+            tl.store(row + padding, 0.0, padding < shard_length)
+
+
+@kernel
+def encode(
+    table: tl.tensor, spans: int, groups: int, elements: int,
+    gradients: tl.tensor, words: tl.tensor, sent: tl.tensor,
+    word_count: int, message_bytes: int, shard_length: int, shard: int,
+    WORKERS: tl.constexpr, ROWS: tl.constexpr, SHARE: tl.constexpr, ALIGNED: tl.constexpr, BITS: tl.constexpr,
+) -> None:  # fmt: skip
+    """Write each worker's message: from the bucket if ``ROWS`` is 0, or else from the exact mean within the node."""
+    worker = tl.program_id(1)
+    message = sent + worker * message_bytes
+    if tl.program_id(0) * TILE < groups:
+        group = _groups_of_program()
+        start, index, real = _find(table, spans, (shard * WORKERS + worker) * groups + group, group < groups, GROUP)
+        if ROWS == 0:
+            x = load_float32(_tile(gradients + start, ALIGNED), real[:, None])
+        else:
+            first_row = _tile(gradients + (worker * groups + group) * GROUP, ALIGNED)
+            stride = shard_length // GROUP * GROUP  # the same number, but known to keep the alignment
+            x = _scaled_sum(first_row, (group < groups)[:, None], stride, ROWS, SHARE)
+        scale, codes = quantize(x, tl.load(words + index, real, 0), _columns(words, word_count), BITS)
+        store_records(message + 4 * elements, group, groups, scale, codes, BITS)
+    else:
+        i = _elements_of_program(groups)
+        if ROWS == 0:
+            place, exists = _find_exact(table, spans, WORKERS * groups + worker * elements + i, i < elements)
+            exact = load_float32(gradients + place, exists)
+        else:
+            place = WORKERS * groups * GROUP + worker * elements + i
+            exact = _scaled_sum(gradients + place, i < elements, shard_length, ROWS, SHARE)
+        tl.store(_exact(message) + i, exact, i < elements)
+
+
+@kernel
+def average(
+    table: tl.tensor, spans: int, groups: int, elements: int,
+    received: tl.tensor, words: tl.tensor, means: tl.tensor, word_count: int, message_bytes: int, owner: int,
+    WORKERS: tl.constexpr, BITS: tl.constexpr,
+) -> None:  # fmt: skip
+    """Quantize the mean of the workers' messages, and write it once for each worker."""
+    words += word_count  # the mean's noise is the second row
+    if tl.program_id(0) * TILE < groups:
+        group = _groups_of_program()
+        total = tl.zeros((TILE, GROUP), tl.float64)
+        for worker in range(WORKERS):
+            total += load_values(received + worker * message_bytes + 4 * elements, group, groups, tl.float64, BITS)
+        _, index, real = _find(table, spans, owner * groups + group, group < groups, GROUP)
+        x = _scaled(total, 1 / WORKERS)
+        scale, codes = quantize(x, tl.load(words + index, real, 0), _columns(words, word_count), BITS)
+        for worker in range(WORKERS):
+            store_records(means + worker * message_bytes + 4 * elements, group, groups, scale, codes, BITS)
+    else:
+        i = _elements_of_program(groups)
+        exact = _scaled_sum(_exact(received) + i, i < elements, message_bytes // 4, WORKERS, 1 / WORKERS)
+        for worker in range(WORKERS):
+            tl.store(_exact(means + worker * message_bytes) + i, exact, i < elements)
+
+
+@kernel
+def decode(
+    table: tl.tensor, spans: int, groups: int, elements: int,
+    means: tl.tensor, bucket: tl.tensor, message_bytes: int, owners: int,
+    ALIGNED: tl.constexpr, BITS: tl.constexpr,
+) -> None:  # fmt: skip
+    """Overwrite each owner's part of the bucket with its message."""
+    owner = tl.program_id(1)
+    message = means + owner * message_bytes
+    if tl.program_id(0) * TILE < groups:
+        group = _groups_of_program()
+        x = load_values(message + 4 * elements, group, groups, tl.float32, BITS)
+        start, _, real = _find(table, spans, owner * groups + group, group < groups, GROUP)
+        store_rounded(_tile(bucket + start, ALIGNED), x, real[:, None])
+    else:
+        i = _elements_of_program(groups)
+        place, exists = _find_exact(table, spans, owners * groups + owner * elements + i, i < elements)
+        store_rounded(bucket + place, tl.load(_exact(message) + i, exists, 0.0), exists)
+
+
+@triton.jit
+def _groups_of_program() -> tl.tensor:
+    return tl.program_id(0) * TILE + tl.arange(0, TILE)
+
+
+@triton.jit
+def _elements_of_program(groups: int) -> tl.tensor:
+    return (tl.program_id(0) - tl.cdiv(groups, TILE)) * EXACT_TILE + tl.arange(0, EXACT_TILE)
+
+
+@triton.jit
+def _find(table: tl.tensor, spans: int, slot: tl.tensor, mask: tl.tensor, UNIT: tl.constexpr) -> tuple:
+    """Return each slot's start in the bucket, its group in the model, and the mask without the padding."""
+    row = tl.zeros(slot.shape, tl.int32)
+    step = spans >> 1
+    while step > 0:
+        row += tl.where(tl.load(table + 3 * (row + step)) <= slot, step, 0)
+        step = step >> 1
+    within, start = slot - tl.load(table + 3 * row), tl.load(table + 3 * row + 1)
+    return start + within * UNIT, tl.load(table + 3 * row + 2) + within, mask & (start >= 0)
+
+
+@triton.jit
+def _find_exact(table: tl.tensor, spans: int, slot: tl.tensor, mask: tl.tensor) -> tuple:
+    place, _, exists = _find(table, spans, slot, mask, 1)
+    return place, exists
+
+
+@triton.jit
+def _tile(starts: tl.tensor, ALIGNED: tl.constexpr) -> tl.tensor:
+    """Point to all elements of the groups that begin at some pointers."""
+    pointers = starts[:, None] + tl.arange(0, GROUP)[None, :]
+    if ALIGNED:
+        alignment: tl.constexpr = VECTOR * starts.dtype.element_ty.primitive_bitwidth // 8
+        pointers = tl.multiple_of(pointers, (1, alignment))
+    return pointers
+
+
+@triton.jit
+def _exact(message: tl.tensor) -> tl.tensor:
+    return message.to(tl.pointer_type(tl.float32))
+
+
+@triton.jit
+def _columns(words: tl.tensor, word_count: int) -> tl.tensor:
+    return tl.load(words + word_count - GROUP + tl.arange(0, GROUP))
+
+
+@triton.jit
+def _scaled_sum(
+    pointers: tl.tensor, mask: tl.tensor, stride: int, ROWS: tl.constexpr, FACTOR: tl.constexpr
+) -> tl.tensor:
+    """Sum some rows in float64, and return a multiple of that in float32."""
+    total = tl.zeros(pointers.shape, tl.float64)
+    for row in range(ROWS):
+        total += load_float32(pointers + row * tl.cast(stride, tl.int64), mask).to(tl.float64)
+    return _scaled(total, FACTOR)
+
+
+@triton.jit
+def _scaled(total: tl.tensor, FACTOR: tl.constexpr) -> tl.tensor:
+    return (total * tl.full((), FACTOR, tl.float64)).to(tl.float32)

@@ -1,0 +1,227 @@
+"""The Triton kernels against the plain ones: in Triton's interpreter, and on a real GPU for ``make gpu``."""
+
+import os
+import random
+import tempfile
+import warnings
+from contextlib import contextmanager
+from itertools import product
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+import torch
+from lightning import LightningModule
+from torch.utils.data import DataLoader
+
+from lightning_slowmo import Quantized, QuantizedStrategy
+from lightning_slowmo.algorithms.quantized import QuantizedAllReduce
+from lightning_slowmo.runtime.kernels import SWITCH, _piece_check
+from lightning_slowmo.runtime.kernels._piece import Piece, Placement, Span
+from lightning_slowmo.runtime.kernels.groups import GROUP, GroupQuantizer
+from tests.gpu.on_one_card import GPU, needs_a_gpu
+from tests.harness import run_trainers
+from tests.strategies.models import trainer
+from tests.strategies.quantized_fits import digest
+
+triton = pytest.importorskip("triton")
+
+pytestmark = pytest.mark.processes
+on_both = pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=needs_a_gpu)])
+
+DTYPES = torch.float32, torch.bfloat16, torch.float16
+GUARD_BYTES, FILLING = 256, 0xFF  # NaN in every dtype, so that a stray read shows too
+
+
+def on_processes(size, device, function, *arguments):
+    """Call ``function(rank, device, kernels, *arguments)`` in new processes: Triton chooses its mode at import."""
+    if device == "cuda":
+        return GPU(emulated=False).run(size, with_kernels, function, arguments)
+    interpreted = {"TRITON_INTERPRET": "1", SWITCH: "triton"}
+    return run_trainers(size, with_kernels, None, function, arguments, environment=interpreted, limit=600)
+
+
+def with_kernels(rank, gpu, function, arguments):
+    if gpu is None:  # the fork server may have imported Triton's own functions, such as tl.max, for compilation
+        from triton.runtime.interpreter import InterpretedFunction
+
+        for name in ("max", "sum", "zeros", "cdiv"):
+            setattr(triton.language, name, InterpretedFunction(getattr(triton.language, name).fn))
+        warnings.simplefilter("ignore", RuntimeWarning)  # numpy's, about the values that are not finite
+    from lightning_slowmo.runtime.kernels import _triton_piece
+
+    return function(rank, gpu.device if gpu else torch.device("cpu"), _triton_piece, *arguments)
+
+
+@contextmanager
+def guarding(kernels):
+    """Put each tensor of a launch between guard bytes, at the same alignment, and poison new tensors."""
+    launch = kernels.launch
+
+    def guarded_launch(function, grid, *arguments):
+        moved, guards = list(arguments), []
+        for index, x in enumerate(arguments):
+            if torch.is_tensor(x):
+                sizes = GUARD_BYTES + x.data_ptr() % 16, x.nbytes, GUARD_BYTES
+                before, body, after = x.new_full([sum(sizes) + -sum(sizes) % 8], FILLING, dtype=torch.uint8)[
+                    : sum(sizes)
+                ].split(sizes)
+                moved[index] = body.view(x.dtype).view_as(x).copy_(x)
+                guards += before, after
+        launch(function, grid, *moved)
+        assert (torch.cat(guards) == FILLING).all()
+        for x, result in zip(arguments, moved, strict=True):
+            if torch.is_tensor(x):
+                x.copy_(result)
+
+    torch.use_deterministic_algorithms(True)  # torch.empty then fills with NaN or 255
+    with patch.object(kernels, "launch", guarded_launch):
+        yield
+
+
+def random_case(seed, dtype):
+    """Return the spans, the placement, the bucket and the words of a random piece with difficult groups."""
+    draw, limits = random.Random(seed), torch.finfo(dtype)
+    torch.manual_seed(seed)
+    shapes = [(), (5,), (700,), (8, 8), (3, 3), (5, 3, 3, 7), (40, 64), (67, 61), (1, 70), (12, 16)]
+    parameters = [torch.empty(shape) for shape in draw.choices(shapes, k=draw.choice([1, 2, 4, 9]))]
+    all_reduce = QuantizedAllReduce(Quantized(), parameters)
+    spans = all_reduce.spans(draw.sample(parameters, len(parameters)))
+    bucket = (torch.randn(sum(p.numel() for p in parameters) + 1) ** 3).to(dtype)
+    offset = draw.choice([0, 0, 1])
+    changes = [
+        lambda x: x.mul_(0),
+        lambda x: x.mul_(limits.tiny),
+        lambda x: x.sign_().mul_(limits.max),
+        lambda x: x.round_().clamp_(-7, 7).mul_(x.abs()),
+        lambda x: x[draw.randrange(GROUP)].fill_(draw.choice([torch.inf, -torch.inf, torch.nan])),
+    ]
+    for start, length, group in spans:
+        if group is not None:
+            for x in bucket.narrow(0, offset + start, length).view(-1, GROUP)[1::4]:
+                draw.choice(changes)(x)
+    sizes = draw.choice([(1, 1), (1, 1, 1), (1,) * 5, (2, 2), (3, 2), (1, 3, 2)])
+    worker = draw.randrange(len(sizes))
+    place = Placement(sizes, sizes[worker], draw.randrange(min(sizes)), worker)
+    return spans, place, bucket, offset, all_reduce.draw(seed, worker, torch.device("cpu"))
+
+
+def compare_random_pieces(rank, device, kernels, seeds):
+    variants = [*product(DTYPES, (4, 8))]
+    with guarding(kernels):
+        for seed in seeds:
+            dtype, bits = variants[seed % len(variants)]
+            spans, place, bucket, offset, words = random_case(seed, dtype)
+            arguments = spans, dtype, place, GroupQuantizer(bits)
+            on_device = bucket.to(device, copy=True)[offset:], words.to(device)
+            found = dict(_piece_check.run_alone(kernels.TritonPiece(*arguments), *on_device))
+            expected = dict(_piece_check.run_alone(Piece(*arguments), bucket[offset:], words))
+            exactly = {"rtol": 0, "atol": 0, "equal_nan": True, "check_device": False}
+            torch.testing.assert_close({seed: found}, {seed: expected}, **exactly)
+
+
+@on_both
+@pytest.mark.parametrize("seeds", [range(18), pytest.param(range(18, 120), marks=pytest.mark.slow)], ids=str)
+def test_random_pieces_have_the_bytes_of_the_plain_kernels_and_leave_their_guards(device, seeds):
+    on_processes(1, device, compare_random_pieces, seeds)
+
+
+def compare_far_into_a_bucket(rank, device, kernels):
+    far, values, words = 2**31 - 100, torch.randn(300).half(), torch.randint(2**31, (2, 4 + GROUP), dtype=torch.int32)
+    if device.type == "cuda":
+        bucket = torch.empty(far + 300, dtype=torch.float16, device=device)
+    else:
+        with tempfile.TemporaryFile() as sparse_file:
+            bucket = torch.from_numpy(np.memmap(sparse_file, np.float16, "w+", shape=far + 300))
+    for place in Placement((1, 1), 1), Placement((2, 2), 2, 1):
+        bucket[far:], arguments = values, (torch.float16, place, GroupQuantizer(4))
+        fused = kernels.TritonPiece([Span(far, 256, 0), Span(far + 256, 44, None)], *arguments)
+        plain = Piece([Span(0, 256, 0), Span(256, 44, None)], *arguments)
+        found = dict(_piece_check.run_alone(fused, bucket, words.to(device)))["decode"][far:]
+        assert torch.equal(found.cpu(), dict(_piece_check.run_alone(plain, values.clone(), words))["decode"])
+
+
+@on_both
+def test_a_piece_may_lie_past_two_billion_elements(device):
+    on_processes(1, device, compare_far_into_a_bucket)
+
+
+class Regression(LightningModule):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layers = torch.nn.Sequential(torch.nn.Linear(9, 23), torch.nn.Tanh(), torch.nn.Linear(23, 9))
+
+    def training_step(self, x, _):
+        return (self.layers(x) - x).square().mean()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.1)
+
+
+def fit(rank, device, kernels, launch, nodes):
+    """Return the weights' checksum, the warnings about the kernels, and the kernels that training has launched."""
+    _piece_check._load_triton.cache_clear()
+    module, launched = Regression(), set()
+    module.on_train_start = launched.clear
+
+    def recording(function, *arguments):
+        launched.add(function.fn.__name__)
+        launch(function, *arguments)
+
+    batches = DataLoader(torch.randn(3, 4, 9, generator=torch.Generator().manual_seed(rank)), batch_size=None)
+    strategy = QuantizedStrategy(bucket_cap_mb=0.0005, node=nodes[rank])
+    on_gpus = {"accelerator": "cuda", "num_nodes": len(nodes)} if device.type == "cuda" else {}
+    with patch.object(kernels, "launch", recording), warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", UserWarning)
+        trainer(1 if on_gpus else len(nodes), strategy, max_epochs=1, **on_gpus).fit(module, batches)
+    return digest(module), [str(each.message) for each in caught if "Triton" in str(each.message)], launched
+
+
+OUTPUTS = {"split": "rows", "encode": "sent", "average": "means", "decode": "bucket"}
+
+
+def faulty(launch, fault):
+    """Return a launch that fails to compile, or that flips a bit of one kernel's output."""
+
+    def launch_with_fault(function, grid, *arguments):
+        if fault == "compiler":
+            raise RuntimeError("Failed to find C compiler")
+        launch(function, grid, *arguments)
+        if function.fn.__name__ == fault:
+            output = arguments[function.arg_names.index(OUTPUTS[fault])].view(-1).view(torch.uint8)
+            output[len(output) * 3 // 4] ^= 1
+
+    return launch_with_fault
+
+
+def fits_with_faults_on_rank_1(rank, device, kernels, nodes, faults):
+    with patch.dict(os.environ, {SWITCH: "plain"}):
+        found = {"plain": fit(rank, device, kernels, kernels.launch, nodes)}
+    for fault in None, *faults:
+        found[fault] = fit(rank, device, kernels, faulty(kernels.launch, fault if rank == 1 else None), nodes)
+    return found
+
+
+@on_both
+@pytest.mark.parametrize(("nodes", "faults"), [("ab", ["encode", "average", "decode", "compiler"]), ("aab", ["split"])])
+def test_a_fit_has_the_plain_kernels_weights_and_a_faulty_rank_warns_once_and_takes_those(device, nodes, faults):
+    ranks = on_processes(len(nodes), device, fits_with_faults_on_rank_1, nodes, faults)
+    expected = ranks[0]["plain"][0]
+    assert expected != digest(Regression())
+    assert {weights for found in ranks for weights, _, _ in found.values()} == {expected}
+    assert ranks[0]["plain"][1:] == ([], set())
+    assert "decode" in ranks[1][None][2]
+    for fault in faults:
+        assert ranks[0][fault][1:] == ([], {*OUTPUTS} - ({"split"} if nodes == "ab" else set()))
+        _, (warning,), launched = ranks[1][fault]
+        assert ("Failed to find C compiler" if fault == "compiler" else f"{fault} differs") in warning
+        assert not launched
+
+
+def test_an_old_card_gets_one_warning_for_all_its_models(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: (7, 5))
+    arguments = torch.device("cuda", 99), frozenset(DTYPES), 4, Placement((1, 1), 1)
+    with pytest.warns(UserWarning, match="needs compute capability 8.0, and this GPU has 7.5") as caught:
+        assert [_piece_check._load_triton(*arguments) for _ in range(2)] == [None, None]
+    assert len(caught) == 1
