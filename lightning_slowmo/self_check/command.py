@@ -21,6 +21,7 @@ from lightning_slowmo.communication.process_groups import ranks_by_worker
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.presets import configuration
 from lightning_slowmo.quantities import count
+from lightning_slowmo.self_check._kernels import check_kernels
 from lightning_slowmo.self_check.collectives import check_collectives, connect
 from lightning_slowmo.self_check.fits import check_fits
 from lightning_slowmo.self_check.job import Job, find_job, launcher, named_node, start_processes
@@ -61,6 +62,8 @@ def check(options: argparse.Namespace, job: Job) -> None:
         job = job_of_team(job, teams[index], ranks)
         workers = connect(monitor, job, options.processes_per_worker, index)
     check_syncs(monitor, workers, options.presets)
+    if {HOOK, "quantized_fsdp"}.intersection(options.presets):
+        check_kernels(monitor)
     check_fits(monitor, job, workers, options.presets, options.processes_per_worker, options.folder)
     _disconnect(monitor, workers)
     with monitor.step("the end", BUG):
@@ -86,6 +89,8 @@ def _silence_lightning() -> None:
 
 def preset(text: str) -> str:
     """Return the name of a preset whose runs can be repeated; for use as an argument's ``type``."""
+    if text.lower() == "quantized_fsdp":
+        return text.lower()
     try:
         algorithm = configuration(text)
     except ValueError as error:

@@ -1,0 +1,57 @@
+"""The end of stage 3: the fused kernels of the quantized all-reduce against the plain ones, with the times of both."""
+
+from __future__ import annotations
+
+import time
+
+import torch
+from torch import Tensor
+
+from lightning_slowmo.algorithms.quantized import Quantized, QuantizedAllReduce
+from lightning_slowmo.runtime.kernels._piece import Piece, Placement
+from lightning_slowmo.runtime.kernels._piece_check import checked_kernels, require_equal, run_alone
+from lightning_slowmo.runtime.kernels.groups import GROUP, GroupQuantizer
+from lightning_slowmo.self_check.monitor import TRAINING_PATIENCE, Monitor
+from lightning_slowmo.self_check.syncs import IN_FLOAT32
+
+GROUPS = {"cpu": 2**11, "cuda": 2**17}
+"""The size of the sample, which is that of a piece."""
+
+PLACES = {"4 workers": Placement((1, 1, 1, 1), 1), "2 nodes of 4": Placement((4, 4), 4)}
+
+
+def check_kernels(monitor: Monitor) -> None:
+    """Collective: compare and time both sets of kernels on each rank's device, and print the slowest rank's times."""
+    for name, place in PLACES.items():
+        what = f"quantized, kernels for {name}"
+        with monitor.step(what, IN_FLOAT32, TRAINING_PATIENCE):
+            fused, plain = zip(*monitor.gather(_compare_and_time(monitor.job.device, place)), strict=True)
+        lacking = ", ".join(str(rank) for rank, seconds in enumerate(fused) if seconds is None)
+        outcome = f"no fused ones on rank {lacking}" if lacking else f"fused {1e3 * max(fused):.2f} ms, equal bytes"
+        monitor.say(f"  {what}: plain {1e3 * max(plain):.2f} ms, {outcome}")
+
+
+def _compare_and_time(device: torch.device, place: Placement) -> tuple[float | None, float]:
+    """Return the seconds of the fused kernels, or None if training would not take them, and those of the plain ones."""
+    parameters = [torch.empty(GROUPS[device.type], GROUP, device=device), torch.empty(1024, device=device)]
+    all_reduce = QuantizedAllReduce(Quantized(), parameters)
+    bucket = torch.randn(sum(p.numel() for p in parameters), generator=torch.Generator().manual_seed(0)).to(device)
+    spans, words, bits = all_reduce.spans(parameters), all_reduce.draw(0, 0, device), all_reduce.quantizer.bits
+    kind = checked_kernels(device, [bucket.dtype], bits, place).get(bucket.dtype, Piece)
+    plain = Piece(spans, bucket.dtype, place, GroupQuantizer(bits))
+    if kind is Piece and type(all_reduce.quantizer) is GroupQuantizer:
+        return None, _seconds(plain, bucket, words)
+    fused = kind(spans, bucket.dtype, place, all_reduce.quantizer)
+    require_equal(fused, plain, bucket, words)
+    return _seconds(fused, bucket, words), _seconds(plain, bucket, words)
+
+
+def _seconds(piece: Piece, bucket: Tensor, words: Tensor) -> float:
+    """Return the shortest of a few runs of all kernels."""
+    times = []
+    for _ in range(3):
+        start = time.perf_counter()
+        results = dict(run_alone(piece, bucket, words))
+        results["decode"][0].item()  # waits for the device
+        times.append(time.perf_counter() - start)
+    return min(times)
