@@ -1,0 +1,190 @@
+"""Count what the quantized hook asks of each GPU in a step, with the plain and with the Triton kernels, without a GPU.
+
+    python -m benchmarks.compute.hook_costs [--models gpt2] [--baseline COMMIT]
+
+Gradients are float32, in the buckets that DDP has from its second step on. Launches and memory traffic are counted on
+the emulated GPU: a kernel reads each input and writes each output once, and no cache helps. NCCL's kernels and DDP's
+copies are left out. Python's time is measured with spans of 64 elements on the CPU, where a Triton launch ends before
+the call of the driver.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from itertools import product
+from math import prod
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+from unittest.mock import patch
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from benchmarks.compute.absent_gpu import compiling_for
+from benchmarks.compute.launches import MODELS, CountingGPU, kernels
+from benchmarks.emulated_gpu.device import CARD, OnCard, aten, leaves
+from benchmarks.printed_table import printed_table
+from benchmarks.result_rows import add_out_argument, append_row
+from lightning_slowmo.algorithms import quantized
+from lightning_slowmo.runtime.kernels import SWITCH
+from lightning_slowmo.runtime.kernels._piece import Span
+from lightning_slowmo.runtime.kernels._triton_piece import TritonPiece
+from lightning_slowmo.runtime.kernels.groups import GROUP
+from lightning_slowmo.strategies._bucket_all_reduce import cut, piece_numel
+from lightning_slowmo.strategies.quantized_hook import bucket_cap_mb
+
+LAYOUTS = {"1×4": (1, 4), "4×8": (8, 4)}
+"""For nodes × GPUs: the processes of a worker, and the workers."""
+
+OVERWRITING = {aten.copy_, aten._foreach_copy_, aten.random_, aten.new_zeros, aten.zero_}
+"""The operators that do not read their first argument."""
+
+ROUNDS = 15
+
+
+class TrafficMeter(CountingGPU):
+    """Counts the launches and the bytes of their operands in ``totals``."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.totals = Counter[str]()
+
+    def __torch_dispatch__(self, function: Any, types: Any, args: tuple = (), kwargs: Any = None) -> Any:
+        out, kind = super().__torch_dispatch__(function, types, args, kwargs), function.overloadpacket
+        operands = [args[1:] if kind in OVERWRITING else args, args[0] if out is None else out]
+        tensors = [t for t in leaves(operands) if isinstance(t, OnCard)]
+        if tensors and (launches := kernels(function, args)):
+            self.totals.update(launches=launches, bytes=sum(map(distinct_bytes, tensors)))
+            if kind is aten.sum and out.dtype != args[0].dtype:  # ATen first converts the input, unseen by this mode
+                self.totals.update(launches=1, bytes=2 * args[0].numel() * out.itemsize)
+        return out
+
+    def count_triton(self, piece: TritonPiece, function: Any, owners: int, *arguments: Any) -> None:
+        """Count a launch. It touches its piece of the bucket, its groups' words, and all of any other tensor."""
+        self.totals.update(launches=1, bytes=piece._table.nbytes)
+        for x in filter(torch.is_tensor, arguments):
+            touched = x.numel()
+            if x.dim() == 1:
+                touched = sum(span.length for span in piece.matrices + piece.vectors)
+            elif x.dtype == torch.int32:
+                touched = owners * piece.groups + GROUP
+            self.totals["bytes"] += touched * x.itemsize
+
+
+def distinct_bytes(x: Tensor) -> int:
+    return x.itemsize * prod(size for size, stride in zip(x.shape, x.stride(), strict=True) if stride)
+
+
+@dataclass
+class EchoingPeers:
+    """Peers that return what they are sent, after the allocation and the copy of a real exchange."""
+
+    size: int
+    rank: int = 0
+    collectives: int = 0
+
+    def all_to_all(self, rows: Tensor) -> Tensor:
+        self.collectives += 1
+        rows.new_empty(rows.shape)
+        return rows.contiguous()
+
+
+def module_at(commit: str) -> ModuleType:
+    """Load ``algorithms/quantized.py`` of an earlier commit, over today's quantizer."""
+    command = ["git", "show", f"{commit}:lightning_slowmo/algorithms/quantized.py"]
+    module = sys.modules[f"quantized_at_{commit}"] = ModuleType(f"quantized_at_{commit}")
+    exec(subprocess.check_output(command, cwd=Path(__file__).parent, timeout=60), vars(module))
+    return module
+
+
+def all_reduce_with(kind: str, parameters: Sequence[Tensor]) -> Any:
+    """Return the all-reduce with the ``plain`` kernels, with those of ``triton``, or as it was at a commit."""
+    module = quantized if kind in ("plain", "triton") else module_at(kind)
+    with patch.dict(os.environ, {SWITCH: "plain"}):
+        all_reduce = module.QuantizedAllReduce(quantized.Quantized(), parameters)
+    if kind == "triton":
+        all_reduce._fused = {torch.float32: TritonPiece}
+    return all_reduce
+
+
+def warmed_up_step(
+    all_reduce: Any, pieces: list[list[Span]], peers: list[EchoingPeers], device: torch.device
+) -> Callable[[], None]:
+    bucket = torch.ones(max(spans[-1].start + spans[-1].length for spans in pieces), device=device)
+
+    def step() -> None:
+        words = all_reduce.draw(0, 0, device)
+        for spans in pieces:
+            all_reduce.average(bucket, spans, words, *peers)
+
+    step()
+    return step
+
+
+def count(name: str, layout: str, kind: str) -> tuple[dict[str, float], list[list[Span]]]:
+    """Return the counts of a step, and its pieces."""
+    with torch.device("meta"):
+        model = MODELS[name][0]()
+    shapes = [p.detach() for p in model.parameters()][::-1]  # in the order of the backward pass
+    with TrafficMeter() as meter, patch.object(TritonPiece, "_launch", lambda *given: meter.count_triton(*given)):
+        parameters = [*model.to(CARD).parameters()][::-1]
+        all_reduce, pieces = all_reduce_with(kind, parameters), []
+        for members in dist._compute_bucket_assignment_by_size(shapes, [int(bucket_cap_mb(model) * 2**20)])[0]:
+            pieces += cut(all_reduce.spans(parameters[i] for i in members), piece_numel(parameters))
+        peers = [*map(EchoingPeers, LAYOUTS[layout])]
+        step = warmed_up_step(all_reduce, pieces, peers, CARD)
+        collectives = sum(each.collectives for each in peers)
+        meter.totals.clear()
+        step()
+    traffic = meter.totals["bytes"] / sum(p.numel() for p in shapes)
+    return {"launches": meter.totals["launches"], "collectives": collectives, "bytes_per_parameter": traffic}, pieces
+
+
+def python_seconds(pieces: list[list[Span]], layout: str, kinds: Sequence[str]) -> dict[str, float]:
+    """Return the least CPU time of a step for each kind of kernels. The kinds take turns."""
+    tiny = [[Span(0, GROUP, None if span.group is None else 0) for span in spans] for spans in pieces]
+    peers, cpu, least = [*map(EchoingPeers, LAYOUTS[layout])], torch.device("cpu"), dict.fromkeys(kinds, torch.inf)
+    with compiling_for("sm_90"):
+        steps = {kind: warmed_up_step(all_reduce_with(kind, [torch.empty(8, 8)]), tiny, peers, cpu) for kind in kinds}
+        for _, kind in product(range(ROUNDS), kinds):
+            start = time.thread_time()
+            steps[kind]()
+            least[kind] = min(least[kind], time.thread_time() - start)
+    return least
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Print and store one row per model, layout and kind of kernels."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--models", nargs="+", choices=MODELS, default=MODELS)
+    parser.add_argument("--baseline", nargs=1, default=[], metavar="COMMIT", help="also measure this commit's hook")
+    add_out_argument(parser, "hook_costs")
+    given = parser.parse_args(arguments)
+    torch.set_num_threads(1)
+    kinds = [*given.baseline, "plain", "triton"]
+    with printed_table(
+        ["model", "GPUs", "kernels"], ["launches", "collectives", "bytes per parameter", "Python ms"]
+    ) as print_row:
+        for name, layout in product(given.models, LAYOUTS):
+            counts = {}
+            for kind in kinds:
+                counts[kind], pieces = count(name, layout, kind)
+            for kind, seconds in python_seconds(pieces, layout, kinds).items():
+                append_row(
+                    given.out,
+                    {"model": name, "gpus": layout, "kernels": kind, **counts[kind], "python_seconds": seconds},
+                )
+                print_row(name, layout, kind, *(round(x, 1) for x in (*counts[kind].values(), 1e3 * seconds)))
+
+
+if __name__ == "__main__":
+    main()

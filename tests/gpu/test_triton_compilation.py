@@ -1,0 +1,75 @@
+"""The Triton kernels compile for each kind of GPU, in few variants, and cost few launches."""
+
+import os
+from itertools import product
+from pathlib import Path
+
+import pytest
+import torch
+
+triton = pytest.importorskip("triton")
+
+from benchmarks.compute.absent_gpu import TARGETS, compiling_for, registers_and_spills  # noqa: E402
+from benchmarks.compute.hook_costs import count  # noqa: E402
+from lightning_slowmo.runtime.kernels._piece import Placement, Span  # noqa: E402
+from lightning_slowmo.runtime.kernels._piece_check import DTYPES, run_alone, samples  # noqa: E402
+from lightning_slowmo.runtime.kernels._triton_piece import TritonPiece, private_cache  # noqa: E402
+from lightning_slowmo.runtime.kernels.groups import GroupQuantizer  # noqa: E402
+
+ONE_NODE, FOUR_NODES = Placement((1,) * 4, 1), Placement((8,) * 4, 8)
+QUICK = [
+    ("sm_80", torch.bfloat16, 4, FOUR_NODES),
+    ("sm_89", torch.float16, 8, ONE_NODE),
+    ("sm_90", torch.float32, 4, ONE_NODE),
+    ("sm_120", torch.bfloat16, 8, ONE_NODE),
+    ("gfx942", torch.float32, 4, FOUR_NODES),
+]
+CASES = [
+    pytest.param(*case, marks=[] if case in QUICK else [pytest.mark.slow])
+    for case in product(TARGETS, sorted(DTYPES, key=str), (4, 8), (ONE_NODE, FOUR_NODES))
+]
+
+
+def launch_all(spans, bucket, words, bits, place):
+    list(run_alone(TritonPiece(spans, bucket.dtype, place, GroupQuantizer(bits)), bucket, words))
+
+
+@pytest.mark.parametrize(("target", "dtype", "bits", "place"), CASES)
+def test_the_check_at_start_up_compiles_every_variant_and_none_spills(target, dtype, bits, place):
+    with compiling_for(target) as variants:
+        for spans, bucket, words in samples(torch.device("cpu"), dtype, place):
+            launch_all(spans, bucket, words, bits, place)
+        at_start = set(variants)
+        huge = torch.empty(2**31 + 2**20, dtype=dtype, device="meta")
+        for start, length, group, vector in product((0, 3, 2**31), (64, 2**16), (0, None), (huge, bucket[1:])):
+            launch_all([Span(start, length, group)], vector, words[:, 1:], bits, place._replace(worker=1))
+        assert variants == at_start
+        assert [registers_and_spills(variant)[1] for variant in variants] == [0] * (5 if place is ONE_NODE else 6)
+
+
+def test_aligned_gradients_take_128_bit_accesses_and_nothing_is_approximated():
+    for sample, aligned in zip(samples(torch.device("cpu"), torch.float32, ONE_NODE), (True, False), strict=True):
+        with compiling_for("sm_90") as variants:
+            launch_all(*sample, 4, ONE_NODE)
+        code = {variant.name: variant.asm["ptx"] for variant in variants}
+        assert ("ld.global.v4.b32" in code["encode"]) == ("st.global.v4.b32" in code["decode"]) == aligned
+        assert not [word for word in (".approx", "div.full", "fma.") for ptx in code.values() if word in ptx]
+
+
+def test_the_cache_is_the_processs_own_unless_the_user_names_one(monkeypatch, tmp_path):
+    monkeypatch.delenv("TRITON_CACHE_DIR", raising=False)
+    default = triton.knobs.cache.dir
+    with private_cache():
+        folder = Path(triton.knobs.cache.dir)
+        assert not any(folder.iterdir())
+    assert (folder.exists(), triton.knobs.cache.dir, os.environ.get("TRITON_CACHE_DIR")) == (False, default, None)
+    monkeypatch.setenv("TRITON_CACHE_DIR", str(tmp_path))
+    with private_cache():
+        assert triton.knobs.cache.dir == str(tmp_path)
+
+
+@pytest.mark.parametrize(("layout", "launches", "traffic"), [("1×4", 100, 12), ("4×8", 160, 20)])
+def test_a_step_of_gpt2_takes_few_launches_and_passes_over_memory(layout, launches, traffic):
+    counts, pieces = count("gpt2", layout, "triton")
+    assert 3 * len(pieces) < counts["launches"] <= launches
+    assert 8 < counts["bytes_per_parameter"] <= traffic  # each gradient is read and written
