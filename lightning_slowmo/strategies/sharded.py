@@ -21,13 +21,12 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.strategies import ModelParallelStrategy, StrategyRegistry
 from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch import Tensor
-from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor.placement_types import _StridedShard
 from torch.nn.utils import get_total_norm
 from typing_extensions import override
 
 from lightning_slowmo.communication.buckets import local_tensor
-from lightning_slowmo.communication.process_groups import TIMEOUT, creating_groups, nccl_settings, new_group
+from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings, new_group
 from lightning_slowmo.elastic.configuration import Elastic
 from lightning_slowmo.engine import checkpoint as checkpoints
 from lightning_slowmo.engine.engine import Engine
@@ -35,9 +34,10 @@ from lightning_slowmo.engine.state import broadcast_if_different, shared_tensors
 from lightning_slowmo.presets import PRESETS, configuration, with_settings
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.strategies import typed_bases
+from lightning_slowmo.strategies._worker_mesh import WorkerMesh
 from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
 from lightning_slowmo.strategies.command_line import naming_settings
-from lightning_slowmo.strategies.lightning_patches import require_internals
+from lightning_slowmo.strategies.lightning_patches import Patches, require_internals
 from lightning_slowmo.strategies.qsdp import QSDP
 from lightning_slowmo.strategies.sharded_checkpoint import ShardedCheckpoint, load_whole_weights
 from lightning_slowmo.strategies.sharded_folder import finish_save, folder_path, local_path, remove_folder
@@ -111,7 +111,12 @@ def clip_by_norm(parameters: Iterable[Tensor], max_norm: float) -> None:
         torch._foreach_mul_([local_tensor(gradient) for gradient in gradients], scale)
 
 
-class ShardedMixin(EngineStrategy, typed_bases.ModelParallelStrategy):
+def _clip_across_meshes(plugin: Any, patches: Patches) -> None:
+    """Let a precision plugin clip with :func:`clip_by_norm` until the end of the fit."""
+    patches.set(plugin, "clip_grad_by_norm", lambda optimizer, norm: clip_by_norm(plugin.main_params(optimizer), norm))
+
+
+class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy):
     """Train workers of several processes, with FSDP2 and tensor parallelism inside, and an algorithm between them.
 
     Write the LightningModule as for Lightning's ``ModelParallelStrategy``: its ``configure_model`` shards it over
@@ -194,25 +199,9 @@ class ShardedMixin(EngineStrategy, typed_bases.ModelParallelStrategy):
         """Join the process group, and build the device mesh."""
         with self._connecting():
             self._setup_distributed()
-        workers, data, tensor = self.sizes
-        workers = (1 if self.elastic else self.num_nodes) if workers is None else workers
-        data = self.world_size // max(workers * tensor, 1) if data == "auto" else data
-        if workers * data * tensor != self.world_size:
-            sizes = f"workers={workers} times data_parallel_size={data} times tensor_parallel_size={tensor}"
-            raise ValueError(f"{sizes} must be the number of processes, {self.world_size}.")
-        names = ("worker", "data_parallel", "tensor_parallel")
-        with creating_groups():
-            mesh = init_device_mesh(self.root_device.type, (workers, data, tensor), mesh_dim_names=names)
-        module: Any = self.lightning_module
-        self._device_mesh = module._device_mesh = mesh[names[1:]]
-        self._writers = new_group(None, self.sync_timeout, range(data * tensor))  # of checkpoints: worker 0
-
-    @property
-    @override
-    def distributed_sampler_kwargs(self) -> dict[str, Any]:
-        """Give each process different data, except within a tensor-parallel group."""
-        tensor = self.device_mesh["tensor_parallel"].size()
-        return {"num_replicas": self.world_size // tensor, "rank": self.global_rank // tensor}
+        self._build_mesh(default_workers=1 if self.elastic else self.num_nodes)
+        self.lightning_module._device_mesh = self.device_mesh
+        self._writers = new_group(None, self.sync_timeout, range(self.device_mesh.size()))  # of checkpoints: worker 0
 
     @override
     def setup(self, trainer: Trainer) -> None:
@@ -222,18 +211,17 @@ class ShardedMixin(EngineStrategy, typed_bases.ModelParallelStrategy):
             return
         require_internals(trainer, feature="FSDP")
         self._check_destinations(trainer)
-        module, plugin = trainer.lightning_module, self.precision_plugin
+        module = trainer.lightning_module
         shards = next((p.device for p in module.parameters()), self.root_device)  # the CPU with CPUOffloadPolicy
         backend = self.process_group_backend if shards.type == self.root_device.type else None
         self._find_workers(device=shards, backend=backend, per_node=self.device_mesh.size())
         broadcast_if_different(self.workers, list(shared_tensors(module).values()))
         self.make_engine(trainer, self.workers, kind=ShardedEngine)
-        self._patches.set(plugin, "clip_grad_by_norm", lambda o, norm: clip_by_norm(plugin.main_params(o), norm))
+        _clip_across_meshes(self.precision_plugin, self._patches)
 
     # Checkpoints ------------------------------------------------------------------------------------------------------
 
     @property
-    @override
     @override
     def own_rank(self) -> str:  # type: ignore[override]
         """The rank followed by the sizes of the device mesh, which determine its shards."""
