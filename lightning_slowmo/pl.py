@@ -6,6 +6,7 @@ import pytorch_lightning
 from pytorch_lightning import strategies
 
 from lightning_slowmo.presets import SIMULATED, register
+from lightning_slowmo.strategies._quantized_fsdp import QuantizedShardedMixin, register_quantized_fsdp
 from lightning_slowmo.strategies.quantized import QuantizedMixin, register_quantized
 from lightning_slowmo.strategies.sharded import SHARDED_PRESETS, ShardedMixin
 from lightning_slowmo.strategies.simulated import SimulatedMixin
@@ -36,8 +37,15 @@ class SlowMoModelParallelStrategy(ShardedMixin, strategies.ModelParallelStrategy
     package: ClassVar = pytorch_lightning
 
 
+class QuantizedModelParallelStrategy(QuantizedShardedMixin, strategies.ModelParallelStrategy):  # type: ignore[misc]  # noqa: D101
+    __doc__ = QuantizedShardedMixin.__doc__
+
+    package: ClassVar = pytorch_lightning
+
+
 register(strategies.StrategyRegistry, SlowMoStrategy)
 register_quantized(strategies.StrategyRegistry, QuantizedStrategy)
+register_quantized_fsdp(strategies.StrategyRegistry, QuantizedModelParallelStrategy)
 for _name in SIMULATED:
     strategies.StrategyRegistry.register(f"{_name}_simulated", SimulatedStrategy, override=True, algorithm=_name)
 for _name in SHARDED_PRESETS:

@@ -1,4 +1,4 @@
-"""Lean on two nodes of two pretend GPUs that hold shards. FSDP2's own collectives and streams are not emulated."""
+"""Two nodes of two pretend GPUs that hold shards. FSDP2's own collectives are not emulated."""
 
 from unittest.mock import patch
 
@@ -10,9 +10,11 @@ from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 
 from benchmarks.emulated_gpu.device import CARD, leaves, mapped
 from benchmarks.emulated_gpu.streams import PretendWithStreams
-from lightning_slowmo import Engine, Lean, Workers
+from lightning_slowmo import Engine, Lean, Workers, register_quantized_fsdp_hook
+from lightning_slowmo.communication import hook_transport
 from lightning_slowmo.communication.layout import local_shard
-from tests.gpu.nccl import PretendNCCL
+from lightning_slowmo.strategies import _fsdp_buckets
+from tests.gpu.nccl import FutureOnStreams, PretendNCCL
 from tests.harness import run
 from tests.on_workers import timeout
 
@@ -78,3 +80,52 @@ def test_shards_give_the_results_of_cpus_without_a_race_and_leave_nccl_to_fsdp()
         assert difference < 1e-6
         assert not races
         assert in_flight == 0
+
+
+def backward_as_fsdp(layers, gradients, streams):
+    """Set each gradient on its reduce-scatter stream during a backward pass, and call its hooks there."""
+
+    def reduce_scatter(_):
+        for layer, gradient, stream in reversed([*zip(layers, gradients, streams, strict=True)]):
+            stream.wait_stream(torch.cuda.current_stream(CARD))
+            with torch.cuda.stream(stream):
+                layer.weight.grad = DTensor(gradient.clone(), layer.weight._spec, requires_grad=False)
+                for hook in layer.weight._post_accumulate_grad_hooks.values():
+                    hook(layer.weight)
+
+    loss = torch.zeros((), requires_grad=True)
+    loss.register_hook(reduce_scatter)
+    loss.backward()
+    return [local_shard(layer.weight.grad).clone() for layer in layers]
+
+
+def all_reduce_shards(rank):
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("worker", "shard"))
+    layers = nn.ModuleList(nn.Linear(32, 16, bias=False) for _ in range(4))
+    weight = distribute_tensor(torch.zeros(16, 32), mesh["shard"], [Shard(0)], src_data_rank=None)
+    own = torch.randn(3, len(layers), 8, 32, generator=torch.Generator().manual_seed(rank))
+    with (
+        PretendWithShards() as card,
+        PretendNCCL() as nccl,
+        patch.object(hook_transport, "Future", FutureOnStreams),
+        patch.multiple(_fsdp_buckets, FSDPModule=nn.Linear, SMALLEST_BUCKET={"cuda": 512}),  # two layers per bucket
+    ):
+        for layer in layers:
+            layer.weight = nn.Parameter(DTensor(local_shard(weight).to(CARD), weight._spec, requires_grad=False))
+        register_quantized_fsdp_hook(layers, mesh, bits=8)
+        streams, (first, *later) = [torch.cuda.Stream(CARD) for _ in layers], own.to(CARD)
+        means = [backward_as_fsdp(layers, first, streams)]  # which copies a constant to the GPU
+        card.waits = nccl.launched = 0
+        means += [backward_as_fsdp(layers, gradients, streams) for gradients in later]
+        counts = {"races": card.races, "waits": card.waits, "collectives per pass": nccl.launched / len(later)}
+        return own, torch.stack([*map(torch.stack, means)]).cpu(), counts
+
+
+@pytest.mark.processes
+def test_the_quantized_all_reduce_follows_fsdps_streams_without_a_race_or_a_wait():
+    own, means, counts = zip(*run(4, all_reduce_shards), strict=True)
+    assert [*counts] == [{"races": [], "waits": 0, "collectives per pass": 4}] * 4
+    for shard in range(2):
+        assert means[shard].equal(means[shard + 2])
+        two_levels = 2 * float(torch.stack(own).abs().max()) / 127
+        torch.testing.assert_close(means[shard], (own[shard] + own[shard + 2]) / 2, rtol=0, atol=two_levels)

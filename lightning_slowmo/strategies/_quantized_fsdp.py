@@ -1,0 +1,244 @@
+"""``strategy="quantized_fsdp"``: FSDP2 within each node, and the quantized all-reduce between the nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from datetime import timedelta
+from typing import Any, ClassVar
+from weakref import finalize
+
+import lightning.fabric.strategies
+import lightning.pytorch
+from lightning.fabric.strategies.strategy import _BackwardSyncControl
+from lightning.pytorch import Trainer, strategies
+from lightning_utilities.core.rank_zero import rank_zero_warn
+from torch.distributed.device_mesh import DeviceMesh
+from torch.nn import Module
+from torch.optim import Optimizer
+from typing_extensions import override
+
+from lightning_slowmo.algorithms.quantized import Quantized
+from lightning_slowmo.checks import check, check_integer
+from lightning_slowmo.communication.byte_counts import all_reduce_bytes
+from lightning_slowmo.communication.interfaces import name_interface
+from lightning_slowmo.communication.process_groups import TIMEOUT
+from lightning_slowmo.strategies import typed_bases
+from lightning_slowmo.strategies._fsdp_hook import QuantizedFSDPHook, hooks_of, register_quantized_fsdp_hook
+from lightning_slowmo.strategies._worker_mesh import WorkerMesh
+from lightning_slowmo.strategies.base import as_timeout
+from lightning_slowmo.strategies.lightning_patches import Patches
+from lightning_slowmo.strategies.quantized import _QuantizedFit, _SavedPasses
+from lightning_slowmo.strategies.sharded import _clip_across_meshes
+from lightning_slowmo.strategies.startup import StartupHooks
+from lightning_slowmo.strategies.sync_log import _describe_link
+
+
+class _HookedShards(WorkerMesh):
+    """What the strategies of the Trainer and of Fabric share. Each has its own ModelParallelStrategy as a base."""
+
+    _whole_mesh: DeviceMesh
+
+    def _configure(self, config: Quantized, workers: int | None, tensor_parallel_size: int) -> None:
+        if workers is not None:
+            check_integer("workers", workers)
+        check_integer("tensor_parallel_size", tensor_parallel_size)
+        self.algorithm, self.sizes = config, (workers, "auto", tensor_parallel_size)
+
+    def _register_hook(self, model: Module, precision: Any) -> QuantizedFSDPHook:
+        """Collective: connect the replicas of a sharded model.
+
+        Raises:
+            ValueError: with a gradient scaler, which Lightning refuses only if the strategy is not given by name.
+        """
+        if getattr(precision, "scaler", None) is not None:
+            raise ValueError("ModelParallelStrategy does not support a gradient scaler: use precision='bf16-mixed'.")
+        if self._whole_mesh.size(0) == 1:
+            rank_zero_warn(
+                "All processes form one worker, so this is exact FSDP2, and nothing is quantized. For more workers, "
+                "add a machine with num_nodes=2, or give the strategy workers=2."
+            )
+        return register_quantized_fsdp_hook(model, self._whole_mesh, self.algorithm.bits, self.algorithm.seed)
+
+
+class QuantizedShardedMixin(_HookedShards, _QuantizedFit, StartupHooks, typed_bases.ModelParallelStrategy):
+    """Hybrid sharding with an all-reduce of 4 or 8 bits between the workers, which overlaps with the backward pass.
+
+    Write the LightningModule as for Lightning's ``ModelParallelStrategy``: its ``configure_model`` shards it over
+    ``self.device_mesh``, which has the processes of this worker alone. The checkpoints are that strategy's, too.
+
+    Args:
+        bits: the bits per element, 4 or 8.
+        seed: the seed of the rounding.
+        workers: the number of replicas; None for one on each machine. Each has consecutive ranks.
+        tensor_parallel_size: the processes that share each tensor-parallel layer. FSDP2 gets the rest of a worker.
+        log_syncs: whether to log the communication volume every ``log_every_n_steps`` steps, and a line after the fit.
+        save_distributed_checkpoint: whether a checkpoint is a folder of shards, or one file with whole tensors.
+        process_group_backend: as for ModelParallelStrategy.
+        timeout: how long to wait for other workers, in seconds or as a timedelta.
+
+    Raises:
+        ValueError: if an option is invalid.
+
+    Example::
+
+        Trainer(strategy=QuantizedModelParallelStrategy(bits=8, tensor_parallel_size=2), devices=8, num_nodes=2)
+    """
+
+    elastic = None
+    _hook: QuantizedFSDPHook | None
+
+    def __init__(
+        self,
+        bits: int = 4,
+        seed: int = 0,
+        *,
+        workers: int | None = None,
+        tensor_parallel_size: int = 1,
+        log_syncs: bool = True,
+        save_distributed_checkpoint: bool = True,
+        process_group_backend: str | None = None,
+        timeout: timedelta | float = TIMEOUT,
+    ) -> None:
+        limit = as_timeout("timeout", timeout)
+        super().__init__("auto", tensor_parallel_size, save_distributed_checkpoint, process_group_backend, limit)
+        self._configure(Quantized(bits, seed), workers, tensor_parallel_size)
+        self.log_syncs, self._patches = log_syncs, Patches()
+
+    @override
+    def setup_environment(self) -> None:
+        """Join the process group, and build the device mesh."""
+        with self._connecting():
+            self._setup_distributed()
+        self._whole_mesh = self._build_mesh(default_workers=self.num_nodes)
+        self.lightning_module._device_mesh = self.device_mesh
+
+    @override
+    def setup(self, trainer: Trainer) -> None:
+        """Set up the model and the optimizers as ModelParallelStrategy does, and for a fit the all-reduce."""
+        super().setup(trainer)
+        if trainer.state.fn == "fit":
+            self._check_peers()
+            hook = self._register_hook(self.lightning_module, self.precision_plugin)
+            self._start_report(hook, _describe_link(self._whole_mesh.mesh.flatten(1).tolist()))
+            _clip_across_meshes(self.precision_plugin, self._patches)
+
+    @override
+    @contextmanager
+    def block_backward_sync(self) -> Iterator[None]:
+        """Accumulate gradients in this context without sending them between workers."""
+        with _NoSync().no_backward_sync(self.lightning_module, enabled=True):
+            yield
+
+    @override
+    def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], *args: Any, **kwargs: Any) -> Any:
+        """Step an optimizer. If the last micro-batch has no backward pass, all-reduce the earlier ones' gradients."""
+
+        def closure_with_all_reduce() -> Any:
+            loss = closure()
+            if self._hook and self._hook._unsynced and self.lightning_module.automatic_optimization:
+                self._hook._finish_pass()
+                self.post_backward(loss)
+            return loss
+
+        return super().optimizer_step(optimizer, closure_with_all_reduce, *args, **kwargs)
+
+    @override
+    def _ddp_bytes(self) -> int:
+        """Return the bytes that a worker sends in an exact all-reduce."""
+        gradients = sum(p.nbytes for p in self.lightning_module.parameters() if p.requires_grad)
+        return all_reduce_bytes(gradients, self._whole_mesh.size(0))
+
+    @override
+    def teardown(self) -> None:
+        """Restore Lightning's clipping, and remove the hook."""
+        self._patches.undo()
+        super().teardown()
+
+
+class QuantizedModelParallelStrategy(QuantizedShardedMixin, strategies.ModelParallelStrategy):
+    __doc__ = QuantizedShardedMixin.__doc__
+
+    package: ClassVar = lightning.pytorch
+
+
+class QuantizedModelParallelFabricStrategy(
+    _HookedShards, _SavedPasses, lightning.fabric.strategies.ModelParallelStrategy
+):
+    """Fabric's hybrid sharding with an all-reduce of 4 or 8 bits.
+
+    Args:
+        parallelize_fn: a function that gets a model and this worker's device mesh, and returns the sharded model.
+            Without one, shard the model over ``fabric.strategy.device_mesh`` before ``fabric.setup``.
+        bits: the bits per element, 4 or 8.
+        seed: the seed of the rounding.
+        workers: as for :class:`QuantizedModelParallelStrategy`.
+        tensor_parallel_size: as for :class:`QuantizedModelParallelStrategy`.
+        save_distributed_checkpoint: as for ModelParallelStrategy.
+        process_group_backend: as for ModelParallelStrategy.
+        timeout: how long to wait for other workers, in seconds or as a timedelta.
+
+    Attributes:
+        hooks: the hook of each model, in the order in which they were set up.
+    """
+
+    def __init__(
+        self,
+        parallelize_fn: Callable[[Any, DeviceMesh], Any] | None = None,
+        *,
+        bits: int = 4,
+        seed: int = 0,
+        workers: int | None = None,
+        tensor_parallel_size: int = 1,
+        save_distributed_checkpoint: bool = True,
+        process_group_backend: str | None = None,
+        timeout: timedelta | float = TIMEOUT,
+    ) -> None:
+        check("parallelize_fn", parallelize_fn, parallelize_fn is None or callable(parallelize_fn), "a function")
+        options = save_distributed_checkpoint, process_group_backend, as_timeout("timeout", timeout)
+        super().__init__(parallelize_fn or (lambda model, _: model), "auto", tensor_parallel_size, *options)
+        self._configure(Quantized(bits, seed), workers, tensor_parallel_size)
+        self._backward_sync_control: Any = _NoSync()
+
+    @override
+    def setup_environment(self) -> None:
+        """Join the process group, with gloo on the interface that leads to the main node, and build the device mesh."""
+        name_interface(getattr(self.cluster_environment, "main_address", None))
+        lightning.fabric.strategies.ParallelStrategy.setup_environment(self)
+        self._setup_distributed()
+        self._whole_mesh = self._build_mesh(default_workers=self.num_nodes)
+
+    @override
+    def setup_module(self, module: Module) -> Module:
+        """Shard a model, and register the hook."""
+        module = super().setup_module(module)
+        hook = self._register_hook(module, self.precision)
+        finalize(module, hook._close)  # the list of hooks must not keep a discarded model's shards
+        self._add_hook(hook)
+        return module
+
+    @override
+    def _hook_of(self, model: Module) -> QuantizedFSDPHook | None:
+        return next(iter(hooks_of(model)), None)
+
+
+class _NoSync(_BackwardSyncControl):
+    """Skips only the all-reduce. Fabric's own control also skips the reduce-scatter, and so keeps whole gradients."""
+
+    @override
+    @contextmanager
+    def no_backward_sync(self, module: Module, enabled: bool) -> Iterator[None]:
+        with ExitStack() as stack:
+            if enabled:
+                for hook in hooks_of(module):
+                    stack.enter_context(hook.no_sync())
+            yield
+
+
+def register_quantized_fsdp(registry: Any, strategy: type) -> None:
+    """Register the name ``quantized_fsdp``."""
+    registry.register("quantized_fsdp", strategy, f"FSDP2 within each node, {Quantized()} between nodes", override=True)
+
+
+register_quantized_fsdp(strategies.StrategyRegistry, QuantizedModelParallelStrategy)
+register_quantized_fsdp(lightning.fabric.strategies.STRATEGY_REGISTRY, QuantizedModelParallelFabricStrategy)
