@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 import torch
+import torch._dynamo  # optimizers and FSDP2 would import it in every new process
 import torch.distributed as dist
 from lightning.pytorch.callbacks import LambdaCallback
 from lightning.pytorch.strategies import ModelParallelStrategy
@@ -28,7 +29,7 @@ from lightning_slowmo import QSDP, SlowMoModelParallelStrategy
 from lightning_slowmo.communication.layout import local_shard
 from lightning_slowmo.communication.process_groups import _starting_threads_that_do_not_preempt
 from recipes.storage.lines import read_text
-from recipes.text.gpt import GPT
+from recipes.text.gpt import Block
 
 HOSTS, LETTERS, LENGTH, HELD_OUT, TEST_BATCH = 2, 97, 32, 1024, 32
 
@@ -87,7 +88,7 @@ class Task:
 
     def model(self) -> nn.Module:
         """Return a model whose forward pass returns the loss."""
-        return CharacterGPT(LETTERS, LENGTH, *self.size, heads=4) if self.size else DistilGPT2("").module()
+        return CharacterGPT(*self.size) if self.size else DistilGPT2("").module()
 
     def data(self, text: Path | None) -> tuple[Tensor, Tensor]:
         """Return the training and the held-out sequences of a text, or random ones."""
@@ -105,17 +106,28 @@ class Task:
 TASKS = {
     "time": Task("time", (4, 192), batch=16),
     "accumulation": Task("time", (4, 192), batch=1, accumulate=4),
-    "memory": Task("memory", (8, 384), batch=1, steps=6),
+    "memory": Task("memory", (8, 320), batch=1, steps=6),
     "loss": Task("loss", (2, 64), batch=8, steps=300),
-    "distilgpt2": Task("loss", None, batch=2, steps=20, lr=5e-5),
+    "distilgpt2": Task("loss", None, batch=2, steps=12, lr=5e-5),
 }
 
 
-class CharacterGPT(GPT):
-    """A GPT that returns its loss."""
+class CharacterGPT(nn.Module):
+    """A GPT that returns its loss. With GPT-2's small initial weights, it would learn little in so short a run."""
+
+    def __init__(self, layers: int, width: int) -> None:
+        super().__init__()
+        self.letters, self.places = nn.Embedding(LETTERS, width), nn.Embedding(LENGTH, width)
+        self.blocks = nn.ModuleList(Block(width, heads=4) for _ in range(layers))
+        self.head = nn.Sequential(nn.LayerNorm(width), nn.Linear(width, LETTERS))
+        for table in (self.letters, self.places):
+            nn.init.normal_(table.weight, std=0.1)
 
     def forward(self, tokens: Tensor) -> Tensor:
-        return nn.functional.cross_entropy(super().forward(tokens[:, :-1]).flatten(0, 1), tokens[:, 1:].flatten())
+        hidden = self.letters(tokens[:, :-1]) + self.places.weight
+        for block in self.blocks:
+            hidden = block(hidden)
+        return nn.functional.cross_entropy(self.head(hidden).flatten(0, 1), tokens[:, 1:].flatten())
 
 
 class Sharded(FineTuning):

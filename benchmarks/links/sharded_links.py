@@ -6,9 +6,9 @@
 
     time          the seconds per step, and the bytes that leave a host, with 1.8 million parameters
     accumulation  the same with four small micro-batches per step
-    memory        a process's peak resident memory, with 14 million parameters
-    loss          the held-out loss of 108,000 parameters after 300 steps
-    distilgpt2    the held-out loss of DistilGPT2 after 20 steps of fine-tuning; needs about 11 GB
+    memory        a process's peak resident memory, with 10 million parameters
+    loss          the held-out loss of 115,000 parameters after 300 steps
+    distilgpt2    the held-out loss of DistilGPT2 after 12 steps of fine-tuning; needs about 11 GB
 
 Only the first two tasks need the slow link, and with it root. The strategies run in turn, and each round has its own
 seed. A figure is the mean over the processes.
