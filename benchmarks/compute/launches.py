@@ -34,6 +34,7 @@ import lightning_slowmo
 from benchmarks.emulated_gpu.device import CARD, COPIES, READ, OnCard, aten, bare, leaves, mapped
 from benchmarks.emulated_gpu.streams import PretendWithStreams
 from benchmarks.printed_table import printed_table
+from benchmarks.result_rows import add_out_argument, append_row
 from lightning_slowmo import PRESETS, Algorithm, Engine, Lean, Workers
 from lightning_slowmo.communication.transfer import BackgroundThread
 
@@ -228,6 +229,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--strategies", nargs="+", choices=STRATEGIES, default=STRATEGIES)
     parser.add_argument("--rank", type=int, default=0, help="the worker; 0 owns the most matrices")
     parser.add_argument("--details", action="store_true", help="list the functions that launch and wait")
+    add_out_argument(parser, "launches")
     given = parser.parse_args(arguments)
     kinds, details = ("launches", "drains", "polls", "background"), []
     with printed_table(["model", "strategy"], ["period", *kinds, "copies"]) as print_row:
@@ -236,7 +238,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 model = MODELS[name][0]()
             counts, copies = measure(model, MODELS[name][1], strategy, given.rank)
             totals = [sum(number for key, number in counts.items() if kind in key) for kind in kinds]
-            print_row(name, strategy, STRATEGIES[strategy][1], *totals, f"{copies:.1f}")
+            run = {"model": name, "strategy": strategy, "period": STRATEGIES[strategy][1]}
+            append_row(given.out, run | dict(zip(kinds, totals, strict=True)) | {"copies": copies})
+            print_row(*run.values(), *totals, f"{copies:.1f}")
             details.append(f"{name}, {strategy}:")
             details += [f"{number:10} {kind:17}{where}" for (kind, where), number in counts.most_common()]
     if given.details:

@@ -5,9 +5,14 @@ from math import inf, log2
 import pytest
 import torch
 
+from benchmarks.hosts.usage import Mark
+from benchmarks.result_rows import append_row
 from benchmarks.trade_off.__main__ import parse
+from benchmarks.trade_off.report import Comparison, Result
 from benchmarks.trade_off.search import Needed, bracket, needed, tune
 from benchmarks.trade_off.tasks import HELD_OUT, ImageTask, TextTask
+from benchmarks.trade_off.training import Run
+from docs.figures import speed, tables
 
 
 @pytest.mark.parametrize("variants", ["b", "abc"])
@@ -56,3 +61,17 @@ def test_trials_are_scored_on_samples_that_neither_they_nor_the_test_use(task, t
     held_out = samples(f"{HELD_OUT}/test.pt")
     assert held_out
     assert held_out.isdisjoint(samples(f"{HELD_OUT}/train.pt") | samples("test.pt"))
+
+
+def test_the_manuals_table_follows_from_a_comparisons_rows(tmp_path, monkeypatch):
+    """``lean`` is as far below the target with a quarter of DDP's batches as above it with all, so it needs half."""
+    monkeypatch.setattr(tables, "RESULTS", tmp_path)
+    metrics = {"ddp": {600: [60.0]}, "lean": {150: [55.0], 600: [65.0]}}
+    usage = {1e9: [Mark(0.1, 0)], 1e8: [Mark(seconds, 0) for seconds in (0.2, 0.3, 0.9)]}
+    results = {
+        name: Result(Run(name, "default", 0.1, 600, 101), [("default", 0.1, 99.0)], own, usage)
+        for name, own in metrics.items()
+    }
+    for row in Comparison(ImageTask.name, ImageTask.measure, 600, results).rows():
+        append_row(tmp_path / "speed" / "trade_off.jsonl", row)
+    assert "| `ddp` | 600 | 180, 60 |\n| `lean` | 300 | 90, 30 |" in speed.trade_off()
