@@ -208,6 +208,8 @@ class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy
         """Set up model and optimizers as ModelParallelStrategy does, then the engine."""
         super().setup(trainer)
         if trainer.state.fn != "fit":
+            if qsdp := self.engine_options["qsdp"]:
+                qsdp._apply_to_weights(trainer.lightning_module)
             return
         require_internals(trainer, feature="FSDP")
         self._check_destinations(trainer)
