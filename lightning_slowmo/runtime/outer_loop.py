@@ -51,6 +51,12 @@ OuterOptimizer = Callable[[Iterable[Any]], Optimizer]
 """Creates an optimizer from parameter groups, as ``functools.partial(torch.optim.Adam, lr=1e-3)`` does."""
 
 
+def _discard(in_flight: Iterable[InFlight]) -> None:
+    """Wait for all-reduces whose results are not needed."""
+    for _, _, mean in in_flight:
+        mean()
+
+
 class OuterLoop(EnclosingRuntime):
     """Local steps, followed by an average and a step of an outer optimizer.
 
@@ -179,6 +185,9 @@ class OuterLoop(EnclosingRuntime):
     def _apply_oldest(self) -> None:
         """Apply the oldest sync's outer step to all parameters that have not been overwritten since."""
         sync, self.pending_syncs = self.pending_syncs[0], self.pending_syncs[1:]
+        if sync._is_void and sync._is_void():
+            _discard(sync.in_flight)
+            return
         with preserving(self.overwritten.intersection(sync.slices)):
             self._apply(sync)
             self.shards.broadcast(sync.slices)
@@ -310,6 +319,12 @@ class OuterLoop(EnclosingRuntime):
         while self.pending_syncs:
             self._apply_oldest()
 
+    def _discard_newest_if(self, is_void: Callable[[], bool]) -> None:
+        """Discard the result of the sync that was just launched if ``is_void()`` is true once that result is due."""
+        if self.pending_syncs and self.pending_syncs[-1].overlapped:
+            *older, newest = self.pending_syncs
+            self.pending_syncs = (*older, replace(newest, _is_void=is_void))
+
     def _takes_outer_step(self, sync: PendingSync) -> bool:
         """Return whether the outer optimizer steps; otherwise the average becomes the global parameters."""
         return sync.step > self.warmup_steps
@@ -400,8 +415,7 @@ class OuterLoop(EnclosingRuntime):
         return self.shards.gather(states, wanted)
 
     def _discard_pending_syncs(self) -> None:
-        for _, _, mean in self.in_flight:
-            mean()
+        _discard(self.in_flight)
         self.pending_syncs = ()
 
     def restart(self) -> None:

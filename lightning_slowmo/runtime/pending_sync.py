@@ -42,6 +42,7 @@ class PendingSync:
     restarted: tuple[Tensor, ...] = ()
     overlapped: bool = False
     plain: bool = False
+    _is_void: Callable[[], bool] | None = None  # waits for whether a diverged worker has taken part
 
     def located(self) -> PendingSync:
         """Return the record with buckets of the parameters' current memory: a hook may have assigned ``p.data``."""

@@ -68,6 +68,10 @@ class AutoLeanLoop(LeanLoop):
             super().sync()
         self._launched.append((self.steps, self._transfer, self.stage()))
 
+    def rows_sent_next(self) -> list[Tensor]:
+        """Return all parameters, because the sync itself may choose other fragments."""
+        return self.trained_parameters()
+
     def _apply_oldest(self) -> None:
         while self._launched and self._launched[0][0] <= self.pending_syncs[0].step:
             self._applied = self._launched.popleft()[1:]

@@ -158,7 +158,7 @@ class LeanLoop(OuterLoop):
     def rows_sent_next(self) -> list[Tensor]:
         """See :class:`Runtime`."""
         fragments = self._layout[1]
-        if not self.uses_previous_control or len(fragments) != self.fragments:
+        if not self.uses_previous_control or not len(fragments) == self.fragments == self.stage().fragments:
             return super().rows_sent_next()
         return [rows_of(local_tensor(p), rows) for p, rows in fragments[self.fragment_index].items()]
 

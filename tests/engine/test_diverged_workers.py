@@ -1,0 +1,84 @@
+"""A diverged worker's values never enter a healthy worker's model, and the error names it on all workers."""
+
+import pytest
+import torch
+from torch import nn
+
+from lightning_slowmo import PRESETS, DiLoCo, Lean, Stages, SyncError
+from tests.engine.small_loop import train
+from tests.on_workers import on_workers, taking_turns
+
+ONE_MODEL = "allreduce", "apmsqueeze", "sketched_sgd", "sensed_sgd"
+"""The presets that exchange gradients, as DDP does: their workers have the same weights at every step."""
+
+STREAMED = {
+    "lean": Lean(),
+    "no overlap": Lean(6, overlap=0),
+    "a long overlap": Lean(6, overlap=6),
+    "outer momentum": Lean(6, outer_momentum=0.5),
+    "other fragments": Lean(Stages({0: 4, 6: 12})),
+}
+
+
+def network():
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 4))
+
+
+def diverge(workers, algorithm, at, *, victim=1, steps=30, value=torch.nan, hook=None):
+    """Spoil a gradient of one worker from step ``at`` on, and check the other workers' models up to the error."""
+    net, finite = network(), []
+
+    def is_finite():
+        return all(tensor.isfinite().all() for tensor in net.state_dict().values())
+
+    def poison(step, _):
+        finite.append(is_finite())
+        if hook:
+            hook(step, net)
+        if (workers.rank, step + 1) == (victim, at):
+            net[0].weight.register_hook(lambda gradient: gradient + value)
+
+    optimizer = torch.optim.Adam(net.parameters()) if algorithm == "des_loc" else None
+    with pytest.raises(SyncError, match=f"The parameters of rank {victim} have become NaN"):
+        train(workers, net, algorithm, steps, poison, optimizer)
+    assert workers.rank == victim or (all(finite) and is_finite())
+
+
+@taking_turns(2, each=[name for name in PRESETS if name not in ONE_MODEL])
+def test_healthy_workers_stay_finite_with_every_preset_that_has_local_weights(workers, case):
+    diverge(workers, case, 5, steps=50)
+
+
+@taking_turns(2)
+def test_healthy_workers_stay_finite_with_overlapped_fragments(workers):
+    diverge(workers, DiLoCo(sync_every=6, fragments=2, overlap=2), 5)
+
+
+@taking_turns(2, each=[*STREAMED])
+def test_a_streamed_sync_with_a_diverged_worker_is_discarded_at_any_step_of_the_period(workers, case):
+    for at in range(5, 11):
+        diverge(workers, STREAMED[case], at, victim=at % 2, value=torch.inf if at % 3 else torch.nan)
+
+
+@taking_turns(2, each=["frozen", "overwritten"])
+def test_a_layer_that_is_averaged_out_of_turn_spreads_no_nan(workers, case):
+    def change(step, net):
+        if step == 9 and case == "frozen":
+            net[2].requires_grad_(False)
+        elif step == 9:
+            nn.init.constant_(net[2].weight, 30.0)
+
+    for at in range(8, 13):
+        diverge(workers, "lean", at, hook=change)
+
+
+@taking_turns(2, each=[0, 1])
+def test_a_worker_without_batches_raises_together_with_one_that_trains(workers, case):
+    for at in range(4, 9):
+        diverge(workers, "lean", at, victim=case, steps=30 if workers.rank else (at, 3)[case])
+
+
+@on_workers(2)
+def test_healthy_processes_stay_finite_with_background_transfers(workers):
+    diverge(workers, "lean", 5)
