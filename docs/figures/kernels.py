@@ -1,0 +1,28 @@
+"""The table of what the quantized hook asks of a GPU."""
+
+from __future__ import annotations
+
+from benchmarks.result_rows import Row
+from docs.figures.tables import load, markdown, per_machine
+
+HEADINGS = "nodes × GPUs", "kernels", "launches", "collectives", "memory traffic, bytes per parameter", "Python, ms"
+
+
+def costs() -> str:
+    """Return the counts of a step of GPT-2, with the plain kernels and with Triton's."""
+
+    def table(rows: list[Row]) -> str:
+        latest = {(row["gpus"], row["kernels"]): row for row in rows if row["kernels"] in ("plain", "triton")}
+        lines = [
+            (
+                *key,
+                row["launches"],
+                row["collectives"],
+                f"{row['bytes_per_parameter']:.1f}",
+                f"{1e3 * row['python_seconds']:.1f}",
+            )
+            for key, row in latest.items()
+        ]
+        return markdown(HEADINGS, lines, labels=2)
+
+    return per_machine(load("speed/hook_costs", model="gpt2"), table)
