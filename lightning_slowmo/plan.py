@@ -291,10 +291,13 @@ def find_costs(given: argparse.Namespace, shown: Sequence[str]) -> tuple[dict[st
         return costs | {own: costs[_most_like(written(own))] for own in given.algorithm}, SOURCES[kind]
     device = own_device(given.device)
     for name, cost in measure_costs(shown, device).items():
-        is_hook = name != "ddp" and _most_like(written(name)) == "quantized"  # simulated workers run only its kernels
-        costs[name] = _hook_cost(kind, *model, kernels=cost.per_parameter) if is_hook else cost
-    rows = " for ddp, quantized, slowmo and lean" if given.json and not given.all else ""
-    return costs, f"measured on {device}{rows}, with an estimate for the buckets of quantized"
+        if name != "ddp" and _most_like(written(name)) == "quantized":
+            # Simulated workers run only its kernels, and on a GPU the plain ones instead of Triton's.
+            cost = _hook_cost(kind, *model, kernels=cost.per_parameter if kind == "cpu" else None)
+        costs[name] = cost
+    estimated = "the buckets of quantized" if kind == "cpu" else "quantized"
+    rows = " for the default rows" if given.json and not given.all else ""
+    return costs, f"measured on {device}{rows}, with an estimate for {estimated}"
 
 
 def _for_shards(name: str, text: str) -> tuple[str, str]:

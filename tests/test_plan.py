@@ -20,6 +20,7 @@ from benchmarks.step_time.report import timings_of
 from docs.figures.tables import load
 from lightning_slowmo import PRESETS, Engine, Stages, Workers, link, sync_cost, together
 from lightning_slowmo.cost_model import (
+    _HOOK_ON_GPU,
     _PAYLOAD_OF_8_BITS,
     AT_FIRST,
     COMPUTATION,
@@ -352,7 +353,7 @@ def test_the_estimate_for_quantized_is_within_a_fifth_of_the_stored_times_of_the
         assert estimated == pytest.approx(median(t.seconds for t in quantized), rel=0.2)
 
 
-def test_measuring_quantized_replaces_only_the_time_of_its_kernels(monkeypatch):
+def test_measuring_quantized_replaces_only_the_time_of_its_kernels_for_cpus(monkeypatch):
     measured = Cost(1e-3, COMPUTATION["quantized"][1] / 1e9 + 7e-9)
     monkeypatch.setattr(sync_cost, "measure_cost", lambda *_: measured)
     _, given = parse([*COMMAND, "--measure", "--device", "cpu"])
@@ -360,6 +361,19 @@ def test_measuring_quantized_replaces_only_the_time_of_its_kernels(monkeypatch):
     per_sync, per_parameter = costs_on("cpu", given.params)["quantized"]
     assert costs["quantized"] == costs["Quantized(8)"] == pytest.approx((per_sync, per_parameter + 7e-9))
     assert costs["ddp"] == measured
+    monkeypatch.setattr("lightning_slowmo.plan.own_device", lambda _: "cuda:0")
+    assert find_costs(given, ["quantized"])[0]["quantized"] == costs_on("gpu", given.params)["quantized"]
+
+
+@pytest.mark.parametrize(("layout", "kind"), [(0, "shards"), (1, "nodes")])
+def test_the_plan_has_the_counts_of_the_triton_kernels(layout, kind):
+    pytest.importorskip("triton")
+    from benchmarks.compute.hook_costs import LAYOUTS, count
+
+    counted, _ = count("resnet50", [*LAYOUTS][layout], "triton")
+    (launches, collectives, traffic), buckets = _HOOK_ON_GPU[kind], hook_buckets(25.6e6)
+    expected = {"launches": launches * buckets, "collectives": collectives * buckets, "bytes_per_parameter": traffic}
+    assert counted == pytest.approx(expected, rel=0.1)
 
 
 def test_numbers_may_have_decimal_commas_and_thousands_separators(capsys):
