@@ -6,7 +6,8 @@ import json
 import pickle
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from datetime import timedelta
 from secrets import token_hex
 from typing import Any
@@ -16,13 +17,14 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from lightning_slowmo.communication._store import BoundedStore, call_within
 from lightning_slowmo.communication.buckets import wait_for
 from lightning_slowmo.communication.connections import Connections
 from lightning_slowmo.communication.direct import direct_all_gather
 from lightning_slowmo.communication.process_groups import new_group, new_lazy_group
 from lightning_slowmo.communication.relay import Relay
 from lightning_slowmo.communication.sockets import raise_file_limit, require_files
-from lightning_slowmo.communication.waits import WaitMonitor
+from lightning_slowmo.communication.waits import WaitMonitor, waiting_for
 
 LENGTH_BYTES, FIRST_BYTES = 8, 128
 """The first message of :meth:`Workers.gather_objects` holds the length of a pickle and as much of it as fits."""
@@ -62,16 +64,16 @@ class ControlPlane(Connections):
         self._monitor = WaitMonitor(self._store_for_thread(), self.control.rank(), self.processes)
         finalize(self, self._monitor.stop)
 
-    def _store_for_thread(self) -> Any:
+    def _store_for_thread(self) -> BoundedStore:
         """Collective: return the store for a background thread, with a prefix that no other has.
 
         The training thread's connection will not do: ``new_group`` keeps it locked until all ranks have arrived.
         """
         token = self.gather_objects(token_hex(8))[0]  # torchrun's store keeps the keys of earlier attempts
-        store, prefix = self._store_entry(token)
         if self._thread_store is None:
-            self._thread_store = store.clone()
-        return dist.PrefixStore(prefix, self._thread_store)
+            with self.detecting_loss():
+                self._thread_store = call_within(self.timeout.total_seconds(), _default_store().clone)
+        return BoundedStore(self._thread_store, f"slowmo/{self.control.group_name}/{token}", self.timeout)
 
     def gather_numbers(self, header: Tensor) -> Callable[[], Tensor]:
         """Gather a small CPU tensor from each process, as the rows of the result."""
@@ -123,39 +125,43 @@ class ControlPlane(Connections):
         """Propose a value under a name, and return the value of the first process that has done so."""
         if self.control is None:
             return value
-        store, key = self._store_entry(name)
-        if store.add(f"{key}/proposals", 1) == 1:
-            store.set(key, str(value))
-        return int(store.get(key))
+        with self._using_store() as store:
+            return int(store.compare_set(str(name), "", str(value)))
 
     def proposed(self, name: int) -> int | None:
         """Return the value that was proposed under a name; None if there is none yet."""
         if self.control is None:
             return None
-        store, key = self._store_entry(name)
-        return int(store.get(key)) if store.check([key]) else None
+        with self._using_store() as store:
+            return int(store.get(str(name))) if store.check([str(name)]) else None
 
     def _compare_and_set(self, name: str, expected: str, desired: str) -> str:
         """Replace the value under a name if it is the expected one, which at first is "", and return the new value."""
         if self.control is None:
             return desired
-        store, key = self._store_entry(name)
-        with self.detecting_loss():
-            return store.compare_set(key, expected, desired).decode()
+        with self._using_store() as store:
+            return store.compare_set(name, expected, desired).decode()
 
     def timed_barrier(self, name: str, seconds: float) -> bool:
         """Return whether all processes arrive before one of them has waited this long. All get the same answer."""
         if self.control is None:
             return True
-        store, key = self._store_entry(name)
-        arrived, deadline = store.add(f"{key}/arrived", 1), time.monotonic() + seconds
-        while arrived < self.processes and time.monotonic() < deadline and not store.check([key]):
-            time.sleep(0.01)
-            arrived = store.add(f"{key}/arrived", 0)
+        with self._using_store() as store:
+            arrived, deadline = store.add(f"{name}/arrived", 1), time.monotonic() + seconds
+            while arrived < self.processes and time.monotonic() < deadline and not store.check([name]):
+                time.sleep(0.01)
+                arrived = store.add(f"{name}/arrived", 0)
         return bool(self.propose(name, int(arrived >= self.processes)))
 
-    def _store_entry(self, name: int | str) -> tuple[Any, str]:
-        return dist.distributed_c10d._get_default_store(), f"slowmo/{self.control.group_name}/{name}"
+    @contextmanager
+    def _using_store(self) -> Iterator[BoundedStore]:
+        """Yield the training thread's store, and raise SyncError if a call fails or outlasts the timeout."""
+        with self.detecting_loss(), waiting_for("the store"):
+            yield BoundedStore(_default_store(), f"slowmo/{self.control.group_name}", self.timeout)
+
+
+def _default_store() -> Any:
+    return dist.distributed_c10d._get_default_store()
 
 
 def _as_bytes(x: Tensor) -> Tensor:
@@ -167,7 +173,7 @@ def _as_bytes(x: Tensor) -> Tensor:
 def _gather_through_store(value: Any, timeout: timedelta) -> list[Any]:
     """Collective: gather a JSON value from each process, without connecting each to all others."""
     group = new_lazy_group(timeout)
-    store = dist.PrefixStore(f"slowmo/{group.group_name}", dist.distributed_c10d._get_default_store())
+    store = BoundedStore(_default_store(), f"slowmo/{group.group_name}", timeout)
     store.set(str(group.rank()), json.dumps(value))
     dist.barrier(group)  # torchrun's store keeps the values of earlier attempts
     values = store.multi_get([str(rank) for rank in range(group.size())])

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
+from lightning_slowmo.communication._store import StoreTimeout, call_within
 from lightning_slowmo.communication.control_plane import ControlPlane
 from lightning_slowmo.communication.process_groups import SyncError
 from lightning_slowmo.communication.sockets import raise_file_limit
@@ -159,7 +160,10 @@ class RollCall:
         """
         deadline, pause = time.monotonic() + self.timeout.total_seconds(), 0.005
         while True:
-            self._refresh()
+            try:
+                call_within(self.timeout.total_seconds(), self._refresh)
+            except StoreTimeout as error:
+                raise SyncError(f"The processes did not start within {self.timeout}. {error}.") from None
             problem = find_conflict(self.arrivals or [self.own])
             if not problem and len(self.arrivals) == self.own.world_size:
                 return

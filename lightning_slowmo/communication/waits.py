@@ -9,11 +9,12 @@ import json
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from threading import Event, Thread, current_thread, get_ident
 from typing import Any, NamedTuple
 
+from lightning_slowmo.communication._store import StoreTimeout, call_within
 from lightning_slowmo.communication.watchdog import _store_timeout, best_effort
 
 log = logging.getLogger("lightning.pytorch")
@@ -108,11 +109,13 @@ class WaitMonitor:
         """Write this process's status, and return whether the store's host still runs."""
         wait, store = _waits.get(self._watched), self._store
         waits_for = wait.what if wait and time.monotonic() - wait.since >= LONG_WAIT / 4 else None
-        with suppress(RuntimeError):
-            if store is not None:
-                store.set(str(self._rank), json.dumps(Status(self.step, waits_for)))
-                return True
-        return False
+        if store is None:
+            return False
+        try:
+            call_within(_store_timeout(), store.set, str(self._rank), json.dumps(Status(self.step, waits_for)))
+        except RuntimeError as error:  # a frozen host must not keep this thread from explaining the wait
+            return isinstance(error, StoreTimeout)
+        return True
 
     def _read_others(self) -> dict[int, Status]:
         """Return the status of each other rank; nothing if the store does not answer."""

@@ -12,6 +12,8 @@ from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 
+from lightning_slowmo.communication._store import StoreTimeout, call_within
+
 log = logging.getLogger("lightning.pytorch")
 
 POLL_SECONDS = 2.0
@@ -45,22 +47,12 @@ def _store_timeout() -> float:
 def best_effort(function: Callable[[], Any]) -> Any:
     """Call a function that uses the store; return None if the store's host has exited or does not reply in time."""
     global _unanswered_call
-    results = [None]
-
-    def call() -> None:
-        with suppress(RuntimeError):
-            results[0] = function()
-
-    thread = Thread(target=call, daemon=True)
-    try:
-        thread.start()
-    except RuntimeError:  # Python 3.12 starts no thread while it exits
-        call()
-    else:
-        thread.join(_store_timeout())
-        if thread.is_alive():
-            _unanswered_call = thread
-    return results[0]
+    with suppress(RuntimeError):
+        try:
+            return call_within(_store_timeout(), function)
+        except StoreTimeout as timeout:
+            _unanswered_call = timeout.thread
+    return None
 
 
 def nccl_groups() -> list[Any]:
