@@ -17,6 +17,7 @@ from weakref import ref
 import torch.distributed as dist
 from torch import Tensor
 
+from lightning_slowmo.communication._user_collectives import own_groups
 from lightning_slowmo.communication.byte_counts import ByteCounts
 from lightning_slowmo.communication.process_groups import (
     TIMEOUT,
@@ -69,6 +70,7 @@ class Connections(ByteCounts):
 
     def _start(self, operation: Callable[..., Any], group: Any, tensors: Sequence[Tensor]) -> Callable[[], None]:
         """Call ``torch.distributed``. The returned function waits, and does not keep the group open after close()."""
+        own_groups.add(group)
         with self.detecting_loss():
             works = operation(*tensors, group=group, async_op=True)
         if self.over_nccl and group is self.control:

@@ -1,74 +1,42 @@
-"""Finds the optimizer steps that a training step has left out on this worker alone, such as for a non-finite gradient.
+"""Counts the optimizer steps that other workers have taken and this one has left out, as for a non-finite gradient.
 
-Under DDP all ranks share the gradient, and so skip the same steps. Here the other workers take that step, and sync
-after it if it is due, so this worker must count it too. Asking them would make every step wait. A step therefore counts
-as skipped if the optimizer's earlier steps predict it after a backward pass, and
+Under DDP all ranks share the gradient, and so skip the same steps. Here the others take that step, and sync after it if
+that is due. A worker that synced a batch later would deadlock with any collective in between. So **a step counts if any
+rank has taken it**, and a process that may have left one out asks the others:
 
-* a gradient of the optimizer is not finite, or
-* it is the only optimizer, and has stepped in every batch.
+* before a collective of the user's, for which it would wait anyway;
+* at the end of the batch, if all ranks must count it in that batch;
+* before another optimizer's step, because syncs must come in the same order on all workers.
 
-Gradient accumulation and optimizers that take turns meet neither condition.
+A batch in which all optimizers step needs no question, nor does one whose lack of a step has become routine. So a
+process whose step breaks a routine asks too, if a sync follows, and raises an error rather than deadlock.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import NamedTuple
+from contextlib import AbstractContextManager, ExitStack
+from weakref import WeakMethod, finalize
 
-from torch import Tensor
+import torch
+from torch.nn import Module
+from torch.nn.parameter import is_lazy
 
-from lightning_slowmo.communication.buckets import local_tensor
-from lightning_slowmo.communication.checksums import launch_finite_check
+from lightning_slowmo.communication._questions import open_questions
+from lightning_slowmo.communication._user_collectives import before_user_collectives
+from lightning_slowmo.communication.process_groups import SyncError
+from lightning_slowmo.engine._step_habits import StepHabits
+from lightning_slowmo.engine._step_log import IN_SYNC, NOTHING, Event, Place, Stage, StepLog
 from lightning_slowmo.engine.engine import Engine
 
-TRUSTED_AFTER = 3
-"""The number of steps after which an optimizer that has stepped in every batch is expected to continue so."""
-
-
-class Place(NamedTuple):
-    """A point within a batch: its backward passes so far, and the steps and collectives since the last of them."""
-
-    backward_passes: int = 0
-    events: int = 0
-
-
-@dataclass
-class StepPattern:
-    """The batches in which one optimizer steps.
-
-    Attributes:
-        steps: the steps from which the pattern was learned.
-        batch: the index of the batch with the last of them; before the first, of the batch that precedes the run.
-        interval: the number of batches from one step to the next.
-        regular: False once the interval has varied, a batch has had several steps, or one has come in a hook.
-        place: the latest place at which a step has come.
-    """
-
-    steps: int = 0
-    batch: int | None = None
-    interval: int = 1
-    regular: bool = True
-    place: Place | None = None
-
-    def predicts(self, batch: int) -> bool:
-        """Return whether the batch with this index has a step."""
-        if self.batch is None or not self.regular:
-            return False
-        return (batch - self.batch) % self.interval == 0 if self.steps else batch == self.batch + 1
-
-    def learn(self, batch: int, ends_epoch: bool) -> None:
-        """Record a step. An epoch's last step may come early, and the interval to the next epoch's first is unknown."""
-        if ends_epoch and not self.predicts(batch):
-            return
-        if self.batch is not None and batch > self.batch:
-            self.regular &= self.steps < 2 or batch - self.batch == self.interval
-            self.interval = batch - self.batch
-        self.steps, self.batch = self.steps + 1, batch
+_ANSWERS = "the answers to whether the other ranks have taken a step"
+_IDIOM = "To skip a step on one rank, call optimizer.zero_grad() and then optimizer.step()."
 
 
 class SkippedSteps:
-    """Follows the batches of one worker whose training step calls the optimizers itself.
+    """Follows the loop of one of several fixed workers. Constructing it is a collective.
+
+    A loop that knows its batches calls :meth:`start_batch` and :meth:`end_batch`, and any other :meth:`before_forward`.
 
     Args:
         engine: the worker's engine.
@@ -77,94 +45,191 @@ class SkippedSteps:
 
     def __init__(self, engine: Engine, count: Callable[[int], None]) -> None:
         self._engine, self._count = engine, count
-        self._patterns = [StepPattern() for _ in engine.runtimes]
-        self._batch, self._ends_epoch, self._place, self._in_batch = 0, False, Place(), False
-        self._expected: dict[int, list[Callable[[], bool]]] = {}  # by optimizer, the checks of its gradients so far
-        self._taken, self._skipped = set[int](), set[int]()  # the optimizers that have stepped in this batch, or not
-        self._left_gradients = False  # whether the last batch has had a skipped step, which may be an accumulation
+        self._log, self._habits = StepLog(engine), StepHabits(len(engine.runtimes))
+        self._epoch, self._ends_epoch, self._in_batch, self._has_collective = 0, False, False, False
+        self._sees_batches = True  # otherwise any collective may follow a skipped step
+        self._passes = 0  # the forward or backward passes that no step has followed yet
+        self._in_doubt = False  # whether an earlier batch may lack a step, so that the next occasion needs a question
+        self._relied_on_routine = False  # since the last step
+        self._skipped: list[int] = []  # the optimizers whose steps this batch has counted without taking them
+        self._questions, resources = open_questions(engine.workers, self._log.answer), ExitStack()
+        resources.callback(self._questions.close)
+        if engine.workers.control is not None:
+            resources.enter_context(before_user_collectives(WeakMethod(self.before_collective), engine.workers.control))
+        self.close = finalize(self, resources.close)
 
-    def start_batch(self, batch: int, ends_epoch: bool) -> None:
-        """Begin the batch with this index in its epoch."""
-        self._batch, self._ends_epoch, self._place, self._in_batch = batch, ends_epoch, Place(), True
-        self._taken, self._skipped, self._expected = set(), set(), {}
-        for index, pattern in enumerate(self._patterns):
-            if pattern.batch is None:
-                pattern.batch = batch - 1
-            if pattern.predicts(batch) and may_skip_alone(self._engine, index):
-                self._expected[index] = []
+    # The loop ---------------------------------------------------------------------------------------------------------
 
-    def before_backward(self) -> None:
-        """Stop predicting steps if the gradients of a step that seemed skipped are accumulated instead."""
-        if self._left_gradients and any(gradient.count_nonzero() for gradient in self._gradients(0)):
-            self._patterns[0].regular = False
-            self._expected.clear()
-        self._left_gradients = False
+    def start_batch(self, epoch: int, ends_epoch: bool) -> None:
+        """Begin a batch of the epoch with this index."""
+        self._epoch, self._ends_epoch, self._in_batch, self._passes = epoch, ends_epoch, True, 0
+
+    def end_batch(self, ask: bool = True) -> list[int]:
+        """Count the steps that only others have taken, and return their optimizers; without ``ask``, do so later."""
+        self._advance("batches", ask)
+        self._habits.end_batch()
+        skipped, self._skipped, self._in_batch, self._has_collective = self._skipped, [], False, False
+        return skipped
+
+    def before_forward(self) -> None:
+        """Begin the next batch. Ranks may differ in their numbers of batches, unless these have collectives."""
+        if self._in_batch:
+            self.end_batch(ask=self._has_collective)
+        self._in_batch, self._passes = True, self._passes + 1
+        self._record(Stage.BEFORE_BATCH)
+
+    @torch.compiler.disable
+    def after_unseen_forward(self) -> None:
+        """Begin a batch right before a step, in a loop whose forward passes bypass the model's hook."""
+        self._habits.end_batch()
+        self._in_batch, self._sees_batches = True, False
+        self._record(Stage.BEFORE_BATCH)
 
     def after_backward(self) -> None:
-        """Launch the checks of the gradients, which the training step may clear before the batch ends."""
-        self._place = Place(self._place.backward_passes + 1)
-        for index, checks in self._expected.items():
-            if not self._steps_in_every_batch():
-                checks.append(launch_finite_check(self._gradients(index)))
+        """Note a backward pass."""
+        self._log.place, self._passes = self._place().next("backward_passes"), self._passes + 1
+
+    @torch.compiler.disable
+    def before_exchange(self) -> None:
+        """Note a call of :meth:`Engine.exchange_gradients` that is about to wait for the other workers."""
+        if any(not runtime.started for runtime in self._engine.runtimes) or self._exchanges_gradients():
+            self._record(Stage.EXCHANGE)
 
     def before_collective(self) -> None:
-        """Count the steps that the other workers have taken before a collective of the training step."""
-        self._count_overdue()
-        self._pass_event()
+        """Count the steps that the other workers have taken before a collective of all ranks."""
+        self._advance("collectives")
+        self._has_collective = True
 
+    def before_barrier(self) -> None:
+        """Count the steps that the other workers have taken before a barrier of the engine within a batch."""
+        if self._in_batch and not self._exchanges_gradients():
+            self._catch_up(self._place().next("era"))
+
+    @torch.compiler.disable
     def before_step(self, index: int) -> None:
         """Count the steps of other optimizers that the other workers have taken before this one's."""
-        self._expected.pop(index, None)
-        self._count_overdue()
+        if len(self._engine.runtimes) == 1 or self._habits.is_routine(index) or self._exchanges_gradients():
+            return
+        log, place, overtaken = self._log, self._place(), self._habits.overtaken_by(index)
+        while overtaken or self._passes > 1:
+            log.intended = log.event(Stage.STEP, index)
+            events, _ = self._ask(place.next("backward_passes"))
+            log.intended = None
+            earlier = [
+                event
+                for event in events
+                if event.stage != Stage.STEP
+                or (event.optimizer != index and (event.place < place or event.optimizer in overtaken))
+            ]
+            if not earlier:
+                return
+            self._replay(earlier[0])
 
+    @torch.compiler.disable
     def after_step(self, index: int) -> None:
-        """Learn from a step that was taken."""
-        pattern = self._patterns[index]
-        pattern.place = max(self._place, pattern.place or self._place)
-        if index in self._taken or not self._in_batch:
-            pattern.regular = False
-        elif index in self._skipped:  # it has only come later than before
-            self._skipped.remove(index)
-        else:
-            pattern.learn(self._batch, self._ends_epoch)
-        self._taken.add(index)
-        self._pass_event()
+        """Note a step that was taken, before the engine counts it."""
+        self._record(Stage.STEP, index)
+        if self._habits.expects_no_step() and self._engine.workers.control is not None:
+            self._engine._check_before_sync = self._require_step_on_all
+        self._in_doubt |= self._relied_on_routine and not self._habits.repetitions(index)
+        self._habits.learn(index)
+        self._passes, self._relied_on_routine = 0, False
 
-    def end_batch(self) -> set[int]:
-        """Count the steps that are still missing, and return the optimizers whose step this batch has skipped."""
-        self._count_overdue()
-        for index in [*self._expected]:
-            self._count_if_skipped(index)
-        self._left_gradients = bool(self._skipped) and self._steps_in_every_batch()
-        self._in_batch = False
-        return self._skipped
+    # Whether to ask ---------------------------------------------------------------------------------------------------
 
-    def _count_overdue(self) -> None:
-        places = [(place, index) for index in self._expected if (place := self._patterns[index].place)]
-        for place, index in sorted(places):
-            if place <= self._place:
-                self._count_if_skipped(index)
+    def _place(self) -> Place:
+        """Return this process's place, after starting the next era if an epoch or a barrier has ended the last."""
+        if (era := self._epoch + self._engine._barriers) != self._log.place.era:
+            self._log.start_era(era)
+            self._in_doubt = False
+        return self._log.place
 
-    def _count_if_skipped(self, index: int) -> None:
-        checks = self._expected.pop(index)
-        if self._place.backward_passes and (self._steps_in_every_batch() or not all(finite() for finite in checks)):
-            self._patterns[index].learn(self._batch, self._ends_epoch)
-            self._skipped.add(index)
-            self._pass_event()
-            self._count(index)
+    def _record(self, stage: Stage, index: int = 0) -> None:
+        self._place()
+        self._log.record(self._log.event(stage, index))
 
-    def _steps_in_every_batch(self) -> bool:
-        pattern, *others = self._patterns
-        return not others and pattern.interval == 1 and pattern.steps >= TRUSTED_AFTER
+    def _advance(self, field: str, ask: bool = True) -> None:
+        """Pass a collective or the end of a batch, and first ask if a step may be missing."""
+        limit, is_collective = self._place().next(field), field == "collectives"
+        if self._in_batch and not self._engine.holds_average and self._engine.workers.size > 1:
+            complete = self._sees_batches and self._habits.is_complete() and not self._passes
+            action = None if complete else self._held_gradients()  # accumulation keeps them, and a skip may drop them
+            routine = not self._ends_epoch and self._habits.is_routine(action)
+            if not self._in_doubt and (complete or routine):
+                self._relied_on_routine |= not complete
+            elif ask and (is_collective or not self._exchanges_gradients()):
+                self._catch_up(limit, is_collective)
+            else:
+                self._in_doubt = True
+            self._habits.learn(action)
+        self._log.place = limit
 
-    def _pass_event(self) -> None:
-        self._place = Place(self._place.backward_passes, self._place.events + 1)
+    def _held_gradients(self) -> tuple[bool, ...]:
+        return tuple(any(p.grad is not None for p in runtime.held_parameters()) for runtime in self._engine.runtimes)
 
-    def _gradients(self, index: int) -> list[Tensor]:
-        gradients = (p.grad for p in self._engine.runtimes[index].held_parameters() if p.grad is not None)
-        return [local_tensor(g._values() if g.is_sparse else g) for g in gradients]
+    def _exchanges_gradients(self) -> bool:
+        return any(runtime.in_lockstep for runtime in self._engine.replica.all_runtimes())
+
+    # Asking -----------------------------------------------------------------------------------------------------------
+
+    def _catch_up(self, limit: Place, is_collective: bool = False) -> None:
+        """Replay all events that other processes have had before a place, and this one lacks."""
+        self._log.waits_before = limit
+        events, in_sync = self._ask(limit)
+        while events:
+            with _allowing_pending_backward(self._engine.module):
+                self._replay(events[0])
+            if self._in_doubt:  # batches that lack a step must not become routine
+                self._habits.forget()
+            events, in_sync = self._ask(limit)
+        if in_sync and is_collective:
+            raise self._mismatch("wait for it in a sync")
+        self._in_doubt = False
+
+    def _ask(self, limit: Place) -> tuple[list[Event], bool]:
+        """Return the other processes' next events before a place, in order, and whether one waits in a sync instead."""
+        answers = self._questions.ask(self._log.question(limit), _ANSWERS)
+        events = [Event(Place(*answer[0]), *answer[1:]) for answer in answers if not isinstance(answer, str)]
+        return sorted(events, key=lambda event: (event.step, event.stage, event.place)), IN_SYNC in answers
+
+    @torch.inference_mode(False)
+    def _replay(self, event: Event) -> None:
+        """Take part in the communication of another process's event."""
+        engine = self._engine
+        if event.stage != Stage.BEFORE_BATCH and self._exchanges_gradients():
+            raise self._mismatch("exchange gradients in every step")
+        self._log.record(event)
+        if event.stage == Stage.BEFORE_BATCH:
+            engine.before_batch()
+        elif event.stage == Stage.EXCHANGE:
+            engine._start_runtimes()
+        else:  # if the ranks' optimizers have stepped in different orders, a sync may have counted the step already
+            behind = [index for index, runtime in enumerate(engine.runtimes) if runtime.steps < event.counts[index]]
+            index = behind[0] if behind and event.optimizer not in behind else event.optimizer
+            self._habits.learn(index)
+            self._skipped.append(index)
+            if behind:
+                self._count(index)
+
+    def _require_step_on_all(self) -> None:
+        """Raise if another process has taken the lack of the last step for routine, and has entered a collective."""
+        if NOTHING in self._questions.ask(self._log.question_about_last_step(), _ANSWERS):
+            raise SyncError(
+                f"Another rank has skipped optimizer step {self._engine.replica.steps}, and waits in a collective, "
+                f"with which the sync after that step would deadlock. {_IDIOM}"
+            )
+
+    def _mismatch(self, what_others_do: str) -> SyncError:
+        return SyncError(
+            f"Worker {self._engine.workers.rank} has skipped optimizer step {self._engine.replica.steps + 1}, and its "
+            f"next collective would deadlock, because the other workers {what_others_do}. {_IDIOM}"
+        )
 
 
-def may_skip_alone(engine: Engine, index: int) -> bool:
-    """Return whether there are other workers, and they have other gradients for the optimizer with this index."""
-    return engine.workers.size > 1 and not any(part.in_lockstep for part in engine.runtimes[index].with_bases())
+def _allowing_pending_backward(module: Module) -> AbstractContextManager[None]:
+    """Let a sync run between a forward and a backward pass, where a collective may need it and autograd refuses it.
+
+    That one backward pass then combines the synced weights with the earlier activations.
+    """
+    tensors = [t for t in (*module.parameters(), *module.buffers()) if not is_lazy(t) and not t.is_inference()]
+    return torch.autograd._unsafe_preserve_version_counter(tuple(tensors))

@@ -121,7 +121,11 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
 
     @override
     def _gather(self, value: Any) -> list[Any] | None:
-        return self._processes.gather_objects(value) if self._processes and dist.is_initialized() else None
+        if not (self._processes and dist.is_initialized()):
+            return None
+        if self._steps:
+            self._steps.before_collective()
+        return self._processes.gather_objects(value)
 
     @override
     def setup_module(self, module: Module) -> DistributedDataParallel:
@@ -161,6 +165,7 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
         }
         options |= self._engine_options
         self.attach(self._models, self._optimizers, self.algorithm, self._workers, shard_syncs=True, **options)
+        self._follow_skipped_steps()
         self._take_over_scaling(False)
         return optimizer
 

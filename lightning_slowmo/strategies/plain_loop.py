@@ -23,6 +23,7 @@ from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.elastic.configuration import Elastic
 from lightning_slowmo.elastic.membership import ElasticMembership, processes_as_one_worker
 from lightning_slowmo.engine.engine import Engine, SyncReport
+from lightning_slowmo.engine.skipped_steps import SkippedSteps
 from lightning_slowmo.engine.state import broadcast_if_different
 from lightning_slowmo.presets import configuration, with_settings
 from lightning_slowmo.runtime.base import Algorithm
@@ -66,6 +67,7 @@ class LocalSteps:
         self._wrappers: dict[DistributedDataParallel, Any] = {}  # each with its original FIRST_BACKWARD_DONE
         self._epoch: int | None = None
         self._sees_forward = False  # a loop may call parts of the model only
+        self._steps: SkippedSteps | None = None
 
     def attach(
         self,
@@ -107,6 +109,18 @@ class LocalSteps:
             self._hooks.append(optimizer.register_step_pre_hook(partial(self._before_step, index)))
             self._hooks.append(optimizer.register_step_post_hook(partial(self._after_step, index)))
 
+    def _follow_skipped_steps(self) -> None:
+        """Collective: count the steps that this worker's loop leaves out and others take, until :meth:`detach`."""
+        workers = self.engine.workers  # elastic workers take different numbers of steps anyway
+        if workers.size > 1 and workers.processes > 1 and not isinstance(self.engine.membership, ElasticMembership):
+            self._steps = SkippedSteps(self.engine, self._count_skipped)
+
+    def _count_skipped(self, index: int) -> None:
+        self._pass_on_epoch()
+        self.engine.before_batch(sync_buffers=False)
+        self.engine._skip_step(index)
+        self.engine.after_step(index)
+
     def set_epoch(self, epoch: int) -> None:
         """Set the index of the current epoch, for ``Stages(by="epoch")``. Call this before each epoch on all ranks."""
         self._epoch = epoch
@@ -141,6 +155,8 @@ class LocalSteps:
             self._hook_forward(wrapper if other is model else other for other in self._forward_hooks)
         if (model.module if isinstance(model, DistributedDataParallel) else model).training:
             self._sees_forward = True
+            if self._steps:
+                self._steps.before_forward()
             self.engine.before_batch()
 
     def disable_ddp_sync(self, wrapper: DistributedDataParallel | None) -> None:
@@ -153,6 +169,10 @@ class LocalSteps:
 
     def _before_step(self, index: int, optimizer: Any, arguments: Any, options: Any) -> Any:
         self._pass_on_epoch()
+        if self._steps:
+            self._steps.before_step(index)
+            if not self._sees_forward:
+                self._steps.after_unseen_forward()
         self.engine.before_batch(sync_buffers=not self._sees_forward)
         closure = next((value for value in (*arguments[1:], *options.values()) if callable(value)), None)
         if closure is None or not self._exchanges_gradients:
@@ -170,16 +190,22 @@ class LocalSteps:
         return tuple(map(instead, arguments)), {name: instead(value) for name, value in options.items()}
 
     def _after_backward(self, index: int) -> None:
+        if self._steps:
+            self._steps.before_exchange()
         self.engine.after_backward(index=index)
         self._scaled_steps[index].skip_if_overflowed()
 
     def _after_step(self, index: int, *_: Any) -> None:
+        if self._steps:
+            self._steps.after_step(index)
         self.engine.after_step(index)
 
     def detach(self) -> None:
         """Remove the hooks, and enable DDP's gradient all-reduce again."""
         self._hook_forward(())
-        self._scaled_steps = []
+        if self._steps:
+            self._steps.close()
+        self._steps, self._scaled_steps = None, []
         while self._hooks:
             self._hooks.pop().remove()
         while self._wrappers:
@@ -299,6 +325,7 @@ def local_steps(
     steps = LocalSteps()
     try:
         steps.attach(models, optimizers, algorithm, membership, **options)
+        steps._follow_skipped_steps()
         for wrapper in wrappers:
             steps.disable_ddp_sync(wrapper)  # before its first forward pass, which DDP counts
         with _reporting_other_wrappers(models, participants):

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from lightning_slowmo.engine.skipped_steps import SkippedSteps, may_skip_alone
+from lightning_slowmo.engine.skipped_steps import SkippedSteps
 from lightning_slowmo.strategies.lightning_patches import Patches, untoggled
 from lightning_slowmo.strategies.typed_bases import Trainer
 
@@ -16,10 +16,9 @@ if TYPE_CHECKING:
 
 
 class Skipping:
-    """Counts a skipped step like one that a gradient scaler skips, during one fit.
+    """Counts a step that only other workers take like one that a gradient scaler skips, during one fit.
 
-    With automatic optimization, each call of the module's ``optimizer_step`` is a step, whatever it does. With manual
-    optimization, :class:`SkippedSteps` infers the steps that are missing.
+    Only a module with manual optimization or its own ``optimizer_step`` can leave out a step. Others are not followed.
 
     Args:
         strategy: the strategy, whose engines exist.
@@ -29,39 +28,55 @@ class Skipping:
 
     def __init__(self, strategy: EngineStrategy, trainer: Trainer, patches: Patches) -> None:
         self._strategy, self._trainer, self._warned = strategy, trainer, False
-        self._steps = [SkippedSteps(engine, self._count) for engine in strategy.engines]
+        self._steps: dict[int, SkippedSteps] = {}  # by worker
+        patches.on_undo(self._close)
         self._direct: dict[int, bool] = {}  # by optimizer, whether its steps bypass Lightning's global_step
         self._stepped: set[int] = set()  # the optimizers, in this batch
         self._positions: dict[Any, Any] = {}  # of each scheduler, before this batch
         self._follows_steps: dict[Any, bool] = {}  # whether the training step has advanced it with every step
         module = trainer.lightning_module
-        if type(module).optimizer_step is not strategy.package.LightningModule.optimizer_step:
+        self._has_own_step = type(module).optimizer_step is not strategy.package.LightningModule.optimizer_step
+        if self._has_own_step:
             patches.set(module, "optimizer_step", partial(self._step_or_count, module.optimizer_step))
 
     @property
-    def steps(self) -> SkippedSteps:
-        """The active worker's steps. It expects none with automatic optimization, or outside a batch."""
-        return self._steps[self._strategy.active_worker]
+    def steps(self) -> SkippedSteps | None:
+        """The active worker's steps; None unless they are followed."""
+        return self._steps.get(self._strategy.active_worker)
 
-    def start_batch(self, batch_idx: int) -> None:
-        """Begin a batch for all workers in this process."""
-        if not self._trainer.lightning_module.automatic_optimization:
+    def _open(self) -> None:
+        self._steps[self._strategy.active_worker] = SkippedSteps(self._strategy.engine, self._count)
+
+    def _close(self) -> None:
+        while self._steps:
+            self._steps.popitem()[1].close()
+
+    def start_batch(self) -> None:
+        """Collective: begin a batch for all workers in this process."""
+        manual = not self._trainer.lightning_module.automatic_optimization  # a hook may change it
+        if (manual or self._has_own_step) and not self._steps and self._strategy.engine.workers.size > 1:
+            self._strategy.for_each_worker(self._open)
+        if manual:
             schedulers = (
                 config.scheduler for config in self._strategy.lr_scheduler_configs if not config.reduce_on_plateau
             )
             self._stepped, self._positions = set(), {each: getattr(each, "last_epoch", None) for each in schedulers}
-            for steps in self._steps:
-                steps.start_batch(batch_idx, self._trainer.fit_loop.epoch_loop._num_ready_batches_reached())
+            for steps in self._steps.values():
+                self._start(steps)
+
+    def _start(self, steps: SkippedSteps) -> None:
+        steps.start_batch(self._trainer.current_epoch, self._trainer.fit_loop.epoch_loop._num_ready_batches_reached())
 
     def before_step(self, index: int, direct: bool) -> None:
         """Note an optimizer's step; ``direct`` if the module calls the optimizer without Lightning's wrapper."""
         self._direct[index] = direct
         self._stepped.add(index)
-        self.steps.before_step(index)
+        if self.steps:
+            self.steps.before_step(index)
 
     def after_training_step(self) -> None:
         """Count the active worker's missing steps, also in ``global_step``, from which Lightning saves and stops."""
-        skipped = self.steps.end_batch()
+        skipped = self.steps.end_batch() if self.steps else []
         self._align_schedulers(skipped)
         for index in skipped:
             self._warn()
@@ -70,7 +85,7 @@ class Skipping:
                 progress.increment_ready()
                 progress.increment_completed()
 
-    def _align_schedulers(self, skipped: set[int]) -> None:
+    def _align_schedulers(self, skipped: list[int]) -> None:
         """Step the schedulers that were skipped with their optimizer, so that all workers keep the same rates."""
         indices = {optimizer: index for index, optimizer in enumerate(self._strategy.optimizers)}
         for scheduler, before in self._positions.items():
@@ -81,11 +96,13 @@ class Skipping:
                 scheduler.step()
 
     def _step_or_count(self, optimizer_step: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        engine = self._strategy.engine
-        before = engine.runtimes[0].steps
+        """Run the module's ``optimizer_step``. Lightning advances ``global_step`` and the schedule in any case."""
+        steps = self.steps if self._trainer.lightning_module.automatic_optimization else None
+        if steps:
+            self._start(steps)
         optimizer_step(*args, **kwargs)
-        if engine.runtimes[0].steps == before and may_skip_alone(engine, 0):
-            self._count(0)
+        if steps:
+            steps.end_batch()
 
     def _count(self, index: int) -> None:
         with untoggled(self._trainer.lightning_module):
@@ -97,7 +114,7 @@ class Skipping:
             self._warned = True
             warnings.warn(
                 f"Rank {self._strategy.own_rank} has skipped an optimizer step at global_step "
-                f"{self._trainer.global_step}. Such steps count towards sync_every and global_step, because the other "
-                "workers have their own gradients, and may have taken them.",
+                f"{self._trainer.global_step}. It counts towards sync_every and global_step, because another "
+                "worker, which has its own gradient, has taken it.",
                 stacklevel=2,
             )

@@ -6,6 +6,7 @@ collectives differ, or if all of them wait. ``python -m tests.engine.test_interl
 """
 
 import sys
+from collections import Counter
 from dataclasses import dataclass, field
 from random import Random
 from types import SimpleNamespace
@@ -72,7 +73,7 @@ class Plan:
             return cls(*common)
         share = random.choice([0.05, 0.2, 1])
         collectives = {(*batch, place) for batch in batches for place in PLACES if random.random() < share}
-        skips = {skip for skip in on_single_workers(4) if skip[:2] != (0, 0)}  # a step's place is not yet known there
+        skips = on_single_workers(4) | {(*batch, rank) for batch in random.sample(batches, 2) for rank in range(size)}
         return cls(*common, on_single_workers(2), skips, collectives)
 
 
@@ -122,16 +123,16 @@ class Loop:
         wait_until(lambda: self.workers.network.idle or not self.is_drawn(self.plan.stalls))
         self.clocks.due = False
         self.engine.before_batch()
-        self.steps.start_batch(self.batch[1], self.last)
+        self.steps.start_batch(self.batch[0], self.last)
         for action, events in (("validate", self.plan.requests), ("save", self.plan.signals)):
             if self.is_drawn(events):
                 self.engine.request(action)
         self.optimizer.zero_grad()
         loss = self.net(torch.randn(4, 2, generator=self.generator)).sin().mean()
         self.collective("before the backward pass")
-        self.steps.before_backward()
-        (loss * (torch.inf if self.is_drawn(self.plan.skips) else 1)).backward()
+        loss.backward()
         self.steps.after_backward()
+        self.steps.before_exchange()
         self.engine.exchange_gradients()
         if not self.is_drawn(self.plan.skips):
             self.steps.before_step(0)
@@ -172,6 +173,7 @@ def play(name, seed):
     plan, random = Plan.drawn(seed), Random(seed)
     with patch.object(Lease, "_length", lambda *_: random.randint(1, 5)):
         first, *others = interleave(plan.size, lambda each: Loop(each, ALGORITHMS[name], plan).run(), seed, probes=0.3)
+    skipped_by_all = [*Counter(skip[:2] for skip in plan.skips).values()].count(plan.size)
     for loop in (first, *others):
         assert all(map(torch.equal, loop.net.parameters(), first.net.parameters())), seed
         assert loop.engine.total.count == first.engine.total.count, seed
@@ -179,7 +181,7 @@ def play(name, seed):
         assert [action for action, _ in loop.served].count("clock") <= 1, seed
         if plan.kind == "even":
             assert loop.served == first.served, seed
-            assert loop.engine.replica.steps == EPOCHS * LONGEST, seed
+            assert loop.engine.replica.steps == EPOCHS * LONGEST - skipped_by_all, seed
     return first
 
 
@@ -207,7 +209,7 @@ def cut_a_straggler_short(lease, step, agreement):
 
 FAULTS = {
     "leaves the epoch before the others know": ("streamed", ControlProtocol, "must_join_next_sync", False),
-    "does not count a skipped step": ("blocking", SkippedSteps, "_count_if_skipped", lambda *_: None),
+    "does not count a skipped step": ("blocking", SkippedSteps, "_catch_up", lambda *_: None),
     "cuts a straggler short": ("blocking", Lease, "ends_after", cut_a_straggler_short),
     "serves an overdue clock again": ("pairs", Clocks, "_has_expired", lambda _, timer: not timer.time_remaining()),
     "probes a worker that has finished": ("every step", ThreadedCalls, "stop_probing", ThreadedCalls.close),

@@ -7,6 +7,8 @@ import torch
 from lightning.pytorch.callbacks import ModelCheckpoint
 
 from lightning_slowmo import SimulatedStrategy, SlowMo, SlowMoStrategy
+from lightning_slowmo.engine._step_habits import ROUTINE_AFTER
+from lightning_slowmo.engine.skipped_steps import SkippedSteps
 from tests.harness import busy, run_trainers
 from tests.strategies.models import Regression, data, numbers, trainer
 
@@ -138,6 +140,7 @@ PATTERNS = {
     "optimizers that take turns": (lambda _, index: [int(index % 6 == 5)], [20, 4]),
     "an optimizer for each epoch": (lambda epoch, _: [epoch], [12, 12]),
     "one or two steps": (lambda _, index: [0] * (1 + index % 2), [36]),
+    "accumulation that starts late": (lambda epoch, index: [0] * (epoch == 0 or index % 4 == 3), [BATCHES + 3]),
 }
 
 
@@ -147,6 +150,31 @@ def test_steps_that_no_worker_takes_do_not_count(name):
     assert simulate(Patterned(pattern, len(steps))) == (sum(steps), steps, [])
 
 
-def test_accumulation_that_starts_later_is_taken_for_one_skipped_step():
-    _, steps, _ = simulate(Patterned(lambda epoch, index: [0] * (epoch == 0 or index % 4 == 3)))
-    assert steps == [BATCHES + 1 + 3]
+def test_a_step_that_every_optimizer_step_leaves_out_does_not_count_towards_the_period():
+    module = Automatic(reference=False)
+    module.is_bad = lambda index: index == 5
+    assert simulate(module)[:2] == (2 * BATCHES, [2 * BATCHES - 2])
+
+
+def test_workers_that_step_different_optimizers_have_skipped_nothing():
+    module = Patterned(lambda _, index: [(index + module.trainer.strategy.own_rank) % 2], optimizers=2)
+    fitting = trainer(1, SimulatedStrategy(SlowMo(sync_every=2 * BATCHES), 2))
+    fitting.fit(module, data(0, 8 * BATCHES))
+    assert fitting.global_step == 2 * BATCHES
+
+
+@pytest.mark.parametrize(
+    ("options", "asking"),
+    [({}, []), ({"optimizers": 2}, []), ({"every": 2}, [*range(0, 2 * ROUTINE_AFTER, 2)])],
+    ids=["ordinary steps", "two optimizers", "accumulation"],
+)
+def test_only_a_batch_without_a_step_waits_for_the_others_and_only_until_that_is_routine(options, asking, monkeypatch):
+    fitting, ask, batches = trainer(1, SimulatedStrategy(SlowMo(), 2), max_epochs=1), SkippedSteps._ask, set()
+
+    def noting(steps, limit):
+        batches.add(fitting.fit_loop.batch_idx)
+        return ask(steps, limit)
+
+    monkeypatch.setattr(SkippedSteps, "_ask", noting)
+    fitting.fit(Manual(bad=None, **options), data(0, 8 * 4 * ROUTINE_AFTER))
+    assert sorted(batches) == asking

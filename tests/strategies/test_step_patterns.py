@@ -1,0 +1,295 @@
+"""Random patterns of optimizer steps, on real processes, under the Trainer, Fabric and a plain loop.
+
+A pattern that all ranks share gives DDP's steps. One rank's skip gives the run of the idiom, a step without gradients.
+"""
+
+import os
+import signal
+from contextlib import closing
+from dataclasses import dataclass, replace
+from random import Random
+
+import lightning as L
+import pytest
+import torch
+import torch.distributed as dist
+from lightning.pytorch.strategies import DDPStrategy
+from torch.distributed import all_reduce
+
+from lightning_slowmo import (
+    AllReduce,
+    Gossip,
+    Lean,
+    SlowMo,
+    SlowMoFabricStrategy,
+    SlowMoStrategy,
+    Stages,
+    Workers,
+    local_steps,
+)
+from lightning_slowmo.communication import _questions
+from lightning_slowmo.communication.workers import all_gather
+from lightning_slowmo.engine._step_habits import ROUTINE_AFTER
+from tests.harness import run, run_trainers
+from tests.on_workers import on_workers, timeout
+from tests.strategies.models import Regression, data, numbers, trainer
+
+BATCHES = 30
+ALGORITHMS = SlowMo(sync_every=2), Gossip(overlap=1), Lean(Stages({0: 4}))
+DRAWS = [(2, range(4)), pytest.param(3, range(4, 16), marks=pytest.mark.slow)]
+
+
+@dataclass(frozen=True)
+class Pattern:
+    """What each batch does with each optimizer: "step", "drop" the gradient, or "accumulate" it."""
+
+    actions: list[list[str]]  # by optimizer and batch
+    skips: dict[tuple[int, int], tuple[int, float]]  # by optimizer and batch: the rank, and the factor of its loss
+    reduces_early: bool  # whether the user's all-reduce precedes the backward pass, or directly follows the step
+    idiom: bool = False
+
+    @classmethod
+    def drawn(cls, seed, size):
+        random, actions = Random(seed), []
+        for _ in range(1 + seed % 2):
+            row = []
+            while len(row) < BATCHES:
+                row += (["accumulate"] * random.choice([0, 0, 1, 2]) + ["step"]) * random.randint(2, 10)
+            actions.append(["drop" if random.random() < 0.1 else action for action in row[:BATCHES]])
+        steps = [(number, i) for number, row in enumerate(actions) for i, action in enumerate(row) if action == "step"]
+        skips = {step: (random.randrange(size), random.choice([1, torch.nan])) for step in random.sample(steps, 4)}
+        return cls(actions, skips, reduces_early=seed % 4 >= 2)
+
+    def optimizers(self, net):
+        parts = [net] if len(self.actions) == 1 else [net[:-1], net[-1]]
+        return [torch.optim.SGD(part.parameters(), 0.02) for part in parts]
+
+    def train_batch(self, index, loss_of_batch, optimizers, backward):
+        """Return the optimizers that have stepped."""
+        stepped = []
+        for number, optimizer in enumerate(optimizers):
+            action, (rank, factor) = self.actions[number][index], self.skips.get((number, index), (None, 1))
+            loss, skips = loss_of_batch(), rank == dist.get_rank()
+            if self.skips and self.reduces_early:
+                all_reduce(loss.detach().clone())
+            backward(loss)
+            if skips:
+                optimizer.param_groups[0]["params"][0].grad.mul_(factor)
+            if skips and self.idiom:
+                optimizer.zero_grad()
+            if action == "step" and (self.idiom or not skips):
+                optimizer.step()
+                stepped.append(number)
+            if self.skips and not self.reduces_early and number == len(optimizers) - 1:
+                all_reduce(loss.detach())
+            if action != "accumulate":
+                optimizer.zero_grad()
+        return stepped
+
+
+class Following(Regression):
+    def __init__(self, pattern):
+        super().__init__(batch_norm=True)
+        self.pattern, self.history, self.automatic_optimization = pattern, [], False
+
+    def training_step(self, batch, index):
+        optimizers = self.trainer.strategy._lightning_optimizers
+        self.stepped = self.pattern.train_batch(index, lambda: self.loss(batch), optimizers, self.manual_backward)
+        for number, config in enumerate(self.trainer.lr_scheduler_configs):
+            if number in self.stepped:
+                config.scheduler.step()
+
+    def on_train_batch_end(self, *_):
+        rates = [optimizer.param_groups[0]["lr"] for optimizer in self.trainer.optimizers]
+        self.history.append((self.stepped, self.global_step, rates))
+
+    def configure_optimizers(self):
+        optimizers = self.pattern.optimizers(self.net)
+        scheduled = [] if self.pattern.skips else optimizers
+        return optimizers, [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9) for optimizer in scheduled]
+
+
+def fit(rank, size, pattern, strategy, **arguments):
+    trainer(size, strategy, **arguments).fit(module := Following(pattern), data(rank, 4 * BATCHES))
+    return module
+
+
+def compare_with_ddp(rank, size, seeds):
+    for seed in seeds:
+        pattern, strategy = (
+            replace(Pattern.drawn(seed, size), skips={}),
+            SlowMoStrategy(ALGORITHMS[seed % 3], timeout()),
+        )
+        ours, ddp = (fit(rank, size, pattern, each, max_steps=25) for each in (strategy, DDPStrategy()))
+        assert ours.history == ddp.history, seed
+        assert sum(runtime.steps for runtime in strategy.engine.runtimes) == ddp.global_step, seed
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("size", "seeds"), DRAWS)
+def test_a_pattern_that_all_ranks_share_gives_the_steps_and_rates_of_ddp(size, seeds):
+    run_trainers(size, compare_with_ddp, size, seeds)
+
+
+def with_trainer(rank, size, pattern, algorithm):
+    module = fit(rank, size, pattern, strategy := SlowMoStrategy(algorithm, timeout()), max_epochs=1)
+    return strategy.engine, numbers(module), [step for _, step, _ in module.history]
+
+
+def train(rank, pattern, net, optimizers, backward):
+    for index, (x, y) in enumerate(data(rank, 4 * BATCHES)):
+        pattern.train_batch(index, lambda x=x, y=y: (net(x) - y).square().mean(), optimizers, backward)
+    dist.barrier()
+
+
+def with_fabric(rank, size, pattern, algorithm):
+    fabric = L.Fabric(accelerator="cpu", devices=size, strategy=SlowMoFabricStrategy(algorithm, timeout=timeout()))
+    fabric.launch()
+    model, *optimizers = fabric.setup(net := Regression(batch_norm=True).net, *pattern.optimizers(net))
+    train(rank, pattern, model, optimizers, fabric.backward)
+    fabric.strategy.finish()
+    return fabric.strategy.engine, numbers(net)
+
+
+def with_plain_loop(rank, size, pattern, algorithm):
+    if not dist.is_initialized():
+        dist.init_process_group("gloo", timeout=timeout())
+    net = Regression(batch_norm=True).net
+    with local_steps(net, optimizers := pattern.optimizers(net), algorithm) as steps:
+        train(rank, pattern, net, optimizers, torch.Tensor.backward)
+    return steps.engine, numbers(net)
+
+
+def compare_with_the_idiom(rank, size, seeds, loop):
+    Workers.poll_seconds, found = 0.05, []
+    for seed in seeds:
+        pattern, algorithm = Pattern.drawn(seed, size), ALGORITHMS[seed % 3]
+        engine, *results = loop(rank, size, pattern, algorithm)
+        reference, *expected = loop(rank, size, replace(pattern, idiom=True), algorithm)
+        assert [runtime.steps for runtime in engine.runtimes] == [row.count("step") for row in pattern.actions], seed
+        assert engine.total.count == reference.total.count, seed
+        # Otherwise the second optimizer's forward pass precedes the first one's sync on the rank that skips.
+        if len(pattern.actions) == 1:
+            assert results == expected, seed
+        assert results[1:] == expected[1:], seed
+        found.append(results)
+    return found
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("loop", [with_trainer, with_fabric, with_plain_loop])
+@pytest.mark.parametrize(("size", "seeds"), DRAWS)
+def test_one_ranks_skip_beside_a_collective_of_the_users_counts_as_a_step_without_gradients(size, seeds, loop):
+    first, *others = run_trainers(size, compare_with_the_idiom, size, seeds, loop)
+    assert all(other == first for other in others)
+
+
+def loop_with(workers, train_batch, algorithm=ALGORITHMS[0], batches=12, hooked=True):
+    """Call ``train_batch(index, loss, optimizer)`` for each batch, and return the steps that the engine has counted."""
+    net, workers.poll_seconds = Regression(batch_norm=True).net, 0.05
+    optimizer, forward = torch.optim.SGD(net.parameters(), 0.02), net if hooked else net.forward
+    with local_steps(net, optimizer, algorithm, workers) as steps:
+        for index, (x, y) in enumerate(data(workers.rank, 4 * batches)):
+            optimizer.zero_grad()
+            train_batch(index, (forward(x) - y).square().mean(), optimizer)
+    return steps.engine.replica.steps
+
+
+def skipping(workers, skipped, collective=dist.barrier):
+    """Return a batch that ends in a collective, and whose backward pass and step rank 1 skips at these indices."""
+
+    def train_batch(index, loss, optimizer):
+        if workers.rank == 0 or index not in skipped:
+            loss.backward()
+            optimizer.step()
+        collective()
+
+    return train_batch
+
+
+@on_workers(2)
+def test_a_skip_is_counted_before_every_kind_of_collective(workers):
+    x, pair, group, methods = torch.ones(1), torch.ones(2), dist.new_group(), dict(vars(dist.ProcessGroup))
+    for collective in (
+        lambda: dist.all_gather_object([None, None], 0),
+        lambda: all_gather(pair, x),
+        lambda: dist.all_to_all_single(pair, torch.ones(2)),
+        lambda: dist.broadcast(x, 0, group),
+        torch.inference_mode()(lambda: dist.reduce(x, 1, async_op=True).wait()),
+    ):
+        assert loop_with(workers, skipping(workers, {0, 1}, collective), batches=4) == 4
+    assert dict(vars(dist.ProcessGroup)) == methods
+
+
+@on_workers(2)
+def test_a_skip_is_counted_in_a_loop_that_bypasses_the_forward_hook(workers):
+    assert loop_with(workers, skipping(workers, {3, 11}), hooked=False) == 12
+
+
+@on_workers(2)
+def test_a_rank_that_keeps_skipping_catches_up_at_rare_collectives_before_the_backward_pass(workers):
+    def train_batch(index, loss, optimizer):
+        if index % 20 == 0:
+            all_reduce(loss.detach().clone())
+        loss.backward()
+        if workers.rank == 0 or index % 2 == 0:
+            optimizer.step()
+
+    assert loop_with(workers, train_batch, batches=41) == 41
+
+
+@on_workers(2)
+def test_ranks_may_accumulate_different_numbers_of_batches_for_a_step(workers):
+    def train_batch(index, loss, optimizer):
+        loss.backward()
+        if index % (1 + workers.rank) == workers.rank:
+            optimizer.step()
+            dist.barrier()
+
+    assert loop_with(workers, train_batch, batches=6 * (1 + workers.rank)) == 6
+
+
+def skip_an_exchange_of_gradients(rank):
+    workers = Workers.from_world(timeout())
+    with closing(workers):
+        loop_with(workers, skipping(workers, {3}), AllReduce())
+
+
+@pytest.mark.processes
+def test_a_skip_that_cannot_be_counted_names_the_step_and_the_idiom():
+    other, own = run(2, skip_an_exchange_of_gradients, expect_failure=True)
+    assert own.startswith("SyncError: Worker 1 has skipped optimizer step 4,")
+    assert "optimizer.zero_grad() and then optimizer.step()" in own
+    assert other.startswith("SyncError: Worker 0 lost the connection")
+
+
+def skip_a_step_that_breaks_a_routine(rank):
+    def train_batch(index, loss, optimizer):
+        loss.backward()
+        if index % 2 or (rank, index) == (0, 2 * ROUTINE_AFTER):
+            optimizer.step()
+        dist.barrier()
+
+    loop_with(Workers.from_world(timeout()), train_batch, SlowMo(sync_every=ROUTINE_AFTER + 1), 3 * ROUTINE_AFTER)
+
+
+@pytest.mark.processes
+def test_a_skip_that_looks_like_the_usual_accumulation_is_an_error_if_a_sync_follows():
+    error, _ = run(2, skip_a_step_that_breaks_a_routine, expect_failure=True)
+    assert error.startswith(f"SyncError: Another rank has skipped optimizer step {ROUTINE_AFTER + 1},")
+
+
+def ask_a_dead_rank(rank):
+    _questions.SILENT_SECONDS = 0.5
+
+    def train_batch(index, *_):
+        if (rank, index) == (1, 2):
+            os.kill(os.getpid(), signal.SIGKILL)
+        dist.barrier()
+
+    loop_with(Workers.from_world(), train_batch)
+
+
+@pytest.mark.processes
+def test_a_rank_does_not_wait_until_the_timeout_for_a_dead_ranks_answer():
+    assert "by peer" in run(2, ask_a_dead_rank, expect_failure=True)[0]
