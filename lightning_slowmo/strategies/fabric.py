@@ -27,6 +27,7 @@ from lightning_slowmo.engine.checkpoint_io import StreamsCheckpoints
 from lightning_slowmo.engine.engine import check_options
 from lightning_slowmo.presets import fork_in_notebooks, register, with_settings
 from lightning_slowmo.runtime.base import Algorithm
+from lightning_slowmo.strategies._checkpoint_tracker import CheckpointTracker
 from lightning_slowmo.strategies.ddp_options import check_ddp_options, syncs_buffers
 from lightning_slowmo.strategies.lightning_patches import require_internals
 from lightning_slowmo.strategies.plain_loop import LocalSteps
@@ -83,6 +84,7 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
         LocalSteps.__init__(self)
         DDPStrategy.__init__(self, **options)
         require_internals(self)
+        self._tracker = CheckpointTracker()
         self._models: list[Module] = []
         self._optimizers: list[Optimizer] = []
 
@@ -187,10 +189,14 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
     def save_checkpoint(self, path: Any, state: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         """Write the averaged model and, if the state has an optimizer, the per-worker state."""
         self.load_averaged_model()
-        if self.engine and any(isinstance(entry, Optimizer) for entry in state.values()):
+        resumable = self.engine and any(isinstance(entry, Optimizer) for entry in state.values())
+        if resumable:
             state = dict(state)
+            self._tracker.before_save(path, self.checkpoint_io, self.engine.workers, self.global_rank, self.world_size)
             checkpoints.save(self.engine, state, path, self.global_rank, self.checkpoint_io, {})
         super().save_checkpoint(path, state, *args, **kwargs)
+        if resumable and self.is_global_zero:
+            self._tracker.after_save(path, self.checkpoint_io, state[checkpoints.KEY]["name"])
 
     @override
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> dict[str, Any]:
