@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import fields, is_dataclass
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -25,10 +25,11 @@ from lightning_slowmo.elastic.membership import ElasticMembership, processes_as_
 from lightning_slowmo.engine.engine import Engine, SyncReport
 from lightning_slowmo.engine.skipped_steps import SkippedSteps
 from lightning_slowmo.engine.state import broadcast_if_different
-from lightning_slowmo.presets import configuration, with_settings
+from lightning_slowmo.presets import configuration
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.inner_state import average_state
 from lightning_slowmo.runtime.schedules import Stages
+from lightning_slowmo.strategies._quantized_loop import HookedSteps, algorithm_and_node, runs_as_hook
 from lightning_slowmo.strategies.ddp_options import check_ddp_options, initial_tensors, options_of, syncs_buffers
 from lightning_slowmo.strategies.ddp_wrappers import as_models, called_modules, other_wrappers, wrappers_in
 from lightning_slowmo.strategies.loss_scaling import ScaledSteps
@@ -283,7 +284,8 @@ def local_steps(
     Args:
         model: one model or a list of several, each of which may be wrapped in DDP.
         optimizer: one optimizer or several.
-        algorithm: a configuration, or the name of a preset.
+        algorithm: a configuration, or the name of a preset. ``"quantized"`` needs the models wrapped in DDP, and takes
+            ``node``.
         workers: the workers that train together; None makes every process a worker.
         options: settings of the algorithm, such as ``sync_every=6``, and options of :class:`~lightning_slowmo.Engine`.
 
@@ -305,7 +307,11 @@ def local_steps(
     sizes = ("WORLD_SIZE", "LOCAL_WORLD_SIZE") if isinstance(workers, Elastic) else ("WORLD_SIZE",)
     if not dist.is_initialized() and all(int(os.environ.get(name, 1)) > 1 for name in sizes):
         raise RuntimeError("Call torch.distributed.init_process_group() first, or the processes train alone.")
-    algorithm = with_settings("local_steps", algorithm, options, Engine)
+    algorithm, node = algorithm_and_node("local_steps", algorithm, options, workers)
+    if runs_as_hook(algorithm, workers):
+        with closing(HookedSteps(as_models(model), algorithm, node)) as hooked:
+            yield cast(LocalSteps, hooked)
+        return
     if not isinstance(workers, Workers | Elastic | None):
         raise TypeError(
             f"workers must be a Workers, such as Workers.from_world(), an Elastic, or None, got {workers!r}."
