@@ -56,7 +56,8 @@ class HookedSteps(EqualModelsInALoop):
             if any(p.requires_grad and p not in wrapped for p in model.parameters()):
                 raise ValueError(
                     f"'quantized' is a communication hook of DDP, but {type(model).__name__} has parameters outside "
-                    "DDP: wrap it in DistributedDataParallel, which the other algorithms accept too."
+                    "DDP: wrap it in DistributedDataParallel, which the other algorithms accept too. Accelerate and "
+                    "transformers' Trainer may omit that wrapper if they have evaluated the model before training."
                 )
         self.hooks = [register_quantized_hook(each, config.bits, config.seed, node=node) for each in wrappers]
         self._final_report: SyncReport | None = None

@@ -20,7 +20,7 @@ from lightning_slowmo.algorithms.quantized import PASSES_PER_STEP, Quantized
 from lightning_slowmo.communication.byte_counts import all_reduce_bytes
 from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.engine.report import SyncReport
-from lightning_slowmo.presets import LAUNCHERS, fork_in_notebooks
+from lightning_slowmo.presets import _DDP_SUFFIXES, LAUNCHERS, fork_in_notebooks
 from lightning_slowmo.strategies import typed_bases
 from lightning_slowmo.strategies._quantized_loop import EqualModels, EqualModelsInALoop
 from lightning_slowmo.strategies._quantized_options import OWN_HOOK_OPTIONS as OWN_HOOK_OPTIONS
@@ -30,11 +30,7 @@ from lightning_slowmo.strategies.quantized_hook import QuantizedHook, _hook_in, 
 from lightning_slowmo.strategies.sync_log import _describe_link, describe_volume
 from lightning_slowmo.strategies.trainer import return_report
 
-DDP_SUFFIXES = {
-    "": {},
-    "_find_unused_parameters_true": {"find_unused_parameters": True},
-    "_find_unused_parameters_false": {"find_unused_parameters": False},
-}
+DDP_SUFFIXES = _DDP_SUFFIXES
 
 PASSES_KEY = "quantized_passes"
 """The entry of Fabric's checkpoints with each model's number of backward passes. The Trainer has its global step."""
