@@ -156,6 +156,11 @@ class SlowMoCallback(LocalSteps):
                 "trainer.accelerator.gather_for_metrics return its argument while trainer.model.training is True."
             )
 
+    def on_prediction_step(self, *_: Any, model: Any = None, **__: Any) -> None:
+        """Let a later ``train()`` wrap the model in DDP, which Accelerate omits once it has prepared an evaluation."""
+        if model is not None and runs_as_hook(self.algorithm):
+            vars(model).pop("_is_accelerate_prepared", None)
+
     def on_evaluate(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Stop all workers if any of them is about to stop."""
         if self.engine:  # there is none in an evaluate() before train()
