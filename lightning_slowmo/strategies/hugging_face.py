@@ -29,7 +29,7 @@ class SlowMoCallback(LocalSteps):
     """The quantized all-reduce or local steps in the Trainer of transformers and its subclasses, such as trl's.
 
     Start the script with torchrun. Evaluation, checkpoints and the model after training use the averaged model, and
-    ``resume_from_checkpoint`` resumes exactly from a folder in ``output_dir``. List callbacks that request an
+    ``resume_from_checkpoint`` resumes exactly from a folder of any name. List callbacks that request an
     evaluation or a checkpoint before this one.
 
     With ``"quantized"``, the callback only gives the Trainer's DDP model the hook. Checkpoints stay the Trainer's own,
@@ -91,9 +91,7 @@ class SlowMoCallback(LocalSteps):
         options = {"broadcast_buffers": args.ddp_broadcast_buffers is not False} | self.options
         self.attach([model], [optimizer.optimizer], self.algorithm, workers, **options)
         if state.global_step:  # resumed
-            file, io = self._file(args, state), StreamingCheckpointIO()
-            if not Path(file).exists():
-                file = with_earlier_suffix(file)
+            file, io = _file_to_resume(self._file(args, state)), StreamingCheckpointIO()
             shared = io.load_checkpoint(file) if _belongs_to(file, state) else {}
             shared = shared if shared and checkpoints.matches_weights(self.engine, shared) else {}
             checkpoints.load(self.engine, shared, args.process_index, file, io, [optimizer.optimizer])
@@ -208,7 +206,21 @@ def _count_collectives() -> int:
     return world._get_sequence_number_for_group() if world is not None and world.size() > 1 else 0
 
 
+def _file_to_resume(as_saved: str) -> str:
+    """Return our file in the folder that the Trainer resumes from, or else at the path to which it was saved.
+
+    The Trainer neither keeps ``resume_from_checkpoint`` nor passes it to callbacks, so it is read from the call stack.
+    """
+    key, files = "resume_from_checkpoint", [as_saved]
+    for frame, _ in walk_stack(inspect.currentframe()):
+        if key in frame.f_code.co_varnames and isinstance(folder := frame.f_locals.get(key), str | Path):
+            files.insert(0, str(Path(folder, Path(as_saved).name)))
+            break
+    existing = (name for file in files for name in (file, with_earlier_suffix(file)) if Path(name).exists())
+    return next(existing, as_saved)
+
+
 def _belongs_to(file: str, state: Any) -> bool:
-    """Whether a file is in the checkpoint from which the Trainer resumed; callbacks are not given its path."""
+    """Whether a file is in the checkpoint from which the Trainer resumed, and not in another run's."""
     trainer_state = Path(file).with_name("trainer_state.json")
     return Path(file).exists() and json.loads(trainer_state.read_text())["log_history"] == state.log_history
