@@ -157,9 +157,10 @@ INTERPOLATIONS = (
 )
 
 
-def test_a_sweep_with_interpolations_is_checked_before_its_first_job(sweep_here, tmp_path, monkeypatch):
+@pytest.mark.parametrize("words", [INTERPOLATIONS, (*OPTUNA, "metric=val/accuracy", *INTERPOLATIONS[:3])])
+def test_a_sweep_with_interpolations_is_checked_before_its_first_job(words, sweep_here, tmp_path, monkeypatch):
     monkeypatch.delenv("LOCAL_RANK")
-    code, _ = sweep_here("data=digits,cifar10", *INTERPOLATIONS)
+    code, _ = sweep_here("data=digits,cifar10", *words)
     assert "There is no data/cifar10" in code
     assert not (tmp_path / "runs").exists()
 

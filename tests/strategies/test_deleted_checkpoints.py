@@ -1,0 +1,241 @@
+"""The per-worker files follow the checkpoints that a script deletes or renames by itself."""
+
+import os
+import random
+import shutil
+import threading
+import warnings
+from pathlib import Path
+
+import pytest
+import torch
+from lightning.fabric import Fabric
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
+from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO
+
+from lightning_slowmo import SimulatedStrategy, SlowMo, SlowMoCallback
+from lightning_slowmo.engine.worker_files import worker_folder
+from tests.harness import busy, run_trainers
+from tests.strategies import sharded_fits
+from tests.strategies.models import Regression, data, numbers, trainer
+
+INEXACT, LEFTOVERS = ".*[rR]esuming from (the averaged|its weights)", ".* per-worker files have no checkpoint"
+
+pytestmark = pytest.mark.filterwarnings(f"error:{INEXACT}", f"error:{LEFTOVERS}")
+
+
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def fit(script=None, resume=None, io=None, epochs=4, saving=()):
+    """Train epochs of two steps, and call ``script(save, epoch)`` after each."""
+
+    def on_end(fitting, _):
+        if script:
+            script(fitting.save_checkpoint, fitting.current_epoch)
+
+    strategy = SimulatedStrategy(SlowMo(sync_every=5), workers=2, checkpoint_io=io)
+    callbacks = [LambdaCallback(on_train_epoch_end=on_end), *saving]
+    fitting = trainer(1, strategy, max_epochs=epochs, callbacks=callbacks, enable_checkpointing=bool(saving))
+    fitting.fit(Regression(adam=True), data(0, 16), ckpt_path=resume)
+    return fitting
+
+
+def weights(fitting):
+    return numbers(fitting.lightning_module)
+
+
+def owners(folder="."):
+    """Return the checkpoints that have a per-worker folder."""
+    return sorted(path.stem for path in Path(folder).glob(".slowmo/workers/*"))
+
+
+@pytest.mark.parametrize(("seed", "asynchronous"), [(1, False), (2, True)])
+def test_after_random_renames_and_deletions_exactly_the_remaining_checkpoints_have_files(seed, asynchronous):
+    draw, names = random.Random(seed), [f"{letter}.ckpt" for letter in "abcde"]
+    io = AsyncCheckpointIO() if asynchronous else None
+
+    def remaining():
+        return [name for name in names if os.path.exists(name)]
+
+    def script(save, epoch):
+        for _ in range(draw.randrange(4)):
+            if remaining() and draw.random() < 0.15:
+                os.remove(draw.choice(remaining()))
+            elif remaining():
+                free = [name for name in names if name not in remaining()]
+                os.replace(draw.choice(remaining()), draw.choice(names + 4 * free))
+        save(draw.choice(names))
+        if io:
+            io._executor.submit(int).result(60 * busy())
+        assert owners() == remaining()
+        for name in remaining():
+            saved = [torch.load(file)["name"] for file in Path(worker_folder(name)).iterdir()]
+            assert saved == [torch.load(name)["slowmo"]["name"]] * 2
+
+    fit(script, io=io, epochs=30)
+
+
+def test_rotated_checkpoints_resume_exactly_before_and_after_their_files_have_followed():
+    def script(save, epoch):
+        if epoch < 3:
+            save("new.tmp")
+            if epoch:
+                os.replace("last.ckpt", "previous.ckpt")
+            os.replace("new.tmp", "last.ckpt")
+
+    whole = fit(script)
+    assert weights(fit(resume="last.ckpt")) == weights(fit(resume="previous.ckpt")) == weights(whole)
+    whole.save_checkpoint("new.tmp")  # after the fit, which writes the main file first
+    assert owners() == ["last.ckpt", "new.tmp", "previous.ckpt"]
+    assert weights(fit(resume="last.ckpt")) == weights(fit(resume="previous.ckpt")) == weights(whole)
+
+
+def test_a_checkpoint_that_is_renamed_to_escape_save_top_k_keeps_its_files():
+    def script(_, epoch):
+        if epoch == 1:
+            os.rename("epoch=0.ckpt", "kept.ckpt")
+
+    whole = fit(script, saving=[ModelCheckpoint(".", "{epoch}", save_last=True)])
+    assert owners() == ["epoch=3.ckpt", "kept.ckpt", "last.ckpt"]
+    assert weights(fit(resume="kept.ckpt")) == weights(whole)
+
+
+def test_files_of_an_earlier_run_follow_a_rename_and_outlast_a_deletion_with_one_warning():
+    whole = fit(lambda save, epoch: save(f"{epoch}.ckpt"))
+    os.rename("0.ckpt", "first.ckpt")
+    os.remove("1.ckpt")
+    size = sum(file.stat().st_size for file in Path(worker_folder("1.ckpt")).iterdir())
+    with pytest.warns(UserWarning, match=f"{size / 1e6:.3g} MB .*1.ckpt.slowmo. They stay") as caught:
+        fit(lambda save, _: save("0.ckpt"))
+    assert sum("They stay" in str(each.message) for each in caught) == 1
+    assert owners() == ["0.ckpt", "1.ckpt", "2.ckpt", "3.ckpt", "first.ckpt"]
+    assert weights(fit(resume="first.ckpt")) == weights(whole)
+
+
+def test_a_checkpoint_that_is_copied_with_its_folder_resumes_exactly_elsewhere():
+    whole = fit(lambda save, epoch: save(f"run/{epoch}.ckpt"))
+    shutil.copytree("run/.slowmo/workers/1.ckpt.slowmo", "copy/.slowmo/workers/1.ckpt.slowmo")
+    shutil.copy("run/1.ckpt", "copy/best.ckpt")
+    assert weights(fit(resume="copy/best.ckpt")) == weights(whole)
+
+
+class Uploads(TorchCheckpointIO):
+    """Keeps the main files in another place."""
+
+    def save_checkpoint(self, checkpoint, path, storage_options=None):
+        super().save_checkpoint(checkpoint, f"remote/{path}" if str(path).endswith(".ckpt") else path)
+
+
+def test_files_stay_if_a_plugin_stores_the_main_file_elsewhere():
+    with pytest.warns(UserWarning, match=LEFTOVERS):
+        fit(lambda save, epoch: save(f"{epoch}.ckpt"), io=Uploads())
+    assert owners() == sorted(os.listdir("remote")) == [f"{epoch}.ckpt" for epoch in range(4)]
+
+
+def test_files_stay_while_the_main_file_is_in_flight():
+    started, released = threading.Event(), threading.Event()
+
+    class Stalls(TorchCheckpointIO):
+        def save_checkpoint(self, checkpoint, path, storage_options=None):
+            if str(path).endswith(".ckpt"):
+                started.set()
+                assert released.wait(60 * busy())
+            super().save_checkpoint(checkpoint, path)
+
+    def script(save, epoch):
+        save(f"{epoch}.ckpt")
+        assert started.wait(60 * busy())
+        if epoch == 3:
+            released.set()
+
+    with warnings.catch_warnings(record=True) as caught:  # an error would stay in the plugin's thread
+        warnings.filterwarnings("always", LEFTOVERS)
+        whole = fit(script, io=AsyncCheckpointIO(Stalls()))
+    assert not [each for each in caught if "per-worker" in str(each.message)]
+    assert weights(fit(resume="0.ckpt")) == weights(whole)
+
+
+def loop_with_fabric(rank, disks):
+    warnings.filterwarnings("error", f"{INEXACT}|{LEFTOVERS}")
+    fabric = Fabric(accelerator="cpu", devices=2, strategy="slowmo")
+    fabric.launch()
+    model = torch.nn.Linear(4, 1)
+    model, optimizer = fabric.setup(model, torch.optim.Adam(model.parameters()))
+    state = {"model": model, "optimizer": optimizer}
+    for disk in disks:
+        os.chdir(disk[rank])
+        for epoch in range(5):
+            fabric.backward(model(torch.full((2, 4), rank + 1.0)).square().mean())
+            optimizer.step()
+            if rank == 0 and epoch == 2:
+                os.rename("1.ckpt", "best.ckpt")
+            elif rank == 0 and epoch:
+                os.remove(f"{epoch - 1}.ckpt")
+            fabric.save(f"{epoch}.ckpt", state)
+    fabric.load("best.ckpt", state)
+
+
+@pytest.mark.processes
+def test_each_rank_follows_rank_0_with_and_without_a_shared_disk(tmp_path):
+    ranks = {"node0": [0], "node1": [1], "shared": [0, 1]}
+    for disk in ranks:
+        os.mkdir(disk)
+    run_trainers(2, loop_with_fabric, [[f"{tmp_path}/node0", f"{tmp_path}/node1"], [f"{tmp_path}/shared"] * 2])
+    for disk, own in ranks.items():
+        assert owners(disk) == ["4.ckpt", "best.ckpt"]
+        assert sorted(file.name for file in Path(disk).rglob("*.state")) == sorted([f"rank{r}.state" for r in own] * 2)
+
+
+def rename_a_sharded_checkpoint(rank, folder):
+    warnings.filterwarnings("error", f"{INEXACT}|{LEFTOVERS}")
+
+    def train(**options):
+        return sharded_fits.fit(rank, 2, sharded_fits.sharded(SlowMo(sync_every=3), 2), **options)["end"]
+
+    whole = train(save=folder)
+    if rank == 0:
+        os.rename(folder / f"step={sharded_fits.BATCHES}.ckpt", folder / "kept.ckpt")
+    torch.distributed.barrier()
+    sharded_fits.assert_equal(train(resume=folder / "kept.ckpt", save=folder), whole)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_renamed_sharded_checkpoint_resumes_exactly_and_keeps_its_files(tmp_path):
+    run_trainers(2, rename_a_sharded_checkpoint, tmp_path)
+    assert owners() == sorted(path.name for path in tmp_path.glob("*.ckpt"))
+
+
+def resume_from_last_checkpoint(rank, folder):
+    import transformers
+
+    class Line(torch.nn.Linear):
+        def forward(self, x):
+            return {"loss": (super().forward(x) - x[:, :1]).square().mean()}
+
+    def train(output, resume=None):
+        torch.manual_seed(0)
+        model, rows = Line(4, 1), [{"x": x} for x in torch.randn(160, 4)]
+        options = {"max_steps": 8, "save_steps": 5, "learning_rate": 0.01, "report_to": "none", "disable_tqdm": True}
+        arguments = transformers.TrainingArguments(f"{folder}/{output}", use_cpu=True, **options)
+        callbacks = [SlowMoCallback(SlowMo(sync_every=3))]
+        transformers.Trainer(model, arguments, train_dataset=rows, callbacks=callbacks).train(resume)
+        return numbers(model)
+
+    whole = train("first")
+    if rank == 0:
+        os.rename(f"{folder}/first/checkpoint-5", f"{folder}/last-checkpoint")
+    torch.distributed.barrier()
+    return whole, train("second", f"{folder}/last-checkpoint")
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_hugging_faces_trainer_resumes_exactly_from_a_renamed_folder_outside_its_output(tmp_path):
+    pytest.importorskip("transformers")
+    pytest.importorskip("accelerate")
+    for whole, resumed in run_trainers(2, resume_from_last_checkpoint, str(tmp_path)):
+        assert resumed == whole
