@@ -2,11 +2,14 @@
 
 import pytest
 import torch
+from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import nn
 
 from lightning_slowmo import PRESETS, DiLoCo, Lean, Stages, SyncError
 from tests.engine.small_loop import train
-from tests.on_workers import on_workers, taking_turns
+from tests.harness import run_trainers
+from tests.on_workers import taking_turns
+from tests.strategies.models import Regression, data, trainer
 
 ONE_MODEL = "allreduce", "apmsqueeze", "sketched_sgd", "sensed_sgd"
 """The presets that exchange gradients, as DDP does: their workers have the same weights at every step."""
@@ -79,6 +82,20 @@ def test_a_worker_without_batches_raises_together_with_one_that_trains(workers, 
         diverge(workers, "lean", at, victim=case, steps=30 if workers.rank else (at, 3)[case])
 
 
-@on_workers(2)
-def test_healthy_processes_stay_finite_with_background_transfers(workers):
-    diverge(workers, "lean", 5)
+class Diverging(Regression):
+    def training_step(self, batch, index):
+        return self.loss(batch) * (torch.nan if (self.global_rank, index) == (1, 8) else 1)
+
+
+def fit_until_the_error(rank, folder):
+    saving = ModelCheckpoint(folder, save_on_exception=True)
+    fitting = trainer(2, "lean", max_epochs=1, callbacks=saving, enable_checkpointing=True)
+    with pytest.raises(SyncError, match="The parameters of rank 1 have become NaN"):
+        fitting.fit(Diverging(), data(rank, 96))
+
+
+@pytest.mark.processes
+def test_a_healthy_rank_0_saves_finite_weights_on_the_exception(tmp_path):
+    run_trainers(2, fit_until_the_error, str(tmp_path))
+    [file] = tmp_path.glob("*.ckpt")
+    assert all(tensor.isfinite().all() for tensor in torch.load(file)["state_dict"].values())
