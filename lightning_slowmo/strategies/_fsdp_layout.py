@@ -1,11 +1,11 @@
 """The layout of FSDP2's flat communication buffers, and which of their shards QSDP may quantize.
 
-FSDP2 gives a custom collective only the buffer. This module has all of QSDP's uses of FSDP2's internals.
+FSDP2 gives a custom collective only the buffer. The layout therefore comes from FSDP2's internals.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import cache, wraps
 from typing import Any, NamedTuple
 
@@ -55,6 +55,11 @@ def parameter_groups(model: nn.Module) -> dict[Any, Any]:
         if state._fsdp_param_group:
             groups[module] = state._fsdp_param_group
     return groups
+
+
+def shard_groups(groups: Iterable[Any]) -> dict[Any, torch.device]:
+    """Return the process groups over which ``FSDPParamGroup`` objects are sharded, and the device of each."""
+    return {g.mesh_info.shard_process_group: g.device for g in groups if hasattr(g.mesh_info, "shard_process_group")}
 
 
 def weight_shards(parameters: Sequence[Any], buffer: torch.Tensor) -> list[Shard]:

@@ -10,7 +10,7 @@ and afterwards it sends them the gradients. Owners keep and step their shards in
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -22,12 +22,20 @@ from typing_extensions import override
 
 from lightning_slowmo.checks import check_integer
 from lightning_slowmo.communication.buckets import on_device
+from lightning_slowmo.communication.hook_transport import _timeout_of
+from lightning_slowmo.communication.process_groups import _backend_of, _new_all_to_all_subgroup
 from lightning_slowmo.communication.workers import all_gather
 from lightning_slowmo.compression import QSGD, Compressor, Identity, Layout, seeded_generator
 from lightning_slowmo.compression.base import compute_dtype, draw_seed
 from lightning_slowmo.compression.packing import pack, packed_bytes, unpack
 from lightning_slowmo.compression.segments import from_rows, joined, row_counts, to_rows
-from lightning_slowmo.strategies._fsdp_layout import Shard, parameter_groups, report_gradient_shards, weight_shards
+from lightning_slowmo.strategies._fsdp_layout import (
+    Shard,
+    parameter_groups,
+    report_gradient_shards,
+    shard_groups,
+    weight_shards,
+)
 
 _EXACT = torch.uint8
 """The dtype of the section of a message that is not quantized."""
@@ -129,8 +137,9 @@ class QSDP:
         if self.gradient_bits:
             report_gradient_shards(_GradientScatter)
             compressor = QSGD(self.gradient_bits, bucket=self.bucket, norm="max")
+            twins = _all_to_all_twins(shard_groups(groups.values()))
             for module in groups:
-                module.set_custom_reduce_scatter(_GradientScatter(compressor, (), generator))
+                module.set_custom_reduce_scatter(_GradientScatter(compressor, generator, twins))
         return generator
 
     def _apply_to_weights(self, model: Module) -> None:
@@ -283,3 +292,28 @@ class ReduceScatter(Message):
 
 class _GradientScatter(ReduceScatter):
     """The reduce-scatter of a ``fully_shard`` module, whose layout :func:`report_gradient_shards` keeps current."""
+
+    def __init__(self, compressor: Compressor, generator: torch.Generator, twins: Mapping[Any, Any]) -> None:
+        super().__init__(compressor, (), generator)
+        self._twins = twins
+
+    @override
+    def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, op: Any, **_: Any) -> None:
+        super().__call__(output_tensor, input_tensor, self._twins.get(group, group), op)
+
+
+def _all_to_all_twins(devices: Mapping[Any, torch.device]) -> dict[Any, Any]:
+    """Collective: return, for each NCCL group, one of the same ranks whose all-to-all needs less GPU memory.
+
+    Args:
+        devices: this process's shard groups, and the device of each.
+    """
+    own = {g: tuple(dist.get_process_group_ranks(g)) for g in devices if _backend_of(g, devices[g]) == "nccl"}
+    if not own:
+        return {}
+    timeout = max(_timeout_of(group, devices[group]) for group in own)
+    gathered: list[Any] = [None] * dist.get_world_size()
+    # A new group sorts its ranks, so it cannot stand for one with another order.
+    dist.all_gather_object(gathered, {ranks for ranks in own.values() if [*ranks] == sorted(ranks)})
+    twins = {ranks: _new_all_to_all_subgroup([ranks], "nccl", timeout) for ranks in sorted(set().union(*gathered))}
+    return {group: twins[ranks] for group, ranks in own.items() if ranks in twins}

@@ -8,9 +8,10 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
 import lightning_slowmo.qsdp as qsdp_module
-from lightning_slowmo import QSDP
+from lightning_slowmo import QSDP, SlowMoModelParallelStrategy
 from lightning_slowmo.compression import seeded_generator
-from tests.harness import run
+from tests.harness import run, run_trainers
+from tests.strategies.models import L, trainer
 
 SIZE = 4
 
@@ -253,6 +254,45 @@ def test_qsdp_supports_the_options_of_fsdp(found):
         assert not any(uses.pop("infinity"))
         for name, (ours, exact) in uses.items():
             assert 0 < (ours - exact).norm() / exact.norm() < 0.05, name
+
+
+class Validated(L.LightningModule):
+    """Records its outputs in validation. Its learning rate is 0."""
+
+    def __init__(self):
+        super().__init__()
+        self.net, self.outputs = Net(), []
+
+    def configure_model(self):
+        fully_shard(self.net, mesh=self.device_mesh["data_parallel"])
+
+    def training_step(self, x, _):
+        return self.net(x).sum()
+
+    def validation_step(self, x, _):
+        self.outputs.append(self.net(x).tolist())
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.0)
+
+
+def validations(rank):
+    def outputs(qsdp, fits):
+        module, loader = Validated(), torch.utils.data.DataLoader(batch(rank)[0], batch_size=16)
+        running = trainer(2, SlowMoModelParallelStrategy("allreduce", workers=1, qsdp=qsdp), max_epochs=1)
+        if fits:
+            running.fit(module, loader, loader)
+        else:
+            running.validate(module, loader, verbose=False)
+        return module.outputs
+
+    return outputs(QSDP(), fits=True), outputs(QSDP(), fits=False), outputs(None, fits=False)
+
+
+@pytest.mark.processes
+def test_validate_without_fit_sees_the_rounded_weights_as_within_fit():
+    for within_fit, alone, exact in run_trainers(2, validations):
+        assert within_fit == alone != exact
 
 
 @pytest.mark.slow

@@ -2,12 +2,14 @@
 
 from functools import partial
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully_shard
+from torch.distributed.fsdp._fully_shard import _fsdp_common
 from torch.distributed.tensor import Shard
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -108,18 +110,30 @@ def compare(mesh, **case):
 
 
 def in_batches(mesh):
-    usual, qsdp._LARGEST_BATCH = qsdp._LARGEST_BATCH, 900  # two of three peers at a time
-    try:
+    with patch.object(qsdp, "_LARGEST_BATCH", 900):  # two of three peers at a time
         return compare(mesh)
-    finally:
-        qsdp._LARGEST_BATCH = usual
+
+
+def over_twin_groups(mesh):
+    """Take the shard groups for NCCL's, and check that every all-to-all runs on another group of the same ranks."""
+    create, shard_group = qsdp._new_all_to_all_subgroup, mesh.get_group("shard")
+    with (
+        patch.object(qsdp, "_backend_of", return_value="nccl"),
+        patch.object(qsdp, "_new_all_to_all_subgroup", lambda ranks, _, timeout: create(ranks, "gloo", timeout)),
+        patch.object(dist, "all_to_all_single", wraps=dist.all_to_all_single) as all_to_all,
+    ):
+        results = compare(mesh)
+    [twin] = {call.kwargs["group"] for call in all_to_all.call_args_list}
+    assert twin is not shard_group
+    assert dist.get_process_group_ranks(twin) == dist.get_process_group_ranks(shard_group)
+    return results
 
 
 def compare_all(rank):
     mesh = dist.init_device_mesh("cpu", (SIZE,))
     hybrid = dist.init_device_mesh("cpu", (2, 2), mesh_dim_names=("replica", "shard"))
     found = {name: compare(mesh, **case) for name, case in CASES.items()}
-    return found | {"HSDP": compare(hybrid), "a huge module": in_batches(mesh)}
+    return found | {"HSDP": compare(hybrid), "a huge module": in_batches(mesh), "NCCL": over_twin_groups(hybrid)}
 
 
 @pytest.fixture(scope="module")
@@ -128,7 +142,7 @@ def found():
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("case", [*CASES, "HSDP", "a huge module"])
+@pytest.mark.parametrize("case", [*CASES, "HSDP", "a huge module", "NCCL"])
 def test_only_matrices_of_numbers_are_rounded_and_both_passes_see_the_same(found, case):
     for results in (each[case] for each in found):
         assert results["weights"].keys() == MATRICES | ({"other.weight"} if case in ROUNDED_OTHERS else set())
@@ -168,6 +182,21 @@ def test_a_tensor_subclass_keeps_its_own_format_beside_a_rounded_adapter():
     for errors in run(2, changes_beside_nf4):
         assert errors.keys() == {"weight"}
         assert errors["weight"] < 0.01
+
+
+def shard_over_two_meshes(rank):
+    mesh = dist.init_device_mesh("cpu", (2,))
+    alone = dist.init_device_mesh("cpu", (2, 1), mesh_dim_names=("expert", "shard"))["shard"]
+    elsewhere = _fsdp_common.ShardPlacementResult(Shard(0), _fsdp_common.FSDPMeshInfo(alone, shard_mesh_dim=0))
+    layer = fully_shard(nn.Linear(4, 4), mesh=mesh, shard_placement_fn=lambda p: elsewhere if p.dim() > 1 else None)
+    with pytest.raises(ValueError, match="QSDP does not support experts, whose shard_placement_fn"):
+        QSDP().apply(nn.ModuleDict({"experts": layer}))
+
+
+@pytest.mark.processes
+@pytest.mark.skipif(not hasattr(_fsdp_common, "ShardPlacementResult"), reason="this torch has one mesh per module")
+def test_a_module_with_several_meshes_is_refused_by_name():
+    run(2, shard_over_two_meshes)
 
 
 # All ranks at once ----------------------------------------------------------------------------------------------------
