@@ -54,8 +54,12 @@ class CollectivePeers:
         return [1] * len(rows) + [0] * (self.size - len(rows))
 
     def _exchange(self, rows: Tensor, received: Tensor) -> None:
-        splits: Any = () if len(rows) == len(received) == self.size else map(self._rows_per_rank, (received, rows))
-        work: Any = dist.all_to_all_single(received, rows.contiguous(), *splits, group=self.group, async_op=True)
+        incoming = outgoing = None
+        if not len(rows) == len(received) == self.size:
+            incoming, outgoing = self._rows_per_rank(received), self._rows_per_rank(rows)
+        work: Any = dist.all_to_all_single(
+            received, rows.contiguous(), incoming, outgoing, group=self.group, async_op=True
+        )
         work.wait()  # over NCCL, only the current stream waits
 
 

@@ -82,8 +82,8 @@ class CheckpointTracker:
 
     def _find_changes(self, saving: Path) -> tuple[list[_Change], list[Path]]:
         """Return the renames and deletions in this run's folders, and the other paths that lack their main file."""
-        for path, saved in self._saved.items():
-            saved.look_at(path)
+        for path, each in self._saved.items():
+            each.look_at(path)
         # Read before the folders are listed, as a write may end meanwhile.
         unseen = {path for path, saved in self._saved.items() if not saved.seen}
         changes: list[_Change] = []

@@ -247,7 +247,7 @@ def test_the_processes_of_a_node_reduce_exactly_and_send_each_message_once():
         assert found["resumed"] == found["history"][4:]
         assert found["bytes"] == pytest.approx(found["flat"][1] * 2 / 3, rel=0.02)  # of two workers, not of four
         assert found["plain"] == (ranks[0]["plain"][0], pytest.approx(found["bytes"], rel=0.02))
-        assert found["uneven"] == found["flat"]  # nodes of 1 and 3 processes have no larger workers of equal size
+        assert found["uneven"] == (ranks[0]["uneven"][0], pytest.approx(found["bytes"], rel=0.02))  # 1 + 3 processes
 
 
 def in_four_pods(rank):
