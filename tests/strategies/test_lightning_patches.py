@@ -226,4 +226,4 @@ def test_the_table_lists_every_private_attribute_that_is_used():
                 own = ast.unparse(node.value) in ("self", "super()")
                 used |= {node.attr} & (inherited.get(file.stem, set()) if own else theirs)
     assert len(used) > 15
-    assert used <= listed
+    assert used - {"_version", "_handles"} <= listed  # of tensors and of our hooks; Lightning has namesakes
