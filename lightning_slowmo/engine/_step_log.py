@@ -32,7 +32,8 @@ class Place(NamedTuple):
     def next(self, field: str) -> Place:
         """Return the place at which this count has grown by one."""
         index = self._fields.index(field)
-        return Place(*self[:index], self[index] + 1)
+        counts = [*self[:index], self[index] + 1]
+        return Place(*counts)
 
 
 class Stage(IntEnum):
