@@ -20,12 +20,20 @@ from lightning_slowmo.communication.process_groups import ranks_by_worker
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine.checkpoint import broadcast_object
 from lightning_slowmo.runtime.outer_loop import OuterLoop
-from lightning_slowmo.self_check.comparisons import EXACT, NOISY, delay_a_stream, distance, limit_against_cpu
+from lightning_slowmo.self_check.comparisons import EXACT, NOISY, ROUNDED, delay_a_stream, distance, limit_against_cpu
 from lightning_slowmo.self_check.job import Job
 from lightning_slowmo.self_check.monitor import TRAINING_PATIENCE, Monitor
-from lightning_slowmo.self_check.regression import EPOCHS, Regression, batches, train_alone, train_simulated
-from lightning_slowmo.self_check.shortened import HOOK, shortened
-from lightning_slowmo.self_check.syncs import REPORT, judge
+from lightning_slowmo.self_check.regression import (
+    EPOCHS,
+    Regression,
+    _ShardedRegression,
+    batches,
+    train_alone,
+    train_simulated,
+)
+from lightning_slowmo.self_check.shortened import _SHARDED_HOOK, HOOK, shortened
+from lightning_slowmo.self_check.syncs import BETWEEN_PROCESSES, REPORT, judge
+from lightning_slowmo.strategies._quantized_fsdp import QuantizedModelParallelStrategy
 from lightning_slowmo.strategies.quantized import QuantizedStrategy
 from lightning_slowmo.strategies.trainer import SlowMoStrategy
 
@@ -95,6 +103,24 @@ class Fits:
             what = f"{name}, Trainer in float32 against simulation"
             judge(self.monitor, what, distance(in_float32, expected, unsynced), NOISY)
 
+    def _check_shards(self) -> None:
+        """Collective: compare a fit of ``quantized_fsdp`` in 8 bits with one process that has all ranks' batches."""
+        algorithm, found = shortened(_SHARDED_HOOK), self.fit(self._sharded_strategy(bits=8)).weights()
+        exact, unsynced = (train_alone(algorithm, range(size)) for size in (self.job.size, self._shards))
+        judge(self.monitor, f"{_SHARDED_HOOK} against exact gradients", distance(found, exact, unsynced), ROUNDED)
+
+    @property
+    def _shards(self) -> int:
+        """The processes of a sharded worker: a node's, or half of them if there is only one node."""
+        if self.nodes > 1:
+            return self.job.size // self.nodes
+        return 1 if self.job.size % 2 else self.job.size // 2
+
+    def _sharded_strategy(self, bits: int) -> Strategy:
+        """Return ``quantized_fsdp`` with single-file checkpoints, since the nodes may not share a disk."""
+        options: dict[str, Any] = {"save_distributed_checkpoint": False, "process_group_backend": self.job.backend}
+        return QuantizedModelParallelStrategy(bits, workers=self.job.size // self._shards, **options)
+
     def _per_worker(self, name: str) -> int | Literal["all"]:
         """Return the processes that form a worker. The hook has no such setting: each of several nodes is one."""
         if name == HOOK:
@@ -102,7 +128,9 @@ class Fits:
         return self.processes_per_worker
 
     def strategy(self, name: str) -> Strategy:
-        """Return the strategy of a shortened preset, or that of the hook."""
+        """Return the strategy of a shortened preset, or that of a hook."""
+        if name == _SHARDED_HOOK:
+            return self._sharded_strategy(bits=4)
         if name == HOOK:
             return QuantizedStrategy(process_group_backend=self.job.backend, bucket_cap_mb=BUCKET_MB)
         # Otherwise DDP within a worker would round the first step after a resume differently.
@@ -118,7 +146,8 @@ class Fits:
         precision: Literal["32-true", "64-true"] = "32-true",
     ) -> Regression:
         """Collective: train until the end of the last epoch, each rank on its own data, and return the module."""
-        job, module = self.job, Regression(getattr(strategy, "algorithm", None))
+        kind = _ShardedRegression if isinstance(strategy, QuantizedModelParallelStrategy) else Regression
+        job, module = self.job, kind(getattr(strategy, "algorithm", None))
         delaying = LambdaCallback(on_before_backward=lambda run, *_: delay_a_stream(job.device, run.global_step))
         trainer = Trainer(
             accelerator=job.accelerator,
@@ -156,6 +185,10 @@ def check_fits(
     for name in names:
         with monitor.step(f"the resume of {name}", RESUME, TRAINING_PATIENCE):
             in_float32 = fits.check_resume(name, parent)
+        if name == _SHARDED_HOOK:
+            with monitor.step(f"{name} against exact gradients", BETWEEN_PROCESSES, TRAINING_PATIENCE):
+                fits._check_shards()
+            continue
         with monitor.step(f"{name}, Trainer against simulation", AGAINST_SIMULATION, TRAINING_PATIENCE):
             fits.check_against_simulation(name, in_float32)
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, cast
 
 import torch
 from lightning.pytorch import LightningModule
 from torch import Tensor, nn
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
 
 from lightning_slowmo.communication.simulated import together
 from lightning_slowmo.communication.workers import Workers
@@ -41,6 +43,20 @@ class Regression(LightningModule):
     def weights(self) -> Tensor:
         """Return all weights as a vector on the CPU."""
         return torch.cat([p.detach().cpu().flatten() for p in self.parameters()])
+
+
+class _ShardedRegression(Regression):
+    """The same layers under FSDP2."""
+
+    def configure_model(self) -> None:
+        """Shard the layers within the worker."""
+        assert self.device_mesh is not None
+        for part in (self.layers[-1], self.layers):
+            fully_shard(part, mesh=self.device_mesh["data_parallel"])
+
+    def weights(self) -> Tensor:
+        """Collective: return the worker's weights as a vector on the CPU."""
+        return torch.cat([cast(DTensor, p).full_tensor().detach().cpu().flatten() for p in self.parameters()])
 
 
 def batches(rank: int) -> list[Tensor]:

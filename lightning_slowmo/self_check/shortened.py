@@ -18,6 +18,9 @@ PERIOD = 4
 HOOK = "quantized"
 """The strategy that is no preset of the engine, but a communication hook of DDP. It has nothing to shorten."""
 
+_SHARDED_HOOK = "quantized_fsdp"
+"""The same all-reduce between the replicas of an FSDP2 model."""
+
 SETTINGS: dict[str, dict[str, Any]] = {
     "apmsqueeze": {"warmup_steps": 4, "uncompressed_below": 4},
     "sketched_sgd": {"k": 0.05, "columns": 0.1, "uncompressed_below": 4},
@@ -31,7 +34,7 @@ OVER_PLAIN_SGD = "SketchedSGD", "SensedSGD"
 
 def shortened(name: str) -> Any:
     """Return the configuration of a shortened preset."""
-    if name == HOOK:
+    if name in (HOOK, _SHARDED_HOOK):
         return lightning_slowmo.Quantized()
     preset: Any = lightning_slowmo.PRESETS[name]
     period = getattr(preset, "sync_every", 1)

@@ -10,7 +10,7 @@ from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.runtime.kernels import SWITCH
 from lightning_slowmo.self_check import comparisons
 from lightning_slowmo.self_check.monitor import TRAINING_PATIENCE, Monitor
-from lightning_slowmo.self_check.shortened import HOOK, shortened
+from lightning_slowmo.self_check.shortened import _SHARDED_HOOK, HOOK, shortened
 
 REPORT = "If it remains, report this output as a bug, and do not train with this preset here."
 BETWEEN_PROCESSES = f"rerun with --backend gloo, then with CUDA_LAUNCH_BLOCKING=1, which rules out a race. {REPORT}"
@@ -28,7 +28,7 @@ def check_syncs(monitor: Monitor, workers: Workers, names: Sequence[str]) -> Non
     monitor.begin_stage("syncs", "the processes against simulated workers, and those against float64 on the CPU")
     for name in names:
         algorithm, what = shortened(name), f"{name}, processes against simulation"
-        if name != HOOK:  # its processes need DDP, so stage 4 compares them
+        if name not in (HOOK, _SHARDED_HOOK):  # their processes need DDP or FSDP2, so stage 4 compares them
             with monitor.step(what, BETWEEN_PROCESSES if on_gpu else f"rerun it. {REPORT}", TRAINING_PATIENCE):
                 found = comparisons.processes_against_simulation(workers, algorithm, {}, device)
                 judge(monitor, what, found, comparisons.EXACT)

@@ -15,6 +15,7 @@ from lightning_slowmo.communication.hook_transport import CollectivePeers
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.self_check import command, teams
 from lightning_slowmo.self_check.fits import Fits
+from lightning_slowmo.strategies._bucket_all_reduce import BucketAllReduce
 from tests.harness import busy, free_port
 from tests.self_check.launching import FAILED, PASSED, run_check
 
@@ -156,6 +157,25 @@ def test_a_repeatable_fault_in_a_divided_sync_is_found(tmp_path):
     endings, outputs = run_check(tmp_path, *arguments, size=4, prepare=shrinking_the_second_shard)
     assert endings == [FAILED] * 4
     assert "FAILED in stage 4 of 4 (Trainer), at slowmo, Trainer against simulation" in "".join(outputs)
+
+
+def test_quantized_fsdp_passes_on_two_nodes(tmp_path):
+    endings, outputs = run_check(tmp_path, "quantized_fsdp", size=4)
+    assert endings == [PASSED] * 4, outputs
+    assert "quantized_fsdp: all ranks end with equal weights, and the resume is exact" in outputs[0]
+    assert "quantized_fsdp against exact gradients: distance" in outputs[0]
+
+
+def zeroing_the_buckets_of_rank_3(rank):
+    launch = BucketAllReduce.launch
+    return rank == 3 and patch.object(BucketAllReduce, "launch", lambda *given: launch(*given[:-1], given[-1].zero_()))
+
+
+@pytest.mark.slow
+def test_a_lost_gradient_shard_is_found_although_the_replicas_agree(tmp_path):
+    endings, outputs = run_check(tmp_path, "quantized_fsdp", size=4, prepare=zeroing_the_buckets_of_rank_3)
+    assert endings == [FAILED] * 4
+    assert "FAILED in stage 4 of 4 (Trainer), at quantized_fsdp against exact gradients" in "".join(outputs)
 
 
 @contextmanager
