@@ -1,6 +1,7 @@
-"""Fine-tune a pretrained language model with FSDP2 within each worker, and `lean` between the workers.
+"""Fine-tune a pretrained language model with FSDP2 within each worker, and `lean` or `quantized` between the workers.
 
     python examples/sharded_fine_tuning.py       # one machine: two workers, of two CPU processes or half the GPUs each
+    python examples/sharded_fine_tuning.py --strategy quantized_fsdp       # a 4-bit all-reduce at every step
     MASTER_ADDR=first-node MASTER_PORT=29500 NODE_RANK=0 python examples/sharded_fine_tuning.py --nodes 2
 
 On several nodes, start it on each with its NODE_RANK, or with srun; each node is then one worker. It downloads
@@ -16,9 +17,14 @@ from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from torch.utils.data import DataLoader
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from lightning_slowmo import SlowMoModelParallelStrategy
+from lightning_slowmo import QuantizedModelParallelStrategy, SlowMoModelParallelStrategy
 
 LENGTH, VALIDATED = 32, 16  # tokens per sample; samples
+
+ON_ONE_MACHINE = {  # the names alone make one worker of each machine
+    "lean_fsdp": lambda: SlowMoModelParallelStrategy("lean", workers=2),
+    "quantized_fsdp": lambda: QuantizedModelParallelStrategy(workers=2),
+}
 
 
 class LanguageModel(L.LightningModule):
@@ -51,6 +57,7 @@ def main():
     """Fine-tune, and print the validation loss before and after."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", default="distilbert/distilgpt2", help="a name on Hugging Face, or a folder")
+    parser.add_argument("--strategy", choices=ON_ONE_MACHINE, default="lean_fsdp")
     parser.add_argument("--nodes", type=int, default=1)
     parser.add_argument("--steps", type=int, default=24)
     given = parser.parse_args()
@@ -61,7 +68,7 @@ def main():
     on_gpus, one_machine = torch.cuda.device_count() > 1, given.nodes == 1
     cpu_processes = 4 if one_machine else 2
     trainer = L.Trainer(
-        strategy=SlowMoModelParallelStrategy("lean", workers=2) if one_machine else "lean_fsdp",
+        strategy=ON_ONE_MACHINE[given.strategy]() if one_machine else given.strategy,
         accelerator="cuda" if on_gpus else "cpu",
         devices="auto" if on_gpus else cpu_processes,
         num_nodes=given.nodes,
