@@ -144,7 +144,10 @@ class QuantizedFSDPHook:
             handle.remove()
         for all_reduce in self._all_reduces:
             all_reduce.close()
-        self.__dict__ = {"passes": self.passes, "_report": self._report, "_handles": [], "_all_reduces": set()}
+        for value in vars(self).values():
+            if isinstance(value, dict | set | list | deque):
+                value.clear()
+        self._replicas.unsharded.clear()
 
     # A backward pass --------------------------------------------------------------------------------------------------
 
@@ -206,19 +209,17 @@ class QuantizedFSDPHook:
 
     @torch.no_grad()
     def _finish_pass(self) -> None:
-        """Collective: complete the all-reduce of the gradients since the previous one, if there are any.
+        """Collective: complete the all-reduce at the end of a backward pass.
 
         1. Launch the remaining buckets.
         2. While they are in flight, agree on the status of each parameter.
         3. Send the buckets with late gradients again, or new buckets if parameters have been unfrozen.
         4. Write the means. A parameter that no rank has used keeps its gradient, usually None.
         """
-        if not self._unsynced:
+        if not self._arrivals:  # each nested pass has queued a call
             return
         # 1.
         self._wait_for_gradients()
-        if not self._arrivals:
-            self._begin_pass()
         while self._waiting:
             self._launch_next()
         # 2.

@@ -16,9 +16,9 @@ from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.communication.hook_transport import TaggedPeers, _timeout_of
 from lightning_slowmo.communication.process_groups import (
     SyncError,
+    _new_all_to_all_subgroup,
     _starting_threads_that_do_not_preempt,
     default_backend,
-    new_subgroup,
 )
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine.state import broadcast_if_different, shared_tensors
@@ -88,7 +88,7 @@ class Replicas:
         groups, key = _groups.setdefault(dist.group.WORLD, {}), f"{purpose} {backend} {rows.tolist()}"
         if key not in groups:
             with _starting_threads_that_do_not_preempt():
-                groups[key] = new_subgroup(rows.tolist(), backend, self._timeout)
+                groups[key] = _new_all_to_all_subgroup(rows.tolist(), backend, self._timeout)
         return groups[key]
 
     def _compare(self, model: nn.Module, config: Quantized) -> None:

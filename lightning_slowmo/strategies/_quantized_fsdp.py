@@ -14,8 +14,8 @@ from lightning.fabric.strategies.strategy import _BackwardSyncControl
 from lightning.pytorch import Trainer, strategies
 from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.tensor import DTensor
 from torch.nn import Module
-from torch.optim import Optimizer
 from typing_extensions import override
 
 from lightning_slowmo.algorithms.quantized import Quantized
@@ -86,7 +86,6 @@ class QuantizedShardedMixin(_HookedShards, _QuantizedFit, StartupHooks, typed_ba
     """
 
     elastic = None
-    _hook: QuantizedFSDPHook | None
 
     def __init__(
         self,
@@ -129,19 +128,6 @@ class QuantizedShardedMixin(_HookedShards, _QuantizedFit, StartupHooks, typed_ba
         """Accumulate gradients in this context without sending them between workers."""
         with _NoSync().no_backward_sync(self.lightning_module, enabled=True):
             yield
-
-    @override
-    def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], *args: Any, **kwargs: Any) -> Any:
-        """Step an optimizer. If the last micro-batch has no backward pass, all-reduce the earlier ones' gradients."""
-
-        def closure_with_all_reduce() -> Any:
-            loss = closure()
-            if self._hook and self._hook._unsynced and self.lightning_module.automatic_optimization:
-                self._hook._finish_pass()
-                self.post_backward(loss)
-            return loss
-
-        return super().optimizer_step(optimizer, closure_with_all_reduce, *args, **kwargs)
 
     @override
     def _ddp_bytes(self) -> int:
@@ -210,8 +196,10 @@ class QuantizedModelParallelFabricStrategy(
 
     @override
     def setup_module(self, module: Module) -> Module:
-        """Shard a model, and register the hook."""
+        """Shard a model, and register the hook. A frozen model, such as a teacher, need not be sharded."""
         module = super().setup_module(module)
+        if not any(p.requires_grad or isinstance(p, DTensor) for p in module.parameters()):
+            return module
         hook = self._register_hook(module, self.precision)
         finalize(module, hook._close)  # the list of hooks must not keep a discarded model's shards
         self._add_hook(hook)

@@ -19,6 +19,7 @@ class WorkerMesh:
     """
 
     sizes: tuple[int | None, int | Literal["auto"], int]
+    _device_mesh: DeviceMesh | None
 
     def _build_mesh(self: Any, default_workers: int) -> DeviceMesh:
         """Collective: return the mesh of all processes, and make this worker's part the strategy's ``device_mesh``.

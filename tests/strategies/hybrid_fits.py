@@ -49,7 +49,7 @@ class Network(nn.Module):
         if "LoRA" in features:
             from peft import LoraConfig, inject_adapter_in_model
 
-            inject_adapter_in_model(LoraConfig(r=5, target_modules=["0.0", "out"], init_lora_weights=False), self)
+            inject_adapter_in_model(LoraConfig(r=9, target_modules=["0.0", "out"], init_lora_weights=False), self)
 
     def shard(self, mesh):
         features = () if self.exact else self.features
@@ -114,9 +114,7 @@ class Module(L.LightningModule):
             parallelize_module(self.net.blocks[1], mesh, {"0": ColwiseParallel(), "2": RowwiseParallel()})
         self.net.shard(self.device_mesh["data_parallel"])
 
-    def training_step(self, tokens, batch_idx):
-        if "last micro-batch skipped" in self.net.features and batch_idx % 2:
-            return None
+    def training_step(self, tokens):
         self.net.begin_step(self.global_step)
         self.batches.setdefault(self.global_step, []).append(tokens)
         return self.net(tokens)

@@ -2,6 +2,7 @@
 
 import csv
 import os
+import traceback
 import warnings
 from functools import cache
 from itertools import combinations
@@ -49,7 +50,6 @@ SLOW = {
     "offloaded": {"features": ["offloaded"]},
     "validated first": {"features": ["validated first"]},
     "unfrozen later": {"features": ["frozen", "unfrozen later"]},
-    "last micro-batch skipped": {"features": ["last micro-batch skipped"], "accumulate_grad_batches": 2},
     "tensor parallelism alone": {"features": ["no FSDP"], "strategy": TENSOR_PARALLEL},
     "four workers": {"strategy": {"workers": 4}},
     "LoRA": {"features": ["LoRA"]},
@@ -60,7 +60,13 @@ CASES = [*QUICK, *(pytest.param(name, marks=pytest.mark.slow) for name in SLOW)]
 
 def fit_cases(rank, cases, per_node=2):
     join_two_nodes(rank, per_node)
-    return {name: fit_beside_hsdp(rank, **options) for name, options in cases.items()}
+    found = {}
+    for name, options in cases.items():
+        try:
+            found[name] = fit_beside_hsdp(rank, **options)
+        except Exception:  # fail only this case's tests
+            found[name] = traceback.format_exc()
+    return found
 
 
 @cache
@@ -69,7 +75,10 @@ def fits(quick):
 
 
 def ranks_of(case):
-    return [found[case] for found in fits(case in QUICK)]
+    ranks = [found[case] for found in fits(case in QUICK)]
+    for found in ranks:
+        assert isinstance(found, dict), found
+    return ranks
 
 
 def assert_like_hsdp(found, bits=8, precision=1e-5):
@@ -78,11 +87,12 @@ def assert_like_hsdp(found, bits=8, precision=1e-5):
     for ours, exact in zip(found["gradients"], found["exact"], strict=True):
         assert ours.keys() == exact.keys()
         for name, expected in exact.items():
-            is_matrix = bits and expected.squeeze().dim() > 1
-            error = (ours[name].float() - expected.float()).norm() / expected.float().norm().clamp(
-                min=0.1 * (expected.numel() == 1)
-            )
-            assert 0.5 / 2**bits < error < 5 / 2**bits + precision if is_matrix else error < precision, name
+            scale = expected.float().norm() if expected.numel() > 1 else 0.1  # a single sum may cancel to nearly 0
+            error = (ours[name].float() - expected.float()).norm() / scale
+            if bits and expected.squeeze().dim() > 1:
+                assert 0.5 / 2**bits < error < 5 / 2**bits + precision, name
+            else:
+                assert error < precision, name
 
 
 def assert_equal_replicas(ranks):

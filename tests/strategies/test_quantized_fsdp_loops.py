@@ -55,11 +55,12 @@ def in_fabric(rank, steps, save=None, resume=None):
     model = fabric.setup(Network(seed=1).shard(fabric.strategy.device_mesh["data_parallel"]) if resume else Network())
     state = {"model": model, "optimizer": fabric.setup_optimizers(sgd(model))}
     if resume:
+        fabric.setup(Network().requires_grad_(False))  # a teacher needs neither shards nor a hook
         fabric.load(resume, state)
     weights = train(rank, *state.values(), steps, partial(fabric.no_backward_sync, model), fabric.backward)
     if save:
         fabric.save(save, state)
-    return weights, fabric.strategy.hooks[0].passes, fabric.strategy.distributed_sampler_kwargs
+    return weights, fabric.strategy.report.count, fabric.strategy.distributed_sampler_kwargs
 
 
 def in_plain_pytorch(rank, use_no_sync=True, **options):
