@@ -12,6 +12,7 @@ from typing import Any
 
 import torch.distributed as dist
 from lightning_utilities.core.rank_zero import rank_zero_warn
+from typing_extensions import override
 
 from lightning_slowmo.algorithms.quantized import PASSES_PER_STEP
 from lightning_slowmo.communication.workers import Workers
@@ -62,6 +63,7 @@ class SlowMoCallback(LocalSteps):
         raise AttributeError(name)
 
     @property
+    @override
     def report(self) -> SyncReport:
         """Totals of all syncs."""
         return self._hooked.report if self._hooked else super().report

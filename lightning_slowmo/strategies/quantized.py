@@ -115,7 +115,7 @@ class _QuantizedFit(EqualModels, typed_bases.Strategy):
 
     @property
     def _trainer(self) -> typed_bases.Trainer:
-        return cast(typed_bases.Trainer, cast(lightning.pytorch.LightningModule, self.lightning_module).trainer)
+        return cast(typed_bases.Trainer, self.lightning_module.trainer)
 
     @override
     def pre_backward(self, closure_loss: Tensor) -> None:

@@ -52,7 +52,9 @@ def with_transformers(folder):
         resuming = make_trainer(f"{folder}/elsewhere", SlowMoCallback("quantized", bits=bits), ddp_bucket_cap_mb=1)
         found[bits, "resumed"] = update(resuming, checkpoint)
     twice = make_trainer(f"{folder}/twice", callback)
-    twice.train()
+    with torch.random.fork_rng(devices=[]):
+        twice.evaluate()
+    found["evaluated first"] = update(twice)
     twice.train()
     with callback.consensus():
         found["second report"] = callback.report
@@ -101,6 +103,11 @@ def test_the_trainer_resumes_exactly_from_its_own_files_in_any_folder(bits):
     for found in two_ranks():
         assert torch.equal(found[bits, "resumed"], two_ranks()[0][bits])
         assert found["files"][0] == found["files"][1]
+
+
+def test_an_evaluation_before_training_does_not_change_the_update():
+    for found in two_ranks():
+        assert torch.equal(found["evaluated first"], found[8])
 
 
 def test_the_callback_reports_one_all_reduce_per_step_of_the_latest_training():
