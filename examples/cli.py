@@ -1,5 +1,6 @@
 """Configure the strategy and the algorithm with LightningCLI, in YAML or on the command line.
 
+python examples/cli.py fit --config examples/cli.yaml --trainer.strategy=quantized    # try this first
 python examples/cli.py fit --config examples/cli.yaml
 python examples/cli.py fit --config examples/cli.yaml --trainer.strategy.algorithm.init_args.sync_every=6
 python examples/cli.py fit --config examples/cli.yaml --trainer.strategy=diloco

@@ -1,10 +1,12 @@
-"""A custom training loop: SlowMo with Fabric on two workers, with validation, a checkpoint and a resume.
+"""A custom training loop with Fabric on two workers, with validation, a checkpoint and a resume.
 
-    python examples/fabric.py
+    python examples/fabric.py                    # try "quantized" first
+    python examples/fabric.py --strategy lean    # or "slowmo": local steps, which send less
 
 Trains on scikit-learn's handwritten digits (8 x 8 pixels), with two processes on this machine's CPU.
 """
 
+import argparse
 import os
 import tempfile
 
@@ -16,7 +18,7 @@ from sklearn.datasets import load_digits
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from lightning_slowmo import SlowMo, SlowMoFabricStrategy
+import lightning_slowmo  # noqa: F401  registers the strategies' names
 
 EPOCHS, BATCH = 8, 16
 
@@ -38,7 +40,7 @@ def make(fabric):
 
 
 def train_epoch(fabric, state, loader):
-    """Run an epoch of local steps; every twelfth step ends with a sync."""
+    """Train for an epoch, as under DDP."""
     for images, digits in loader:
         state["optimizer"].zero_grad()
         fabric.backward(nn.functional.cross_entropy(state["model"](images), digits))
@@ -58,7 +60,9 @@ def accuracy(fabric, model, loader):
 
 def main():
     """Train half of the epochs, save a checkpoint, and resume with new objects, as a restarted job would."""
-    fabric = Fabric(accelerator="cpu", devices=2, strategy=SlowMoFabricStrategy(SlowMo(sync_every=12)))
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--strategy", default="quantized")
+    fabric = Fabric(accelerator="cpu", devices=2, strategy=parser.parse_args().strategy)
     fabric.launch()
     fabric.seed_everything(0, verbose=False)
     path = os.path.join(fabric.broadcast(tempfile.mkdtemp()), "middle.ckpt")
@@ -70,7 +74,7 @@ def main():
     while state["epoch"] < EPOCHS // 2:
         train_epoch(fabric, state, loader)
     fabric.print(f"epoch {state['epoch']}: {accuracy(fabric, state['model'], test_loader):.1f} % correct")
-    fabric.save(path, state)  # the averaged model, and per-worker state next to it
+    fabric.save(path, state)  # the averaged model, and any per-worker state next to it
 
     state = make(fabric)
     fabric.load(path, state)

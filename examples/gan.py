@@ -1,12 +1,14 @@
 """Train a GAN on two workers, with two optimizers and manual optimization.
 
     python examples/gan.py
+    python examples/gan.py --strategy quantized_find_unused_parameters_true    # a GAN needs this suffix, as with ddp
 
-The generator produces handwritten digits (8 x 8 pixels). Each optimizer gets its own instance of the algorithm, with
-its own step count, global parameters and slow momentum. The module needs no change, as long as it gets its optimizers
-from ``self.optimizers()``, as Lightning requires.
+The generator produces handwritten digits (8 x 8 pixels). Under local steps, each optimizer has its own step count,
+global parameters and slow momentum. The module needs no change, as long as it gets its optimizers from
+``self.optimizers()``, as Lightning requires.
 """
 
+import argparse
 import logging
 import os
 import warnings
@@ -19,7 +21,7 @@ from sklearn.datasets import load_digits
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from lightning_slowmo import SlowMo, SlowMoStrategy
+import lightning_slowmo  # noqa: F401  registers the strategies' names
 
 NOISE, EPOCHS = 16, 30
 
@@ -74,6 +76,8 @@ def distance(module, images):
 
 def main():
     """Train, and print the distance between generated and real images."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--strategy", default="slowmo")
     logging.disable(logging.INFO)
     warnings.filterwarnings("ignore", module=r"lightning\.|torch\.")
     L.seed_everything(1, workers=True, verbose=False)
@@ -81,7 +85,7 @@ def main():
     module = GAN()
     before = distance(module, images)
     trainer = L.Trainer(
-        strategy=SlowMoStrategy(SlowMo(sync_every=12)), accelerator="cpu", devices=2, max_epochs=EPOCHS,
+        strategy=parser.parse_args().strategy, accelerator="cpu", devices=2, max_epochs=EPOCHS,
         logger=False, enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False,
     )  # fmt: skip
     trainer.fit(module, DataLoader(TensorDataset(images), 32, shuffle=True, drop_last=True))

@@ -1,7 +1,9 @@
-"""Train one model with four strategies on four workers, and compare accuracy and communication volume.
+"""Train one model with five strategies on four workers, and compare accuracy and communication volume.
 
 A small convolutional network learns scikit-learn's handwritten digits (8 x 8 pixels), with four processes on this
 machine's CPU. The LightningModule is the same in all runs; only the strategy changes.
+
+On your own model, try "quantized" first: it keeps DDP's hyperparameters. If the link is still too slow, take "lean".
 """
 
 import logging
@@ -27,6 +29,7 @@ WORKERS, EPOCHS, BATCH = 4, 12, 15  # 15 images per worker and step: 24 steps pe
 
 STRATEGIES = {  # same steps and optimizer; the workers sync at every step, every 12th or every 6th
     "ddp": "ddp",
+    "quantized": "quantized",  # DDP with an all-reduce of 4 bits
     "local_sgd": SlowMoStrategy(LocalSGD(sync_every=12)),
     "slowmo": SlowMoStrategy(SlowMo(sync_every=12)),  # these are the defaults: strategy="slowmo" is the same
     "lean": "lean",
@@ -90,12 +93,10 @@ def load():
 def draw(records):
     """Plot accuracy against MB sent, with one labelled line per strategy."""
     figure = Figure(figsize=(7, 4), layout="constrained")
-    axes, taken = figure.subplots(), {}
-    for record in sorted(records, key=lambda record: record.accuracies[-1]):
-        end, colour = record.megabytes[-1], COLOURS[record.name]
-        axes.plot(record.megabytes, record.accuracies, "o-", markersize=3.5, color=colour)
-        taken[end] = max(record.accuracies[-1], taken.get(end, 0) + 0.55)  # names that would overlap move up
-        axes.text(end * 1.08, taken[end], record.name, color=colour, va="center", weight="bold")
+    axes = figure.subplots()
+    for record in records:
+        axes.plot(record.megabytes, record.accuracies, "o-", ms=3.5, color=COLOURS[record.name], label=record.name)
+    axes.legend(loc="lower right", frameon=False)
     axes.set(xscale="log", xlabel="MB sent per worker (log scale)", ylabel="test accuracy, %")
     axes.set_xticks(ticks := [0.2, 0.5, 1, 2, 5, 10, 20, 50, 100, 200, 500], map(str, ticks))
     axes.minorticks_off()
@@ -126,7 +127,9 @@ def main():
         for r in records:
             print(f"{r.name:10}{r.accuracies[-1]:8.1f} %{r.steps:8}{r.megabytes[-1]:10.1f}{r.seconds:10.1f}")
         draw(records)
-        print("\nAccuracy against MB sent is in quickstart.png.")
+        print("\nThe workers share this machine, so fewer bytes save no time here.")
+        print("Accuracy against MB sent is in quickstart.png.")
+        print('On your own model, try strategy="quantized" first, and "lean" if the link is still too slow.')
 
 
 if __name__ == "__main__":

@@ -1,14 +1,16 @@
-"""Add Local SGD to Hugging Face's Trainer with one callback, and compare it with DDP.
+"""Add the quantized all-reduce or local steps to Hugging Face's Trainer with one callback, and compare them with DDP.
 
     torchrun --nproc-per-node 2 examples/transformers_trainer.py
-    torchrun --nproc-per-node 2 examples/transformers_trainer.py --lora
+    torchrun --nproc-per-node 2 examples/transformers_trainer.py --lora --strategies quantized lean
+
+Try "quantized" first: it keeps DDP's hyperparameters and checkpoints.
 
 A small byte-level GPT-2 is trained from scratch on Python's help texts, so nothing is downloaded.
 """
 
+import argparse
 import logging
 import os
-import sys
 import tempfile
 from pydoc_data.topics import topics
 
@@ -17,7 +19,7 @@ os.environ.update(OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1")
 import torch
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments, set_seed
 
-from lightning_slowmo import LocalSGD, SlowMoCallback
+from lightning_slowmo import SlowMoCallback
 
 STEPS, LENGTH = 200, 64
 
@@ -43,16 +45,20 @@ def make_model(lora):
 
 def main():
     """Train with and without the callback."""
-    lora = "--lora" in sys.argv
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--strategies", nargs="+", default=["ddp", "quantized", "local_sgd"])
+    parser.add_argument("--lora", action="store_true")
+    given = parser.parse_args()
     data, test = make_data()
-    for name, callbacks in {"ddp": [], "local_sgd": [SlowMoCallback(LocalSGD(sync_every=12))]}.items():
+    for name in given.strategies:
+        model, callbacks = make_model(given.lora), [] if name == "ddp" else [SlowMoCallback(name)]
         with tempfile.TemporaryDirectory() as folder:
             arguments = TrainingArguments(
                 folder, max_steps=STEPS, per_device_train_batch_size=16, learning_rate=3e-3, lr_scheduler_type="cosine",
                 warmup_steps=20, eval_strategy="steps", eval_steps=50, save_steps=STEPS, logging_steps=50,
                 use_cpu=True, disable_tqdm=True, report_to="none",
             )  # fmt: skip
-            trainer = Trainer(make_model(lora), arguments, train_dataset=data, eval_dataset=test, callbacks=callbacks)
+            trainer = Trainer(model, arguments, train_dataset=data, eval_dataset=test, callbacks=callbacks)
             trainer.train()
             trainer.save_model()
             if trainer.is_world_process_zero():

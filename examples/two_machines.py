@@ -5,6 +5,8 @@ MASTER_ADDR=127.0.0.1 MASTER_PORT=29500 NODE_RANK=1 python examples/two_machines
 
 Unchanged, the commands run on one machine, in two terminals. They train on CPUs, because NCCL refuses two ranks on
 one GPU. On two machines with GPUs, remove `accelerator="cpu"`.
+
+On your own model, try `strategy="quantized"` first. This script has "lean", which is for still slower links.
 """
 
 import lightning as L

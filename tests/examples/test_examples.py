@@ -30,6 +30,7 @@ def run(folder: Path, *arguments: str, launcher: tuple[str, ...] = ()) -> str:
     done = subprocess.run(command, cwd=folder, env=environment, timeout=LIMIT, text=True, capture_output=True)
     assert done.returncode == 0, f"{done.stdout[-4000:]}\n{done.stderr[-4000:]}"
     assert "DivergenceWarning" not in done.stderr, done.stderr[-4000:]
+    assert "without no_sync" not in done.stderr, done.stderr[-4000:]
     return done.stdout
 
 
@@ -46,7 +47,8 @@ def test_every_example_is_tested():
 def test_the_quickstart_sends_a_twelfth_of_ddps_bytes_and_saves_its_plot(tmp_path: Path):
     printed = run(tmp_path, "quickstart.py")
     sent = {row.split()[0]: float(row.split()[4]) for row in printed.splitlines() if " % " in row}
-    assert set(sent) == {"ddp", "local_sgd", "slowmo", "lean"}
+    assert set(sent) == {"ddp", "quantized", "local_sgd", "slowmo", "lean"}
+    assert sent["ddp"] / sent["quantized"] == pytest.approx(32 / 4.25, rel=0.03)  # vectors are sent exactly
     assert sent["ddp"] / sent["slowmo"] == pytest.approx(12, rel=0.01)
     assert (tmp_path / "quickstart.png").exists()
 
@@ -93,21 +95,36 @@ def test_two_machines_train_together(tmp_path: Path):
     assert "DivergenceWarning" not in warned
 
 
-def test_fabric_resumes_from_its_checkpoint_and_learns(tmp_path: Path):
-    *epochs, report = run(tmp_path, "fabric.py").splitlines()
-    assert [numbers(line)[0] for line in epochs] == [4, 5, 6, 7, 8]
+@pytest.mark.parametrize("name", ["quantized", "slowmo", "lean"])
+def test_the_examples_learn_under_each_main_strategy_by_the_flag_alone(name: str, tmp_path: Path):
+    *epochs, report = run(tmp_path, "fabric.py", "--strategy", name).splitlines()
+    assert [numbers(line)[0] for line in epochs] == [4, 5, 6, 7, 8]  # it resumes after the fourth
     assert numbers(epochs[-1])[1] > 80  # 10 by guessing
-    assert "bytes_sent" in report
+    assert report.startswith("SyncReport(bytes_sent=")
+    assert numbers(report)[0] > 0
+
+    printed = run(tmp_path, "cli.py", "fit", "--config", str(EXAMPLES / "cli.yaml"), f"--trainer.strategy={name}")
+    accuracy, syncs = numbers(printed)
+    assert accuracy > 80
+    assert syncs > 10
+
+    suffix = "_find_unused_parameters_true" if name == "quantized" else ""
+    before, after, syncs, sent = numbers(run(tmp_path, "gan.py", "--strategy", name + suffix))
+    assert after < 0.5 * before
+    assert syncs > 10
+    assert sent > 1
 
 
 def test_hugging_faces_trainer_learns_with_one_callback(tmp_path: Path):
     pytest.importorskip("transformers")
     pytest.importorskip("accelerate")
     launcher = ("-m", "torch.distributed.run", "--nproc-per-node", "2")
-    printed = run(tmp_path, "transformers_trainer.py", launcher=launcher)
+    names = "ddp", "quantized", "local_sgd", "slowmo", "lean"
+    printed = run(tmp_path, "transformers_trainer.py", "--strategies", *names, launcher=launcher)
     losses = {name: numbers(row)[:4] for name, row in re.findall(r"^(\w+): loss (.*)$", printed, re.MULTILINE)}
-    assert losses["local_sgd"] == sorted(losses["local_sgd"], reverse=True)
-    assert losses["local_sgd"][-1] < 1.1 * losses["ddp"][-1]
+    for name in names:
+        assert losses[name] == sorted(losses[name], reverse=True)
+        assert losses[name][-1] < 1.1 * losses["ddp"][-1]
 
 
 def test_a_pretrained_network_learns_in_120_steps(tmp_path: Path):
@@ -127,13 +144,6 @@ def test_a_sharded_language_model_learns(tmp_path: Path):
     before, after, sent = numbers(printed.splitlines()[-1])
     assert after < before
     assert sent == pytest.approx(2 * 1.25 * 3 / 8, rel=0.1)  # two periods, 1.25 million parameters, 3 bits
-
-
-def test_the_gan_comes_nearer_to_the_data(tmp_path: Path):
-    before, after, syncs, sent = numbers(run(tmp_path, "gan.py"))
-    assert after < 0.5 * before
-    assert syncs > 10
-    assert sent > 1
 
 
 def test_the_command_line_takes_the_file_and_overrides(tmp_path: Path):
