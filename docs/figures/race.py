@@ -60,7 +60,8 @@ def advice() -> str:
         (f'`"{name}"`', when, _minutes(timed, name, 0), mean(runs[name], "accuracy", 1))
         for name, when in ADVICE.items()
     ]
-    return markdown(("strategy", "when to take it", "minutes", "accuracy, %"), lines, labels=2)
+    headings = "strategy", "when to take it", f"minutes at {link_name(README_RATE)}", "accuracy, %"
+    return markdown(headings, lines, labels=2)
 
 
 def table() -> str:
