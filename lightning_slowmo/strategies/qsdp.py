@@ -121,7 +121,7 @@ class QSDP:
         check_integer("bucket", self.bucket)
 
     def apply(self, model: Module) -> torch.Generator:
-        """Collective: quantize the communication of all ``fully_shard`` modules in a model.
+        """Quantize the communication of all ``fully_shard`` modules in a model.
 
         Returns:
             The generator of the stochastic rounding. Save its state for an exact resume.
@@ -129,6 +129,11 @@ class QSDP:
         Raises:
             ValueError: if there is no such module, or if one shards its parameters over several meshes.
         """
+        sizes = {group.size() for group in shard_groups(parameter_groups(model).values())}
+        return self._apply(model, on_all_ranks=bool(sizes) and sizes == {dist.get_world_size()})
+
+    def _apply(self, model: Module, on_all_ranks: bool = True) -> torch.Generator:
+        """Do as :meth:`apply`. Groups with few of NCCL's channels can be created only if all ranks call this."""
         groups = parameter_groups(model)
         if not groups:
             raise ValueError(f"{type(model).__name__} has no fully_shard module, so QSDP has nothing to quantize.")
@@ -137,7 +142,7 @@ class QSDP:
         if self.gradient_bits:
             report_gradient_shards(_GradientScatter)
             compressor = QSGD(self.gradient_bits, bucket=self.bucket, norm="max")
-            twins = _all_to_all_twins(shard_groups(groups.values()))
+            twins = _all_to_all_twins(shard_groups(groups.values())) if on_all_ranks else {}
             for module in groups:
                 module.set_custom_reduce_scatter(_GradientScatter(compressor, generator, twins))
         return generator

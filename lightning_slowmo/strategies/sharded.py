@@ -83,7 +83,7 @@ class ShardedEngine(Engine):
         super().__init__(*setting, **options)
         self.noise = torch.Generator()
         if qsdp:  # noise that workers shared would not average out
-            self.noise = replace(qsdp, seed=qsdp.seed + (self.membership.worker_id << 32)).apply(self.module)
+            self.noise = replace(qsdp, seed=qsdp.seed + (self.membership.worker_id << 32))._apply(self.module)
 
     @override
     def local_state(self) -> dict[str, Any]:

@@ -122,7 +122,10 @@ def over_twin_groups(mesh):
         patch.object(qsdp, "_new_all_to_all_subgroup", lambda ranks, _, timeout: create(ranks, "gloo", timeout)),
         patch.object(dist, "all_to_all_single", wraps=dist.all_to_all_single) as all_to_all,
     ):
-        results = compare(mesh)
+        if mesh.get_local_rank("replica") == 0:  # the public call needs no rank outside the shard group
+            QSDP().apply(fully_shard(nn.Linear(4, 4), mesh=mesh["shard"]))
+        with patch.object(QSDP, "apply", QSDP._apply):  # as the strategy calls it
+            results = compare(mesh)
     [twin] = {call.kwargs["group"] for call in all_to_all.call_args_list}
     assert twin is not shard_group
     assert dist.get_process_group_ranks(twin) == dist.get_process_group_ranks(shard_group)
