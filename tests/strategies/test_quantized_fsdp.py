@@ -75,6 +75,8 @@ def fits(quick):
 
 
 def ranks_of(case):
+    if case == "LoRA":
+        pytest.importorskip("peft")
     ranks = [found[case] for found in fits(case in QUICK)]
     for found in ranks:
         assert isinstance(found, dict), found
