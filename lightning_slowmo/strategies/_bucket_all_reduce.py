@@ -52,7 +52,8 @@ class BucketAllReduce:
         if group.size() > 1:
             own = next(ranks for ranks in self.workers if group.rank() in ranks)
             place = Placement(tuple(map(len, self.workers)), len(own))
-            self._all_reduce._prepare(place, self._device, {local_tensor(p).dtype for p in parameters})
+            dtypes = {dtype.to_real() for p in parameters for dtype in (p.dtype, p.grad_dtype) if dtype}
+            self._all_reduce._prepare(place, self._device, dtypes)
         self._piece = piece_numel(parameters)
         self._pieces: dict[int, tuple[list[int], list[list[Span]]]] = {}
 
