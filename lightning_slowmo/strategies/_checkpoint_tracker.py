@@ -54,6 +54,7 @@ class CheckpointTracker:
 
     def __init__(self) -> None:
         self._saved: dict[Path, _Saved] = {}
+        self._leftovers: list[Path] = []
         self._has_warned = False
 
     def before_save(self, path: Any, io: Any, workers: Workers, rank: int, processes: int) -> None:
@@ -66,11 +67,21 @@ class CheckpointTracker:
             rank: global rank of this process.
             processes: number of processes.
         """
+        self.apply(broadcast_object(workers, self.find(path, rank)), io, rank, processes)
+
+    def find(self, path: Any, rank: int) -> tuple[list[_Change], Path] | None:
+        """Return on rank 0 what all ranks must :meth:`apply` before a save, or None, which is a short message."""
         saving = _on_disk(path)
-        changes, leftovers = self._find_changes(saving) if rank == 0 and saving else ([], [])
-        saving, changes = broadcast_object(workers, (saving, changes))
-        if changes:
-            after_pending_writes(io, partial(_apply, changes, saving, rank, processes))
+        if rank != 0 or saving is None:
+            return None
+        changes, self._leftovers = self._find_changes(saving)
+        return (changes, saving) if changes else None
+
+    def apply(self, found: tuple[list[_Change], Path] | None, io: Any, rank: int, processes: int) -> None:
+        """Move and remove this rank's files, given rank 0's result of :meth:`find`."""
+        if found:
+            after_pending_writes(io, partial(_apply, *found, rank, processes))
+        leftovers, self._leftovers = self._leftovers, []
         if leftovers:
             after_pending_writes(io, partial(self._warn_once, leftovers))
 
