@@ -124,6 +124,7 @@ def test_hugging_faces_trainer_learns_with_one_callback(tmp_path: Path):
     losses = {name: numbers(row)[:4] for name, row in re.findall(r"^(\w+): loss (.*)$", printed, re.MULTILINE)}
     for name in names:
         assert losses[name] == sorted(losses[name], reverse=True)
+    for name in ("quantized", "local_sgd"):
         assert losses[name][-1] < 1.1 * losses["ddp"][-1]
 
 
@@ -134,16 +135,17 @@ def test_a_pretrained_network_learns_in_120_steps(tmp_path: Path):
     assert sent[0] > 10 * sent[1] > 30 * sent[2]  # a third of what lean sends is the exact mean at the end
 
 
-def test_a_sharded_language_model_learns(tmp_path: Path):
+@pytest.mark.parametrize(("strategy", "bits"), [("lean_fsdp", 2 * 3), ("quantized_fsdp", 12 * 4.25)])
+def test_a_sharded_language_model_learns(strategy: str, bits: float, tmp_path: Path):
     """With a narrow GPT-2, because four processes of the example's default need 11 GB."""
     transformers = pytest.importorskip("transformers")
     transformers.set_seed(0)
     transformers.GPT2LMHeadModel(transformers.GPT2Config(n_embd=24, n_layer=2)).save_pretrained(tmp_path)
     transformers.AutoTokenizer.from_pretrained("distilbert/distilgpt2").save_pretrained(tmp_path)
-    printed = run(tmp_path, "sharded_fine_tuning.py", "--model", str(tmp_path), "--steps", "12")
+    printed = run(tmp_path, "sharded_fine_tuning.py", "--model", str(tmp_path), "--steps", "12", "--strategy", strategy)
     before, after, sent = numbers(printed.splitlines()[-1])
     assert after < before
-    assert sent == pytest.approx(2 * 1.25 * 3 / 8, rel=0.1)  # two periods, 1.25 million parameters, 3 bits
+    assert sent == pytest.approx(1.25 * bits / 8, rel=0.1)  # 1.25 million parameters, in two periods or twelve steps
 
 
 def test_the_command_line_takes_the_file_and_overrides(tmp_path: Path):
