@@ -6,7 +6,7 @@ MASTER_ADDR=127.0.0.1 MASTER_PORT=29500 NODE_RANK=1 python examples/two_machines
 Unchanged, the commands run on one machine, in two terminals. They train on CPUs, because NCCL refuses two ranks on
 one GPU. On two machines with GPUs, remove `accelerator="cpu"`.
 
-On your own model, try `strategy="quantized"` first. This script has "lean", which is for still slower links.
+Try "quantized" first, as here. If the link is still too slow, take "lean".
 """
 
 import lightning as L
@@ -14,7 +14,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-import lightning_slowmo  # noqa: F401  registers "lean" and the other names
+import lightning_slowmo  # noqa: F401  registers "quantized" and the other names
 
 
 class Classifier(L.LightningModule):
@@ -46,7 +46,7 @@ def make():
 if __name__ == "__main__":
     model, loaders = make()
     trainer = L.Trainer(
-        strategy="lean", accelerator="cpu", num_nodes=2, max_epochs=4, logger=False, enable_checkpointing=False
+        strategy="quantized", accelerator="cpu", num_nodes=2, max_epochs=4, logger=False, enable_checkpointing=False
     )
     trainer.fit(model, *loaders)
     if trainer.is_global_zero:
