@@ -123,8 +123,11 @@ RENAMED = {
     "runtime.owned_ranges": "runtime.all_reduce.owned_ranges",
     # Of 0.11:
     "runtime.over_base": "runtime.outer_loop",
+    # Of 0.12:
+    "communication.quantized": "communication._packed_weights",
+    "runtime.kernels.loops": "runtime.kernels._lean_loops",
 }
-"""Modules of 0.5 to 0.11 that programs, pickles or deprecation warnings refer to, and their current names."""
+"""Modules of 0.5 to 0.12 that programs, pickles or deprecation warnings refer to, and their current names."""
 
 MOVED = {
     "algorithms": "all_reduce base block_momentum compressed_gossip consensus_step des_loc diloco gossip local_sgd"

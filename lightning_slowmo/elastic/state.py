@@ -13,8 +13,8 @@ from torch import Tensor
 from torch.nn import Parameter
 from torch.utils._pytree import tree_map_only
 
+from lightning_slowmo.communication._packed_weights import as_stored
 from lightning_slowmo.communication.buckets import local_tensor
-from lightning_slowmo.communication.quantized import as_stored
 from lightning_slowmo.communication.workers import SyncError
 from lightning_slowmo.elastic.state_transfer import State
 from lightning_slowmo.engine.averaged_model import AveragedModel

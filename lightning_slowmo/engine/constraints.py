@@ -9,9 +9,9 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
+from lightning_slowmo.communication._packed_weights import is_quantized
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.checksums import norms
-from lightning_slowmo.communication.quantized import is_quantized
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.runtime.base import Runtime
 

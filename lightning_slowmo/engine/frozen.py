@@ -6,8 +6,8 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
+from lightning_slowmo.communication._packed_weights import is_quantized, stored_parts
 from lightning_slowmo.communication.checksums import launch_numbers
-from lightning_slowmo.communication.quantized import is_quantized, stored_parts
 from lightning_slowmo.engine.names import by_name
 
 SAMPLE = 1024

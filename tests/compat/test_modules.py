@@ -22,6 +22,15 @@ def test_every_module_still_has_the_names_that_it_defined(listing):
     ]
 
 
+def test_the_modules_that_moved_after_0_12_keep_their_paths():
+    from lightning_slowmo.communication import _packed_weights, quantized
+    from lightning_slowmo.runtime.kernels import _lean_loops
+    from lightning_slowmo.runtime.kernels.loops import quantize
+
+    assert quantized is _packed_weights
+    assert quantize is _lean_loops.quantize
+
+
 def test_pickles_find_classes_under_their_earlier_paths():
     pickled = pickle.dumps(Lean(), protocol=0)
     earlier = pickled.replace(b".lean.config", b".lean").replace(b".runtime.", b".algorithms.")
