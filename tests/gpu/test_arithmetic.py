@@ -45,6 +45,7 @@ BRANCHES = {
     "engine/engine.py": "test_nodes.py: it only waits",
     "engine/overwrites.py": "test_an_overwrite_is_detected_and_a_step_is_not",
     "strategies/_bucket_all_reduce.py": "test_quantized.py",
+    "strategies/_fsdp_hook.py": "test_shards.py",
     "strategies/simulated.py": "tests/strategies/test_simulated.py: it only swaps the random number generators",
     "communication/transfer.py": "test_side_stream.py",
     "communication/workers.py": "test_engine.py, on a real GPU: NCCL moves bytes, and computes only sums",
