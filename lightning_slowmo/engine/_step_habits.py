@@ -50,6 +50,11 @@ class StepHabits:
         """Return whether all optimizers have stepped in this batch, and no batch has had another step here."""
         return not any(self._idle) and self._situation not in self._with_step
 
+    def expects_step(self) -> bool:
+        """Return whether the last action in the current situation was a step."""
+        last, _ = self._streaks.get(self._situation, (None, 0))
+        return isinstance(last, int)
+
     def expects_no_step(self) -> bool:
         """Return whether a process with these habits may continue here without a step, and without asking."""
         last, count = self._streaks.get(self._situation, (None, 0))

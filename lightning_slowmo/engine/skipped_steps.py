@@ -5,7 +5,7 @@ that is due. A worker that synced a batch later would deadlock with any collecti
 rank has taken it**, and a process that may have left one out asks the others:
 
 * before a collective of the user's, for which it would wait anyway;
-* at the end of the batch, if all ranks must count it in that batch;
+* at the end of the batch, if all ranks must count it in that batch, or if it departs from its own schedule;
 * before another optimizer's step, because syncs must come in the same order on all workers.
 
 A batch in which all optimizers step needs no question, nor does one whose lack of a step has become routine. So a
@@ -24,6 +24,8 @@ from torch.nn.parameter import is_lazy
 
 from lightning_slowmo.communication._questions import open_questions
 from lightning_slowmo.communication._user_collectives import before_user_collectives
+from lightning_slowmo.communication.buckets import local_tensor
+from lightning_slowmo.communication.checksums import launch_finite_check
 from lightning_slowmo.communication.process_groups import SyncError
 from lightning_slowmo.engine._step_habits import StepHabits
 from lightning_slowmo.engine._step_log import IN_SYNC, NOTHING, Event, Place, Stage, StepLog
@@ -62,7 +64,20 @@ class SkippedSteps:
 
     def start_batch(self, epoch: int, ends_epoch: bool) -> None:
         """Begin a batch of the epoch with this index."""
+        self._has_collective &= epoch == self._epoch
         self._epoch, self._ends_epoch, self._in_batch, self._passes = epoch, ends_epoch, True, 0
+
+    def may_have_skipped(self) -> bool:
+        """Return whether this batch needs a question. Without collectives, each rank may keep a schedule of its own."""
+        if self._has_collective or self._habits.expects_step():
+            return True
+        if not self._passes or self._habits.is_routine(held := self._held_gradients()):
+            return False
+        gradients = [
+            p.grad for runtime in self._engine.runtimes for p in runtime.held_parameters() if p.grad is not None
+        ]
+        are_finite = launch_finite_check([local_tensor(g._values() if g.is_sparse else g) for g in gradients])
+        return not (all(held) and are_finite())  # otherwise it accumulates them
 
     def end_batch(self, ask: bool = True) -> list[int]:
         """Count the steps that only others have taken, and return their optimizers; without ``ask``, do so later."""

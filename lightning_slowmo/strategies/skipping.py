@@ -76,7 +76,10 @@ class Skipping:
 
     def after_training_step(self) -> None:
         """Count the active worker's missing steps, also in ``global_step``, from which Lightning saves and stops."""
-        skipped = self.steps.end_batch() if self.steps else []
+        skipped = []
+        if self.steps:
+            saves_by_step = any(getattr(each, "_every_n_train_steps", 0) for each in self._trainer.checkpoint_callbacks)
+            skipped = self.steps.end_batch(ask=saves_by_step or self.steps.may_have_skipped())
         self._align_schedulers(skipped)
         for index in skipped:
             self._warn()

@@ -163,13 +163,18 @@ def test_workers_that_step_different_optimizers_have_skipped_nothing():
     assert fitting.global_step == 2 * BATCHES
 
 
+@pytest.mark.parametrize("saves_by_step", [False, True])
 @pytest.mark.parametrize(
     ("options", "asking"),
     [({}, []), ({"optimizers": 2}, []), ({"every": 2}, [*range(0, 2 * ROUTINE_AFTER, 2)])],
     ids=["ordinary steps", "two optimizers", "accumulation"],
 )
-def test_only_a_batch_without_a_step_waits_for_the_others_and_only_until_that_is_routine(options, asking, monkeypatch):
-    fitting, ask, batches = trainer(1, SimulatedStrategy(SlowMo(), 2), max_epochs=1), SkippedSteps._ask, set()
+def test_only_a_batch_without_a_step_waits_for_the_others_and_only_until_that_is_routine(
+    options, asking, saves_by_step, monkeypatch, tmp_path
+):
+    saving = ModelCheckpoint(tmp_path, every_n_train_steps=1000 * saves_by_step)
+    fitting = trainer(1, SimulatedStrategy(SlowMo(), 2), max_epochs=1, callbacks=[saving], enable_checkpointing=True)
+    ask, batches = SkippedSteps._ask, set()
 
     def noting(steps, limit):
         batches.add(fitting.fit_loop.batch_idx)
@@ -177,4 +182,4 @@ def test_only_a_batch_without_a_step_waits_for_the_others_and_only_until_that_is
 
     monkeypatch.setattr(SkippedSteps, "_ask", noting)
     fitting.fit(Manual(bad=None, **options), data(0, 8 * 4 * ROUTINE_AFTER))
-    assert sorted(batches) == asking
+    assert sorted(batches) == (asking if saves_by_step else [])
