@@ -25,6 +25,12 @@ def _compared(rows: list[Row], name: str, baseline: str, digits: int = 2) -> tup
     return versus(runs[name], runs[baseline], "value", digits), f"{share:.{0 if share >= 10 else 1}f} %"
 
 
+def _sharded() -> list[Row]:
+    """Return the losses and the bytes of the sharding benchmark, which has separate runs for them."""
+    losses = [row | {"value": row["loss"]} for row in load("accuracy/sharding", task="loss")]
+    return losses + [row | {"mb_sent": row["sent_bytes"] / 1e6} for row in load("speed/sharding", task="time")]
+
+
 def overview() -> str:
     """Return the README's table: each paper's method against its baseline."""
     long, captions = load("accuracy/cifar10_long", settings=""), task_rows("captions")
@@ -36,6 +42,7 @@ def overview() -> str:
         ("QPRSGD", "Local SGD", "CIFAR-10, accuracy", *_compared(long, "qprsgd", "local_sgd")),
         ("SQuARM-SGD", "DDP", "CIFAR-10, accuracy", *_compared(long, "squarm_sgd", "allreduce")),
         ("APMSqueeze", "DDP", "fine-tuning a BERT, loss", *_compared(captions, "apmsqueeze", "ddp", 3)),
+        ("[QSDP](docs/how-to/sharding.md)", "FSDP2", "a small GPT, loss", *_compared(_sharded(), "QSDP", "FSDP2", 3)),
     ]
     return markdown(("method", "baseline", "task and metric", "difference", "bytes ÷ baseline's"), lines, labels=3)
 
