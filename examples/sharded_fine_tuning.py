@@ -4,6 +4,8 @@
     python examples/sharded_fine_tuning.py --strategy quantized_fsdp       # a 4-bit all-reduce at every step
     MASTER_ADDR=first-node MASTER_PORT=29500 NODE_RANK=0 python examples/sharded_fine_tuning.py --nodes 2
 
+On your own model, try "quantized_fsdp" first, and this script's default, "lean_fsdp", if the link is still too slow.
+
 On several nodes, start it on each with its NODE_RANK, or with srun; each node is then one worker. It downloads
 DistilGPT2 (353 MB) from Hugging Face, and trains on Python's help texts. On CPUs it needs about 11 GB of memory.
 """

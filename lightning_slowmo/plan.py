@@ -41,8 +41,8 @@ globals().update(flags.EARLIER_NAMES)
 LARGE = 1e10
 """Bytes of algorithm state above which the command suggests offloading."""
 
-_GPU_MEMORY = 80e9
-"""Bytes of DDP's peak above which the command suggests sharding."""
+_GPU_MEMORY, _GPUS_PER_NODE = 80e9, 8
+"""The bytes of DDP's peak above which the command advises sharding, and the shards that it then assumes."""
 
 _NO_SLOWER = 1.02
 """The step time with 8 bits over that with 4, up to which the command advises 8."""
@@ -308,6 +308,28 @@ def _for_shards(name: str, text: str) -> tuple[str, str]:
     return f'"{name}_fsdp"', text.replace("DDP", "FSDP2")
 
 
+def _per_process(inputs: dict[str, Any], shards: int) -> dict[str, Any]:
+    """Return the inputs of one process, which syncs its shard over its share of the worker's link."""
+    return inputs | {"params": inputs["params"] / shards, "bandwidth": inputs["bandwidth"] / shards}
+
+
+def _advice_to_shard(given: argparse.Namespace, inputs: dict[str, Any]) -> str:
+    """Return the advice that comes first if DDP needs more than a GPU's memory, and otherwise an empty text."""
+    peak = 4 * PEAK["ddp"] * given.params
+    if given.shards > 1 or _device_kind(given) == "cpu" or peak <= _GPU_MEMORY:
+        return ""
+    blocking, background = (_per_process(each, _GPUS_PER_NODE) for each in (inputs, inputs | given.background))
+    costs = costs_on("gpu", blocking["params"], sharded=True)
+    rows = plan_over_both_links(blocking, background, sync_every=given.sync_every, costs=costs)
+    strategy, _ = _for_shards(*advise(rows))
+    return (
+        f"Shard this model: DDP's peak of {peak / 1e9:,.0f} GB does not fit a GPU of {_GPU_MEMORY / 1e9:.0f} GB. "
+        f"For {_GPUS_PER_NODE} GPUs per node, --shards {_GPUS_PER_NODE} shows the times and peaks of\n\n"
+        f"    Trainer(strategy={strategy})\n\n"
+        "The rest holds only if the whole model fits each of your GPUs.\n"
+    )
+
+
 def _print_table(rows: dict[str, dict[str, float]], names: Iterable[str]) -> None:
     """Print the estimates of some rows."""
     times = f"{'ms/step':>10}{'at start':>10}{'speed-up':>10}"
@@ -331,11 +353,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     inputs = {name: getattr(given, name) for name in ("params", "step", "workers", "bandwidth", "latency")}
     if None in inputs.values():
         parser.error("--params, --step-ms, --workers and --bandwidth must be given, or measured with --measure")
-    # Each process syncs its shard over its share of the worker's link.
-    of_process, in_background = (
-        each | {"params": given.params / given.shards, "bandwidth": each["bandwidth"] / given.shards}
-        for each in (inputs, inputs | given.background)
-    )
+    of_process, in_background = (_per_process(each, given.shards) for each in (inputs, inputs | given.background))
     shown = [*(KEPT if given.all else ["ddp", "quantized", "slowmo", RECOMMENDED]), *given.algorithm]
     costs, source = find_costs(given, shown)
     rows = plan_over_both_links(of_process, in_background, sync_every=given.sync_every, costs=costs)
@@ -355,8 +373,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if bits == 8:
         kind = "QuantizedModelParallelStrategy" if given.shards > 1 else "QuantizedStrategy"
         text += f"\nOn this link 8 bits are as fast as 4, and more accurate: prefer {kind}(bits=8)."
-    if given.shards == 1 and _device_kind(given) == "gpu" and 4 * PEAK["ddp"] * given.params > _GPU_MEMORY:
-        text += "\nIf the peak does not fit one GPU, plan again with --shards and a node's number of GPUs."
+    text = _advice_to_shard(given, inputs) + text
     kept = dict(KEPT)  # by the row's name
     for own in given.algorithm:
         path = in_background if written(own).overlap_steps >= 1 else of_process

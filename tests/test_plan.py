@@ -337,6 +337,14 @@ def test_a_model_too_large_for_one_gpu_is_advised_to_be_sharded(options, advised
     assert ("--shards" in advice["recommendation"]) == advised
 
 
+@pytest.mark.parametrize("link", ["1gbit", "25gbit", "400gbit"])
+def test_the_first_advice_for_a_model_too_large_for_one_gpu_is_that_for_eight_shards(link, capsys):
+    arguments = f"--params 7e9 --step-ms 3000 --workers 2 --bandwidth {link}"
+    main(arguments.split())
+    first = next(line.strip() for line in capsys.readouterr().out.splitlines() if "Trainer(" in line)
+    assert first == f"Trainer(strategy={planned(capsys, f'{arguments} --shards 8')['strategy']})"
+
+
 @pytest.mark.parametrize("params", [2**17, 2**23, 2**28])
 def test_the_planned_buckets_have_the_size_that_the_strategy_gives_ddp(params):
     module = torch.nn.ParameterList([torch.zeros(1).expand(params)])
