@@ -12,6 +12,9 @@ from benchmarks.compute.launches import gpt2
 
 LORA_RANK = 16
 
+with torch.device("meta"):  # before any emulated GPU starts, which would count these tensors as its own
+    _GPT2_SHAPES = [p.shape for p in gpt2().parameters()]
+
 
 class RandomGradients(torch.autograd.Function):
     """A loss that needs no activations, and gives a parameter a random gradient."""
@@ -34,8 +37,7 @@ class Shapes(L.LightningModule):
 
     def __init__(self, shrink: int, lora: bool) -> None:
         super().__init__()
-        with torch.device("meta"):
-            shapes = [[size // shrink for size in p.shape] for p in gpt2().parameters()]
+        shapes = [[size // shrink for size in shape] for shape in _GPT2_SHAPES]
         self.weights = nn.ParameterList(nn.Parameter(torch.full(shape, 0.01), not lora) for shape in shapes)
         adapted = [shape for shape in shapes[2:] if lora and len(shape) == 2]
         self.adapters = nn.ParameterList(torch.zeros(LORA_RANK, size) for shape in adapted for size in shape)

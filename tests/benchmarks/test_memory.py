@@ -13,6 +13,10 @@ def test_with_offloading_the_gpu_needs_at_most_half_a_copy_more_than_ddp(preset)
     assert 4 < measure(Setting("gpu", "float32", 2, f"{preset}+offload"))["all"] <= PEAK["ddp"] + 0.5
 
 
+def test_ddp_needs_as_many_copies_of_a_shrunk_model_as_of_the_whole_one():
+    assert measure(Setting("gpu", "float32", 2, "ddp", shrink=8))["all"] == pytest.approx(PEAK["ddp"], abs=0.1)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("preset", PEAK)
 def test_slowmo_plan_has_the_measured_peaks(preset):
