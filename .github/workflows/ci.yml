@@ -14,7 +14,7 @@ jobs:
   oldest:
     name: Oldest versions that pyproject.toml allows
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
@@ -24,7 +24,7 @@ jobs:
   tests:
     name: Python ${{ matrix.python }}, torch ${{ matrix.torch || 'newest' }}, lightning ${{ matrix.lightning || 'newest' }}
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:
