@@ -1,4 +1,4 @@
-"""The table of the sharding guide."""
+"""The tables of ``benchmarks.links.sharded_links``."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections import defaultdict
 from statistics import median
 
 from benchmarks.result_rows import Row, grouped
-from docs.figures.tables import load, markdown, mean, stamped, versus
+from docs.figures.tables import by_seed, load, markdown, mean, stamped, versus
 
 HYBRID = "hybrid sharding"
 LABELS = {
@@ -41,12 +41,14 @@ def table() -> str:
 
 
 def fine_tuning() -> str:
-    """Return a sentence with DistilGPT2's held-out losses."""
-    runs = grouped(load("accuracy/sharding", task="distilgpt2"), "strategy")
-    ours, exact = (mean(runs[name], "loss", 3) for name in ("quantized_fsdp", HYBRID))
-    return (
-        f"Fine-tuning DistilGPT2 for 12 steps (one seed), `quantized_fsdp` reaches a loss of {ours}, and HSDP {exact}."
-    )
+    """Return DistilGPT2's held-out losses."""
+    rows = load("accuracy/sharding", task="distilgpt2")
+    runs = grouped(rows, "strategy")
+    lines = [
+        (LABELS.get(name, name), mean(own, "loss", 3), versus(own, runs[HYBRID], "loss", 3), len(by_seed(own, "loss")))
+        for name, own in runs.items()
+    ]
+    return stamped(markdown(("strategy", "held-out loss", "vs. HSDP", "seeds"), lines), rows)
 
 
 def _median(rows: list[Row], column: str, unit: float, digits: int) -> str:
