@@ -361,7 +361,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if given.shards > 1:
         rows = {row: found for row, found in rows.items() if row not in NEED_WHOLE_TENSORS}
     name, text = advise(rows)
-    all_reduce_steps = plan(**of_process | {"step": 0.0})["allreduce"]["step"] / given.step
+    without_computation: dict[str, Any] = {**of_process, "step": 0.0}
+    all_reduce_steps = plan(**without_computation)["allreduce"]["step"] / given.step
     if name == RECOMMENDED and first[name]["step"] > rows["ddp"]["step"]:
         text += " At the start it is slower than DDP, so keep DDP for short runs."
     if name == RECOMMENDED and inputs["workers"] >= MANY_WORKERS:
