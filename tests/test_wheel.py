@@ -143,7 +143,7 @@ def test_a_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(commands, "find_spec", lambda name: None)
     monkeypatch.setattr(sys, "argv", ["/somewhere/slowmo-train"])
-    with pytest.raises(SystemExit, match=r"slowmo-train needs hydra, .* extra: pip install 'hydra-core.* torchvision"):
+    with pytest.raises(SystemExit, match=r"slowmo-train needs hydra, .* extra: pip install .*hydra-core.* torchvision"):
         commands.train()
 
 

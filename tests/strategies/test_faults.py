@@ -75,10 +75,10 @@ class Stall(Callback):
 
 
 class Strike(Callback):
-    """Lets the fault happen, and notes when."""
+    """Lets the fault happen, and notes when. A gossiping worker can notice the fault before it reaches that step."""
 
-    def __init__(self, scenario: Scenario) -> None:
-        self.scenario, self.at = scenario, 0.0
+    def __init__(self, scenario: Scenario, victims_time: Path | None = None) -> None:
+        self.scenario, self.at, self.victims_time = scenario, 0.0, victims_time
         setattr(self, scenario.place, self.strike)
 
     def strike(self, trainer: Any, module: Any, *_: Any) -> None:
@@ -88,6 +88,8 @@ class Strike(Callback):
         self.at = time.monotonic()  # the same clock in all processes
         if trainer.global_rank != scenario.victim:
             return
+        if self.victims_time:
+            self.victims_time.write_text(str(self.at))
         if scenario.fault == "raises":
             raise ValueError("on purpose")
         if scenario.fault.startswith("NaN"):
@@ -96,13 +98,16 @@ class Strike(Callback):
         else:
             os.kill(os.getpid(), signal.SIGKILL if scenario.fault == "killed" else signal.SIGSTOP)
 
+    def seconds_since(self) -> float:
+        return time.monotonic() - (self.at or float(self.victims_time.read_text()))
+
 
 def train(rank: int, scenario: Scenario, folder: str, resume: str | None = None) -> tuple[Any, str, float]:
     """Return the model or the error with which a rank ended, and the seconds from the fault to that."""
     algorithm = PRESETS[scenario.preset]
     if shortest(getattr(algorithm, "sync_every", 1)) > 4:
         algorithm = replace(algorithm, sync_every=4)
-    strike = Strike(scenario)
+    strike = Strike(scenario, Path(folder, "time_of_the_fault"))
     strategy = SlowMoStrategy(
         algorithm,
         timeout=60 if resume else TIMEOUT * scenario.slowly,
@@ -122,7 +127,7 @@ def train(rank: int, scenario: Scenario, folder: str, resume: str | None = None)
     try:
         fitting.fit(module, data(rank), data(rank, 8), ckpt_path=resume)
     except BaseException as error:
-        return None, f"{type(error).__name__}: {error}", time.monotonic() - strike.at
+        return None, f"{type(error).__name__}: {error}", strike.seconds_since()
     return numbers(module), "", 0.0
 
 
