@@ -99,6 +99,8 @@ class Strike(Callback):
             os.kill(os.getpid(), signal.SIGKILL if scenario.fault == "killed" else signal.SIGSTOP)
 
     def seconds_since(self) -> float:
+        if not self.at and not self.victims_time.exists():
+            return float("inf")  # an error before the fault fails the test
         return time.monotonic() - (self.at or float(self.victims_time.read_text()))
 
 
