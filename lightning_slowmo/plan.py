@@ -318,15 +318,17 @@ def _advice_to_shard(given: argparse.Namespace, inputs: dict[str, Any]) -> str:
     peak = 4 * PEAK["ddp"] * given.params
     if given.shards > 1 or _device_kind(given) == "cpu" or peak <= _GPU_MEMORY:
         return ""
+    problem = f"Shard this model: DDP's peak of {peak / 1e9:,.0f} GB does not fit a GPU of {_GPU_MEMORY / 1e9:.0f} GB"
+    otherwise = "The rest holds only if the whole model fits each of your GPUs.\n"
+    if peak > _GPUS_PER_NODE * _GPU_MEMORY:
+        return f"{problem}, nor {_GPUS_PER_NODE}. Plan again with --shards and a worker's GPUs.\n\n{otherwise}"
     blocking, background = (_per_process(each, _GPUS_PER_NODE) for each in (inputs, inputs | given.background))
     costs = costs_on("gpu", blocking["params"], sharded=True)
     rows = plan_over_both_links(blocking, background, sync_every=given.sync_every, costs=costs)
     strategy, _ = _for_shards(*advise(rows))
     return (
-        f"Shard this model: DDP's peak of {peak / 1e9:,.0f} GB does not fit a GPU of {_GPU_MEMORY / 1e9:.0f} GB. "
-        f"For {_GPUS_PER_NODE} GPUs per node, --shards {_GPUS_PER_NODE} shows the times and peaks of\n\n"
-        f"    Trainer(strategy={strategy})\n\n"
-        "The rest holds only if the whole model fits each of your GPUs.\n"
+        f"{problem}. For {_GPUS_PER_NODE} GPUs per node, --shards {_GPUS_PER_NODE} shows the times and peaks of\n\n"
+        f"    Trainer(strategy={strategy})\n\n{otherwise}"
     )
 
 

@@ -345,6 +345,12 @@ def test_the_first_advice_for_a_model_too_large_for_one_gpu_is_that_for_eight_sh
     assert first == f"Trainer(strategy={planned(capsys, f'{arguments} --shards 8')['strategy']})"
 
 
+def test_eight_shards_are_not_advised_for_a_model_that_they_cannot_hold(capsys):
+    advice = planned(capsys, "--params 70e9 --step-ms 3000 --workers 2 --bandwidth 25gbit")["recommendation"]
+    assert "--shards" in advice
+    assert "--shards 8" not in advice
+
+
 @pytest.mark.parametrize("params", [2**17, 2**23, 2**28])
 def test_the_planned_buckets_have_the_size_that_the_strategy_gives_ddp(params):
     module = torch.nn.ParameterList([torch.zeros(1).expand(params)])
