@@ -321,7 +321,7 @@ def _advice_to_shard(given: argparse.Namespace, inputs: dict[str, Any]) -> str:
     problem = f"Shard this model: DDP's peak of {peak / 1e9:,.0f} GB does not fit a GPU of {_GPU_MEMORY / 1e9:.0f} GB"
     otherwise = "The rest holds only if the whole model fits each of your GPUs.\n"
     if peak > _GPUS_PER_NODE * _GPU_MEMORY:
-        return f"{problem}, nor {_GPUS_PER_NODE}. Plan again with --shards and a worker's GPUs.\n\n{otherwise}"
+        return f"{problem}, nor {_GPUS_PER_NODE} of them. Plan again with --shards and a worker's GPUs.\n\n{otherwise}"
     blocking, background = (_per_process(each, _GPUS_PER_NODE) for each in (inputs, inputs | given.background))
     costs = costs_on("gpu", blocking["params"], sharded=True)
     rows = plan_over_both_links(blocking, background, sync_every=given.sync_every, costs=costs)
