@@ -34,6 +34,12 @@ MOVED_NAMES = (
     ("algorithms.lean.loop", "algorithms.lean.config", "LeanConfiguration=Lean"),
     ("communication.buckets", "communication.checksums", "WORDS checksums launch_checksums launch_numbers"),
     ("communication.buckets", "communication.checksums", "norms launch_norms"),
+    ("compression.quantizers", "compression.base", "Identity"),
+    ("elastic.client", "elastic.client", "Door=RendezvousClient PATIENCE=HANDSHAKE_TIMEOUT greet=authenticate"),
+    ("elastic.client", "elastic.client", "notice_loss=enable_keepalive order=address_order prove=sign"),
+    ("elastic.connection", "elastic.connection", "own_address=advertised_address"),
+    ("elastic.state_transfer", "elastic.state_transfer", "Host=StateServer ask=open_request raw=as_bytes"),
+    ("elastic.state_transfer", "elastic.state_transfer", "reaches=can_connect say=send_json"),
     ("engine.checkpoint", "engine.worker_files", "remove remove_unlisted"),
     ("communication.layout", "runtime.fragments", "VECTOR_UNIT equal_slices whole_tensors"),
     ("communication.workers", "communication.connections", "JOIN_SECONDS"),
@@ -50,7 +56,7 @@ MOVED_NAMES = (
     ("strategies.base", "strategies.sync_log", "describe"),
     ("strategies.lightning_patches", "strategies.base", "LightningPatches=EngineStrategy"),
 )
-"""Names of 0.7: the module that had them, the one that defines them, and each as ``name`` or ``old=new``."""
+"""Names of 0.2 to 0.7: the module that had them, the one that defines them, and each as ``name`` or ``old=new``."""
 
 FLAT = {
     "algorithm": "runtime.base algorithms.all_reduce",
@@ -87,13 +93,26 @@ FLAT = {
 """The top-level modules of 0.3 and 0.4, and the modules that now define their names."""
 
 RENAMED = {
+    # Of 0.1 and 0.2:
+    "compression.quantize": "compression.quantizers",
+    "compression.sign": "compression.quantizers",
+    "compression.sparsify": "compression.sparsifiers",
+    "trainer_strategy": "strategies.trainer",
+    # Of 0.4 to 0.6:
     "algorithms.trials": "runtime.optimizer_probes",
     "communication.links": "cost_model",
     "communication.means": "runtime.all_reduce.compressed",
+    "elastic.door": "elastic.client",
     "elastic.engine": "elastic.rendezvous",  # for its main()
+    "elastic.exchange": "elastic.connection",
+    "elastic.handover": "elastic.state_transfer",
     "earlier": "compat",
     "earlier.compressors": "compat.compressors",
+    "earlier.programs": "compat.module_aliases",
     "earlier.topologies": "compat.topologies",
+    "engine.consensus": "engine.averaged_model",
+    "engine.meetings": "engine.membership",
+    "strategies.changes": "strategies.lightning_patches",
     "strategies.hooks": "strategies.base",
     # Of 0.7:
     "algorithms.base": "runtime.base",
@@ -108,31 +127,36 @@ RENAMED = {
     "algorithms.pending_sync": "runtime.pending_sync",
     "algorithms.row_rules": "runtime.row_rules",
     "algorithms.schedules": "runtime.schedules",
+    "communication.background": "communication.transfer",
     "communication.compressed_all_reduce": "runtime.all_reduce.compressed",
     "communication.cost_model": "cost_model",
     "communication.embedding_chunks": "compat.embedding_chunks",
     "communication.node_shards": "runtime.node_shards",
     "communication.packing": "compression.packing",
     "communication.period_tuner": "period_tuner",
+    "communication.side_stream": "communication.transfer",
     "strategies.loops": "strategies.plain_loop",
     # Of 0.9:
+    "algorithms.lean.bucket_layout": "algorithms.lean.plan",
     "algorithms.lean.embedding_chunks": "compat.embedding_chunks",
     "algorithms.lean.progress_state": "algorithms.lean.progress",
     "runtime.averaging": "runtime.all_reduce.evaluation",
     "runtime.compressed_all_reduce": "runtime.all_reduce.compressed",
     "runtime.owned_ranges": "runtime.all_reduce.owned_ranges",
+    # Of 0.10:
+    "runtime.all_reduce.workspace": "runtime.vector_pool",
     # Of 0.11:
     "runtime.over_base": "runtime.outer_loop",
     # Of 0.12:
     "communication.quantized": "communication._packed_weights",
     "runtime.kernels.loops": "runtime.kernels._lean_loops",
 }
-"""Modules of 0.5 to 0.12 that programs, pickles or deprecation warnings refer to, and their current names."""
+"""Modules of 0.1 to 0.12, and the modules that have taken their place."""
 
 MOVED = {
     "algorithms": "all_reduce base block_momentum compressed_gossip consensus_step des_loc diloco gossip local_sgd"
-    " noloco outer_loop quantized_averaging ramp schedules sensed_sgd sketched_sgd slow_momentum sparse_loco "
-    "squeezed_adam",
+    " noloco outer_loop quantized_averaging ramp schedules sensed_sgd sketched sketched_sgd slow_momentum "
+    "sparse_loco squeezed_adam",
     "arithmetic": "",
     "callbacks": "",
     "communication": "in_process workers",

@@ -12,6 +12,37 @@ from hydra.utils import get_object
 from lightning_slowmo import Lean
 from recipes.compat.earlier import with_current_names
 from recipes.training.callbacks import NativeConvolutions
+from tests.compat import import_paths
+from tests.compat.archives import VERSIONS
+
+REMOVED = set(Path(__file__).with_name("import_paths_removed_in_0.3.txt").read_text().split())
+"""The internal modules of 0.1 and 0.2 that the rewrite of 0.3 has left without a successor."""
+
+
+def imports(path):
+    """Return whether a module imports, or needs only an optional package that is not installed."""
+    try:
+        import_module(path)
+    except ModuleNotFoundError as error:
+        return error.name.partition(".")[0] not in import_paths.PACKAGES
+    return True
+
+
+@pytest.mark.core
+@pytest.mark.parametrize("version", VERSIONS)
+def test_every_path_of_a_release_imports(version):
+    paths = set(import_paths.frozen(version))
+    assert "lightning_slowmo" in paths
+    excused = REMOVED if version in ("0.1", "0.2") else set()
+    assert {path for path in paths if not imports(path)} == paths & excused
+
+
+def test_the_functions_and_classes_of_0_5_that_were_only_renamed_keep_their_names():
+    from lightning_slowmo.elastic import client, state_transfer
+    from lightning_slowmo.elastic.door import Door, prove
+    from lightning_slowmo.elastic.handover import Host
+
+    assert (Door, prove, Host) == (client.RendezvousClient, client.sign, state_transfer.StateServer)
 
 
 @pytest.mark.parametrize("listing", ["modules_before_0.8.txt", "recipe_modules_of_0.11.txt"])
