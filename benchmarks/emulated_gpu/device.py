@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import deepcopy
+from functools import cache
 from threading import current_thread
 from typing import Any
 from unittest.mock import patch
@@ -156,11 +157,17 @@ def check_device(device: torch.device | None) -> None:
         raise RuntimeError(f"Expected all tensors to be on the same device, but found {CARD} and {device}")
 
 
+@cache
+def _written_arguments(function: Any) -> list[tuple[int, str]]:
+    arguments = enumerate(function._schema.arguments)
+    return [(index, each.name) for index, each in arguments if each.alias_info and each.alias_info.is_write]
+
+
 def check_destinations(function: Any, args: tuple, kwargs: dict[str, Any]) -> None:
     """Refuse what an operation on a GPU's tensors cannot write."""
-    values = dict(zip((argument.name for argument in function._schema.arguments), args, strict=False)) | kwargs
-    names = [each.name for each in function._schema.arguments if each.alias_info and each.alias_info.is_write]
-    written = [t for t in leaves(map(values.get, names)) if isinstance(t, Tensor)]
+    values = [args[index] if index < len(args) else kwargs.get(name) for index, name in _written_arguments(function)]
+    if not (written := [t for t in leaves(values) if isinstance(t, Tensor)]):
+        return
     if function.overloadpacket not in COPIES and not all(isinstance(t, OnCard) for t in written):
         raise RuntimeError(f"Expected all tensors to be on the same device, but found {CARD} and cpu ({function})")
     is_mixed = len({t.dtype for t in written if isinstance(t, OnCard)}) > 1

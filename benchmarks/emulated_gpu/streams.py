@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 from threading import RLock, current_thread
 from typing import Any
 from unittest.mock import patch
@@ -26,7 +27,15 @@ LOCK = RLock()
 
 def finished(thread: Any) -> Counter[Stream]:
     """Return for each stream the number of its kernels that a thread or its job knows to have ended."""
-    return vars(thread).setdefault("finished_kernels", Counter())
+    if "finished_kernels" not in vars(thread):
+        thread.finished_kernels = Counter()
+    return thread.finished_kernels
+
+
+@cache
+def _arguments(function: Any) -> list[tuple[str, bool]]:
+    """Return the name of each argument of an operation, and whether it is overwritten."""
+    return [(each.name, bool(each.alias_info and each.alias_info.is_write)) for each in function._schema.arguments]
 
 
 class Stream:
@@ -54,7 +63,8 @@ class Stream:
     def free(self, accesses: Counter[Stream]) -> None:
         with LOCK:
             known = finished(current_thread())
-            self.freed = self.freed | Counter({stream: n for stream, n in accesses.items() if n > known[stream]})
+            later = {stream: n for stream, n in accesses.items() if n > max(known[stream], self.freed[stream])}
+            self.freed = Counter({**self.freed, **later})  # a copy: the collector may call this during a loop over it
 
 
 class PretendWithStreams(Pretend):
@@ -109,15 +119,17 @@ class PretendWithStreams(Pretend):
         if function.is_view:
             return out
         with LOCK:
-            self.current.clock |= finished(current_thread())
-            self.current.clock[self.current] += 1
-            parameters = function._schema.arguments
-            values = dict(zip((parameter.name for parameter in parameters), args, strict=False)) | (kwargs or {})
+            stream = self.current
+            if known := finished(current_thread()):
+                stream.clock |= known
+            stream.clock[stream] += 1
+            parameters = _arguments(function)
+            values = dict(zip((name for name, _ in parameters), args, strict=False)) | (kwargs or {})
             if function.overloadpacket.__name__.startswith("new_"):  # these read only the dtype and the device
                 values.clear()
-            for parameter in parameters:
-                writes = parameter.alias_info is not None and parameter.alias_info.is_write
-                self._access(values.get(parameter.name), writes, function)
+            for name, writes in parameters:
+                if isinstance(value := values.get(name), OnCard | list | tuple):
+                    self._access(value, writes, function)
             self._access(out, False, function)
             uploads = function is aten._to_copy.default and isinstance(out, OnCard) and not isinstance(args[0], OnCard)
             if uploads and not values.get("non_blocking"):  # it has ended on return, so any stream may read the result
