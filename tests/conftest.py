@@ -5,16 +5,29 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
+
+from tests import preloaded
 
 DEPRECATED_NAME = r"(\w+\.\w+|[\w.]+\(\w+=\.+\)) is deprecated\. "
 """The warnings about deprecated members and arguments. They are errors, so that the core cannot come to use them."""
 
+LONG = "slow", "faults", "docs", "examples", "slurm"
+"""The markers that leave a test to ``make test-long``."""
+
+LONG_TIMEOUT = 1800
+"""The time limit of those tests, in seconds. That of the others is in ``pyproject.toml``."""
+
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Let only the compatibility tests use deprecated names without expecting a warning."""
+    """Make deprecated names errors outside the compatibility tests, and start the server of the preloaded Python."""
     config.addinivalue_line("filterwarnings", f"error:{DEPRECATED_NAME}:DeprecationWarning:(?!tests.compat)")
+    server = ExitStack()
+    server.enter_context(preloaded.serving())
+    config.add_cleanup(server.close)
 
 
 def restore_environment() -> Iterator[None]:
@@ -51,10 +64,21 @@ def no_global_state_left() -> Iterator[None]:
         sys.modules["wandb"].teardown()
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Spare ``make test`` the import of the files that have none of its tests."""
+    if config.option.markexpr == "core and not long" and collection_path.suffix == ".py":
+        return "pytest.mark.core" not in collection_path.read_text(encoding="utf-8") or None
+    return None
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Treat the marker ``faults`` as ``slow``."""
-    if item.get_closest_marker("faults"):
+    """Mark the tests of ``make test-long`` as ``long``, and give them its time limit."""
+    markers = {marker.name for marker in item.iter_markers()}
+    if "faults" in markers:
         item.add_marker(pytest.mark.slow)
+    if markers.intersection(LONG):
+        item.add_marker(pytest.mark.long)
+        item.add_marker(pytest.mark.timeout(LONG_TIMEOUT))
 
 
 def pytest_collection_modifyitems() -> None:

@@ -1,18 +1,32 @@
 """What most tests need, loaded once: by pytest, and by the server from which worker processes are forked."""
 
+import atexit
+import gc
 import warnings
-from functools import cache
+from getpass import getuser
+from pathlib import Path
+from tempfile import gettempdir
 
 import hydra  # noqa: F401
 import pytest  # noqa: F401
 import sklearn.datasets  # noqa: F401
-from lightning.fabric.utilities import registry
+import torch.distributed.checkpoint
+import torch.distributed.fsdp  # noqa: F401
+from filelock import FileLock
 
-import benchmarks.hosts.preload  # noqa: F401
+import lightning_slowmo  # noqa: F401
+from tests import caches
 from tests.conftest import DEPRECATED_NAME
 
-# Each Trainer looks for callbacks in the metadata of all installed packages: a tenth of the time of a short fit.
-registry.entry_points = cache(registry.entry_points)
+# With an empty cache, one process compiles the fused kernels, and the others then read them.
+with FileLock(Path(gettempdir(), f"slowmo-kernels-{getuser()}.lock"), timeout=600):
+    import benchmarks.hosts.preload  # noqa: F401
+
+caches.install()
 
 # For worker processes; pytest has filters of its own.
 warnings.filterwarnings("error", DEPRECATED_NAME, DeprecationWarning, r"(?!tests\.compat)")
+
+# Collections would otherwise traverse the imported modules again and again, and each fork would copy their memory.
+gc.freeze()
+atexit.register(gc.unfreeze)  # or Triton reports leaks

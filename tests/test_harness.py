@@ -54,8 +54,8 @@ def test_a_failure_is_reported_with_its_rank() -> None:
 
 
 def test_a_process_that_does_not_end_fails_the_test_with_its_stack() -> None:
-    with pytest.raises(WorkerFailed, match=r"Still alive after 5 s(.|\n)*hang_on_one"):
-        run(2, hang_on_one, limit=5)
+    with pytest.raises(WorkerFailed, match=r"Still alive after 2 s(.|\n)*hang_on_one"):
+        run(2, hang_on_one, limit=2)
 
 
 def test_an_interrupt_ends_the_workers() -> None:

@@ -4,13 +4,14 @@ import ast
 import pkgutil
 import re
 import subprocess
-import sys
+from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
 
 import lightning_slowmo
+from tests.preloaded import python
 
 
 def nodes_that_run(tree):
@@ -19,6 +20,11 @@ def nodes_that_run(tree):
     for node in ast.iter_child_nodes(tree):
         if not (isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"):
             yield from nodes_that_run(node)
+
+
+@cache
+def syntax_tree(file):
+    return ast.parse(file.read_text(encoding="utf-8"))
 
 
 def import_graph(packages=("lightning_slowmo",), walk=ast.walk):
@@ -32,7 +38,7 @@ def import_graph(packages=("lightning_slowmo",), walk=ast.walk):
     graph = {}
     for module, file in files.items():
         imported = set()
-        for node in walk(ast.parse(file.read_text(encoding="utf-8"))):
+        for node in walk(syntax_tree(file)):
             if isinstance(node, ast.ImportFrom):
                 imported |= {
                     f"{node.module}.{n.name}" if f"{node.module}.{n.name}" in files else node.module for n in node.names
@@ -59,7 +65,7 @@ def test_strategies_change_an_engine_only_through_its_methods():
     part = re.compile(r"\b(engines?|membership|replica\.overwrites|runtimes?|averaged_model|guard)(\[.*\])?\.")
     mutators, changed = {"add", "update", "discard", "clear", "append", "pop"}, []
     for file in Path(lightning_slowmo.__file__).with_name("strategies").glob("*.py"):
-        for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
+        for node in ast.walk(syntax_tree(file)):
             if isinstance(node, ast.Attribute | ast.Subscript):
                 changes = not isinstance(node.ctx, ast.Load) or getattr(node, "attr", None) in mutators
                 if changes and part.search(ast.unparse(node).replace("._engine", ".engine")):
@@ -134,4 +140,4 @@ runs["with_trainer"]("slowmo_sgp")
 def test_the_core_trains_without_any_deprecated_name():
     """In all other tests, aliases that warn are errors. This also finds the silent ones."""
     runs = Path(__file__).parent / "compat" / "fingerprints.py"
-    subprocess.run([sys.executable, "-c", WITHOUT_ALIASES, runs], check=True, timeout=600)
+    subprocess.run([python(), "-c", WITHOUT_ALIASES, runs], check=True, timeout=600)

@@ -40,6 +40,7 @@ from lightning_slowmo.runtime.schedules import fragment_count
 from lightning_slowmo.strategies.quantized_hook import bucket_cap_mb
 from lightning_slowmo.strategies.sharded import _supports_shards
 from tests.harness import busy
+from tests.preloaded import python
 
 QUICK = ("quantized", "slowmo", "iso_loco", "lean", "qprsgd", "sparse_loco", "apmsqueeze")
 """What `make test` counts; `make faults` counts all."""
@@ -430,7 +431,7 @@ def tiny():
 @pytest.mark.slow
 @pytest.mark.processes
 def test_the_command_measures_under_torchrun():
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
+    torchrun = [python(), "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
     command = [*torchrun, "-m", "lightning_slowmo.plan", "--measure", "--step", "tests.test_plan:tiny", "--json"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=180 * busy())
     assert done.returncode == 0, done.stderr

@@ -2,8 +2,12 @@
 
 from dataclasses import dataclass
 
+import pytest
+
 import lightning_slowmo
 from tests.compat import public_names
+
+pytestmark = pytest.mark.core
 
 
 def entries(lines):

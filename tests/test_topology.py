@@ -7,6 +7,8 @@ import pytest
 
 from lightning_slowmo.topology import NAMES, Exchange, make
 
+pytestmark = pytest.mark.core
+
 SIZES = {"torus": (1, 4, 6, 9), "hypercube": (1, 2, 8), "bipartite_exponential": (1, 2, 6, 8)}
 EVERY = [make(name).on(n) for name in NAMES for n in SIZES.get(name, (1, 2, 5, 8))]
 EVERY += [make(name, "metropolis").on(9) for name in ("ring", "torus", "complete", "star")]

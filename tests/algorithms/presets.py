@@ -1,5 +1,7 @@
 """Every preset and some variants, configured for short runs."""
 
+import re
+
 import torch
 
 from lightning_slowmo import (
@@ -72,6 +74,18 @@ def optimizer_for(name):
 
 
 ALL = [*PRESETS, *VARIANTS]
+
+OTHER_SETTINGS = "muloco", "slowmo_sgp", "slowmo_dpsgd", "choco_sgd", "sparq_sgd"
+"""Presets that only change the numbers of another one, or put a base that is tested alone under SlowMo."""
+
+DISTINCT_PRESETS = [name for name in PRESETS if name not in OTHER_SETTINGS]
+"""One preset of each runtime, and of each of its paths."""
+
+OTHER_SCHEDULES = [name for name in VARIANTS if re.search("post-local|QSR|stages|ramp", name)]
+"""Variants that change when a sync happens or its momentum, but not how it treats a tensor."""
+
+DISTINCT_SYNCS = [*DISTINCT_PRESETS, *(name for name in VARIANTS if name not in OTHER_SCHEDULES)]
+"""The presets and variants for tests of dtypes, rounding and memory."""
 
 
 def training(workers, name, problem=CHANGING, dtype=torch.float64, start=None):

@@ -38,6 +38,7 @@ THREE_BITS = QSGD(bits=3, norm="max", bucket=512)
 # QPRSGD and compressed outer loops ------------------------------------------------------------------------------------
 
 
+@pytest.mark.core
 @taking_turns(3, each=["ring", "two_shot"])
 def test_without_compression_qprsgd_is_local_sgd(workers, case):
     for message in ("difference", "model"):
@@ -46,6 +47,7 @@ def test_without_compression_qprsgd_is_local_sgd(workers, case):
             same(ours, train(workers, LocalSGD(period), CHANGING, MOMENTUM))
 
 
+@pytest.mark.core
 @taking_turns(1, 4)
 def test_without_compression_qprsgd_by_gossip_is_d_psgd(workers):
     for message in ("difference", "model"):
@@ -70,6 +72,7 @@ def test_workers_are_bit_identical_after_a_compressed_all_reduce(workers, case):
         assert (np.ptp(everyones(workers, rows[9]), axis=0).max() > 0) == (workers.size > 1)
 
 
+@pytest.mark.core
 @taking_turns(2, 3)
 def test_slow_momentum_is_applied_to_the_decoded_pseudo_gradients(workers):
     """Lines 6 to 8: common point and momentum follow from the means that were decoded."""
@@ -137,6 +140,7 @@ def listing(workers, period, fraction, gamma, c, zero, momentum=0.9):
     return np.stack(rows), skipped
 
 
+@pytest.mark.core
 @taking_turns(1, 4, each=["model", "zero"])
 def test_squarm_follows_the_papers_listing(workers, case):
     for period, gamma, c in ((1, 0.2, 0.0), (3, 0.3, 1000.0)):
@@ -149,6 +153,7 @@ def test_squarm_follows_the_papers_listing(workers, case):
             assert 0 < skipped.sum() < workers.size * len(CONSTANT.rates) // period
 
 
+@pytest.mark.core
 @taking_turns(1, 4)
 def test_without_compression_and_trigger_squarm_is_d_psgd_with_local_momentum(workers):
     ours = train(workers, SQuARM("ring", 1, Identity(), 1.0), CHANGING, NESTEROV)

@@ -10,6 +10,8 @@ import torch
 
 from lightning_slowmo import BMUF, AllReduce, DiLoCo, Engine, Gossip, IsoLoCo, LocalSGD, SlowMo, Workers
 
+pytestmark = pytest.mark.core
+
 NO_PERIOD = [0, -1, 1.5, 2.0, True, "12", None]
 NO_MOMENTUM = [-0.1, 1, 1.0, math.nan, math.inf, "0.5", True]
 NO_RATE = [0, -0.1, -math.inf, math.inf, math.nan, "1", True, None]

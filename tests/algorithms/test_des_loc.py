@@ -11,6 +11,8 @@ from tests.algorithms import reference
 from tests.algorithms.training import CHANGING, Training, assert_resumes_bit_exactly, differ, same, train
 from tests.on_workers import taking_turns
 
+pytestmark = pytest.mark.core
+
 ADAM = partial(torch.optim.Adam, lr=0.1, betas=(0.9, 0.98))
 
 

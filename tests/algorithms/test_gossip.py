@@ -77,6 +77,7 @@ def watched(workers, algorithm):
     return rows
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("size", [1, 3, 8])
 def test_models_weights_and_consensus_follow_the_papers_listing(size):
     """The consensus is all mass, that on its way included, and a look at it changes nothing."""
@@ -135,6 +136,7 @@ def test_slowmo_over_gossip_averages_all_mass_and_moves_by_lines_7_and_8(name):
             assert (rows[:, k] == rows[0, k]).all()
 
 
+@pytest.mark.core
 @taking_turns(3, each=["irregular, late", "no average, irregular, late"])
 def test_a_run_resumes_bit_exactly_with_messages_in_flight(workers, case):
     for algorithm in (SLOW[case], SLOW[case].base):

@@ -5,6 +5,7 @@ from dataclasses import replace
 from functools import partial
 
 import numpy as np
+import pytest
 import torch
 from torch.utils._pytree import tree_leaves
 
@@ -117,6 +118,7 @@ def test_bmuf_matches_the_papers_formulation_with_two_models(workers):
         same(train(workers, bmuf, CHANGING), paper[workers.rank])
 
 
+@pytest.mark.core
 @taking_turns(*SIZES)
 def test_the_default_block_momentum_is_one_minus_one_over_n(workers):
     explicit = BMUF(sync_every=4, block_momentum=1 - 1 / workers.size)

@@ -78,6 +78,7 @@ def test_training_resumes_bit_exactly_with_either_phase_of_an_all_reduce_in_flig
         assert_resumes_bit_exactly(make, step, before, expected)
 
 
+@pytest.mark.core
 @taking_turns(1, 3)
 def test_matrices_are_orthogonalized_and_vectors_move_as_in_diloco(workers):
     problem = replace(CHANGING, groups=(((3, 5), ()), ((7,), (4, 2, 3), (5, 1))))

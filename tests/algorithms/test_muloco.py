@@ -8,6 +8,8 @@ from lightning_slowmo import PRESETS, DiLoCo, Engine
 from lightning_slowmo.compression import Bins, Identity
 from tests.on_workers import taking_turns
 
+pytestmark = pytest.mark.core
+
 SHAPES = ((5, 4), (4,), (3, 6), (1,))
 STEPS, EVERY = 13, 4
 

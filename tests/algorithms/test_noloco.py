@@ -3,12 +3,15 @@
 from functools import partial
 
 import numpy as np
+import pytest
 
 from lightning_slowmo import Gossip, NoLoCo, SlowMo, Stages, Workers
 from lightning_slowmo.topology import make
 from tests.algorithms import reference
 from tests.algorithms.training import CHANGING, CONSTANT, MOMENTUM, differ, same, train
 from tests.on_workers import taking_turns
+
+pytestmark = pytest.mark.core
 
 
 def listing(problem, workers, every, eta, mu, seed=0):

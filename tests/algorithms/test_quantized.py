@@ -8,6 +8,8 @@ from lightning_slowmo import Engine, Quantized, Workers, together
 from lightning_slowmo.runtime.kernels import SWITCH
 from tests.algorithms.quantized_reference import averaged_model
 
+pytestmark = pytest.mark.core
+
 SHAPES = (16, 24), (300,), (5, 3, 3, 7), (1, 200, 1), (4, 4), (), (64, 20)
 """Whole groups, a vector, groups with a rest, a vector with further dimensions, and tensors without a whole group."""
 

@@ -105,12 +105,14 @@ class SensedListing(Listing):
         return found.ravel()[: self.d]
 
 
+@pytest.mark.core
 @taking_turns(1, 2, 3, 4, each=[(momentum, masking) for momentum in MOMENTA for masking in (True, False)])
 def test_sketched_sgd_is_the_listing(workers, case):
     config = replace(SKETCHED, momentum=case[0], momentum_masking=case[1])
     same(train(workers, config, PROBLEM), SketchedListing(config, workers.size).trajectory())
 
 
+@pytest.mark.core
 @taking_turns(1, 2, 3, 4, each=list(MOMENTA))
 def test_sensed_sgd_is_the_listing(workers, case):
     config = replace(SENSED, momentum=case)

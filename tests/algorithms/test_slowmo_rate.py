@@ -5,6 +5,8 @@ import torch
 
 from lightning_slowmo import Engine, SlowMo, Workers
 
+pytestmark = pytest.mark.core
+
 
 def position(rates, defer_outer_step=True, **options):
     """Return x before the last step, for one worker with a gradient of 1."""

@@ -11,6 +11,8 @@ from lightning_slowmo.compression import Bins, ChunkedTopK, Identity
 from tests.algorithms.training import CHANGING, MOMENTUM, differ, same, train
 from tests.on_workers import taking_turns
 
+pytestmark = pytest.mark.core
+
 
 def two_bits(v, bits=2, reach=6.0):
     """The authors' quantizer: bins of equal width around the mean; each value becomes the mean of its bin."""

@@ -14,6 +14,8 @@ from tests.algorithms.residuals import everyones, left_out
 from tests.algorithms.training import CHANGING, STEPS, Training, assert_resumes_bit_exactly, same, train
 from tests.on_workers import taking_turns
 
+pytestmark = pytest.mark.core
+
 B1, B2, EPS, DECAY = 0.9, 0.98, 1e-8, 0.1
 OPTIMIZERS = {
     "adam": partial(torch.optim.Adam, betas=(B1, B2)),
@@ -192,6 +194,20 @@ def test_an_element_with_a_tiny_second_moment_takes_bounded_steps(workers):
     assert farthest[0.0][1] == 7
     assert farthest[0.1][0] < 20
     assert farthest[0.1][2] == pytest.approx(farthest[0.0][2])  # all others step as in the listing
+
+
+def test_the_floor_bounds_the_root_of_the_second_moment_by_a_share_of_the_tensors():
+    parameter = torch.nn.Parameter(torch.zeros(4, dtype=torch.float64))
+    optimizer = torch.optim.Adam([parameter])
+    engine = Engine(APMSqueeze(1, floor=0.1), [optimizer], Workers.simulated(1)[0])
+    parameter.grad = torch.tensor([2.0, 1e-6, 0.2, 0.0], dtype=torch.float64)
+    engine.after_backward()
+    optimizer.step()
+    engine.after_step()
+    root_mean_square = parameter.grad.square().mean().sqrt().item()
+    assert engine.runtimes[0].state[parameter]["v"].sqrt().tolist() == pytest.approx(
+        [2, 0.1 * root_mean_square, 0.2, 0]
+    )
 
 
 @taking_turns(2)

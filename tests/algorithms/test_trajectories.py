@@ -12,6 +12,9 @@ from tests.algorithms import reference
 from tests.algorithms.inner_optimizers import INNER
 from tests.algorithms.training import random_problem, same, train
 from tests.on_workers import simulate, taking_turns
+from tests.pairwise import each_value
+
+pytestmark = pytest.mark.core
 
 SEEDS = range(2)
 
@@ -34,13 +37,12 @@ def cases(seed):
 @taking_turns(1, 2, 4, each=list(INNER))
 def test_slowmo_follows_the_papers_algorithm(workers, case):
     optimizer, _ = INNER[case]
-    for seed in SEEDS:
+    for buffers, seed in each_value(("reset", "maintain", "average", "auto"), SEEDS):
         problem, (period, beta, alpha) = random_problem(seed), cases(seed)
-        for buffers in ("reset", "maintain", "average", "auto"):
-            slowmo = SlowMo(sync_every=period, slow_momentum=beta, slow_lr=alpha, inner_buffers=buffers)
-            ours = train(workers, slowmo, problem, optimizer)
-            treatment = AUTO[case] if buffers == "auto" else buffers
-            same(ours, expected(seed, workers.size, case, treatment)[workers.rank])
+        slowmo = SlowMo(sync_every=period, slow_momentum=beta, slow_lr=alpha, inner_buffers=buffers)
+        ours = train(workers, slowmo, problem, optimizer)
+        treatment = AUTO[case] if buffers == "auto" else buffers
+        same(ours, expected(seed, workers.size, case, treatment)[workers.rank])
 
 
 @taking_turns(2, 3, each=list(INNER))

@@ -21,6 +21,8 @@ from lightning_slowmo import (
 from lightning_slowmo.compression import QSGD, Uniform
 from tests.on_workers import simulate, taking_turns
 
+pytestmark = pytest.mark.core
+
 WEIGHTS = 1, 300, 50
 RATE, STEPS, EVERY = 0.1, 12, 4
 

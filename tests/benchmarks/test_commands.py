@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import benchmarks
+from tests.preloaded import python
 
 FOLDER = Path(benchmarks.__file__).parent
 
@@ -38,7 +39,7 @@ def test_an_earlier_command_starts_under_its_name(name, monkeypatch, capsys):
 
 @pytest.mark.processes
 def test_an_earlier_command_can_start_worker_processes():
-    command = [sys.executable, "-m", "benchmarks.elastic_sync", "--workers", "2", "--syncs", "1"]
+    command = [python(), "-m", "benchmarks.elastic_sync", "--workers", "2", "--syncs", "1"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stderr[-3000:]
     assert done.stdout.splitlines()[-1].split()[0] == "2"

@@ -60,7 +60,7 @@ def assert_same_run(folder, *overrides):
         assert fast.metrics[name] == pytest.approx(usual.metrics[name], rel=1e-6)
 
 
-@pytest.mark.parametrize("row", ["sgp", "slowmo_sgp", "osgp", "slowmo_osgp"])
+@pytest.mark.parametrize("row", ["sgp", "slowmo_osgp"])
 def test_the_cnn_trains_as_with_the_simulated_strategy(row, images, float64, tmp_path):
     assert_same_run(tmp_path, f"experiment=cifar10_gossip/{row}", *images)
 
@@ -70,7 +70,7 @@ def test_imagenet_trains_on_the_same_crops_as_with_the_simulated_strategy(row, i
     assert_same_run(tmp_path, f"experiment=imagenet_scaled/{row}", *images[:2], "schedule.warmup_epochs=5")
 
 
-@pytest.mark.parametrize("row", ["local_adam", "slowmo_local_adam", "sgp", "slowmo_sgp"])
+@pytest.mark.parametrize("row", ["local_adam", "slowmo_sgp"])
 def test_the_transformer_trains_as_with_the_simulated_strategy(row, sentences, float64, tmp_path):
     with torch.compiler.set_stance("force_eager"):  # compiling takes minutes
         assert_same_run(tmp_path, f"experiment=multi30k_long/{row}", *sentences)

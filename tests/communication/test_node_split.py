@@ -1,10 +1,13 @@
 """A node of several processes sends one copy of each message, and gets the results of a single process."""
 
+from dataclasses import replace
+
 import pytest
 import torch.distributed as dist
 
 from lightning_slowmo import Workers
 from tests.algorithms.presets import training
+from tests.algorithms.training import CHANGING
 from tests.harness import run
 from tests.on_workers import simulate, timeout
 
@@ -13,7 +16,7 @@ NAMES = ["lean", "slowmo", "osgp", "qprsgd", "sparse_loco", "sparq_sgd", "apmsqu
 
 def train(workers, name):
     """Return the trajectory, the final parameters and the payload of a run."""
-    run = training(workers, name)
+    run = training(workers, name, replace(CHANGING, rates=CHANGING.rates[:12]))
     rows = run.trajectory()
     run.engine.finish()
     return rows.tolist(), run.values().tolist(), run.engine.total.payload_bytes
@@ -45,7 +48,7 @@ def test_a_node_gets_the_bits_of_a_single_process(nodes, name):
 
 @pytest.mark.processes
 def test_each_process_sends_its_part_and_reports_the_bytes_of_the_node(nodes):
-    syncs, parts = 6, 3 + 5  # the two parameter groups have 7 and 13 elements, padded to thirds
+    syncs, parts = 3, 3 + 5  # the two parameter groups have 7 and 13 elements, padded to thirds
     for _, results in nodes:
         *_, payload, handed = results["slowmo"]
         assert handed == syncs * parts

@@ -14,7 +14,7 @@ import inspect
 import re
 import sys
 import textwrap
-from contextlib import suppress
+from functools import cache
 from operator import attrgetter
 from pathlib import Path
 
@@ -88,15 +88,22 @@ def offered():
             yield f"{name}.{member}", parameters(find(f"{name}.{member}"))
 
 
+@cache
+def assigned_attributes(cls):
+    """Return the attributes that the methods of a class assign, without those of its bases."""
+    try:
+        nodes = ast.walk(ast.parse(textwrap.dedent(inspect.getsource(cls))))
+    except OSError:  # a class that type() has made
+        return set()
+    assigned = (node for node in nodes if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store))
+    return {node.attr for node in assigned if getattr(node.value, "id", None) == "self"}
+
+
 def member_names(cls):
     """Return the public members that this package gives a class, and the attributes that its methods assign."""
     names = set()
     for base in (base for base in cls.__mro__ if base.__module__.startswith("lightning_slowmo")):
-        names |= {*vars(base), *inspect.get_annotations(base)}
-        with suppress(OSError):  # a class that type() has made
-            nodes = ast.walk(ast.parse(textwrap.dedent(inspect.getsource(base))))
-            assigned = (node for node in nodes if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store))
-            names |= {node.attr for node in assigned if getattr(node.value, "id", None) == "self"}
+        names |= {*vars(base), *inspect.get_annotations(base), *assigned_attributes(base)}
     return {name for name in names if not name.startswith("_")}
 
 

@@ -11,6 +11,7 @@ import inspect
 import pkgutil
 import re
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 import lightning_slowmo
@@ -42,9 +43,13 @@ def arguments(thing: object) -> list[str]:
     return [p.name for p in named if p.name != "self" and p.default is not argparse.SUPPRESS and p.name[0] != "_"]
 
 
+@cache
 def flags(file: Path) -> set[str]:
     """Return the options that a source file adds to a command line."""
-    calls = (node for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))) if isinstance(node, ast.Call))
+    source = file.read_text(encoding="utf-8")
+    if "--" not in source:
+        return set()
+    calls = (node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Call))
     adding = (call for call in calls if re.search(r"\badd(_argument)?$", ast.unparse(call.func)))
     texts = (argument.value for call in adding for argument in call.args if isinstance(argument, ast.Constant))
     return {text for text in texts if isinstance(text, str) and text.startswith("--")}

@@ -2,7 +2,6 @@
 
 import pickle
 import subprocess
-import sys
 from dataclasses import dataclass
 from functools import partial
 from itertools import zip_longest
@@ -35,6 +34,7 @@ from lightning_slowmo.algorithm import Running
 from lightning_slowmo.compat.deprecated import _warned as already_warned
 from lightning_slowmo.outer import OuterLoop
 from tests.compat.interface import find, parameters
+from tests.preloaded import python
 
 HERE = Path(__file__).parent
 
@@ -217,7 +217,7 @@ def test_a_training_step_that_returns_none_counts_as_a_zero_loss(algorithm):
 
 
 def test_recipes_accept_removed_settings_with_a_warning():
-    command = [sys.executable, "-m", "recipes.train", "strategy.shard_slow_state=true", "seed=7", "--cfg", "job"]
+    command = [python(), "-m", "recipes.train", "strategy.shard_slow_state=true", "seed=7", "--cfg", "job"]
     done = subprocess.run(command, capture_output=True, text=True, cwd=HERE.parents[1], check=True)
     assert "seed: 7" in done.stdout
     assert "strategy.shard_slow_state has no effect" in done.stderr

@@ -38,6 +38,8 @@ from lightning_slowmo.compression.packing import (
 from lightning_slowmo.strategies.qsdp import ShiftedGrid
 from tests.compression.cases import COMPRESSORS, vector
 
+pytestmark = pytest.mark.core
+
 DTYPES = [torch.float32, torch.float64, torch.bfloat16, torch.float16]
 SEGMENTS = [(0,), (1,), (7,), (8,), (9,), (1000,), (), (0, 0), (1, 0, 3, 1), (300, 0, 1, 64, 7, 512, 0)]
 

@@ -4,7 +4,6 @@ import ast
 import os
 import re
 import subprocess
-import sys
 import tokenize
 from io import StringIO
 from pathlib import Path
@@ -14,6 +13,7 @@ import pytest
 import yaml
 
 from tests.docs.pages import PAGES, ROOT, SCRIPTS, Block, blocks_of, commands_in_prose, words_of
+from tests.preloaded import search_path
 
 pytestmark = pytest.mark.docs
 
@@ -35,8 +35,12 @@ def shell(command: str, folder: Path, limit: float = LIMIT) -> str:
     Raises:
         AssertionError: with its output, if it fails.
     """
-    bin_of_this = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
-    environment = {**os.environ, "PATH": bin_of_this, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1", "COLUMNS": "120"}
+    environment = os.environ | {
+        "PATH": search_path(),
+        "PYTHONPATH": str(ROOT),
+        "OMP_NUM_THREADS": "1",
+        "COLUMNS": "120",
+    }
     output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
     done = subprocess.run(["bash", "-c", command], cwd=folder, env=environment, timeout=limit, check=False, **output)
     assert done.returncode == 0, f"$ {command}\n{done.stdout[-8000:]}"
@@ -141,6 +145,7 @@ def session(tmp_path_factory: pytest.TempPathFactory) -> dict[Path, Path]:
     return folders
 
 
+@pytest.mark.random_order(disabled=True)  # a block may use what the earlier ones of its page have left
 @pytest.mark.parametrize("block", [b for b in all_blocks("bash", "console") if "not run" not in b.wishes], ids=str)
 def test_commands_run_and_print_what_is_shown(block: Block, session: dict[Path, Path]):
     commands = block.commands()

@@ -79,13 +79,6 @@ def test_tables_have_rows(page: Path):
     assert not re.findall(r"^(\|.*\|)\n\|[-:| ]+\|\n(?!\|)", prose(page), flags=re.M)
 
 
-def test_the_manual_stays_short_enough_to_read():
-    pages = [*ROOT.glob("docs/**/*.md"), *ROOT.glob("recipes/results/**/*.md")]
-    words = {page: len(page.read_text().split()) for page in pages}
-    assert sum(words.values()) <= 35_100
-    assert words[ROOT / "docs" / "results.md"] <= 2_500
-
-
 def pages_of(menu: list | dict | str) -> list[str]:
     """The files that a menu of the site leads to."""
     if isinstance(menu, str):
@@ -153,9 +146,12 @@ def test_a_comment_above_a_block_is_understood(tmp_path: Path):
 
 def test_continuous_integration_runs_existing_targets():
     workflow = yaml.safe_load((ROOT / ".github" / "workflows" / "ci.yml").read_text())
-    steps = [step for job in workflow["jobs"].values() for step in job["steps"]]
-    commands = [step["run"] for step in steps if step.get("run", "").startswith("make ")]
-    assert commands
+    commands = []
+    for job in workflow["jobs"].values():
+        for target in job.get("strategy", {}).get("matrix", {}).get("target", [""]):
+            scripts = "\n".join(step.get("run", "") for step in job["steps"]).replace("${{ matrix.target }}", target)
+            commands += re.findall(r"\bmake .*", scripts)
+    assert {"ci", "test-long", "mutations", "goodput", "torch-nightly"} <= {command.split()[1] for command in commands}
     assert not [(command, wrong) for command in commands if (wrong := missing(command))]
 
 

@@ -11,6 +11,8 @@ from lightning_slowmo.engine.state import broadcast_if_different
 from tests.algorithms.training import Problem, Training, same, train
 from tests.on_workers import taking_turns
 
+pytestmark = pytest.mark.core
+
 PROBLEM = Problem((((60, 40), (40,)), ((512,),)), ((0.02, 0.02),) * 14)
 
 COMPRESSED = [

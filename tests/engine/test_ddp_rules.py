@@ -64,6 +64,7 @@ def test_a_worker_that_ends_early_takes_part_in_the_broadcasts(workers):
     assert equal(workers, net.seen)
 
 
+@pytest.mark.core
 @taking_turns(2)
 def test_batch_norm_statistics_are_averaged_at_each_sync(workers):
     net = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
@@ -95,6 +96,19 @@ def test_buffers_do_not_change_between_the_steps_of_two_optimizers(workers):
             for optimizer in optimizers:
                 optimizer.step()
             assert torch.equal(net.seen, left)
+
+
+@pytest.mark.core
+@taking_turns(2)
+def test_statistics_keep_the_updates_that_they_get_while_their_average_is_in_flight(workers):
+    net, means = nn.Sequential(nn.BatchNorm1d(4, momentum=0.0), nn.Linear(4, 4)), []
+
+    def hook(step, _):
+        means.append(float(net[0].running_mean[0]))
+        net[0].running_mean.add_({1: 2 * workers.rank, 4: 10 + workers.rank}.get(step, 0))
+
+    train(workers, net, LocalSGD(3, overlap=2), 6, hook)
+    assert means[-1] == 1 + 10 + workers.rank  # the average of step 3, and this worker's update since
 
 
 @taking_turns(2, each=[Lean(), LocalSGD(6, overlap=6)])
@@ -279,6 +293,7 @@ def test_the_guard_is_silent_with_every_algorithm(name):
     assert guard_messages(run) == []
 
 
+@pytest.mark.core
 def test_the_guard_names_a_parameter_that_another_optimizer_trains():
     def run(workers):
         net = Net()
@@ -288,6 +303,7 @@ def test_the_guard_names_a_parameter_that_another_optimizer_trains():
     assert [text[:28] for text in guard_messages(run)] == ["layer.bias is never averaged"] * 2  # once on each worker
 
 
+@pytest.mark.core
 def test_the_guard_names_a_buffer_that_cannot_be_synced():
     def run(workers):
         net = Net()
@@ -296,6 +312,7 @@ def test_the_guard_names_a_buffer_that_cannot_be_synced():
     assert [text[:16] for text in guard_messages(run)] == ["constant differs"] * 2
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("steps", [14, 20], ids=["at the end", "during training"])
 def test_the_guard_names_global_parameters_that_differ_between_workers(steps):
     def run(workers):
@@ -311,6 +328,7 @@ def test_the_guard_names_global_parameters_that_differ_between_workers(steps):
     assert [text[:42] for text in guard_messages(run)] == ["layer.bias has different global parameters"] * 2
 
 
+@pytest.mark.core
 def test_the_guard_names_a_parameter_if_overwrites_are_not_detected(monkeypatch):
     def run(workers):
         net = Net()

@@ -11,6 +11,7 @@ from torch import nn
 from lightning_slowmo import PRESETS, Engine, Gossip, SlowMo, SQuARM, SyncError, Workers, together
 from lightning_slowmo.runtime.schedules import Schedule
 from tests.engine.interleaved import interleave, wait_until
+from tests.pairwise import each_value, pairwise
 
 SIZE, STEPS = 5, 24
 
@@ -105,8 +106,12 @@ CHANGES = [overwrite, unfreeze, freeze, edit_buffer]
 SOME = {name: GOSSIP[name] for name in ("osgp", "dpsgd", "squarm_sgd", "noloco")} | {"slowmo": SlowMo(Gossip(), 10)}
 
 
-@pytest.mark.parametrize("change", CHANGES)
-@pytest.mark.parametrize("name", SOME)
+def changes_on(workers):
+    """Return the names and changes for "one" worker or for "all"; each name meets each change on either."""
+    return [(name, change) for name, change, each in pairwise(SOME, CHANGES, ("one", "all")) if each == workers]
+
+
+@pytest.mark.parametrize(("name", "change"), changes_on("all"))
 def test_a_change_on_all_workers_has_the_result_of_an_agreement_in_every_round(name, change):
     work = partial(train, algorithm=SOME[name], hook=partial(change, ranks=range(SIZE)))
 
@@ -117,8 +122,7 @@ def test_a_change_on_all_workers_has_the_result_of_an_agreement_in_every_round(n
     assert interleave(SIZE, work, seed=1) == in_lockstep(agreeing)
 
 
-@pytest.mark.parametrize("change", CHANGES)
-@pytest.mark.parametrize("name", SOME)
+@pytest.mark.parametrize(("name", "change"), changes_on("one"))
 def test_a_change_on_one_worker_has_the_same_result_in_any_interleaving(name, change):
     work = partial(train, algorithm=SOME[name], hook=partial(change, ranks=[2]))
     expected = in_lockstep(work)
@@ -211,8 +215,7 @@ OTHER_MESSAGES = {
 }
 
 
-@pytest.mark.parametrize("value", [torch.nan, torch.inf])
-@pytest.mark.parametrize("name", GOSSIP | OVER_GOSSIP | OTHER_MESSAGES)
+@pytest.mark.parametrize(("name", "value"), each_value(GOSSIP | OVER_GOSSIP | OTHER_MESSAGES, [torch.nan, torch.inf]))
 def test_all_workers_name_the_one_that_has_diverged_and_none_mixes_with_it(name, value):
     """A parameter without a gradient is 1 on all workers, unless a zero or NaN enters a round."""
 

@@ -20,6 +20,8 @@ from lightning_slowmo.runtime.optimizer_probes import weight_copy_keys
 from tests.algorithms.optimizers import ScheduleFreeSGD
 from tests.on_workers import simulate, taking_turns
 
+pytestmark = pytest.mark.core
+
 
 class Switching(ScheduleFreeSGD):
     """As the package ``schedulefree`` has it: ``eval()`` puts x in the place of y, and ``train()`` undoes it."""

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.hosts.network import Network, Unavailable, check
+from tests.preloaded import python, search_path
 
 pytestmark = pytest.mark.examples
 
@@ -26,7 +27,7 @@ def run(folder: Path, *arguments: str, launcher: tuple[str, ...] = ()) -> str:
         AssertionError: with its output, if it fails.
     """
     environment = {**os.environ, "PYTHONPATH": str(EXAMPLES.parent)}
-    command = [sys.executable, *launcher, str(EXAMPLES / arguments[0]), *arguments[1:]]
+    command = [python(), *launcher, str(EXAMPLES / arguments[0]), *arguments[1:]]
     done = subprocess.run(command, cwd=folder, env=environment, timeout=LIMIT, text=True, capture_output=True)
     assert done.returncode == 0, f"{done.stdout[-4000:]}\n{done.stderr[-4000:]}"
     assert "DivergenceWarning" not in done.stderr, done.stderr[-4000:]
@@ -176,8 +177,7 @@ def test_a_plain_script_becomes_a_sweep_with_wandb_and_a_report(tmp_path: Path):
     """Runs the three commands of the example's docstring."""
     folder = shutil.copytree(EXAMPLES / "own_model", tmp_path / "own_model")
     commands = re.findall(r"^    (\S.*?) +#", (folder / "my_project.py").read_text(), re.MULTILINE)
-    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
-    environment = {**os.environ, "PYTHONPATH": str(EXAMPLES.parent), "PATH": path}
+    environment = {**os.environ, "PYTHONPATH": str(EXAMPLES.parent), "PATH": search_path()}
     assert len(commands) == 3
     for command in commands:
         subprocess.run(command.split(), cwd=folder, env=environment, timeout=LIMIT, check=True)

@@ -1,4 +1,4 @@
-"""Every shortened preset and some options of an engine, for runs whose parameters are compared between devices."""
+"""A shortened preset of each kind and some options of an engine, for runs that are compared between devices."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ from unittest.mock import patch
 
 import torch
 
-from lightning_slowmo import BMUF, PRESETS, QSGD, Algorithm, DiLoCo, LocalSGD, Sign, SlowMo
+from lightning_slowmo import BMUF, QSGD, Algorithm, DiLoCo, LocalSGD, Sign, SlowMo
 from lightning_slowmo.self_check.comparisons import train as train
 from lightning_slowmo.self_check.shortened import shortened
+from tests.algorithms.presets import DISTINCT_PRESETS
 
-CASES: dict[str, tuple[Algorithm, dict[str, Any]]] = {name: (shortened(name), {}) for name in PRESETS}
+CASES: dict[str, tuple[Algorithm, dict[str, Any]]] = {name: (shortened(name), {}) for name in DISTINCT_PRESETS}
 CASES |= {
     "overlap": (SlowMo(sync_every=4, overlap=2), {}),
     "fragments": (SlowMo(sync_every=4, fragments=2), {}),

@@ -182,8 +182,16 @@ def test_an_overwrite_is_detected_and_a_step_is_not(name, arithmetic):
             assert bool(detector.overwritten) == overwritten
 
 
-@pytest.mark.parametrize("arithmetic", ["TF32", "bfloat16"])
-@pytest.mark.parametrize("name", [name for name in CASES if limit_against_cpu(CASES[name][0], torch.float32)])
+WITH_PRODUCTS = "lean", "lean_auto", "iso_loco", "sensed_sgd"
+"""The presets whose syncs multiply matrices, which is all that TF32 changes."""
+
+COMPARABLE = [name for name in CASES if limit_against_cpu(CASES[name][0], torch.float32)]
+
+
+@pytest.mark.parametrize(
+    ("name", "arithmetic"),
+    [*((name, "bfloat16") for name in COMPARABLE), *((name, "TF32") for name in COMPARABLE if name in WITH_PRODUCTS)],
+)
 def test_every_preset_ends_near_the_result_of_the_cpu(name, arithmetic):
     def run(device):
         work = partial(train, device=device, dtype=ARITHMETICS[arithmetic], steps=10)

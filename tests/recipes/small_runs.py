@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 import subprocess
-import sys
 import time
 import warnings
 from collections.abc import Callable, Mapping, Sequence
@@ -20,6 +19,7 @@ from recipes.configuration.overrides import override
 from recipes.configuration.simulated import resolved
 from recipes.storage.record import Record
 from tests.harness import busy, run_trainers
+from tests.preloaded import python
 
 CONF = Path(__file__).parents[2] / "conf"
 
@@ -81,7 +81,7 @@ def train_here(folder: Path, *overrides: str) -> Record:
 def command(module: str, folder: Path, *arguments: str, **variables: str) -> subprocess.Popen[str]:
     """Start ``python -m recipes.MODULE`` in a folder, with stderr joined to stdout."""
     environment = os.environ | {"PYTHONPATH": str(CONF.parent), **variables}
-    words = [sys.executable, "-m", f"recipes.{module}", *arguments]
+    words = [python(), "-m", f"recipes.{module}", *arguments]
     return subprocess.Popen(
         words, cwd=folder, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     )

@@ -45,7 +45,6 @@ def test_a_run_folder_scores_what_the_run_recorded(run, evaluated, capsys):
     assert f"test/accuracy {Record.read(run).value:.4g}\n" in capsys.readouterr().out
 
 
-@pytest.mark.faults
 @pytest.mark.processes
 def test_ranks_with_unequal_shares_of_the_test_set_record_the_exact_mean(evaluated, tmp_path):
     """Two ranks share 359 images."""

@@ -16,6 +16,7 @@ from recipes.report import summary
 from recipes.report.runs import find, group
 from recipes.storage.record import Record
 from tests.recipes.data import write_mnist, write_tar, write_tree
+from tests.recipes.rehearsal.expected import REHEARSALS
 from tests.recipes.small_runs import CONF, configuration, configured, run_all
 
 FOLDER = CONF / "experiment"
@@ -89,11 +90,12 @@ PAPERS = {
 @pytest.mark.parametrize("table", PAPERS)
 def test_a_papers_table_has_its_workers_and_its_batch_on_any_machines(table, tmp_path):
     machines, workers, batch = PAPERS[table]
-    for row in rows(TABLES[table]):
+    for index, row in enumerate(rows(TABLES[table])):
         config = configured(tmp_path, [word for word in row.overrides if not word.startswith("hydra.")])
         trainer = config.trainer
         assert (trainer.num_nodes, trainer.devices, trainer.precision, trainer.accelerator) == (*machines, "gpu")
-        for trainer.num_nodes, trainer.devices in product((1, 4, 8, 32), (1, 4, 8)):
+        # The rule for other machines is the same for all rows, so the first one tries them all.
+        for trainer.num_nodes, trainer.devices in product((1, 4, 8, 32), (1, 4, 8)) if index == 0 else [machines[:2]]:
             processes = trainer.num_nodes * trainer.devices
             if processes % workers or trainer.devices % (processes // workers):
                 with pytest.raises(ValueError, match=f"has {workers} workers, .* makes {processes} processes"):
@@ -150,14 +152,17 @@ def test_a_sweep_runs_by_itself_over_keys_that_exist(experiment, tmp_path):
 @pytest.mark.processes
 @pytest.mark.parametrize("every", [False, pytest.param(True, marks=pytest.mark.faults)])
 def test_image_experiments_train(tmp_path, every):
-    """Two of them; in ``make faults`` every one. Strategies have tests of their own."""
+    """Two of them; in ``make test-long`` the first of each folder, and all whose strategy no rehearsal trains."""
     write_tree(tmp_path / "small", size=32)
     write_tar(tmp_path / "small", tmp_path / "small.tar.xz")
     write_mnist(tmp_path / "mnist")
     write_tree(tmp_path / "large", size=40, split="val")
     runs: dict[Path, list[str]] = {}
     folders: set[str] = set()
-    for experiment in EXPERIMENTS if every else ("cifar10/slowmo_sgp", "imagenet/slowmo_local_sgd"):
+    firsts = {folder_of(name): name for name in reversed(EXPERIMENTS)}.values()
+    rehearsed = {name for rehearsal in REHEARSALS for name in rehearsal.rows}
+    all_kinds = [name for name in EXPERIMENTS if name in firsts or name not in rehearsed]
+    for experiment in all_kinds if every else ("cifar10/slowmo_sgp", "imagenet/slowmo_local_sgd"):
         if folder_of(experiment) in (*MULTI30K, "wmt16", "text"):
             continue  # in test_translation.py and test_text.py
         overrides = [f"experiment={experiment}", "trainer=cpu", "trainer.devices=2", "callbacks=default"]
@@ -181,7 +186,7 @@ def test_image_experiments_train(tmp_path, every):
         if OmegaConf.select(config, "strategy.algorithm.warmup_steps"):
             overrides += ["strategy.algorithm.warmup_steps=1"]
         runs[tmp_path / "runs" / experiment] = overrides
-    assert len(runs) > (50 if every else 1)
+    assert len(runs) > (20 if every else 1)
     run_all(runs, limit=600)
     for folder, overrides in runs.items():
         record = Record.read(folder)

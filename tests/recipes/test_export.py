@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -13,6 +12,7 @@ import recipes.images.networks
 from lightning_slowmo.recipes.evaluate import load_model, main
 from recipes.training import job
 from tests.harness import busy
+from tests.preloaded import python
 from tests.recipes.data import write_tree
 from tests.recipes.small_runs import configuration, train_here
 from tests.strategies.models import trainer
@@ -49,7 +49,7 @@ def in_empty_folder(tmp_path, monkeypatch):
 
 
 def run_without_us(program):
-    subprocess.run([sys.executable, "-c", WITHOUT_US + program], check=True, timeout=300 * busy())
+    subprocess.run([python(), "-c", WITHOUT_US + program], check=True, timeout=300 * busy())
 
 
 def test_the_recipes_modules_are_the_same_under_both_names():

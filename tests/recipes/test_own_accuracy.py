@@ -20,6 +20,8 @@ from recipes.training.schedules import constant
 from tests.recipes.outputs import record
 from tests.recipes.small_runs import configuration, run_all, train_here
 
+pytestmark = pytest.mark.usefixtures("without_rendering")
+
 APART = "strategy=choco_sgd", "strategy.algorithm.consensus_step=0.0", "trainer.max_epochs=2"
 """Workers that never mix."""
 

@@ -27,6 +27,8 @@ from tests.harness import run_trainers
 from tests.recipes.small_runs import train
 from tests.recipes.template_project.src.modules import Blobs, Classifier
 
+pytestmark = pytest.mark.usefixtures("without_rendering")
+
 SIMULATED = ("+trainer.workers=2", "trainer.max_epochs=2", "metric=val/acc", "+trainer.enable_progress_bar=false")
 
 

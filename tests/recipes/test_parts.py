@@ -17,6 +17,8 @@ from recipes.storage.record import FILE, Record
 from recipes.training import job
 from tests.recipes.small_runs import configuration, train_here
 
+pytestmark = pytest.mark.usefixtures("without_rendering")
+
 SMALL = ("callbacks=checkpoint", "model.network.hidden=4", "metric=test/loss", "strategy.algorithm.sync_every=3")
 SMALL += ("schedule=cosine", "trainer.max_epochs=3")
 

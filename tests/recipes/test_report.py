@@ -90,6 +90,7 @@ def test_a_strategy_over_another_optimizer_is_paired_with_all_reduce_over_that_o
 
 
 @pytest.mark.processes
+@pytest.mark.usefixtures("without_rendering")
 def test_the_table_says_what_the_records_say(outputs, tmp_path, capsys):
     main([str(outputs), "--out", str(tmp_path), "--title", "Digits"], made_by="python -m this_one")
     printed = capsys.readouterr().out
@@ -120,6 +121,7 @@ def test_the_table_says_what_the_records_say(outputs, tmp_path, capsys):
     assert (rows["slowmo_sgp"]["sync_every"], rows["slowmo_sgp"]["paper"]) == ("48", "")
 
 
+@pytest.mark.usefixtures("without_rendering")
 def test_a_base_and_slowmo_over_it_stand_next_to_the_papers_difference(tmp_path):
     base, slow = (
         [train_here(tmp_path / f"{row}{seed}", f"experiment=digits/{row}", f"seed={seed}", *short) for seed in (1, 2)]

@@ -20,6 +20,8 @@ from recipes.storage.record import Record
 from recipes.training.callbacks import Progress
 from tests.recipes.outputs import commands
 
+pytestmark = pytest.mark.usefixtures("without_rendering")
+
 
 def test_every_experiment_is_in_a_table():
     top = CONF / "experiment"

@@ -24,6 +24,8 @@ from tests.recipes.outputs import commands
 from tests.recipes.small_runs import configuration as configured
 from tests.recipes.small_runs import train_here
 
+pytestmark = pytest.mark.usefixtures("without_rendering")
+
 EXPERIMENT = "# @package _global_\ndefaults:\n  - digits/_base\n  - override /trainer: simulated\n"
 
 

@@ -16,6 +16,8 @@ from recipes.storage.record import Record
 from tests.recipes.outputs import record
 from tests.recipes.small_runs import run_all, train_here
 
+pytestmark = pytest.mark.usefixtures("without_rendering")
+
 LINK = Network(bandwidth=8e6, latency=0.0, step=0.01)
 """One megabyte takes one second."""
 

@@ -6,7 +6,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 from itertools import pairwise
 from pathlib import Path
 
@@ -27,6 +26,7 @@ from recipes.configuration.simulated import simulated
 from recipes.storage.record import Record
 from recipes.training import job, schedules
 from tests.harness import busy, run_trainers
+from tests.preloaded import python
 from tests.recipes.small_runs import CONF, configuration, run_all
 
 SHORT = ["trainer.max_epochs=1", "trainer.limit_train_batches=4", "trainer.enable_progress_bar=false"]
@@ -35,7 +35,7 @@ SHORT = ["trainer.max_epochs=1", "trainer.limit_train_batches=4", "trainer.enabl
 def command_line(folder: Path, *arguments: str) -> subprocess.CompletedProcess:
     """Call ``python -m recipes.train`` in an empty folder."""
     environment = os.environ | {"PYTHONPATH": str(CONF.parent)}
-    command = [sys.executable, "-m", "recipes.train", *arguments]
+    command = [python(), "-m", "recipes.train", *arguments]
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=400 * busy())
 
 

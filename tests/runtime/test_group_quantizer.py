@@ -8,6 +8,8 @@ from lightning_slowmo.runtime.kernels.fused_groups import FusedGroupQuantizer
 from lightning_slowmo.runtime.kernels.groups import GROUP, GroupQuantizer, Noise
 from tests.algorithms.quantized_reference import quantize, random_words
 
+pytestmark = pytest.mark.core
+
 
 @pytest.fixture(params=[(kind, bits) for kind in (GroupQuantizer, FusedGroupQuantizer) for bits in (4, 8)], ids=str)
 def quantizer(request):

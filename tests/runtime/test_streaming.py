@@ -27,6 +27,7 @@ SETTINGS = [(1, 1), (5, 1), (0, 2), (0, 6), (3, 2), (1, 3)]
 FAMILIES = [LocalSGD, SlowMo, BMUF, DiLoCo]
 
 
+@pytest.mark.core
 @taking_turns(3, each=SETTINGS)
 def test_every_algorithm_follows_the_reference(workers, case):
     overlap, fragments = case

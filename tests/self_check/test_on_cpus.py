@@ -3,7 +3,6 @@
 import os
 import signal
 import subprocess
-import sys
 import time
 from contextlib import contextmanager
 from unittest.mock import patch
@@ -17,6 +16,7 @@ from lightning_slowmo.self_check import command, teams
 from lightning_slowmo.self_check.fits import Fits
 from lightning_slowmo.strategies._bucket_all_reduce import BucketAllReduce
 from tests.harness import busy, free_port
+from tests.preloaded import python
 from tests.self_check.launching import FAILED, PASSED, run_check
 
 pytestmark = pytest.mark.processes
@@ -32,7 +32,7 @@ def test_two_processes_pass_and_leave_no_files(tmp_path):
 
 
 def start_command(*arguments, launcher=(), **variables):
-    words = [sys.executable, *launcher, "-m", "lightning_slowmo.self_check", "--timeout", str(round(60 * busy()))]
+    words = [python(), *launcher, "-m", "lightning_slowmo.self_check", "--timeout", str(round(60 * busy()))]
     environment = os.environ | {"CUDA_VISIBLE_DEVICES": "", **variables}
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     return subprocess.Popen([*words, *arguments], text=True, env=environment, **pipes)

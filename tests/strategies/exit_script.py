@@ -4,6 +4,7 @@ The processes are forks that return to the interpreter, and so go through its sh
 ``multiprocessing`` would skip it, and with it the abort that a thread inside torch causes there.
 """
 
+import atexit
 import gc
 import json
 import os
@@ -149,7 +150,7 @@ def worker(rank, port, kind, algorithm, cause, moment, ranks):
 
 
 if __name__ == "__main__":
-    gc.freeze()  # or each fork would traverse, and so copy, all imported modules at its shutdown
+    atexit.unregister(gc.unfreeze)  # or each fork would traverse, and so copy, all imported modules at its shutdown
     for case in json.loads(sys.argv[1]):
         port = free_port()
         children = [os.fork() or worker(rank, port, *case) for rank in range(2)]

@@ -12,6 +12,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning_slowmo import BMUF, DiLoCo, LocalSGD, SlowMo, SlowMoStrategy
 from lightning_slowmo.engine.worker_files import worker_folder
 from tests.harness import run_trainers
+from tests.pairwise import each_value
 from tests.strategies.models import Regression, data, distance, numbers, trainer
 
 SYNC_EVERY = 3  # an epoch is 8 steps: no epoch ends with a sync, nor does any other save below
@@ -61,11 +62,11 @@ SITUATIONS = {
 
 def resume_everywhere(rank, folder):
     results = {}
-    for name, (algorithm, model) in SITUATIONS.items():
-        own = f"{folder}/{name}"
+    for (name, (algorithm, model)), one_step in each_value(SITUATIONS.items(), (5, 8, 10)):
+        own, steps = f"{folder}/{name}", (5, 8, 10) if algorithm.overlap else (one_step,)
         callbacks = [saving(own, every_n_train_steps=5), saving(own, every_n_epochs=1, save_on_train_epoch_end=True)]
         whole, _, _ = fit(rank, 2, algorithm, callbacks=callbacks, model=model)
-        resumed = {step: fit(rank, 2, algorithm, f"{own}/step={step}.ckpt", model=model)[:2] for step in (5, 8, 10)}
+        resumed = {step: fit(rank, 2, algorithm, f"{own}/step={step}.ckpt", model=model)[:2] for step in steps}
         results[name] = whole, resumed
     return results
 

@@ -20,7 +20,7 @@ from lightning_slowmo import (
     pl,
 )
 from lightning_slowmo.strategies.sharded import SHARDED_PRESETS
-from tests.algorithms.presets import VARIANTS
+from tests.algorithms.presets import DISTINCT_PRESETS, VARIANTS
 from tests.compression.cases import COMPRESSORS
 from tests.strategies.command_line import cli
 
@@ -52,7 +52,7 @@ def parsed_twice(kind, /, **arguments):
 
 
 def cases(quick):
-    strategies = [(SlowMoStrategy, name) for name in PRESETS] + [(SimulatedStrategy, name) for name in PRESETS]
+    strategies = [(SlowMoStrategy, name) for name in PRESETS] + [(SimulatedStrategy, name) for name in DISTINCT_PRESETS]
     strategies += [(SlowMoModelParallelStrategy, name) for name in SHARDED_PRESETS]
     return [
         pytest.param(kind, name, marks=[] if kind is SlowMoStrategy or name in quick else [pytest.mark.slow])

@@ -125,7 +125,8 @@ def train_with_options(rank, train):
     dist.init_process_group("gloo")
     warnings.simplefilter("ignore", FutureWarning)
     buffers = [[trained(ddp, options)[0] for options in BUFFERS] for ddp in (True, False)]
-    return buffers, trained(False, {}), {name: trained(False, {name: value}) for name, value in TUNING.items()}
+    halves = [dict([*TUNING.items()][start::2]) for start in (0, 1)]  # neighbours in the table exclude each other
+    return buffers, trained(False, {}), [trained(False, options) for options in halves]
 
 
 @pytest.mark.processes
@@ -133,7 +134,7 @@ def train_with_options(rank, train):
 def test_options_for_buffers_act_as_with_ddp_and_the_others_change_nothing(train):
     for (expected, found), plain, tuned in run_trainers(2, train_with_options, train):
         assert found == expected
-        assert tuned == dict.fromkeys(TUNING, plain)
+        assert tuned == [plain] * 2
     assert len(set(expected)) == len(BUFFERS)  # rank 1 tells all three apart
 
 

@@ -14,6 +14,7 @@ from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO
 
 from lightning_slowmo import SimulatedStrategy, SlowMo, SlowMoCallback
+from lightning_slowmo.engine import worker_files
 from lightning_slowmo.engine.worker_files import worker_folder
 from tests.harness import busy, run_trainers
 from tests.strategies import sharded_fits
@@ -76,6 +77,18 @@ def test_after_random_renames_and_deletions_exactly_the_remaining_checkpoints_ha
             assert saved == [torch.load(name)["slowmo"]["name"]] * 2
 
     fit(script, io=io, epochs=30)
+
+
+@pytest.mark.core
+def test_fewer_processes_remove_the_files_of_all_that_saved_a_checkpoint():
+    saving = trainer(1, SimulatedStrategy(SlowMo(sync_every=5), workers=5), max_steps=2)
+    saving.fit(Regression(), data(0, 40))
+    saving.save_checkpoint("five.ckpt")
+    left = []
+    for rank in range(2):
+        worker_files.remove("five.ckpt", TorchCheckpointIO(), rank, processes=2)
+        left.append(sorted(file.name for file in Path().glob(".slowmo/workers/*/*")))
+    assert left == [["rank1.state", "rank3.state"], []]
 
 
 def test_rotated_checkpoints_resume_exactly_before_and_after_their_files_have_followed():

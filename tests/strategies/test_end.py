@@ -5,6 +5,7 @@ import torch
 from lightning.pytorch.callbacks import Callback
 
 from lightning_slowmo import SimulatedStrategy
+from tests.pairwise import pairwise
 from tests.strategies.models import Regression, data, trainer
 
 
@@ -38,7 +39,10 @@ def one_layer(module):
     module.net[0].weight.zero_()
 
 
-@pytest.mark.parametrize("name", ["slowmo", "lean", "osgp", "slowmo_osgp", "squarm_sgd", "allreduce"])
+NAMES = "slowmo", "lean", "osgp", "slowmo_osgp", "squarm_sgd", "allreduce"
+
+
+@pytest.mark.parametrize("name", NAMES)
 def test_weights_that_end_of_training_hooks_set_are_the_final_model(name):
     def fit(change, steps):
         module, callback = Regression(), AtTheEnd(change)
@@ -46,10 +50,12 @@ def test_weights_that_end_of_training_hooks_set_are_the_final_model(name):
         trainer(1, strategy, max_steps=steps, max_epochs=-1, callbacks=[callback]).fit(module, data(0, examples=200))
         return list(module.parameters()), callback
 
-    for steps in (22, 24):  # in the middle of a period, and at its end
+    lengths = 22, 24  # in the middle of a period, and at its end
+    cases = [case[1:] for case in pairwise(NAMES, lengths, (everything, a_little, one_layer)) if case[0] == name]
+    for steps in lengths:
         mean, callback = fit(nothing, steps)
         assert all(map(torch.equal, callback.seen, mean))
-        for change in (everything, a_little, one_layer):
+        for change in [change for length, change in cases if length == steps]:
             found, callback = fit(change, steps)
             assert all(map(torch.equal, callback.seen, mean))
             assert not all(map(torch.equal, callback.left, mean))

@@ -12,6 +12,7 @@ from lightning.pytorch.utilities.exceptions import SIGTERMException
 
 from lightning_slowmo import SimulatedStrategy
 from tests.harness import busy
+from tests.pairwise import pairwise
 from tests.strategies.exit_script import CAUSES, MOMENTS
 from tests.strategies.models import Regression, data, trainer
 
@@ -24,7 +25,7 @@ QUICK = (
     ("local_steps", "exception", "transfer", (1,)),
 )
 
-EVERYWHERE = [(loop, cause, moment, BOTH) for loop in LOOPS for cause in CAUSES for moment in MOMENTS]
+EVERYWHERE = [(loop, cause, moment, BOTH) for loop, cause, moment in pairwise(LOOPS, CAUSES, MOMENTS)]
 ON_ONE_RANK = [(loop, cause, "transfer", (1,)) for loop in LOOPS for cause in ("exception", "sys.exit", "Ctrl-C")]
 SLOW = tuple(case for case in (*EVERYWHERE, *ON_ONE_RANK) if case not in QUICK)
 

@@ -3,12 +3,12 @@
 import json
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from tests.harness import busy, free_port
+from tests.preloaded import python
 from tests.strategies.models import Regression, distance, numbers
 
 ROOT = Path(__file__).parents[2]
@@ -19,7 +19,7 @@ def launch(command, folder):
     clean = {key: value for key, value in os.environ.items() if not key.startswith(("PL_", "LOCAL_", "WORLD_", "RANK"))}
     environment = clean | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT), "MASTER_PORT": str(free_port())}
     done = subprocess.run(
-        [sys.executable, *command], cwd=ROOT, env=environment, capture_output=True, text=True, timeout=300 * busy()
+        [python(), *command], cwd=ROOT, env=environment, capture_output=True, text=True, timeout=300 * busy()
     )
     assert done.returncode == 0, done.stderr[-4000:]
     return {file.stem: json.loads(file.read_text()) for file in Path(folder).glob("*.json")}

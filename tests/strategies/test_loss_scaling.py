@@ -54,6 +54,7 @@ def plain_loop(workers, optimizer_name, unscale):
     return weights, syncs
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("unscale", [False, True])
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 def test_local_steps_counts_a_skipped_step_and_takes_the_steps_of_the_scaler(optimizer, unscale):

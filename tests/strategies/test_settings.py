@@ -365,6 +365,7 @@ def make_mistakes(rank):
     first = rank == 0
     mistakes = {
         "width": (LocalSGD(), Counted(hidden=4 + rank)),
+        "dtype": (LocalSGD(), Counted() if first else Counted().double()),
         "frozen": (LocalSGD(), Counted() if first else OneFrozen()),
         "period": (LocalSGD(4 + rank), Counted()),
         "algorithm": (LocalSGD() if first else SlowMo(), Counted()),
@@ -386,5 +387,6 @@ def test_settings_that_differ_between_ranks_are_one_error_on_all_before_training
     assert steps == steps_there == 0
     assert "The model differs between workers: net.0.weight is [4, 5]" in first["width"]
     assert "differs between workers: net.0.bias (trained in group 0 of optimizer 0) is of shape [4]" in first["frozen"]
+    assert "net.0.weight is [4, 5] torch.float32 on rank 0 and [4, 5] torch.float64 on rank 1" in first["dtype"]
     assert "LocalSGD(sync_every=4" in first["period"]
     assert "SlowMo(" in first["algorithm"]

@@ -245,6 +245,7 @@ def fitted():
     return run_trainers(SIZE, fit_all)
 
 
+@pytest.mark.core
 @pytest.mark.processes
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_a_fit_equals_a_reference_simulation_of_all_workers(fitted, name):

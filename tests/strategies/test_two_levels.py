@@ -3,7 +3,6 @@
 import os
 import signal
 import subprocess
-import sys
 import warnings
 
 import pytest
@@ -16,6 +15,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from lightning_slowmo import LocalSGD, SlowMo, SlowMoStrategy
 from lightning_slowmo.communication.process_groups import ranks_by_worker as make_nodes
 from tests.harness import free_port, run_trainers
+from tests.preloaded import python
 from tests.strategies.models import Regression, data, distance, numbers, trainer
 
 SIZE, SYNC_EVERY = 4, 3
@@ -226,7 +226,7 @@ def test_two_agents_of_torchrun_with_one_process_each_train_one_model(tmp_path):
 
     script = tmp_path / "train.py"
     script.write_text(AGENT)
-    command = [sys.executable, "-m", "torch.distributed.run", "--nnodes", "2", "--nproc-per-node", "1"]
+    command = [python(), "-m", "torch.distributed.run", "--nnodes", "2", "--nproc-per-node", "1"]
     command += ["--master-addr", "127.0.0.1", "--master-port", str(free_port())]
     environment = os.environ | {"PYTHONPATH": os.getcwd(), "OMP_NUM_THREADS": "1"}
     agents = [

@@ -50,6 +50,7 @@ def reference(n, adam):
     return np.stack(history)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(("size", "adam"), [(2, False), (3, True), (32, True)])
 def test_whole_blocks_and_their_gains_match_the_numpy_reference(size, adam):
     lean = Lean(PERIOD, compressor=None, overlap=0, sgd_lr_scale=0.5)

@@ -17,6 +17,8 @@ from lightning_slowmo.compat.lean import LeanOf07
 from tests.algorithms.training import CHANGING, MOMENTUM, Training, assert_resumes_bit_exactly, differ, same, train
 from tests.on_workers import on_workers, simulate, taking_turns
 
+pytestmark = pytest.mark.core
+
 VECTORS = replace(CHANGING, groups=(((6,), ()), ((14, 1), (3,))))
 FRAGMENTS = {
     1: [[range(6), range(6, 7), range(7, 21), range(21, 24)]],

@@ -108,21 +108,25 @@ IMAGENET = Rehearsal(
     },
 )  # fmt: skip
 
-# A transformer would take minutes for each warm-up of 4,000 steps, so a classifier stands in. Multi30k's rows have one.
+# A classifier stands in for the transformer, which Multi30k's rows have.
 WMT16_AS_DIGITS = "data=digits model=mlp ~data.max_tokens metric=test/loss mode=min trainer.check_val_every_n_epoch=5"
+WMT16_AS_DIGITS += " schedule.warmup_steps=400"
 
 WMT16_RATES = {0: 1e-4, 2000: 0.5, 3960: 0.99, 4000: 1, 4099: 0.9879}
-"""From 1e-7 to 1e-3 in 4,000 steps, and then the inverse square root."""
+"""From 1e-7 to 1e-3 in 4,000 steps, and then the inverse square root. This is checked without training."""
+
+WMT16_SHORT_RATES = {0: 1e-4, 200: 0.5, 396: 0.99, 400: 1, 499: 0.8953}
+"""The same with a tenth of the warm-up."""
 
 WMT16 = Rehearsal(
-    "wmt16", 2, 164 * 2 * 16, WMT16_AS_DIGITS, 25 * 164, WMT16_RATES,
+    "wmt16", 2, 20 * 2 * 16, WMT16_AS_DIGITS, 25 * 20, WMT16_SHORT_RATES,
     {
-        "wmt16/slowmo_local_adam": Row(1e-3, 341, FLOAT * 341, 341, 0.5),
-        "wmt16/local_adam": Row(1e-3, 341, FLOAT * 341),
-        "wmt16/sgp": Row(1e-3, 4100, FLOAT * 4100),
-        "wmt16/slowmo_sgp": Row(1e-3, 4100, FLOAT * 4100, 85, 0.5),
-        "wmt16/slowmo_sgp_noaverage": Row(1e-3, 4100, FLOAT * 4100, 85, 0.6),
-        "wmt16/ar_adam": Row(1e-3, 4100, FLOAT * 4100),
+        "wmt16/slowmo_local_adam": Row(1e-3, 41, FLOAT * 41, 41, 0.5),
+        "wmt16/local_adam": Row(1e-3, 41, FLOAT * 41),
+        "wmt16/sgp": Row(1e-3, 500, FLOAT * 500),
+        "wmt16/slowmo_sgp": Row(1e-3, 500, FLOAT * 500, 10, 0.5),
+        "wmt16/slowmo_sgp_noaverage": Row(1e-3, 500, FLOAT * 500, 10, 0.6),
+        "wmt16/ar_adam": Row(1e-3, 500, FLOAT * 500),
     },
 )  # fmt: skip
 
@@ -310,8 +314,8 @@ APMSQUEEZE = Rehearsal(
 
 # A quarter of the run is over before the rate peaks, so the freeze follows the first step at a lower rate.
 APMSQUEEZE_WMT16 = Rehearsal(
-    "apmsqueeze_wmt16", 2, 164 * 2 * 16, WMT16_AS_DIGITS, 25 * 164, WMT16_RATES,
-    {"wmt16/apmsqueeze": Row(1e-3, 4100, FLOAT * 4002 + 98, freeze=(4001, 4002))},
+    "apmsqueeze_wmt16", 2, 20 * 2 * 16, WMT16_AS_DIGITS, 25 * 20, WMT16_SHORT_RATES,
+    {"wmt16/apmsqueeze": Row(1e-3, 500, FLOAT * 402 + 98 * 1.02, freeze=(401, 402))},
 )  # fmt: skip
 
 # The papers' claims on MNIST, at full length. Each worker has as many images as one of the table's. -------------------

@@ -14,15 +14,17 @@ from pathlib import Path
 from statistics import fmean
 
 import pytest
+import torch
+from hydra.utils import instantiate
 
 from recipes.configuration.composition import settings_of
-from recipes.configuration.tables import TABLES
+from recipes.configuration.tables import TABLES, compose_train
 from recipes.launching.jobs import Job
 from recipes.reproduce import pool
 from recipes.reproduce.__main__ import main as reproduce
 from recipes.storage.record import METRICS, Record
 from tests.recipes.rehearsal import stand_ins
-from tests.recipes.rehearsal.expected import OF_NO_PAPER, REHEARSALS, Rehearsal
+from tests.recipes.rehearsal.expected import OF_NO_PAPER, REHEARSALS, WMT16_RATES, Rehearsal
 
 REHEARSAL_OF = {experiment: rehearsal for rehearsal in REHEARSALS for experiment in rehearsal.rows}
 
@@ -48,6 +50,14 @@ def test_every_row_of_a_papers_table_has_a_rehearsal():
     tables = TABLES.keys() - OF_NO_PAPER
     assert {rehearsal.table for rehearsal in REHEARSALS} == tables
     assert REHEARSAL_OF.keys() == {experiment for table in tables for experiment in TABLES[table].experiments}
+
+
+@pytest.mark.parametrize("experiment", [name for name in REHEARSAL_OF if name.startswith("wmt16/")])
+def test_the_rows_of_wmt16_have_the_whole_warm_up_that_their_rehearsal_shortens(experiment):
+    optimizer = torch.optim.Adam([torch.zeros(1)], lr=1e-3)
+    make = instantiate(compose_train([f"experiment={experiment}"]).schedule)
+    (scale,) = make(optimizer, total_steps=4100, steps_per_epoch=164).lr_lambdas
+    assert {step: scale(step) for step in WMT16_RATES} == pytest.approx(WMT16_RATES, rel=1e-3, abs=2e-5)
 
 
 @pytest.fixture(scope="module")

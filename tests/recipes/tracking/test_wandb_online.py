@@ -3,7 +3,6 @@
 import re
 import shlex
 import subprocess
-import sys
 import warnings
 from contextlib import redirect_stderr
 from io import StringIO
@@ -17,6 +16,7 @@ from recipes.images import ImageClassifier
 from recipes.storage.record import Record
 from recipes.tracking import wandb_runs
 from tests.harness import busy
+from tests.preloaded import python
 from tests.recipes.small_runs import command, finish, train_here
 from tests.recipes.tracking.wandb_server import FAULTS, HISTORY, SUMMARY, WandbServer
 
@@ -54,7 +54,7 @@ def upload(server, output):
     """Repair the server, and run the commands that a run or a sweep has printed."""
     server.fault = None
     for line in UPLOAD.findall(output):
-        subprocess.run([sys.executable, "-m", *shlex.split(line)], check=True, timeout=120 * busy())
+        subprocess.run([python(), "-m", *shlex.split(line)], check=True, timeout=120 * busy())
 
 
 def assert_complete(run, folder):
