@@ -7,7 +7,8 @@ on:
   workflow_dispatch:
 
 permissions: {contents: read}
-concurrency: {group: "${{ github.workflow }}-${{ github.ref }}", cancel-in-progress: true}
+# The event is part of the group, so that a push to main does not cancel the weekly run.
+concurrency: {group: "${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}", cancel-in-progress: true}
 env: {OMP_NUM_THREADS: "1", UV_TORCH_BACKEND: cpu}
 
 jobs:
@@ -47,9 +48,7 @@ jobs:
           fi
           echo "UV_CONSTRAINT=$RUNNER_TEMP/constraints.txt" >> "$GITHUB_ENV"
         env: {TORCH: "${{ matrix.torch }}", LIGHTNING: "${{ matrix.lightning }}"}
-      - run: make setup test  # with all extras, no test is skipped for lack of one
-      - run: make test-integration
-        if: ${{ !cancelled() }}
+      - run: make ci
 
   wheel:
     name: Wheel and sdist in a clean environment
@@ -75,7 +74,24 @@ jobs:
       - uses: actions/upload-artifact@v4
         with: {name: site, path: site}
 
-  slow:
+  weekly:
+    name: make ${{ matrix.target }}
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 180
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [ci, test-long, mutations, faults-fixed, faults-elastic, goodput, oracle, combinations]
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with: {python-version: "3.11"}
+      - run: make setup
+      # Root may create the network namespaces that goodput and the tests of slow links need.
+      - run: sudo --preserve-env make ${{ matrix.target }} SEED=${{ github.run_number }} SHUFFLE=1 DRAWS=2000
+
+  upstream:
     name: make ${{ matrix.target }}
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-latest
@@ -83,31 +99,17 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [slow-core, slow-matrix, slow-strategies, slow-recipes, slow-benchmarks,
-                 faults-fixed, faults-elastic, goodput, oracle, combinations, rehearse]
-    steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
-        with: {python-version: "3.11"}
-      - run: make faults FAULTS=${{ matrix.target }} SEED=${{ github.run_number }} DRAWS=2000
-
-  upstream:
-    name: make ${{ matrix.target }}
-    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
-    runs-on: ubuntu-22.04  # later images deny the user namespaces that Ray's test needs
-    timeout-minutes: 60
-    strategy:
-      fail-fast: false
-      matrix:
-        target: [lightning-dev, ray]
+        target: [lightning-dev, torch-nightly, ray]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with: {python-version: "3.12"}
-      - run: make lightning-dev
-        if: matrix.target == 'lightning-dev'
-      - run: make ray
+      - name: Allow the user namespaces that Ray's test needs
         if: matrix.target == 'ray'
+        run: |
+          sudo sysctl --write kernel.apparmor_restrict_unprivileged_userns=0
+          unshare --map-root-user --net true  # fail here, since the test would be skipped
+      - run: make ${{ matrix.target }}
 
   slurm:
     name: Tables and sweeps under SLURM
