@@ -114,9 +114,9 @@ def own(tmp_path):
         words = (f"--config-dir={tmp_path}/conf", "experiment=mine", "trainer.max_epochs=1", *overrides)
         config = composed(Job("", tmp_path / "run", words))
         configuration.check_names(config)
+        Plain.steps = 0
         configuration.check(config := resolved(config))
         arguments.check_read(config)
-        Plain.steps = 0
         return config
 
     return configure
