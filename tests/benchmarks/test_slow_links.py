@@ -8,6 +8,7 @@ import os
 import signal
 import socket
 import subprocess
+import sys
 import time
 from pathlib import Path
 
@@ -21,7 +22,6 @@ from benchmarks.links import node_bytes
 from benchmarks.trade_off.tasks import ImageTask
 from lightning_slowmo import PRESETS
 from tests.harness import WorkerFailed, run_trainers
-from tests.preloaded import python
 
 # Without rights -------------------------------------------------------------------------------------------------------
 
@@ -141,7 +141,7 @@ def test_a_round_trip_time_delays_messages_and_leaves_them_intact(rights, tmp_pa
 @pytest.mark.processes
 def test_sigterm_removes_the_network_of_a_running_benchmark(rights, tmp_path):
     options = "--models tiny_gpt --rate 1gbit --strategies ddp --steps 100000"
-    command = [python(), "-m", "benchmarks.step_time", *options.split(), "--out", str(tmp_path / "out")]
+    command = [sys.executable, "-m", "benchmarks.step_time", *options.split(), "--out", str(tmp_path / "out")]
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     try:
         deadline = time.monotonic() + 200
@@ -161,7 +161,7 @@ def test_sigterm_removes_the_network_of_a_running_benchmark(rights, tmp_path):
 @pytest.mark.processes
 def test_the_trade_off_tunes_tests_and_times_each_method_and_reuses_its_runs(rights, tmp_path):
     options = "--hosts 2 --steps 8 --batch 2 --seeds 1 --trials 2 --runs 1 --cycles 1 --test-images 40 --rate 1gbit"
-    command = [python(), "-m", "benchmarks.trade_off", *options.split(), "--out", str(tmp_path / "out")]
+    command = [sys.executable, "-m", "benchmarks.trade_off", *options.split(), "--out", str(tmp_path / "out")]
     command += ["--tasks", "CNN", "GPT", "--methods", "ddp, accumulate 4", "ddp, float16", "slowmo", "lean"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=900)
     assert done.returncode == 0, done.stderr[-3000:]
@@ -186,7 +186,7 @@ def test_the_trade_off_tunes_tests_and_times_each_method_and_reuses_its_runs(rig
 @pytest.mark.processes
 def test_the_race_times_whole_runs_over_the_limited_link_and_reuses_them(rights, tmp_path):
     options = "--epochs 2 --width 4 --batch 250 --trials 1 --trial-epochs 1 --trial-width 2 --rate 1mbit --seed 1"
-    command = [python(), "-m", "benchmarks.race", *options.split(), "--out", str(tmp_path)]
+    command = [sys.executable, "-m", "benchmarks.race", *options.split(), "--out", str(tmp_path)]
     command += ["--methods", "ddp, accumulate 4", "lean"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=900)
     assert done.returncode == 0, done.stderr[-3000:]
@@ -207,7 +207,7 @@ def test_the_race_times_whole_runs_over_the_limited_link_and_reuses_them(rights,
 @pytest.mark.processes
 def test_resnet_18_trains_on_two_hosts_that_all_reduce_its_gradients(rights, tmp_path):
     options = "--tasks ResNet-18 --methods ddp --steps 4 --batch 2 --seeds 1 --trials 1 --runs 1 --cycles 1"
-    command = [python(), "-m", "benchmarks.trade_off", *options.split(), "--test-images", "40", "--rate", "1gbit"]
+    command = [sys.executable, "-m", "benchmarks.trade_off", *options.split(), "--test-images", "40", "--rate", "1gbit"]
     done = subprocess.run([*command, "--out", str(tmp_path / "out")], capture_output=True, text=True, timeout=900)
     assert done.returncode == 0, done.stderr[-3000:]
     (task,) = json.loads((tmp_path / "out.json").read_text())
@@ -219,7 +219,7 @@ def test_resnet_18_trains_on_two_hosts_that_all_reduce_its_gradients(rights, tmp
 @pytest.mark.processes
 def test_the_timed_steps_with_real_compute_cross_the_limited_link(rights, tmp_path):
     options = "--models tiny_gpt --rate 20mbit --strategies ddp slowmo lean_at_first --steps 6 --rounds 1"
-    command = [python(), "-m", "benchmarks.step_time", *options.split(), "--out", str(tmp_path / "out")]
+    command = [sys.executable, "-m", "benchmarks.step_time", *options.split(), "--out", str(tmp_path / "out")]
     done = subprocess.run(command, capture_output=True, text=True, timeout=900)
     assert done.returncode == 0, done.stderr[-3000:]
     alone, ddp, slowmo, lean = json.loads((tmp_path / "out.json").read_text())
