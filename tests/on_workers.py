@@ -42,7 +42,7 @@ _checks: dict[str, dict[str, Check]] = {}
 
 
 def some(sizes: Sequence[int]) -> list[Any]:
-    """Leave all numbers of workers but the largest to ``make faults``."""
+    """Leave all numbers of workers but the largest to ``make test-long``."""
     return [pytest.param(size, marks=[pytest.mark.faults] if size < max(sizes) else []) for size in sizes]
 
 

@@ -43,7 +43,7 @@ from tests.harness import busy
 from tests.preloaded import python
 
 QUICK = ("quantized", "slowmo", "iso_loco", "lean", "qprsgd", "sparse_loco", "apmsqueeze")
-"""What `make test` counts; `make faults` counts all."""
+"""What CI counts; `make test-long` counts all."""
 
 COMMAND = ["--params", "25.6M", "--step-ms", "170", "--workers", "32", "--bandwidth", "1gbit"]
 

@@ -28,7 +28,7 @@ def launch(command, folder):
 @pytest.mark.processes
 @pytest.mark.parametrize("every", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_popen_fork_torchrun_and_spawn_train_the_same_model(tmp_path, every):
-    """In ``make test-integration`` popen alone: most others import Lightning three times."""
+    """In CI popen alone."""
     torchrun = ["-m", "torch.distributed.run", "--nproc-per-node", "2", "--master-port", str(free_port()), "-m", SCRIPT]
     commands = {
         "popen": ["-m", SCRIPT, "slowmo"],
