@@ -4,6 +4,7 @@ import pickle
 import subprocess
 import sys
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -20,11 +21,10 @@ REMOVED = set(Path(__file__).with_name("import_paths_removed_in_0.3.txt").read_t
 
 
 def imports(path):
-    """Return whether a module imports, or needs only an optional package that is not installed."""
     try:
         import_module(path)
-    except ModuleNotFoundError as error:
-        return error.name.partition(".")[0] not in import_paths.PACKAGES
+    except ModuleNotFoundError:
+        return False
     return True
 
 
@@ -33,6 +33,8 @@ def imports(path):
 def test_every_path_of_a_release_imports(version):
     paths = set(import_paths.frozen(version))
     assert "lightning_slowmo" in paths
+    if find_spec("fairseq") is None:
+        paths = {path for path in paths if not path.startswith("recipes.translation")}
     excused = REMOVED if version in ("0.1", "0.2") else set()
     assert {path for path in paths if not imports(path)} == paths & excused
 
