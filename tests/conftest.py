@@ -43,6 +43,12 @@ environment = pytest.fixture(restore_environment, autouse=True, name="environmen
 module_environment = pytest.fixture(restore_environment, autouse=True, scope="module", name="module_environment")
 
 
+@pytest.fixture
+def ordinary_python(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Start commands without the preloaded Python, for launchers that rely on their children's process ids."""
+    monkeypatch.setenv(preloaded.VARIABLE, sys.executable)
+
+
 @pytest.fixture(autouse=True)
 def rank_zero_again() -> Iterator[None]:
     """Reset the rank that a Trainer has given this process, as any other silences the warnings of later tests."""

@@ -17,6 +17,6 @@ def daemons(module_environment, pytestconfig):
 
 
 @pytest.fixture(autouse=True)
-def empty_queue(daemons):
+def empty_queue(daemons, ordinary_python):
     yield
     cluster.cancel_all_jobs()

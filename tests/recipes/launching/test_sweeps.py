@@ -249,6 +249,7 @@ def test_sigterm_stops_the_whole_sweep_and_the_same_command_resumes_it(tmp_path)
 @pytest.mark.faults
 @pytest.mark.processes
 @pytest.mark.parametrize("launcher", ["joblib", "submitit_local"])
+@pytest.mark.usefixtures("ordinary_python")
 def test_a_launcher_runs_jobs_of_two_workers_and_reports_their_failures(launcher, tmp_path):
     overrides = [f"hydra/launcher={launcher}", "trainer.max_epochs=1", "optimizer.lr=0.1,1e30", "hydra.sweep.dir=runs"]
     code, output = finish(command("train", tmp_path, "--multirun", *TWO_PROCESSES, *overrides))
@@ -269,6 +270,7 @@ class Killed(Digits):
 
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.usefixtures("ordinary_python")
 def test_a_killed_job_ends_a_study_and_its_storage_keeps_the_finished_trials(tmp_path):
     import optuna
 
