@@ -179,6 +179,8 @@ def test_image_experiments_train(tmp_path, every):
             overrides += [f"data.root={tmp_path}/large" if large else f"data.root={tmp_path}/small.tar.xz"]
             overrides += ["data.size=32", "data.resize=36", "data.num_workers=0"] if large else []
             overrides += [f"data.cache={tmp_path}/cache"] if config.data.cache else []
+        if config.data.get("held_out"):
+            overrides += ["data.held_out=8"]  # of the 64 images here
         if "processes_per_worker" in config.strategy:
             overrides += ["strategy.processes_per_worker=null"]
         if OmegaConf.select(config, "strategy.algorithm.sync_every"):
