@@ -1,7 +1,7 @@
 """The faults, each with the test that catches it.
 
 ``in_0_13`` is the file whose tests caught a fault in version 0.13, where another test catches it sooner now. It is
-``MISSED`` if none of that version's tests of the faulty code did, among those that CI ran.
+``MISSED`` if the fault survived the tests of the faulty code that CI ran then; the other tests were not tried.
 """
 
 from pathlib import Path

@@ -2,8 +2,8 @@
 
 ``subprocess.run([python(), "-m", "recipes.train"])`` behaves as with ``sys.executable``, and the processes that it
 starts in turn are preloaded too. A server imports the libraries once per run of pytest, and forks for each command.
-This project's modules are not preloaded.
-Tests of what is imported, of the process tree or of the interpreter's shutdown use ``sys.executable``.
+This project's modules are not preloaded. The fork has another process id than the one that ``Popen`` reports, and does
+not unload its modules. Tests of these two things, or of what is imported, use ``sys.executable``.
 """
 
 import os
