@@ -88,7 +88,8 @@ jobs:
       - uses: actions/setup-python@v5
         with: {python-version: "3.11"}
       - run: make setup
-      # Root may create the network namespaces that goodput and the tests of slow links need.
+      # Root may create the network namespaces without which goodput and the tests of slow links are skipped.
+      - run: sudo .venv/bin/python -c "from benchmarks.hosts.network import check; check()"
       - run: sudo --preserve-env make ${{ matrix.target }} SEED=${{ github.run_number }} SHUFFLE=1 DRAWS=2000
 
   upstream:

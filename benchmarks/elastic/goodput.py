@@ -175,8 +175,8 @@ def main() -> None:
         parser.error(MISSING)
     try:
         check()
-    except Unavailable as error:
-        parser.exit(1, f"{error}\n")
+    except Unavailable as error:  # `make faults` continues without this benchmark
+        parser.exit(0, f"Skipped: {error}\n")
     seeds = range(options.seed, options.seed + options.runs)
     schedules = [draw_faults(seed, options.workers, options.seconds, options.every) for seed in seeds]
     goodput: dict[str, list[float]] = {}
