@@ -158,14 +158,15 @@ def check_device(device: torch.device | None) -> None:
 
 
 @cache
-def _written_arguments(function: Any) -> list[tuple[int, str]]:
-    arguments = enumerate(function._schema.arguments)
-    return [(index, each.name) for index, each in arguments if each.alias_info and each.alias_info.is_write]
+def arguments_of(function: Any) -> list[tuple[str, bool]]:
+    """Return the name of each argument of an operation, and whether it is overwritten."""
+    return [(each.name, bool(each.alias_info and each.alias_info.is_write)) for each in function._schema.arguments]
 
 
 def check_destinations(function: Any, args: tuple, kwargs: dict[str, Any]) -> None:
     """Refuse what an operation on a GPU's tensors cannot write."""
-    values = [args[index] if index < len(args) else kwargs.get(name) for index, name in _written_arguments(function)]
+    places = [(index, name) for index, (name, writes) in enumerate(arguments_of(function)) if writes]
+    values = [args[index] if index < len(args) else kwargs.get(name) for index, name in places]
     if not (written := [t for t in leaves(values) if isinstance(t, Tensor)]):
         return
     if function.overloadpacket not in COPIES and not all(isinstance(t, OnCard) for t in written):

@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import cache
 from threading import RLock, current_thread
 from typing import Any
 from unittest.mock import patch
@@ -19,7 +18,7 @@ from weakref import finalize
 
 import torch
 
-from benchmarks.emulated_gpu.device import CARD, OnCard, Pretend, aten, leaves
+from benchmarks.emulated_gpu.device import CARD, OnCard, Pretend, arguments_of, aten, leaves
 from lightning_slowmo.communication.transfer import Job, side_stream
 
 LOCK = RLock()
@@ -30,12 +29,6 @@ def finished(thread: Any) -> Counter[Stream]:
     if "finished_kernels" not in vars(thread):
         thread.finished_kernels = Counter()
     return thread.finished_kernels
-
-
-@cache
-def _arguments(function: Any) -> list[tuple[str, bool]]:
-    """Return the name of each argument of an operation, and whether it is overwritten."""
-    return [(each.name, bool(each.alias_info and each.alias_info.is_write)) for each in function._schema.arguments]
 
 
 class Stream:
@@ -123,7 +116,7 @@ class PretendWithStreams(Pretend):
             if known := finished(current_thread()):
                 stream.clock |= known
             stream.clock[stream] += 1
-            parameters = _arguments(function)
+            parameters = arguments_of(function)
             values = dict(zip((name for name, _ in parameters), args, strict=False)) | (kwargs or {})
             if function.overloadpacket.__name__.startswith("new_"):  # these read only the dtype and the device
                 values.clear()
