@@ -14,12 +14,16 @@ from torch.optim import Optimizer
 
 from lightning_slowmo.communication.buckets import Bucket, bucket_numel, buckets, trainable, wait_for
 from lightning_slowmo.communication.checksums import launch_finite_check
+from lightning_slowmo.communication.connections import SKIP_IDIOM
 from lightning_slowmo.communication.workers import SyncError, Workers
 from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.schedules import PostLocal
 
 NO_STEP = -1
 """The gradient count that a worker sends from a barrier."""
+
+_MEETING, _STEPPED = -2, -3
+"""The counts that it sends before a collective of the user's, and after a step that another worker may have skipped."""
 
 
 def gather_gradient_summary(workers: Workers, count: int, norm: float = 0.0) -> Tensor:
@@ -32,11 +36,14 @@ def gather_gradient_summary(workers: Workers, count: int, norm: float = 0.0) -> 
         SyncError: on all workers, if some take a step while others wait at a barrier.
     """
     rows = wait_for(workers.gather_numbers(torch.tensor([count, norm], dtype=torch.float64)))
-    waiting = [str(rank) for rank, (gradients, _) in enumerate(rows.tolist()) if gradients == NO_STEP]
-    if 0 < len(waiting) < len(rows):
+    places = [min(gradients, 0) for gradients, _ in rows.tolist()]
+    if len(set(places)) > 1:
+        furthest = next(place for place in (_STEPPED, 0, NO_STEP) if place in places)
+        behind = ", ".join(str(rank) for rank, place in enumerate(places) if place != furthest)
         raise SyncError(
-            f"Rank {', '.join(waiting)} has taken fewer steps than the others, but this algorithm exchanges gradients "
-            "at every step. Give all workers the same number of batches, or use local steps, such as 'slowmo'."
+            f"Rank {behind} has taken fewer steps than the others, but this algorithm exchanges gradients at every "
+            f"step, and step {workers._step + 1} is next on this rank. Give all workers the same number of batches, or "
+            f"use local steps, such as 'slowmo'. {SKIP_IDIOM}"
         )
     return rows
 

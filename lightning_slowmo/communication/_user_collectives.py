@@ -1,68 +1,133 @@
-"""Calls a hook before each collective that the user's code, or Lightning's, runs between all processes.
+"""Calls a listener around the collectives that the user's code, or Lightning's, runs between all processes.
 
 Not all supported versions of torch have such a hook. Every function of ``torch.distributed``, however it was imported,
-calls a method of ``ProcessGroup``, so these methods are wrapped while a hook is registered. Collectives that C++ or a
-compiled graph launches are not seen.
+calls a method of ``ProcessGroup``, so these methods and ``Work.wait`` are wrapped while there is a listener.
+
+A listener that waits must be called on all ranks or on none. Collectives that C++ or a compiled graph launches are not
+seen, and one rank may run eagerly what another has compiled. So compiled functions and backward passes call none.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from threading import get_ident
-from typing import Any, NamedTuple
-from weakref import WeakMethod, WeakSet
+from types import FrameType
+from typing import Any, Protocol
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 import torch
 import torch.distributed as dist
+from torch._C._dynamo.eval_frame import get_eval_frame_callback
 
 METHODS = (
-    *("allreduce", "allreduce_coalesced", "reduce", "broadcast", "barrier", "monitored_barrier"),
+    *("allreduce", "allreduce_coalesced", "reduce", "broadcast", "barrier"),
     *("allgather", "allgather_coalesced", "_allgather_base", "all_gather_single", "gather", "gather_single"),
     *("reduce_scatter", "_reduce_scatter_base", "reduce_scatter_single", "scatter"),
     *("alltoall", "alltoall_base", "all_to_all_single"),
 )
 """The collectives of ``ProcessGroup``, under the names of all supported versions."""
 
+COMPOUND_CALLS = {
+    *("all_gather_object", "gather_object", "broadcast_object_list", "scatter_object_list"),
+    *("_sync_ddp", "gather_all_tensors"),
+}
+"""The functions of torch, Lightning and torchmetrics that run several collectives, of which only the first counts."""
+
 own_groups: WeakSet[Any] = WeakSet()
 """The process groups in which this package communicates."""
 
 
-class Hook(NamedTuple):
-    """A method to call before one thread's collectives that include these global ranks."""
+class Listener(Protocol):
+    """What is called for a collective with a method's name, in a process group."""
 
-    method: WeakMethod[Callable[[], None]]
-    thread: int
-    ranks: frozenset[int]
+    launched: int
+    """The number of collectives that have been launched, which this module counts."""
+
+    def before_collective(self, name: str, group: Any) -> None:
+        """Run before a blocking collective is launched."""
+
+    def before_wait(self, name: str, number: int, work: Any) -> None:
+        """Run before the wait for an asynchronous collective, given the value of ``launched`` after its launch."""
 
 
-_hooks: list[Hook] = []
-_originals: dict[str, Any] = {}
+_listeners: list[tuple[Listener, int, ref[Any]]] = []  # with their threads and groups
+_before_wait: WeakKeyDictionary[Any, tuple[Listener, str, int]] = WeakKeyDictionary()  # by work
+_originals: dict[tuple[type, str], Any] = {}
 
 
 @contextmanager
-def before_user_collectives(method: WeakMethod[Callable[[], None]], group: Any) -> Iterator[None]:
-    """In this context, call a method before each of this thread's collectives that include all ranks of a group."""
-    _hooks.append(hook := Hook(method, get_ident(), frozenset(dist.get_process_group_ranks(group))))
-    for name in (vars(dist.ProcessGroup).keys() - _originals.keys()).intersection(METHODS):
-        _originals[name] = vars(dist.ProcessGroup)[name]
-        setattr(dist.ProcessGroup, name, _with_hooks(getattr(dist.ProcessGroup, name)))
+def listening(listener: Listener, group: Any) -> Iterator[None]:
+    """In this context, call a listener for this thread's collectives that include a group's ranks; the newest only."""
+    if not _listeners:
+        for name in vars(dist.ProcessGroup).keys() & METHODS:
+            _wrap(dist.ProcessGroup, name, partial(_announced, name))
+        _wrap(dist.Work, "wait", _watched)
+    _listeners.append(entry := (listener, get_ident(), ref(group)))
     try:
         yield
     finally:
-        _hooks.remove(hook)
-        while _originals and not _hooks:
-            setattr(dist.ProcessGroup, *_originals.popitem())
+        _listeners.remove(entry)
+        _before_wait.clear()
+        while _originals and not _listeners:
+            (owner, name), original = _originals.popitem()
+            setattr(owner, name, original)
 
 
-def _with_hooks(collective: Callable[..., Any]) -> Callable[..., Any]:
-    @torch.compiler.disable
-    def hooked(group: Any, *args: Any, **kwargs: Any) -> Any:
-        if group not in own_groups:
-            ranks = dist.distributed_c10d._world.pg_group_ranks.get(group, {})
-            for hook in [*_hooks]:
-                if hook.thread == get_ident() and hook.ranks <= ranks.keys() and (method := hook.method()):
-                    method()
-        return collective(group, *args, **kwargs)
+def _wrap(owner: type, name: str, wrapper: Callable[[Any], Any]) -> None:
+    _originals[owner, name] = vars(owner)[name]
+    # A recursive one would hide that the caller is compiled.
+    setattr(owner, name, torch.compiler.disable(wrapper(getattr(owner, name)), recursive=False))
 
-    return hooked
+
+def _announced(name: str, collective: Callable[..., Any]) -> Callable[..., Any]:
+    def announced(group: Any, *args: Any, **kwargs: Any) -> Any:
+        if not _is_eager() or group in own_groups or not (listener := _listener_of(group)):
+            return collective(group, *args, **kwargs)
+        blocks = any(getattr(each, "asyncOp", None) is False for each in (*args, *kwargs.values()))
+        if blocks and _is_first_of_its_call():
+            listener.before_collective(name, group)
+        listener.launched += 1
+        work = collective(group, *args, **kwargs)
+        is_lazy = "reduce_scatter" in name or "coalesced" in name  # over gloo, these complete only within their wait
+        if not blocks and not is_lazy and work is not None:
+            _before_wait[work] = listener, name, listener.launched
+        return work
+
+    return announced
+
+
+def _watched(wait: Callable[..., Any]) -> Callable[..., Any]:
+    def watched(work: Any, *args: Any, **kwargs: Any) -> Any:
+        if _is_eager() and work in _before_wait and not (args or kwargs):  # an argument is the caller's own timeout
+            listener, name, number = _before_wait.pop(work)
+            if any(each is listener and thread == get_ident() for each, thread, _ in _listeners):
+                listener.before_wait(name, number, work)
+        return wait(work, *args, **kwargs)
+
+    return watched
+
+
+@torch.compiler.disable(recursive=False)
+def _is_eager() -> bool:
+    return get_eval_frame_callback() is None and torch._C._current_graph_task_id() < 0
+
+
+def _listener_of(group: Any) -> Listener | None:
+    ranks: Any = dist.distributed_c10d._world.pg_group_ranks  # of the groups that have not been destroyed
+    for listener, thread, own_group in reversed(_listeners):
+        needed = ranks.get(own_group(), {}).keys()
+        if thread == get_ident() and needed and needed <= ranks.get(group, {}).keys():
+            return listener
+    return None
+
+
+def _is_first_of_its_call() -> bool:
+    """Return False if one of the :data:`COMPOUND_CALLS` is running, and has already launched a collective."""
+    frame: FrameType | None = sys._getframe(2)
+    while frame and frame.f_code.co_name not in COMPOUND_CALLS:
+        frame = frame.f_back
+    mark = object()
+    return frame is None or frame.f_locals.setdefault("_slowmo_has_met", mark) is mark

@@ -36,6 +36,8 @@ log = logging.getLogger("lightning.pytorch")
 JOIN_SECONDS = 30.0
 """How long :meth:`Workers.close` waits for a background transfer."""
 
+SKIP_IDIOM = "To skip a step on one rank, call optimizer.zero_grad() and then optimizer.step()."
+
 TENSORS = "the tensors of a sync or of the averaged model"
 """What a wait outside the control group is for."""
 
@@ -45,6 +47,9 @@ class Connections(ByteCounts):
 
     _control_purpose = "a barrier or broadcast"
     """What a wait in the control group is for."""
+
+    _step = 0  # the optimizer steps so far
+    _may_skip = False  # whether the training loop may skip steps, so that the workers meet before its collectives
 
     def __init__(self, group: Any = None, control: Any = None, timeout: timedelta = TIMEOUT) -> None:
         super().__init__()
@@ -114,10 +119,17 @@ class Connections(ByteCounts):
     @contextmanager
     def detecting_loss(self) -> Iterator[None]:
         """Raise SyncError if a call of ``torch.distributed`` fails in this context."""
+        start = time.monotonic()
         try:
             yield
         except RuntimeError as error:
-            raise self._lost(error) from error
+            lost = self._lost(error)
+            if self._may_skip and time.monotonic() - start > self.timeout.total_seconds() / 2:
+                hidden = "waits in a collective that no meeting precedes, such as a compiled one"
+                lost = SyncError(
+                    f"{lost} It may have skipped step {self._step} or an earlier one, and {hidden}. {SKIP_IDIOM}"
+                )
+            raise lost from error
 
     def _lost(self, error: RuntimeError) -> SyncError:
         """Abort the NCCL groups, so that nothing waits for a blocked GPU, and return the error for a lost worker."""
@@ -129,7 +141,8 @@ class Connections(ByteCounts):
         )
 
     def _publish_step(self, step: int) -> None:
-        """Set the step that other ranks name if they wait long for this one."""
+        """Set the step that errors name, as do other ranks if they wait long for this one."""
+        self._step = step
         if self._monitor:
             self._monitor.step = step
 

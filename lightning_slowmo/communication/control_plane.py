@@ -83,6 +83,25 @@ class ControlPlane(Connections):
         self._count(volume, volume, control=True)
         return self._launch_gather(header)
 
+    @contextmanager
+    def _waiting_as_long_as(self, group: Any) -> Iterator[None]:
+        """In this context, let control messages wait as long as a group's collectives; None is the default group."""
+        usual = self.timeout
+        if self.control is not None:
+            group = group or dist.group.WORLD
+            options = getattr(group._get_backend(group._device_types[0]), "options", None)
+            self._set_control_timeout(max(usual, getattr(options, "_timeout", usual)))
+        try:
+            yield
+        finally:
+            self._set_control_timeout(usual)
+
+    def _set_control_timeout(self, timeout: timedelta) -> None:
+        if timeout != self.timeout:
+            self.timeout = timeout
+            for group in filter(None, (self._relay._local, self._relay._leaders) if self._relay else [self.control]):
+                group.set_timeout(timeout)
+
     def gather_objects(self, value: Any) -> list[Any]:
         """Gather a small Python object from each process. This call blocks, for one round trip or two."""
         if self.control is None:

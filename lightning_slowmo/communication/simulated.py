@@ -14,8 +14,6 @@ from lightning_slowmo.communication.process_groups import SyncError
 T = TypeVar("T")
 W = TypeVar("W")
 
-_NO_MESSAGE = object()
-
 
 def yield_turn(message: Any) -> list[Any]:
     """Suspend this worker until every worker has passed a message; return the messages by rank."""
@@ -23,11 +21,6 @@ def yield_turn(message: Any) -> list[Any]:
     messages = getcurrent().parent.switch(message)
     restore()
     return messages
-
-
-def _let_others_run() -> None:
-    """Suspend this worker, outside any collective, until each other one has had its turn."""
-    yield_turn(_NO_MESSAGE)
 
 
 def together(workers: Sequence[W], function: Callable[[W], T]) -> list[T]:
@@ -80,13 +73,11 @@ def take_turns(
     messages: list[Any] = []
     try:
         while True:
-            yielded: list[Any] = [_NO_MESSAGE] * len(workers)
-            while running := [rank for rank, message in enumerate(yielded) if message is _NO_MESSAGE]:
-                for rank in running:
-                    coroutine, context = workers[rank]
-                    with context:
-                        restore()
-                        yielded[rank] = coroutine.switch(messages)
+            yielded = []
+            for coroutine, context in workers:
+                with context:
+                    restore()
+                    yielded.append(coroutine.switch(messages))
             ended = [coroutine.dead for coroutine in coroutines]
             if all(ended):
                 return yielded

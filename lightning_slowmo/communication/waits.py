@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import logging
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from threading import Event, Thread, current_thread, get_ident
@@ -28,6 +28,9 @@ LATE_SIGNAL = 10.0
 STATUS_SECONDS = 5.0
 """The interval at which a process publishes its status."""
 
+BLOCKED_SECONDS = 0.2
+"""The wait after which a process publishes its position at once, if it has one."""
+
 MOST_NAMED = 8
 """The number of ranks that a message names."""
 
@@ -42,10 +45,17 @@ class Wait:
 
 
 class Status(NamedTuple):
-    """A process's optimizer steps, and what it has waited for during at least a quarter of :data:`LONG_WAIT`."""
+    """What a process publishes.
+
+    Attributes:
+        step: its optimizer steps.
+        waits_for: what it has waited for during at least a quarter of :data:`LONG_WAIT`.
+        blocked_at: its :attr:`WaitMonitor.position`, if it waits.
+    """
 
     step: int = 0
     waits_for: str | None = None
+    blocked_at: Sequence[int] | None = None
 
 
 _waits: dict[int, Wait] = {}  # by thread: a training thread waits in the process groups of several objects
@@ -71,10 +81,12 @@ class WaitMonitor:
 
     Attributes:
         step: the optimizer steps that this process has taken.
+        position: returns how far this process has come, for the others to read while it waits.
     """
 
     def __init__(self, store: Any, rank: int, processes: int) -> None:
         self.step = 0
+        self.position: Callable[[], Sequence[int]] | None = None
         self._store, self._rank, self._processes, self._watched = store, rank, processes, get_ident()
         self._signal: tuple[Wait, Callable[[], bool]] | None = None
         self._stopped = Event()
@@ -92,14 +104,15 @@ class WaitMonitor:
         self._stopped.set()
         if current_thread() is not self._thread:  # the garbage collector may call this on any thread
             self._thread.join(_store_timeout())
-        self._store = self._signal = None
+        self._store = self._signal = self.position = None
 
     def _watch(self) -> None:
-        reachable = True
-        while not self._stopped.wait(STATUS_SECONDS):
-            if reachable:
-                reachable = self._publish()
-            wait, signal = _waits.get(self._watched), self._signal
+        reachable, published_at = True, time.monotonic()
+        while not self._stopped.wait(min(BLOCKED_SECONDS, STATUS_SECONDS)):
+            wait, signal, now = _waits.get(self._watched), self._signal, time.monotonic()
+            is_newly_blocked = self.position and wait and published_at <= wait.since <= now - BLOCKED_SECONDS
+            if reachable and (is_newly_blocked or now - published_at >= STATUS_SECONDS):
+                reachable, published_at = self._publish(), now
             if wait and _is_newly_overdue(wait, LONG_WAIT):
                 self._explain_wait(wait)
             if signal and signal[1]() and _is_newly_overdue(signal[0], LATE_SIGNAL):
@@ -109,13 +122,19 @@ class WaitMonitor:
         """Write this process's status, and return whether the store's host still runs."""
         wait, store = _waits.get(self._watched), self._store
         waits_for = wait.what if wait and time.monotonic() - wait.since >= LONG_WAIT / 4 else None
+        position = read_position() if wait and (read_position := self.position) else None
+        status = Status(self.step, waits_for, position if _waits.get(self._watched) is wait else None)
         if store is None:
             return False
         try:
-            call_within(_store_timeout(), store.set, str(self._rank), json.dumps(Status(self.step, waits_for)))
+            call_within(_store_timeout(), store.set, str(self._rank), json.dumps(status))
         except RuntimeError as error:  # a frozen host must not keep this thread from explaining the wait
             return isinstance(error, StoreTimeout)
         return True
+
+    def blocked_positions(self) -> list[Sequence[int]]:
+        """Return the positions at which other ranks have waited when they last published their status."""
+        return [status.blocked_at for status in self._read_others().values() if status.blocked_at]
 
     def _read_others(self) -> dict[int, Status]:
         """Return the status of each other rank; nothing if the store does not answer."""
@@ -164,7 +183,9 @@ def who_is_missing(own: Status, others: Mapping[int, Status]) -> str:
             "has not entered; `py-spy dump` shows where."
         )
     if apart := {
-        rank: f"waits for {each.waits_for}, at step {each.step}" for rank, each in others.items() if each != own
+        rank: f"waits for {each.waits_for}, at step {each.step}"
+        for rank, each in others.items()
+        if (each.step, each.waits_for) != (own.step, own.waits_for)
     }:
         return f"Missing: {_listed(apart)}. All ranks must step, validate and save in the same batches."
     return "All ranks wait for the same, so the network is slow or drops their connections."

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cache
 from itertools import accumulate, pairwise
 from typing import Any
+from zlib import crc32
 
 import numpy as np
 import torch
@@ -13,10 +14,15 @@ import torch
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine.membership import REQUESTS
 
-FLAGS = (*REQUESTS, "last_batch", "non_blocking", "barrier", "nonfinite", "buffer_sync")
-"""The booleans of a message, which share one number."""
+_MEETING_FLAGS = "meeting", "by_step", "start", "behind"
+
+FLAGS = (*REQUESTS, "last_batch", "non_blocking", "barrier", "nonfinite", "buffer_sync", *_MEETING_FLAGS)
+"""The booleans of a message. They share one number with the place of a meeting and the Trainer's ``global_step``."""
 
 BITS = {name: 1 << index for index, name in enumerate(FLAGS)}
+
+_PLACES = 2**6
+"""The number of digests into which the names of meeting places are hashed."""
 
 
 class Gathered:
@@ -28,6 +34,7 @@ class Gathered:
 
     Attributes:
         anywhere: the flags that at least one process has set.
+        global_steps: each process's ``global_step`` under manual optimization; otherwise zeros.
     """
 
     def __init__(self, rows: np.ndarray[Any, Any], fields: Mapping[str, Sequence[float]]) -> None:
@@ -35,6 +42,17 @@ class Gathered:
         self._fields = {name: rows[:, start:end] for name, (start, end) in zip(fields, pairwise(bounds), strict=True)}
         union = int(np.bitwise_or.reduce(self._flags))
         self.anywhere = {name for name, bit in BITS.items() if union & bit}
+        self.global_steps, self._places = np.divmod(self._flags >> len(FLAGS), _PLACES)
+
+    @property
+    def all_meet(self) -> bool:
+        """Whether all processes are in the same meeting."""
+        return bool(self.flag("meeting").all() and (self._places == self._places[0]).all())
+
+    @property
+    def starts(self) -> bool:
+        """Whether some processes are about to start the runtimes, and all others are in a meeting."""
+        return "start" in self.anywhere and bool(self.flag("meeting").all())
 
     def flag(self, name: str) -> np.ndarray[Any, Any]:
         """Return for each process whether it has set a flag."""
@@ -50,9 +68,15 @@ class Gathered:
 
 
 def launch_control(
-    workers: Workers, flags: Collection[str], fields: Mapping[str, Sequence[float]]
+    workers: Workers,
+    flags: Collection[str],
+    fields: Mapping[str, Sequence[float]],
+    place: str = "",
+    global_step: int = 0,
 ) -> Callable[[], Gathered]:
     """Collective: launch a control all-gather, and return a function that waits for it."""
-    numbers = [sum(BITS[name] for name in flags), *(number for field in fields.values() for number in field)]
+    position = global_step * _PLACES + crc32(place.encode()) % _PLACES
+    header = (position << len(FLAGS)) + sum(BITS[name] for name in flags)
+    numbers = [header, *(number for field in fields.values() for number in field)]
     rows = workers.gather_numbers(torch.from_numpy(np.array(numbers, dtype=np.float64)))
     return cache(lambda: Gathered(rows().numpy(), fields))

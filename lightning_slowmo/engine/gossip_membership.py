@@ -63,6 +63,9 @@ class GossipMembership(FixedMembership):
         self._buffer_digest: int | None = None  # in the current sync, if that compares the buffers
         self._unsettled = False  # whether the last control all-gather has left a worker waiting, or a change pending
         self._described = self._reported_buffers = False
+        self._rounds_among_peers = 0
+        self._halted: Action | None = None  # the gate's answer to a meeting, with which this worker joins a sync
+        self._has_met = False  # since the last control all-gather
 
     def attach(self, replica: Replica, weight: float) -> AveragedModel:
         """Collective: take charge of a replica, and start to answer calls."""
@@ -154,6 +157,23 @@ class GossipMembership(FixedMembership):
 
     # A sync -----------------------------------------------------------------------------------------------------------
 
+    @property
+    def position(self) -> int:
+        """See :class:`FixedMembership`."""
+        return self.round + self._rounds_among_peers
+
+    def meet(self, trigger: Trigger, *flags: str) -> Gathered | None:
+        """Collective: see :class:`FixedMembership`. A meeting needs a call, unless the last round had an agreement."""
+        if (calls := self._calls) is None:
+            return super().meet(trigger, *flags)
+        self._halted = calls.ask(calls.gate.halt)
+        gathered = super().meet(trigger, *flags) if self._halted is Action.AGREE else None
+        if gathered and not self._sent:
+            self._halted, self._has_met = None, not gathered.anywhere & {"start", "by_step"}
+            with calls.lock:
+                calls.gate.keep_agreeing()
+        return gathered
+
     def agree(self, trigger: Trigger) -> Agreement | None:
         """Collective among peers: let a round run without a control all-gather, or else run that all-gather."""
         if (calls := self._calls) is None:
@@ -171,13 +191,15 @@ class GossipMembership(FixedMembership):
             has_news = self.replica.change_deadlines or runtime.reported_changes or self.has_diverged()
             action = calls.ask(partial(gate.before_round, bool(has_news) or self._has_request()))
         else:
-            action = calls.ask(gate.halt)
+            action, self._halted = self._halted or calls.ask(gate.halt), None
         if action is Action.PROCEED:
-            return self._round_among_peers(runtime, catching_up=not self._in_round)
+            self._rounds_among_peers += 1
+            agreement = self._round_among_peers(runtime, catching_up=not self._in_round)
+            return replace(agreement, provisional=False) if trigger.meeting else agreement
         if not was_agreeing:
             volume = ANSWER_BYTES * (self.workers.processes - self.workers.processes // self.workers.size)
             self.workers._count(volume, volume, control=True)
-        self._unsettled = gossip is None
+        self._unsettled, self._has_met = gossip is None or self._has_met, False  # the next meeting then needs no call
         agreement = super().agree(replace(trigger, non_blocking=False) if gossip else trigger)
         self._diverged_in = inf  # it has been reset, or the agreement would have raised an error
         if agreement is None or self._must_keep_agreeing():

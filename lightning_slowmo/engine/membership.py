@@ -39,6 +39,8 @@ class Trigger:
         barrier: whether this worker waits for all others to reach the same point.
         finished: whether this worker has ended training.
         called: whether a worker has called for an agreement between two gossip rounds.
+        meeting: the place at which this worker waits for the others, such as the name of a collective of the user's.
+            It is empty outside the meetings of :mod:`~lightning_slowmo.engine.skipped_steps`.
     """
 
     stepped: int | None = None
@@ -48,6 +50,7 @@ class Trigger:
     barrier: bool = False
     finished: bool = False
     called: bool = False
+    meeting: str = ""
 
 
 @dataclass(frozen=True)

@@ -9,19 +9,37 @@ from __future__ import annotations
 import os
 import re
 import warnings
+import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from functools import lru_cache, partial
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+from lightning_utilities.core.rank_zero import rank_zero_info
+
+from lightning_slowmo.checks import check_integer
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine._checkpoint_names import name_in
 from lightning_slowmo.engine.checkpoint import broadcast_object
-from lightning_slowmo.engine.checkpoint_io import is_local
-from lightning_slowmo.engine.worker_files import HIDDEN, SUFFIX, _remove_link, worker_folder
+from lightning_slowmo.engine.worker_files import SUFFIX, _remove_link, worker_folder
+from lightning_slowmo.strategies._checkpoint_search import (
+    Copies,
+    cached_name_in,
+    entries,
+    find_copies,
+    is_absent,
+    name_of_worker_files,
+    names_of_worker_files,
+    on_disk,
+    size_of,
+    worker_files_of,
+)
 from lightning_slowmo.strategies.lightning_patches import after_pending_writes
+
+KEPT = 3
+"""The default of ``keep_vanished_checkpoints``."""
 
 
 @dataclass
@@ -47,13 +65,21 @@ class _Change:
 class CheckpointTracker:
     """Moves the per-worker files of renamed checkpoints, and removes those of deleted ones.
 
-    A checkpoint counts as deleted only if this run has saved it, rank 0 has seen it, and no file in its folder has its
-    content any more. Absence alone proves nothing: a plugin may write the main file later, or elsewhere. Checkpoints
-    at a URL are not tracked.
+    A checkpoint keeps its files while a copy, a link or the moved file is anywhere under its folder. Otherwise it has
+    *vanished*, unless Lightning has removed or overwritten it, and the files of the last few such checkpoints stay too.
+    Older ones lose theirs only if this run has saved them and rank 0 has seen them: a plugin may write the main file
+    later, or elsewhere. Checkpoints at a URL are not tracked.
+
+    Args:
+        kept: the number of vanished checkpoints whose files stay; None for all.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, kept: int | None = KEPT) -> None:
+        if kept is not None:
+            check_integer("keep_vanished_checkpoints, if not None,", kept, 0)
+        self._kept = kept
         self._saved: dict[Path, _Saved] = {}
+        self._vanished: list[str] = []  # their names, the oldest first
         self._leftovers: list[Path] = []
         self._has_warned = False
 
@@ -71,7 +97,7 @@ class CheckpointTracker:
 
     def find(self, path: Any, rank: int) -> tuple[list[_Change], Path] | None:
         """Return on rank 0 what all ranks must :meth:`apply` before a save, or None, which is a short message."""
-        saving = _on_disk(path)
+        saving = on_disk(path)
         if rank != 0 or saving is None:
             return None
         changes, self._leftovers = self._find_changes(saving)
@@ -87,43 +113,80 @@ class CheckpointTracker:
 
     def after_save(self, path: Any, io: Any, name: str) -> None:
         """Look for a main file as soon as it is written: a script may delete it before the next save. Rank 0 only."""
-        if file := _on_disk(path):
+        if file := on_disk(path):
             self._saved[file] = _Saved(name)
             after_pending_writes(io, partial(self._saved[file].look_at, file))
 
+    def keeps_files_of(self, path: Any) -> bool:
+        """Return whether the per-worker files outlast a main file that Lightning is about to remove. Rank 0 only."""
+        file = on_disk(path)
+        if file is None or not (name := name_of_worker_files(file)):
+            return False
+        saved = self._saved.get(file, _Saved(name, seen=True))
+        saved.look_at(file)
+        if not saved.seen:
+            return False
+        copies = find_copies(file.parent, {file})
+        keeps = name in copies.names or not (copies.is_complete and _is_original(file, name))
+        if keeps:
+            self._saved[file] = _Saved(name, seen=True)
+        return keeps
+
     def _find_changes(self, saving: Path) -> tuple[list[_Change], list[Path]]:
-        """Return the renames and deletions in this run's folders, and the other paths that lack their main file."""
+        """Return the moves and removals in this run's folders, and the other paths that lack their main file."""
         for path, each in self._saved.items():
             each.look_at(path)
         # Read before the folders are listed, as a write may end meanwhile.
         unseen = {path for path, saved in self._saved.items() if not saved.seen}
         changes: list[_Change] = []
+        vanished: dict[Path, str] = {}
         leftovers = []
         for folder in sorted({path.parent for path in (saving, *self._saved)}):
-            names = _names_of_worker_files(folder)
-            displaced = {path: name for path, name in names.items() if _cached_name_in(path) != name}
-            renamed = _without_worker_files(folder, names, {saving, *unseen}) if displaced else {}
+            names = names_of_worker_files(folder)
+            displaced = {path: name for path, name in names.items() if path == saving or cached_name_in(path) != name}
+            copies = find_copies(folder, {saving, *unseen}) if displaced else Copies()
             for path, name in displaced.items():
-                saved = None if path in unseen else self._saved.get(path)
-                if name in renamed:
-                    changes.append(_Change(name, path, renamed.pop(name)))
-                elif saved and saved.name == name and _is_absent(path):
-                    changes.append(_Change(name, path, None))
+                is_own = path not in unseen and path in self._saved and self._saved[path].name == name
+                has_vanished = is_absent(path) or (path == saving and (path.is_symlink() or not copies.is_complete))
+                if name in copies.beside:
+                    changes.append(_Change(name, path, copies.beside.pop(name)))
+                elif name in copies.names:
+                    is_taken = path == saving or not is_absent(path)
+                    changes += [_Change(name, path, _set_aside(path, name))] if is_taken else []
+                elif is_own and has_vanished:
+                    vanished[path] = name
                 elif path != saving:
                     leftovers.append(path)
+        changes += self._expire(vanished, saving)
         own = [change for change in changes if self._saved.pop(change.old, None)]
         self._saved |= {change.new: _Saved(change.name, seen=True) for change in own if change.new}
         return changes, leftovers
+
+    def _expire(self, vanished: dict[Path, str], saving: Path) -> Iterator[_Change]:
+        """Remove the files of all but the last vanished checkpoints, and keep those from being overwritten."""
+        in_order = [*self._vanished, *(saved.name for saved in self._saved.values())]
+        self._vanished = [name for name in dict.fromkeys(in_order) if name in vanished.values()]
+        expired = [] if self._kept is None else self._vanished[: max(0, len(self._vanished) - self._kept)]
+        for path, name in vanished.items():
+            if name in expired:
+                rank_zero_info(
+                    f"Removing {worker_folder(path)}: its checkpoint has vanished from {path.parent}, and only the "
+                    f"last {self._kept} such checkpoints keep their per-worker files. "
+                    "keep_vanished_checkpoints=None keeps all."
+                )
+                yield _Change(name, path, None)
+            elif path == saving:
+                yield _Change(name, path, _set_aside(path, name))
 
     def _warn_once(self, absent: list[Path]) -> None:
         """Warn of the per-worker files that still have no main file now that rank 0's writes and removals are done."""
         if self._has_warned:
             return
-        folders = [Path(worker_folder(path)) for path in absent if _is_absent(path)]
-        folders = [folder for folder in folders if any(map(_size, folder.glob("rank0*")))]
+        folders = [Path(worker_folder(path)) for path in absent if is_absent(path)]
+        folders = [folder for folder in folders if any(map(size_of, folder.glob("rank0*")))]
         if folders:
             self._has_warned = True
-            megabytes = sum(_size(file) for folder in folders for file in _entries(folder)) / 1e6
+            megabytes = sum(size_of(file) for folder in folders for file in entries(folder)) / 1e6
             size = f"{megabytes:.3g} MB" if megabytes < 999 else f"{megabytes / 1e3:.1f} GB"
             others = f" and {len(folders) - 1} more" if len(folders) > 1 else ""
             warnings.warn(
@@ -133,25 +196,14 @@ class CheckpointTracker:
             )
 
 
-def _names_of_worker_files(folder: Path) -> dict[Path, str]:
-    """Return the name in each per-worker folder, by the path of its checkpoint."""
-    names = {}
-    for entry in _entries(folder / HIDDEN):
-        path = folder / entry.stem
-        if name := next(filter(None, map(_cached_name_in, _worker_files(path))), None):
-            names[path] = name
-    return names
+def _is_original(path: Path, name: str) -> bool:
+    """Return whether a path is the checkpoint with a name itself, and no link to it."""
+    return cached_name_in(path) == name and not os.path.islink(path)
 
 
-def _without_worker_files(folder: Path, names: dict[Path, str], being_written: set[Path]) -> dict[str, Path]:
-    """Return the complete checkpoints whose name differs from that of their per-worker files in ``names``, by name."""
-    found = {}
-    for path in _entries(folder):
-        if path in being_written or path.suffix in (".part", ".partial") or os.path.islink(path):
-            continue
-        if (name := _cached_name_in(path)) and name != names.get(path):
-            found[name] = path
-    return found
+def _set_aside(path: Path, name: str) -> Path:
+    """Return an unused path for the per-worker files of a checkpoint whose own path is taken by another."""
+    return path.with_name(f"{path.name}-{zlib.crc32(name.encode()):08x}")
 
 
 def _apply(changes: list[_Change], saving: Path, rank: int, processes: int) -> None:
@@ -177,7 +229,7 @@ def _apply(changes: list[_Change], saving: Path, rank: int, processes: int) -> N
 
 def _share(change: _Change, rank: int, processes: int) -> Iterator[Path]:
     """Yield the files that this process must change, unless a later save has replaced them."""
-    for file in _worker_files(change.old):
+    for file in worker_files_of(change.old):
         number = re.match(r"rank(\d+)", file.name)
         if number and int(number[1]) % processes == rank and name_in(file) == change.name:
             yield file
@@ -190,49 +242,3 @@ def _warning_of_errors() -> Iterator[None]:
         yield
     except OSError as error:
         warnings.warn(f"A per-worker file of a renamed or deleted checkpoint stays where it is: {error}", stacklevel=1)
-
-
-def _on_disk(path: Any) -> Path | None:
-    """Return a path on a mounted file system; None for a URL. A relative one stays so, as nodes may differ."""
-    text = str(path).removeprefix("file://")
-    return Path(os.path.expanduser(text)) if is_local(text) else None
-
-
-def _is_absent(path: Path) -> bool:
-    """Return whether the file system reports that a path does not exist, as opposed to failing."""
-    try:
-        path.lstat()
-    except OSError as error:
-        return isinstance(error, FileNotFoundError)
-    return False
-
-
-def _entries(folder: Path) -> list[Path]:
-    with suppress(OSError):
-        return sorted(folder.iterdir())
-    return []
-
-
-def _size(file: Path) -> int:
-    with suppress(OSError):
-        return file.stat().st_size
-    return 0
-
-
-def _worker_files(path: Path) -> list[Path]:
-    """Return the per-worker files of a path. Those in a linked folder belong to another one."""
-    folder = Path(worker_folder(path))
-    return [] if os.path.islink(folder) else [file for file in _entries(folder) if file.suffix == SUFFIX]
-
-
-def _cached_name_in(path: Path) -> str | None:
-    """Return :func:`name_in`, without opening all the unchanged checkpoints of a folder at every save."""
-    with suppress(OSError):
-        status = path.stat()
-        return _name_in_version(path, (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns))
-    return None
-
-
-@lru_cache(maxsize=2**16)
-def _name_in_version(path: Path, version: tuple[int, ...]) -> str | None:
-    return name_in(path)

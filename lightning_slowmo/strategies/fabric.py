@@ -27,11 +27,11 @@ from lightning_slowmo.engine.checkpoint_io import StreamsCheckpoints
 from lightning_slowmo.engine.engine import check_options
 from lightning_slowmo.presets import fork_in_notebooks, register, with_settings
 from lightning_slowmo.runtime.base import Algorithm
-from lightning_slowmo.strategies._checkpoint_tracker import CheckpointTracker
+from lightning_slowmo.strategies._checkpoint_tracker import KEPT, CheckpointTracker
 from lightning_slowmo.strategies.ddp_options import check_ddp_options, syncs_buffers
 from lightning_slowmo.strategies.lightning_patches import require_internals
 from lightning_slowmo.strategies.plain_loop import LocalSteps
-from lightning_slowmo.strategies.small_messages import SmallMessages
+from lightning_slowmo.strategies.small_messages import _SMALL_MESSAGE, SmallMessages
 
 
 class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStrategy):
@@ -47,6 +47,8 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
             :class:`~lightning_slowmo.SlowMoStrategy`.
         offload_slow_state: as for :class:`~lightning_slowmo.SlowMoStrategy`.
         save_worker_state: as for :class:`~lightning_slowmo.SlowMoStrategy`.
+        keep_vanished_checkpoints: as for :class:`~lightning_slowmo.SlowMoStrategy`.
+        track_skipped_steps: as for :class:`~lightning_slowmo.SlowMoStrategy`.
         options: settings of the algorithm, such as ``sync_every=6``, and options of Fabric's DDPStrategy.
 
     Example::
@@ -64,6 +66,7 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
     _processes: ControlPlane | None = None  # not the workers', whose control messages may be in flight at a barrier
     _watch: RemovableHandle | None = None  # of the hook on all optimizers, until one is set up
     _has_warned = False
+    _tracks_skipped_steps = True
 
     def __init__(
         self,
@@ -73,6 +76,8 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
         *,
         offload_slow_state: Literal["cpu"] | None = None,
         save_worker_state: bool = True,
+        keep_vanished_checkpoints: int | None = KEPT,
+        track_skipped_steps: bool = True,
         **options: Any,
     ) -> None:
         takers = SlowMoFabricStrategy, DDPStrategy, DistributedDataParallel
@@ -81,10 +86,11 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
         check_ddp_options(options, hierarchical=processes_per_worker != 1)
         self.processes_per_worker, self.on_nonfinite = processes_per_worker, on_nonfinite
         self._engine_options = {"offload_slow_state": offload_slow_state, "save_worker_state": save_worker_state}
+        self._tracks_skipped_steps = track_skipped_steps
         LocalSteps.__init__(self)
         DDPStrategy.__init__(self, **options)
         require_internals(self)
-        self._tracker = CheckpointTracker()
+        self._tracker = CheckpointTracker(keep_vanished_checkpoints)
         self._models: list[Module] = []
         self._optimizers: list[Optimizer] = []
 
@@ -126,7 +132,7 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
         if not (self._processes and dist.is_initialized()):
             return None
         if self._steps:
-            self._steps.before_collective()
+            self._steps.before_collective(_SMALL_MESSAGE)
         return self._processes.gather_objects(value)
 
     @override
@@ -167,7 +173,8 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
         }
         options |= self._engine_options
         self.attach(self._models, self._optimizers, self.algorithm, self._workers, shard_syncs=True, **options)
-        self._follow_skipped_steps()
+        if self._tracks_skipped_steps:
+            self._track_skipped_steps()
         self._take_over_scaling(False)
         return optimizer
 

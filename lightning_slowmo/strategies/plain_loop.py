@@ -110,17 +110,11 @@ class LocalSteps:
             self._hooks.append(optimizer.register_step_pre_hook(partial(self._before_step, index)))
             self._hooks.append(optimizer.register_step_post_hook(partial(self._after_step, index)))
 
-    def _follow_skipped_steps(self) -> None:
-        """Collective: count the steps that this worker's loop leaves out and others take, until :meth:`detach`."""
+    def _track_skipped_steps(self) -> None:
+        """Meet the other workers before each of the loop's collectives, until :meth:`detach`."""
         workers = self.engine.workers  # elastic workers take different numbers of steps anyway
         if workers.size > 1 and workers.processes > 1 and not isinstance(self.engine.membership, ElasticMembership):
-            self._steps = SkippedSteps(self.engine, self._count_skipped)
-
-    def _count_skipped(self, index: int) -> None:
-        self._pass_on_epoch()
-        self.engine.before_batch(sync_buffers=False)
-        self.engine._skip_step(index)
-        self.engine.after_step(index)
+            self._steps = SkippedSteps(self.engine)
 
     def set_epoch(self, epoch: int) -> None:
         """Set the index of the current epoch, for ``Stages(by="epoch")``. Call this before each epoch on all ranks."""
@@ -156,8 +150,6 @@ class LocalSteps:
             self._hook_forward(wrapper if other is model else other for other in self._forward_hooks)
         if (model.module if isinstance(model, DistributedDataParallel) else model).training:
             self._sees_forward = True
-            if self._steps:
-                self._steps.before_forward()
             self.engine.before_batch()
 
     def disable_ddp_sync(self, wrapper: DistributedDataParallel | None) -> None:
@@ -170,10 +162,6 @@ class LocalSteps:
 
     def _before_step(self, index: int, optimizer: Any, arguments: Any, options: Any) -> Any:
         self._pass_on_epoch()
-        if self._steps:
-            self._steps.before_step(index)
-            if not self._sees_forward:
-                self._steps.after_unseen_forward()
         self.engine.before_batch(sync_buffers=not self._sees_forward)
         closure = next((value for value in (*arguments[1:], *options.values()) if callable(value)), None)
         if closure is None or not self._exchanges_gradients:
@@ -191,14 +179,10 @@ class LocalSteps:
         return tuple(map(instead, arguments)), {name: instead(value) for name, value in options.items()}
 
     def _after_backward(self, index: int) -> None:
-        if self._steps:
-            self._steps.before_exchange()
         self.engine.after_backward(index=index)
         self._scaled_steps[index].skip_if_overflowed()
 
     def _after_step(self, index: int, *_: Any) -> None:
-        if self._steps:
-            self._steps.after_step(index)
         self.engine.after_step(index)
 
     def detach(self) -> None:
@@ -274,6 +258,8 @@ def local_steps(
     optimizer: Optimizer | Sequence[Optimizer],
     algorithm: Algorithm | str = "slowmo",
     workers: Workers | Elastic | None = None,
+    *,
+    track_skipped_steps: bool = True,
     **options: Any,
 ) -> Iterator[LocalSteps]:
     """Train with local steps in this context; afterwards all workers have the averaged model.
@@ -287,6 +273,7 @@ def local_steps(
         algorithm: a configuration, or the name of a preset. ``"quantized"`` needs the models wrapped in DDP, and takes
             ``node``.
         workers: the workers that train together; None makes every process a worker.
+        track_skipped_steps: as for :class:`~lightning_slowmo.SlowMoStrategy`.
         options: settings of the algorithm, such as ``sync_every=6``, and options of :class:`~lightning_slowmo.Engine`.
 
     Raises:
@@ -331,7 +318,8 @@ def local_steps(
     steps = LocalSteps()
     try:
         steps.attach(models, optimizers, algorithm, membership, **options)
-        steps._follow_skipped_steps()
+        if track_skipped_steps:
+            steps._track_skipped_steps()
         for wrapper in wrappers:
             steps.disable_ddp_sync(wrapper)  # before its first forward pass, which DDP counts
         with _reporting_other_wrappers(models, participants):

@@ -28,6 +28,10 @@ LONGEST_PATH = 4096
 """The length up to which a string is a small message: Lightning broadcasts the paths of logs and checkpoints."""
 
 
+_SMALL_MESSAGE = "a barrier, broadcast or vote of Lightning"
+"""The place at which the ranks meet before such a message, if they may skip steps."""
+
+
 class SmallMessages(Host):
     """Send a strategy's barriers and small broadcasts through :meth:`_gather`, instead of the default group."""
 

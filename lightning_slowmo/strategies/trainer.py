@@ -26,6 +26,7 @@ from lightning_slowmo.presets import fork_in_notebooks, register, with_settings
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.schedules import Schedule
 from lightning_slowmo.strategies import typed_bases
+from lightning_slowmo.strategies._checkpoint_tracker import KEPT
 from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
 from lightning_slowmo.strategies.command_line import naming_settings
 from lightning_slowmo.strategies.ddp_options import (
@@ -71,6 +72,10 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
         sync_every: steps between two syncs, or a schedule, overriding the algorithm's setting.
         save_worker_state: whether a checkpoint includes a file per process. Without these, training resumes from the
             averaged model, with the slow momentum and the first worker's optimizer state.
+        keep_vanished_checkpoints: how many checkpoints keep their per-worker files after they were deleted, compressed
+            or moved out of their folder by anything but Lightning; None for all.
+        track_skipped_steps: whether the ranks meet before each collective of a module that can skip an optimizer step.
+            With False, nothing in ``torch.distributed`` is wrapped, and a step that one rank skips may deadlock.
         settings: other settings of the algorithm, such as ``outer_lr=1.0`` beside ``"lean"``, and options of
             DDPStrategy, such as ``broadcast_buffers=False``.
 
@@ -103,6 +108,8 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
         weight: float = 1.0,
         sync_every: int | Schedule | Literal["auto"] | None = None,
         save_worker_state: bool = True,
+        keep_vanished_checkpoints: int | None = KEPT,
+        track_skipped_steps: bool = True,
         **settings: Any,
     ) -> None:
         settings |= {} if sync_every is None else {"sync_every": sync_every}
@@ -130,6 +137,7 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
         options: dict[str, Any] = {"on_nonfinite": on_nonfinite, "offload_slow_state": offload_slow_state}
         options |= {"weight": weight} if weight != 1 else {}
         options |= {} if save_worker_state else {"save_worker_state": False}
+        self._tracks_skipped_steps, self._vanished_kept = track_skipped_steps, keep_vanished_checkpoints
         self._configure(algorithm, log_syncs, local_metrics, elastic, **options)
 
     @override

@@ -18,7 +18,6 @@ import torch
 from greenlet import getcurrent, greenlet
 
 from lightning_slowmo.communication import calls
-from lightning_slowmo.communication._questions import SimulatedQuestions
 from lightning_slowmo.communication.process_groups import TIMEOUT
 from lightning_slowmo.communication.simulated import modes
 from lightning_slowmo.communication.workers import SimulatedWorkers
@@ -212,7 +211,6 @@ class InterleavedWorkers(SimulatedWorkers):
         return result
 
 
-@patch.object(SimulatedQuestions, "_wait_until", lambda _, condition, what: wait_until(condition))
 def interleave(size, function, seed, probes=0.0):
     """Run a function on each of several workers, and return the results by rank. See Network for ``probes``."""
     random, results = Random(seed), {}

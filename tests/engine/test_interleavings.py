@@ -7,7 +7,7 @@ collectives differ, or if all of them wait. ``python -m tests.engine.test_interl
 
 import sys
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -26,6 +26,7 @@ from lightning_slowmo.strategies.clocks import Clocks
 from tests.engine.interleaved import Deadlock, Mismatch, interleave, wait_until
 
 EPOCHS, LONGEST, SEEDS = 3, 9, 12
+NEVER = EPOCHS, 0
 
 ALGORITHMS = {
     "blocking": LocalSGD(7),
@@ -73,12 +74,16 @@ class Plan:
             return cls(*common)
         share = random.choice([0.05, 0.2, 1])
         collectives = {(*batch, place) for batch in batches for place in PLACES if random.random() < share}
-        skips = on_single_workers(4) | {(*batch, rank) for batch in random.sample(batches, 2) for rank in range(size)}
-        return cls(*common, on_single_workers(2), skips, collectives)
+        skips = {(*batch, rank) for batch in random.sample(batches, 2) for rank in range(size)}
+        plan = cls(*common, on_single_workers(2), skips, collectives)
+        if share == 1:
+            return replace(plan, skips=skips | on_single_workers(4))
+        # A worker that has skipped alone may be in a later batch, whose collective would precede a request's.
+        return plan if seed % 4 else replace(plan, skips=skips | on_single_workers(4), signals=set(), expiry=NEVER)
 
 
 class Loop:
-    """One worker's loop, which calls the engine, the clocks and the search for skipped steps as the Trainer does.
+    """One worker's loop, which calls the engine, the clocks and the meetings as the Trainer does.
 
     Attributes:
         served: the batches after which it has saved or has run a clock's callback.
@@ -92,7 +97,7 @@ class Loop:
         self.engine = Engine(algorithm, [self.optimizer], workers, self.net, defer_outer_step=True)
         self.engine.set_equal_lengths(plan.kind != "streams")
         self.timer = SimpleNamespace(time_remaining=lambda: 0 if self.batch >= plan.expiry else 1)
-        self.clocks, self.steps = Clocks([self.timer], workers.rank == 0), SkippedSteps(self.engine, self.count_skipped)
+        self.clocks, self.steps = Clocks([self.timer], workers.rank == 0), SkippedSteps(self.engine)
 
     def run(self):
         for epoch, lengths in enumerate(self.plan.lengths):
@@ -106,6 +111,7 @@ class Loop:
                 if self.batch in self.plan.barriers:
                     self.engine.barrier()
             if self.plan.kind != "uneven":
+                self.steps.before_collective("the vote")
                 self.workers.foreign_collective(f"the vote at the end of epoch {epoch}")
             self.engine.barrier()
         self.engine.finish()
@@ -116,14 +122,13 @@ class Loop:
 
     def collective(self, place):
         if (*self.batch, place) in self.plan.collectives:
-            self.steps.before_collective()
+            self.steps.before_collective(place)
             self.workers.foreign_collective((*self.batch, place))
 
     def train_batch(self):
         wait_until(lambda: self.workers.network.idle or not self.is_drawn(self.plan.stalls))
         self.clocks.due = False
         self.engine.before_batch()
-        self.steps.start_batch(self.batch[0], self.last)
         for action, events in (("validate", self.plan.requests), ("save", self.plan.signals)):
             if self.is_drawn(events):
                 self.engine.request(action)
@@ -131,22 +136,14 @@ class Loop:
         loss = self.net(torch.randn(4, 2, generator=self.generator)).sin().mean()
         self.collective("before the backward pass")
         loss.backward()
-        self.steps.after_backward()
-        self.steps.before_exchange()
         self.engine.exchange_gradients()
         if not self.is_drawn(self.plan.skips):
-            self.steps.before_step(0)
+            self.engine.before_step()
             self.engine.prepare_step()
             self.engine.before_update()
             self.optimizer.step()
-            self.steps.after_step(0)
             self.count()
         self.collective("after the step")
-        self.steps.end_batch()
-
-    def count_skipped(self, index):
-        self.engine._skip_step(index)
-        self.count()
 
     def count(self):
         self.clocks.send(self.engine)
@@ -164,6 +161,7 @@ class Loop:
         self.collective("after the batch")
 
     def serve(self, action):
+        self.steps.before_collective(action)
         self.workers.foreign_collective(action)
         self.served.append((action, self.batch))
 
@@ -173,7 +171,7 @@ def play(name, seed):
     plan, random = Plan.drawn(seed), Random(seed)
     with patch.object(Lease, "_length", lambda *_: random.randint(1, 5)):
         first, *others = interleave(plan.size, lambda each: Loop(each, ALGORITHMS[name], plan).run(), seed, probes=0.3)
-    skipped_by_all = [*Counter(skip[:2] for skip in plan.skips).values()].count(plan.size)
+    skipping = [*Counter(skip[:2] for skip in plan.skips).values()]
     for loop in (first, *others):
         assert all(map(torch.equal, loop.net.parameters(), first.net.parameters())), seed
         assert loop.engine.total.count == first.engine.total.count, seed
@@ -181,7 +179,8 @@ def play(name, seed):
         assert [action for action, _ in loop.served].count("clock") <= 1, seed
         if plan.kind == "even":
             assert loop.served == first.served, seed
-            assert loop.engine.replica.steps == EPOCHS * LONGEST - skipped_by_all, seed
+            assert loop.engine.replica.steps == first.engine.replica.steps, seed
+            assert skipping.count(plan.size) <= EPOCHS * LONGEST - loop.engine.replica.steps <= len(skipping), seed
     return first
 
 
@@ -209,7 +208,7 @@ def cut_a_straggler_short(lease, step, agreement):
 
 FAULTS = {
     "leaves the epoch before the others know": ("streamed", ControlProtocol, "must_join_next_sync", False),
-    "does not count a skipped step": ("blocking", SkippedSteps, "_catch_up", lambda *_: None),
+    "does not meet before a collective": ("blocking", SkippedSteps, "meet", lambda *_: None),
     "cuts a straggler short": ("blocking", Lease, "ends_after", cut_a_straggler_short),
     "serves an overdue clock again": ("pairs", Clocks, "_has_expired", lambda _, timer: not timer.time_remaining()),
     "probes a worker that has finished": ("every step", ThreadedCalls, "stop_probing", ThreadedCalls.close),

@@ -3,6 +3,7 @@
 import os
 import random
 import shutil
+import subprocess
 import threading
 import warnings
 from pathlib import Path
@@ -13,9 +14,10 @@ from lightning.fabric import Fabric
 from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO
 
-from lightning_slowmo import SimulatedStrategy, SlowMo, SlowMoCallback
+from lightning_slowmo import SimulatedStrategy, SlowMo, SlowMoCallback, SlowMoFabricStrategy
 from lightning_slowmo.engine import worker_files
 from lightning_slowmo.engine.worker_files import worker_folder
+from lightning_slowmo.strategies import _checkpoint_search
 from tests.harness import busy, run_trainers
 from tests.strategies import sharded_fits
 from tests.strategies.models import Regression, data, numbers, trainer
@@ -30,14 +32,14 @@ def in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def fit(script=None, resume=None, io=None, epochs=4, saving=()):
+def fit(script=None, resume=None, io=None, epochs=4, saving=(), **options):
     """Train epochs of two steps, and call ``script(save, epoch)`` after each."""
 
     def on_end(fitting, _):
         if script:
             script(fitting.save_checkpoint, fitting.current_epoch)
 
-    strategy = SimulatedStrategy(SlowMo(sync_every=5), workers=2, checkpoint_io=io)
+    strategy = SimulatedStrategy(SlowMo(sync_every=5), workers=2, checkpoint_io=io, **options)
     callbacks = [LambdaCallback(on_train_epoch_end=on_end), *saving]
     fitting = trainer(1, strategy, max_epochs=epochs, callbacks=callbacks, enable_checkpointing=bool(saving))
     fitting.fit(Regression(adam=True), data(0, 16), ckpt_path=resume)
@@ -76,7 +78,7 @@ def test_after_random_renames_and_deletions_exactly_the_remaining_checkpoints_ha
             saved = [torch.load(file)["name"] for file in Path(worker_folder(name)).iterdir()]
             assert saved == [torch.load(name)["slowmo"]["name"]] * 2
 
-    fit(script, io=io, epochs=30)
+    fit(script, io=io, epochs=30, keep_vanished_checkpoints=0)
 
 
 @pytest.mark.core
@@ -135,6 +137,83 @@ def test_a_checkpoint_that_is_copied_with_its_folder_resumes_exactly_elsewhere()
     assert weights(fit(resume="copy/best.ckpt")) == weights(whole)
 
 
+def shell(command):
+    subprocess.run(command, shell=True, check=True)
+
+
+KEEPING = {
+    "a copy": ("cp run/1.ckpt run/kept.ckpt", "run/kept.ckpt"),
+    "a hard link": ("ln run/1.ckpt run/kept.ckpt", "run/kept.ckpt"),
+    "a rename that leaves a link": ("mv run/1.ckpt run/kept.ckpt && ln -s kept.ckpt run/1.ckpt", "run/kept.ckpt"),
+    "a copy in a subfolder": ("mkdir -p run/a/b && cp run/1.ckpt run/a/b", "run/a/b/1.ckpt"),
+    "a move to a subfolder": ("mkdir run/a && mv run/1.ckpt run/a", "run/a/1.ckpt"),
+    "a link to another disk": ("cp run/1.ckpt disk.ckpt && ln -s ../disk.ckpt run/kept.ckpt", "run/kept.ckpt"),
+    "a link to that link": ("cp run/1.ckpt a.ckpt && ln -s ../a.ckpt run/b.ckpt && ln -s run/b.ckpt c.ckpt", "c.ckpt"),
+}
+
+
+@pytest.mark.parametrize("remover", ["save_top_k", "the script", "the next save"])
+@pytest.mark.parametrize("name", KEEPING)
+def test_a_checkpoint_under_its_folder_resumes_exactly_whoever_removes_the_original(name, remover):
+    command, kept = KEEPING[name]
+
+    def script(save, epoch):
+        if epoch == 2:
+            shell(command + "; rm -f run/1.ckpt" * (remover == "the script"))
+        if remover != "save_top_k":
+            save("run/1.ckpt" if remover == "the next save" else f"run/{epoch}.ckpt")
+
+    saving = [ModelCheckpoint("run", "{epoch}", auto_insert_metric_name=False)] * (remover == "save_top_k")
+    whole = fit(script, saving=saving, keep_vanished_checkpoints=0)
+    assert weights(fit(resume=kept)) == weights(whole)
+
+
+def test_the_files_go_with_the_last_copy():
+    def script(_, epoch):
+        shell({1: "mkdir run/a && cp run/epoch=0.ckpt run/a", 3: "rm -r run/a"}.get(epoch, "true"))
+        assert ("epoch=0.ckpt" in owners("run")) == (epoch in (1, 2, 3))
+
+    fit(script, epochs=5, saving=[ModelCheckpoint("run", "{epoch}")], keep_vanished_checkpoints=0)
+    assert owners("run") == ["epoch=4.ckpt"]
+
+
+@pytest.mark.parametrize(("options", "kept"), [({}, [2, 3, 4]), ({"keep_vanished_checkpoints": None}, range(5))])
+@pytest.mark.parametrize("path", ["run/{}.ckpt", "run/last.ckpt"])
+def test_the_last_vanished_checkpoints_keep_their_files_and_older_removals_are_logged(path, options, kept, caplog):
+    def script(save, epoch):
+        save(path.format(epoch))
+        shell(f"gzip -c {path.format(epoch)} > {epoch}.gz && rm {path.format(epoch)}")
+
+    with caplog.at_level("INFO", "lightning_utilities.core.rank_zero"), caplog.at_level("INFO", "lightning.pytorch"):
+        whole = fit(script, epochs=6, **options)
+    assert len(owners("run")) == len(kept) + 1
+    assert sum("keep_vanished_checkpoints=None keeps all" in text for text in caplog.messages) == 5 - len(kept)
+    shell(f"gunzip -c {kept[0]}.gz > run/back.ckpt")
+    assert weights(fit(resume="run/back.ckpt", epochs=6)) == weights(whole)
+
+
+def test_a_checkpoint_that_is_moved_away_before_save_top_k_removes_it_has_vanished():
+    def script(_, epoch):
+        shell("mv run/epoch=0.ckpt away.ckpt" if epoch == 1 else "true")
+
+    whole = fit(script, saving=[ModelCheckpoint("run", "{epoch}")])
+    assert owners("run") == ["epoch=0.ckpt", "epoch=3.ckpt"]
+    os.rename("away.ckpt", "run/back.ckpt")
+    assert weights(fit(resume="run/back.ckpt")) == weights(whole)
+
+
+def test_a_search_that_ends_in_a_large_folder_proves_no_deletion(monkeypatch):
+    monkeypatch.setattr(_checkpoint_search, "MOST_ENTRIES", 2)
+    shell("mkdir -p run/data && touch run/data/a run/data/b run/data/c")
+    fit(saving=[ModelCheckpoint("run", "{epoch}")], keep_vanished_checkpoints=1)
+    assert owners("run") == [f"epoch={epoch}.ckpt" for epoch in (1, 2, 3)]
+
+
+def test_a_negative_number_of_kept_checkpoints_is_refused():
+    with pytest.raises(ValueError, match="keep_vanished_checkpoints"):
+        SimulatedStrategy(workers=2, keep_vanished_checkpoints=-1)
+
+
 class Uploads(TorchCheckpointIO):
     """Keeps the main files in another place."""
 
@@ -144,8 +223,8 @@ class Uploads(TorchCheckpointIO):
 
 def test_files_stay_if_a_plugin_stores_the_main_file_elsewhere():
     with pytest.warns(UserWarning, match=LEFTOVERS):
-        fit(lambda save, epoch: save(f"{epoch}.ckpt"), io=Uploads())
-    assert owners() == sorted(os.listdir("remote")) == [f"{epoch}.ckpt" for epoch in range(4)]
+        fit(lambda save, epoch: save(f"run/{epoch}.ckpt"), io=Uploads())
+    assert owners("run") == sorted(os.listdir("remote/run")) == [f"{epoch}.ckpt" for epoch in range(4)]
 
 
 def test_files_stay_while_the_main_file_is_in_flight():
@@ -173,7 +252,7 @@ def test_files_stay_while_the_main_file_is_in_flight():
 
 def loop_with_fabric(rank, disks):
     warnings.filterwarnings("error", f"{INEXACT}|{LEFTOVERS}")
-    fabric = Fabric(accelerator="cpu", devices=2, strategy="slowmo")
+    fabric = Fabric(accelerator="cpu", devices=2, strategy=SlowMoFabricStrategy(keep_vanished_checkpoints=0))
     fabric.launch()
     model = torch.nn.Linear(4, 1)
     model, optimizer = fabric.setup(model, torch.optim.Adam(model.parameters()))

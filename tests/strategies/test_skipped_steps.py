@@ -1,5 +1,7 @@
 """A step that one worker skips counts as one without gradients, and the steps that no worker takes do not count."""
 
+import random
+import time
 import warnings
 
 import pytest
@@ -7,8 +9,6 @@ import torch
 from lightning.pytorch.callbacks import ModelCheckpoint
 
 from lightning_slowmo import SimulatedStrategy, SlowMo, SlowMoStrategy
-from lightning_slowmo.engine._step_habits import ROUTINE_AFTER
-from lightning_slowmo.engine.skipped_steps import SkippedSteps
 from tests.harness import busy, run_trainers
 from tests.strategies.models import Regression, data, numbers, trainer
 
@@ -61,7 +61,6 @@ class Automatic(Manual):
         self.automatic_optimization = True
 
     def training_step(self, batch, index):
-        self.log("before the step", 1.0, sync_dist=True)
         return self.loss(batch) * (not self.is_bad(index))
 
     def optimizer_step(self, epoch, index, optimizer, closure):
@@ -69,6 +68,9 @@ class Automatic(Manual):
             closure()
         else:
             optimizer.step(closure)
+
+    def on_train_batch_end(self, *_):
+        self.log("after the step", 1.0, sync_dist=True)
 
 
 SKIPS = {
@@ -96,8 +98,7 @@ def fit_all(rank, folder):
 def test_a_skipped_step_gives_the_run_of_a_step_without_gradients(tmp_path):
     first, second = run_trainers(2, fit_all, str(tmp_path))
     assert first == second
-    for name in SKIPS:
-        assert first[name, False] == first[name, True], name
+    assert [name for name in SKIPS if first[name, False] != first[name, True]] == []
 
 
 def simulate(module):
@@ -163,23 +164,77 @@ def test_workers_that_step_different_optimizers_have_skipped_nothing():
     assert fitting.global_step == 2 * BATCHES
 
 
-@pytest.mark.parametrize("saves_by_step", [False, True])
-@pytest.mark.parametrize(
-    ("options", "asking"),
-    [({}, []), ({"optimizers": 2}, []), ({"every": 2}, [*range(0, 2 * ROUTINE_AFTER, 2)])],
-    ids=["ordinary steps", "two optimizers", "accumulation"],
-)
-def test_only_a_batch_without_a_step_waits_for_the_others_and_only_until_that_is_routine(
-    options, asking, saves_by_step, monkeypatch, tmp_path
-):
-    saving = ModelCheckpoint(tmp_path, every_n_train_steps=1000 * saves_by_step)
-    fitting = trainer(1, SimulatedStrategy(SlowMo(), 2), max_epochs=1, callbacks=[saving], enable_checkpointing=True)
-    ask, batches = SkippedSteps._ask, set()
+class Waiting(Manual):
+    """Rank 0 pauses early on until rank 1 has nearly finished, which therefore must not wait for it before."""
 
-    def noting(steps, limit):
-        batches.add(fitting.fit_loop.batch_idx)
-        return ask(steps, limit)
+    def __init__(self, signal):
+        super().__init__(optimizers=2)
+        self.signal, self.coin = signal, random.Random(0)
 
-    monkeypatch.setattr(SkippedSteps, "_ask", noting)
-    fitting.fit(Manual(bad=None, **options), data(0, 8 * 4 * ROUTINE_AFTER))
-    assert sorted(batches) == (asking if saves_by_step else [])
+    def training_step(self, batch, index):
+        if (index, self.global_rank) == (BATCHES - 1, 1):
+            self.signal.touch()
+        deadline = time.monotonic() + 20 * busy()
+        while (index, self.global_rank) == (2, 0) and not self.signal.exists():
+            assert time.monotonic() < deadline
+            time.sleep(0.01)
+        self.manual_backward(self.loss(batch))
+        for optimizer in self.optimizers():
+            if self.coin.random() < 0.5:
+                optimizer.step()
+                optimizer.zero_grad()
+
+
+def fit_irregularly(rank, folder):
+    saving = ModelCheckpoint(folder, every_n_train_steps=1000)
+    fitting = trainer(2, SlowMoStrategy(sync_every=100), max_epochs=1, callbacks=[saving], enable_checkpointing=True)
+    fitting.fit(Waiting(folder / "arrived"), data(rank, 4 * BATCHES))
+
+
+@pytest.mark.processes
+def test_irregular_steps_without_a_collective_never_wait_between_syncs(tmp_path):
+    run_trainers(2, fit_irregularly, tmp_path)
+
+
+class Uncounted(Manual):
+    """Keeps its first optimizer's steps out of ``global_step``, as GANs do."""
+
+    def training_step(self, batch, index):
+        first = self.optimizers()[0]
+        first._on_before_step = first._on_after_step = lambda: None
+        super().training_step(batch, index)
+
+
+class SkipsAfterBackward(Manual):
+    """Exchanges its gradient, and then rank 1 skips a step."""
+
+    def training_step(self, batch, index):
+        self.manual_backward(self.loss(batch))
+        if not self.is_bad(index):
+            self.optimizers().step()
+        self.log("loss", 1.0, sync_dist=True)
+
+
+def fit_with_an_uncounted_optimizer(rank):
+    fitting = trainer(2, SlowMoStrategy(sync_every=PERIOD, timeout=20 * busy()), max_steps=10)
+    fitting.fit(module := Uncounted(optimizers=2), data(rank, 4 * BATCHES))
+    return fitting.global_step, fitting.fit_loop.batch_idx, numbers(module)
+
+
+@pytest.mark.processes
+def test_the_skipped_step_of_an_optimizer_that_global_step_leaves_out_is_not_added_to_it():
+    first, second = run_trainers(2, fit_with_an_uncounted_optimizer)
+    assert first == second
+    assert first[:2] == (10, 9)
+
+
+def skip_after_an_exchange(rank):
+    trainer(2, SlowMoStrategy("allreduce", timeout=20 * busy())).fit(SkipsAfterBackward(), data(rank, 4 * BATCHES))
+
+
+@pytest.mark.processes
+def test_a_skip_after_an_exchange_of_gradients_names_the_step_and_the_idiom():
+    _, error = run_trainers(2, skip_after_an_exchange, expect_failure=True)
+    assert error.startswith("SyncError: Rank 1 has taken fewer steps")
+    assert "step 6 is next" in error
+    assert "optimizer.zero_grad() and then optimizer.step()" in error

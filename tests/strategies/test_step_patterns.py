@@ -1,13 +1,17 @@
 """Random patterns of optimizer steps, on real processes, under the Trainer, Fabric and a plain loop.
 
-A pattern that all ranks share gives DDP's steps. One rank's skip gives the run of the idiom, a step without gradients.
+A pattern that all ranks share gives DDP's steps. One rank's skip beside a collective leaves the ranks equal.
 """
 
 import os
+import re
 import signal
+import time
 from contextlib import closing
 from dataclasses import dataclass, replace
+from datetime import timedelta
 from random import Random
+from unittest.mock import patch
 
 import lightning as L
 import pytest
@@ -27,10 +31,8 @@ from lightning_slowmo import (
     Workers,
     local_steps,
 )
-from lightning_slowmo.communication import _questions
 from lightning_slowmo.communication.workers import all_gather
-from lightning_slowmo.engine._step_habits import ROUTINE_AFTER
-from tests.harness import run, run_trainers
+from tests.harness import busy, run, run_trainers
 from tests.on_workers import on_workers, timeout
 from tests.strategies.models import Regression, data, numbers, trainer
 
@@ -165,30 +167,27 @@ def compare_with_the_idiom(rank, size, seeds, loop):
     for seed in seeds:
         pattern, algorithm = Pattern.drawn(seed, size), ALGORITHMS[seed % 3]
         engine, *results = loop(rank, size, pattern, algorithm)
-        reference, *expected = loop(rank, size, replace(pattern, idiom=True), algorithm)
-        assert [runtime.steps for runtime in engine.runtimes] == [row.count("step") for row in pattern.actions], seed
-        assert engine.total.count == reference.total.count, seed
-        # Otherwise the second optimizer's forward pass precedes the first one's sync on the rank that skips.
-        if len(pattern.actions) == 1:
-            assert results == expected, seed
-        assert results[1:] == expected[1:], seed
-        found.append(results)
+        found.append(([runtime.steps for runtime in engine.runtimes], engine.total.count, results[0]))
+        if isinstance(algorithm, SlowMo) and len(pattern.actions) == 1 and not pattern.reduces_early:
+            assert results[0] == loop(rank, size, replace(pattern, idiom=True), algorithm)[1], seed
     return found
 
 
 @pytest.mark.processes
 @pytest.mark.parametrize("loop", [with_trainer, with_fabric, with_plain_loop])
 @pytest.mark.parametrize(("size", "seeds"), DRAWS)
-def test_one_ranks_skip_beside_a_collective_of_the_users_counts_as_a_step_without_gradients(size, seeds, loop):
+def test_one_ranks_skip_beside_a_collective_leaves_equal_ranks_and_before_one_gives_the_idioms_weights(
+    size, seeds, loop
+):
     first, *others = run_trainers(size, compare_with_the_idiom, size, seeds, loop)
     assert all(other == first for other in others)
 
 
-def loop_with(workers, train_batch, algorithm=ALGORITHMS[0], batches=12, hooked=True):
+def loop_with(workers, train_batch, algorithm=ALGORITHMS[0], batches=12, hooked=True, **options):
     """Call ``train_batch(index, loss, optimizer)`` for each batch, and return the steps that the engine has counted."""
     net, workers.poll_seconds = Regression(batch_norm=True).net, 0.05
     optimizer, forward = torch.optim.SGD(net.parameters(), 0.02), net if hooked else net.forward
-    with local_steps(net, optimizer, algorithm, workers) as steps:
+    with local_steps(net, optimizer, algorithm, workers, **options) as steps:
         for index, (x, y) in enumerate(data(workers.rank, 4 * batches)):
             optimizer.zero_grad()
             train_batch(index, (forward(x) - y).square().mean(), optimizer)
@@ -207,18 +206,37 @@ def skipping(workers, skipped, collective=dist.barrier):
     return train_batch
 
 
+def wrapped():
+    return dict(vars(dist.ProcessGroup)), dict(vars(dist.Work))
+
+
+@on_workers(2)
+def test_nothing_is_wrapped_without_track_skipped_steps(workers):
+    methods = wrapped()
+
+    def train_batch(*_):
+        seen.append(wrapped() == methods)
+
+    seen = []
+    for tracks in (False, True):
+        loop_with(workers, train_batch, batches=1, track_skipped_steps=tracks)
+    assert seen == [True, False]
+
+
 @on_workers(2)
 def test_a_skip_is_counted_before_every_kind_of_collective(workers):
-    x, pair, group, methods = torch.ones(1), torch.ones(2), dist.new_group(), dict(vars(dist.ProcessGroup))
+    x, pair, group, methods = torch.ones(1), torch.ones(2), dist.new_group(), wrapped()
     for collective in (
         lambda: dist.all_gather_object([None, None], 0),
         lambda: all_gather(pair, x),
         lambda: dist.all_to_all_single(pair, torch.ones(2)),
         lambda: dist.broadcast(x, 0, group),
-        torch.inference_mode()(lambda: dist.reduce(x, 1, async_op=True).wait()),
+        torch.inference_mode()(lambda: dist.reduce(x, 1)),
+        lambda: dist.all_reduce(x, async_op=True).wait(),
+        lambda: work.wait() if (work := dist.all_reduce(x, async_op=workers.rank == 1)) else None,
     ):
         assert loop_with(workers, skipping(workers, {0, 1}, collective), batches=4) == 4
-    assert dict(vars(dist.ProcessGroup)) == methods
+    assert wrapped() == methods
 
 
 @on_workers(2)
@@ -249,39 +267,109 @@ def test_ranks_may_accumulate_different_numbers_of_batches_for_a_step(workers):
     assert loop_with(workers, train_batch, batches=6 * (1 + workers.rank)) == 6
 
 
-def skip_an_exchange_of_gradients(rank):
-    workers = Workers.from_world(timeout())
-    with closing(workers):
-        loop_with(workers, skipping(workers, {3}), AllReduce())
+@on_workers(2)
+def test_a_call_of_the_users_costs_one_control_message_and_a_batch_without_one_costs_none(workers):
+    def messages(collective):
+        with patch.object(workers, "gather_numbers", wraps=workers.gather_numbers) as gather:
+            loop_with(workers, skipping(workers, {}, collective), SlowMo(sync_every=100))
+        return gather.call_count
+
+    alone = messages(lambda: None)
+    assert alone < 12
+    assert messages(dist.barrier) == messages(lambda: dist.all_gather_object([0, 0], 1)) == alone + 12
+    assert messages(lambda: dist.barrier(async_op=True).wait()) == alone
 
 
-@pytest.mark.processes
-def test_a_skip_that_cannot_be_counted_names_the_step_and_the_idiom():
-    other, own = run(2, skip_an_exchange_of_gradients, expect_failure=True)
-    assert own.startswith("SyncError: Worker 1 has skipped optimizer step 4,")
-    assert "optimizer.zero_grad() and then optimizer.step()" in own
-    assert other.startswith("SyncError: Worker 0 lost the connection")
-
-
-def skip_a_step_that_breaks_a_routine(rank):
+@on_workers(2)
+def test_a_meeting_does_not_read_the_parameters(workers):
     def train_batch(index, loss, optimizer):
         loss.backward()
-        if index % 2 or (rank, index) == (0, 2 * ROUTINE_AFTER):
-            optimizer.step()
+        optimizer.step()
+        with torch.profiler.profile(record_shapes=True) as profile:
+            dist.barrier()
+        assert not [event for event in profile.events() if [4, 5] in event.input_shapes or "norm" in event.name]
+
+    loop_with(workers, train_batch, batches=2)
+
+
+@on_workers(2)
+def test_ranks_may_launch_an_asynchronous_collective_on_either_side_of_a_sync(workers):
+    def train_batch(index, loss, optimizer):
+        loss.backward()
+        works = [dist.barrier(async_op=True)] if workers.rank == 0 else []
+        optimizer.step()
+        time.sleep(0.5 * (index == 1) * workers.rank)  # the other rank then looks for a deadlock
+        (works[0] if works else dist.barrier(async_op=True)).wait()
+
+    assert loop_with(workers, train_batch, batches=4) == 4
+
+
+@on_workers(2)
+def test_the_wait_for_every_kind_of_asynchronous_collective_ends_at_once(workers):
+    x, pair, scatter = torch.ones(1), torch.ones(2), getattr(dist, "reduce_scatter_single", dist.reduce_scatter_tensor)
+
+    def train_batch(*_):
+        for function, *arguments in (
+            (all_gather, pair, x),
+            (dist.all_gather, [*pair.split(1)], x),
+            (dist.all_to_all_single, pair, torch.ones(2)),
+            (dist.broadcast, x, 0),
+            (dist.gather, x, None if workers.rank else [*pair.split(1)]),
+            (dist.reduce, x, 0),
+            (dist.scatter, x, None if workers.rank else [*pair.split(1)]),
+            (scatter, x, pair),
+        ):
+            start = time.monotonic()
+            function(*arguments, async_op=True).wait()
+            assert time.monotonic() - start < workers.timeout.total_seconds(), function
+
+    loop_with(workers, train_batch, batches=1)
+
+
+def wait_longer_than_a_sync_may(rank):
+    def train_batch(index, *_):
+        time.sleep(5 * busy() * rank)
         dist.barrier()
 
-    loop_with(Workers.from_world(timeout()), train_batch, SlowMo(sync_every=ROUTINE_AFTER + 1), 3 * ROUTINE_AFTER)
+    with closing(workers := Workers.from_world(timedelta(seconds=3 * busy()))):
+        return loop_with(workers, train_batch, batches=1)
 
 
 @pytest.mark.processes
-def test_a_skip_that_looks_like_the_usual_accumulation_is_an_error_if_a_sync_follows():
-    error, _ = run(2, skip_a_step_that_breaks_a_routine, expect_failure=True)
-    assert error.startswith(f"SyncError: Another rank has skipped optimizer step {ROUTINE_AFTER + 1},")
+def test_a_meeting_waits_as_long_as_its_collective_would():
+    assert run(2, wait_longer_than_a_sync_may) == [0, 0]
 
 
-def ask_a_dead_rank(rank):
-    _questions.SILENT_SECONDS = 0.5
+def mismatch(rank, name):
+    hidden = lambda: dist.monitored_barrier(timeout=timeout())  # noqa: E731
+    seconds = 2 * busy() if name == "a collective without a meeting" else 20 * busy()
+    with closing(workers := Workers.from_world(timedelta(seconds=seconds))):
+        if name == "a skipped exchange of gradients":
+            loop_with(workers, skipping(workers, {3}), AllReduce())
+        elif name == "a collective without a meeting":
+            loop_with(workers, skipping(workers, {3}, hidden))
+        elif name == "different collectives":
+            loop_with(workers, skipping(workers, {}, dist.barrier if rank else lambda: all_reduce(torch.ones(1))))
+        else:
+            loop_with(workers, skipping(workers, {}), batches=4 + rank)
 
+
+MISMATCHES = {
+    "a skipped exchange of gradients": "Rank 1 has taken fewer steps .* step 4 ",
+    "a collective without a meeting": "may have skipped step 4 ",
+    "different collectives": "After optimizer step 1, worker 0 waits for the others before allreduce",
+    "one collective more": "After optimizer step 4, worker 0 waits for the others before .* the end of training",
+}
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("name", MISMATCHES)
+def test_a_remaining_mismatch_is_an_error_that_names_the_step_and_the_idiom(name):
+    error, _ = run(2, mismatch, name, expect_failure=True)
+    assert re.match(rf"SyncError: .*{MISMATCHES[name]}.*optimizer.zero_grad\(\) and then optimizer.step\(\)", error)
+
+
+def meet_a_dead_rank(rank):
     def train_batch(index, *_):
         if (rank, index) == (1, 2):
             os.kill(os.getpid(), signal.SIGKILL)
@@ -291,5 +379,5 @@ def ask_a_dead_rank(rank):
 
 
 @pytest.mark.processes
-def test_a_rank_does_not_wait_until_the_timeout_for_a_dead_ranks_answer():
-    assert "by peer" in run(2, ask_a_dead_rank, expect_failure=True)[0]
+def test_a_rank_does_not_wait_until_the_timeout_for_a_dead_one():
+    assert "by peer" in run(2, meet_a_dead_rank, expect_failure=True)[0]
