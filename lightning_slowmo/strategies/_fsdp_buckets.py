@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Hashable, Sequence
+from collections import Counter, deque
+from collections.abc import Container, Hashable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -19,6 +20,9 @@ from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.strategies._bucket_all_reduce import BucketAllReduce, _digest
 from lightning_slowmo.strategies._fsdp_replicas import Replicas
 from lightning_slowmo.strategies.quantized_hook import SMALLEST_BUCKET
+
+REMEMBERED_PASSES = 64
+"""The backward passes from which the units of the next one are predicted."""
 
 
 @dataclass(eq=False)
@@ -64,6 +68,54 @@ class Bucket:
                 means.append(mean.view_as(gradients[-1]))
         if gradients:
             torch._foreach_copy_(gradients, means)
+
+
+class Usage:
+    """Predicts which units the next backward pass uses, so that only their buckets are launched while it runs.
+
+    Its records are those on which all ranks have agreed, so all predict the same. A wrong guess costs time or bytes.
+
+    Args:
+        units: the parameters of each unit.
+    """
+
+    def __init__(self, units: Sequence[Sequence[Tensor]]) -> None:
+        self._unit_of = {id(p): index for index, unit in enumerate(units) for p in unit}
+        self._passes: deque[frozenset[int]] = deque(maxlen=REMEMBERED_PASSES)
+
+    def record(self, used: Iterable[Tensor], buckets: list[Bucket]) -> None:
+        """Add a pass, and split each bucket of which it has used only some units."""
+        units = frozenset(self._unit_of[id(p)] for p in used)
+        self._passes.append(next((same for same in self._passes if same == units), units))  # compares by identity
+        for bucket in [*buckets]:
+            idle = [p for p in bucket.parameters if self._unit_of[id(p)] not in units]
+            if 0 < len(idle) < len(bucket.parameters):
+                bucket.parameters = [p for p in bucket.parameters if self._unit_of[id(p)] in units]
+                buckets.append(Bucket(len(buckets), bucket.all_reduce, bucket.data_parallel, idle))
+
+    def expected(self, buckets: Sequence[Bucket]) -> list[Bucket]:
+        """Return the buckets that the next pass is likely to use; before the first, all."""
+        if not self._passes:
+            return [*buckets]
+        units = next_units([*self._passes])
+        return [bucket for bucket in buckets if any(self._unit_of[id(p)] in units for p in bucket.parameters)]
+
+
+def next_units(passes: list[frozenset[int]]) -> frozenset[int]:
+    """Continue a cycle of passes that has repeated. Without one, return the units of at least half of the passes.
+
+    Example:
+        >>> head, trunk = frozenset({0}), frozenset({1, 2})
+        >>> next_units([head, head, trunk, head, head, trunk, head, head]) == trunk
+        True
+        >>> next_units([head, trunk, head, head]) == head
+        True
+    """
+    for period in range(1, len(passes) // 2 + 1):
+        if passes[period:] == passes[:-period]:
+            return passes[-period]
+    counts = Counter(unit for units in passes for unit in units)
+    return frozenset(unit for unit, count in counts.items() if 2 * count >= len(passes))
 
 
 def parameters_by_unit(model: Module) -> list[list[Tensor]]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import timedelta
+from functools import partial
 from typing import Any, ClassVar
 from weakref import finalize
 
@@ -24,7 +25,13 @@ from lightning_slowmo.communication.byte_counts import all_reduce_bytes
 from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.communication.process_groups import TIMEOUT
 from lightning_slowmo.strategies import typed_bases
-from lightning_slowmo.strategies._fsdp_hook import QuantizedFSDPHook, hooks_of, register_quantized_fsdp_hook
+from lightning_slowmo.strategies._fsdp_arguments import refusing_fsdp1_arguments
+from lightning_slowmo.strategies._fsdp_hook import (
+    QuantizedFSDPHook,
+    check_allow_divergence,
+    hooks_of,
+    register_quantized_fsdp_hook,
+)
 from lightning_slowmo.strategies._worker_mesh import WorkerMesh
 from lightning_slowmo.strategies.base import as_timeout
 from lightning_slowmo.strategies.lightning_patches import Patches
@@ -39,11 +46,15 @@ class _HookedShards(WorkerMesh):
 
     _whole_mesh: DeviceMesh
 
-    def _configure(self, config: Quantized, workers: int | None, tensor_parallel_size: int) -> None:
+    def _configure(
+        self, config: Quantized, workers: int | None, tensor_parallel_size: int, allow_divergence: bool
+    ) -> None:
+        check_allow_divergence(allow_divergence)
         if workers is not None:
             check_integer("workers", workers)
         check_integer("tensor_parallel_size", tensor_parallel_size)
         self.algorithm, self.sizes = config, (workers, "auto", tensor_parallel_size)
+        self._allow_divergence = allow_divergence
 
     def _register_hook(self, model: Module, precision: Any) -> QuantizedFSDPHook:
         """Collective: connect the replicas of a sharded model.
@@ -58,7 +69,10 @@ class _HookedShards(WorkerMesh):
                 "All processes form one worker, so this is exact FSDP2, and nothing is quantized. For more workers, "
                 "add a machine with num_nodes=2, or give the strategy workers=2."
             )
-        return register_quantized_fsdp_hook(model, self._whole_mesh, self.algorithm.bits, self.algorithm.seed)
+        bits, seed = self.algorithm.bits, self.algorithm.seed
+        return register_quantized_fsdp_hook(
+            model, self._whole_mesh, bits, seed, allow_divergence=self._allow_divergence
+        )
 
 
 class QuantizedShardedMixin(_HookedShards, _QuantizedFit, StartupHooks, typed_bases.ModelParallelStrategy):
@@ -76,9 +90,12 @@ class QuantizedShardedMixin(_HookedShards, _QuantizedFit, StartupHooks, typed_ba
         save_distributed_checkpoint: whether a checkpoint is a folder of shards, or one file with whole tensors.
         process_group_backend: as for ModelParallelStrategy.
         timeout: how long to wait for other workers, in seconds or as a timedelta.
+        allow_divergence: whether replicas may differ. They then keep weights that hooks set before the first step, and
+            a divergence is a warning instead of a SyncError.
 
     Raises:
         ValueError: if an option is invalid.
+        TypeError: if an option is one of FSDP1's.
 
     Example::
 
@@ -86,7 +103,9 @@ class QuantizedShardedMixin(_HookedShards, _QuantizedFit, StartupHooks, typed_ba
     """
 
     elastic = None
+    _hook: QuantizedFSDPHook | None
 
+    @refusing_fsdp1_arguments
     def __init__(
         self,
         bits: int = 4,
@@ -98,10 +117,11 @@ class QuantizedShardedMixin(_HookedShards, _QuantizedFit, StartupHooks, typed_ba
         save_distributed_checkpoint: bool = True,
         process_group_backend: str | None = None,
         timeout: timedelta | float = TIMEOUT,
+        allow_divergence: bool = False,
     ) -> None:
         limit = as_timeout("timeout", timeout)
         super().__init__("auto", tensor_parallel_size, save_distributed_checkpoint, process_group_backend, limit)
-        self._configure(Quantized(bits, seed), workers, tensor_parallel_size)
+        self._configure(Quantized(bits, seed), workers, tensor_parallel_size, allow_divergence)
         self.log_syncs, self._patches = log_syncs, Patches()
 
     @override
@@ -121,6 +141,24 @@ class QuantizedShardedMixin(_HookedShards, _QuantizedFit, StartupHooks, typed_ba
             hook = self._register_hook(self.lightning_module, self.precision_plugin)
             self._start_report(hook, _describe_link(self._whole_mesh.mesh.flatten(1).tolist()))
             _clip_across_meshes(self.precision_plugin, self._patches)
+            # The last comparison precedes all other hooks, which may export the model on one node.
+            last = self.package.callbacks.LambdaCallback(on_train_end=lambda *_: hook.compare_replicas())
+            trainer.callbacks.insert(0, last)
+            self._patches.on_undo(partial(trainer.callbacks.remove, last))
+
+    @override
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        """Pass the first batch to the hook, which warns if another worker has it, too."""
+        super().on_train_batch_start(batch, batch_idx)
+        if self._hook:
+            self._hook._guard.record_batch(batch)
+
+    @override
+    def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
+        """Compare the replicas, unless an exception has stopped the fit, and save as ModelParallelStrategy does."""
+        if self._hook and not self._trainer.interrupted:
+            self._hook.compare_replicas()
+        super().save_checkpoint(checkpoint, filepath, storage_options)
 
     @override
     @contextmanager
@@ -163,11 +201,13 @@ class QuantizedModelParallelFabricStrategy(
         save_distributed_checkpoint: as for ModelParallelStrategy.
         process_group_backend: as for ModelParallelStrategy.
         timeout: how long to wait for other workers, in seconds or as a timedelta.
+        allow_divergence: as for :class:`QuantizedModelParallelStrategy`.
 
     Attributes:
         hooks: the hook of each model, in the order in which they were set up.
     """
 
+    @refusing_fsdp1_arguments
     def __init__(
         self,
         parallelize_fn: Callable[[Any, DeviceMesh], Any] | None = None,
@@ -179,11 +219,12 @@ class QuantizedModelParallelFabricStrategy(
         save_distributed_checkpoint: bool = True,
         process_group_backend: str | None = None,
         timeout: timedelta | float = TIMEOUT,
+        allow_divergence: bool = False,
     ) -> None:
         check("parallelize_fn", parallelize_fn, parallelize_fn is None or callable(parallelize_fn), "a function")
         options = save_distributed_checkpoint, process_group_backend, as_timeout("timeout", timeout)
         super().__init__(parallelize_fn or (lambda model, _: model), "auto", tensor_parallel_size, *options)
-        self._configure(Quantized(bits, seed), workers, tensor_parallel_size)
+        self._configure(Quantized(bits, seed), workers, tensor_parallel_size, allow_divergence)
         self._backward_sync_control: Any = _NoSync()
 
     @override
@@ -204,6 +245,14 @@ class QuantizedModelParallelFabricStrategy(
         finalize(module, hook._close)  # the list of hooks must not keep a discarded model's shards
         self._add_hook(hook)
         return module
+
+    @override
+    def save_checkpoint(self, path: Any, state: dict[str, Any], *args: Any, **kwargs: Any) -> None:
+        """Compare the replicas of each model in a state, and save it."""
+        for entry in state.values():
+            if isinstance(entry, Module) and (hook := self._hook_of(entry)):
+                hook.compare_replicas()
+        super().save_checkpoint(path, state, *args, **kwargs)
 
     @override
     def _hook_of(self, model: Module) -> QuantizedFSDPHook | None:

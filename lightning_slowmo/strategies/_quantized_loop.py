@@ -1,4 +1,4 @@
-"""``"quantized"`` in the loops that otherwise take local steps: the same calls, with DDP's hook for the engine."""
+"""``"quantized"`` in the loops that otherwise take local steps: the same calls, with a hook in place of the engine."""
 
 from __future__ import annotations
 
@@ -15,9 +15,11 @@ from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.engine.report import SyncReport
 from lightning_slowmo.presets import configuration, with_settings
 from lightning_slowmo.runtime.base import Algorithm
+from lightning_slowmo.strategies._fsdp_hook import QuantizedFSDPHook, register_quantized_fsdp_hook
+from lightning_slowmo.strategies._fsdp_mesh import is_sharded
 from lightning_slowmo.strategies._quantized_options import arguments_of, check_known, check_node
 from lightning_slowmo.strategies.ddp_wrappers import wrappers_in
-from lightning_slowmo.strategies.quantized_hook import register_quantized_hook
+from lightning_slowmo.strategies.quantized_hook import QuantizedHook, register_quantized_hook
 
 
 class EqualModels:
@@ -43,23 +45,32 @@ class EqualModelsInALoop(EqualModels):
 
 
 class HookedSteps(EqualModelsInALoop):
-    """Collective: quantize the all-reduce of each DDP wrapper in some models, until :meth:`close`.
+    """Collective: quantize the all-reduce of each DDP wrapper and each hybrid-sharded model, until :meth:`close`.
 
     Raises:
-        ValueError: if a model is trained without DDP.
+        ValueError: if a model is trained without DDP, and is not sharded over a mesh with replicas.
     """
 
-    def __init__(self, models: Sequence[Module], config: Quantized, node: Hashable) -> None:
+    def __init__(
+        self, models: Sequence[Module], config: Quantized, node: Hashable, allow_divergence: bool = False
+    ) -> None:
         wrappers = [*dict.fromkeys(wrappers_in(models))]
         wrapped = {p for wrapper in wrappers for p in wrapper.parameters()}
-        for model in models:
-            if any(p.requires_grad and p not in wrapped for p in model.parameters()):
+        unwrapped = [model for model in models if any(p.requires_grad and p not in wrapped for p in model.parameters())]
+        for model in unwrapped:
+            if not is_sharded(model):
                 raise ValueError(
                     f"'quantized' is a communication hook of DDP, but {type(model).__name__} has parameters outside "
                     "DDP: wrap it in DistributedDataParallel, which the other algorithms accept too. Accelerate and "
                     "transformers' Trainer may omit that wrapper if they have evaluated the model before training."
                 )
-        self.hooks = [register_quantized_hook(each, config.bits, config.seed, node=node) for each in wrappers]
+            if node is not None:
+                raise ValueError("The device mesh of a sharded model determines its workers: remove node.")
+        self.hooks: list[QuantizedHook | QuantizedFSDPHook] = [
+            register_quantized_fsdp_hook(model, None, config.bits, config.seed, allow_divergence=allow_divergence)
+            for model in unwrapped
+        ]
+        self.hooks += [register_quantized_hook(each, config.bits, config.seed, node=node) for each in wrappers]
         self._final_report: SyncReport | None = None
 
     @property
@@ -67,8 +78,14 @@ class HookedSteps(EqualModelsInALoop):
         """The all-reduces and the bytes of this worker."""
         return self._final_report or sum((hook._report for hook in self.hooks), SyncReport(count=0))
 
+    def compare_replicas(self) -> None:
+        """Collective: raise a SyncError if the replicas of a sharded model have diverged."""
+        for hook in self.hooks:
+            if isinstance(hook, QuantizedFSDPHook):
+                hook.compare_replicas()
+
     def close(self) -> None:
-        """Release the hooks' threads, and let DDP all-reduce exactly again."""
+        """Release the hooks' threads, and let DDP or FSDP2 all-reduce exactly again."""
         if self._final_report is None:
             self._final_report = self.report
             for hook in self.hooks:

@@ -12,15 +12,19 @@ from typing import Any
 
 import torch.distributed as dist
 from lightning_utilities.core.rank_zero import rank_zero_warn
+from torch.distributed.tensor import DTensor
 from typing_extensions import override
 
-from lightning_slowmo.algorithms.quantized import PASSES_PER_STEP
+from lightning_slowmo.algorithms.quantized import PASSES_PER_STEP, Quantized
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine import checkpoint as checkpoints
 from lightning_slowmo.engine.checkpoint_io import StreamingCheckpointIO
 from lightning_slowmo.engine.engine import SyncReport, check_options
 from lightning_slowmo.engine.worker_files import SUFFIX, with_earlier_suffix
+from lightning_slowmo.presets import configuration
 from lightning_slowmo.runtime.base import Algorithm
+from lightning_slowmo.strategies._fsdp_hook import check_allow_divergence
+from lightning_slowmo.strategies._fsdp_mesh import is_sharded
 from lightning_slowmo.strategies._quantized_loop import HookedSteps, algorithm_and_node, runs_as_hook
 from lightning_slowmo.strategies._quantized_options import check_known
 from lightning_slowmo.strategies.plain_loop import LocalSteps
@@ -33,13 +37,14 @@ class SlowMoCallback(LocalSteps):
     ``resume_from_checkpoint`` resumes exactly from a folder of any name. List callbacks that request an
     evaluation or a checkpoint before this one.
 
-    With ``"quantized"``, the callback only gives the Trainer's DDP model the hook. Checkpoints stay the Trainer's own,
-    and resume exactly from any folder.
+    With ``"quantized"``, the callback only gives the hook to the Trainer's model, which is wrapped in DDP or
+    hybrid-sharded by FSDP2. Checkpoints stay the Trainer's own, and resume exactly from any folder.
 
     Args:
         algorithm: a configuration, or the name of a preset.
         options: settings of the algorithm, such as ``sync_every=6``, and options of :class:`~lightning_slowmo.Engine`.
-            ``"quantized"`` takes ``bits``, ``seed`` and ``node``, as :func:`~lightning_slowmo.register_quantized_hook`.
+            ``"quantized"`` takes ``bits``, ``seed`` and ``node``, as :func:`~lightning_slowmo.register_quantized_hook`,
+            and for a sharded model ``allow_divergence``, as :func:`~lightning_slowmo.register_quantized_fsdp_hook`.
 
     Example::
 
@@ -48,9 +53,13 @@ class SlowMoCallback(LocalSteps):
 
     _hooked: HookedSteps | None = None  # takes the place of the engine under "quantized"
     _node: Any = None
+    _allow_divergence = False
 
     def __init__(self, algorithm: Algorithm | str = "slowmo", **options: Any) -> None:
         super().__init__()
+        if isinstance(configuration(algorithm), Quantized):
+            self._allow_divergence = options.pop("allow_divergence", False)
+            check_allow_divergence(self._allow_divergence)
         self.algorithm, self._node = algorithm_and_node("SlowMoCallback", algorithm, options)
         self.options = options
         check_options(**options)
@@ -72,16 +81,15 @@ class SlowMoCallback(LocalSteps):
         """Attach the algorithm, and restore its state when resuming.
 
         Raises:
-            ValueError: with DeepSpeed or FSDP.
+            ValueError: with DeepSpeed or FSDP1, or with a sharded model that takes local steps or has no replicas.
         """
-        kind = str(optimizer.accelerator_state.distributed_type.value)
-        if kind not in ("NO", "MULTI_CPU", "MULTI_GPU"):
-            raise ValueError(f"SlowMoCallback needs a whole model in each process, so it does not support {kind}.")
+        _check_distribution(str(optimizer.accelerator_state.distributed_type.value), model, self.algorithm)
         if runs_as_hook(self.algorithm):
             check_known("SlowMoCallback", self.options, ["node"])  # the constructor may precede the process group
             if self._hooked:  # an exception may have ended the previous train()
                 self._hooked.close()
-            self._hooked = HookedSteps([_calling_trainer(state).model_wrapped], self.algorithm, self._node)
+            wrapped = _calling_trainer(state).model_wrapped
+            self._hooked = HookedSteps([wrapped], self.algorithm, self._node, self._allow_divergence)
             return
         args.average_tokens_across_devices = False  # or workers would wait for one another at every step
         workers = Workers.from_world(args.ddp_timeout_delta, args.device)
@@ -115,6 +123,8 @@ class SlowMoCallback(LocalSteps):
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Stop only when all workers do, and load the averaged model for an evaluation or checkpoint that is due."""
         if self._hooked:
+            if control.should_save or control.should_evaluate:  # an evaluation may lead to a checkpoint
+                self._hooked.compare_replicas()
             return
         self.set_epoch(int(state.epoch or 0))  # over a stream, it is the new epoch's only after its first step
         if control.should_training_stop and state.global_step < state.max_steps:
@@ -136,9 +146,7 @@ class SlowMoCallback(LocalSteps):
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Act as after a step. An exhausted stream ends training at once: no sync would follow to agree on it."""
-        if self._hooked:
-            return
-        if control.should_training_stop and state.global_step == self._epoch_start:
+        if not self._hooked and control.should_training_stop and state.global_step == self._epoch_start:
             self.engine.request("stop", unanimous=True)
         self.on_step_end(args, state, control)
 
@@ -158,7 +166,7 @@ class SlowMoCallback(LocalSteps):
 
     def on_prediction_step(self, *_: Any, model: Any = None, **__: Any) -> None:
         """Let a later ``train()`` wrap the model in DDP, which Accelerate omits once it has prepared an evaluation."""
-        if model is not None and runs_as_hook(self.algorithm):
+        if model is not None and runs_as_hook(self.algorithm) and not is_sharded(model):
             vars(model).pop("_is_accelerate_prepared", None)
 
     def on_evaluate(self, args: Any, state: Any, control: Any, **_: Any) -> None:
@@ -180,6 +188,7 @@ class SlowMoCallback(LocalSteps):
     def on_train_end(self, *_: Any, **__: Any) -> None:
         """Leave the averaged model on all workers."""
         if self._hooked:
+            self._hooked.compare_replicas()
             self._hooked.close()
             return
         self.finish()
@@ -187,6 +196,21 @@ class SlowMoCallback(LocalSteps):
 
     def _file(self, args: Any, state: Any) -> str:
         return f"{args.output_dir}/checkpoint-{state.global_step}/slowmo{SUFFIX}"
+
+
+def _check_distribution(kind: str, model: Any, algorithm: Algorithm) -> None:
+    """Raise a ValueError unless an algorithm can train a model under this distributed type of Accelerate."""
+    sharded = is_sharded(model)
+    if kind == "FSDP" and not sharded:
+        raise ValueError("SlowMoCallback does not support FSDP1: set fsdp_version to 2, and use 'quantized'.")
+    if kind not in ("NO", "MULTI_CPU", "MULTI_GPU", "FSDP"):
+        raise ValueError(f"SlowMoCallback needs a whole model in each process or FSDP2, so it does not support {kind}.")
+    meshes = {p.device_mesh for p in model.parameters() if isinstance(p, DTensor)}
+    if any(mesh.size() > 1 for mesh in meshes) and not runs_as_hook(algorithm):
+        raise ValueError(
+            "SlowMoCallback takes local steps only with a whole model in each process, but this one is sharded: use "
+            "SlowMoCallback('quantized'), or Lightning's Trainer with strategy='lean_fsdp'."
+        )
 
 
 def _calling_trainer(state: Any) -> Any:

@@ -34,6 +34,9 @@ from lightning_slowmo.engine.state import broadcast_if_different, shared_tensors
 from lightning_slowmo.presets import PRESETS, configuration, with_settings
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.strategies import typed_bases
+from lightning_slowmo.strategies._fsdp_arguments import refusing_fsdp1_arguments
+from lightning_slowmo.strategies._fsdp_data import batch_digest, warn_if_repeated
+from lightning_slowmo.strategies._fsdp_unsharded import UnshardedLayers
 from lightning_slowmo.strategies._worker_mesh import WorkerMesh
 from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
 from lightning_slowmo.strategies.command_line import naming_settings
@@ -142,6 +145,7 @@ class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy
 
     Raises:
         ValueError: if an option is invalid, or the algorithm does not support shards.
+        TypeError: if an option is unknown, or one of FSDP1's.
 
     Example::
 
@@ -156,8 +160,11 @@ class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy
 
     lightning_restore_optimizer = True
     _folder: Path | None = None  # of the checkpoint that was read last, unless that is a single file
+    _unsharded: UnshardedLayers  # during a fit
+    _has_had_batch = False
 
     @naming_settings()
+    @refusing_fsdp1_arguments
     def __init__(
         self,
         algorithm: Algorithm | str = "slowmo",
@@ -217,9 +224,41 @@ class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy
         shards = next((p.device for p in module.parameters()), self.root_device)  # the CPU with CPUOffloadPolicy
         backend = self.process_group_backend if shards.type == self.root_device.type else None
         self._find_workers(device=shards, backend=backend, per_node=self.device_mesh.size())
-        broadcast_if_different(self.workers, list(shared_tensors(module).values()))
+        tensors = list(shared_tensors(module).values())
+        self._patches.set(self, "_unsharded", UnshardedLayers(module, self.device_mesh["data_parallel"]))
+        self._has_had_batch = False
+        self._unsharded.equalize(frozen=True)
+        broadcast_if_different(self.workers, tensors)
         self.make_engine(trainer, self.workers, kind=ShardedEngine)
         _clip_across_meshes(self.precision_plugin, self._patches)
+
+    # Training ---------------------------------------------------------------------------------------------------------
+
+    @override
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        """At the first batch, equalize unsharded layers that hooks have set, and warn if workers share the batch."""
+        if not self._has_had_batch:
+            self._has_had_batch = True
+            self._unsharded.equalize()
+            if self.workers.size > 1:
+                digests: list[Any] = [None] * self.world_size
+                dist.all_gather_object(digests, (self.workers.rank, batch_digest(batch)))
+                warn_if_repeated(digests)
+        super().on_train_batch_start(batch, batch_idx)
+
+    @override
+    @torch.compiler.disable
+    def post_backward(self, closure_loss: Tensor) -> None:
+        """Average the gradients of unsharded layers within the worker, as FSDP2 has done for the others."""
+        if self._trainer.training and not self._trainer.fit_loop._should_accumulate():
+            self._unsharded.average_gradients()
+        super().post_backward(closure_loss)
+
+    @override
+    def on_train_end(self) -> None:
+        """Equalize unsharded layers once more: a checkpoint of 0.13 or earlier has a state of them for each process."""
+        super().on_train_end()
+        self._unsharded.equalize()
 
     # Checkpoints ------------------------------------------------------------------------------------------------------
 

@@ -14,7 +14,11 @@ from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.plugins import MixedPrecision
 from lightning.pytorch.strategies import ModelParallelStrategy
 
-from lightning_slowmo import QuantizedModelParallelStrategy
+from lightning_slowmo import (
+    QuantizedModelParallelFabricStrategy,
+    QuantizedModelParallelStrategy,
+    SlowMoModelParallelStrategy,
+)
 from tests.harness import run_trainers
 from tests.strategies.hybrid_fits import (
     RATE,
@@ -184,6 +188,14 @@ def test_a_single_worker_is_exact_and_warns(by_name):
 def test_an_invalid_option_fails_in_the_constructor(option):
     with pytest.raises(ValueError, match=f"{next(iter(option))} must be"):
         QuantizedModelParallelStrategy(**option)
+
+
+@pytest.mark.parametrize(
+    "kind", [QuantizedModelParallelStrategy, QuantizedModelParallelFabricStrategy, SlowMoModelParallelStrategy]
+)
+def test_an_argument_of_fsdp1_is_refused_with_its_counterpart(kind):
+    with pytest.raises(TypeError, match=r"auto_wrap_policy is an argument of FSDP1.*fully_shard.*sharding\.md"):
+        kind(auto_wrap_policy={torch.nn.Linear})
 
 
 def test_pytorch_lightning_gets_its_own_class():

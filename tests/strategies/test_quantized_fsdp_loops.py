@@ -15,6 +15,7 @@ from torch.distributed.fsdp import FSDPModule, fully_shard
 
 from lightning_slowmo import QuantizedModelParallelFabricStrategy, register_quantized_fsdp_hook
 from lightning_slowmo.strategies._bucket_all_reduce import BucketAllReduce
+from lightning_slowmo.strategies.quantized_hook import SMALLEST_BUCKET
 from tests.harness import run_trainers
 from tests.strategies.hybrid_fits import RATE, Network, batches, gradients_of, hybrid_mesh, join_two_nodes, whole
 from tests.strategies.sharded_fits import assert_equal
@@ -95,6 +96,39 @@ def errors_of_means(rank):
     return errors[0].norm(), errors.mean(0).norm()
 
 
+def moved_between_steps(rank):
+    """Train as ``in_plain_pytorch``, but convert the model and its gradients there and back before each step."""
+    model, hook = hooked()
+    optimizer = sgd(model)
+
+    def convert(*_):
+        model.double().float().cpu()
+
+    optimizer.register_step_pre_hook(convert)
+    return train(rank, model, optimizer, range(3), hook.no_sync), 0
+
+
+def with_a_separate_head(rank, split):
+    """Return the bytes and the gradients of the third step. The head is so small that it would share a bucket."""
+    torch.manual_seed(0)
+    model = nn.ModuleList([nn.Sequential(nn.Linear(32, 32), nn.Linear(32, 32)), nn.Linear(32, 16)])
+    trunk, head = (fully_shard(part, mesh=hybrid_mesh()["shard"]) for part in model)
+    with patch.dict(SMALLEST_BUCKET, cpu=2**15):
+        hook = register_quantized_fsdp_hook(model, hybrid_mesh())
+    steps = []
+    for x in torch.randn(3, 4, 32, generator=torch.Generator().manual_seed(rank)):
+        model.zero_grad()
+        before, hidden = hook.bytes_sent, trunk(x)
+        cut = hidden.detach().requires_grad_() if split else hidden
+        hook.passes = 0  # for the same rounding
+        head(cut).square().mean().backward()
+        if split:
+            hook.passes = 0
+            hidden.backward(cut.grad)
+        steps.append(gradients_of(model))
+    return hook.bytes_sent - before, steps
+
+
 def is_released(rank):
     model, hook = hooked()
     model(batches(1, rank)[0]).backward()
@@ -120,6 +154,18 @@ def step_in_backward(rank):
     model(batches(1, rank)[0]).backward()
 
 
+def divide_before_the_set_up(rank):
+    model = sharded()
+    model.gate.set_gradient_divide_factor(1.0)
+    register(model)
+
+
+def divide_after_the_set_up(rank):
+    model, _ = hooked()
+    model.blocks[0].set_gradient_divide_factor(2.0)
+    model(batches(1, rank)[0]).backward()
+
+
 def finalize_manually(rank):
     model, _ = hooked()
     model.set_manual_backward_finalization(True)
@@ -130,7 +176,7 @@ def finalize_manually(rank):
 REFUSED = {
     "mesh must have all processes": lambda _: register_quantized_fsdp_hook(sharded(), hybrid_mesh()["shard"]),
     "has no sharded parameter": lambda _: register(Network()),
-    "is distributed over ranks [0, 1, 2, 3]": lambda _: register(Network().shard(hybrid_mesh())),
+    "is distributed over ranks [0, 1, 2, 3]": lambda _: register(Network().shard(None)),
     "is on the meta device": lambda _: register(sharded(["meta device"])),
     "has sparse gradients": lambda _: register(
         fully_shard(nn.Embedding(4, 4, sparse=True), mesh=hybrid_mesh()["shard"])
@@ -138,6 +184,9 @@ REFUSED = {
     "register only one": lambda _: register(hooked()[0]),
     "the same bits and seed": lambda rank: register(sharded(), seed=rank // 3),
     "the same shapes, dtypes, sharding and frozen": lambda rank: register(sharded(["frozen"] if rank > 1 else [])),
+    "remove set_gradient_divide_factor": divide_before_the_set_up,
+    "has a gradient divide factor": divide_after_the_set_up,
+    "allow_divergence must be": lambda _: register(sharded(), allow_divergence="warn"),
     "load without assign": assign_weights,
     "out.weight was removed before its all-reduce": step_in_backward,
 }
@@ -161,6 +210,8 @@ def run_all(rank, path):
         "plain": in_plain_pytorch(rank),
         "zeroed in place": in_plain_pytorch(rank, set_to_none=False),
         "without no_sync": in_plain_pytorch(rank, use_no_sync=False),
+        "moved": moved_between_steps(rank),
+        "head": [with_a_separate_head(rank, split) for split in (False, True)],
         "launches": launches_before_the_last_block(rank),
         "errors": errors_of_means(rank),
         "released": is_released(rank),
@@ -177,6 +228,17 @@ def test_a_resumed_fabric_run_has_the_bits_of_an_uninterrupted_plain_loop(ranks)
     for found in ranks:
         for name in ("resumed", "plain", "zeroed in place"):
             assert_equal(found[name][0], ranks[0]["plain"][0])
+
+
+def test_a_model_with_gradients_can_be_converted_and_trained_on(ranks):
+    for found in ranks:
+        assert_equal(found["moved"][0], ranks[0]["plain"][0])
+
+
+def test_a_head_with_its_own_backward_pass_changes_neither_the_bytes_nor_the_gradients(ranks):
+    for (whole_bytes, expected), (split_bytes, gradients) in (found["head"] for found in ranks):
+        assert whole_bytes <= split_bytes < 1.05 * whole_bytes  # each message is padded
+        assert_equal(gradients, expected)
 
 
 def test_fabric_all_reduces_once_per_step_and_gives_each_rank_its_data(ranks):

@@ -1,0 +1,61 @@
+"""Warns if several workers of a sharded model have the same first batch.
+
+``device_mesh["data_parallel"]`` has all data-parallel ranks under Lightning's own strategy, but only one worker's here.
+A loader that splits its data by that mesh therefore repeats them on every node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import fields, is_dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from lightning_utilities.core.rank_zero import rank_zero_warn
+from torch import Tensor
+
+from lightning_slowmo.communication.checksums import checksums
+from lightning_slowmo.strategies._bucket_all_reduce import _digest
+
+
+def batch_digest(batch: Any) -> int | None:
+    """Return a hash of a batch; None if it has no tensor, array or text, or has an object that cannot be read."""
+    contents, has_samples = list[Any](), False
+    for leaf in _leaves(batch):
+        if isinstance(leaf, Tensor) and leaf.layout is torch.strided and not (leaf.is_nested or leaf.is_meta):
+            contents.append(checksums([leaf]).item() if leaf.numel() else None)
+        elif isinstance(leaf, np.ndarray) and not leaf.dtype.hasobject:
+            contents.append(leaf.tobytes())
+        elif isinstance(leaf, str | bytes | int | float | np.number | None):
+            contents.append(leaf)
+        else:
+            return None
+        has_samples |= isinstance(leaf, Tensor | np.ndarray | str | bytes)
+    return _digest(contents) if has_samples else None
+
+
+def _leaves(batch: Any) -> Iterator[Any]:
+    if isinstance(batch, Mapping):
+        batch = [*batch.values()]
+    elif is_dataclass(batch):
+        batch = [getattr(batch, field.name, None) for field in fields(batch)]
+    if isinstance(batch, list | tuple):
+        for part in batch:
+            yield from _leaves(part)
+    else:
+        yield batch
+
+
+def warn_if_repeated(digests: Sequence[tuple[int, int | None]]) -> None:
+    """Warn if two workers share a batch, given each process's worker and :func:`batch_digest`."""
+    readers: dict[int, int] = {}
+    for worker, digest in digests:
+        if digest is not None and readers.setdefault(digest, worker) != worker:
+            rank_zero_warn(
+                f"Workers {readers[digest]} and {worker} have the same first batch, so the nodes seem to repeat each "
+                'other\'s data. device_mesh["data_parallel"] has the ranks of one node only. Split the data over all '
+                "nodes: DistributedSampler(dataset, **strategy.distributed_sampler_kwargs) in Lightning, and "
+                "DistributedSampler(dataset) in plain PyTorch. A stream needs the same rank and num_replicas."
+            )
+            return
