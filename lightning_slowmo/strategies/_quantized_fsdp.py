@@ -143,8 +143,8 @@ class QuantizedShardedMixin(_HookedShards, _QuantizedFit, StartupHooks, typed_ba
             _clip_across_meshes(self.precision_plugin, self._patches)
             # The last comparison precedes all other hooks, which may export the model on one node.
             last = self.package.callbacks.LambdaCallback(on_train_end=lambda *_: hook.compare_replicas())
-            trainer.callbacks.insert(0, last)
-            self._patches.on_undo(partial(trainer.callbacks.remove, last))
+            self._trainer.callbacks.insert(0, last)
+            self._patches.on_undo(partial(self._trainer.callbacks.remove, last))
 
     @override
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:

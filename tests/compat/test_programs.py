@@ -248,6 +248,8 @@ def test_names_have_the_arguments_and_defaults_that_they_had(interface):
             # 0.8 has corrected two defaults, and added an argument before the keyword-only aliases.
             now = now.replace("keep_local='auto'", "keep_local=0.5")
             now = now.replace("damp_momentum=None; match_progress=True", "damp_momentum=True")
+        if name == "register_quantized_fsdp_hook" and "mesh" in before:  # it has become optional
+            now = now.replace("mesh=None", "mesh")
         now = now[1:-1].split("; ")[: len(before)]
         pairs = zip_longest(before, now)
         changed |= {f"{name}({old})": new for old, new in pairs if old != new and not old.startswith(RECOMMENDED)}
