@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from datetime import timedelta
 from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
+
+from lightning_slowmo.communication.interfaces import name_interface
 
 TIMEOUT = timedelta(minutes=30)
 """How long a worker waits for the others by default."""
@@ -68,20 +70,27 @@ def _backend_of(group: Any, device: torch.device) -> str:
 
 @contextmanager
 def creating_groups(backend: str | None = None) -> Iterator[None]:
-    """Keep torch from splitting the default group's communicator in this context, unless NCCL is split into NCCL.
+    """Prepare torch, gloo and NCCL for the process groups that are created in this context.
 
-    On GPUs, Lightning binds the default group to a device. torch then lets the ranks outside a new group take part in
-    a split. Up to torch 2.14 they wait in it forever if the group uses gloo, and a gloo default group has no such call.
+    * gloo gets the job's network interface.
+    * gloo's threads do not preempt others. NCCL's must, so a group that has both backends keeps the process's policy.
+    * Only NCCL is split from NCCL's communicator. On GPUs, Lightning binds the default group to a device, and torch
+      then lets the ranks outside a new group take part in a split. Up to torch 2.14 they wait in it forever if the
+      group uses gloo, and a gloo default group has no such call.
 
     Args:
         backend: the backend of the new groups; None for the default group's.
     """
     world: Any = dist.group.WORLD
     device, of_world = world.bound_device_id, dist.get_backend_config()
+    backends = {entry.rpartition(":")[2] for entry in (backend or of_world).lower().split(",")}
+    if "gloo" in backends:
+        name_interface()
     if "nccl" not in of_world or "nccl" not in (backend or of_world):
         world.bound_device_id = None
     try:
-        yield
+        with _starting_threads_that_do_not_preempt() if backends == {"gloo"} else nullcontext():
+            yield
     finally:
         world.bound_device_id = device
 
@@ -99,10 +108,13 @@ def new_subgroup(partition: Sequence[Sequence[int]], backend: str, timeout: time
 
 
 def _new_all_to_all_subgroup(partition: Sequence[Sequence[int]], backend: str, timeout: timedelta) -> Any:
-    """Collective: do as :func:`new_subgroup`, with few of NCCL's channels. ``NCCL_MAX_CTAS`` overrides that."""
+    """Collective: do as :func:`new_subgroup`, with NCCL on a stream of high priority and with few channels.
+
+    ``NCCL_MAX_CTAS`` overrides the number of channels.
+    """
     options: Any = None
     if "nccl" in backend and dist.is_nccl_available():
-        options = dist.ProcessGroupNCCL.Options()
+        options = dist.ProcessGroupNCCL.Options(is_high_priority_stream=True)
         options.config.max_ctas = _ALL_TO_ALL_CHANNELS
         options._timeout = timeout  # torch warns if the two differ
     with creating_groups(backend):

@@ -16,11 +16,7 @@ from torch import Tensor
 
 from lightning_slowmo.communication.connections import TENSORS
 from lightning_slowmo.communication.control_plane import ControlPlane
-from lightning_slowmo.communication.process_groups import (
-    TIMEOUT,
-    _starting_threads_that_do_not_preempt,
-    new_subgroup,
-)
+from lightning_slowmo.communication.process_groups import TIMEOUT, new_subgroup
 from lightning_slowmo.communication.sockets import keep_connections_alive
 from lightning_slowmo.communication.transfer import (
     BackgroundThread,
@@ -56,7 +52,7 @@ class Scheduling(ControlPlane):
             return
         self._reserve_files([len(partition[0]) for partition in self._partitions] * LANES)
         partitions = dict(zip((self.group, self.node), self._partitions, strict=False))
-        with self.detecting_loss(), _starting_threads_that_do_not_preempt():
+        with self.detecting_loss():
             for _ in range(LANES):
                 self.lanes.append({of: new_subgroup(ranks, "gloo", self.timeout) for of, ranks in partitions.items()})
         keep_connections_alive()

@@ -3,17 +3,20 @@
 import os
 import re
 from pathlib import Path
+from unittest.mock import patch
 
 import lightning as L
 import pytest
 import torch
 import torch.distributed as dist
 from lightning.fabric.plugins.environments import LightningEnvironment
+from torch.distributed import distributed_c10d
 
 import lightning_slowmo
 from benchmarks.emulated_gpu.device import CARD, Pretend, PretendAccelerator
 from benchmarks.emulated_gpu.streams import PretendWithStreams
 from lightning_slowmo import SlowMoFabricStrategy, SlowMoModelParallelStrategy, Workers, local_steps
+from lightning_slowmo.communication import process_groups
 from lightning_slowmo.communication.process_groups import default_backend
 from lightning_slowmo.communication.startup import FailureChannel
 from lightning_slowmo.elastic.membership import processes_as_one_worker
@@ -72,6 +75,41 @@ def connect_strategies(rank):
 @pytest.mark.processes
 def test_fabric_and_the_sharded_strategy_connect_with_the_chosen_backend():
     assert run_trainers(4, connect_strategies) == [{backend: {backend} for backend in BACKENDS}] * 4
+
+
+def settings_of_new_groups(rank):
+    """Return gloo's interface and the scheduling policy under which each kind of group is requested."""
+    found, own_policy = {}, os.sched_getscheduler(0)
+    creators = (
+        lambda backend: process_groups.new_group(backend, timeout()),
+        lambda backend: process_groups.new_subgroup([[0]], backend, timeout()),
+        lambda backend: process_groups._new_all_to_all_subgroup([[0]], backend or "gloo", timeout()),
+    )
+    for backend in (None, "gloo", "nccl", "cpu:gloo,cuda:nccl"):
+
+        def recording(*_, backend=backend, **__):
+            found.setdefault(backend, []).append((os.environ.get("GLOO_SOCKET_IFNAME"), os.sched_getscheduler(0)))
+
+        for create in creators:
+            with (
+                patch.dict(os.environ, NCCL_SOCKET_IFNAME="lo"),
+                patch.object(distributed_c10d, "_new_group_with_tag", recording),
+            ):
+                os.environ.pop("GLOO_SOCKET_IFNAME", None)
+                create(backend)
+    assert os.sched_getscheduler(0) == own_policy
+    return found
+
+
+@pytest.mark.processes
+@pytest.mark.skipif(not hasattr(os, "SCHED_BATCH"), reason="needs Linux")
+def test_every_gloo_group_gets_the_jobs_interface_and_only_gloo_gets_batch_scheduling():
+    assert run(1, settings_of_new_groups)[0] == {
+        None: [("lo", os.SCHED_BATCH)] * 3,
+        "gloo": [("lo", os.SCHED_BATCH)] * 3,
+        "nccl": [(None, os.SCHED_OTHER)] * 3,
+        "cpu:gloo,cuda:nccl": [("lo", os.SCHED_OTHER)] * 3,
+    }
 
 
 def test_only_one_module_asks_torch_for_new_groups():
