@@ -15,8 +15,9 @@ import triton
 from triton.backends.compiler import GPUTarget
 
 from lightning_slowmo.runtime.kernels import _triton_piece
+from lightning_slowmo.runtime.kernels._triton_cache import private_cache
 
-TARGETS = {f"sm_{number}": GPUTarget("cuda", number, 32) for number in (80, 89, 90, 120)}
+TARGETS = {f"sm_{number}": GPUTarget("cuda", number, 32) for number in (70, 75, 80, 89, 90, 120)}
 TARGETS["gfx942"] = GPUTarget("hip", "gfx942", 64)
 
 
@@ -34,7 +35,7 @@ def compiling_for(target: str) -> Iterator[set[Any]]:
     with (
         patch.object(triton.runtime.driver, "_active", driver),
         patch.object(_triton_piece, "launch", launch),
-        _triton_piece.private_cache(),
+        private_cache(),
     ):
         yield variants
 

@@ -1,8 +1,10 @@
 """The Triton kernels compile for each kind of GPU, in few variants, and cost few launches."""
 
 import os
+import tempfile
 from itertools import product
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -13,11 +15,14 @@ from benchmarks.compute.absent_gpu import TARGETS, compiling_for, registers_and_
 from benchmarks.compute.hook_costs import count  # noqa: E402
 from lightning_slowmo.runtime.kernels._piece import Placement, Span  # noqa: E402
 from lightning_slowmo.runtime.kernels._piece_check import DTYPES, run_alone, samples  # noqa: E402
-from lightning_slowmo.runtime.kernels._triton_piece import TritonPiece, private_cache  # noqa: E402
+from lightning_slowmo.runtime.kernels._triton_cache import private_cache  # noqa: E402
+from lightning_slowmo.runtime.kernels._triton_piece import TritonPiece  # noqa: E402
 from lightning_slowmo.runtime.kernels.groups import GroupQuantizer  # noqa: E402
 
 ONE_NODE, FOUR_NODES = Placement((1,) * 4, 1), Placement((8,) * 4, 8)
 QUICK = [
+    ("sm_70", torch.float16, 4, FOUR_NODES),
+    ("sm_75", torch.bfloat16, 4, ONE_NODE),
     ("sm_80", torch.bfloat16, 4, FOUR_NODES),
     ("sm_89", torch.float16, 8, ONE_NODE),
     ("sm_90", torch.float32, 4, ONE_NODE),
@@ -52,12 +57,51 @@ def test_the_check_at_start_up_compiles_every_variant_and_none_spills(target, dt
 
 
 def test_aligned_gradients_take_128_bit_accesses_and_nothing_is_approximated():
-    for sample, aligned in zip(samples(torch.device("cpu"), torch.float32, ONE_NODE), (True, False), strict=True):
+    large = [sample for sample in samples(torch.device("cpu"), torch.float32, ONE_NODE) if len(sample[0]) > 1]
+    for sample, aligned in zip(large, (True, False), strict=True):
         with compiling_for("sm_90") as variants:
             launch_all(*sample, 4, ONE_NODE)
         code = {variant.name: variant.asm["ptx"] for variant in variants}
         assert ("ld.global.v4.b32" in code["encode"]) == ("st.global.v4.b32" in code["decode"]) == aligned
         assert not [word for word in (".approx", "div.full", "fma.") for ptx in code.values() if word in ptx]
+
+
+def test_tritons_debug_mode_compiles_no_assertion(monkeypatch):
+    monkeypatch.setattr(triton.knobs.runtime, "debug", True)  # as TRITON_DEBUG=1 does at import
+    with compiling_for("sm_89") as variants:
+        launch_all(*next(samples(torch.device("cpu"), torch.bfloat16, FOUR_NODES)), 4, FOUR_NODES)
+    assert [(variant.metadata.debug, "assert" in variant.asm["ptx"]) for variant in variants] == [(True, False)] * 4
+
+
+@pytest.fixture
+def noexec(monkeypatch, tmp_path):
+    """Return the folders that count as mounted noexec: "temporary" for the system's, "home" for Triton's."""
+    names = set()
+    (tmp_path / "temporary").mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "temporary"))
+    monkeypatch.setattr(triton.knobs.cache, "home_dir", str(tmp_path / "home"))
+    monkeypatch.delenv("TRITON_CACHE_DIR", raising=False)
+    monkeypatch.setattr(
+        os, "statvfs", lambda path: SimpleNamespace(f_flag=os.ST_NOEXEC * bool(names & {*Path(path).parts}))
+    )
+    return names
+
+
+def test_a_noexec_temporary_folder_moves_the_private_cache_into_tritons_own(noexec, tmp_path):
+    noexec.add("temporary")
+    with private_cache():
+        folder = Path(triton.knobs.cache.dir)
+        assert folder.is_dir()
+    assert (folder.parent, folder.exists()) == (tmp_path / "home/.triton/cache", False)
+
+
+def test_a_library_that_cannot_be_loaded_names_the_cure_if_the_cache_is_noexec(noexec):
+    error = ImportError("failed to map segment from shared object")
+    with pytest.raises(ImportError), private_cache():
+        raise error
+    noexec.update(["temporary", "home"])
+    with pytest.raises(RuntimeError, match="noexec: set TRITON_CACHE_DIR"), private_cache():
+        raise error
 
 
 def test_the_cache_is_the_processs_own_unless_the_user_names_one(monkeypatch, tmp_path):

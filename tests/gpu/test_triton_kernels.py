@@ -84,7 +84,8 @@ def random_case(seed, dtype):
     draw, limits = random.Random(seed), torch.finfo(dtype)
     torch.manual_seed(seed)
     shapes = [(), (5,), (700,), (8, 8), (3, 3), (5, 3, 3, 7), (40, 64), (67, 61), (1, 70), (12, 16)]
-    parameters = [torch.empty(shape) for shape in draw.choices(shapes, k=draw.choice([1, 2, 4, 9]))]
+    parameters = [torch.empty(shape) for shape in draw.choices(shapes, k=draw.choice([1, 2, 4, 9, 40]))]
+    parameters += [torch.empty(draw.randrange(1, 40)) for _ in range(draw.choice([0, 0, 0, 300]))]
     all_reduce = QuantizedAllReduce(Quantized(), parameters)
     spans = all_reduce.spans(draw.sample(parameters, len(parameters)))
     bucket = (torch.randn(sum(p.numel() for p in parameters) + 1) ** 3).to(dtype)
@@ -118,6 +119,16 @@ def compare_random_pieces(rank, device, kernels, seeds):
             expected = dict(_piece_check.run_alone(Piece(*arguments), bucket[offset:], words))
             exactly = {"rtol": 0, "atol": 0, "equal_nan": True, "check_device": False}
             torch.testing.assert_close({seed: found}, {seed: expected}, **exactly)
+
+
+def test_the_random_pieces_reach_what_real_models_do():
+    cases = [random_case(seed, torch.float32)[:2] for seed in range(18)]
+    pieces = [Piece(spans, torch.float32, place, GroupQuantizer(4)) for spans, place in cases]
+    assert max(len(spans) for spans, _ in cases) > 256
+    assert max(len(piece.matrices) for piece in pieces) > 16
+    assert max(piece.elements for piece in pieces) > 1824
+    assert {piece.groups % 2 for piece in pieces if piece.groups} == {0, 1}
+    assert any((p.place.rank + 1) * (p.place.worker + 1) == p.owners > p.workers for p in pieces)  # the last owner
 
 
 @on_both
@@ -161,7 +172,8 @@ class Regression(LightningModule):
 
 def fit(rank, device, kernels, launch, nodes):
     """Return the weights' checksum, the warnings about the kernels, and the kernels that training has launched."""
-    _piece_check._load_triton.cache_clear()
+    if rank == 1:  # only its kernels change
+        _piece_check._load_triton.cache_clear()
     module, launched = Regression(), set()
     module.on_train_start = launched.clear
 
@@ -217,11 +229,3 @@ def test_a_fit_has_the_plain_kernels_weights_and_a_faulty_rank_warns_once_and_ta
         _, (warning,), launched = ranks[1][fault]
         assert ("Failed to find C compiler" if fault == "compiler" else f"{fault} differs") in warning
         assert not launched
-
-
-def test_an_old_card_gets_one_warning_for_all_its_models(monkeypatch):
-    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: (7, 5))
-    arguments = torch.device("cuda", 99), frozenset(DTYPES), 4, Placement((1, 1), 1)
-    with pytest.warns(UserWarning, match="needs compute capability 8.0, and this GPU has 7.5") as caught:
-        assert [_piece_check._load_triton(*arguments) for _ in range(2)] == [None, None]
-    assert len(caught) == 1

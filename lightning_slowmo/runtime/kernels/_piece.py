@@ -2,7 +2,8 @@
 
 A *piece* is the part of a bucket that is all-reduced with one message to each owner. Its groups are divided equally
 among the owners, and so are its exact elements; zeros pad both. A message is a row of bytes: an owner's exact elements,
-then its records. ``_triton_piece.py`` has the same four methods for GPUs, with one launch each and the same bytes.
+its records, and zeros up to a multiple of :data:`ALIGNMENT`. ``_triton_piece.py`` has the same four methods for GPUs,
+with one launch each and the same bytes.
 """
 
 from __future__ import annotations
@@ -15,6 +16,9 @@ from torch import Tensor
 
 from lightning_slowmo.communication.buckets import precise
 from lightning_slowmo.runtime.kernels.groups import GROUP, GroupQuantizer, Noise, mean_of_rows, padded, scatter
+
+ALIGNMENT = 16
+"""The bytes at whose multiples the rows of an all-to-all start. NCCL copies any other row byte by byte."""
 
 
 class Span(NamedTuple):
@@ -70,8 +74,8 @@ class Piece:
         self.groups = -(-sum(span.length for span in self.matrices) // (GROUP * self.owners))
         self.elements = -(-sum(span.length for span in self.vectors) // self.owners)
         self.shard_length = _next_multiple(self.workers * (self.groups * GROUP + self.elements), GROUP)
-        itemsize = self._exact_dtype.itemsize
-        self.message_bytes = _next_multiple(self.elements * itemsize + self.groups * quantizer.record_bytes, itemsize)
+        content = self.elements * self._exact_dtype.itemsize + self.groups * quantizer.record_bytes
+        self.message_bytes = _next_multiple(content, ALIGNMENT)
 
     def split(self, bucket: Tensor) -> Tensor:
         """Return a row for each shard, with its groups and then its exact elements."""

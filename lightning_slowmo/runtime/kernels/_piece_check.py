@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import nullcontext
 from functools import cache
+from itertools import pairwise, zip_longest
 from textwrap import shorten
 
 import torch
@@ -17,7 +18,15 @@ from lightning_slowmo.runtime.kernels._piece import Piece, Placement, Span
 from lightning_slowmo.runtime.kernels.groups import GROUP, GroupQuantizer
 
 DTYPES = frozenset({torch.float32, torch.bfloat16, torch.float16})
-OLDEST_CAPABILITY = 8, 0
+
+OLDEST_CAPABILITY = 7, 0
+"""That of a V100. Triton supports 8.0 and newer, so older cards rely on the check."""
+
+MATRICES, VECTORS = 48, 256
+"""The spans of a large sample. A piece of ResNet-50 has up to 54."""
+
+GROUPS_PER_OWNER, ELEMENTS_PER_OWNER = 34, 2100
+"""The size of a large sample. A piece of ResNet-50 has up to 1,824 exact elements per owner."""
 
 
 def checked_kernels(
@@ -39,13 +48,12 @@ def _load_triton(
 ) -> type[Piece] | None:
     try:
         _require_support(device)
-        from lightning_slowmo.runtime.kernels._triton_piece import TritonPiece, private_cache
+        from lightning_slowmo.runtime.kernels._triton_cache import private_cache
+        from lightning_slowmo.runtime.kernels._triton_piece import GuardedPiece, TritonPiece
 
         with private_cache(), torch.cuda.device(device) if device.type == "cuda" else nullcontext():
             for dtype in dtypes:
-                for spans, bucket, words in samples(device, dtype, place):
-                    arguments = spans, dtype, place, GroupQuantizer(bits)
-                    require_equal(TritonPiece(*arguments), Piece(*arguments), bucket, words)
+                _check(GuardedPiece, device, dtype, bits, place)
     except Exception as error:
         cause = shorten(f"{type(error).__name__}: {error}", 300)  # the compiler's errors take pages
         warnings.warn(
@@ -62,30 +70,70 @@ def _require_support(device: torch.device) -> None:
         if os.environ.get("TRITON_INTERPRET") != "1":
             raise RuntimeError("on a CPU they need TRITON_INTERPRET=1")
     elif (found := torch.cuda.get_device_capability(device)) < OLDEST_CAPABILITY:
-        raise RuntimeError(f"Triton needs compute capability 8.0, and this GPU has {found[0]}.{found[1]}")
+        raise RuntimeError(f"they need compute capability 7.0, and this GPU has {found[0]}.{found[1]}")
+
+
+def _check(kind: type[Piece], device: torch.device, dtype: torch.dtype, bits: int, place: Placement) -> None:
+    """Compare all samples: the large ones as the last rank of the last worker, and the others as the first."""
+    first = place._replace(rank=0, worker=0)
+    last = place._replace(rank=min(place.worker_sizes) - 1, worker=len(place.worker_sizes) - 1)
+    for spans, bucket, words in samples(device, dtype, place):
+        arguments = spans, dtype, last if len(spans) > 1 else first, GroupQuantizer(bits)
+        require_equal(kind(*arguments), Piece(*arguments), bucket, words)
 
 
 def samples(device: torch.device, dtype: torch.dtype, place: Placement) -> Iterator[tuple[list[Span], Tensor, Tensor]]:
     """Yield spans, a bucket and words for every variant of the kernels: with aligned groups, and with others.
 
-    Each owner gets more than a tile of groups, the last one gets padding, and further elements guard both ends.
+    Each variant gets a large piece of many spans, and a part of one matrix. In one of them each owner has an even
+    number of groups, and in the other an odd one. The last sample has no groups. The last owner always gets padding.
     """
-    owners = min(place.worker_sizes) * len(place.worker_sizes)
-    generator, groups, limits = torch.Generator("cpu").manual_seed(0), 19 * owners - 1, torch.finfo(dtype)
-    for start in GROUP, GROUP + 1:
-        first = Span(start, 8 * GROUP, groups - 8)
-        exact = Span(first.start + first.length, 4 * owners + 4, None)
-        last = Span(exact.start + exact.length, (groups - 8) * GROUP, 0)
-        bucket = torch.randn(last.start + last.length + GROUP, generator=generator, dtype=torch.float32, device="cpu")
-        difficult = bucket.narrow(0, first.start, first.length).view(-1, GROUP)
-        difficult[0] = 0
-        difficult[1] *= limits.tiny
-        difficult[2] *= limits.max / 16
-        difficult[3, 5], difficult[4, 40] = -torch.inf, torch.nan
-        words = torch.randint(
-            -(2**31), 2**31, (2, groups + GROUP), generator=generator, dtype=torch.int32, device="cpu"
-        )
-        yield [first, exact, last], bucket.to(device, dtype), words.to(device)
+    owners, generator = min(place.worker_sizes) * len(place.worker_sizes), torch.Generator("cpu").manual_seed(0)
+    for offset in 0, 1:
+        matrices = _parts((GROUPS_PER_OWNER + offset) * owners - 1, MATRICES)
+        vectors = _parts((ELEMENTS_PER_OWNER + offset) * owners - 1, VECTORS)
+        yield _sample(_spans(matrices, vectors, offset), generator, device, dtype)
+        yield _sample(_spans([(3 + offset) * owners - 1], [], offset), generator, device, dtype)
+    yield _sample(_spans([], [5 * owners - 1], 0), generator, device, dtype)
+
+
+def _parts(total: int, count: int) -> list[int]:
+    """Return ``count`` positive numbers with a given sum, of which the later ones tend to be larger."""
+    ends = [index + (total - count) * index**2 // count**2 for index in range(count + 1)]
+    return [end - start for start, end in pairwise(ends)]
+
+
+def _spans(matrices: Sequence[int], vectors: Sequence[int], offset: int) -> list[Span]:
+    """Return spans of so many groups and exact elements in turns, with gaps between them that no kernel may write.
+
+    They start ``offset`` elements after an aligned place. As in DDP's buckets, the matrices are in reverse order.
+    """
+    spans, start, group = [], GROUP + offset, sum(matrices)
+    for groups, elements in zip_longest(matrices, vectors, fillvalue=0):
+        group -= groups
+        for length, first_group in (groups * GROUP, group), (elements, None):
+            if length:
+                spans.append(Span(start, length, first_group))
+                start += 8 * (length // 8 + 1)
+    return spans
+
+
+def _sample(
+    spans: list[Span], generator: torch.Generator, device: torch.device, dtype: torch.dtype
+) -> tuple[list[Span], Tensor, Tensor]:
+    """Return spans with random gradients and words. If there are enough groups, the first five are difficult ones."""
+    length, limits = spans[-1].start + spans[-1].length + GROUP, torch.finfo(dtype)
+    bucket = torch.randn(length, generator=generator, dtype=torch.float32, device="cpu")
+    groups = [x for span in spans if span.group is not None for x in bucket[span.start :][: span.length].split(GROUP)]
+    if len(groups) > MATRICES:
+        zero, tiny, huge, infinite, undefined = groups[:5]
+        zero.zero_()
+        tiny.mul_(limits.tiny)
+        huge.mul_(limits.max / 16)
+        infinite[5], undefined[40] = -torch.inf, torch.nan
+    shape = 2, len(groups) + GROUP
+    words = torch.randint(-(2**31), 2**31, shape, generator=generator, dtype=torch.int32, device="cpu")
+    return spans, bucket.to(device, dtype), words.to(device)
 
 
 def run_alone(piece: Piece, bucket: Tensor, words: Tensor) -> Iterator[tuple[str, Tensor]]:
@@ -98,8 +146,17 @@ def run_alone(piece: Piece, bucket: Tensor, words: Tensor) -> Iterator[tuple[str
     sent = piece.encode(gradients, words)
     yield "encode", sent
     yield "average", piece.average(sent, words)
-    piece.decode(torch.cat([sent] * piece.shards), bucket)
+    piece.decode(_messages_of_all_shards(piece, sent), bucket)
     yield "decode", bucket
+
+
+def _messages_of_all_shards(piece: Piece, sent: Tensor) -> Tensor:
+    """Return the messages once for each shard. Their contents are rotated, so that a wrong shard's would show."""
+    means = sent.repeat(piece.shards, 1)
+    for shard, messages in enumerate(means.split(piece.workers)[1:], 1):
+        for part in piece._exact(messages), piece._records(messages):
+            part.copy_(part.roll(shard, 1))
+    return means
 
 
 def require_equal(fused: Piece, plain: Piece, bucket: Tensor, words: Tensor) -> None:

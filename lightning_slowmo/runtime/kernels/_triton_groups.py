@@ -38,9 +38,9 @@ def quantize(x: tl.tensor, words: tl.tensor, columns: tl.tensor, BITS: tl.conste
 def store_records(
     records: tl.tensor, group: tl.tensor, groups: tl.tensor, scale: tl.tensor, codes: tl.tensor, BITS: tl.constexpr
 ) -> None:
-    """Write some of a message's records. After an odd number of records, two zero bytes pad the message."""
+    """Write some of a message's records."""
     record = records + group * (SCALE_BYTES + GROUP * BITS // 8)
-    tl.store(record.to(tl.pointer_type(tl.int16)), tl.where(group < groups, scale, 0), group < groups + (groups & 1))
+    tl.store(record.to(tl.pointer_type(tl.int16)), scale, group < groups)
     tl.store(record[:, None] + SCALE_BYTES + tl.arange(0, GROUP * BITS // 8)[None, :], codes, (group < groups)[:, None])
 
 

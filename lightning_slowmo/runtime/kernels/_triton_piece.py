@@ -7,11 +7,9 @@ a program finds a slot's place in the bucket by bisecting a table with one row p
 Places in the bucket have 64 bits. Those within a piece have 32, which the size of a piece must allow.
 """
 
-import os
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from inspect import signature
-from tempfile import TemporaryDirectory
+from math import prod
 from threading import Lock
 from typing import Any
 
@@ -20,9 +18,10 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from lightning_slowmo.runtime.kernels._piece import Piece, Placement, Span
+from lightning_slowmo.runtime.kernels._piece import ALIGNMENT, Piece, Placement, Span
 from lightning_slowmo.runtime.kernels._triton_groups import (
     GROUP,
+    SCALE_BYTES,
     load_float32,
     load_values,
     quantize,
@@ -37,7 +36,17 @@ TILE, EXACT_TILE = tl.constexpr(16), tl.constexpr(256)
 VECTOR = tl.constexpr(4)
 """The gradients that a thread accesses at once, where all groups are aligned to as many."""
 
-OPTIONS = {"num_warps": 4, "enable_fp_fusion": False}  # a fused multiply-add would round differently
+PADDING = tl.constexpr(ALIGNMENT)
+"""An upper bound on the zero bytes at the end of a message."""
+
+OPTIONS = {
+    "num_warps": 4,
+    "enable_fp_fusion": False,  # a fused multiply-add would round differently
+    "sanitize_overflow": False,  # the noise overflows on purpose, on which TRITON_DEBUG=1 would end the process
+}
+
+GUARD_BYTES, POISON = 256, 0xFF
+"""The bytes on each side of a :class:`GuardedPiece`'s results, and their value."""
 
 _launching = Lock()  # the interpreter has global state, and a CPU's hook has several threads
 
@@ -54,7 +63,7 @@ class TritonPiece(Piece):
 
     def split(self, bucket: Tensor) -> Tensor:
         """Return a row for each shard, with its groups and then its exact elements."""
-        rows = bucket.new_empty(self.shards, self.shard_length)
+        rows = self._empty((self.shards, self.shard_length), bucket.dtype, bucket.device)
         self._launch(
             split, self.owners, bucket, rows, self.shard_length, self.owners, self.workers, self._is_aligned(bucket)
         )
@@ -62,7 +71,7 @@ class TritonPiece(Piece):
 
     def encode(self, gradients: Tensor, words: Tensor) -> Tensor:
         """Return a message for each worker."""
-        sent = gradients.new_empty(self.workers, self.message_bytes, dtype=torch.uint8)
+        sent = self._empty((self.workers, self.message_bytes), torch.uint8, gradients.device)
         rows = self.place.processes if self.hierarchical else 0
         sizes = words.shape[1], self.message_bytes, self.shard_length, self.place.rank
         constants = (
@@ -77,7 +86,7 @@ class TritonPiece(Piece):
 
     def average(self, received: Tensor, words: Tensor) -> Tensor:
         """Return the mean of the workers' messages as a message, once for each worker."""
-        means = received.new_empty(self.workers, self.message_bytes)
+        means = self._empty((self.workers, self.message_bytes), torch.uint8, received.device)
         sizes = words.shape[1], self.message_bytes, self.place.rank * self.workers + self.place.worker
         self._launch(average, 1, received, words, means, *sizes, self.workers, self.quantizer.bits)
         return means
@@ -101,26 +110,39 @@ class TritonPiece(Piece):
     def _is_aligned(self, bucket: Tensor) -> bool:
         return self._aligned and bucket.data_ptr() % (VECTOR.value * bucket.itemsize) == 0
 
+    def _empty(self, shape: tuple[int, int], dtype: torch.dtype, device: torch.device) -> Tensor:
+        return torch.empty(shape, dtype=dtype, device=device)
+
     def _launch(self, function: Any, owners: int, source: Tensor, *arguments: Any) -> None:
         self._table = self._table.to(source.device, non_blocking=True)  # copies only the first time
         launch(function, (self._programs, owners), self._table, *self._sizes, source, *arguments)
+
+
+class GuardedPiece(TritonPiece):
+    """A piece for the check at start-up, in which a kernel that writes too few or too many bytes cannot pass by luck.
+
+    Raises:
+        RuntimeError: from any method whose kernel writes next to its result.
+    """
+
+    _guards: tuple[Tensor, ...] = ()
+
+    def _empty(self, shape: tuple[int, int], dtype: torch.dtype, device: torch.device) -> Tensor:
+        sizes = [GUARD_BYTES, prod(shape) * dtype.itemsize, GUARD_BYTES]
+        before, result, after = torch.full([sum(sizes)], POISON, dtype=torch.uint8, device=device).split(sizes)
+        self._guards = before, after
+        return result.view(dtype).view(shape)
+
+    def _launch(self, function: Any, owners: int, source: Tensor, *arguments: Any) -> None:
+        super()._launch(function, owners, source, *arguments)
+        if any((guard != POISON).any() for guard in self._guards):
+            raise RuntimeError(f"{function.fn.__name__} writes outside its result")
 
 
 def launch(function: Any, grid: tuple[int, int], *arguments: Any) -> None:
     """Launch a kernel. The first launch of a variant compiles it."""
     with _launching:
         function[grid](*arguments, **OPTIONS)
-
-
-@contextmanager
-def private_cache() -> Iterator[None]:
-    """Compile into a temporary folder of this process, unless ``TRITON_CACHE_DIR`` is set.
-
-    Triton's default is in the home folder, where ranks that compile at once over NFS read each other's stale files.
-    """
-    with triton.knobs.cache.scope(), TemporaryDirectory(prefix="slowmo-triton-", ignore_cleanup_errors=True) as folder:
-        triton.knobs.cache.dir = os.environ.get("TRITON_CACHE_DIR") or folder
-        yield
 
 
 def kernel(function: Callable[..., None]) -> Any:
@@ -164,6 +186,8 @@ def encode(
     """Write each worker's message: from the bucket if ``ROWS`` is 0, or else from the exact mean within the node."""
     worker = tl.program_id(1)
     message = sent + worker * message_bytes
+    if tl.program_id(0) == 0:
+        _pad(message, message_bytes, groups, elements, BITS)
     if tl.program_id(0) * TILE < groups:
         group = _groups_of_program()
         start, index, real = _find(table, spans, (shard * WORKERS + worker) * groups + group, group < groups, GROUP)
@@ -194,6 +218,9 @@ def average(
 ) -> None:  # fmt: skip
     """Quantize the mean of the workers' messages, and write it once for each worker."""
     words += word_count  # the mean's noise is the second row
+    if tl.program_id(0) == 0:
+        for worker in range(WORKERS):
+            _pad(means + worker * message_bytes, message_bytes, groups, elements, BITS)
     if tl.program_id(0) * TILE < groups:
         group = _groups_of_program()
         total = tl.zeros((TILE, GROUP), tl.float64)
@@ -272,6 +299,13 @@ def _tile(starts: tl.tensor, ALIGNED: tl.constexpr) -> tl.tensor:
 @triton.jit
 def _exact(message: tl.tensor) -> tl.tensor:
     return message.to(tl.pointer_type(tl.float32))
+
+
+@triton.jit
+def _pad(message: tl.tensor, message_bytes: int, groups: int, elements: int, BITS: tl.constexpr) -> None:
+    """Write the zeros that follow a message's records."""
+    place = 4 * elements + groups * (SCALE_BYTES + GROUP * BITS // 8) + tl.arange(0, PADDING)
+    tl.store(message + place, 0, place < message_bytes)
 
 
 @triton.jit
