@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from math import gcd, inf
 from typing import Any
@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.nn import Embedding, EmbeddingBag, Module, Parameter
 from torch.nn.modules.conv import _ConvNd
 
-from lightning_slowmo.communication.buckets import local_tensor
+from lightning_slowmo.communication.buckets import fetched, local_tensor
 
 MAX_SAMPLE = 4096
 """The number of elements that are watched in a large parameter."""
@@ -48,6 +48,8 @@ class WeightOverwriteDetector:
     Attributes:
         overwritten: the parameters that are known to be overwritten.
         reverted: the parameters among them of which an edit has undone an outer step.
+        _compares_early: whether samples are compared before each update, for three more launches. Unless there was an
+            edit, :meth:`evaluate` then waits for that comparison, and not for the update that is queued behind it.
     """
 
     def __init__(self, module: Module) -> None:
@@ -56,6 +58,7 @@ class WeightOverwriteDetector:
         tables = (part for part in module.modules() if isinstance(part, Embedding | EmbeddingBag))
         self._renormalized = {table.weight for table in tables if table.max_norm is not None}
         self._may_be_edited, self._merges_updates, self._merged_outer_step = True, False, False
+        self._compares_early = False
         self.reset(())
 
     @property
@@ -77,6 +80,7 @@ class WeightOverwriteDetector:
         self._after = self._after_outer_step = self._read()
         self._pending = [self._after]  # alternately after an update and before the next
         self._unchecked: list[Sample] = []  # pairs of tensors that differ if there was an edit between them
+        self._comparisons: list[Callable[[], Tensor]] = []  # each waits for whether a further pair differs
         self._outer_step: list[Sample] = []  # four consecutive samples, with the last outer step in the middle
         self._largest_edit = self._edits = self._path = self._zeros = torch.zeros_like(self._owners).float()
         self._previous_period, self._edited, self._quiet_periods = (self._path, [self._after]), False, 0
@@ -109,6 +113,8 @@ class WeightOverwriteDetector:
             self._pending.append(now)
             if isinstance(now, bytes):
                 self._edited |= now != self._after
+            elif self._compares_early and now.is_cuda and now is not self._after:
+                self._comparisons.append(fetched((now != self._after).any()))
             elif len(self._unchecked) > self._most_pending:
                 self._edited = True
             elif now is not self._after:  # comparing tensors now would wait for a GPU
@@ -142,10 +148,11 @@ class WeightOverwriteDetector:
 
     def evaluate(self) -> None:
         """Add the parameters that the recorded edits have overwritten to :attr:`overwritten`."""
+        self._edited = self._edited or any(differs() for differs in self._comparisons)
         if self._unchecked and not self._edited:
             pairs = self._stack(self._unchecked)
             self._edited = bool((pairs[::2] != pairs[1::2]).any())
-        self._unchecked = []
+        self._unchecked, self._comparisons = [], []
         if self._edited:
             self._accumulate()
             self._judge_edits()
