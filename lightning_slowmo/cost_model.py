@@ -96,6 +96,13 @@ _HOOK_ON_GPU = {"nodes": (5, 4, 18), "shards": (3, 2, 11)}
 """The Triton kernels and the collectives of ``quantized`` per bucket, and their bytes of memory traffic per parameter.
 Nodes are taken to have several GPUs, which first reduce among themselves. For shards, FSDP2 has done that."""
 
+_INTERCONNECTS = {"pcie": ("PCIe", 80e9), "nvlink": ("NVLink", 800e9)}
+"""The name of each connection between a node's GPUs, and the bits per second that a GPU is assumed to send over it in
+an all-to-all. NVLink's figure is below its peak, since the hook's groups have only four channels."""
+
+_GPUS_PER_NODE = 8
+"""The GPUs that a node is assumed to have."""
+
 _BUCKET_COPIES = 16
 """The bytes of memory traffic per parameter for copying the gradients into their buckets and back."""
 
@@ -191,9 +198,21 @@ def hidden_by_ddp(params: float) -> float:
 
 
 def hook_buckets(params: float, device: Literal["cpu", "gpu"] = "gpu") -> float:
-    """Return the buckets that ``quantized`` all-reduces in a step; a GPU takes them one after another."""
+    """Return the buckets that ``quantized`` all-reduces in a step; a GPU sends them one after another."""
     fewest, most = _HOOK_BUCKET[device]
     return -(-params // min(max(params / 32, fewest), most))
+
+
+def _hook_arguments(params: float, sent: float, workers: int, node_bandwidth: float | None) -> dict[str, float]:
+    """Return the keyword arguments of :func:`seconds` for ``quantized``.
+
+    The GPUs of a node scatter their gradients in float32, and gather the quantized means.
+    """
+    within_node = 0.0
+    if node_bandwidth is not None and workers > 1:
+        means = sent / EXCHANGES["two-shot"](workers)[1]
+        within_node = 8 * (4 * params + means) * (1 - 1 / _GPUS_PER_NODE) / node_bandwidth
+    return {"waves": hook_buckets(params), "within_node": within_node}
 
 
 def seconds(
@@ -209,6 +228,7 @@ def seconds(
     fragments: float | None = None,
     *,
     waves: float | None = None,
+    within_node: float = 0.0,
 ) -> float:
     """Estimate the step time in seconds, with gloo and Linux's default TCP settings.
 
@@ -224,6 +244,7 @@ def seconds(
         latency: round-trip time, in seconds.
         fragments: the number of fragments of a streamed algorithm, which does not wait for control messages.
         waves: the parts of an exchange that follow one another; by default, two of the engine's buckets are one part.
+        within_node: the seconds of an exchange within a node, whose waves overlap with those between the nodes.
     """
     waves = waves or -(-params // (fragments or 1) // 2**23)
     connections = max(1, workers - 1) if messages == 2 else 1  # a two-shot all-reduce sends to all workers at once
@@ -234,6 +255,7 @@ def seconds(
         slow_start = log2(max(1.0, window / INITIAL_WINDOW))  # the window doubles in each round trip
         control = 0 if fragments else 1
         exchange += (slow_start + control) * latency
+    exchange = max(exchange, within_node) + min(exchange, within_node) / waves
     return max(step + max(0.0, exchange - hidden * step) / every, sending)
 
 
@@ -247,12 +269,16 @@ def plan(
     counted: Mapping[str, float] | None = None,
     at_first: bool = False,
     costs: Mapping[str, Cost] | None = None,
+    *,
+    node_bandwidth: float | None = None,
 ) -> dict[str, dict[str, float]]:
     """Estimate each preset's step time and bytes sent per worker and step, fastest first.
 
     ``sync_every`` overrides default periods of 12 steps or more, ``counted`` overrides the bytes per step with measured
     ones, and ``at_first`` uses the initial periods. ``costs``, such as those of :func:`costs_on`, are added to
-    ``step``; leave them out if that contains the syncs' computation. See :func:`seconds` for the other arguments.
+    ``step``; leave them out if that contains the syncs' computation. With a ``node_bandwidth``, workers are nodes of
+    eight GPUs, each of which sends that many bits per second to the others. It counts only for ``quantized``: DDP's
+    all-reduce within a node is a part of ``step``. See :func:`seconds` for the other arguments.
 
     Example:
         >>> plan(1e6, step=0.1, workers=2, bandwidth=32e6, latency=0)["slowmo"]
@@ -274,8 +300,8 @@ def plan(
         sent = (counted or {}).get(name, payloads * payload * params / every)
         fragments = every / between if name.startswith("lean") else None
         computing = step + cost.per_step(params, every, between)
-        waves = hook_buckets(params) if name == "quantized" else None
-        estimate = seconds(computing, sent, messages, between, hidden, *link, fragments, waves=waves)
+        hook = _hook_arguments(params, sent, workers, node_bandwidth) if name == "quantized" else {}
+        estimate = seconds(computing, sent, messages, between, hidden, *link, fragments, **hook)
         rows[name] = {"step": estimate, "sent": sent}
     return dict(sorted(rows.items(), key=lambda row: row[1]["step"]))
 

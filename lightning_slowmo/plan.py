@@ -20,6 +20,8 @@ from typing import Any, Literal
 
 from lightning_slowmo.compat import flags
 from lightning_slowmo.cost_model import (
+    _GPUS_PER_NODE,
+    _INTERCONNECTS,
     BY_ACCURACY,
     FREE,
     IN_BACKGROUND,
@@ -27,10 +29,11 @@ from lightning_slowmo.cost_model import (
     PEAK,
     RECOMMENDED,
     Cost,
+    _hook_arguments,
     _hook_cost,
     _slowdown_of_8_bits,
     costs_on,
-    hook_buckets,
+    hook_buckets,  # noqa: F401  # for earlier imports
     plan,
     seconds,
 )
@@ -41,8 +44,8 @@ globals().update(flags.EARLIER_NAMES)
 LARGE = 1e10
 """Bytes of algorithm state above which the command suggests offloading."""
 
-_GPU_MEMORY, _GPUS_PER_NODE = 80e9, 8
-"""The bytes of DDP's peak above which the command advises sharding, and the shards that it then assumes."""
+_GPU_MEMORY = 80e9
+"""The bytes of DDP's peak above which the command advises sharding over the GPUs of a node."""
 
 _NO_SLOWER = 1.02
 """The step time with 8 bits over that with 4, up to which the command advises 8."""
@@ -153,6 +156,8 @@ def plan_of(
     latency: float,
     at_first: bool = False,
     cost: Cost = FREE,
+    *,
+    node_bandwidth: float | None = None,
 ) -> dict[str, float]:
     """Return the estimate of :func:`plan` for any configuration, with its state in float32 copies of the model."""
     from lightning_slowmo.algorithms.quantized import Quantized
@@ -168,9 +173,9 @@ def plan_of(
     if getattr(algorithm, "streamed", False):
         between, fragments, _ = algorithm.schedule().stage(0, 0)
     computing = step + (cost if workers > 1 else FREE).per_step(params, every, between)
-    waves = hook_buckets(params) if isinstance(algorithm, Quantized) else None
+    hook = _hook_arguments(params, sent, workers, node_bandwidth) if isinstance(algorithm, Quantized) else {}
     return {
-        "step": seconds(computing, sent, messages, between, algorithm.overlap_steps, *link, fragments, waves=waves),
+        "step": seconds(computing, sent, messages, between, algorithm.overlap_steps, *link, fragments, **hook),
         "sent": sent,
         "kept": kept,
     }
@@ -221,12 +226,14 @@ def measure(given: argparse.Namespace) -> int:
     import torch
     from torch.distributed import destroy_process_group, init_process_group
 
+    from lightning_slowmo.communication.interfaces import name_interface
     from lightning_slowmo.communication.workers import Workers
     from lightning_slowmo.link import measure_link, slowest_time
 
     device = own_device(getattr(given, "device", None))
     if device != "cpu":
         torch.cuda.set_device(device)  # for a step function's .cuda()
+    name_interface()
     init_process_group()
     workers = Workers.from_world(device=device)
     if given.function:
@@ -262,6 +269,8 @@ def parse(arguments: Sequence[str] | None) -> tuple[argparse.ArgumentParser, arg
     add("--shards", type=count, default=1, help="processes that shard each worker's model; memory is per process")
     add("--bandwidth", type=bandwidth, help="speed of a worker's link, such as 1gbit, 10GbE or 12.5MB/s (B is a byte)")
     add("--latency", type=latency, help="round-trip time as ping shows it, such as 50us or 0 (default: 0.2ms)")
+    add("--interconnect", type=str.lower, choices=_INTERCONNECTS, default="pcie",
+        help="what connects the GPUs within a node (default: pcie)")  # fmt: skip
     add("--device", choices=SOURCES, help="what computes the syncs (default: gpu; with --measure, what is there)")
     add("--sync-every", type=count, help="sync interval in steps, for presets whose default is 12 or more")
     add("--algorithm", action="append", default=[], type=described, metavar="TEXT",
@@ -313,6 +322,21 @@ def _per_process(inputs: dict[str, Any], shards: int) -> dict[str, Any]:
     return inputs | {"params": inputs["params"] / shards, "bandwidth": inputs["bandwidth"] / shards}
 
 
+def _interconnect(given: argparse.Namespace) -> str | None:
+    """Return the connection over which ``quantized`` exchanges gradients within a node; None if it is not counted."""
+    on_nodes_of_gpus = _device_kind(given) == "gpu" and given.workers > 1
+    return given.interconnect if on_nodes_of_gpus and given.shards == 1 else None  # FSDP2's is a part of the step
+
+
+def _describe_interconnect(assumed: str) -> str:
+    """Return a sentence with the assumed connection within a node, and the flag for the other one."""
+    (name, speed), other = _INTERCONNECTS[assumed], next(each for each in _INTERCONNECTS if each != assumed)
+    return (
+        f"For quantized, a node is assumed to have {_GPUS_PER_NODE} GPUs on {name} at {speed / 8e9:.0f} GB/s; "
+        f"for {_INTERCONNECTS[other][0]}, pass --interconnect {other}."
+    )
+
+
 def _advice_to_shard(given: argparse.Namespace, inputs: dict[str, Any]) -> str:
     """Return the advice that comes first if DDP needs more than a GPU's memory, and otherwise an empty text."""
     peak = 4 * PEAK["ddp"] * given.params
@@ -356,6 +380,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if None in inputs.values():
         parser.error("--params, --step-ms, --workers and --bandwidth must be given, or measured with --measure")
     of_process, in_background = (_per_process(each, given.shards) for each in (inputs, inputs | given.background))
+    if interconnect := _interconnect(given):
+        of_process["node_bandwidth"] = in_background["node_bandwidth"] = _INTERCONNECTS[interconnect][1]
     shown = [*(KEPT if given.all else ["ddp", "quantized", "slowmo", RECOMMENDED]), *given.algorithm]
     costs, source = find_costs(given, shown)
     rows = plan_over_both_links(of_process, in_background, sync_every=given.sync_every, costs=costs)
@@ -390,11 +416,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if given.json:
         advice = {"recommended": name, "strategy": strategy, "bits": bits, "recommendation": text}
         measured = {"background": given.background} if given.background else {}
-        estimates = {"all_reduce_steps": all_reduce_steps, "predicted": rows}
+        estimates = {"interconnect": interconnect, "all_reduce_steps": all_reduce_steps, "predicted": rows}
         print(json.dumps({"inputs": inputs, **measured, **estimates, **advice, "computation": source}, indent=2))
         return
     _print_table(rows, rows if given.all else [row for row in shown if row in rows])
     print(f"\nThe times include the syncs' computation, {source}.")
+    if interconnect:
+        print(_describe_interconnect(interconnect))
     print("Bandwidth and bytes are those of the link between one worker, which is a node or a site, and the others.")
     print(f"A float32 all-reduce takes {all_reduce_steps:,.{1 if all_reduce_steps >= 1 else 2}f} steps on this link.")
     print(f"\n{text}\n\n    Trainer(strategy={strategy})")

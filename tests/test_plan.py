@@ -391,6 +391,25 @@ def test_the_plan_has_the_counts_of_the_triton_kernels(layout, kind):
     assert counted == pytest.approx(expected, rel=0.1)
 
 
+def test_quantized_takes_at_least_its_exchange_within_a_node_and_the_command_names_the_assumption(capsys):
+    arguments = "--params 124e6 --step-ms 1 --workers 4 --bandwidth 100gbit --algorithm Quantized(seed=1)"
+    pcie, nvlink = (planned(capsys, f"{arguments} {flag}") for flag in ("", "--interconnect NVLink"))
+    assert (pcie["interconnect"], nvlink["interconnect"]) == ("pcie", "nvlink")
+    for row in "quantized", "Quantized(seed=1)":
+        assert pcie["predicted"][row]["step"] > 0.049 > 1.5 * nvlink["predicted"][row]["step"]  # 490 MB at 10 GB/s
+    assert pcie["predicted"]["lean"] == nvlink["predicted"]["lean"]
+    main(COMMAND)
+    assert "8 GPUs on PCIe at 10 GB/s; for NVLink, pass --interconnect nvlink." in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("option", ["--device cpu", "--shards 8", "--workers 1"])
+def test_the_exchange_within_a_node_counts_only_for_whole_models_on_several_nodes_of_gpus(option, capsys):
+    arguments = f"--params 124e6 --step-ms 1 --workers 4 --bandwidth 100gbit {option}"
+    pcie, nvlink = (planned(capsys, f"{arguments} --interconnect {name}") for name in ("pcie", "nvlink"))
+    assert pcie == nvlink
+    assert pcie["interconnect"] is None
+
+
 def test_numbers_may_have_decimal_commas_and_thousands_separators(capsys):
     main(["--params", "350.000", "--step-ms", "17,5", "--workers", "4", "--bandwidth", "2,5 Gbit/s", "--json"])
     inputs = json.loads(capsys.readouterr().out)["inputs"]
