@@ -130,22 +130,28 @@ def warmed_up_step(
     return step
 
 
-def count(name: str, layout: str, kind: str) -> tuple[dict[str, float], list[list[Span]]]:
-    """Return the counts of a step, and its pieces."""
+def pieces_of(name: str, kind: str) -> tuple[Any, list[list[Span]]]:
+    """Return the all-reduce of a model on the emulated GPU, and its pieces in the order of the backward pass."""
     with torch.device("meta"):
         model = MODELS[name][0]()
-    shapes = [p.detach() for p in model.parameters()][::-1]  # in the order of the backward pass
+    shapes = [p.detach() for p in model.parameters()][::-1]
+    parameters = [*model.to(CARD).parameters()][::-1]
+    all_reduce, pieces = all_reduce_with(kind, parameters), []
+    for members in dist._compute_bucket_assignment_by_size(shapes, [int(bucket_cap_mb(model) * 2**20)])[0]:
+        pieces += cut(all_reduce.spans(parameters[i] for i in members), piece_numel(parameters))
+    return all_reduce, pieces
+
+
+def count(name: str, layout: str, kind: str) -> tuple[dict[str, float], list[list[Span]]]:
+    """Return the counts of a step, and its pieces."""
     with TrafficMeter() as meter, patch.object(TritonPiece, "_launch", lambda *given: meter.count_triton(*given)):
-        parameters = [*model.to(CARD).parameters()][::-1]
-        all_reduce, pieces = all_reduce_with(kind, parameters), []
-        for members in dist._compute_bucket_assignment_by_size(shapes, [int(bucket_cap_mb(model) * 2**20)])[0]:
-            pieces += cut(all_reduce.spans(parameters[i] for i in members), piece_numel(parameters))
+        all_reduce, pieces = pieces_of(name, kind)
         peers = [*map(EchoingPeers, LAYOUTS[layout])]
         step = warmed_up_step(all_reduce, pieces, peers, CARD)
         collectives = sum(each.collectives for each in peers)
         meter.totals.clear()
         step()
-    traffic = meter.totals["bytes"] / sum(p.numel() for p in shapes)
+    traffic = meter.totals["bytes"] / sum(span.length for spans in pieces for span in spans)
     return {"launches": meter.totals["launches"], "collectives": collectives, "bytes_per_parameter": traffic}, pieces
 
 

@@ -19,6 +19,7 @@ from weakref import finalize
 import torch
 
 from benchmarks.emulated_gpu.device import CARD, OnCard, Pretend, arguments_of, aten, leaves
+from lightning_slowmo.communication._pipeline import hook_streams
 from lightning_slowmo.communication.transfer import Job, side_stream
 
 LOCK = RLock()
@@ -37,12 +38,13 @@ class Stream:
     Attributes:
         clock: for each stream, the number of its kernels that precede this stream's next one.
         freed: for each stream, its last kernel that used memory which this stream may reuse.
+        priority: its priority, which is higher if the number is lower.
     """
 
     device = CARD
 
-    def __init__(self, device: Any = CARD) -> None:
-        self.clock, self.freed = Counter[Stream](), Counter[Stream]()
+    def __init__(self, device: Any = CARD, priority: int = 0) -> None:
+        self.clock, self.freed, self.priority = Counter[Stream](), Counter[Stream](), priority
 
     def wait_stream(self, other: Stream) -> None:
         with LOCK:
@@ -71,6 +73,7 @@ class PretendWithStreams(Pretend):
     def __enter__(self) -> PretendWithStreams:
         super().__enter__()
         side_stream.cache_clear()
+        hook_streams.cache_clear()
         self._default, self._chosen, self.races = Stream(), {}, []
         self.contexts = {CARD}
         replaced = {"Stream": Stream, "stream": self.use, "current_stream": lambda device: self.current}

@@ -1,9 +1,9 @@
-"""The table of what the quantized hook asks of a GPU."""
+"""The tables of what the quantized hook asks of a GPU."""
 
 from __future__ import annotations
 
 from benchmarks.result_rows import Row
-from docs.figures.tables import load, markdown, per_machine
+from docs.figures.tables import load, markdown, per_machine, stamped
 
 HEADINGS = "nodes × GPUs", "kernels", "launches", "collectives", "memory traffic, bytes per parameter", "Python, ms"
 
@@ -26,3 +26,13 @@ def costs() -> str:
         return markdown(HEADINGS, lines, labels=2)
 
     return per_machine(load("speed/hook_costs", model="gpt2"), table)
+
+
+def overlap() -> str:
+    """Return the estimated milliseconds of the exchanges in a step of GPT-2."""
+    rows, names = load("speed/hook_overlap", model="gpt2"), {"pcie": "PCIe", "nvlink": "NVLink"}
+    columns = {"link": "link alone", "within_node": "node alone", "path": "longest path", "planned": "`slowmo-plan`"}
+    latest = {(f"{row['bandwidth'] / 1e9:g} Gbit/s", names[row["interconnect"]]): row for row in rows}
+    lines = [(*key, *(f"{1e3 * row[f'{column}_seconds']:.1f}" for column in columns)) for key, row in latest.items()]
+    headings = "link", "within a node", *(f"{heading}, ms" for heading in columns.values())
+    return stamped(markdown(headings, lines, labels=2), rows)

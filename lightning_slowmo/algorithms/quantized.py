@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -154,17 +154,27 @@ class QuantizedAllReduce:
         Returns:
             The bytes that this worker has sent to the others, with all its processes.
         """
+        return sum(self._stages(bucket, spans, words, node, workers))
+
+    def _stages(
+        self, bucket: Tensor, spans: Sequence[Span], words: Tensor, node: Peers, workers: Peers
+    ) -> Iterator[int]:
+        """Collective: do as :meth:`average`, and yield the bytes sent before and after the exchanges between workers.
+
+        On a GPU those exchanges run on a stream of their own, so ``sent`` and ``means`` must live until the end.
+        """
         piece = self._piece(spans, bucket.dtype, node, workers)
         gradients = _scatter_shards(piece.split(bucket), node) if piece.hierarchical else bucket  # 1.
-        if node.rank < piece.shards:
-            sent = piece.encode(gradients, words)  # 2.
-            del gradients
+        sent = piece.encode(gradients, words) if node.rank < piece.shards else None  # 2.
+        del gradients
+        yield 0
+        if sent is not None:
             mean = piece.average(workers.all_to_all(sent), words)  # 3.
             means = workers.all_to_all(mean)  # 4. Unlike a ring, this takes one round trip.
         else:
             means = bucket.new_empty(piece.workers, piece.message_bytes, dtype=torch.uint8)
+        yield 2 * piece.shards * (piece.workers - 1) * piece.message_bytes
         piece.decode(_gather_shards(means, node, piece.shards), bucket)  # 5.
-        return 2 * piece.shards * (piece.workers - 1) * piece.message_bytes
 
     def _piece(self, spans: Sequence[Span], dtype: torch.dtype, node: Peers, workers: Peers) -> Piece:
         place = Placement(self._worker_sizes or (node.size,) * workers.size, node.size, node.rank, workers.rank)

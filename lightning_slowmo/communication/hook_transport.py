@@ -1,4 +1,4 @@
-"""Runs the exchanges of a DDP communication hook beside the backward pass: on a GPU's stream, or on threads."""
+"""Runs the exchanges of a DDP communication hook beside the backward pass: on a GPU's streams, or on threads."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
 from itertools import count
 from threading import Lock
 from typing import Any
@@ -17,16 +18,10 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
 
+from lightning_slowmo.communication._pipeline import Pipeline, Stages, hook_streams
 from lightning_slowmo.communication.direct import receive_and_send
-from lightning_slowmo.communication.process_groups import (
-    TIMEOUT,
-    SyncError,
-    _backend_of,
-    _new_all_to_all_subgroup,
-    _starting_threads_that_do_not_preempt,
-)
+from lightning_slowmo.communication.process_groups import TIMEOUT, SyncError, _backend_of, _new_all_to_all_subgroup
 from lightning_slowmo.communication.sockets import keep_connections_alive
-from lightning_slowmo.communication.transfer import side_stream
 
 TAGS = range(2**30, 2**31 - 1)
 """The tags of the hooks' messages, far above those that a user's own sends on the same group are likely to have."""
@@ -95,6 +90,9 @@ _shared: WeakKeyDictionary[Any, _Shared] = WeakKeyDictionary()
 Job = Callable[[CollectivePeers, CollectivePeers], int]
 """An all-reduce, as a function of the processes of this node and of one process per worker. It returns its bytes."""
 
+_StagedJob = Callable[[CollectivePeers, CollectivePeers], Stages]
+"""An all-reduce of the same arguments, which pauses between its stages."""
+
 
 class Transport:
     """Collective: connect the processes within each worker, and those with the same rank in each worker.
@@ -124,21 +122,53 @@ class Transport:
                 self._shared.groups[key] = node, _new_all_to_all_subgroup(columns, backend, timeout)
             self._node, self._across = self._shared.groups[key]
         self.worker, self.workers, self.sent = CollectivePeers(self._across).rank, len(workers), 0
+        self._pipeline: Pipeline | None = None  # while it has a gather that is not queued yet
         keep_connections_alive()  # the default group may now be idle for a whole epoch
 
     def close(self) -> None:
         """Release the threads, if there are any. The groups stay, since other hooks share them."""
+        self._abandon()
 
     def launch(self, jobs: Sequence[Job], result: Tensor) -> Future[Tensor]:
         """Queue jobs on a side stream, after the current stream's work. Waiting for the future makes a stream wait."""
         node, across = CollectivePeers(self._node), CollectivePeers(self._across)
-        stream, future = side_stream(self._device), Future[Tensor](devices=[self._device])
+        (stream, _), future = hook_streams(self._device), Future[Tensor](devices=[self._device])
         stream.wait_stream(torch.cuda.current_stream(self._device))
         with torch.cuda.stream(stream):
             for job in jobs:
                 self.sent += job(node, across)
             future.set_result(result)
         return future
+
+    def _launch_in_stages(self, jobs: Sequence[_StagedJob], result: Tensor) -> Future[Tensor]:
+        """Do as :meth:`launch`, and overlap the exchanges within a node with those between nodes.
+
+        The future then completes only in the next call that has a job, or in :meth:`_flush`.
+        """
+        if self._node is None or not jobs:
+            return self.launch([partial(_run_all_stages, job) for job in jobs], result)
+        node, across = CollectivePeers(self._node), CollectivePeers(self._across)
+        future, self._pipeline = Future[Tensor](devices=[self._device]), self._pipeline or Pipeline(self._device)
+        for job in jobs:
+            self.sent += self._pipeline.submit(job(node, across))
+        self._pipeline.then(partial(future.set_result, result))
+        return future
+
+    def _flush(self) -> None:
+        """Collective: queue what remains of the launched jobs, so that all their futures complete."""
+        if self._pipeline:
+            pipeline, self._pipeline = self._pipeline, None
+            pipeline.flush()
+
+    def _abandon(self) -> None:
+        """Forget what remains of a backward pass that an error has ended. Its gather would overwrite new gradients."""
+        if self._pipeline:
+            self._pipeline.wait()
+            self._pipeline = None
+
+
+def _run_all_stages(job: _StagedJob, node: CollectivePeers, across: CollectivePeers) -> int:
+    return sum(job(node, across))
 
 
 class ThreadedTransport(Transport):
@@ -147,8 +177,7 @@ class ThreadedTransport(Transport):
     in_flight = 3
 
     def __init__(self, group: Any, workers: Sequence[Sequence[int]], device: torch.device) -> None:
-        with _starting_threads_that_do_not_preempt():
-            super().__init__(group, workers, device)
+        super().__init__(group, workers, device)
         self._threads = ThreadPoolExecutor(self.in_flight, "slowmo-hook")
         self._lock = Lock()
 
@@ -168,6 +197,10 @@ class ThreadedTransport(Transport):
             return result
 
         return torch.futures.collect_all(futures).then(result_or_error)
+
+    def _launch_in_stages(self, jobs: Sequence[_StagedJob], result: Tensor) -> Future[Tensor]:
+        """Do as :meth:`launch`, whose threads overlap the stages already."""
+        return self.launch([partial(_run_all_stages, job) for job in jobs], result)
 
     def _run(self, job: Job, tag: int, future: Future[None]) -> None:
         node, across = TaggedPeers(self._node, tag), TaggedPeers(self._across, tag)

@@ -69,15 +69,18 @@ class BucketAllReduce:
                 "A CUDA graph cannot capture the quantized all-reduce, since every replay would round alike. Capture "
                 "only the model, as torch.compile(mode='reduce-overhead') does."
             )
+        self._transport._abandon()
         self._words = self._all_reduce.draw(number, self._transport.worker, self._device)
 
-    def launch(self, index: int, parameters: Sequence[Tensor], gradients: Tensor) -> Future[Tensor]:
+    def launch(self, index: int, parameters: Sequence[Tensor], gradients: Tensor, flush: bool = True) -> Future[Tensor]:
         """Collective: start to overwrite a bucket with its mean. All ranks must launch their buckets in one order.
 
         Args:
             index: the number of the bucket, under which its pieces are kept while its parameters stay the same.
             parameters: the parameters of the bucket.
             gradients: their gradients as one contiguous vector, which is also the future's result.
+            flush: False if the future need not complete before the next launch or :meth:`flush`. On nodes of several
+                GPUs, the next bucket then starts within the node while this one is on the link.
         """
         members, pieces = self._pieces.get(index, ([], []))
         if members != [*map(id, parameters)]:
@@ -85,8 +88,15 @@ class BucketAllReduce:
             self._pieces[index] = [*map(id, parameters)], pieces
         vector = gradients.detach()
         vector = torch.view_as_real(vector).view(-1) if vector.is_complex() else vector
-        jobs = [partial(self._all_reduce.average, vector, spans, self._words) for spans in pieces]
-        return self._transport.launch(jobs, gradients)
+        jobs = [partial(self._all_reduce._stages, vector, spans, self._words) for spans in pieces]
+        future = self._transport._launch_in_stages(jobs, gradients)
+        if flush:
+            self.flush()
+        return future
+
+    def flush(self) -> None:
+        """Collective: let the futures of all launched buckets complete."""
+        self._transport._flush()
 
     def close(self) -> None:
         """Release the threads and the memory, as dropping this object does. Only the attributes stay usable."""

@@ -152,13 +152,18 @@ class QuantizedHook:
             self._begin_pass()
         self._previous_bucket, gradients = bucket.index(), bucket.buffer()
         if gradients.is_sparse or self._group.size() == 1 or self._closed:
+            self._all_reduce.flush()
             mean = self._launch_exactly(gradients)
         else:
             parameters = bucket.parameters()
             self._accumulation.watch(parameters)
-            mean = self._all_reduce.launch(bucket.index(), parameters, gradients)
+            mean = self._all_reduce.launch(bucket.index(), parameters, gradients, flush=self._may_be_last(bucket))
         scale = self._group.size() / self._divisor
         return mean if scale == 1 else mean.then(lambda done: done.value().mul_(scale))
+
+    def _may_be_last(self, bucket: dist.GradBucket) -> bool:
+        """Return whether DDP might wait for a bucket without launching another. It can skip those that are unused."""
+        return bucket.is_last() or getattr(self._model(), "skip_all_reduce_unused_params", False)
 
     def _begin_pass(self) -> None:
         self._divisor = self._find_divisor()

@@ -1,7 +1,9 @@
-"""The quantized hook on the emulated GPU over NCCL: it only queues work on a side stream, and has the CPU's results."""
+"""The quantized hook on the emulated GPU over NCCL: it only queues work on side streams, and has the CPU's results."""
 
 import threading
 from functools import cache
+from itertools import product
+from math import ceil
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -20,6 +22,8 @@ from benchmarks.memory.stand_ins import SilentPeers
 from lightning_slowmo import Quantized, register_quantized_hook
 from lightning_slowmo.algorithms.quantized import QuantizedAllReduce
 from lightning_slowmo.communication import hook_transport
+from lightning_slowmo.runtime.kernels._piece import Piece, Placement, Span
+from lightning_slowmo.runtime.kernels.groups import GroupQuantizer
 from lightning_slowmo.strategies.quantized_hook import cut, piece_numel
 from tests.algorithms.quantized_reference import averaged_model
 from tests.gpu.nccl import FutureOnStreams, PretendNCCL
@@ -40,13 +44,16 @@ class Reducer(DistributedDataParallel):
     def register_comm_hook(self, state, hook):
         self.state, self.hook = state, hook
 
+    def launch(self, index, buffer, members, last):
+        methods = {"index": index, "buffer": buffer, "parameters": [self.module[i] for i in members], "is_last": last}
+        return self.hook(self.state, SimpleNamespace(**{k: (lambda v=v: v) for k, v in methods.items()}))
+
     def backward(self, gradients, buckets):
         """Fill each bucket and launch it; then wait for all, and read the results."""
         futures = []
         for index, members in enumerate(buckets):
-            buffer, parameters = torch.cat([gradients[i].flatten() for i in members]), [self.module[i] for i in members]
-            methods = {"index": index, "buffer": buffer, "parameters": parameters}
-            futures.append(self.hook(self.state, SimpleNamespace(**{k: (lambda v=v: v) for k, v in methods.items()})))
+            buffer = torch.cat([gradients[i].flatten() for i in members])
+            futures.append(self.launch(index, buffer, members, last=index == len(buckets) - 1))
         results = {}
         for members, future in zip(buckets, futures, strict=True):
             parts = future.wait().clone().split([gradients[i].numel() for i in members])
@@ -87,7 +94,7 @@ def on_emulated_gpus(rank):
                 "waits": card.waits,
                 "new threads": start.call_count,
                 "collectives per bucket": nccl.launched / 4,
-                "channels": {each and each.config.max_ctas for each in options},
+                "channels": {each and (each.config.max_ctas, each.is_high_priority_stream) for each in options},
                 "races": card.races,
                 "results": [[g.cpu() for g in step] for step in results],
             }
@@ -127,8 +134,8 @@ def test_the_hook_needs_no_thread_and_no_wait_and_has_no_race(per_node, collecti
 
 @pytest.mark.processes
 @pytest.mark.skipif(not dist.is_nccl_available(), reason="needs a build of torch with NCCL")
-def test_every_all_to_all_has_a_group_with_few_channels():
-    assert [found["channels"] for found in four_ranks()[0].values()] == [{4}] * 3
+def test_every_all_to_all_has_a_group_with_few_channels_and_high_priority():
+    assert [found["channels"] for found in four_ranks()[0].values()] == [{(4, True)}] * 3
 
 
 UNEQUAL_NODES = "aaabb", "abbbb", "aabcc", "ababa"
@@ -161,9 +168,11 @@ def test_unequal_nodes_of_cpus_weight_each_process_alike_and_send_each_message_o
         results, reported, crossed = zip(*(found[nodes] for found in ranks), strict=True)
         assert all(all(map(torch.equal, result, reference(nodes, 0))) for result in results)
         torch.testing.assert_close(results[0][1], exact)
-        workers, message = len(set(nodes)), 30 * 34 + 363 * 4  # the groups and the exact elements of SHAPES
+        workers = len(set(nodes))
+        owners = workers * min(map(nodes.count, nodes))
+        message = ceil(30 / owners) * 34 + ceil(363 / owners) * 4  # the groups and the exact elements of SHAPES
         assert set(reported) == {sum(crossed) / workers}
-        assert sum(crossed) == pytest.approx(2 * (workers - 1) * message, rel=0.03)
+        assert sum(crossed) == 2 * (workers - 1) * owners * 16 * ceil(message / 16)
 
 
 def counted(shapes, per_node, workers, bits=4):
@@ -178,6 +187,15 @@ def counted(shapes, per_node, workers, bits=4):
     return sum(
         count for (kind, _), count in card.counts.items() if kind == "launches"
     ), card.peak.total() / bucket.nbytes
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.float32, torch.float64])
+def test_every_row_of_an_all_to_all_starts_at_a_multiple_of_16_bytes(dtype):
+    for groups, elements, bits in product(range(9), range(5), (4, 8)):
+        spans = [Span(0, 64 * 6 * groups, 0), Span(64 * 6 * groups, 6 * elements, None)]
+        piece = Piece(spans, dtype, Placement((2, 2, 2), 2), GroupQuantizer(bits))
+        assert piece.message_bytes % 16 == piece.shard_length * dtype.itemsize % 16 == 0
+        assert 0 <= piece.message_bytes - groups * (2 + 8 * bits) - elements * max(dtype.itemsize, 4) < 16
 
 
 @pytest.mark.parametrize("per_node", [1, 8])

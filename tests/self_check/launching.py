@@ -57,6 +57,7 @@ class PretendDDP(DistributedDataParallel):
             return
         index, buffer = next(self.indices), p.grad.flatten().clone()
         bucket = SimpleNamespace(index=lambda: index, buffer=lambda: buffer, parameters=lambda: [p])
+        bucket.is_last = lambda: True  # since it is awaited at once
         p.grad.copy_(self.hook(bucket).wait().view_as(p))
 
 
