@@ -203,7 +203,7 @@ def hook_buckets(params: float, device: Literal["cpu", "gpu"] = "gpu") -> float:
     return -(-params // min(max(params / 32, fewest), most))
 
 
-def _hook_arguments(params: float, sent: float, workers: int, node_bandwidth: float | None) -> dict[str, float]:
+def _hook_arguments(params: float, sent: float, workers: int, node_bandwidth: float | None) -> dict[str, Any]:
     """Return the keyword arguments of :func:`seconds` for ``quantized``.
 
     The GPUs of a node scatter their gradients in float32, and gather the quantized means.

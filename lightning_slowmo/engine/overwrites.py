@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from math import gcd, inf
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -114,7 +114,7 @@ class WeightOverwriteDetector:
             if isinstance(now, bytes):
                 self._edited |= now != self._after
             elif self._compares_early and now.is_cuda and now is not self._after:
-                self._comparisons.append(fetched((now != self._after).any()))
+                self._comparisons.append(fetched(now.ne(cast(Tensor, self._after)).any()))
             elif len(self._unchecked) > self._most_pending:
                 self._edited = True
             elif now is not self._after:  # comparing tensors now would wait for a GPU

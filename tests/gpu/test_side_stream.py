@@ -3,11 +3,10 @@
 import pytest
 import torch
 from torch import nn
-from torch.utils._python_dispatch import _get_current_dispatch_mode
 
 from benchmarks.emulated_gpu.device import CARD
 from benchmarks.emulated_gpu.streams import PretendWithStreams, Stream
-from lightning_slowmo import Engine, Lean, Stages, Workers, local_steps
+from lightning_slowmo import Lean, Stages, Workers, local_steps
 from lightning_slowmo.communication.transfer import Transfer, side_stream, single_phase
 from tests.harness import run
 
@@ -76,44 +75,3 @@ def test_the_side_stream_has_no_race_and_gives_the_results_of_the_cpu(per_node, 
         assert side_kernels > 500
         assert not races
         assert difference < 1e-6
-
-
-def waits_and_weights(workers, algorithm, device, deferred, overwritten_at=None):
-    """Return the waits for the whole GPU in each step without a sync, after the first period, and the weights."""
-    torch.manual_seed(0)
-    model = nn.Linear(4, 300).double().to(device)
-    optimizer, waits = torch.optim.SGD(model.parameters(), 0.1), []
-    engine = Engine(algorithm, [optimizer], workers, model, defer_outer_step=deferred)
-    card = _get_current_dispatch_mode()
-    for step in range(24):
-        before = card and card.waits
-        engine.before_batch()
-        if step == overwritten_at:
-            model.weight.data.add_(5.0)
-        for p in model.parameters():
-            p.grad = p.detach() - workers.rank
-        engine.after_backward()
-        optimizer.step()
-        if engine.after_step() is None and card and step >= 12:
-            waits.append(card.waits - before)
-    engine.finish()
-    return waits, model.weight.detach().cpu()
-
-
-def train_between_syncs(rank):
-    workers, short, found = Workers.from_world(), Lean(12, overlap=2, fragments=2), {}
-    for name, (algorithm, deferred) in {"preset": (Lean(), True), "short overlap": (short, False)}.items():
-        with PretendWithStreams():
-            found[name] = waits_and_weights(workers, algorithm, CARD, deferred)[0]
-    for step in 12, 13:  # while a result is in flight
-        expected = waits_and_weights(workers, short, "cpu", False, step)[1]
-        with PretendWithStreams():
-            torch.testing.assert_close(
-                waits_and_weights(workers, short, CARD, False, step)[1], expected, atol=1e-6, rtol=0
-            )
-    return found
-
-
-@pytest.mark.processes
-def test_lean_waits_for_the_whole_gpu_in_no_step_without_a_sync_and_still_sees_overwrites():
-    assert run(2, train_between_syncs) == [{"preset": [0] * 6, "short overlap": [0] * 10}] * 2

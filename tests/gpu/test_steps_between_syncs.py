@@ -1,0 +1,55 @@
+"""Between its syncs, lean lets the host run ahead of the GPU, and still notices overwritten weights."""
+
+import pytest
+import torch
+from torch import nn
+
+from benchmarks.compute.launches import CountingGPU, SilentWorkers
+from benchmarks.emulated_gpu.device import CARD, Pretend
+from lightning_slowmo import Engine, Lean, Workers, together
+
+pytestmark = pytest.mark.filterwarnings("ignore:All workers have taken the same steps")
+
+SHORT_OVERLAP = Lean(6, overlap=2, fragments=1)
+
+
+@pytest.mark.parametrize(("algorithm", "deferred", "steps"), [(Lean(), True, 3), (SHORT_OVERLAP, False, 5)])
+def test_no_step_without_a_sync_waits_for_the_whole_gpu(algorithm, deferred, steps):
+    model, drains = nn.Linear(32, 768, device="meta"), []  # with blocks for every fragment
+    with CountingGPU() as gpu:
+        optimizer = torch.optim.SGD(model.to(CARD).parameters(), 0.1)
+        engine = Engine(algorithm, [optimizer], SilentWorkers(gpu, 0), model, defer_outer_step=deferred)
+        engine.guard.check = lambda *_: None  # it needs values
+        for step in range(18):
+            before = gpu.counts.copy()
+            engine.before_batch()
+            for p in model.parameters():
+                p.grad = torch.empty_like(p)
+            engine.after_backward()
+            optimizer.step()
+            if engine.after_step() is None and step >= 12:
+                drains.append([where for kind, where in gpu.counts - before if kind == "drains"])
+    assert drains == [[]] * steps
+
+
+@pytest.mark.parametrize("overwritten_at", [6, 7])
+def test_an_outer_step_between_syncs_leaves_overwritten_weights_as_on_a_cpu(overwritten_at):
+    def train(workers, device):
+        model = nn.Linear(2, 3, bias=False).to(device)
+        nn.init.ones_(model.weight)
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        engine = Engine(SHORT_OVERLAP, [optimizer], workers, model)
+        for step in range(8):  # the sync follows step 5, and its outer step follows step 7
+            if step == overwritten_at:
+                model.weight.data.fill_(5.0)
+            model.weight.grad = torch.full_like(model.weight, 1.0 + workers.rank)
+            engine.after_backward()
+            optimizer.step()
+            engine.after_step()
+        return model.weight.detach().cpu(), len(engine.runtimes[0].overwritten)
+
+    expected = together(Workers.simulated(2), lambda workers: train(workers, "cpu"))
+    with Pretend():
+        found = together(Workers.simulated(2), lambda workers: train(workers, CARD))
+    assert [count for _, count in found] == [1, 1]
+    torch.testing.assert_close(found, expected)
