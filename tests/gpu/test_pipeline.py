@@ -18,7 +18,7 @@ from lightning_slowmo.algorithms.quantized import QuantizedAllReduce
 from lightning_slowmo.communication import _pipeline, hook_transport
 from lightning_slowmo.strategies import _bucket_all_reduce
 from tests.gpu.nccl import FutureOnStreams, PretendNCCL
-from tests.gpu.test_quantized import SHAPES, Reducer, draw_on_the_cpu, gradients_of, reference
+from tests.gpu.reducer import SHAPES, Reducer, draw_on_the_cpu, gradients_of, reference
 from tests.harness import run
 
 NODES = "aabb", "aaab"

@@ -9,7 +9,7 @@ import torch
 
 from lightning_slowmo.runtime.kernels import _piece_check
 from lightning_slowmo.runtime.kernels._piece import Placement
-from tests.gpu.test_triton_kernels import on_processes  # which skips this file without Triton
+from tests.gpu.interpreter import on_processes
 
 
 def changing(*kernels, when=lambda given: True, **changes):

@@ -29,7 +29,6 @@ QUICK = [
     ("sm_120", torch.bfloat16, 8, ONE_NODE),
     ("gfx942", torch.float32, 4, FOUR_NODES),
 ]
-KNOWN_SPILL = "sm_120", torch.float16, 8, ONE_NODE
 CASES = [
     pytest.param(*case, marks=[] if case in QUICK else [pytest.mark.slow])
     for case in product(TARGETS, sorted(DTYPES, key=str), (4, 8), (ONE_NODE, FOUR_NODES))
@@ -51,8 +50,6 @@ def test_the_check_at_start_up_compiles_every_variant_and_none_spills(target, dt
             launch_all([Span(start, length, group)], vector, words[:, 1:], bits, place._replace(worker=1))
         assert variants == at_start
         spills = sorted(registers_and_spills(variant)[1] for variant in variants)
-        if (target, dtype, bits, place) == KNOWN_SPILL and spills == [0, 0, 0, 0, 8]:
-            pytest.xfail("ptxas holds the aligned encode to 64 registers, and spills 8 bytes")
         assert spills == [0] * (5 if place is ONE_NODE else 6)
 
 

@@ -19,8 +19,8 @@ from lightning_slowmo.algorithms.quantized import QuantizedAllReduce
 from lightning_slowmo.runtime.kernels import SWITCH, _piece_check
 from lightning_slowmo.runtime.kernels._piece import Piece, Placement, Span
 from lightning_slowmo.runtime.kernels.groups import GROUP, GroupQuantizer
-from tests.gpu.on_one_card import GPU, needs_a_gpu
-from tests.harness import run_trainers
+from tests.gpu.interpreter import on_processes
+from tests.gpu.on_one_card import needs_a_gpu
 from tests.strategies.models import trainer
 from tests.strategies.quantized_fits import digest
 
@@ -31,26 +31,6 @@ on_both = pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=n
 
 DTYPES = torch.float32, torch.bfloat16, torch.float16
 GUARD_BYTES, FILLING = 256, 0xFF  # NaN in every dtype, so that a stray read shows too
-
-
-def on_processes(size, device, function, *arguments):
-    """Call ``function(rank, device, kernels, *arguments)`` in new processes: Triton chooses its mode at import."""
-    if device == "cuda":
-        return GPU(emulated=False).run(size, with_kernels, function, arguments)
-    interpreted = {"TRITON_INTERPRET": "1", SWITCH: "triton"}
-    return run_trainers(size, with_kernels, None, function, arguments, environment=interpreted, limit=600)
-
-
-def with_kernels(rank, gpu, function, arguments):
-    if gpu is None:  # the fork server may have imported Triton's own functions, such as tl.max, for compilation
-        from triton.runtime.interpreter import InterpretedFunction
-
-        for name in ("max", "sum", "zeros", "cdiv"):
-            setattr(triton.language, name, InterpretedFunction(getattr(triton.language, name).fn))
-        warnings.simplefilter("ignore", RuntimeWarning)  # numpy's, about the values that are not finite
-    from lightning_slowmo.runtime.kernels import _triton_piece
-
-    return function(rank, gpu.device if gpu else torch.device("cpu"), _triton_piece, *arguments)
 
 
 @contextmanager
