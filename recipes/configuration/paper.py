@@ -45,6 +45,8 @@ def departures(
 ) -> list[str]:
     """Return a phrase for each way in which a run deviates from its paper's row; an empty list if it does not.
 
+    A value that the experiment's ``paper.tunable`` allows is no deviation.
+
     Args:
         experiment: file of ``conf/experiment``.
         settings: the run's settings, see :func:`recipes.configuration.settings.settings`.
@@ -68,14 +70,54 @@ def departures(
         found.append(f"global batch size {own_batch:,} instead of {batch:,}")
     if (norm_batch := stated.get("norm_batch")) and settings.get("data.batch_size", norm_batch) != norm_batch:
         found.append(f"{settings['data.batch_size']:,} images per BatchNorm instead of {norm_batch:,}")
-    for key in {**settings, **theirs}:
-        ours, wanted = (of.get(key, "null") for of in (settings, theirs))
+    for key, ours in _changed(settings, theirs).items():
         matters = key not in EXECUTION_KEYS and (
             not key.startswith("strategy.") or key.startswith("strategy.algorithm.")
         )
-        if ours != wanted and matters and (key in settings or default_of(theirs, key) is None):  # else a newer option
-            found.append(f"{key}={ours} instead of {wanted}")
+        if matters and not _is_tunable(stated, key, ours):
+            found.append(f"{key}={ours} instead of {theirs.get(key, 'null')}")
     return found[:MAX_LISTED] + ([f"{len(found) - MAX_LISTED} more"] if len(found) > MAX_LISTED else [])
+
+
+def _changed(settings: Mapping[str, Any], theirs: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a run's values that differ from an experiment's. An option that is newer than the run has not changed."""
+    found = {}
+    for key in {**settings, **theirs}:
+        ours, wanted = (of.get(key, "null") for of in (settings, theirs))
+        if ours != wanted and (key in settings or not _has_default(theirs, key)):
+            found[key] = ours
+    return found
+
+
+def _has_default(settings: Mapping[str, Any], key: str) -> bool:
+    try:
+        return default_of(settings, key) is not None
+    except ImportError:  # a report needs no fairseq, and lists the setting instead
+        return False
+
+
+def _is_tunable(paper: Mapping[str, Any], key: str, value: Any) -> bool:
+    """Return whether ``paper.tunable`` has ``any`` for a setting, or a range ``[lowest, highest]`` with the value."""
+    allowed = paper.get("tunable")
+    for name in key.split("."):
+        allowed = allowed.get(name) if isinstance(allowed, Mapping) else None
+    if allowed == "any":
+        return True
+    return isinstance(allowed, Sequence) and isinstance(value, (int, float)) and allowed[0] <= value <= allowed[1]
+
+
+def _tuned(experiment: str | None, settings: Mapping[str, Any], options: Sequence[str] = ()) -> dict[str, Any]:
+    """Return the values that a run has chosen for settings that its paper does not state."""
+    if experiment is None or not settings:
+        return {}
+    try:
+        stated = _paper_of(experiment, *options)
+        if not stated.get("tunable"):
+            return {}
+        theirs = settings_of([*options, f"experiment={experiment}"])
+    except MissingConfigException:  # a custom experiment whose file is not on this machine
+        return {}
+    return {key: value for key, value in _changed(settings, theirs).items() if _is_tunable(stated, key, value)}
 
 
 @cache

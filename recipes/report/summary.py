@@ -11,6 +11,7 @@ from itertools import combinations, zip_longest
 from statistics import fmean
 from typing import Any
 
+from recipes.configuration.paper import _tuned
 from recipes.report import escapes, parts
 from recipes.report.intervals import Difference, difference, half_interval, spread
 from recipes.report.predicted import Network, is_simulated
@@ -292,6 +293,8 @@ def paper_lines(problem: Problem) -> list[str]:
         figure = "its figure is unknown" if paper_value(group) is None else known
         if own := group.values_of(paper.get("metric", "")):
             figure += f"; compare it with {paper['metric']}, which is {_mean([*own.values()])}"
+        if tuned := _tuned(group.record.experiment, group.record.settings or {}, group.record.options):
+            place += f", tuned to {', '.join(f'{key}={value}' for key, value in tuned.items())}"
         papers.setdefault(about, []).append(f"{problem.name(group)} corresponds to {place}: {figure}.")
     return [line for about, rows in papers.items() for line in (about, *rows)]
 

@@ -32,3 +32,5 @@ paper:
   data: {classes: 10, training_images: 50000, test_images: 10000, pixels: original}
   norm_batch: 128  # images per BatchNorm
   unstated: [all settings]
+  tunable:  # the settings that may be tuned without a deviation
+    optimizer: {lr: any, weight_decay: any}

@@ -44,3 +44,7 @@ paper:
     - learning rate and weight decay (tuned for each row; here 1.6 and 1e-4 where nothing else is said, as in the authors' all-reduce and sign examples)
     - augmentation (here crops of padded images, and flips)
     - consensus step (tuned for each row; here from suggest_consensus_step where nothing else is said)
+  tunable:  # the unstated settings that have a key, with the values that are no deviation
+    optimizer: {lr: any, weight_decay: any}
+    strategy: {algorithm: {consensus_step: any}}
+    data: {crop: any, flip: any}

@@ -42,3 +42,8 @@ paper:
     - first weights (here the last norm of a residual block begins at 0, as in the SGP authors' code and Goyal et al.)
     - slow momentum (tuned for each row, from 0.4 to 0.8; here 0.7 over Local SGD, else 0.6)
     - statistics of BatchNorm in evaluation (here their mean over the workers)
+  tunable:  # the unstated settings that have a key, with the values that are no deviation
+    optimizer: {lr: any, momentum: any, weight_decay: any}
+    strategy: {algorithm: {slow_momentum: [0.4, 0.8]}}
+    data: {crop: any, flip: any}
+    model: {network: {zero_init_residual: any}}

@@ -43,3 +43,6 @@ paper:
     - first weights (here a residual block's last norm is 0 and the last layer has a deviation of 0.01, as in the SGP authors' code)
     - slow momentum (tuned for each row, from 0.4 to 0.8; here 0.7 over Local SGD, else 0.6)
     - statistics of BatchNorm in evaluation (here their mean over the workers)
+  tunable:  # the unstated settings that have a key, with the values that are no deviation
+    optimizer: {lr: any, momentum: any, weight_decay: any}
+    strategy: {algorithm: {slow_momentum: [0.4, 0.8]}}

@@ -36,3 +36,6 @@ paper:
   data: {classes: 10, training_images: 50000, test_images: 10000, pixels: original}
   norm_batch: 32  # images per BatchNorm
   unstated: ["all settings, which are as others report them"]
+  tunable:  # the settings that may be tuned without a deviation
+    optimizer: {lr: any, momentum: any, weight_decay: any}
+    strategy: {algorithm: {consensus_step: any}}

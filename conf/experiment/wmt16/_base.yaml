@@ -43,3 +43,7 @@ paper:
     - which sentences BLEU is of, and how it counts words (here newstest in data.root, by sacreBLEU)
     - beam and length penalty (here fairseq's 4 and 0.6)
     - whether checkpoints are averaged (not here)
+  tunable:  # the unstated settings that have a key, with the values that are no deviation
+    optimizer: {lr: any}
+    strategy: {algorithm: {slow_momentum: [0.4, 0.8]}}
+    model: {generation: {beam: any, lenpen: any}}
