@@ -51,6 +51,13 @@ def binarize() -> None:
     _run("recipes.translation", "hydra", "fairseq", extra="translation")
 
 
+def translate() -> None:
+    """Translate text with an exported model."""
+    if sys.version_info >= (3, 14):
+        sys.exit(FAIRSEQ_NEEDS_OLDER_PYTHON)
+    _run("recipes.translation._translate", "hydra", "fairseq", extra="translation")
+
+
 def plan() -> None:
     """Estimate step times and memory."""
     _import_without_torch("lightning_slowmo.plan").main()

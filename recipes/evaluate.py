@@ -9,7 +9,7 @@
 The model and the data are built from the configuration in the run's folder. Overrides change it as in slowmo-train;
 data=NAME replaces the whole data set. A checkpoint outside its run's folder needs experiment=NAME, or model=NAME and
 data=NAME. callbacks=average makes a training run keep the checkpoints for --average. weights_only=false loads a
-trusted checkpoint that contains Python objects.
+trusted checkpoint that contains Python objects. --export needs no data, and for translation only the checkpoint.
 """
 
 from __future__ import annotations
@@ -165,13 +165,29 @@ def _restored(config: DictConfig, checkpoint: dict[str, Any]) -> L.LightningModu
     return model.eval()
 
 
-def _export(config: DictConfig, checkpoint: dict[str, Any], folder: Path) -> None:
+def _is_lone_translation(path: Path, checkpoint: dict[str, Any], overrides: Sequence[str]) -> bool:
+    """Return whether a translation model must be built from its checkpoint, because nothing names a configuration."""
+    return not overrides and {"dictionaries", "hyper_parameters"} <= checkpoint.keys() and _run_config(path) is None
+
+
+def _export(config: DictConfig | None, checkpoint: dict[str, Any], folder: Path) -> None:
     """Write a translation model in fairseq's format, and any other as the state dict of its network.
+
+    Args:
+        config: the run's configuration; None for a translation model that its checkpoint describes.
+        checkpoint: the weights.
+        folder: the new folder.
 
     Raises:
         ValueError: if the module has weights outside its ``network``.
     """
-    model: Any = _restored(config, checkpoint)
+    model: Any
+    if config is None:
+        from recipes.translation._export import restored
+
+        model = restored(checkpoint)
+    else:
+        model = _restored(config, checkpoint)
     if not all(name.startswith("network.") for name in model.state_dict()):
         raise ValueError(
             f"--export needs a module with all its weights in self.network, and {type(model).__name__} has others. "
@@ -182,9 +198,11 @@ def _export(config: DictConfig, checkpoint: dict[str, Any], folder: Path) -> Non
         if translation and isinstance(model, translation.Translation):
             from recipes.translation._export import export
 
-            export(model, instantiated(config.data), made, folder.resolve(), checkpoint.get("global_step", 0))
+            data = None if config is None else instantiated(config.data)
+            export(model, data, made, folder.resolve(), checkpoint.get("global_step", 0))
             content = "fairseq's checkpoint, with " + ", ".join(sorted({*os.listdir(made)} - {"model.pt"}))
         else:
+            assert config is not None
             torch.save(model.network.state_dict(), made / "model.pt")
             built_by = OmegaConf.select(config.model, "network._target_", default=type(model.network).__name__)
             content = f"the state dict of {_IN_TORCHVISION.get(built_by, built_by)}"
@@ -242,8 +260,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     weights_only = OmegaConf.from_dotlist(loading).get("weights_only") is not False
     try:
         paths = select_checkpoints(args.path, args.average, weights_only)
-        config = configuration(args.path, quote_paths(word for word in args.overrides if word not in loading))
+        overrides = quote_paths(word for word in args.overrides if word not in loading)
         checkpoint = checkpoints.average(paths, weights_only)
+        if args.export and not (args.out or args.save) and _is_lone_translation(args.path, checkpoint, overrides):
+            _export(None, checkpoint, args.export)
+            return
+        config = configuration(args.path, overrides)
         steps = checkpoint.get(checkpoints.AVERAGED, [checkpoint.get("global_step")])
         sources = f"average of steps {', '.join(map(str, steps))}" if len(steps) > 1 else f"step {steps[0]}"
         print(f"Evaluating {paths[-1] if len(paths) == 1 else paths[-1].parent} ({sources}).", flush=True)
@@ -254,7 +276,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
         with tempfile.TemporaryDirectory() as scratch:
             weights = args.save or Path(scratch, "weights.ckpt")
             torch.save(checkpoint, weights)
-            metrics = evaluate(config, weights, args.split, weights_only)
+            try:
+                metrics = evaluate(config, weights, args.split, weights_only)
+            except FileNotFoundError as error:
+                if args.out or not args.export:
+                    raise
+                print(f"The export is complete, but was not evaluated: {error}")
+                return
         for name, value in metrics.items():
             print(f"{name} {value:.4g}")
         if args.out:

@@ -47,11 +47,16 @@ def report_lines(inventory: Mapping[str, int | str], paper: Mapping[str, Any] | 
 
 
 def check_inventory(inventory: Mapping[str, Any], config: DictConfig) -> None:
-    """Check that a classifier can learn from the data, and that they fill one global batch.
+    """Check that the model fits the data, and that a classifier's images fill one global batch.
 
     Raises:
         ValueError: with the cause and the fix.
     """
+    if "source_dictionary_entries" in inventory and OmegaConf.select(config, "model.settings.share_all_embeddings"):
+        raise ValueError(
+            f"{config.data.get('root')} has a separate dictionary for each language, but the model shares one "
+            "embedding. Preprocess with --joined-dictionary, or set model.settings.share_all_embeddings=false."
+        )
     if "classes" not in inventory or not config.model._target_.startswith("recipes."):
         return
     place, classes, images = config.data.get("root", "The data set"), inventory["classes"], inventory["training_images"]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 from typing import Any
 
@@ -14,26 +13,20 @@ from fairseq.dataclass.configs import FairseqConfig
 
 from recipes.translation.data import TranslationData
 from recipes.translation.languages import language_code
-from recipes.translation.module import Translation, dictionary_texts
+from recipes.translation.module import Translation, _codes_of, _loadable, dictionary_texts
 
 
-def export(model: Translation, data: TranslationData, folder: Path, destination: Path, step: int) -> None:
+def export(model: Translation, data: TranslationData | None, folder: Path, destination: Path, step: int) -> None:
     """Write ``model.pt``, the dictionaries and, if the recipes have learned them, the BPE codes.
 
     Args:
         model: the trained model.
-        data: the data that it was trained on.
+        data: the data that it was trained on, for the codes that checkpoints of 0.13 and earlier lack.
         folder: an empty folder to write to.
         destination: the absolute path that the folder will have. ``from_pretrained`` also opens it at any other.
         step: the number of steps that the model was trained for.
-
-    Raises:
-        ValueError: if the data have other dictionaries than the model, so that their BPE codes may differ too.
     """
-    data.prepare_data()
-    dictionaries = dictionary_texts(model.task)
-    if dictionaries != dictionary_texts(data.task):
-        raise ValueError(f"The checkpoint was trained with other dictionaries than those in {data.folder}.")
+    dictionaries = {side: _loadable(text) for side, text in dictionary_texts(model.task).items()}
     source, target = model.task.cfg.source_lang, model.task.cfg.target_lang
     (folder / f"dict.{source}.txt").write_text(dictionaries["source"], encoding="utf-8")
     (folder / f"dict.{target}.txt").write_text(dictionaries["target"], encoding="utf-8")
@@ -43,17 +36,39 @@ def export(model: Translation, data: TranslationData, folder: Path, destination:
     config["model"] = {"_name": model.architecture, "arch": model.architecture, **model.settings}
     config["criterion"] = {"_name": "label_smoothed_cross_entropy", "label_smoothing": model.label_smoothing}
     config["generation"] |= model.generation
-    if (data.folder / "codes").is_file():
-        shutil.copyfile(data.folder / "codes", folder / "bpecodes")
+    if codes := model._codes or _codes_from(data, model):
+        (folder / "bpecodes").write_text(codes, encoding="utf-8")
         config["bpe"] = {"_name": "subword_nmt", "bpe_codes": str(destination / "bpecodes")}
         config["tokenizer"] = {"_name": "moses", "moses_no_dash_splits": True, "moses_no_escape": True}  # as RawText
         config["tokenizer"] |= {"source_lang": language_code(source), "target_lang": language_code(target)}
+    else:
+        print("There are no BPE codes to export, so the model reads and writes text in the encoding of its data.")
 
     history = {"criterion_name": type(model.criterion).__name__, "lr_scheduler_state": {}, "num_updates": step}
     weights = model.get_submodule("network").state_dict()
     torch.save(
         {"cfg": config, "model": weights, "optimizer_history": [history], "extra_state": {}}, folder / "model.pt"
     )
+
+
+def _codes_from(data: TranslationData | None, model: Translation) -> str | None:
+    """Return the data's BPE codes; None if the data are absent, or have other dictionaries than the model."""
+    if data is None:
+        return None
+    try:
+        data.prepare_data()
+    except FileNotFoundError:
+        return None
+    return _codes_of(data.task) if dictionary_texts(data.task) == dictionary_texts(model.task) else None
+
+
+def restored(checkpoint: dict[str, Any]) -> Translation:
+    """Return the model of a checkpoint, from its own hyperparameters and dictionaries."""
+    names = "architecture", "settings", "label_smoothing", "generation"
+    model = Translation(optimizer=torch.optim.Adam, **{name: checkpoint["hyper_parameters"][name] for name in names})
+    model.on_load_checkpoint(checkpoint)
+    model.load_state_dict(checkpoint["state_dict"])
+    return model
 
 
 def _plain(config: Any) -> Any:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import struct
 import warnings
 from collections.abc import Callable, Iterator
+from functools import cached_property
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -19,6 +19,7 @@ from fairseq.data.iterators import EpochBatchIterator
 from fairseq.tasks.translation import TranslationConfig, TranslationTask
 
 from recipes.storage.lines import read_lines
+from recipes.translation import _binarized, _plain_text
 from recipes.translation.languages import language_code
 from recipes.translation.text import RawText
 
@@ -92,7 +93,8 @@ class TranslationData(L.LightningDataModule):
         batch_multiple: the number of sentences in a larger training batch is rounded down to a multiple of this.
         num_workers: the number of DataLoader workers per process.
         seed: the seed for shuffling, which must be the same on all workers.
-        bpe: the BPE continuation marker; subword-nmt writes ``"@@ "``.
+        bpe: how pieces are joined, as for fairseq's ``--remove-bpe``. The default, subword-nmt's marker, also joins
+            the pieces of SentencePiece.
 
     Raises:
         FileNotFoundError: if the data are missing; the message says how to get them.
@@ -151,61 +153,33 @@ class TranslationData(L.LightningDataModule):
         if self._task is None:
             self._check_files()
             config = translation_config(str(self.folder), self.source, self.target)
-            self._task = TranslationTask.setup_task(config)
+            files = (Path(config.data, f"dict.{language}.txt") for language in (self.source, self.target))
+            self._task = TranslationTask(config, *map(_binarized.read_dictionary, files))
         return self._task
 
     def _check_files(self) -> None:
-        folder = self.folder
-        names = [f"dict.{language}.txt" for language in (self.source, self.target)]
-        names += [f"{self._prefix(folder, split)}.{self.source}.idx" for split in ("train", "valid", "test")]
-        missing = [name for name in names if not (folder / name).is_file()]
-        if missing:
-            raise FileNotFoundError(
-                f"No {', '.join(missing)} in {folder}. `slowmo-binarize TEXT {folder} --source "
-                f"{self.source} --target {self.target}` creates them from the text in a folder TEXT. "
-                "examples/scaling_nmt in fairseq's repository links to the WMT'16 English-German text, which is "
-                "already encoded, so add --encoded."
-            )
-
-    def _prefix(self, folder: Path, split: str) -> str:
-        """Return the prefix of a split's files. As in fairseq, files written for the reverse direction work too."""
-        prefixes = f"{split}.{self.source}-{self.target}", f"{split}.{self.target}-{self.source}"
-        return next((each for each in prefixes if (folder / f"{each}.{self.source}.idx").is_file()), prefixes[0])
+        _binarized.check_folder(self.folder, self.source, self.target)
 
     def setup(self, stage: str) -> None:
-        """Memory-map the splits that a stage needs."""
+        """Load the splits that a stage needs."""
         for split in {"fit": ("train", "valid"), "validate": ("valid",)}.get(stage, ("test",)):
-            self._load(split)
+            _binarized.load(self.task, split)
 
-    def _load(self, split: str) -> None:
-        """Load a split. fairseq's own errors for incomplete files omit their names, or occur in mid-epoch."""
-        task, folder = self.task, Path(self.task.cfg.data)
-        prefix = folder / self._prefix(folder, split)
-        for language in (self.source, self.target):
-            for path in (Path(f"{prefix}.{language}.{suffix}") for suffix in ("idx", "bin")):
-                if not path.is_file():
-                    raise FileNotFoundError(f"There is no {path}. Copy it, or preprocess the text again.")
-        try:
-            task.load_dataset(split)
-            dataset = task.dataset(split)
-            dataset[len(dataset) - 1]  # fails if a .bin file is truncated
-        except (AssertionError, ValueError, struct.error) as error:
-            raise ValueError(
-                f"The files {prefix}.* are truncated or not line-aligned ({error}). Copy them again, or preprocess "
-                "the text with `slowmo-binarize`."
-            ) from None
+    def _dataset(self, split: str) -> Any:
+        if split not in self.task.datasets:
+            _binarized.load(self.task, split)
+        return self.task.dataset(split)
 
     def _inventory(self) -> dict[str, int | str]:
-        """Count all splits, which also finds a damaged test set before training."""
+        """Count all splits, which also finds a damaged test set or unusable references before training."""
         found: dict[str, int | str] = {}
         for split, name in (("train", "training"), ("valid", "validation"), ("test", "test")):
-            if split not in self.task.datasets:
-                self._load(split)
-            found[f"{name}_sentences"] = len(self.task.dataset(split))
-        is_raw = (self.folder / f"test.{self.target}").is_file()
-        if is_raw:
-            self.references("test")
+            found[f"{name}_sentences"] = len(self._dataset(split))
         found["dictionary_entries"] = len(self.task.target_dictionary)
+        if self.task.source_dictionary != self.task.target_dictionary:
+            found["source_dictionary_entries"] = len(self.task.source_dictionary)
+        lines = self._reference_file("test")
+        is_raw = lines is not None and self._plain_references("test", lines) is lines
         return found | {"references": "raw" if is_raw else "detokenized"}
 
     @property
@@ -277,24 +251,79 @@ class TranslationData(L.LightningDataModule):
         return longest
 
     def decode(self, tokens: torch.Tensor, unknown: str = "<unk>") -> str:
-        """Return the text of a target sentence, with BPE removed and Moses tokenization undone."""
-        joined = self.task.target_dictionary.string(tokens, bpe_symbol=self.bpe, unk_string=unknown)
-        return self._moses.detokenize(joined.split())
+        """Return the text of a target sentence, with its pieces joined and Moses tokenization undone."""
+        joined = self.task.target_dictionary.string(tokens, bpe_symbol=self._encoding, unk_string=unknown)
+        return self._detokenize(joined) if self._is_tokenized else joined
 
     def references(self, split: str) -> list[str]:
         """Return the reference translations of ``"valid"`` or ``"test"``, in file order.
 
-        They come from the raw text if the folder of the binarized data contains it (``test.de``). Otherwise they are
-        decoded from the tokens, and their unknown words never match.
+        They come from a file such as ``test.de`` if the folder of the binarized data contains it. If that file is
+        encoded or tokenized, it is decoded as the translations are. Without a file they are decoded from the tokens,
+        and their unknown words never match.
+
+        Raises:
+            ValueError: if the file has another number of sentences, or is plain while the translations stay encoded.
         """
-        raw = self.folder / f"{split}.{self.target}"
-        dataset = self.task.dataset(split)
-        if raw.is_file():
-            lines = read_lines(raw)
-            if len(lines) != len(dataset):
-                raise ValueError(f"{raw} has {len(lines)} lines, but the data beside it have {len(dataset)} sentences.")
-            return lines
+        if (lines := self._reference_file(split)) is not None:
+            return self._plain_references(split, lines)
+        dataset = self._dataset(split)
         return [self.decode(dataset.tgt[i], unknown="UNKNOWNTOKENINREF") for i in range(len(dataset))]
+
+    def _reference_file(self, split: str) -> list[str] | None:
+        """Return the lines of a split's file of references; None if there is none."""
+        path = Path(self.task.cfg.data, f"{split}.{self.target}")
+        if not path.is_file():
+            return None
+        lines, sentences = read_lines(path), len(self._dataset(split))
+        if len(lines) != sentences:
+            raise ValueError(f"{path} has {len(lines)} lines, but the data beside it have {sentences} sentences.")
+        return lines
+
+    def _plain_references(self, split: str, lines: list[str]) -> list[str]:
+        """Return references in the form that :meth:`decode` gives: the same list if they are raw text."""
+        targets = self._targets(split)
+        form = _plain_text.form_of(lines, targets, self._encoding, self._detokenize)
+        if encoding := self._encoding if form == "pieces" else _plain_text.encoding_of(lines):
+            lines = [_plain_text.joined(line, encoding) for line in lines]
+        if (encoding or form == "words") and self._is_tokenized:
+            lines = [self._detokenize(line) for line in lines]
+        words = [_plain_text.joined(line, self._encoding) for line in targets]
+        if _plain_text.is_encoded(words) and not _plain_text.is_encoded(lines[: len(words)]):
+            raise ValueError(
+                f"With data.bpe={self.bpe!r}, translations stay encoded, as in {words[0]!r}, so BLEU cannot compare "
+                f"them with {split}.{self.target} in {self.task.cfg.data}. Set data.bpe as for fairseq's --remove-bpe, "
+                "or remove that file to score the tokens."
+            )
+        return lines
+
+    def _targets(self, split: str) -> list[str]:
+        """Return the tokens of a split's first target sentences, separated by spaces."""
+        targets = self._dataset(split).tgt
+        return [self.task.target_dictionary.string(targets[i]) for i in range(min(len(targets), _plain_text.SAMPLE))]
+
+    @property
+    def _scored_split(self) -> str:
+        """The split by which the form of the text is judged."""
+        return "test" if "test" in self.task.datasets else "valid"
+
+    @cached_property
+    def _encoding(self) -> str:
+        """``bpe``, unless that is the default and the sentences have SentencePiece's marks instead."""
+        if self.bpe != _plain_text.SUBWORD_NMT:
+            return self.bpe
+        return _plain_text.encoding_of(self._targets(self._scored_split)) or self.bpe
+
+    @cached_property
+    def _is_tokenized(self) -> bool:
+        """False if joining SentencePiece's pieces already gives the references, which Moses would alter."""
+        split = self._scored_split
+        if self._encoding != _plain_text.SENTENCEPIECE or (lines := self._reference_file(split)) is None:
+            return True
+        return _plain_text.form_of(lines, self._targets(split), self._encoding, self._detokenize) != "words"
+
+    def _detokenize(self, line: str) -> str:
+        return self._moses.detokenize(line.split())
 
 
 def translation_config(folder: str, source: str, target: str) -> TranslationConfig:
@@ -306,4 +335,5 @@ def translation_config(folder: str, source: str, target: str) -> TranslationConf
         train_subset="train",
         dataset_impl=None,
         required_seq_len_multiple=1,
+        upsample_primary=1,  # with the default of -1, fairseq cannot combine train with train1
     )

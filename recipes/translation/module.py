@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import fields
 from difflib import get_close_matches
 from io import StringIO
+from pathlib import Path
 from typing import Any
 
 import lightning as L
@@ -86,6 +87,7 @@ class Translation(L.LightningModule):
         ARCH_MODEL_REGISTRY[architecture].add_args(parser)
         check_names("settings", self.settings, {action.dest for action in parser._actions})
         self.network: torch.nn.Module | None = None
+        self._codes: str | None = None
 
     # Model and optimizer ----------------------------------------------------------------------------------------------
 
@@ -93,6 +95,7 @@ class Translation(L.LightningModule):
         """Build the network once the dictionaries are known, before the strategy asks for parameters."""
         if self.network is None and self._trainer is not None:
             self._build(self.data.task)
+            self._codes = _codes_of(self.data.task)
 
     @property
     def data(self) -> TranslationData:
@@ -119,17 +122,19 @@ class Translation(L.LightningModule):
         return scheduled(self.trainer, optimizer, self.schedule)
 
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
-        """Save the dictionaries, which the embeddings depend on."""
+        """Save the dictionaries, which the embeddings depend on, and the BPE codes, which an export needs."""
         checkpoint["dictionaries"] = dictionary_texts(self.task)
+        checkpoint["bpe_codes"] = self._codes
         checkpoint["languages"] = {"source": self.task.cfg.source_lang, "target": self.task.cfg.target_lang}
 
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Build the network for ``load_from_checkpoint``, or check that the data have the checkpoint's dictionaries."""
         texts, languages = checkpoint["dictionaries"], checkpoint["languages"]
         if self.network is None:
-            source, target = (Dictionary.load(StringIO(texts[side])) for side in ("source", "target"))
+            source, target = (Dictionary.load(StringIO(_loadable(texts[side]))) for side in ("source", "target"))
             config = translation_config("", languages["source"], languages["target"])
             self._build(TranslationTask(config, source, target))
+            self._codes = checkpoint.get("bpe_codes")
         elif texts != dictionary_texts(self.task):
             raise ValueError(f"The checkpoint was trained with other dictionaries than those in {self.data.folder}.")
 
@@ -234,3 +239,19 @@ def dictionary_texts(task: TranslationTask) -> dict[str, str]:
     task.source_dictionary.save(texts["source"])
     task.target_dictionary.save(texts["target"])
     return {side: text.getvalue() for side, text in texts.items()}
+
+
+def _loadable(dictionary: str) -> str:
+    """Return a saved dictionary with the flags on repeated entries that fairseq requires, but does not write."""
+    seen, lines = set(Dictionary().symbols), []
+    for line in dictionary.removesuffix("\n").split("\n"):
+        symbol = line.rpartition(" ")[0]
+        lines.append(f"{line} #fairseq:overwrite\n" if symbol in seen else f"{line}\n")
+        seen.add(symbol)
+    return "".join(lines)
+
+
+def _codes_of(task: TranslationTask) -> str | None:
+    """Return the BPE codes in a task's folder; None unless the recipes have learned them."""
+    path = Path(task.cfg.data, "codes")
+    return path.read_text(encoding="utf-8") if path.is_file() else None

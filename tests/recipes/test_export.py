@@ -1,6 +1,8 @@
 """A recipe's model in other programs: through ``load_model``, and exported for fairseq and torchvision."""
 
+import io
 import json
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -110,3 +112,40 @@ def test_fairseq_opens_an_exported_model_and_translates_raw_text_as_the_recipe_d
             expected[index] = [data.task.dataset("test").src[index].tolist(), data.decode(tokens)]
     assert len({text for _, text in expected.values()}) > 3, "the translations depend on the source"
     assert dict(enumerate(json.loads(Path("found.json").read_text()))) == expected
+
+
+def test_an_image_model_is_exported_without_its_data(tmp_path, capsys):
+    write_tree(tmp_path / "images", train=2, held_out=1)
+    words = ["model=strided_cnn", "data=cifar10", "data.root=images", "data.cache=cache", "data.batch_size=2"]
+    train_here(tmp_path / "run", *words, "trainer.max_epochs=1", "callbacks=weights")
+    shutil.rmtree("images")
+    main(["run", "--export", "exported"])
+    assert Path("exported/model.pt").is_file()
+    assert "was not evaluated: There is no images" in capsys.readouterr().out
+    with pytest.raises(SystemExit, match="There is no images"):
+        main(["run", "--export", "again", "--out", "scores.json"])
+
+
+def test_a_translation_checkpoint_alone_is_exported_and_translates_plain_text(tmp_path, monkeypatch, capsys):
+    pytest.importorskip("fairseq_cli", reason="needs the translation extra")
+    from recipes.translation import RawText, _translate
+
+    pairs = {"A dog, please.": "Ein Hund, bitte.", "Two trees.": "Zwei Bäume."}
+    for split in ("train", "valid", "test"):
+        Path(f"{split}.en").write_text("".join(f"{line}\n" for line in pairs) * 4)
+        Path(f"{split}.de").write_text("".join(f"{line}\n" for line in pairs.values()) * 4, encoding="utf-8")
+    RawText(merges=10).write(".", "en", "de", tmp_path / "bin")
+    for language in ("en", "de"):  # as in the dictionaries of pretrained models
+        with Path(f"bin/dict.{language}.txt").open("a") as file:
+            file.write("<s> 1 #fairseq:overwrite\n")
+    words = ["model=transformer_tiny", "data=wmt16_en_de", "data.root=bin", "data.num_workers=0", "optimizer=adam"]
+    words += ["optimizer.lr=0.003", "strategy=local_sgd", "trainer.workers=1", "metric=val/nll", "callbacks=weights"]
+    train_here(tmp_path / "run", *words, "trainer.max_epochs=40", "trainer.check_val_every_n_epoch=40")
+    shutil.rmtree("bin")
+    main(["run", "--export", "of_the_run"])
+    main([shutil.move("run/checkpoints/weights.ckpt", "alone.ckpt"), "--export", "exported"])
+    assert Path("of_the_run/bpecodes").read_text() == Path("exported/bpecodes").read_text()
+    capsys.readouterr()
+    monkeypatch.setattr("sys.stdin", io.StringIO("\n\n".join(pairs)))
+    _translate.main(["exported"])
+    assert capsys.readouterr().out == "\n\n".join(pairs.values()) + "\n"
