@@ -36,6 +36,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 
 from recipes.compat.earlier import ignoring_removed_options
 from recipes.configuration import config as configuration
+from recipes.configuration._launch_paths import anchor_paths
 from recipes.configuration.arguments import check_read
 from recipes.configuration.inventory import check_inventory
 from recipes.configuration.overrides import _with_absolute_interpolations, options, quote_paths
@@ -90,6 +91,7 @@ def main(config: DictConfig) -> float | None:
             config.run.options = options(context)
         if context.mode == RunMode.MULTIRUN or not Path(config.run.folder, FILE).exists():
             config = with_legacy_settings(config)
+        anchor_paths(config, context)
         hierarchical, config = (
             OmegaConf.select(config, "strategy.workers_per_node"),
             resolved(config),

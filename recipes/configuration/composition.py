@@ -10,6 +10,7 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
+from recipes.configuration._launch_paths import anchor_paths
 from recipes.configuration.node_data import with_placeholders
 from recipes.configuration.overrides import _with_absolute_interpolations, override
 from recipes.configuration.settings import settings
@@ -28,6 +29,7 @@ def compose_run(overrides: Sequence[str], folder: Path) -> DictConfig:
     plain = _fill_in_hydra(plain, config.hydra)
     plain["run"]["options"] = [each for each in overrides if each.startswith("--")]
     result = with_placeholders(DictConfig(plain))
+    anchor_paths(result, config.hydra)
     OmegaConf.set_struct(result, True)
     OmegaConf.set_struct(result.run, False)
     return result

@@ -20,6 +20,7 @@ from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf, read_write
 
 from recipes.configuration.overrides import _as_typed, task_overrides
+from recipes.launching._lost_jobs import check_no_job_is_lost
 from recipes.launching.checks import check_data
 from recipes.launching.preflight import ERRORS
 from recipes.launching.slurm_sweeps import check_slurm_sweep
@@ -66,6 +67,7 @@ class Sweep(Callback):
             _override(config, "sweeper.max_failure_rate", 1.0)  # a diverging trial must not end the study
         try:
             check_launcher(hydra)
+            check_no_job_is_lost(config)
             if not {"experiment", "data", "data.held_out", "metric", "mode"} & set(self.swept):
                 check_choice(config, hydra)  # each job checks again, with its own values
             if hydra.launcher._target_.endswith("submitit_launcher.SlurmLauncher"):

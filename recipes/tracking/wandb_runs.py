@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import signal
 from collections.abc import Iterator, Sequence
@@ -11,9 +12,10 @@ from typing import Any
 
 from omegaconf import DictConfig
 
-from recipes.configuration.overrides import rounded
+from recipes.configuration.overrides import repeatable, rounded
 from recipes.storage.record import Record
 from recipes.tracking import wandb_outages
+from recipes.tracking.logs import in_table
 
 ID_FILE = "wandb/run_id"
 """The file in a run's folder with its W&B id. The names of W&B's own folders may be those of refused starts."""
@@ -28,7 +30,8 @@ SUMMARY = ("ms_per_step", "seconds", "steps", "epochs", "workers", "parameters",
 def logger_arguments(config: DictConfig, continues: bool, given: DictConfig | None = None) -> dict[str, Any]:
     """Return the ``name`` and ``id`` for a ``WandbLogger``, except those that the configuration or W&B's variables set.
 
-    With ``WANDB_TAGS``, the result also removes the default ``tags``.
+    With ``WANDB_TAGS``, the result also removes the default ``tags``. In a sweep or a table, ``WANDB_RUN_ID`` is the
+    beginning of each run's own id.
 
     Args:
         config: the resolved configuration.
@@ -43,11 +46,31 @@ def logger_arguments(config: DictConfig, continues: bool, given: DictConfig | No
         arguments["id"] = started[-1].partition("-")[2]
     given = given or (config.logger or {}).get("wandb") or DictConfig({})
     chosen = [key for key, variable in VARIABLES.items() if given.get(key) is not None or os.environ.get(variable)]
+    is_one_of_many = in_table() or config.run.get("swept")
+    if is_one_of_many and given.get("id") is None and (shared := os.environ.get(VARIABLES["id"])):
+        arguments.setdefault("id", f"{shared}-{_digest(config)}")
+        chosen.remove("id")
     arguments = {key: value for key, value in arguments.items() if key not in chosen}
     has_default_tags = list(given.get("tags") or ())[1:] == [config.run.data, config.run.model]  # after the strategy
     if has_default_tags and os.environ.get("WANDB_TAGS"):
         arguments["tags"] = None
     return arguments
+
+
+def _digest(config: DictConfig) -> str:
+    """Return a text that differs between the runs of a sweep or a table, and stays when their command is repeated."""
+    words = [Path(config.run.folder).name, *repeatable(config.run.overrides)]
+    return hashlib.sha256(repr(words).encode()).hexdigest()[:8]
+
+
+def _shared_id_error(run_id: object) -> str | None:
+    """Return the error for an unresolved ``logger.wandb.id`` that would be the same in several runs."""
+    if run_id in (None, "null") or "${" in str(run_id):
+        return None
+    return (
+        f"logger.wandb.id={run_id} would make all runs one run in W&B. Remove it, or set WANDB_RUN_ID={run_id}, to "
+        "which each run appends a suffix of its own."
+    )
 
 
 def run_name(config: DictConfig) -> str:

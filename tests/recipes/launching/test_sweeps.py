@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 import torch
+import wandb
 import yaml
 from hydra import compose, initialize_config_dir
 from hydra.core.hydra_config import HydraConfig
@@ -25,6 +26,7 @@ from recipes.launching.processes import started_outside
 from recipes.storage.lines import read_numbers
 from recipes.storage.record import Record
 from tests.recipes import fake_slurm
+from tests.recipes.data import write_tree
 from tests.recipes.outputs import read_wandb
 from tests.recipes.small_runs import CONF, TINY, command, finish, wait_until
 
@@ -115,6 +117,15 @@ def test_a_stored_study_is_continued(sweep_here, tmp_path):
         (["hydra/sweeper=optuna"], "on test data .* Set metric=val/accuracy data.held_out=0.1"),
         (["hydra/sweeper=optuna", "metric=val/accuracy"], "Set metric=val/accuracy data.held_out=0.1"),
         (["hydra/launcher=submitit_local", "hydra.launcher.tasks_per_node=2"], "2 copies .* set trainer.devices=2"),
+        (["experiment=digits/tau_sweep,digits/local_sgd"], "digits/tau_sweep is itself a sweep over strategy, "),
+        (["experiment=glob(digits/*)"], "matches nothing.* experiment=digits/ddp,digits/lean,"),
+        (["strategy=glob([sgp,nothing*])"], r"strategy=glob\(nothing\*\) matches nothing"),
+        (["trainer.max_steps=range(3,3)"], "has no values"),
+        (
+            ["optimizer.lr=0.1,0.2", "hydra.sweep.dir=runs/${now:%f}", "hydra.sweep.subdir=${seed}"],
+            "lr=0.1 and with optimizer.lr=0.2 would both",
+        ),
+        (["logger=wandb", "+logger.wandb.id=mine"], "would make all runs one run"),
     ],
 )
 def test_a_misconfigured_sweep_stops_before_its_first_job(overrides, message, sweep_here, tmp_path):
@@ -176,6 +187,37 @@ def test_a_sweep_with_interpolations_has_its_wandb_group_and_lists_its_failures(
 def test_a_sweep_suggests_one_report_of_all_its_jobs(sweep_here):
     _, output = sweep_here("seed=1,2")
     assert re.findall("slowmo-report .*", output) == ["slowmo-report runs/a"]
+
+
+@pytest.mark.slow
+def test_a_sweep_over_a_glob_with_folders_named_by_its_keys_runs_every_job(sweep_here, tmp_path):
+    code, output = sweep_here("strategy=glob([sgp,dpsgd])", "hydra.sweep.subdir=${hydra.runtime.choices.strategy}")
+    assert code == 0, output
+    assert {path.parent.name for path in tmp_path.glob("runs/a/*/result.json")} == {"sgp", "dpsgd"}
+
+
+def test_relative_data_are_found_by_the_check_and_by_a_job_that_changes_its_folder(sweep_here, tmp_path, monkeypatch):
+    write_tree(tmp_path / "images", train=2, held_out=1)
+    words = ["data=cifar10", "model=strided_cnn", "data.batch_size=2", "data.cache=cache", "hydra.job.chdir=true"]
+    code, output = sweep_here(*words, "data.root=images")
+    assert code == 0, output
+    assert Record.read(tmp_path / "runs/a/0").settings["data.root"] == "images"
+    assert list(tmp_path.rglob("cache")) == [tmp_path / "cache"]
+    monkeypatch.delenv("LOCAL_RANK")
+    code, _ = sweep_here(*words, "data.root=images,../../images,absent")  # the second is relative to the sweep's folder
+    assert f"There is no {tmp_path}/absent" in code
+
+
+def test_each_run_of_a_sweep_extends_the_wandb_id_of_the_environment(sweep_here, tmp_path, monkeypatch):
+    monkeypatch.setenv("WANDB_RUN_ID", "job7")
+    try:
+        wandb.teardown()  # W&B reads the environment again
+        code, output = sweep_here("logger=wandb", "seed=1,2")
+    finally:
+        wandb.teardown()
+    assert code == 0, output
+    ids = {path.stem for path in tmp_path.glob("runs/a/*/wandb/offline-run-*/run-job7-*.wandb")}
+    assert len(ids) == 2
 
 
 # Failed jobs and W&B --------------------------------------------------------------------------------------------------
