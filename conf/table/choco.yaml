@@ -14,3 +14,11 @@ rows:
   - choco/top_1
   - choco/sign
 report: --also test/own_accuracy
+cost:  # estimates for one run, see recipes/results/README.md
+  device: GPU
+  steps: 14400
+  simulated: {seconds_per_step: 0.34, memory_gb: 2}
+  processes: {seconds_per_step: 0.1, memory_gb: 2, devices: 8}
+  data_gb: 0.4
+  run_gb: 0.001
+  checkpoint_gb: 0.05

@@ -8,3 +8,9 @@ rows:
   - cifar10_fit/sgp
   - cifar10_fit/slowmo_sgp
 report: --also train/epoch_loss --paper cifar10
+cost:  # estimates for one run, see recipes/results/README.md
+  device: core
+  steps: 3600
+  simulated: {seconds_per_step: 0.2, memory_gb: 1}
+  data_gb: 0.4
+  run_gb: 0.001

@@ -15,3 +15,9 @@ rows:
   - cifar10_long/allreduce_adam
   - cifar10_long/apmsqueeze
 report: --also train/epoch_loss --also test/own_accuracy --target 75
+cost:  # estimates for one run, see recipes/results/README.md
+  device: core
+  steps: 3120
+  simulated: {seconds_per_step: 0.3, memory_gb: 1}
+  data_gb: 0.4
+  run_gb: 0.001

@@ -10,3 +10,9 @@ rows:
   - cifar10_scaled/ar_sgd
   - cifar10_scaled/lean
 report: --also train/epoch_loss --paper cifar10
+cost:  # estimates for one run, see recipes/results/README.md
+  device: core
+  steps: 2400
+  simulated: {seconds_per_step: 0.4, memory_gb: 1}
+  data_gb: 0.4
+  run_gb: 0.001

@@ -9,3 +9,9 @@ rows:
   - imagenet_scaled/double_averaging_local_sgd
   - imagenet_scaled/lean
 report: --also train/epoch_loss --paper imagenet
+cost:  # estimates for one run, see recipes/results/README.md
+  device: core
+  steps: 2160
+  simulated: {seconds_per_step: 0.5, memory_gb: 2.5}
+  data_gb: 2
+  run_gb: 0.001

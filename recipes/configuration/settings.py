@@ -62,6 +62,11 @@ def differing(had: Mapping[str, Any], wanted: Mapping[str, Any]) -> list[str]:
     return [key for key in {**wanted, **had} if had.get(key, ...) != wanted.get(key, ...) and key != EARLIER_WARM_UP]
 
 
+def _is_trial(settings: Mapping[str, Any] | None) -> bool:
+    """Return whether a run only tests its code for a few steps, with Lightning's ``fast_dev_run``."""
+    return bool((settings or {}).get("trainer.fast_dev_run"))
+
+
 def default_of(config: Mapping[str, Any], key: str) -> Any:
     """Return a setting's default in the signature of its ``_target_``; None if there is none."""
     place, _, name = key.rpartition(".")

@@ -21,6 +21,7 @@ from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 from yaml import YAMLError
 
+from recipes.configuration._cost import Cost, read_cost
 from recipes.configuration.config import check_choice_of_file, check_value
 from recipes.configuration.search_path import CONF, config_options, project_first
 
@@ -39,6 +40,7 @@ class Table:
         seeds: default seeds of each row.
         report: options of ``slowmo-report``, such as ``--target 95``.
         config_dir: a custom config folder, in which experiments are searched as well.
+        cost: the estimated cost of a run; None if the file has none.
     """
 
     title: str
@@ -46,6 +48,7 @@ class Table:
     seeds: tuple[int, ...]
     report: str = ""
     config_dir: str | None = None
+    cost: Cost | None = None
 
 
 @dataclass
@@ -56,6 +59,7 @@ class _File:
     title: str = ""
     seeds: Sequence[int] = (1, 2, 3)
     report: str = ""
+    cost: Any = None
 
 
 def read_table(path: Path, config_dir: str | None = None) -> Table:
@@ -77,9 +81,10 @@ def read_table(path: Path, config_dir: str | None = None) -> Table:
                 check_value(f"each of its {key}", value, kind)
         for row in file.rows:
             _check_row(row)
+        cost = None if file.cost is None else read_cost(file.cost)
     except (ValueError, YAMLError, HydraException) as error:
         raise ValueError(f"{path} is not a table: {error}") from None
-    return Table(file.title or path.stem, tuple(file.rows), tuple(file.seeds), file.report, config_dir)
+    return Table(file.title or path.stem, tuple(file.rows), tuple(file.seeds), file.report, config_dir, cost)
 
 
 def _check_row(row: str) -> None:

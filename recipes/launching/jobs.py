@@ -13,7 +13,7 @@ from omegaconf import DictConfig
 from recipes.compat.earlier import EARLIER_WARM_UP, ENDLESS_WARM_UP
 from recipes.configuration.composition import HYDRA_KEY, compose_run, compose_with_hydra, settings_of  # noqa: F401
 from recipes.configuration.overrides import override
-from recipes.configuration.settings import IRRELEVANT, PLACES, default_of, differing, settings
+from recipes.configuration.settings import IRRELEVANT, PLACES, _is_trial, default_of, differing, settings
 from recipes.storage.record import FILE, Record
 from recipes.storage.run_folder import CHECKPOINTS, has_checkpoint, saved_config, started_by
 
@@ -40,7 +40,7 @@ class Job:
 
     @property
     def done(self) -> bool:
-        """Whether the run has finished.
+        """Whether the run has finished. A trial with other settings does not count, and the run will supersede it.
 
         Raises:
             SystemExit: if it finished with other settings, or its record is damaged.
@@ -52,6 +52,8 @@ class Job:
         except ValueError as error:
             sys.exit(f"{error} Remove it to repeat the run.")
         had = record.settings or (settings(config) if (config := _saved_config(self.folder)) else None)
+        if _is_trial(had) and differing(had or {}, settings_of(self.overrides)):
+            return False
         if had is None:  # an old run without a logger recorded only its overrides
             self._require_equal(_by_key(record.overrides), _by_key(self.overrides))
         else:
@@ -76,7 +78,8 @@ class Job:
         if not has_checkpoint(self.folder):
             return self
         if config := _saved_config(self.folder):
-            self._require_equal(settings(config), settings_of(self.overrides))
+            if not _is_trial(settings(config)):
+                self._require_equal(settings(config), settings_of(self.overrides))
         elif last.exists():
             return replace(self, overrides=(*self.overrides, override("ckpt_path", last)))
         return self
@@ -110,6 +113,7 @@ def legacy_overrides(folder: Path, overrides: Iterable[str]) -> tuple[str, ...]:
         overrides: config overrides of the row's runs.
     """
     configs = [saved for run in sorted(folder.glob("seed_*")) if (saved := _saved_config(run))]
+    configs = [config for config in configs if not _is_trial(settings(config))]
     if not configs:
         return ()
     return _keeping(next(filter(_is_older, configs), configs[0]), tuple(overrides))

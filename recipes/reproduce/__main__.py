@@ -24,13 +24,14 @@ import re
 import shlex
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from hydra.errors import HydraException
 
 from recipes.configuration.overrides import quote_paths, repeatable
 from recipes.configuration.search_path import replacement_notice
-from recipes.configuration.settings import differing
+from recipes.configuration.settings import _is_trial, differing
 from recipes.configuration.tables import Row, Table, chosen, compose_train, rows, seed_list, table_named, tables
 from recipes.launching.jobs import Job, legacy_overrides, settings_of
 from recipes.launching.preflight import ERRORS
@@ -49,6 +50,7 @@ from recipes.reproduce.pool import train_all
 from recipes.storage.lines import read_json
 from recipes.storage.record import FILE, Record
 from recipes.tracking.logs import IN_TABLE
+from recipes.tracking.wandb_runs import _shared_id_error
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -58,7 +60,7 @@ def make_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("table", nargs="?", help="name of the table, see --list")
     parser.add_argument("overrides", nargs="*", help="config overrides for every run, such as data.root=...")
-    parser.add_argument("--list", action="store_true", help="list the tables")
+    parser.add_argument("--list", action="store_true", help="list the tables, with their estimated costs")
     parser.add_argument("--config-dir", metavar="FOLDER", help="a folder with your own table/, experiment/, ...")
     parser.add_argument("--launch", choices=("local", "simulated", "torchrun", "slurm"), default="local")
     parser.add_argument("--nodes", type=positive, help="nodes per run (default: the experiment's)")
@@ -75,7 +77,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--rows", help="comma-separated names of rows, or regular expressions")
     parser.add_argument("--seeds", type=seed_list, help="the seeds themselves, such as 1,2,3 (default: the table's)")
     parser.add_argument("--folder", type=Path, default=Path("outputs/reproduce"), help="parent folder of the runs")
-    parser.add_argument("--dry-run", action="store_true", help="only print each run's state and command")
+    parser.add_argument("--dry-run", action="store_true", help="only print the cost, and each run's state and command")
     return parser
 
 
@@ -98,7 +100,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 parser.error(f"{name} has no effect on the list of tables. Name a table, without --list.")
             found = {a.table: table_named(a.table, a.config_dir)} if a.table else tables(a.config_dir)
             for name, table in found.items():
-                print(f"{name:{max(map(len, found))}}  {table.title}; seeds {', '.join(map(str, table.seeds))}")
+                print(f"{name:{max(map(len, found))}}  {_listed(table)}")
             return
         table, folder = table_named(a.table, a.config_dir), a.folder / a.table
         wanted = chosen(table, a.rows)
@@ -134,6 +136,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         except ERRORS as error:
             sys.exit(f"{row.name}: {error}")
         jobs |= dict.fromkeys(of_row, own)
+    if len(jobs) > 1 and (refusal := _shared_id_error(value_of("logger.wandb.id", a.overrides))):
+        parser.error(refusal)
     os.environ.setdefault("WANDB_RUN_GROUP", a.table)  # W&B's own variable: with logger=wandb, a table is a group
     os.environ[IN_TABLE] = "1"
     if finished_before := sum(job.done for job in jobs):
@@ -142,6 +146,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     by_rows = a.launch == "local" and not own_trainer and all(row.simulated for row in wanted)
     simulated = a.launch == "simulated" or by_rows or a.parallel is not None
     if a.dry_run:
+        _print_cost(table, [job for job in jobs if not job.done])
         start.print_commands(jobs, metrics)
         return
     if a.launch == "slurm":
@@ -156,11 +161,31 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if a.launch == "torchrun":  # every node reaches this point, and one report is enough
             print(f"All have finished: slowmo-report {shlex.join([str(folder), *options])}")
         else:
-            finished = [run.parent for row in rows(table) for run in (folder / row.name).glob(f"seed_*/{FILE}")]
+            with_trials = any(_is_trial(settings_of(job.overrides)) for job in jobs)
+            finished = [run for row in rows(table) for run in _finished(folder / row.name, with_trials)]
             command = made_by(table, finished, sys.argv[1:] if arguments is None else arguments)
-            if not all(_is_made_by(a, row, folder, tuned) for row in rows(table)):
+            if not all(_is_made_by(a, row, folder, tuned, finished) for row in rows(table)):
                 command = None  # the report has the commands of each row
             report.main([*map(str, finished), "--out", str(folder / "report"), *options], command)
+
+
+def _listed(table: Table) -> str:
+    """Return a table's title, its seeds and, if its file has them, the estimated costs of all its runs."""
+    parts = [table.title, f"seeds {', '.join(map(str, table.seeds))}"]
+    if table.cost is not None:
+        parts.append(table.cost.of((table.cost.rows or len(table.experiments)) * len(table.seeds)))
+    return "; ".join(parts)
+
+
+def _print_cost(table: Table, unfinished: Sequence[Job]) -> None:
+    """Print the estimated cost of the runs that remain."""
+    if table.cost is None or not unfinished:
+        return
+    simulated = "strategy.workers" in settings_of(unfinished[0].overrides)
+    runs = f"{len(unfinished)} run{'s' if len(unfinished) > 1 else ''}"
+    print(
+        f"# Estimated cost of {runs} at the table's own size and length: {table.cost.of(len(unfinished), simulated)}."
+    )
 
 
 def jobs_of(row: Row, seeds: Sequence[int], folder: Path, overrides: Sequence[str], launcher: Launcher) -> list[Job]:
@@ -191,9 +216,22 @@ def jobs_of(row: Row, seeds: Sequence[int], folder: Path, overrides: Sequence[st
     return jobs
 
 
-def _is_made_by(options: argparse.Namespace, row: Row, folder: Path, tuned: Mapping[str, Sequence[str]]) -> bool:
+def _finished(folder: Path, with_trials: bool) -> list[Path]:
+    """Return the finished runs in a row's folder. A damaged record is left for the report to name."""
+    found = []
+    for file in folder.glob(f"seed_*/{FILE}"):
+        with suppress(ValueError):
+            if not with_trials and _is_trial(Record.read(file.parent).settings):
+                continue
+        found.append(file.parent)
+    return found
+
+
+def _is_made_by(
+    options: argparse.Namespace, row: Row, folder: Path, tuned: Mapping[str, Sequence[str]], finished: Sequence[Path]
+) -> bool:
     """Return whether a command would train a row's finished runs as they were trained, possibly by other commands."""
-    runs = [run.parent for run in (folder / row.name).glob(f"seed_*/{FILE}")]
+    runs = [run for run in finished if run.parent.name == row.name]
     if not runs:
         return True
     if options.tuned and row.name not in tuned:

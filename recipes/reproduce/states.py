@@ -10,8 +10,10 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from recipes.configuration.settings import _is_trial
 from recipes.launching.jobs import Job
 from recipes.storage.lock import is_held
+from recipes.storage.record import FILE, Record
 from recipes.storage.run_folder import has_checkpoint
 from recipes.tracking.logs import LOG
 
@@ -52,6 +54,8 @@ def states_of(jobs: Sequence[Job]) -> dict[Job, State]:
             states[job] = State(f"{queue[listed[0]]} as job {listed[0]}")
         elif is_held(job.folder):
             states[job] = State("running")
+        elif (job.folder / FILE).is_file() and _is_trial(Record.read(job.folder).settings):
+            states[job] = State("not started, apart from a trial", startable=True)
         elif has_checkpoint(job.folder):
             states[job] = State("stopped, with a checkpoint", startable=True)
         elif ids[job] or (job.folder / LOG).exists():

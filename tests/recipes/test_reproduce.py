@@ -36,6 +36,7 @@ def test_every_experiment_is_in_a_table():
 def test_the_rows_of_a_table_have_names_of_their_own(name):
     found = rows(TABLES[name])
     assert len({row.name for row in found}) == len(found) >= len(TABLES[name].experiments)
+    assert len(found) == (TABLES[name].cost.rows or len(TABLES[name].experiments))
     for row in found:
         if len(row.overrides) > 1:  # of a sweep: then it must not sweep by itself
             with initialize_config_dir(str(CONF), version_base="1.3"):
@@ -184,8 +185,9 @@ def test_a_row_keeps_the_settings_of_the_version_that_started_it(tmp_path, capsy
         (
             ["optimizer.lr=0.1", "trainer=cpu"],
             2,
-            ["2 workers instead of 32", "global batch size 256 instead of 4,096", "optimizer.lr="],
+            ["2 workers instead of 32", "global batch size 256 instead of 4,096"],
         ),
+        (["optimizer.lr=0.8", "optimizer.nesterov=false"], 32, ["optimizer.nesterov=False instead of True"]),
     ],
 )
 def test_deviations_from_the_papers_settings_are_listed(overrides, workers, expected):
@@ -310,3 +312,37 @@ def test_a_report_has_one_command_only_if_that_gives_all_its_rows(tmp_path, monk
         *("slowmo-reproduce", "digits", *short, "--rows", "^digits_ddp$,^digits_local_sgd$", "--seeds", "7")
     ]
     assert made_by[2] is None
+
+
+@pytest.mark.parametrize(("beta", "deviates"), [(0.4, False), (0.8, False), (0.3, True), (0, True)])
+def test_a_tuned_value_deviates_only_outside_the_range_that_the_paper_has_searched(beta, deviates):
+    settings = jobs.settings_of(["experiment=cifar10/slowmo_sgp"]) | {"strategy.algorithm.slow_momentum": beta}
+    assert bool(departures("cifar10/slowmo_sgp", settings, 32)) == deviates
+
+
+def test_a_trial_neither_blocks_the_real_runs_nor_enters_their_report(tmp_path, here, capsys):
+    table = ("digits", "--seeds", "1", "--launch", "simulated", "--workers", "2", "--folder", str(tmp_path))
+    main([*table, "--rows", "ddp,local_sgd", "+trainer.fast_dev_run=2"])
+    real = (*table, "--rows", "ddp", "trainer.max_steps=3")
+    main([*real, "--dry-run"])
+    assert "digits_ddp_seed_1: not started, apart from a trial" in capsys.readouterr().out
+    main(real)
+    assert float(reported(tmp_path)[0]["steps"]) == 3
+    with pytest.raises(SystemExit, match="use another --folder"):
+        main([*table, "--rows", "ddp", "+trainer.fast_dev_run=2"])
+
+
+def test_the_list_and_a_dry_run_have_the_cost_of_their_runs(capsys):
+    main(["--list"])
+    listed = dict(line.split(maxsplit=1) for line in capsys.readouterr().out.splitlines())
+    assert all(re.search("-hours .* GB of memory.* GB of disk$", listed[name]) for name in TABLES)
+    assert "37 GPU-hours simulated, in 12 GB of memory, or 85 GPU-hours on 32 GPUs" in listed["cifar10"]
+    main(["cifar10", "--launch", "simulated", "--rows", "sgp", "--seeds", "1,2", "--dry-run"])
+    expected = "2 runs .*: about 1.9 GPU-hours simulated, in 12 GB of memory, and 0.49 GB of disk"
+    assert re.search(expected, capsys.readouterr().out)
+
+
+def test_one_wandb_id_for_several_runs_is_refused(capsys):
+    with pytest.raises(SystemExit):
+        main([*ONE_ROW, "logger=wandb", "+logger.wandb.id=mine", "--dry-run"])
+    assert "logger.wandb.id=mine would make all runs one run" in capsys.readouterr().err

@@ -76,6 +76,8 @@ def test_a_table_prints_one_line_per_run_and_one_report(launch, my_conf, tmp_pat
         ("rows: [a]\nseeds: [one]", "each of its seeds must be int"),
         ("rows: [experiment=digits/sgp]", "bare name of an experiment, such as digits/sgp"),
         ("rows: ['a optimizer.lr=0.1,0.2']", "write one row for each"),
+        ("rows: [a]\ncost: {hours: 1}", "cost needs device, steps"),
+        ("rows: [a]\ncost: {device: GPU, steps: 1, data_gb: 1, run_gb: 1, simulated: {}}", "cost.simulated needs"),
         ("rows: [a", "while parsing"),
     ],
 )
