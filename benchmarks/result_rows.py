@@ -12,12 +12,9 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
-import platform
-import re
 import shlex
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -25,6 +22,9 @@ from typing import Any
 import torch
 
 from lightning_slowmo import __version__
+from recipes.storage.lines import read_lines
+from recipes.training._commit import commit
+from recipes.training._hardware import cpu
 
 Row = dict[str, Any]
 
@@ -40,6 +40,8 @@ def append_row(path: Path, values: Mapping[str, Any], seed: int | None = None) -
     row = {**values, "seed": seed, **provenance()} | dict(values)
     line = json.dumps(row, ensure_ascii=False)
     path.parent.mkdir(parents=True, exist_ok=True)
+    if path.is_file() and path.read_bytes()[-1:] not in (b"", b"\n"):  # an editor has dropped the last line break
+        line = f"\n{line}"
     with path.open("a", encoding="utf-8") as file:
         file.write(f"{line}\n")
     return row
@@ -51,9 +53,39 @@ def add_out_argument(parser: argparse.ArgumentParser, name: str) -> None:
     parser.add_argument("--out", type=Path, default=default, help="file to append the rows to (default: %(default)s)")
 
 
-def read_rows(path: Path) -> list[Row]:
-    """Return a file's rows in the order in which they were appended."""
-    return [json.loads(line) for line in path.read_text(encoding="utf-8").splitlines() if line.strip()]
+def read_rows(path: Path, check: Callable[[Row], None] | None = None) -> list[Row]:
+    """Return a file's rows in the order in which they were appended.
+
+    Args:
+        path: the ``.jsonl`` file, in UTF-8 or with a byte-order mark.
+        check: a function that raises a ValueError for a faulty row.
+
+    Raises:
+        ValueError: with the file's name and the line, if the file cannot be decoded or a row is faulty.
+    """
+    rows = []
+    for number, line in enumerate(read_lines(path), start=1):
+        if not line.strip():
+            continue
+        try:
+            row = _parsed(line)
+            if check is not None:
+                check(row)
+        except ValueError as error:
+            raise ValueError(f"{path}, line {number}: {error}") from None
+        rows.append(row)
+    return rows
+
+
+def _parsed(line: str) -> Row:
+    fix = "Each line must be one JSON object, as it was written."
+    try:
+        row = json.loads(line)
+    except json.JSONDecodeError as error:
+        raise ValueError(f"this is not JSON ({error.msg}: column {error.colno}). {fix}") from None
+    if not isinstance(row, dict):
+        raise ValueError(f"this is not a row. {fix}")
+    return row
 
 
 def grouped(rows: Iterable[Row], *columns: str) -> dict[Any, list[Row]]:
@@ -68,8 +100,6 @@ def grouped(rows: Iterable[Row], *columns: str) -> dict[Any, list[Row]]:
 @cache
 def provenance() -> Row:
     """Return the machine, the code and the command of this process."""
-    from recipes.training.job import commit  # a benchmark's workers must not pay for importing Hydra
-
     return {
         "machine": machine(),
         "commit": commit(Path(__file__).parents[1]),
@@ -81,8 +111,6 @@ def provenance() -> Row:
 
 def machine() -> str:
     """Describe the hardware: the usable cores, the CPU's model, and any GPUs."""
-    cpuinfo = Path("/proc/cpuinfo")
-    model = re.search(r"^model name\s*: (.+)$", cpuinfo.read_text(), re.MULTILINE) if cpuinfo.exists() else None
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
-    cpu = f"{cores} cores of {model[1] if model else platform.machine()}"
-    return f"{cpu}, {torch.cuda.device_count()} × {torch.cuda.get_device_name()}" if torch.cuda.is_available() else cpu
+    if not torch.cuda.is_available():
+        return cpu()
+    return f"{cpu()}, {torch.cuda.device_count()} × {torch.cuda.get_device_name()}"

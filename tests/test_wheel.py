@@ -21,8 +21,9 @@ import pytest
 import torch
 
 from recipes.storage import checkpoints
+from recipes.training.job import versions
 from tests.docs.pages import SCRIPTS, blocks_of
-from tests.recipes.small_runs import train_here
+from tests.recipes.small_runs import TINY, train_here
 
 pytestmark = pytest.mark.faults
 
@@ -117,6 +118,11 @@ def test_a_script_opens_a_recipes_checkpoint_outside_a_clone(installed: Path, tm
     assert "bundled/recipes/images/module.py" in run(installed / "python", "-c", script, folder=tmp_path).stdout
 
 
+def test_a_run_from_the_wheel_records_the_commit_of_its_build(installed: Path, tmp_path: Path) -> None:
+    run(installed / "slowmo-train", "experiment=digits/slowmo", *TINY, "hydra.run.dir=run", folder=tmp_path)
+    assert json.loads((tmp_path / "run/report/rows.jsonl").read_text())["commit"] == versions()["code"]
+
+
 def test_the_wheel_has_its_typing_markers_licence_and_corpus(installed: Path) -> None:
     [packages] = installed.parent.glob("lib/python*/site-packages")
     assert len(list(packages.glob("lightning_slowmo*/py.typed"))) == 2
@@ -126,7 +132,7 @@ def test_the_wheel_has_its_typing_markers_licence_and_corpus(installed: Path) ->
 
 @pytest.mark.parametrize("command", SCRIPTS)
 def test_the_help_of_each_command_names_only_installed_commands(command: str, installed: Path, tmp_path: Path) -> None:
-    if command == "slowmo-binarize" and not find_spec("fairseq"):
+    if command in ("slowmo-binarize", "slowmo-translate") and not find_spec("fairseq"):
         pytest.skip("needs the translation extra")
     shown = run(installed / command, "--help", folder=tmp_path).stdout
     assert {command} <= set(re.findall(r"\bslowmo-[a-z]+", shown)) <= set(SCRIPTS)

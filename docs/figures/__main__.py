@@ -1,12 +1,18 @@
 """Rewrites the generated tables and the pictures that are out of date."""
 
+import sys
+
 from docs.figures import pages, regenerated
 from docs.figures.pictures import pictures
 from docs.figures.tables import ROOT
 
 for page in pages():
     old = page.read_text(encoding="utf-8")
-    if (new := regenerated(old)) != old:
+    try:
+        new = regenerated(old)
+    except ValueError as error:  # a faulty row, with its file and line
+        sys.exit(f"{page.relative_to(ROOT)} cannot be generated: {error}")
+    if new != old:
         page.write_text(new, encoding="utf-8")
         print(f"Updated {page.relative_to(ROOT)}. Check the sentences beside its tables.")
 

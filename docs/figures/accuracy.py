@@ -8,6 +8,7 @@ from math import isclose
 
 from benchmarks.accuracy.rows import TABLES, TEN
 from benchmarks.result_rows import Row, grouped
+from docs.figures.recipe_runs import published
 from docs.figures.tables import by_seed, estimate, listed, load, markdown, mean, paired, stamped, versus
 from lightning_slowmo import Sign, SignTopK, SQuARM
 from lightning_slowmo.engine._mixing import mixing_time
@@ -36,7 +37,7 @@ GOSSIP_SETTINGS = {
 
 def end_of_training() -> str:
     """Return each preset's accuracy, loss and bytes in ``cifar10_long``, against those with the same optimizer."""
-    rows = load("accuracy/cifar10_long", settings="")
+    rows = published("accuracy/cifar10_long", settings="")
     runs, lines = grouped(rows, "strategy"), []
     for name in sorted(runs, key=lambda name: (name in OVER_ADAM, -estimate(runs[name], "value").mean)):
         own = runs[name]
@@ -52,7 +53,7 @@ def end_of_training() -> str:
 
 def other_settings() -> str:
     """Return the runs of ``cifar10_long`` with a changed setting, against those with the defaults."""
-    rows = load("accuracy/cifar10_long")
+    rows = published("accuracy/cifar10_long")
     runs, lines = grouped(rows, "strategy", "settings"), []
     for (name, settings), own in sorted(runs.items()):
         if settings:

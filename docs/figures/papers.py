@@ -8,6 +8,7 @@ from benchmarks.result_rows import Row, grouped
 from benchmarks.step_time import papers as claims
 from benchmarks.step_time.report import timings_of
 from docs.figures.accuracy import task_rows
+from docs.figures.recipe_runs import published
 from docs.figures.tables import ROOT, estimate, load, markdown, mean, per_machine, stamped, versus
 
 FULL_TABLES = {"cifar10": "cifar10", "imagenet": "imagenet", "multi30k": "wmt16"}
@@ -15,7 +16,7 @@ FULL_TABLES = {"cifar10": "cifar10", "imagenet": "imagenet", "multi30k": "wmt16"
 
 
 def _runs(table: str) -> list[Row]:
-    return load("papers/runs", table=table, settings="")
+    return published("papers/runs", table=table, settings="")
 
 
 def _compared(rows: list[Row], name: str, baseline: str, digits: int = 2) -> tuple[str, str]:
@@ -33,7 +34,7 @@ def _sharded() -> list[Row]:
 
 def overview() -> str:
     """Return the README's table: each paper's method against its baseline."""
-    long, captions = load("accuracy/cifar10_long", settings=""), task_rows("captions")
+    long, captions = published("accuracy/cifar10_long", settings=""), task_rows("captions")
     sgd, adam = ("slowmo_local_sgd", "local_sgd"), ("slowmo_local_adam", "local_adam")
     lines = [
         ("SlowMo", "Local SGD", "CIFAR-10, accuracy", *_compared(_runs("cifar10_scaled"), *sgd)),

@@ -7,7 +7,8 @@
 Reads every ``result.json`` and ``csv/metrics.csv`` below the folders, and groups runs that differ only in their seed.
 Writes ``table.md``, ``table.csv``, ``table.tex``, plots as PNG and PDF, and ``index.html``, which contains everything.
 A second table has the steps, bytes and time until the curves reach a target. Time is predicted for a link with the
-cost model of ``slowmo-plan``; --bandwidth also adds the predicted step time and its plot.
+cost model of ``slowmo-plan``; --bandwidth also adds the predicted step time and its plot. ``rows.jsonl`` has one line
+for each run of a built-in experiment, which is how a result is sent to the project.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from pathlib import Path
 
 from lightning_slowmo.quantities import bandwidth, duration, latency
 from recipes.configuration.tables import compose_train, rows, table_named
-from recipes.report import escapes, summary
+from recipes.report import _rows, escapes, summary
 from recipes.report.page import page
 from recipes.report.plots import Picture, draw
 from recipes.report.predicted import Network
@@ -122,6 +123,8 @@ def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> 
     text += f"\n\nWritten to {out}: table.md, table.csv, table.tex, {plots}and index.html with everything."
     if not has_plots:
         text += " There are no plots, because no run logged a validation curve."
+    if any(run.record.paper and _rows.is_built_in(run.record) for run in runs):
+        text += f" To contribute these results, send {_rows.FILE}."
     encoding = sys.stdout.encoding or "utf-8"
     print(text.encode(encoding, "replace").decode(encoding))  # the locale may lack some characters
 
@@ -214,6 +217,9 @@ def write(
         "table.tex": "\n".join([*(f"% {line}".rstrip() for line in lines), *tables]) + "\n",
         "index.html": page(title, drawn, remarks, network, made_by, targets),
     }
+    records = [run.record for problem, _ in drawn for each in problem.groups for run in each.runs]
+    if result_rows := _rows.as_lines(filter(_rows.is_built_in, records)):
+        files[_rows.FILE] = result_rows
     for name, content in files.items():
         (out / name).write_text(content, encoding="utf-8", errors="surrogateescape")  # for undecodable arguments
     return text

@@ -100,6 +100,7 @@ class Record:
         metrics: final values of all logged metrics; empty in older records.
         inventory: the sizes of the data, see :mod:`recipes.configuration.inventory`; None in older records.
         parts: the run's earlier parts, oldest first; None in older records.
+        device: the hardware that finished the run; None in older records.
     """
 
     experiment: str | None
@@ -131,6 +132,7 @@ class Record:
     finished: float | None = field(default=None, compare=False)  # Unix time of the first write; survives copying
     inventory: dict[str, int | str] | None = None
     parts: list[Part] | None = None
+    device: str | None = None
 
     @property
     def first_seed(self) -> int:

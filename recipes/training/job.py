@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import gc
-import hashlib
 import logging
 import os
 import shlex
-import subprocess
 import sys
 import warnings
 from collections.abc import Mapping
@@ -33,7 +31,8 @@ from recipes.storage.lock import holding
 from recipes.storage.record import Record
 from recipes.tracking import wandb_runs
 from recipes.tracking.logs import in_table, logged, note
-from recipes.training import probe, slurm
+from recipes.training import _hardware, probe, slurm
+from recipes.training._commit import commit
 from recipes.training.callbacks import EPOCH_LOSS, Progress, Watch, from_all_ranks
 from recipes.training.changed_settings import ApplyChangedSettings, keep_earlier_warm_up, peek, trained_with, with_seed
 from recipes.training.data_check import CheckData
@@ -218,6 +217,7 @@ def _conclude(
         paper=plain["paper"],
         options=plain["run"].get("options", []),
         settings=settings(plain),
+        device=_hardware.devices(trainer.strategy.root_device, trainer.world_size),
         **measured,
     )
     record.write(about.folder)
@@ -270,29 +270,10 @@ def measure(trainer: L.Trainer) -> dict[str, Any]:
 
 
 def versions() -> dict[str, str | None]:
-    """Return the versions of the main packages, and the commit of this code if it is in a git repository."""
+    """Return the versions of the main packages, and the commit of this code if it is known."""
     packages = {"lightning_slowmo": lightning_slowmo, "torch": torch, "lightning": L}
     code = commit(Path(__file__).parents[2])
     return {
         **{name: str(package.__version__) for name, package in packages.items()},
         "code": code,
     }  # torch's: a subclass
-
-
-def commit(top: Path) -> str | None:
-    """Return a checkout's commit, with a digest of any uncommitted changes; None if git does not track the code."""
-
-    def git(*arguments: str) -> bytes:
-        return subprocess.run(["git", *arguments], cwd=top, capture_output=True, check=True, timeout=10).stdout
-
-    code = ["lightning_slowmo", "recipes", "conf", ":!recipes/results", ":!*.md"]
-    try:
-        # This fails if the package is installed inside another repository.
-        git("ls-files", "--error-unmatch", "recipes/training/job.py")
-        head = git("rev-parse", "HEAD").decode().strip()
-        edited = git("diff", "HEAD", "--binary", "--", *code)
-        added = git("ls-files", "--others", "--exclude-standard", "-z", "--", *code).split(b"\0")[:-1]
-        edited += b"".join(name + (top / os.fsdecode(name)).read_bytes() for name in added)
-    except (OSError, subprocess.SubprocessError):
-        return None
-    return f"{head} with edits {hashlib.sha256(edited).hexdigest()[:8]}" if edited else head

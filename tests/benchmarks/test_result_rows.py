@@ -48,3 +48,25 @@ def test_a_recipes_run_becomes_a_row_with_its_changed_settings(tmp_path, capsys)
     expected = {"table": "digits", "strategy": "slowmo", "seed": 5, "value": record.value, "machine": "8 × H100"}
     assert row.items() >= expected.items()
     assert set(row["settings"].split()) & {"experiment=digits/slowmo", "seed=5", *changes} == set(changes)
+
+
+@pytest.mark.parametrize(
+    ("line", "cause"),
+    [('{"loss": 1', "this is not JSON"), ("[1, 2]", "this is not a row"), ('{"loss": 1},', "this is not JSON")],
+)
+def test_a_faulty_line_is_named_with_its_file(line, cause, tmp_path):
+    (tmp_path / "rows.jsonl").write_text(f'{{"loss": 2}}\n\n{line}\n')
+    with pytest.raises(ValueError, match=rf"rows\.jsonl, line 3: {cause}"):
+        read_rows(tmp_path / "rows.jsonl")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_rows_are_read_as_windows_saves_them(encoding, tmp_path):
+    (tmp_path / "rows.jsonl").write_text('{"machine": "1 × GPU"}\r\n{"loss": 1}', encoding=encoding)
+    assert read_rows(tmp_path / "rows.jsonl") == [{"machine": "1 × GPU"}, {"loss": 1}]
+
+
+def test_a_row_is_appended_to_a_file_without_a_last_line_break(tmp_path):
+    (tmp_path / "rows.jsonl").write_text('{"loss": 1}')
+    append_row(tmp_path / "rows.jsonl", {"loss": 2})
+    assert [row["loss"] for row in read_rows(tmp_path / "rows.jsonl")] == [1, 2]
