@@ -21,7 +21,7 @@ from recipes.configuration.config import GROUPS
 from recipes.configuration.overrides import _as_typed, options, task_overrides
 from recipes.configuration.search_path import CONF
 from recipes.configuration.tables import compose_train
-from recipes.tracking.wandb_runs import _shared_id_error
+from recipes.tracking._shared_id import shared_id_error
 
 UNIQUE = re.compile(r"job\.(num|id)")
 """The interpolations that give each job a folder of its own."""
@@ -83,7 +83,7 @@ def _check_wandb_id(config: DictConfig) -> None:
     unresolved: Any = OmegaConf.to_container(config)
     loggers = unresolved.get("logger")
     wandb = loggers.get("wandb") if isinstance(loggers, dict) else None
-    if isinstance(wandb, dict) and (error := _shared_id_error(wandb.get("id"))):
+    if isinstance(wandb, dict) and (error := shared_id_error(wandb.get("id"))):
         raise ValueError(error)
 
 

@@ -49,8 +49,8 @@ from recipes.reproduce.options import (
 from recipes.reproduce.pool import train_all
 from recipes.storage.lines import read_json
 from recipes.storage.record import FILE, Record
+from recipes.tracking._shared_id import shared_id_error
 from recipes.tracking.logs import IN_TABLE
-from recipes.tracking.wandb_runs import _shared_id_error
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -136,7 +136,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         except ERRORS as error:
             sys.exit(f"{row.name}: {error}")
         jobs |= dict.fromkeys(of_row, own)
-    if len(jobs) > 1 and (refusal := _shared_id_error(value_of("logger.wandb.id", a.overrides))):
+    if len(jobs) > 1 and (refusal := shared_id_error(value_of("logger.wandb.id", a.overrides))):
         parser.error(refusal)
     os.environ.setdefault("WANDB_RUN_GROUP", a.table)  # W&B's own variable: with logger=wandb, a table is a group
     os.environ[IN_TABLE] = "1"

@@ -63,16 +63,6 @@ def _digest(config: DictConfig) -> str:
     return hashlib.sha256(repr(words).encode()).hexdigest()[:8]
 
 
-def _shared_id_error(run_id: object) -> str | None:
-    """Return the error for an unresolved ``logger.wandb.id`` that would be the same in several runs."""
-    if run_id in (None, "null") or "${" in str(run_id):
-        return None
-    return (
-        f"logger.wandb.id={run_id} would make all runs one run in W&B. Remove it, or set WANDB_RUN_ID={run_id}, to "
-        "which each run appends a suffix of its own."
-    )
-
-
 def run_name(config: DictConfig) -> str:
     """Return a name such as ``slowmo_lr_0.05_seed_1``: the row, swept keys, overrides of the algorithm, the seed."""
     run = config.run

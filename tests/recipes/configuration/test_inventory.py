@@ -152,7 +152,7 @@ def test_an_experiment_can_extend_a_row(row):
 
 @pytest.mark.parametrize(
     ("text", "expected"),
-    [("seed: 7", (75.73, [])), ("optimizer: {lr: 1.6}", (None, ["optimizer.lr=1.6 instead of 3.2"]))],
+    [("seed: 7", (75.73, [])), ("schedule: {factor: 0.2}", (None, ["schedule.factor=0.2 instead of 0.1"]))],
 )
 def test_an_extended_row_is_compared_with_the_papers_row(text, expected, tmp_path):
     assert reported(tmp_path, write_extension("imagenet/slowmo_sgp", text), [{}]) == expected
