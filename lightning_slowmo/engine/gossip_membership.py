@@ -194,8 +194,8 @@ class GossipMembership(FixedMembership):
             action, self._halted = self._halted or calls.ask(gate.halt), None
         if action is Action.PROCEED:
             self._rounds_among_peers += 1
-            agreement = self._round_among_peers(runtime, catching_up=not self._in_round)
-            return replace(agreement, provisional=False) if trigger.meeting else agreement
+            among_peers = self._round_among_peers(runtime, catching_up=not self._in_round)
+            return replace(among_peers, provisional=False) if trigger.meeting else among_peers
         if not was_agreeing:
             volume = ANSWER_BYTES * (self.workers.processes - self.workers.processes // self.workers.size)
             self.workers._count(volume, volume, control=True)

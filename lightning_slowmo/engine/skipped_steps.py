@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, cast
 
@@ -34,18 +34,20 @@ class SkippedSteps:
 
     Args:
         engine: the worker's engine.
+        global_step: returns the loop's own count of steps, for the control messages to carry.
 
     Attributes:
         launched: the number of the user's collectives so far.
         adopted: by optimizer, the steps that this worker has counted without taking them.
     """
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, global_step: Callable[[], int] = int) -> None:
         self.engine, self.membership = engine, cast(FixedMembership, engine.membership)
         self.launched, self.adopted = 0, Counter[int]()
         workers, resources = engine.workers, ExitStack()
         _set(resources, workers, "_may_skip", True)
         _set(resources, engine, "_before_start", self._before_start)
+        _set(resources, self.membership, "global_step", global_step)
         if workers.control is not None:
             resources.enter_context(listening(self, workers.control))
         if workers._monitor:

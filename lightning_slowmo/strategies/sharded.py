@@ -34,6 +34,7 @@ from lightning_slowmo.engine.state import broadcast_if_different, shared_tensors
 from lightning_slowmo.presets import PRESETS, configuration, with_settings
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.strategies import typed_bases
+from lightning_slowmo.strategies._checkpoint_tracker import KEPT
 from lightning_slowmo.strategies._fsdp_arguments import refusing_fsdp1_arguments
 from lightning_slowmo.strategies._fsdp_data import batch_digest, warn_if_repeated
 from lightning_slowmo.strategies._fsdp_unsharded import UnshardedLayers
@@ -141,6 +142,8 @@ class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy
         process_group_backend: as for ModelParallelStrategy.
         timeout: timeout of Lightning's own process group, in seconds or as a timedelta.
         save_worker_state: as for :class:`~lightning_slowmo.SlowMoStrategy`.
+        keep_vanished_checkpoints: as for :class:`~lightning_slowmo.SlowMoStrategy`.
+        track_skipped_steps: as for :class:`~lightning_slowmo.SlowMoStrategy`.
         settings: settings of the algorithm, such as ``sync_every=24`` beside its name.
 
     Raises:
@@ -182,6 +185,8 @@ class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy
         timeout: timedelta | float = TIMEOUT,
         *,
         save_worker_state: bool = True,
+        keep_vanished_checkpoints: int | None = KEPT,
+        track_skipped_steps: bool = True,
         **settings: Any,
     ) -> None:
         algorithm = for_shards(with_settings(type(self).__name__, algorithm, settings, ShardedMixin))
@@ -196,6 +201,7 @@ class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy
         self._single_file = not save_distributed_checkpoint
         self.sync_timeout = limit if sync_timeout is None else as_timeout("sync_timeout", sync_timeout)
         engine: dict[str, Any] = {"on_nonfinite": on_nonfinite, "offload_slow_state": offload_slow_state, "qsdp": qsdp}
+        self._tracks_skipped_steps, self._vanished_kept = track_skipped_steps, keep_vanished_checkpoints
         self._configure(algorithm, log_syncs, elastic=elastic, save_worker_state=save_worker_state, **engine)
 
     # Set-up -----------------------------------------------------------------------------------------------------------

@@ -17,6 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
+from typing_extensions import override
 
 from lightning_slowmo.engine.control import Gathered
 from lightning_slowmo.engine.engine import Engine
@@ -75,8 +76,6 @@ class Skipping:
         if may_skip and not self._workers and strategy.engine.workers.size > 1:
             self._workers = [_WorkerSteps(engine, self) for engine in strategy.engines]
             for steps in self._workers:
-                steps.membership.global_step = lambda: trainer.global_step
-                self._patches.on_undo(partial(setattr, steps.membership, "global_step", int))
                 self._patches.on_undo(steps.close)
         resumed, self._resumed = self._resumed, {}
         for config, state in zip(strategy.lr_scheduler_configs, resumed.get("schedulers", ()), strict=False):
@@ -111,7 +110,7 @@ class Skipping:
             index, count = steps.adopted.popitem()
             runtime = steps.engine.runtimes[index]
             for config in self._strategy.lr_scheduler_configs:
-                scheduler = config.scheduler
+                scheduler: Any = config.scheduler
                 follows = 0 < getattr(scheduler, "last_epoch", 0) == runtime.steps - count
                 if follows and scheduler.optimizer is runtime.optimizer and not config.reduce_on_plateau:
                     for _ in range(count):
@@ -230,13 +229,15 @@ class _WorkerSteps(SkippedSteps):
     """
 
     def __init__(self, engine: Engine, skipping: Skipping) -> None:
-        super().__init__(engine)
+        super().__init__(engine, lambda: skipping._trainer.global_step)
         self._skipping, self.has_joined = skipping, False
 
+    @override
     @torch.compiler.disable
     def before_collective(self, name: str, group: Any = None) -> None:
         self._skipping.before_collective(name, group)
 
+    @override
     @contextmanager
     def interrupting_batch(self, adopts: bool = True) -> Iterator[None]:
         with untoggled(self.engine.module), super().interrupting_batch(adopts):
