@@ -1,0 +1,5 @@
+"""Seeded training loops as users write them, and what earlier releases did with each.
+
+``python -m tests.loops 0.11 9659593`` runs all draws with the package of a commit, and stores their outcomes under a
+name; ``ddp`` as the name runs the draws that DDP can train. After changing ``programs.py``, delete and record all.
+"""

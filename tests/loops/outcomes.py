@@ -1,0 +1,119 @@
+"""Runs drawn programs on forked processes, and describes how each ends."""
+
+import json
+import logging
+import os
+import signal
+import tempfile
+import warnings
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+
+import torch.distributed as dist
+
+from benchmarks.hosts.processes import free_port
+from tests.loops.programs import run_on_rank
+
+DRAWS = 300
+LONGEST_SERIES = 25
+RELEASES = "0.11", "0.12", "0.13"
+
+STALL, TICK = 3.0, 0.2
+"""The seconds of sleep after which a program hangs, and the interval at which its processes are looked at."""
+
+
+def file_of(name):
+    return Path(__file__).with_name(f"outcomes_of_{name}.jsonl")
+
+
+@cache
+def recorded(name):
+    """Return the stored outcomes of a release or of "ddp", by seed."""
+    lines = file_of(name).read_text().splitlines() if file_of(name).exists() else ()
+    return {row.pop("seed"): row for row in map(json.loads, lines)}
+
+
+def outcomes_of(programs, context, with_ddp=False, stall=STALL):
+    """Return by seed the "end" of each program, with its "error" or else each rank's results.
+
+    Programs with equally many ranks share their processes, until one of them fails.
+    """
+    found = {}
+    while left := [program for program in programs if program.seed not in found]:
+        series = [(program, free_port()) for program in left if program.ranks == left[0].ranks][:LONGEST_SERIES]
+        with tempfile.TemporaryDirectory() as folder:
+            have_ended = _run_series(series, context, Path(folder), with_ddp, stall)
+            for program, _ in series:
+                found[program.seed] = _read(program, Path(folder), have_ended)
+                if found[program.seed]["end"] != "ends":
+                    break
+    return found
+
+
+def _run_series(series, context, folder, with_ddp, stall):
+    batches = context.RawValue("i")
+    arguments = series, folder, batches, with_ddp
+    ranks = [context.Process(target=_run, args=(rank, *arguments)) for rank in range(series[0][0].ranks)]
+    try:
+        for process in ranks:
+            process.start()
+        return _all_end(ranks, batches, stall)
+    finally:
+        for process in ranks:
+            process.kill()
+            process.join()
+
+
+def _read(program, folder, have_ended):
+    results = [json.loads(file.read_text()) for file in sorted(folder.glob(f"{program.seed}_*.json"))]
+    if errors := [result["error"] for result in results if "error" in result]:
+        return {"end": "raises", "error": next((text for text in errors if "zero_grad()" in text), errors[0])}
+    if len(results) < program.ranks:
+        return {"end": "aborts" if have_ended else "hangs"}
+    return {"end": "ends"} | {key: [result[key] for result in results] for key in results[0]}
+
+
+def _all_end(ranks, batches, stall):
+    """Wait for the ranks, unless all sleep for ``stall`` seconds in all without beginning a batch."""
+    seen, asleep = 0, 0.0
+    while (alive := [process for process in ranks if process.is_alive()]) and asleep < stall:
+        alive[0].join(TICK)
+        asleep = asleep + TICK * all(map(_sleeps, alive)) if seen == batches.value else 0.0
+        seen = batches.value
+    return not alive
+
+
+def _sleeps(process):
+    """Return whether none of a process's threads runs or waits for a CPU."""
+    with suppress(OSError):
+        threads = Path(f"/proc/{process.pid}/task").iterdir()
+        return all((thread / "stat").read_text().rpartition(") ")[2].startswith("S") for thread in threads)
+    return False
+
+
+def _run(rank, series, folder, batches, with_ddp):
+    os.environ.update(MASTER_ADDR="127.0.0.1", TORCHELASTIC_RUN_ID="test", GROUP_RANK="0")
+    os.environ.update(dict.fromkeys(("RANK", "LOCAL_RANK"), str(rank)))
+    os.environ.update(dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(series[0][0].ranks)))
+    os.environ["SLOWMO_KERNELS"] = "plain"  # or each release would compile its own
+    os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # gloo prints why it aborts
+    warnings.simplefilter("ignore")
+    logging.disable()
+
+    def on_batch():
+        batches.value += 1
+        signal.alarm(900)  # should the parent die
+
+    for program, port in series:
+        os.environ["MASTER_PORT"] = str(port)
+        try:
+            result = run_on_rank(program, rank, folder / str(program.seed), on_batch, with_ddp)
+            dist.destroy_process_group()
+        except Exception as error:
+            result = {"error": f"{type(error).__name__}: {error}"}
+        (file := folder / f"{program.seed}_{rank}").write_text(json.dumps(result))
+        file.rename(file.with_suffix(".json"))
+        if "error" in result:
+            break
+    os._exit(0)

@@ -1,0 +1,325 @@
+"""Draws an ordinary training program from a seed, and runs it on one rank. It uses only the interface of 0.11."""
+
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from random import Random
+
+import lightning as L
+import torch
+import torch.distributed as dist
+from lightning.pytorch.callbacks import ModelCheckpoint
+
+import lightning_slowmo as ls
+
+EPOCHS, BATCHES, FEATURES = 2, 8, 3
+TIMEOUT = timedelta(minutes=10)
+
+ALGORITHMS = {
+    "slowmo": lambda period: ls.SlowMo(sync_every=period),
+    "local_sgd": ls.LocalSGD,
+    "lean": lambda _: ls.Lean(ls.Stages({0: 4})),
+    "sgp": lambda _: ls.Gossip(),
+    "slowmo_sgp": lambda period: ls.SlowMo(ls.Gossip(), period),
+}
+SHARED_SCHEDULES = "every batch", "accumulation", "turns", "random"
+OWN_SCHEDULES = "offset by rank", "token budget"
+
+
+@dataclass(frozen=True)
+class Program:
+    """A training program.
+
+    Attributes:
+        loop: "manual" optimization or an own "optimizer_step" under the Trainer, "fabric", or a "plain" loop.
+        schedule: in which batches each optimizer steps.
+        skips: the batches, counted over all epochs, in which a step is skipped.
+        skipping: the ranks that skip.
+        omits: what they leave out: the first optimizer's "step", "the rest" of the batch, or "the passes" too.
+        collective: the kind of the program's own collective, or None.
+        place: whether that comes "before" the backward passes or "after" the steps.
+        when: in which batches it runs.
+        saves: when checkpoints are saved: by "step", by "epoch", or both.
+        resumes: whether a second run starts from the first epoch's checkpoint.
+    """
+
+    seed: int
+    ranks: int
+    loop: str
+    algorithm: str
+    period: int
+    optimizers: int
+    schedule: str
+    skips: tuple[int, ...]
+    skipping: tuple[int, ...]
+    omits: str
+    collective: str | None
+    place: str
+    when: str
+    max_steps: int
+    saves: tuple[str, ...]
+    resumes: bool
+    validates: bool
+    has_scheduler: bool
+
+    @classmethod
+    def drawn(cls, seed):
+        random = Random(seed)
+        pick = random.choice
+        ranks, loop = pick([2] * 7 + [3]), pick(["manual"] * 5 + ["optimizer_step", "fabric", "fabric", "plain"])
+        is_manual, has_trainer = loop == "manual", loop in ("manual", "optimizer_step")
+        optimizers = 1 if loop == "optimizer_step" else pick([1, 1, 1, 2, 2, 3])
+        schedule = pick(["every batch", "every batch", *SHARED_SCHEDULES, *OWN_SCHEDULES])
+        skipping = pick([(), (), tuple(range(ranks)), *[(random.randrange(ranks),)] * 3])
+        skips = sorted(random.sample([BATCHES - 1, BATCHES, *range(EPOCHS * BATCHES)], pick([1, 1, 2, 3])))
+        saves = pick([(), ("epoch",), ("epoch",), ("step",), ("step", "epoch")]) if loop != "plain" else ()
+        max_steps = pick([-1, -1, random.randint(4, 12) * optimizers]) if has_trainer else -1
+        return cls(
+            seed,
+            ranks,
+            loop,
+            algorithm=pick(["slowmo", "slowmo", "lean", *ALGORITHMS]),
+            period=random.randint(2, 5),
+            optimizers=optimizers,
+            schedule="every batch" if loop == "optimizer_step" else schedule,
+            skips=tuple(skips) if skipping else (),
+            skipping=skipping,
+            omits="step" if loop == "optimizer_step" else pick(["step"] * 4 + ["the rest", "the passes"]),
+            collective=pick(
+                [None, None, None, "blocking", "blocking", "logged", "logged", "async", "late", "compiled"]
+            ),
+            place="before" if loop == "optimizer_step" else pick(["before", "after", "after"]),
+            when=pick(["every batch"] * 3 + ["every fifth batch", "last batch"] + ["every fourth step"] * is_manual),
+            max_steps=max_steps,
+            saves=saves if has_trainer else saves[-1:] if "epoch" in saves else (),
+            resumes="epoch" in saves and max_steps < 0 and pick([False, True]),
+            validates=has_trainer and pick([False, False, True]),
+            has_scheduler=is_manual and pick([False, False, True]),
+        )
+
+    @property
+    def skips_alone(self):
+        return 0 < len(self.skipping) < self.ranks
+
+    @property
+    def suits_ddp(self):
+        """Whether all ranks step together, and every pass reaches all parameters that the optimizers train."""
+        return not self.skips_alone and self.schedule in SHARED_SCHEDULES and self.loop != "plain"
+
+    def is_due(self, rank, batch, optimizer):
+        """Return whether the schedule has a step of an optimizer in a batch."""
+        if self.schedule == "token budget":
+            lengths = Random(f"{self.seed} {rank}")
+            tokens = [lengths.randint(10, 100) for _ in range(batch + 1)]
+            return sum(tokens) // 90 > sum(tokens[:-1]) // 90
+        return {
+            "every batch": True,
+            "accumulation": batch % 2 == 1,
+            "turns": batch % self.optimizers == optimizer,
+            "random": Random(f"{self.seed} {batch} {optimizer}").random() < 0.6,
+            "offset by rank": (batch + rank) % 2 == 0,
+        }[self.schedule]
+
+    def has_collective(self, batch, global_step):
+        return {
+            "every batch": True,
+            "every fifth batch": batch % 5 == 4,
+            "last batch": batch % BATCHES == BATCHES - 1,
+            "every fourth step": global_step % 4 == 0,
+        }[self.when]
+
+
+def numbers(seed, *shape):
+    random = Random(seed)
+    return torch.tensor([random.gauss(0, 1) for _ in range(torch.Size(shape).numel())], dtype=torch.float64).view(shape)
+
+
+def make_network():
+    network = torch.nn.Sequential(*(torch.nn.Linear(FEATURES, FEATURES, dtype=torch.float64) for _ in range(3)))
+    for index, p in enumerate(network.parameters()):
+        p.data = numbers(index, *p.shape) / 2
+    return network
+
+
+def make_optimizers(network, count):
+    parts = [network[index::count] for index in range(count)]
+    return [torch.optim.SGD(part.parameters(), 0.05, momentum=0.5) for part in parts]
+
+
+def all_reduced(x):
+    x = x + 1
+    dist.all_reduce(x)
+    return x
+
+
+class Batches:
+    """Runs a program's batches on one rank, and counts the steps that it takes."""
+
+    def __init__(self, program, rank, on_batch):
+        self.program, self.rank, self.on_batch = program, rank, on_batch
+        self.taken, self.in_flight = [0] * program.optimizers, None
+        self.compiled = torch.compile(all_reduced, backend="eager") if program.collective == "compiled" else None
+
+    def skips(self, batch):
+        return batch in self.program.skips and self.rank in self.program.skipping
+
+    def loss(self, model, batch):
+        self.on_batch()
+        x = numbers(f"{self.rank} {batch}", 4, FEATURES)
+        return (model(x) - x.sin()).square().mean()
+
+    def run(self, batch, model, optimizers, backward, log, global_step=int, schedulers=()):
+        program, omits = self.program, self.program.omits if self.skips(batch) else None
+        loss = None if omits == "the passes" else self.loss(model, batch)
+        self.communicate("before", batch, global_step(), log)
+        if loss is not None:
+            backward(loss)
+        for index, optimizer in enumerate(optimizers):
+            if omits and (index == 0 or omits != "step"):
+                optimizer.zero_grad()
+            elif program.is_due(self.rank, batch, index):
+                optimizer.step()
+                optimizer.zero_grad()
+                self.taken[index] += 1
+                if schedulers:
+                    schedulers[index].step()
+        if omits != "the rest":
+            self.communicate("after", batch, global_step(), log)
+
+    def communicate(self, place, batch, global_step, log):
+        kind, x = self.program.collective, torch.ones(())
+        if kind is None or place != self.program.place or not self.program.has_collective(batch, global_step):
+            return
+        if kind == "blocking":
+            dist.all_reduce(x)
+        elif kind == "logged":
+            log(x)
+        elif kind == "compiled":
+            self.compiled(x)
+        else:  # a "late" one is awaited when the next is launched
+            self.wait()
+            self.in_flight = dist.all_reduce(x, async_op=True)
+            if kind == "async":
+                self.wait()
+
+    def wait(self):
+        work, self.in_flight = self.in_flight, None
+        if work:
+            work.wait()
+
+
+class Module(L.LightningModule):
+    def __init__(self, batches):
+        super().__init__()
+        self.network, self.batches = make_network(), batches
+
+    def configure_optimizers(self):
+        optimizers = make_optimizers(self.network, self.batches.program.optimizers)
+        scheduled = optimizers if self.batches.program.has_scheduler else []
+        return optimizers, [torch.optim.lr_scheduler.LambdaLR(each, lambda step: 0.95**step) for each in scheduled]
+
+    def log_mean(self, x):
+        self.log("x", x, sync_dist=True)
+
+    def validation_step(self, *_):
+        self.log("validation", self.batches.loss(self.network, -1), sync_dist=True, batch_size=1)
+
+    def on_train_end(self):
+        self.batches.wait()
+
+
+class Manual(Module):
+    automatic_optimization = False
+
+    def training_step(self, _, index):
+        optimizers, configs = self.optimizers(), self.trainer.lr_scheduler_configs
+        self.batches.run(
+            self.current_epoch * BATCHES + index,
+            self.network,
+            optimizers if isinstance(optimizers, list) else [optimizers],
+            self.manual_backward,
+            self.log_mean,
+            lambda: self.global_step,
+            [config.scheduler for config in configs],
+        )
+
+
+class OwnStep(Module):
+    def training_step(self, _, index):
+        loss = self.batches.loss(self.network, batch := self.current_epoch * BATCHES + index)
+        self.batches.communicate("before", batch, self.global_step, self.log_mean)
+        return loss
+
+    def optimizer_step(self, epoch, index, optimizer, closure):
+        if self.batches.skips(epoch * BATCHES + index):
+            closure()
+        else:
+            optimizer.step(closure)
+            self.batches.taken[0] += 1
+
+
+def with_trainer(program, batches, algorithm, folder, resume):
+    savers = {
+        "step": partial(ModelCheckpoint, folder, every_n_train_steps=4, save_top_k=-1),
+        "epoch": partial(ModelCheckpoint, folder, "{epoch}", save_top_k=-1),
+    }
+    trainer = L.Trainer(
+        accelerator="cpu",
+        devices=program.ranks,
+        strategy=ls.SlowMoStrategy(algorithm, timeout=TIMEOUT) if algorithm else "ddp",
+        precision="64-true",
+        max_epochs=EPOCHS,
+        max_steps=program.max_steps,
+        limit_val_batches=int(program.validates),
+        callbacks=[savers[kind]() for kind in program.saves],
+        enable_checkpointing=bool(program.saves),
+        **dict.fromkeys(("logger", "enable_progress_bar", "enable_model_summary", "num_sanity_val_steps"), False),
+    )
+    module = (Manual if program.loop == "manual" else OwnStep)(batches)
+    trainer.fit(module, [0] * BATCHES, [0], ckpt_path=folder / "epoch=0.ckpt" if resume else None)
+    return module.network, trainer.global_step
+
+
+def with_fabric(program, batches, algorithm, folder, resume):
+    strategy = ls.SlowMoFabricStrategy(algorithm, timeout=TIMEOUT) if algorithm else "ddp"
+    fabric = L.Fabric(accelerator="cpu", devices=program.ranks, strategy=strategy, precision="64-true")
+    fabric.launch()
+    model, *optimizers = fabric.setup(network := make_network(), *make_optimizers(network, program.optimizers))
+    state = {"model": model} | {f"optimizer {index}": each for index, each in enumerate(optimizers)}
+    if resume:
+        fabric.load(folder / "0.ckpt", state)
+    for batch in range(resume * BATCHES, EPOCHS * BATCHES):
+        batches.run(batch, model, optimizers, fabric.backward, fabric.all_reduce)
+        if program.saves and batch % BATCHES == BATCHES - 1:
+            fabric.save(folder / f"{batch // BATCHES}.ckpt", state)
+    batches.wait()
+    if algorithm:
+        fabric.strategy.finish()
+    return network, None
+
+
+def with_plain_loop(program, batches, algorithm, folder, resume):
+    dist.init_process_group("gloo", timeout=TIMEOUT)
+    optimizers = make_optimizers(network := make_network(), program.optimizers)
+    with ls.local_steps(network, optimizers, algorithm):
+        for batch in range(EPOCHS * BATCHES):
+            gather = partial(dist.all_gather_object, [None] * program.ranks)
+            batches.run(batch, network, optimizers, torch.Tensor.backward, gather)
+        batches.wait()
+    return network, None
+
+
+def run_on_rank(program, rank, folder, on_batch, with_ddp=False):
+    """Return a rank's steps, its ``global_step``, a projection of its weights, and that of a resume."""
+    loop = {"fabric": with_fabric, "plain": with_plain_loop}.get(program.loop, with_trainer)
+    algorithm = None if with_ddp else ALGORITHMS[program.algorithm](program.period)
+    found = {}
+    for resume in (False, True)[: 1 + program.resumes]:
+        batches = Batches(program, rank, on_batch)
+        network, global_step = loop(program, batches, algorithm, Path(folder), resume)
+        weights = torch.cat([p.detach().flatten() for p in network.parameters()])
+        projection = float(weights @ numbers("projection", len(weights)))
+        found |= {"resumed": projection} if resume else {"steps": batches.taken, "weights": projection}
+        found.setdefault("global_step", global_step)
+    return found
