@@ -103,6 +103,7 @@ nav:
       - Papers: recipes/results/papers/README.md
       - Benchmarks: benchmarks/README.md
   - Reference: reference.md
+  - Metrics and environment variables: metrics-and-variables.md
   - Contributing:
       - CONTRIBUTING.md
       - Architecture: architecture.md

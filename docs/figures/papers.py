@@ -40,6 +40,8 @@ def overview() -> str:
         ("SlowMo", "Local SGD", "CIFAR-10, accuracy", *_compared(_runs("cifar10_scaled"), *sgd)),
         ("SlowMo", "Local SGD", "Tiny ImageNet, accuracy", *_compared(_runs("imagenet_scaled"), *sgd)),
         ("SlowMo", "Local Adam", "Multi30k translation, BLEU", *_compared(_runs("multi30k_long"), *adam)),
+        ("SlowMo", "SGP", "Tiny ImageNet, accuracy", *_compared(_runs("imagenet_scaled"), "slowmo_sgp", "sgp")),
+        ("SlowMo", "Local SGD", "MNIST, a short run, accuracy", *_compared(_runs("mnist_slowmo"), *sgd)),
         ("QPRSGD", "Local SGD", "CIFAR-10, accuracy", *_compared(long, "qprsgd", "local_sgd")),
         ("SQuARM-SGD", "DDP", "CIFAR-10, accuracy", *_compared(long, "squarm_sgd", "allreduce")),
         ("APMSqueeze", "DDP", "fine-tuning a BERT, loss", *_compared(captions, "apmsqueeze", "ddp", 3)),

@@ -19,7 +19,7 @@ from recipes.report.plots import STYLE
 
 ADVICE = {
     "ddp": "fast links, such as 100 Gbit/s",
-    "quantized": "**try first**: Ethernet within a site, such as 10 or 25 Gbit/s",
+    "quantized": "**try first**: Ethernet within a site, such as 10 Gbit/s",
     "lean": "the slowest links: 1 Gbit/s or less, or between sites",
     "slowmo": "to use the SlowMo paper's method",
 }

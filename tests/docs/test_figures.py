@@ -115,7 +115,7 @@ def test_the_tables_find_the_rows_that_the_accuracy_benchmark_appends(results, c
     ("link", "arguments"),
     [
         ("100 Gbit/s", "--workers 4 --bandwidth 100gbit"),
-        ("10 or 25 Gbit/s", "--workers 4 --bandwidth 10gbit"),
+        ("such as 10 Gbit/s", "--workers 4 --bandwidth 10gbit"),
         ("1 Gbit/s", "--workers 4 --bandwidth 1gbit"),
         ("between sites", "--workers 2 --bandwidth 100mbit --latency 30ms"),
     ],
@@ -124,6 +124,10 @@ def test_the_readme_names_the_strategy_that_the_planner_recommends_for_resnet_50
     plan.main(f"--params 25.6e6 --step-ms 170 {arguments} --json".split())
     recommended = json.loads(capsys.readouterr().out)["recommended"]
     assert [name for name, when in race.ADVICE.items() if link in when] == [recommended]
+
+
+def test_the_readme_advises_no_other_link():
+    assert sorted(re.findall(r"\d+(?= Gbit/s| or \d)", " ".join(race.ADVICE.values()))) == ["1", "10", "100"]
 
 
 def test_the_planner_assumes_the_measured_peak_memory():

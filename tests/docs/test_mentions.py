@@ -120,6 +120,15 @@ def test_every_public_name_is_in_the_reference():
     assert not [name for name in names if not re.search(rf"\b{name}\b", reference)]
 
 
+def test_every_logged_metric_and_environment_variable_is_on_their_page():
+    files = [*(ROOT / "lightning_slowmo").rglob("*.py"), *(ROOT / "recipes").rglob("*.py")]
+    source = "".join(file.read_text(encoding="utf-8") for file in files)
+    names = {*re.findall(r'"(sync/\w+|(?:LIGHTNING_)?SLOWMO_[A-Z_]+)"', source)}
+    names |= {*lightning_slowmo.SyncReport(drift_cosine=0.0).metrics()}
+    page = (ROOT / "docs" / "metrics-and-variables.md").read_text(encoding="utf-8")
+    assert {*re.findall(r"`(sync/\w+|(?:LIGHTNING_)?SLOWMO_[A-Z_]+)`", page)} == names
+
+
 def test_members_in_the_reference_exist():
     members = [(name, each) for name, listed in documented_members().items() for each in listed]
     assert ("Engine", "load_state") in members  # on the second line of its entry
