@@ -48,12 +48,19 @@ class Skipping:
         self._meeting_result: bool | None = None  # of this batch's meeting at a step
         self._has_met = self._had_met = False  # before a collective in this batch, and in the previous one
         self._has_differed = self._has_warned = False
-        module, loop = trainer.lightning_module, trainer.fit_loop.epoch_loop
+        module = trainer.lightning_module
         self._has_own_step = type(module).optimizer_step is not strategy.package.LightningModule.optimizer_step
         if self._is_simulated and self._has_own_step:
             patches.set(module, "optimizer_step", partial(self._step_and_meet, module.optimizer_step))
+
+    def _open(self) -> None:
+        """Let each worker meet the others from now on."""
+        strategy, patches, loop = self._strategy, self._patches, self._trainer.fit_loop.epoch_loop
+        self._workers = [_WorkerSteps(engine, self) for engine in strategy.engines]
+        for steps in self._workers:
+            patches.on_undo(steps.close)
         patches.set(loop, "on_advance_end", partial(self._stop_at_step, loop.on_advance_end))
-        for each in trainer.callbacks:
+        for each in self._trainer.callbacks:
             is_saver = isinstance(each, strategy.package.callbacks.ModelCheckpoint)
             if is_saver and supports(each, "aligning checkpoints after a skipped step"):
                 patches.set(each, "on_train_batch_end", partial(self._save_at_step, each, each.on_train_batch_end))
@@ -74,9 +81,7 @@ class Skipping:
         trainer, strategy = self._trainer, self._strategy
         may_skip = self._has_own_step or not trainer.lightning_module.automatic_optimization  # a hook may change it
         if may_skip and not self._workers and strategy.engine.workers.size > 1:
-            self._workers = [_WorkerSteps(engine, self) for engine in strategy.engines]
-            for steps in self._workers:
-                self._patches.on_undo(steps.close)
+            self._open()
         resumed, self._resumed = self._resumed, {}
         for config, state in zip(strategy.lr_scheduler_configs, resumed.get("schedulers", ()), strict=False):
             config.scheduler.load_state_dict(state)
