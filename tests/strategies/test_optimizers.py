@@ -104,7 +104,7 @@ def test_both_networks_are_averaged_after_each_period_of_their_own_steps(fitted,
 @pytest.mark.processes
 def test_ranks_with_unequal_step_counts_neither_hang_nor_diverge(fitted):
     (first, end, steps), (second, end_there, steps_there) = (results["unequal"] for results in fitted)
-    assert steps != steps_there
+    assert steps == steps_there == len(first["generator"]) + len(first["critic"])  # all show the highest count
     assert len(first["generator"]) > len(second["generator"])
     assert len(first["critic"]) == len(second["critic"])
     assert end == end_there
