@@ -34,7 +34,7 @@ class Gathered:
 
     Attributes:
         anywhere: the flags that at least one process has set.
-        global_steps: each process's ``global_step`` under manual optimization; otherwise zeros.
+        global_steps: each process's ``global_step`` if the Trainer's module can skip steps; otherwise zeros.
     """
 
     def __init__(self, rows: np.ndarray[Any, Any], fields: Mapping[str, Sequence[float]]) -> None:
