@@ -6,8 +6,10 @@ The networks of these tables are so small that ``SimulatedStrategy`` spends much
 worker's model is one flat vector, and functions that are written for these two networks compute the gradients. The
 package's algorithms, and the recipes' initial weights, batches, optimizer, schedule and evaluation stay the same.
 The results differ by rounding, and in CIFAR-10's random crops and flips. Runs cannot be resumed.
+
+``compiled_trainer`` in place of ``trainer`` computes the gradients of CIFAR-10's network in C++, for large batches.
 """
 
-from benchmarks.fast_simulation.strategy import trainer
+from benchmarks.fast_simulation.strategy import compiled_trainer, trainer
 
-__all__ = ["trainer"]
+__all__ = ["compiled_trainer", "trainer"]

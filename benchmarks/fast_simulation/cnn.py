@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 
 from benchmarks.fast_simulation.checks import require
 from recipes.images import ImageClassifier
-from recipes.images.batches import Batch
+from recipes.images.batches import Batch, Batches
 
 LAYERS = (nn.Conv2d, nn.BatchNorm2d, nn.ReLU, nn.Flatten, nn.Linear)
 
@@ -29,10 +29,7 @@ class CnnGradients:
 
     def loader(self, loader: DataLoader) -> DataLoader:
         """Return a loader that joins the workers' batches, so that they are augmented together."""
-        sampler = copy(loader.sampler)
-        require(sampler.shares is None, "data.dirichlet=null")
-        sampler.batch_size *= self.workers
-        return DataLoader(loader.dataset, batch_size=None, sampler=sampler)
+        return DataLoader(loader.dataset, batch_size=None, sampler=joined_sampler(loader, self.workers))
 
     def __call__(self, weights: Tensor, gradients: Tensor, batch: Batch) -> Tensor:
         """Write the gradients at ``weights``, both with a row per worker, and return the mean loss."""
@@ -47,6 +44,14 @@ class CnnGradients:
         found = torch.autograd.grad(self.workers * loss, list(stacked.values()))
         torch.cat([gradient.flatten(1) for gradient in found], 1, out=gradients)
         return loss.detach()
+
+
+def joined_sampler(loader: DataLoader, workers: int) -> Batches:
+    """Return a sampler that yields the batches of all workers as one."""
+    sampler = copy(loader.sampler)
+    require(sampler.shares is None, "data.dirichlet=null")
+    sampler.batch_size *= workers
+    return sampler
 
 
 def _forward(layer: nn.Module, stacked: Mapping[Tensor, Tensor], x: Tensor) -> Tensor:

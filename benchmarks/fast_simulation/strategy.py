@@ -13,6 +13,7 @@ from torch.optim import SGD, Adam, Optimizer
 
 from benchmarks.fast_simulation.checks import require
 from benchmarks.fast_simulation.cnn import CnnGradients
+from benchmarks.fast_simulation.compiled_cnn import CompiledCnnGradients
 from lightning_slowmo import Algorithm, AllReduce, Gossip, LocalSGD, SimulatedStrategy, SlowMo, Workers, together
 from lightning_slowmo.runtime.base import Runtime
 from recipes.images import ImageClassifier
@@ -37,6 +38,13 @@ def trainer(strategy: SimulatedStrategy, callbacks: list[L.Callback], **options:
     return L.Trainer(strategy=FlatWorkers(strategy.algorithm, strategy.num_workers), callbacks=kept, **options)
 
 
+def compiled_trainer(**options: Any) -> L.Trainer:
+    """Return :func:`trainer`'s result, with the gradients of CIFAR-10's network from C++."""
+    fast = trainer(**options)
+    fast.strategy.compiles_cnn = True
+    return fast
+
+
 def _is_exact_averaging(algorithm: Algorithm) -> bool:
     """Return whether an algorithm treats a flat vector as it treats the separate parameters."""
     if isinstance(algorithm, SlowMo):
@@ -53,13 +61,16 @@ class FlatWorkers(SingleDeviceStrategy):
     def __init__(self, algorithm: Algorithm, workers: int) -> None:
         super().__init__("cpu")
         self.algorithm, self.workers = algorithm, Workers.simulated(workers)
+        self.compiles_cnn = False
 
     def setup(self, trainer: L.Trainer) -> None:
         if trainer.state.fn != "fit":
             super().setup(trainer)
             return
         module = self.lightning_module
-        if isinstance(module, ImageClassifier):
+        if self.compiles_cnn:
+            self._gradients_at = CompiledCnnGradients(module, len(self.workers))
+        elif isinstance(module, ImageClassifier):
             self._gradients_at = CnnGradients(module, len(self.workers))
         else:
             from benchmarks.fast_simulation.transformer import TransformerGradients  # imports fairseq
@@ -81,6 +92,11 @@ class FlatWorkers(SingleDeviceStrategy):
 
     def process_dataloader(self, dataloader: Any) -> Any:
         return self._gradients_at.loader(dataloader) if self.lightning_module.trainer.training else dataloader
+
+    def batch_to_device(self, batch: Any, *args: Any, **kwargs: Any) -> Any:
+        if self.compiles_cnn and self.lightning_module.trainer.training:
+            return batch  # indices, which the data module cannot augment
+        return super().batch_to_device(batch, *args, **kwargs)
 
     def training_step(self, batch: Any, *_: Any) -> Tensor:
         for runtime in self._runtimes:

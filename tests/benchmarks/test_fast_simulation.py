@@ -1,6 +1,7 @@
 """The fast simulation trains as ``SimulatedStrategy`` does, and refuses what it does not implement."""
 
 import re
+import shutil
 
 import numpy as np
 import pytest
@@ -11,6 +12,8 @@ from tests.recipes.data import write_tree
 from tests.recipes.small_runs import configuration
 
 FAST = "trainer._target_=benchmarks.fast_simulation.trainer"
+
+COMPILED = "trainer._target_=benchmarks.fast_simulation.compiled_trainer"
 
 SHORT = (
     "trainer.devices=4",
@@ -68,6 +71,20 @@ def test_the_cnn_trains_as_with_the_simulated_strategy(row, images, float64, tmp
 @pytest.mark.parametrize("row", ["ar_sgd", "slowmo_local_sgd", "double_averaging_local_sgd"])
 def test_imagenet_trains_on_the_same_crops_as_with_the_simulated_strategy(row, images, float64, tmp_path):
     assert_same_run(tmp_path, f"experiment=imagenet_scaled/{row}", *images[:2], "schedule.warmup_epochs=5")
+
+
+@pytest.mark.skipif(not shutil.which("c++"), reason="needs a C++ compiler")
+def test_the_compiled_cnn_trains_as_the_fast_one_on_the_same_crops_and_flips(images, float64, tmp_path):
+    run = "experiment=cifar10_gossip/slowmo_sgp", *images[:2], "trainer.devices=2", "data.batch_size=16"
+    fast, compiled = train(tmp_path / "fast", *run, FAST), train(tmp_path / "compiled", *run, COMPILED)
+    for name in ("train/epoch_loss", "val/loss"):
+        assert compiled.metrics[name] == pytest.approx(fast.metrics[name], rel=1e-6)
+
+
+@pytest.mark.parametrize("override", ["model.network.widths=[16,32]", "data.batch_size=8", "model.label_smoothing=0.1"])
+def test_the_compiled_cnn_refuses_other_sizes_and_losses(override, images, tmp_path):
+    with pytest.raises(ValueError, match="The fast simulation needs"):
+        train(tmp_path, "experiment=cifar10_gossip/sgp", *images, COMPILED, "data.batch_size=16", override)
 
 
 @pytest.mark.parametrize("row", ["local_adam", "slowmo_sgp"])
