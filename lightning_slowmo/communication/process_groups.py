@@ -128,6 +128,14 @@ def new_lazy_group(timeout: timedelta) -> Any:
         return new_group("gloo", timeout)
 
 
+def _new_standalone_group(store: dist.Store, rank: int, size: int, address: str, timeout: timedelta) -> Any:
+    """Collective: create a gloo group of processes that share no default group, on the interface with this address."""
+    options: Any = dist.ProcessGroupGloo._Options()  # type: ignore[attr-defined]
+    options._devices = [dist.ProcessGroupGloo.create_device(hostname=address)]
+    options._timeout, options._threads = timeout, 2
+    return dist.ProcessGroupGloo(store, rank, size, options)
+
+
 def connect_to_first(lazy_group: Any, ranks: Sequence[int]) -> None:
     """Connect these ranks to the first of them now: only a connection that exists notices a lost process."""
     message = torch.zeros(1, device="cpu")

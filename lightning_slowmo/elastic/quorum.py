@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_slowmo.communication.buckets import local_tensor, wait_for
+from lightning_slowmo.communication.process_groups import _new_standalone_group
 from lightning_slowmo.communication.sockets import warning_of_slow_start
 from lightning_slowmo.communication.workers import SyncError, Workers
 from lightning_slowmo.elastic.state import from_bytes, to_bytes
@@ -51,10 +52,8 @@ class Quorum(Workers):
 
         def create() -> Any:
             store = dist.TCPStore(self._members[0]["address"], self._members[0]["store"], timeout=self.timeout)
-            options: Any = dist.ProcessGroupGloo._Options()  # type: ignore[attr-defined]
-            options._devices = [dist.ProcessGroupGloo.create_device(hostname=self._members[self.rank]["address"])]
-            options._timeout, options._threads = self.timeout, 2
-            return dist.ProcessGroupGloo(dist.PrefixStore(key, store), self.rank, self.size, options)
+            address = self._members[self.rank]["address"]
+            return _new_standalone_group(dist.PrefixStore(key, store), self.rank, self.size, address, self.timeout)
 
         if self.group is None and self.size > 1:
             with warning_of_slow_start():
