@@ -6,21 +6,24 @@ from torch import nn
 
 from benchmarks.compute.launches import CountingGPU, SilentWorkers
 from benchmarks.emulated_gpu.device import CARD, Pretend
-from lightning_slowmo import Engine, Lean, Workers, together
+from lightning_slowmo import Engine, Lean, Stages, Workers, together
 
 pytestmark = pytest.mark.filterwarnings("ignore:All workers have taken the same steps")
 
 SHORT_OVERLAP = Lean(6, overlap=2, fragments=1)
 
+EARLY_STAGES = Lean(Stages(dict(zip((0, 18, 42), Lean().sync_every.lengths, strict=True))))
+"""The preset, with all its periods within 72 steps."""
 
-@pytest.mark.parametrize(("algorithm", "deferred", "steps"), [(Lean(), True, 3), (SHORT_OVERLAP, False, 5)])
+
+@pytest.mark.parametrize(("algorithm", "deferred", "steps"), [(EARLY_STAGES, True, 30), (SHORT_OVERLAP, False, 50)])
 def test_no_step_without_a_sync_waits_for_the_whole_gpu(algorithm, deferred, steps):
-    model, drains = nn.Linear(32, 768, device="meta"), []  # with blocks for every fragment
+    model, drains = nn.Linear(32, 3072, device="meta"), []  # with blocks for every fragment
     with CountingGPU() as gpu:
         optimizer = torch.optim.SGD(model.to(CARD).parameters(), 0.1)
         engine = Engine(algorithm, [optimizer], SilentWorkers(gpu, 0), model, defer_outer_step=deferred)
         engine.guard.check = lambda *_: None  # it needs values
-        for step in range(18):
+        for step in range(72):
             before = gpu.counts.copy()
             engine.before_batch()
             for p in model.parameters():
