@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache, reduce
+from hashlib import sha256
 from math import isfinite
 from typing import Any
 
@@ -129,3 +130,8 @@ def _condensed(t: Tensor, order: int) -> Tensor:
         return x
     tiles = (tile for part in parts for tile, _, _ in _tiles(part))
     return torch.stack([torch.linalg.vector_norm(tile.double(), order).to(x.device) for tile in tiles])
+
+
+def _digest(value: Any) -> int:
+    """Return a hash of a value's ``repr`` that is the same in all processes, and fits into an int64."""
+    return int.from_bytes(sha256(repr(value).encode()).digest()[:7], "big")

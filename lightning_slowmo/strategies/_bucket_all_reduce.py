@@ -7,7 +7,6 @@ import socket
 import warnings
 from collections.abc import Hashable, Iterator, Sequence
 from functools import partial
-from hashlib import sha256
 from math import gcd
 from typing import Any
 
@@ -18,6 +17,7 @@ from torch.futures import Future
 
 from lightning_slowmo.algorithms.quantized import Quantized, QuantizedAllReduce, Span
 from lightning_slowmo.communication.buckets import local_tensor
+from lightning_slowmo.communication.checksums import _digest
 from lightning_slowmo.communication.hook_transport import ThreadedTransport, Transport
 from lightning_slowmo.communication.process_groups import SyncError
 from lightning_slowmo.runtime.kernels._piece import Placement
@@ -187,7 +187,3 @@ def _find_workers(group: Any, device: torch.device, config: Quantized, node: Has
     # Existing programs train with such nodes, so they are not refused.
     warnings.warn(f"Each process sends its own messages between the nodes. {problem}", stacklevel=2)
     return single_ranks
-
-
-def _digest(value: Any) -> int:
-    return int.from_bytes(sha256(repr(value).encode()).digest()[:7], "big")

@@ -17,7 +17,8 @@ from torch.nn import Module
 
 from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.communication.buckets import local_tensor
-from lightning_slowmo.strategies._bucket_all_reduce import BucketAllReduce, _digest
+from lightning_slowmo.communication.checksums import _digest
+from lightning_slowmo.strategies._bucket_all_reduce import BucketAllReduce
 from lightning_slowmo.strategies._fsdp_replicas import Replicas
 from lightning_slowmo.strategies.quantized_hook import SMALLEST_BUCKET
 

@@ -15,8 +15,7 @@ import torch
 from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch import Tensor
 
-from lightning_slowmo.communication.checksums import checksums
-from lightning_slowmo.strategies._bucket_all_reduce import _digest
+from lightning_slowmo.communication.checksums import _digest, checksums
 
 
 def batch_digest(batch: Any) -> int | None:
