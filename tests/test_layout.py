@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import lightning_slowmo
+from lightning_slowmo.compat.module_aliases import RENAMED
 from tests.preloaded import python
 
 
@@ -64,7 +65,7 @@ def test_the_core_does_not_import_the_compatibility_layer():
 def test_strategies_change_an_engine_only_through_its_methods():
     part = re.compile(r"\b(engines?|membership|replica\.overwrites|runtimes?|averaged_model|guard)(\[.*\])?\.")
     mutators, changed = {"add", "update", "discard", "clear", "append", "pop"}, []
-    for file in Path(lightning_slowmo.__file__).with_name("strategies").glob("*.py"):
+    for file in Path(lightning_slowmo.__file__).with_name("strategies").rglob("*.py"):
         for node in ast.walk(syntax_tree(file)):
             if isinstance(node, ast.Attribute | ast.Subscript):
                 changes = not isinstance(node.ctx, ast.Load) or getattr(node, "attr", None) in mutators
@@ -72,6 +73,8 @@ def test_strategies_change_an_engine_only_through_its_methods():
                     changed.append(f"{file.name}: {ast.unparse(node)}")
     assert not changed
 
+
+ENTRY_POINTS = "base trainer simulated qsdp sharded quantized quantized_fsdp plain_loop fabric hugging_face"
 
 LAYERS = {
     "lightning_slowmo": "communication compression runtime algorithms engine elastic strategies",
@@ -88,6 +91,33 @@ def test_each_layer_imports_only_from_earlier_ones(package):
         return next((index for index, name in enumerate(layers) if module.split(".")[1:2] == [name]), -1)
 
     assert not [(a, b) for a, imported in import_graph([package]).items() for b in imported if 0 <= level(a) < level(b)]
+
+
+PARTS = {
+    "strategies": ["_torch", "_lightning", "_fsdp", "_quantized", "_fit", ENTRY_POINTS],
+    "engine": [
+        *("_tensors", "replica averaged_model report", "_monitors", "_membership"),
+        *("engine", "_checkpoints", "skipped_steps"),
+    ],
+}
+"""The folders and the top modules of two layers, in the order in which they may import each other."""
+
+
+@pytest.mark.parametrize("layer", PARTS)
+def test_each_part_of_a_layer_imports_only_from_earlier_ones(layer):
+    ranks = {name: rank for rank, names in enumerate(PARTS[layer]) for name in names.split()}
+    graph = import_graph(walk=nodes_that_run)
+    parts = {module: module.split(".")[2] for module in graph if module.startswith(f"lightning_slowmo.{layer}.")}
+    assert set(parts.values()) == set(ranks)
+    assert not [(a, b) for a in parts for b in graph[a] & parts.keys() if ranks[parts[a]] < ranks[parts[b]]]
+
+
+def test_the_package_imports_no_module_by_an_earlier_path():
+    package = Path(lightning_slowmo.__file__).parent
+    nodes = (node for file in package.rglob("*.py") for node in ast.walk(syntax_tree(file)))
+    imports = [node for node in nodes if isinstance(node, ast.ImportFrom)]
+    imported = {path for node in imports for path in (node.module, *(f"{node.module}.{n.name}" for n in node.names))}
+    assert not imported & {f"lightning_slowmo.{path}" for path in RENAMED}
 
 
 def test_every_part_of_the_recipes_has_a_layer():

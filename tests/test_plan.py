@@ -37,7 +37,7 @@ from lightning_slowmo.cost_model import (
 from lightning_slowmo.plan import advise, cost_of, find_costs, main, parse, plan_of, written
 from lightning_slowmo.presets import SIMULATED
 from lightning_slowmo.runtime.schedules import fragment_count
-from lightning_slowmo.strategies.quantized_hook import bucket_cap_mb
+from lightning_slowmo.strategies._quantized.ddp_hook import bucket_cap_mb
 from lightning_slowmo.strategies.sharded import _supports_shards
 from tests.harness import busy
 from tests.preloaded import python

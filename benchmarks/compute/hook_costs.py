@@ -39,8 +39,8 @@ from lightning_slowmo.runtime.kernels import SWITCH
 from lightning_slowmo.runtime.kernels._piece import Span
 from lightning_slowmo.runtime.kernels._triton_piece import TritonPiece
 from lightning_slowmo.runtime.kernels.groups import GROUP
-from lightning_slowmo.strategies._bucket_all_reduce import cut, piece_numel
-from lightning_slowmo.strategies.quantized_hook import bucket_cap_mb
+from lightning_slowmo.strategies._quantized.bucket_all_reduce import cut, piece_numel
+from lightning_slowmo.strategies._quantized.ddp_hook import bucket_cap_mb
 
 LAYOUTS = {"1×4": (1, 4), "4×8": (8, 4)}
 """For nodes × GPUs: the processes of a worker, and the workers."""

@@ -18,8 +18,8 @@ from torch.utils._pytree import tree_map_only
 from benchmarks.compute.launches import SilentWorkers
 from lightning_slowmo.algorithms.quantized import Quantized, QuantizedAllReduce
 from lightning_slowmo.communication.transfer import side_stream
+from lightning_slowmo.strategies._quantized.ddp_hook import cut, piece_numel
 from lightning_slowmo.strategies.base import EngineStrategy
-from lightning_slowmo.strategies.quantized_hook import cut, piece_numel
 
 
 class AmongStandIns(SilentWorkers):

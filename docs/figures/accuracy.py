@@ -11,7 +11,7 @@ from benchmarks.result_rows import Row, grouped
 from docs.figures.recipe_runs import published
 from docs.figures.tables import by_seed, estimate, listed, load, markdown, mean, paired, stamped, versus
 from lightning_slowmo import Sign, SignTopK, SQuARM
-from lightning_slowmo.engine._mixing import mixing_time
+from lightning_slowmo.engine._monitors.mixing import mixing_time
 
 OVER_ADAM = "allreduce_adam", "apmsqueeze"
 QUANTIZED = "quantized", "quantized, 8 bits"

@@ -29,9 +29,10 @@ from lightning_slowmo.compat.deprecated import (
 from lightning_slowmo.compat.strategy_aliases import NO_SHARDS
 from lightning_slowmo.elastic.configuration import Elastic
 from lightning_slowmo.elastic.progress import ElasticSampler
-from lightning_slowmo.engine import engine, membership
+from lightning_slowmo.engine import engine
+from lightning_slowmo.engine._membership import base as membership
+from lightning_slowmo.engine._tensors.state import broadcast_if_different, shared_tensors
 from lightning_slowmo.engine.averaged_model import AveragedModel
-from lightning_slowmo.engine.state import broadcast_if_different, shared_tensors
 from lightning_slowmo.runtime import base as algorithm
 from lightning_slowmo.runtime import optimizer_probes
 from lightning_slowmo.runtime.outer_loop import OuterLoop

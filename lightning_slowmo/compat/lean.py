@@ -24,7 +24,7 @@ from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compat.deprecated import accept, attribute, deprecated
 from lightning_slowmo.compat.embedding_chunks import EmbeddingChunks, embedding_bytes
 from lightning_slowmo.compression import Compressor, Uniform
-from lightning_slowmo.engine.checkpoint import KEY
+from lightning_slowmo.engine._checkpoints.checkpoint import KEY
 from lightning_slowmo.runtime.all_reduce.chunks import Chunks
 from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean
 from lightning_slowmo.runtime.base import Algorithm, Runtime

@@ -19,12 +19,13 @@ from lightning_slowmo import compression, presets
 from lightning_slowmo.algorithms import local_sgd
 from lightning_slowmo.communication.buckets import precise
 from lightning_slowmo.compat import topologies
+from lightning_slowmo.compat._renamed_modules import RENAMED
 from lightning_slowmo.compat.callbacks import callbacks
 from lightning_slowmo.compat.compressors import CountSketch, ErrorFeedback, Recovery, Sensing
 from lightning_slowmo.compat.deprecated import deprecated, renamed_argument
 from lightning_slowmo.compat.outer_loop import RunningOuterLoop, add, multiply, subtract
 from lightning_slowmo.elastic import rendezvous
-from lightning_slowmo.engine import overwrites
+from lightning_slowmo.engine._tensors import overwrites
 from lightning_slowmo.runtime import outer_loop as outer
 from lightning_slowmo.strategies import plain_loop as loops
 from lightning_slowmo.strategies import qsdp
@@ -40,7 +41,7 @@ MOVED_NAMES = (
     ("elastic.connection", "elastic.connection", "own_address=advertised_address"),
     ("elastic.state_transfer", "elastic.state_transfer", "Host=StateServer ask=open_request raw=as_bytes"),
     ("elastic.state_transfer", "elastic.state_transfer", "reaches=can_connect say=send_json"),
-    ("engine.checkpoint", "engine.worker_files", "remove remove_unlisted"),
+    ("engine._checkpoints.checkpoint", "engine._checkpoints.worker_files", "remove remove_unlisted"),
     ("communication.layout", "runtime.fragments", "VECTOR_UNIT equal_slices whole_tensors"),
     ("communication.workers", "communication.connections", "JOIN_SECONDS"),
     ("communication.workers", "communication.scheduling", "LANES"),
@@ -53,8 +54,8 @@ MOVED_NAMES = (
     ("runtime.outer_loop", "runtime.schedules", "growing=momentum_warmup split_ramp"),
     ("runtime.schedules", "runtime.schedules", "in_phase=with_constant_period parts=fragment_count"),
     ("strategies.simulated", "strategies.simulated", "Replica=SwappedWorkerState"),
-    ("strategies.base", "strategies.sync_log", "describe"),
-    ("strategies.lightning_patches", "strategies.base", "LightningPatches=EngineStrategy"),
+    ("strategies.base", "strategies._fit.sync_log", "describe"),
+    ("strategies._lightning.lightning_patches", "strategies.base", "LightningPatches=EngineStrategy"),
 )
 """Names of 0.2 to 0.7: the module that had them, the one that defines them, and each as ``name`` or ``old=new``."""
 
@@ -76,10 +77,10 @@ FLAT = {
     "packing": "compression.packing",
     "links": "cost_model",
     "engine": "engine engine.engine engine.report",
-    "meetings": "engine.membership",
-    "state": "engine.state",
+    "meetings": "engine._membership.base",
+    "state": "engine._tensors.state",
     "consensus": "engine.averaged_model communication.buckets",
-    "checkpoint": "engine.checkpoint",
+    "checkpoint": "engine._checkpoints.checkpoint",
     "elastic": "elastic elastic.configuration elastic.rendezvous",
     "progress": "elastic.progress",
     "rendezvous": "elastic.rendezvous",
@@ -91,67 +92,6 @@ FLAT = {
     "loops": "strategies.plain_loop strategies.hugging_face strategies.fabric",
 }
 """The top-level modules of 0.3 and 0.4, and the modules that now define their names."""
-
-RENAMED = {
-    # Of 0.1 and 0.2:
-    "compression.quantize": "compression.quantizers",
-    "compression.sign": "compression.quantizers",
-    "compression.sparsify": "compression.sparsifiers",
-    "trainer_strategy": "strategies.trainer",
-    # Of 0.4 to 0.6:
-    "algorithms.trials": "runtime.optimizer_probes",
-    "communication.links": "cost_model",
-    "communication.means": "runtime.all_reduce.compressed",
-    "elastic.door": "elastic.client",
-    "elastic.engine": "elastic.rendezvous",  # for its main()
-    "elastic.exchange": "elastic.connection",
-    "elastic.handover": "elastic.state_transfer",
-    "earlier": "compat",
-    "earlier.compressors": "compat.compressors",
-    "earlier.programs": "compat.module_aliases",
-    "earlier.topologies": "compat.topologies",
-    "engine.consensus": "engine.averaged_model",
-    "engine.meetings": "engine.membership",
-    "strategies.changes": "strategies.lightning_patches",
-    "strategies.hooks": "strategies.base",
-    # Of 0.7:
-    "algorithms.base": "runtime.base",
-    "algorithms.embeddings": "algorithms.lean.embeddings",
-    "algorithms.lean_auto": "algorithms.lean.auto",
-    "algorithms.lean_loop": "algorithms.lean.loop",
-    "algorithms.lean_schedule": "algorithms.lean.schedule",
-    "algorithms.momentum_damping": "algorithms.lean.damping",
-    "algorithms.optimizer_probes": "runtime.optimizer_probes",
-    "algorithms.orthogonalize": "runtime.orthogonalize",
-    "algorithms.outer_loop": "runtime.outer_loop",
-    "algorithms.pending_sync": "runtime.pending_sync",
-    "algorithms.row_rules": "runtime.row_rules",
-    "algorithms.schedules": "runtime.schedules",
-    "communication.background": "communication.transfer",
-    "communication.compressed_all_reduce": "runtime.all_reduce.compressed",
-    "communication.cost_model": "cost_model",
-    "communication.embedding_chunks": "compat.embedding_chunks",
-    "communication.node_shards": "runtime.node_shards",
-    "communication.packing": "compression.packing",
-    "communication.period_tuner": "period_tuner",
-    "communication.side_stream": "communication.transfer",
-    "strategies.loops": "strategies.plain_loop",
-    # Of 0.9:
-    "algorithms.lean.bucket_layout": "algorithms.lean.plan",
-    "algorithms.lean.embedding_chunks": "compat.embedding_chunks",
-    "algorithms.lean.progress_state": "algorithms.lean.progress",
-    "runtime.averaging": "runtime.all_reduce.evaluation",
-    "runtime.compressed_all_reduce": "runtime.all_reduce.compressed",
-    "runtime.owned_ranges": "runtime.all_reduce.owned_ranges",
-    # Of 0.10:
-    "runtime.all_reduce.workspace": "runtime.vector_pool",
-    # Of 0.11:
-    "runtime.over_base": "runtime.outer_loop",
-    # Of 0.12:
-    "communication.quantized": "communication._packed_weights",
-    "runtime.kernels.loops": "runtime.kernels._lean_loops",
-}
-"""Modules of 0.1 to 0.12, and the modules that have taken their place."""
 
 MOVED = {
     "algorithms": "all_reduce base block_momentum compressed_gossip consensus_step des_loc diloco gossip local_sgd"
@@ -267,7 +207,7 @@ vars(local_sgd)["local_steps"] = lambda *_, **__: None  # the base of an outer l
 vars(outer)["RunningOuterLoop"] = RunningOuterLoop
 vars(outer)["OverBase"] = outer.OuterLoop  # 0.11
 vars(rendezvous)["listen_at"] = listen_at
-vars(import_module("lightning_slowmo.engine.state"))["BeforeLoading"] = InertHook  # 0.5
+vars(import_module("lightning_slowmo.engine._tensors.state"))["BeforeLoading"] = InertHook  # 0.5
 vars(overwrites)["LoadHook"] = InertHook  # 0.6
 vars(loops)["ForwardHook"] = InertHook
 vars(presets)["preset"] = presets.configuration

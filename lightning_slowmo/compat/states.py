@@ -25,8 +25,8 @@ from lightning_slowmo.communication.layout import WHOLE, local_shard
 from lightning_slowmo.communication.sharding import is_sharded
 from lightning_slowmo.compat.lean import LeanOf07, lean_of_0_5, lean_of_0_6, restore_rules, with_rules_of
 from lightning_slowmo.compression import QSGD, SignTopK, Uniform
+from lightning_slowmo.engine._tensors.state import parameter_names, trained_as_agreed
 from lightning_slowmo.engine.replica import Replica
-from lightning_slowmo.engine.state import parameter_names, trained_as_agreed
 from lightning_slowmo.presets import _OF_PRESET, PRESETS
 from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean
 from lightning_slowmo.runtime.all_reduce.residuals import ERRORS

@@ -16,9 +16,9 @@ from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPl
 from torch.utils.data import Sampler
 
 from lightning_slowmo.elastic.configuration import Elastic
-from lightning_slowmo.engine.names import by_name
+from lightning_slowmo.engine._tensors.names import by_name
+from lightning_slowmo.engine._tensors.state import parameter_names
 from lightning_slowmo.engine.replica import Replica
-from lightning_slowmo.engine.state import parameter_names
 from lightning_slowmo.runtime.base import Runtime
 
 

@@ -17,9 +17,9 @@ from lightning_slowmo.communication._packed_weights import as_stored
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.workers import SyncError
 from lightning_slowmo.elastic.state_transfer import State
+from lightning_slowmo.engine._tensors.state import parameter_names, parameter_order, shared_tensors
 from lightning_slowmo.engine.averaged_model import AveragedModel
 from lightning_slowmo.engine.replica import Replica
-from lightning_slowmo.engine.state import parameter_names, parameter_order, shared_tensors
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 
 NUMPY: list[Any] = [np.ndarray, np.dtype, np.float64(0).__reduce__()[0], np.zeros(1).__reduce__()[0]]

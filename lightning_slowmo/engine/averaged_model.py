@@ -17,10 +17,9 @@ from lightning_slowmo.communication.buckets import local_tensor, wait_for
 from lightning_slowmo.communication.checksums import checksums
 from lightning_slowmo.communication.layout import local_shard
 from lightning_slowmo.communication.workers import SyncError, Workers
-from lightning_slowmo.engine.frozen import FrozenWeights
-from lightning_slowmo.engine.names import listed
-from lightning_slowmo.engine.replica import Replica
-from lightning_slowmo.engine.state import (
+from lightning_slowmo.engine._tensors.frozen import FrozenWeights
+from lightning_slowmo.engine._tensors.names import listed
+from lightning_slowmo.engine._tensors.state import (
     average_weight_copies,
     averaged_tensors,
     broadcast_if_different,
@@ -29,6 +28,7 @@ from lightning_slowmo.engine.state import (
     train_mode_holders,
     weight_copies,
 )
+from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.runtime.base import average
 from lightning_slowmo.runtime.optimizer_probes import weight_copy_keys
 
@@ -103,7 +103,7 @@ class AveragedModel:
         ]
 
     def _load_average(self, exact: Sequence[bool]) -> None:
-        """Apply the rules of :mod:`lightning_slowmo.engine.state`. Tensors whose shapes differ stay local."""
+        """Apply the rules of :mod:`lightning_slowmo.engine._tensors.state`. Tensors whose shapes differ stay local."""
         module, runtimes = self.replica.module, self.replica.runtimes
         # Schedule-free optimizers switch their weights for evaluation, and back only with a rounding error.
         unequal = [

@@ -23,10 +23,10 @@ from torch.nn.parameter import is_lazy
 
 from lightning_slowmo.communication._user_collectives import listening
 from lightning_slowmo.communication.waits import BLOCKED_SECONDS
-from lightning_slowmo.engine.control import Gathered
+from lightning_slowmo.engine._membership.base import Trigger
+from lightning_slowmo.engine._membership.control import Gathered
+from lightning_slowmo.engine._membership.fixed import FixedMembership
 from lightning_slowmo.engine.engine import Engine
-from lightning_slowmo.engine.fixed_membership import FixedMembership
-from lightning_slowmo.engine.membership import Trigger
 
 
 class SkippedSteps:

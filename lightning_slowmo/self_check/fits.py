@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader
 
 from lightning_slowmo.communication.process_groups import ranks_by_worker
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.engine.checkpoint import broadcast_object
+from lightning_slowmo.engine._checkpoints.checkpoint import broadcast_object
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.self_check.comparisons import EXACT, NOISY, ROUNDED, delay_a_stream, distance, limit_against_cpu
 from lightning_slowmo.self_check.job import Job
@@ -33,8 +33,8 @@ from lightning_slowmo.self_check.regression import (
 )
 from lightning_slowmo.self_check.shortened import _SHARDED_HOOK, HOOK, shortened
 from lightning_slowmo.self_check.syncs import BETWEEN_PROCESSES, REPORT, judge
-from lightning_slowmo.strategies._quantized_fsdp import QuantizedModelParallelStrategy
 from lightning_slowmo.strategies.quantized import QuantizedStrategy
+from lightning_slowmo.strategies.quantized_fsdp import QuantizedModelParallelStrategy
 from lightning_slowmo.strategies.trainer import SlowMoStrategy
 
 LIKE_DDP = 1e-4

@@ -1,1 +1,4 @@
-"""Integrations of the engine: Lightning's Trainer, sharded models, simulated workers, and other training loops."""
+"""The entry points: a file for each Trainer strategy, and for plain loops, Fabric and transformers.
+
+They may import every folder here, and the earlier layers.
+"""

@@ -21,17 +21,17 @@ from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings
 from lightning_slowmo.communication.startup import roll_call
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.engine import checkpoint as checkpoints
-from lightning_slowmo.engine import worker_files
-from lightning_slowmo.engine.checkpoint_io import StreamsCheckpoints
+from lightning_slowmo.engine._checkpoints import checkpoint as checkpoints
+from lightning_slowmo.engine._checkpoints import worker_files
+from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamsCheckpoints
 from lightning_slowmo.engine.engine import check_options
 from lightning_slowmo.presets import fork_in_notebooks, register, with_settings
 from lightning_slowmo.runtime.base import Algorithm
-from lightning_slowmo.strategies._checkpoint_tracker import KEPT, CheckpointTracker
-from lightning_slowmo.strategies.ddp_options import check_ddp_options, syncs_buffers
-from lightning_slowmo.strategies.lightning_patches import require_internals
+from lightning_slowmo.strategies._fit.checkpoint_tracker import KEPT, CheckpointTracker
+from lightning_slowmo.strategies._lightning.lightning_patches import require_internals
+from lightning_slowmo.strategies._lightning.small_messages import _SMALL_MESSAGE, SmallMessages
+from lightning_slowmo.strategies._torch.ddp_options import check_ddp_options, syncs_buffers
 from lightning_slowmo.strategies.plain_loop import LocalSteps
-from lightning_slowmo.strategies.small_messages import _SMALL_MESSAGE, SmallMessages
 
 
 class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStrategy):

@@ -17,16 +17,16 @@ from typing_extensions import override
 
 from lightning_slowmo.algorithms.quantized import PASSES_PER_STEP, Quantized
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.engine import checkpoint as checkpoints
-from lightning_slowmo.engine.checkpoint_io import StreamingCheckpointIO
+from lightning_slowmo.engine._checkpoints import checkpoint as checkpoints
+from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamingCheckpointIO
+from lightning_slowmo.engine._checkpoints.worker_files import SUFFIX, with_earlier_suffix
 from lightning_slowmo.engine.engine import SyncReport, check_options
-from lightning_slowmo.engine.worker_files import SUFFIX, with_earlier_suffix
 from lightning_slowmo.presets import configuration
 from lightning_slowmo.runtime.base import Algorithm
-from lightning_slowmo.strategies._fsdp_hook import check_allow_divergence
-from lightning_slowmo.strategies._fsdp_mesh import is_sharded
-from lightning_slowmo.strategies._quantized_loop import HookedSteps, algorithm_and_node, runs_as_hook
-from lightning_slowmo.strategies._quantized_options import check_known
+from lightning_slowmo.strategies._fsdp.model_mesh import is_sharded
+from lightning_slowmo.strategies._quantized.fsdp_hook import check_allow_divergence
+from lightning_slowmo.strategies._quantized.loop import HookedSteps, algorithm_and_node, runs_as_hook
+from lightning_slowmo.strategies._quantized.options import check_known
 from lightning_slowmo.strategies.plain_loop import LocalSteps
 
 

@@ -22,17 +22,17 @@ from lightning_slowmo.communication.buckets import trainable
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.elastic.configuration import Elastic
 from lightning_slowmo.elastic.membership import ElasticMembership, processes_as_one_worker
+from lightning_slowmo.engine._tensors.state import broadcast_if_different
 from lightning_slowmo.engine.engine import Engine, SyncReport
 from lightning_slowmo.engine.skipped_steps import SkippedSteps
-from lightning_slowmo.engine.state import broadcast_if_different
 from lightning_slowmo.presets import configuration
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.inner_state import average_state
 from lightning_slowmo.runtime.schedules import Stages
-from lightning_slowmo.strategies._quantized_loop import HookedSteps, algorithm_and_node, runs_as_hook
-from lightning_slowmo.strategies.ddp_options import check_ddp_options, initial_tensors, options_of, syncs_buffers
-from lightning_slowmo.strategies.ddp_wrappers import as_models, called_modules, other_wrappers, wrappers_in
-from lightning_slowmo.strategies.loss_scaling import ScaledSteps
+from lightning_slowmo.strategies._quantized.loop import HookedSteps, algorithm_and_node, runs_as_hook
+from lightning_slowmo.strategies._torch.ddp_options import check_ddp_options, initial_tensors, options_of, syncs_buffers
+from lightning_slowmo.strategies._torch.ddp_wrappers import as_models, called_modules, other_wrappers, wrappers_in
+from lightning_slowmo.strategies._torch.loss_scaling import ScaledSteps
 from lightning_slowmo.strategies.sharded import for_shards
 
 FIRST_BACKWARD_DONE = "_static_graph_delay_allreduce_enqueued"

@@ -21,13 +21,18 @@ from lightning_slowmo.communication.byte_counts import all_reduce_bytes
 from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.engine.report import SyncReport
 from lightning_slowmo.presets import _DDP_SUFFIXES, LAUNCHERS, fork_in_notebooks
-from lightning_slowmo.strategies import typed_bases
-from lightning_slowmo.strategies._quantized_loop import EqualModels, EqualModelsInALoop
-from lightning_slowmo.strategies._quantized_options import OWN_HOOK_OPTIONS as OWN_HOOK_OPTIONS
-from lightning_slowmo.strategies._quantized_options import check_node, check_strategy_options
+from lightning_slowmo.strategies._fit.sync_log import _describe_link, describe_volume
+from lightning_slowmo.strategies._lightning import typed_bases
+from lightning_slowmo.strategies._quantized.ddp_hook import (
+    QuantizedHook,
+    _hook_in,
+    bucket_cap_mb,
+    register_quantized_hook,
+)
+from lightning_slowmo.strategies._quantized.loop import EqualModels, EqualModelsInALoop
+from lightning_slowmo.strategies._quantized.options import OWN_HOOK_OPTIONS as OWN_HOOK_OPTIONS
+from lightning_slowmo.strategies._quantized.options import check_node, check_strategy_options
 from lightning_slowmo.strategies.base import as_timeout
-from lightning_slowmo.strategies.quantized_hook import QuantizedHook, _hook_in, bucket_cap_mb, register_quantized_hook
-from lightning_slowmo.strategies.sync_log import _describe_link, describe_volume
 from lightning_slowmo.strategies.trainer import return_report
 
 DDP_SUFFIXES = _DDP_SUFFIXES

@@ -28,23 +28,23 @@ from typing_extensions import override
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings, new_group
 from lightning_slowmo.elastic.configuration import Elastic
-from lightning_slowmo.engine import checkpoint as checkpoints
+from lightning_slowmo.engine._checkpoints import checkpoint as checkpoints
+from lightning_slowmo.engine._tensors.state import broadcast_if_different, shared_tensors
 from lightning_slowmo.engine.engine import Engine
-from lightning_slowmo.engine.state import broadcast_if_different, shared_tensors
 from lightning_slowmo.presets import PRESETS, configuration, with_settings
 from lightning_slowmo.runtime.base import Algorithm
-from lightning_slowmo.strategies import typed_bases
-from lightning_slowmo.strategies._checkpoint_tracker import KEPT
-from lightning_slowmo.strategies._fsdp_arguments import refusing_fsdp1_arguments
-from lightning_slowmo.strategies._fsdp_data import batch_digest, warn_if_repeated
-from lightning_slowmo.strategies._fsdp_unsharded import UnshardedLayers
-from lightning_slowmo.strategies._worker_mesh import WorkerMesh
+from lightning_slowmo.strategies._fit.checkpoint_tracker import KEPT
+from lightning_slowmo.strategies._fit.unsharded_layers import UnshardedLayers
+from lightning_slowmo.strategies._fsdp.arguments import refusing_fsdp1_arguments
+from lightning_slowmo.strategies._fsdp.repeated_data import batch_digest, warn_if_repeated
+from lightning_slowmo.strategies._fsdp.sharded_checkpoint import ShardedCheckpoint, load_whole_weights
+from lightning_slowmo.strategies._fsdp.sharded_folder import finish_save, folder_path, local_path, remove_folder
+from lightning_slowmo.strategies._fsdp.worker_mesh import WorkerMesh
+from lightning_slowmo.strategies._lightning import typed_bases
+from lightning_slowmo.strategies._lightning.command_line import naming_settings
+from lightning_slowmo.strategies._lightning.lightning_patches import Patches, require_internals
 from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
-from lightning_slowmo.strategies.command_line import naming_settings
-from lightning_slowmo.strategies.lightning_patches import Patches, require_internals
 from lightning_slowmo.strategies.qsdp import QSDP
-from lightning_slowmo.strategies.sharded_checkpoint import ShardedCheckpoint, load_whole_weights
-from lightning_slowmo.strategies.sharded_folder import finish_save, folder_path, local_path, remove_folder
 
 # Per-worker files of FSDP2 over tensor parallelism contain this placement, which torch 2.10 does not allow to load.
 torch.serialization.add_safe_globals([_StridedShard])

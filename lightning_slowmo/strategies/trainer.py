@@ -19,24 +19,24 @@ from lightning_slowmo.checks import check_integer
 from lightning_slowmo.communication.node_split import split_over_node
 from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings
 from lightning_slowmo.elastic.configuration import Elastic
+from lightning_slowmo.engine._tensors.state import broadcast_if_different
 from lightning_slowmo.engine.averaged_model import require_equal
 from lightning_slowmo.engine.engine import SyncReport
-from lightning_slowmo.engine.state import broadcast_if_different
 from lightning_slowmo.presets import fork_in_notebooks, register, with_settings
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.schedules import Schedule
-from lightning_slowmo.strategies import typed_bases
-from lightning_slowmo.strategies._checkpoint_tracker import KEPT
-from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
-from lightning_slowmo.strategies.command_line import naming_settings
-from lightning_slowmo.strategies.ddp_options import (
+from lightning_slowmo.strategies._fit.checkpoint_tracker import KEPT
+from lightning_slowmo.strategies._lightning import typed_bases
+from lightning_slowmo.strategies._lightning.command_line import naming_settings
+from lightning_slowmo.strategies._lightning.lightning_patches import require_internals
+from lightning_slowmo.strategies._torch.ddp_options import (
     DDP_OPTION_TYPES,
     DDP_OPTIONS,
     check_ddp_options,
     initial_tensors,
     syncs_buffers,
 )
-from lightning_slowmo.strategies.lightning_patches import require_internals
+from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
 
 
 class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):

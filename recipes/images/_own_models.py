@@ -8,7 +8,7 @@ import lightning as L
 import torch
 from torch import Tensor, nn
 
-from lightning_slowmo.engine.gossip_membership import gossips
+from lightning_slowmo.engine._membership.gossip import gossips
 
 
 class OwnModels:

@@ -12,7 +12,7 @@ from typing import Any
 import lightning as L
 from lightning.fabric.plugins import TorchCheckpointIO
 
-from lightning_slowmo.engine.checkpoint_io import StreamingCheckpointIO
+from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamingCheckpointIO
 from recipes.storage import checkpoints, run_folder
 from recipes.storage.safe_loading import load_safely
 

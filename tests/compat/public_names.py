@@ -61,7 +61,7 @@ def public_names() -> Iterator[tuple[str, set[str]]]:
     files = sorted(
         file.relative_to(ROOT) for top in ("lightning_slowmo", "recipes") for file in (ROOT / top).rglob("*.py")
     )
-    for folder in dict.fromkeys(file.parent for file in files):
+    for folder in dict.fromkeys(file.parent for file in files if not file.parent.name.startswith("_")):
         yield f"modules of {folder.as_posix()}", {f.stem for f in files if f.parent == folder and f.stem[0] != "_"}
     for file in files:
         if found := flags(ROOT / file):

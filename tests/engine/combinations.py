@@ -41,7 +41,7 @@ from lightning_slowmo import (
     together,
 )
 from lightning_slowmo.communication.layout import local_shard
-from lightning_slowmo.engine import checkpoint as checkpoints
+from lightning_slowmo.engine._checkpoints import checkpoint as checkpoints
 from tests.engine.interleaved import interleave
 
 STEPS = 26

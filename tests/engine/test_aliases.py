@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from lightning_slowmo import DESLOC, Engine, SimulatedStrategy, SlowMo
-from lightning_slowmo.engine.aliases import overlapping
+from lightning_slowmo.engine._tensors.aliases import overlapping
 from tests.algorithms.presets import configured
 from tests.algorithms.training import normal, same
 from tests.on_workers import taking_turns

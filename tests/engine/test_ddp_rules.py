@@ -8,8 +8,8 @@ import torch
 from torch import nn
 
 from lightning_slowmo import AllReduce, Gossip, Lean, LocalSGD, SlowMo, local_steps
-from lightning_slowmo.engine.guard import DivergenceWarning
-from lightning_slowmo.engine.overwrites import WeightOverwriteDetector
+from lightning_slowmo.engine._monitors.guard import DivergenceWarning
+from lightning_slowmo.engine._tensors.overwrites import WeightOverwriteDetector
 from tests.algorithms.presets import ALL, configured, optimizer_for
 from tests.engine.small_loop import equal, train
 from tests.on_workers import simulate, taking_turns

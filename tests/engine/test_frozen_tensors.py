@@ -11,7 +11,7 @@ from torch.profiler import profile
 from lightning_slowmo import local_steps
 from lightning_slowmo.communication import checksums as sums
 from lightning_slowmo.communication._packed_weights import stored_parts
-from lightning_slowmo.engine.edits import fingerprints
+from lightning_slowmo.engine._tensors.edits import fingerprints
 from tests.engine.quantized_bases import QUANTIZERS
 from tests.on_workers import simulate
 

@@ -19,10 +19,10 @@ from torch import nn
 from lightning_slowmo import Engine, Gossip, Lean, LocalSGD, NoLoCo, SlowMo, SQuARM, Stages
 from lightning_slowmo.communication.calls import ThreadedCalls
 from lightning_slowmo.communication.gate import Gate, GateState
-from lightning_slowmo.engine.control_protocol import ControlProtocol
-from lightning_slowmo.engine.lease import Lease
+from lightning_slowmo.engine._membership.control_protocol import ControlProtocol
+from lightning_slowmo.engine._membership.lease import Lease
 from lightning_slowmo.engine.skipped_steps import SkippedSteps
-from lightning_slowmo.strategies.clocks import Clocks
+from lightning_slowmo.strategies._fit.clocks import Clocks
 from tests.engine.interleaved import Deadlock, Mismatch, interleave, wait_until
 
 EPOCHS, LONGEST, SEEDS = 3, 9, 12

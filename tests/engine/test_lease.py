@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from lightning_slowmo import Engine, LocalSGD, Workers, together
-from lightning_slowmo.engine import lease
-from lightning_slowmo.engine.lease import Lease
+from lightning_slowmo.engine._membership import lease
+from lightning_slowmo.engine._membership.lease import Lease
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -13,7 +13,7 @@ from torch import nn
 
 import lightning_slowmo as ls
 from lightning_slowmo import PRESETS, Engine, Gossip, SignTopK, SimulatedStrategy, SlowMo, SQuARM, Workers, together
-from lightning_slowmo.engine._mixing import mixing_time, warn_of_slow_mixing
+from lightning_slowmo.engine._monitors.mixing import mixing_time, warn_of_slow_mixing
 
 SPARSE = replace(PRESETS["squarm_sgd"], sync_every=5, compressor=SignTopK(0.01))
 RARELY = "mix too rarely"

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from lightning_slowmo.engine.overwrites import MAX_PENDING, WeightOverwriteDetector
+from lightning_slowmo.engine._tensors.overwrites import MAX_PENDING, WeightOverwriteDetector
 
 pytestmark = pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=["as bytes", "as tensors"])
 

@@ -13,9 +13,9 @@ from torch.nn.utils.parametrizations import spectral_norm
 
 from lightning_slowmo import AllReduce, Engine, LocalSGD, SlowMo, SyncError, Workers, local_steps
 from lightning_slowmo.compression import QSGD
-from lightning_slowmo.engine.checkpoint import KEY, load, save
-from lightning_slowmo.engine.overwrites import WeightOverwriteDetector
-from lightning_slowmo.engine.state import weight_copies
+from lightning_slowmo.engine._checkpoints.checkpoint import KEY, load, save
+from lightning_slowmo.engine._tensors.overwrites import WeightOverwriteDetector
+from lightning_slowmo.engine._tensors.state import weight_copies
 from lightning_slowmo.runtime.optimizer_probes import weight_copy_keys
 from tests.algorithms.optimizers import ScheduleFreeSGD
 from tests.on_workers import simulate, taking_turns

@@ -14,7 +14,7 @@ from benchmarks.emulated_gpu.device import CARD, Pretend, tf32
 from lightning_slowmo import Lean, Uniform, Workers, local_steps, together
 from lightning_slowmo.communication.checksums import checksums, norms
 from lightning_slowmo.compression import Table, table
-from lightning_slowmo.engine.overwrites import WeightOverwriteDetector
+from lightning_slowmo.engine._tensors.overwrites import WeightOverwriteDetector
 from lightning_slowmo.engine.report import relative_drift
 from lightning_slowmo.runtime.all_reduce.chunks import reduce_by_width
 from lightning_slowmo.runtime.orthogonalize import orthogonal_factor
@@ -43,9 +43,9 @@ BRANCHES = {
     "runtime/peer_exchange.py": "test_on_pretend.py: it only reuses memory on the CPU",
     "engine/report.py": "test_norms_and_drift_are_those_of_the_cpu",
     "engine/engine.py": "test_nodes.py: it only waits",
-    "engine/overwrites.py": "test_an_overwrite_is_detected_and_a_step_is_not",
-    "strategies/_bucket_all_reduce.py": "test_quantized.py",
-    "strategies/_fsdp_hook.py": "test_shards.py",
+    "engine/_tensors/overwrites.py": "test_an_overwrite_is_detected_and_a_step_is_not",
+    "strategies/_quantized/bucket_all_reduce.py": "test_quantized.py",
+    "strategies/_quantized/fsdp_hook.py": "test_shards.py",
     "strategies/simulated.py": "tests/strategies/test_simulated.py: it only swaps the random number generators",
     "communication/transfer.py": "test_side_stream.py",
     "communication/workers.py": "test_engine.py, on a real GPU: NCCL moves bytes, and computes only sums",

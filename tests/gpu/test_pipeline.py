@@ -16,7 +16,7 @@ from benchmarks.emulated_gpu.streams import PretendWithStreams, Stream
 from lightning_slowmo import register_quantized_hook
 from lightning_slowmo.algorithms.quantized import QuantizedAllReduce
 from lightning_slowmo.communication import _pipeline, hook_transport
-from lightning_slowmo.strategies import _bucket_all_reduce
+from lightning_slowmo.strategies._quantized import bucket_all_reduce
 from tests.gpu.nccl import FutureOnStreams, PretendNCCL
 from tests.gpu.reducer import SHAPES, Reducer, draw_on_the_cpu, gradients_of, reference
 from tests.harness import run
@@ -37,7 +37,7 @@ def in_many_pieces(rank, nodes, left_out=None):
     """Run two passes of six pieces on the emulated GPU, optionally without one stream's waits for another."""
     with (
         PretendWithStreams() as card,
-        patch.dict(_bucket_all_reduce.PIECE_LIMITS, cuda=(450, 450)),
+        patch.dict(bucket_all_reduce.PIECE_LIMITS, cuda=(450, 450)),
     ):
         model, exchange, calls = Reducer([torch.zeros(s, device=CARD) for s in SHAPES]), dist.all_to_all_single, []
         register_quantized_hook(model, node=nodes[rank])
@@ -94,7 +94,7 @@ def under_ddp(rank, mode, pipelined):
     """Return the weights after three steps under DDP's own reducer, with the CPU's transport or with the GPU's."""
     with ExitStack() as stack:
         if pipelined:
-            stack.enter_context(patch.object(_bucket_all_reduce, "ThreadedTransport", hook_transport.Transport))
+            stack.enter_context(patch.object(bucket_all_reduce, "ThreadedTransport", hook_transport.Transport))
             stack.enter_context(patch.object(hook_transport, "Future", FutureWithoutStreams))
             stack.enter_context(patch.object(_pipeline, "hook_streams", lambda _: (MagicMock(), MagicMock())))
             stack.enter_context(patch.multiple(torch.cuda, stream=nullcontext, current_stream=MagicMock()))

@@ -13,7 +13,7 @@ from benchmarks.emulated_gpu.streams import PretendWithStreams
 from lightning_slowmo import Engine, Lean, Workers, register_quantized_fsdp_hook
 from lightning_slowmo.communication import hook_transport
 from lightning_slowmo.communication.layout import local_shard
-from lightning_slowmo.strategies import _fsdp_buckets
+from lightning_slowmo.strategies._quantized import fsdp_buckets
 from tests.gpu.nccl import FutureOnStreams, PretendNCCL
 from tests.harness import run
 from tests.on_workers import timeout
@@ -108,7 +108,7 @@ def all_reduce_shards(rank):
         PretendWithShards() as card,
         PretendNCCL() as nccl,
         patch.object(hook_transport, "Future", FutureOnStreams),
-        patch.multiple(_fsdp_buckets, FSDPModule=nn.Linear, SMALLEST_BUCKET={"cuda": 512}),  # two layers per bucket
+        patch.multiple(fsdp_buckets, FSDPModule=nn.Linear, SMALLEST_BUCKET={"cuda": 512}),  # two layers per bucket
     ):
         for layer in layers:
             layer.weight = nn.Parameter(DTensor(local_shard(weight).to(CARD), weight._spec, requires_grad=False))

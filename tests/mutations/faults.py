@@ -102,7 +102,7 @@ FAULTS = {
         "test_a_validation_between_syncs_is_quantized_and_does_not_change_training",
     ),
     "batch_norm_updates_during_an_all_reduce_are_lost": Fault(
-        "lightning_slowmo/engine/buffers.py",
+        "lightning_slowmo/engine/_tensors/buffers.py",
         "result = mean + (now - sent)",
         "result = mean + 0 * (now - sent)",
         "tests/engine/test_ddp_rules.py::"
@@ -117,7 +117,7 @@ FAULTS = {
         in_0_13=MISSED,
     ),
     "the_guard_misses_different_global_parameters": Fault(
-        "lightning_slowmo/engine/guard.py",
+        "lightning_slowmo/engine/_monitors/guard.py",
         "max(values), rel_tol=1e-6)",
         "max(values), rel_tol=1e-1)",
         "tests/engine/test_ddp_rules.py::test_the_guard_names_global_parameters_that_differ_between_workers",
@@ -138,19 +138,19 @@ FAULTS = {
         in_0_13="tests/strategies/test_quantized.py",
     ),
     "quantized_pieces_restart_their_groups": Fault(
-        "lightning_slowmo/strategies/_bucket_all_reduce.py",
+        "lightning_slowmo/strategies/_quantized/bucket_all_reduce.py",
         "else group + taken // GROUP",
         "else group",
-        "lightning_slowmo/strategies/_bucket_all_reduce.py::lightning_slowmo.strategies._bucket_all_reduce.cut",
+        "lightning_slowmo/strategies/_quantized/bucket_all_reduce.py::lightning_slowmo.strategies._quantized.bucket_all_reduce.cut",
     ),
     "fsdp_sums_unsharded_gradients_within_a_node": Fault(
-        "lightning_slowmo/strategies/_fsdp_buckets.py",
+        "lightning_slowmo/strategies/_quantized/fsdp_buckets.py",
         "self._flat.div_(self.data_parallel.size())",
         "self._flat",
         "tests/strategies/test_quantized_fsdp.py::test_gradients_are_those_of_exact_hsdp_up_to_the_rounding[unsharded]",
     ),
     "a_loss_scaler_steps_after_an_overflow": Fault(
-        "lightning_slowmo/strategies/loss_scaling.py",
+        "lightning_slowmo/strategies/_torch/loss_scaling.py",
         "overflowed = bool(self._found_inf)",
         "overflowed = False",
         "tests/strategies/test_loss_scaling.py::"
@@ -177,14 +177,14 @@ FAULTS = {
         "test_random_pieces_have_the_bytes_of_the_plain_kernels_and_leave_their_guards",
     ),
     "a_resume_loses_the_per_worker_state": Fault(
-        "lightning_slowmo/engine/checkpoint.py",
+        "lightning_slowmo/engine/_checkpoints/checkpoint.py",
         '        engine.load_local_state(local["state"])\n',
         "",
         "tests/test_end_to_end.py::test_a_resumed_fit_ends_with_the_weights_of_the_whole_one[lean]",
         in_0_13="tests/strategies/test_checkpoint_files.py",
     ),
     "a_resume_accepts_the_files_of_another_checkpoint": Fault(
-        "lightning_slowmo/engine/checkpoint.py",
+        "lightning_slowmo/engine/_checkpoints/checkpoint.py",
         'problem = "" if local["name"] == shared["name"] else "belongs to another checkpoint"',
         'problem = ""',
         "tests/strategies/test_checkpoints.py::"
@@ -197,7 +197,7 @@ FAULTS = {
         "tests/algorithms/test_gossip.py::test_a_run_resumes_bit_exactly_with_messages_in_flight",
     ),
     "a_deleted_checkpoint_leaves_files_of_higher_ranks": Fault(
-        "lightning_slowmo/engine/worker_files.py",
+        "lightning_slowmo/engine/_checkpoints/worker_files.py",
         "int(number[1]) % processes == rank",
         "int(number[1]) == rank",
         "tests/strategies/test_deleted_checkpoints.py::"

@@ -14,7 +14,7 @@ from lightning_slowmo import Engine, Lean, Uniform, Workers
 from lightning_slowmo.communication.buckets import Bucket
 from lightning_slowmo.compression import table
 from lightning_slowmo.compression.owner_messages import RowUniform, owner_messages
-from lightning_slowmo.engine.fixed_membership import describe_run
+from lightning_slowmo.engine._membership.fixed import describe_run
 from lightning_slowmo.runtime import kernels, orthogonalize
 from lightning_slowmo.runtime.kernels import PLAIN, SWITCH, kernels_for, owned_blocks
 from lightning_slowmo.runtime.kernels.fused import FusedKernels

@@ -13,7 +13,7 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 from torch.utils._pytree import tree_leaves
 
 from lightning_slowmo import SimulatedStrategy
-from lightning_slowmo.engine.checkpoint_io import StreamingCheckpointIO
+from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamingCheckpointIO
 from tests.engine.quantized_bases import QUANTIZERS
 from tests.strategies.models import Regression, data, numbers, trainer
 

@@ -15,9 +15,9 @@ from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO
 
 from lightning_slowmo import SimulatedStrategy, SlowMo, SlowMoCallback, SlowMoFabricStrategy
-from lightning_slowmo.engine import worker_files
-from lightning_slowmo.engine.worker_files import worker_folder
-from lightning_slowmo.strategies import _checkpoint_search
+from lightning_slowmo.engine._checkpoints import worker_files
+from lightning_slowmo.engine._checkpoints.worker_files import worker_folder
+from lightning_slowmo.strategies._fit import checkpoint_search
 from tests.harness import busy, run_trainers
 from tests.strategies import sharded_fits
 from tests.strategies.models import Regression, data, numbers, trainer
@@ -203,7 +203,7 @@ def test_a_checkpoint_that_is_moved_away_before_save_top_k_removes_it_has_vanish
 
 
 def test_a_search_that_ends_in_a_large_folder_proves_no_deletion(monkeypatch):
-    monkeypatch.setattr(_checkpoint_search, "MOST_ENTRIES", 2)
+    monkeypatch.setattr(checkpoint_search, "MOST_ENTRIES", 2)
     shell("mkdir -p run/data && touch run/data/a run/data/b run/data/c")
     fit(saving=[ModelCheckpoint("run", "{epoch}")], keep_vanished_checkpoints=1)
     assert owners("run") == [f"epoch={epoch}.ckpt" for epoch in (1, 2, 3)]

@@ -20,9 +20,9 @@ from torch.utils.data import DataLoader
 
 from lightning_slowmo import QuantizedModelParallelStrategy, SyncError, register_quantized_fsdp_hook
 from lightning_slowmo.communication.layout import local_shard
-from lightning_slowmo.strategies import _fsdp_guard
-from lightning_slowmo.strategies._fsdp_data import batch_digest
-from lightning_slowmo.strategies._fsdp_drift import Drift, Sample, Verdict, read_samples
+from lightning_slowmo.strategies._fsdp.repeated_data import batch_digest
+from lightning_slowmo.strategies._quantized import fsdp_guard
+from lightning_slowmo.strategies._quantized.fsdp_drift import Drift, Sample, Verdict, read_samples
 from tests.harness import run, run_trainers
 from tests.strategies.hybrid_fits import (
     Module,
@@ -275,7 +275,7 @@ def run_cases(rank, quick):
     join_two_nodes(rank)
     chosen = QUICK if quick else SLOW
     dist.init_process_group("gloo")
-    with patch.multiple(_fsdp_guard, PERIOD=PERIOD, FIRST_COMPARISON=PERIOD):
+    with patch.multiple(fsdp_guard, PERIOD=PERIOD, FIRST_COMPARISON=PERIOD):
         return {name: function(rank) for name, function in chosen.items()}
 
 

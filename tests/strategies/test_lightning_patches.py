@@ -26,7 +26,7 @@ import lightning_slowmo
 from lightning_slowmo import SimulatedStrategy, SlowMoStrategy
 from lightning_slowmo.communication.relay import RelayedGather
 from lightning_slowmo.communication.transfer import Job
-from lightning_slowmo.strategies.lightning_patches import (
+from lightning_slowmo.strategies._lightning.lightning_patches import (
     LIGHTNING_INTERNALS,
     OPTIONAL_FEATURES,
     REQUESTED_FEATURES,
@@ -220,7 +220,7 @@ def test_the_table_lists_every_private_attribute_that_is_used():
     inherited["fabric"] = {*dir(FabricDDPStrategy())}
     listed = {name for rows in LIGHTNING_INTERNALS.values() for where, *_ in rows for name in where.split(".")}
     used = set()
-    for file in Path(lightning_slowmo.__file__).with_name("strategies").glob("*.py"):
+    for file in Path(lightning_slowmo.__file__).with_name("strategies").rglob("*.py"):
         for node in ast.walk(ast.parse(file.read_text())):
             if isinstance(node, ast.Attribute) and re.match("_[a-z]", node.attr):
                 own = ast.unparse(node.value) in ("self", "super()")

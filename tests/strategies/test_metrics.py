@@ -9,7 +9,7 @@ import pytest
 from lightning.pytorch.loggers import CSVLogger
 
 from lightning_slowmo import LocalSGD, SimulatedStrategy, SlowMo, SlowMoStrategy, SyncReport
-from lightning_slowmo.strategies.sync_log import describe
+from lightning_slowmo.strategies._fit.sync_log import describe
 from tests.harness import run_trainers
 from tests.strategies.models import Regression, data, trainer
 

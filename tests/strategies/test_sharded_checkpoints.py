@@ -14,8 +14,8 @@ from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 from lightning.pytorch.strategies import ModelParallelStrategy
 
 from lightning_slowmo import Lean, SlowMo, SlowMoStrategy
-from lightning_slowmo.engine.worker_files import worker_folder
-from lightning_slowmo.strategies import sharded_folder
+from lightning_slowmo.engine._checkpoints.worker_files import worker_folder
+from lightning_slowmo.strategies._fsdp import sharded_folder
 from tests.harness import run, run_trainers
 from tests.strategies.models import trainer
 from tests.strategies.sharded_fits import BATCHES, LanguageModel, assert_equal, fit, sharded

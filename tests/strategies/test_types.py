@@ -22,8 +22,8 @@ MISTAKES = [  # a file in strategies/, a text in it, its misspelling, and the na
     ("sharded.py", "self._setup_distributed(", "self._set_up_distributed(", "_set_up_distributed"),
     ("simulated.py", "loop.manual_optimization", "loop.manual_optimisation", "manual_optimisation"),
     ("fabric.py", "self.num_nodes", "self.number_of_nodes", "number_of_nodes"),
-    ("stopping.py", "trainer._signal_connector", "trainer._signals_connector", "_signals_connector"),
-    ("sync_log.py", "self._strategy.is_global_zero", "self._strategy.is_rank_zero", "is_rank_zero"),
+    ("_fit/stopping.py", "trainer._signal_connector", "trainer._signals_connector", "_signals_connector"),
+    ("_fit/sync_log.py", "self._strategy.is_global_zero", "self._strategy.is_rank_zero", "is_rank_zero"),
 ]
 
 USERS_FILE = """
@@ -51,7 +51,7 @@ def test_mypy_rejects_misspelt_hooks_and_attributes_and_nothing_else(tmp_path):
     for file, right, wrong, _ in MISTAKES:
         planted = tmp_path / "lightning_slowmo" / "strategies" / file
         planted.write_text(planted.read_text().replace(right, wrong, 1))
-    expected = {(file, name) for file, _, _, name in MISTAKES}
+    expected = {(Path(file).name, name) for file, _, _, name in MISTAKES}
     calls = [f"{strategy}().no_such_method_{index}()" for index, strategy in enumerate(STRATEGIES)]
     (tmp_path / "user.py").write_text("\n".join([USERS_FILE, *calls]))
     expected |= {("user.py", f"no_such_method_{index}") for index in range(len(calls))}

@@ -1,0 +1,314 @@
+"""Checkpoints: Lightning's file holds the averaged model and the shared state; each rank adds a per-worker file."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
+from functools import cache, partial
+from math import gcd, isclose
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from lightning_utilities.core.rank_zero import rank_zero_info, rank_zero_warn
+from torch import Tensor
+from torch.nn import Parameter
+from torch.optim import Optimizer
+
+from lightning_slowmo.communication.buckets import local_tensor, precise
+from lightning_slowmo.communication.checksums import checksums, norms
+from lightning_slowmo.communication.sharding import is_sharded
+from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.engine._checkpoints import worker_files
+from lightning_slowmo.engine._checkpoints.checkpoint_io import is_local
+from lightning_slowmo.engine._checkpoints.file_names import find_worker_file, make_name
+from lightning_slowmo.engine._checkpoints.node_files import omit_duplicates, restore_duplicates
+from lightning_slowmo.engine._checkpoints.optimizer_state import load_optimizer, without_main_file
+from lightning_slowmo.engine._checkpoints.worker_files import worker_file, worker_file_to_write
+from lightning_slowmo.engine._tensors.edits import changed, fingerprints, whole_fingerprint
+from lightning_slowmo.engine._tensors.names import by_name, without_wrappers
+from lightning_slowmo.engine._tensors.state import parameter_order, reorder_parameters, shared_tensors
+from lightning_slowmo.engine.engine import Engine
+
+KEY = "slowmo"
+"""Key of the shared state in Lightning's file."""
+
+FORMAT = 7
+"""The format number that checkpoints store."""
+
+FORMAT_MIGRATIONS: list[Callable[..., tuple[Any, Any]]] = []
+"""Functions that convert a checkpoint and its file reader from an older format. The compatibility layer adds them."""
+
+
+def gather_objects(workers: Workers, local: Any) -> list[Any]:
+    """Collective: return each rank's object. After ``fit`` the control group is closed, so the default one is used."""
+    if workers.control is not None or not dist.is_initialized():
+        return workers.gather_objects(local)
+    objects = [local] * dist.get_world_size()
+    dist.all_gather_object(objects, local)
+    return objects
+
+
+def broadcast_object(workers: Workers, local: Any) -> Any:
+    """Collective: return rank 0's object."""
+    return gather_objects(workers, local)[0]
+
+
+def prepare(engine: Engine, checkpoint: Mapping[str, Any]) -> None:
+    """Reorder each optimizer's parameters to match the checkpoint. Call this before loading the optimizers' state.
+
+    Parameter groups that are built from sets have another order in each run.
+    """
+    order = without_wrappers(checkpoint.get(KEY, {}).get("order", ()))
+    reorder_parameters(engine.module, engine.replica.optimizers, order)
+
+
+def save(
+    engine: Engine, checkpoint: dict[str, Any], path: Any, rank: int | str, io: Any, extra: Mapping[str, Any]
+) -> None:
+    """Collective: add the shared state to a checkpoint, and write this rank's per-worker file.
+
+    Args:
+        engine: the engine to save. Its module must hold the averaged model.
+        checkpoint: content of Lightning's file.
+        path: path of Lightning's file.
+        rank: global rank of this process.
+        io: Lightning's checkpoint I/O plugin.
+        extra: additional per-worker state.
+    """
+    add_shared_state(engine, checkpoint, rank, path)
+    if rank == 0 and engine._save_worker_state:
+        worker_files.make_hidden_folder(path, io)
+    save_worker_file(engine, checkpoint, path, rank, io, extra)
+
+
+def add_shared_state(engine: Engine, checkpoint: dict[str, Any], rank: int | str, path: Any = "") -> None:
+    """Run the first half of :func:`save`. It is a collective in the node, and none once the workers are closed."""
+    norm = float(norms(shared_tensors(engine.module).values()).sum())
+    name = make_name([runtime.steps for runtime in engine.runtimes], path, norm)
+    algorithm = type(engine.algorithm).__name__
+    # Simulated workers share this content, and the file has the optimizers of the first. No process has all shards.
+    prints, shared = checkpoint.get(KEY, {}).get("optimizers"), engine.shared_state(whole=rank == 0)
+    if not prints and isinstance(rank, int):
+        prints = fingerprints([optimizer.state_dict() for optimizer in engine.replica.optimizers])
+    checkpoint[KEY] = {"name": name, "workers": engine.workers.processes, "algorithm": algorithm, "format": FORMAT}
+    checkpoint[KEY]["optimizers"] = prints or []
+    checkpoint[KEY]["order"] = parameter_order(engine.module, engine.replica.optimizers)
+    checkpoint[KEY]["state"] = shared
+    checkpoint[KEY]["processes_per_worker"] = engine.processes_per_worker  # "workers" counts the processes
+    checkpoint[KEY]["worker_files"] = engine._save_worker_state
+    weights, overwritten = _trained_weights(engine), engine._edited_in_average()
+    names = [name for name, p in weights.items() if p in overwritten]
+    if is_sharded(weights.values()):
+        names = sorted(set().union(*gather_objects(engine.workers, names)))
+    checkpoint[KEY]["weights"] = {name: whole_fingerprint(p) for name, p in weights.items()}
+    checkpoint[KEY]["overwritten"] = names  # the slow state has not seen these weights
+
+
+def _trained_weights(engine: Engine) -> dict[str, Tensor]:
+    """Return the module's parameters that may have slow state, by name."""
+    held = {p for runtime in engine.runtimes for p in runtime.held_parameters()}
+    return {name: t for name, t in shared_tensors(engine.module).items() if t in held}
+
+
+def save_worker_file(
+    engine: Engine, checkpoint: dict[str, Any], path: Any, rank: int | str, io: Any, extra: Mapping[str, Any]
+) -> None:
+    """Collective: run the second half of :func:`save`."""
+    # Rank 0's are used, because shards differ between ranks, and so may a path that contains a metric.
+    name, path = broadcast_object(engine.workers, (checkpoint[KEY]["name"], str(path)))
+    checkpoint[KEY]["name"] = name
+    if not engine._save_worker_state:
+        return
+    local = {"name": name, "extra": dict(extra), **_worker_state(engine)}
+    gather = partial(gather_objects, engine.workers)
+    if checkpoint[KEY]["optimizers"]:
+        swapped = [kept for _, kept in engine.averaged_model.local_values or ()]
+        saved = len(checkpoint.get("optimizer_states", local["optimizers"]))  # a module may keep further optimizers
+        local["optimizers"][:saved] = without_main_file(
+            local["optimizers"][:saved], swapped, engine.workers.rank, gather
+        )
+    if engine.replica.workers is not engine.workers and engine.processes_per_worker > 1:  # under DDP, not FSDP
+        local = omit_duplicates(local, engine.workers, gather)
+    worker_files.write(io, local, worker_file_to_write(path, rank))
+
+
+def _worker_state(engine: Engine) -> dict[str, Any]:
+    """Return this process's local state, and the fingerprints of the averaged model that the main file has."""
+    names = {t: name for name, t in shared_tensors(engine.module).items()}
+    shown = fingerprints({name: local_tensor(t) for t, name in names.items()})
+    local_values = dict(engine.averaged_model.local_values or ()) | {p: p for p in engine._edited_in_average()}
+    swapped = {names[t]: local_tensor(kept) for t, kept in local_values.items() if t in names}
+    prints = fingerprints(swapped)
+    # Lightning loads the main file's float64 weights through float32.
+    tensors = {name: x for name, x in swapped.items() if prints[name] != shown[name] or x.dtype == torch.float64}
+    return {
+        "shown": shown,
+        "tensors": tensors | {name: local_tensor(t) for name, t in engine.replica.local_tensors().items()},
+        "optimizers": [engine.averaged_model.local_optimizer_state(each) for each in engine.replica.optimizers],
+        "state": engine.local_state(),
+        "worker": engine.workers.rank,
+    }
+
+
+def matches_weights(engine: Engine, checkpoint: Mapping[str, Any]) -> bool:
+    """Return whether the model holds the weights with which the shared state was saved."""
+    _, _, norm = checkpoint[KEY]["name"].rpartition(" ")
+    tensors = shared_tensors(engine.module).values()
+    if checkpoint[KEY].get("format", 0) < 6:  # a CPU summed half precision with the rounding errors of float32
+        now = sum(float(norms([t.to(precise(t.dtype)) if t.is_floating_point() else t])) for t in tensors)
+    else:
+        now = float(norms(tensors).sum())
+    return isclose(now, float.fromhex(norm), rel_tol=1e-5)
+
+
+def load(
+    engine: Engine,
+    checkpoint: Mapping[str, Any],
+    rank: int | str,
+    path: Any,
+    io: Any,
+    optimizers: Sequence[Optimizer],
+    **options: Any,
+) -> Mapping[str, Any]:
+    """Collective: resume exactly if every rank finds its per-worker file, else from the averaged model.
+
+    Args:
+        engine: the engine to restore.
+        checkpoint: content of Lightning's file as this process read it. It may differ between nodes, or be empty.
+        rank: global rank of this process.
+        path: path of Lightning's file.
+        io: Lightning's checkpoint I/O plugin.
+        optimizers: the model's optimizers.
+        options: keyword arguments for ``io.load_checkpoint``.
+
+    Returns:
+        The ``extra`` that was given to :func:`save`; empty if training resumes from the averaged model.
+    """
+    if (version := checkpoint.get(KEY, {}).get("format", FORMAT)) > FORMAT:
+        raise ValueError(
+            f"The checkpoint has format {version}, and this version of lightning-slowmo reads formats up to {FORMAT}. "
+            "Install a newer one."
+        )
+    for migrate in FORMAT_MIGRATIONS:
+        checkpoint, io = migrate(engine, checkpoint, worker_file(path, rank, beside=True), rank, io, options)
+    shared = {"name": "", "algorithm": "another strategy"} | without_wrappers(checkpoint.get(KEY, {}))
+    gathered = engine.workers.gather_objects((shared["algorithm"], shared["name"]))
+    saved_by = next((algorithm for algorithm, _ in gathered if algorithm != type(engine.algorithm).__name__), None)
+    if saved_by or len(set(gathered)) > 1:
+        one = len(set(gathered)) == 1
+        what = f"The checkpoint was saved by {saved_by}" if one else "The checkpoint is not the same on all machines"
+        rank_zero_warn(f"{what}: resuming from its weights, without slow state.")
+        return {}
+    prepare(engine, checkpoint)
+    engine.load_shared_state(shared["state"])
+    local = None
+    if change := _change_of_workers(engine, shared):
+        rank_zero_warn(f"The checkpoint was {change}: resuming from the averaged model.")
+    elif not shared.get("worker_files", True):
+        rank_zero_info("Resuming from the averaged model: the checkpoint was saved with save_worker_state=False.")
+    else:
+        local = _read_worker_state(engine, shared, rank, path, io, options)
+    extra = {}
+    if _load_weights(engine, shared, local or {}) and local:
+        for index, optimizer in enumerate(optimizers[: len(local["optimizers"])]):
+            saved_prints = shared["optimizers"][index] if shared.get("optimizers") else None
+            load_optimizer(optimizer, local["optimizers"][index], saved_prints)
+        engine.load_local_state(local["state"])
+        extra = deepcopy(local["extra"])
+    overwritten = {p for name, p in _trained_weights(engine).items() if name in shared.get("overwritten", ())}
+    for runtime in engine.runtimes:
+        runtime.mark_overwritten(overwritten.intersection(engine.replica.watched_parameters()))
+    return extra
+
+
+def _read_worker_state(
+    engine: Engine, shared: Mapping[str, Any], rank: int | str, path: Any, io: Any, options: Mapping[str, Any]
+) -> dict[str, Any] | None:
+    """Collective: return this process's state; None on all ranks, with a warning, if one cannot use its file."""
+
+    @cache
+    def file_of(rank: int | str) -> str:
+        file = worker_file(path, rank, beside=shared.get("format", 0) < 7)
+        if shared.get("format", 0) >= 7 and is_local(file):
+            return find_worker_file(file, shared["name"], path)
+        return worker_files.with_earlier_suffix(file) if shared.get("format", 0) < 6 else file
+
+    def map_file_of(rank: int) -> Any:
+        if not worker_files.can_map(io, file_of(rank)):
+            return {}
+        content = without_wrappers(worker_files.read(io, file_of(rank), **options))
+        return content if content["name"] == shared["name"] else {}
+
+    try:
+        local = without_wrappers(worker_files.read(io, file_of(rank), **options))
+        problem = "" if local["name"] == shared["name"] else "belongs to another checkpoint"
+    except Exception as error:  # whatever is wrong with a file, all ranks must reach the all-gather below
+        problem = f"cannot be read ({error})"
+    if engine.replica.unmatched_names(shared["state"]):
+        problem = problem or "has other parameter names"
+    if not _same_nodes(engine, {} if problem else local):
+        problem = problem or "was saved with another processes_per_worker"
+    problems = [f"rank {r} {text}" for r, text in enumerate(engine.workers.gather_objects(problem)) if text]
+    if problems:
+        rank_zero_warn(f"Resuming from the averaged model: the per-worker state of {', of '.join(problems)}.")
+        return None
+    return restore_duplicates(local, engine.workers, map_file_of)
+
+
+def _load_weights(engine: Engine, shared: Mapping[str, Any], local: Mapping[str, Any]) -> bool:
+    """Collective: restore the local weights and buffers, if there is a per-worker state.
+
+    Returns:
+        False if the module has other weights than were saved. They then stay, and lose their slow state.
+    """
+    _copy_tensors(engine.replica.local_tensors(), local.get("tensors", {}))
+    tensors, shown = shared_tensors(engine.module), local.get("shown", {})
+    now = fingerprints({name: local_tensor(t) for name, t in tensors.items() if name in shown})
+    same = {name: t for name, t in tensors.items() if name not in shown or not changed(now[name], shown[name])}
+    edited = {name for name, t in tensors.items() if name not in same and isinstance(t, Parameter)}
+    whole = shared.get("weights", {})  # up to 0.9, only the per-worker files had fingerprints
+    edited |= {name for name, t in tensors.items() if name in whole and changed(whole_fingerprint(t), whole[name])}
+    if edited := edited.union(*engine.workers.gather_objects(edited)):
+        rank_zero_warn("The weights were edited after saving: all workers resume from the edited weights.")
+        for runtime in engine.replica.all_runtimes():
+            for name in edited:
+                runtime.state.pop(tensors[name], None)
+        return False
+    _copy_tensors(same, local.get("tensors", {}))
+    return True
+
+
+def _change_of_workers(engine: Engine, shared: Mapping[str, Any]) -> str:
+    """Describe how the workers differ from those that saved a checkpoint; return "" if they do not."""
+    size_now = engine.processes_per_worker
+    # Format 4 has the size of a node only with an outer loop, and older formats lack it.
+    sizes = [unit["shards"]["size"] for unit in shared["state"]["units"] if "shards" in unit]
+    guess = max(sizes, default=gcd(size_now, shared["workers"]))
+    size = shared.get("processes_per_worker", size_now if shared["workers"] == engine.workers.processes else guess)
+    workers, workers_now = shared["workers"] // size, engine.workers.size
+    change = f"saved by {workers} worker{'s' * (workers != 1)} and is resumed by {workers_now}"
+    if size != size_now:
+        return f"{change}, and was saved with another processes_per_worker ({size}, now {size_now})"
+    return change if workers != workers_now else ""
+
+
+def _same_nodes(engine: Engine, local: Mapping[str, Any]) -> bool:
+    """Collective: return whether the processes form the same workers as when they saved their files.
+
+    Files that do not name their worker tell by their parameters, which are equal within a node.
+    """
+    workers, tensors = engine.workers, local.get("tensors", {})
+    compared = engine.replica.workers is not workers and "worker" not in local
+    sums = checksums(
+        tensors[name] for name in by_name(engine.module.named_parameters()) if compared and name in tensors
+    )
+    own = workers.rank, sums.tolist()
+    equal = all(other == own for other in workers.gather_objects(own) if other[0] == workers.rank)
+    return equal and local.get("worker", workers.rank) == workers.rank
+
+
+@torch.no_grad()
+def _copy_tensors(tensors: Mapping[str, Tensor], saved: Mapping[str, Tensor]) -> None:
+    for name in tensors.keys() & saved.keys():
+        local_tensor(tensors[name]).copy_(saved[name])

@@ -1,0 +1,115 @@
+"""Finds the checkpoints on rank 0's disk and their per-worker folders, by the names that both contain."""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import lru_cache
+from pathlib import Path
+from typing import Any
+
+from lightning_slowmo.engine._checkpoints.checkpoint_io import is_local
+from lightning_slowmo.engine._checkpoints.file_names import name_in
+from lightning_slowmo.engine._checkpoints.worker_files import EXTENSION, HIDDEN, SUFFIX, worker_folder
+
+MOST_ENTRIES = 5000
+"""The number of entries of subfolders after which a search ends: a checkpoint's folder may also hold a data set."""
+
+
+@dataclass
+class Copies:
+    """The checkpoints under a folder that have no per-worker files of their own.
+
+    Attributes:
+        beside: those that are files of the folder itself, by name.
+        names: the names of all, also of those in subfolders and behind links.
+        is_complete: whether every subfolder was searched.
+    """
+
+    beside: dict[str, Path] = field(default_factory=dict)
+    names: set[str] = field(default_factory=set)
+    is_complete: bool = True
+
+
+def find_copies(folder: Path, excluded: Collection[Path]) -> Copies:
+    """Search a folder, level by level, without the excluded paths and the links to them."""
+    found, folders, searched = Copies(), deque([folder]), 0
+    targets = {os.path.join(os.path.realpath(path.parent), path.name) for path in excluded}
+    while folders:
+        for path in entries(current := folders.popleft()):
+            searched += current != folder
+            if searched > MOST_ENTRIES:
+                found.is_complete = False
+                return found
+            is_link = os.path.islink(path)
+            if path in excluded or path.name.endswith((".part", ".partial", EXTENSION)):
+                continue
+            if not (name := cached_name_in(path)):
+                folders += [path] if os.path.isdir(path) and not is_link else []
+            elif name != name_of_worker_files(path) and os.path.realpath(path) not in targets:
+                found.names.add(name)
+                if current == folder and not is_link:
+                    found.beside[name] = path
+    return found
+
+
+def name_of_worker_files(path: Path) -> str | None:
+    """Return the name in the per-worker folder of a path."""
+    return next(filter(None, map(cached_name_in, worker_files_of(path))), None)
+
+
+def names_of_worker_files(folder: Path) -> dict[Path, str]:
+    """Return the name in each per-worker folder, by the path of its checkpoint."""
+    paths = (folder / entry.stem for entry in entries(folder / HIDDEN))
+    return {path: name for path in paths if (name := name_of_worker_files(path))}
+
+
+def on_disk(path: Any) -> Path | None:
+    """Return a path on a mounted file system; None for a URL. A relative one stays so, as nodes may differ."""
+    text = str(path).removeprefix("file://")
+    return Path(os.path.expanduser(text)) if is_local(text) else None
+
+
+def is_absent(path: Path) -> bool:
+    """Return whether the file system reports that a path does not exist, as opposed to failing."""
+    try:
+        path.lstat()
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
+    return False
+
+
+def entries(folder: Path) -> list[Path]:
+    """Return a folder's entries in order; none if it cannot be read."""
+    with suppress(OSError):
+        return sorted(folder.iterdir())
+    return []
+
+
+def size_of(file: Path) -> int:
+    """Return a file's bytes; 0 if it cannot be read."""
+    with suppress(OSError):
+        return file.stat().st_size
+    return 0
+
+
+def worker_files_of(path: Path) -> list[Path]:
+    """Return the per-worker files of a path. Those in a linked folder belong to another one."""
+    folder = Path(worker_folder(path))
+    return [] if os.path.islink(folder) else [file for file in entries(folder) if file.suffix == SUFFIX]
+
+
+def cached_name_in(path: Path) -> str | None:
+    """Return :func:`name_in`, without opening all the unchanged checkpoints of a folder at every save."""
+    with suppress(OSError):
+        status = path.stat()
+        return _name_in_version(path, (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns))
+    return None
+
+
+@lru_cache(maxsize=2**16)
+def _name_in_version(path: Path, version: tuple[int, ...]) -> str | None:
+    return name_in(path)

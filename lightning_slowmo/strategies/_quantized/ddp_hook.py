@@ -1,0 +1,217 @@
+"""The quantized all-reduce as a communication hook of DistributedDataParallel."""
+
+from __future__ import annotations
+
+import inspect
+import weakref
+from collections.abc import Hashable
+from traceback import walk_stack
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.futures import Future
+from torch.nn import Module
+from torch.nn.parallel import DistributedDataParallel
+
+from lightning_slowmo.algorithms.quantized import Quantized
+from lightning_slowmo.engine.report import SyncReport
+from lightning_slowmo.strategies._quantized.accumulation import AccumulationWatch
+from lightning_slowmo.strategies._quantized.bucket_all_reduce import (  # noqa: F401  # some only for earlier imports
+    PIECE_LIMITS,
+    PIECES,
+    BucketAllReduce,
+    _device_of,
+    cut,
+    piece_numel,
+)
+from lightning_slowmo.strategies._quantized.options import check_mode
+from lightning_slowmo.strategies._torch.ddp_wrappers import wrappers_in
+
+SMALLEST_BUCKET = {"cpu": 2**15, "cuda": 2**20}
+"""The fewest elements at which DDP closes a bucket. Nothing hides the last bucket's all-reduce, so it must be short."""
+
+_DEFAULT_BUCKET_BYTES = 25 * 2**20  # of DDP
+
+
+def register_quantized_hook(model: Module, bits: int = 4, seed: int = 0, *, node: Hashable = None) -> QuantizedHook:
+    """Collective: let DDP all-reduce its gradients in 4 or 8 bits, and return the hook's state.
+
+    Args:
+        model: the DDP model, on a CPU or a CUDA GPU, or a wrapper of it from ``torch.compile``, Accelerate, Fabric or
+            Ray Train. Small buckets let more of the all-reduce overlap with the backward pass: give DDP a
+            ``bucket_cap_mb`` of about a thirtieth of the gradients, and at most 16.
+        bits: the bits per element, 4 or 8.
+        seed: the seed of the rounding.
+        node: a name or number that the processes behind one slow link share, such as a site's. By default it is the
+            hostname, together with the node's rank if torchrun or ``NODE_RANK`` gives one.
+
+    Raises:
+        ValueError: if an argument, the device or a mode of DDP is not supported.
+        RuntimeError: if the model has a communication hook already.
+        SyncError: if the ranks have different bits or seeds.
+
+    Example::
+
+        model = DistributedDataParallel(model)
+        lightning_slowmo.register_quantized_hook(model)
+    """
+    ddp, config = _ddp_in(model), Quantized(bits, seed)
+    check_mode(ddp)
+    hook = _hook_in(ddp)
+    if hook is not None and hook._closed:  # DDP can neither remove nor replace a hook
+        hook._open(ddp, config, node)
+        return hook
+    if hasattr(ddp, "logger") and (other := ddp._get_ddp_logging_data().get("comm_hook")):
+        raise RuntimeError(f"DDP takes one communication hook, and this model has {other} already: remove one of them.")
+    hook = QuantizedHook(ddp, config, node)
+    ddp.register_comm_hook(hook, quantized_all_reduce)
+    # torch.compile cuts its graph by this attribute, and a cut within a no_grad block can lose gradients. So the small
+    # buckets that suit the hook must not add cuts. DDP's reducer keeps the size that it has.
+    ddp.bucket_bytes_cap = max(ddp.bucket_bytes_cap, _DEFAULT_BUCKET_BYTES)
+    return hook
+
+
+def _ddp_in(model: Module) -> DistributedDataParallel:
+    """Return the DDP model that a model is or wraps.
+
+    Raises:
+        ValueError: unless there is exactly one.
+    """
+    if isinstance(model, DistributedDataParallel):
+        return model
+    name, found = type(model).__name__, wrappers_in([model]) if isinstance(model, Module) else []
+    if not found:
+        raise ValueError(
+            f"A communication hook needs DDP: pass DistributedDataParallel({name}(...)). Accelerate and Ray Train "
+            "add that wrapper only if there are several processes."
+        )
+    if len(found) > 1:
+        raise ValueError(f"{name} contains {len(found)} DDP models: register a hook on each of them.")
+    return found[0]
+
+
+def _hook_in(model: Module) -> QuantizedHook | None:
+    """Return the hook of the DDP model that a model is or wraps; None if it has none."""
+    states = [state for ddp in wrappers_in([model]) for _, state in getattr(ddp, "_comm_hooks", ())]
+    return next((state for state in reversed(states) if isinstance(state, QuantizedHook)), None)
+
+
+def quantized_all_reduce(hook, bucket):  # type: ignore[no-untyped-def]  # DDP refuses annotations that are strings
+    """Launch the all-reduce of a bucket, and return its future."""
+    return hook._launch(bucket)
+
+
+class QuantizedHook:
+    """The state of the hook, which :func:`register_quantized_hook` creates.
+
+    Attributes:
+        passes: the number of backward passes with an all-reduce, which seeds the next one's rounding. For a bit-exact
+            resume in plain PyTorch, save and restore it.
+    """
+
+    _closed = False
+
+    def __init__(self, model: DistributedDataParallel, config: Quantized, node: Hashable) -> None:
+        self._group, self.passes = model.process_group, 0
+        self._accumulation = AccumulationWatch()
+        self._open(model, config, node)
+
+    def _open(self, model: DistributedDataParallel, config: Quantized, node: Hashable) -> None:
+        """Collective: connect the workers, and count from zero. The hook closes when its model is discarded."""
+        self._all_reduce = BucketAllReduce(config, reduced_parameters(model.module), self._group, node)
+        self._model = weakref.ref(model, lambda _: self._close())
+        self._previous_bucket: int | None = None
+        self._sparse_bytes = self._count = 0
+        self._closed = False
+
+    def _close(self) -> None:
+        """Release the threads and the memory. Any further backward pass takes DDP's exact all-reduce."""
+        if not self._closed:
+            self._closed = True
+            self._all_reduce.close()
+            self._accumulation.release()
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Keep only the count: DDP copies and pickles the state of its hook, and does not register it again."""
+        return {"passes": self.passes}
+
+    @property
+    def bytes_sent(self) -> int:
+        """The bytes of gradients that this worker has sent to others. On several nodes, a worker is a ``node``."""
+        return self._all_reduce.bytes_sent + self._sparse_bytes
+
+    @property
+    def _report(self) -> SyncReport:
+        sent = self.bytes_sent
+        return SyncReport(sent, sent, count=self._count, payload_bytes=sent)
+
+    def _launch(self, bucket: dist.GradBucket) -> Future[Tensor]:
+        if self._previous_bucket is None or bucket.index() <= self._previous_bucket:
+            self._begin_pass()
+        self._previous_bucket, gradients = bucket.index(), bucket.buffer()
+        if gradients.is_sparse or self._group.size() == 1 or self._closed:
+            self._all_reduce.flush()
+            mean = self._launch_exactly(gradients)
+        else:
+            parameters = bucket.parameters()
+            self._accumulation.watch(parameters)
+            mean = self._all_reduce.launch(bucket.index(), parameters, gradients, flush=self._may_be_last(bucket))
+        scale = self._group.size() / self._divisor
+        return mean if scale == 1 else mean.then(lambda done: done.value().mul_(scale))
+
+    def _may_be_last(self, bucket: dist.GradBucket) -> bool:
+        """Return whether DDP might wait for a bucket without launching another. It can skip those that are unused."""
+        return bucket.is_last() or getattr(self._model(), "skip_all_reduce_unused_params", False)
+
+    def _begin_pass(self) -> None:
+        self._divisor = self._find_divisor()
+        if not self._closed:
+            self._all_reduce.begin_pass(self.passes)
+            self.passes += 1
+            self._count += 1
+
+    def _find_divisor(self) -> int:
+        """Collective: return the number of ranks by which DDP would divide the sum of the gradients.
+
+        Under ``join(divide_by_initial_world_size=False)`` these are the ranks that still have inputs. DDP does not pass
+        their number to a hook, so they are counted again. A rank without inputs is recognized by the hook's caller.
+        """
+        ddp: Any = self._model()
+        if getattr(ddp, "_divide_by_initial_world_size", True):
+            return self._group.size()
+        if not (ddp._join_config.enable and ddp._join_config.is_first_joinable):
+            return self._group.size()
+        callers = (frame.f_code for frame, _ in walk_stack(inspect.currentframe()))
+        active = torch.tensor([int(ddp._match_all_reduce_for_bwd_pass.__code__ not in callers)], device=ddp.device)
+        dist.all_reduce(active, group=self._group)
+        return int(active)
+
+    def _launch_exactly(self, gradients: Tensor) -> Future[Tensor]:
+        """Launch DDP's own all-reduce. gloo gathers the rows of a sparse gradient."""
+        size = self._group.size()
+        if gradients.is_sparse:
+            self._sparse_bytes += (size - 1) * (gradients._values().nbytes + gradients._indices().nbytes)
+        work = dist.all_reduce(gradients.div_(size), group=self._group, async_op=True)
+        return work.get_future().then(lambda done: done.value()[0])
+
+
+def reduced_parameters(module: Module) -> list[Tensor]:
+    """Return the parameters whose gradients DDP all-reduces. Those that it ignores may differ between the ranks."""
+    ignored = set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
+    found = {}
+    for prefix, owner in module.named_modules():
+        for name, p in owner.named_parameters(recurse=False):
+            if p.requires_grad and f"{prefix}.{name}" not in ignored:  # as DDP's reducer names it, also at the top
+                found[id(p)] = p
+    return [*found.values()]
+
+
+def bucket_cap_mb(module: Module) -> float | None:
+    """Return DDP's bucket size for a model: half a piece, since DDP closes a bucket only when it has exceeded that."""
+    trained = reduced_parameters(module)
+    if not trained:  # DDP has its own error
+        return None
+    numel = min(sum(p.numel() for p in trained) // PIECES, piece_numel(trained)) // 2
+    return max(numel, SMALLEST_BUCKET[_device_of(trained).type]) * trained[0].itemsize / 2**20

@@ -1,0 +1,242 @@
+"""Checks that the replicas of a sharded model stay one model, and that they read different data.
+
+The guard reads the parameters that the model has at the time, and so also sees those that the hook does not know.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import cache
+from itertools import count
+from typing import Any
+from weakref import WeakKeyDictionary, WeakMethod, WeakValueDictionary
+
+import torch
+from lightning_utilities.core.rank_zero import rank_zero_warn
+from torch import Tensor
+from torch.distributed.fsdp import FSDPModule
+from torch.jit import ScriptModule
+from torch.nn import Module
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.utils.hooks import RemovableHandle
+
+from lightning_slowmo.communication.process_groups import SyncError
+from lightning_slowmo.engine._monitors.guard import DivergenceWarning
+from lightning_slowmo.strategies._fsdp.model_mesh import fsdp_groups
+from lightning_slowmo.strategies._fsdp.repeated_data import batch_digest, warn_if_repeated
+from lightning_slowmo.strategies._quantized.fsdp_drift import Drift, Sample, Verdict, read_samples
+from lightning_slowmo.strategies._quantized.fsdp_replicas import Replicas
+
+FIRST_COMPARISON, PERIOD = 10, 100
+"""The steps before the first comparison, and between the later ones."""
+
+DIVERGED = (
+    "{} differs between the workers, which therefore no longer train one model. Likely, it was changed on some nodes "
+    "only, it was added or replaced after the hook was registered, or the nodes change their gradients or step their "
+    "optimizers differently."
+)
+
+DRIFTED = (
+    "{} differs between the workers. That is expected of frozen weights that each node has set for itself, and a "
+    "small drift is expected on different kinds of GPUs or with an optimizer that rounds at random. Otherwise, look "
+    "for a change that only some nodes make. A checkpoint takes each shard from any one of the workers."
+)
+
+_guards: WeakValueDictionary[int, ReplicaGuard] = WeakValueDictionary()
+"""The guards, in the order of their creation, which is the same on all ranks."""
+
+_numbers = count()
+
+
+class ReplicaGuard:
+    """Makes the replicas equal before the first forward pass, and then compares samples of their parameters.
+
+    Args:
+        model: the model, of whose modules the guard keeps none alive.
+        replicas: the connections between the replicas.
+        hook_ids: the model's parameters, each with the id of its gradient hook; None if others average its gradient.
+        allow_divergence: whether replicas keep the weights that they are given, and only cause a warning.
+    """
+
+    def __init__(
+        self, model: Module, replicas: Replicas, hook_ids: Mapping[Tensor, int | None], allow_divergence: bool
+    ) -> None:
+        self._replicas, self._hook_ids, self._allow_divergence = replicas, dict(hook_ids), allow_divergence
+        self._modules = WeakValueDictionary(model.named_modules())
+        self._ignored = set(getattr(model, "_ddp_params_and_buffers_to_ignore", ()))
+        self._initial = {name: p for name, p in model.named_parameters() if name not in self._ignored and p.numel()}
+        self._trained = {name for name, p in self._initial.items() if p.requires_grad}
+        self._drift, self._warned = Drift(), False
+        self._passes, self._due = 0, FIRST_COMPARISON  # since the previous comparison, and until the next
+        self._steps: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()  # since the latest pass or comparison
+        self._batch: int | None = None  # the digest of the first one
+        self._start_handles: list[RemovableHandle] = []
+        self._batch_handle: RemovableHandle | None = None
+        self._active = self._awaits_start = self._awaits_batch = replicas.across.size() > 1
+        if self._active:
+            self._attach(model)
+
+    def _attach(self, model: Module) -> None:
+        """Hook each module with which a forward pass may begin: a loop may call only parts of the model."""
+        start = _in_training_forward(self._start)
+        for module in model.modules():
+            is_trained = any(p.requires_grad for p in module.parameters(recurse=False))
+            if isinstance(module, FSDPModule) or (is_trained and not isinstance(module, ScriptModule)):
+                self._start_handles.append(module.register_forward_pre_hook(start, prepend=True))
+        record = _in_training_forward(self._record_inputs)
+        self._batch_handle = model.register_forward_pre_hook(record, prepend=True, with_kwargs=True)
+        _guards[next(_numbers)] = self
+        _follow_optimizers()
+
+    def close(self) -> None:
+        """Remove the hooks, and release the parameters."""
+        self._active = self._awaits_start = self._awaits_batch = False
+        for handle in filter(None, (*self._start_handles, self._batch_handle)):
+            handle.remove()
+        self._initial.clear()
+        self._hook_ids.clear()
+
+    # The first step ---------------------------------------------------------------------------------------------------
+
+    def _start(self, *_: Any) -> None:
+        """Collective: copy worker 0's trained weights, which may have been drawn or loaded since the set-up."""
+        if not self._awaits_start:
+            return
+        self._awaits_start = False
+        for handle in self._start_handles:
+            handle.remove()
+        if not self._allow_divergence:
+            trained = self._replicas.maximum([p.requires_grad for p in self._initial.values()])
+            chosen = [p for p, is_trained in zip(self._initial.values(), trained, strict=True) if is_trained]
+            if self._replicas.equalize(chosen):
+                self._drop_gathered_weights()
+        self._compare()
+
+    def _drop_gathered_weights(self) -> None:
+        """Free the copies that an evaluation has left, so that FSDP2 gathers the new weights."""
+        for module in [*self._modules.values()]:
+            if isinstance(module, FSDPModule) and module._get_fsdp_state()._training_state.name == "IDLE":
+                module.reshard()
+
+    def _record_inputs(self, *inputs: Any) -> None:
+        self._batch = batch_digest(inputs)
+
+    def record_batch(self, batch: Any) -> None:
+        """Take this as the first batch, instead of the model's inputs. Later calls do nothing."""
+        if self._batch_handle:
+            self._batch_handle.remove()
+            self._batch, self._batch_handle = batch_digest(batch), None
+
+    def _compare_batches(self) -> None:
+        """Collective: warn if workers have had the same first batch."""
+        self._awaits_batch = False
+        if self._batch_handle:
+            self._batch_handle.remove()
+            self._batch_handle = None
+        warn_if_repeated(self._replicas.gather((self._replicas.across.rank(), self._batch)))
+
+    # Comparisons ------------------------------------------------------------------------------------------------------
+
+    def after_pass(self) -> None:
+        """Collective: count a backward pass with an all-reduce, and compare the replicas if that is due."""
+        self._start()  # if no forward hook has run, as in a compiled model
+        if self._awaits_batch:
+            self._compare_batches()
+        self._steps.clear()
+        self._passes += 1
+        if self._passes >= self._due:
+            self._due = PERIOD
+            self.compare()
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Count an optimizer's steps without an all-reduce between them, which would otherwise escape all checks."""
+        steps = self._steps[optimizer] = self._steps.get(optimizer, 0) + 1
+        if not self._active or steps < 2 or self._passes + steps < PERIOD:
+            return
+        held = {p for group in optimizer.param_groups for p in group["params"]}
+        if held.isdisjoint(self._parameters().values()):
+            self._steps[optimizer] = -PERIOD  # another model's optimizer is looked at only now and then
+        else:
+            self.compare()
+
+    def compare(self) -> None:
+        """Collective: compare a sample of each parameter with worker 0's.
+
+        Raises:
+            SyncError: on all ranks, if a trained parameter has diverged and that is not allowed.
+        """
+        if self._awaits_start:
+            self._start()
+        elif self._active:
+            self._compare()
+
+    def _compare(self) -> None:
+        steps, self._passes = self._passes + max([0, *self._steps.values()]), 0
+        self._steps.clear()
+        parameters = self._parameters()
+        self._trained |= {name for name, p in parameters.items() if p.requires_grad}
+        own, epsilons = {}, {}
+        for name, (values, epsilon) in read_samples(parameters).items():
+            own[name] = Sample(values.tobytes(), name in self._trained, self._has_escaped(parameters[name]))
+            epsilons[name] = epsilon
+        verdicts = self._drift.judge(own, self._replicas.of_first_worker(own), epsilons, steps)
+        (worst,) = self._replicas.maximum([max(verdicts.values(), default=Verdict.EQUAL)])
+        is_error = worst == Verdict.DIVERGED and not self._allow_divergence
+        if is_error or (worst != Verdict.EQUAL and not self._warned):
+            names = self._replicas.gather(next((name for name in verdicts if verdicts[name] == worst), None))
+            message = (DIVERGED if worst == Verdict.DIVERGED else DRIFTED).format(next(filter(None, names)))
+            if is_error:
+                raise SyncError(f"{message} Remove the cause, or pass allow_divergence=True if this is intended.")
+            self._warned = True
+            rank_zero_warn(message, category=DivergenceWarning)
+
+    def _parameters(self) -> dict[str, Tensor]:
+        """Return the model's present parameters by name; for those that FSDP2 has gathered, their shards."""
+        modules, found = dict(self._modules), dict[str, Tensor]()
+        for prefix, module in modules.items():
+            if not prefix or prefix.rpartition(".")[0] not in modules:  # a container of models may be gone
+                found |= dict(module.named_parameters(prefix))
+        shards = {}
+        for p in (p for module in modules.values() for group in fsdp_groups(module) for p in group.fsdp_params):
+            if p.sharded_state.name != "SHARDED":
+                shards[getattr(p._module_info.module, p._module_info.param_name, None)] = p.sharded_param
+        return {name: shards.get(p, p) for name, p in found.items() if name not in self._ignored}
+
+    def _has_escaped(self, p: Tensor) -> bool:
+        if p not in self._hook_ids:
+            return True
+        return self._hook_ids[p] is not None and self._hook_ids[p] not in (p._post_accumulate_grad_hooks or ())
+
+
+def _in_training_forward(method: Callable[..., None]) -> Callable[..., None]:
+    """Return a forward pre-hook that passes its inputs to a method, without keeping the method's object alive.
+
+    It ignores passes without gradients, which a single node may run, and those that recompute activations. In compiled
+    code, it runs only where FSDP2's own hook breaks the graph anyway.
+    """
+    reference = WeakMethod(method)
+
+    @torch.compiler.disable
+    def call(*inputs: Any) -> None:
+        if torch._C._current_graph_task_id() < 0 and (alive := reference()):
+            with torch.no_grad():
+                alive(*inputs)
+
+    def hook(module: Module, *inputs: Any) -> None:
+        if torch.is_grad_enabled() and (isinstance(module, FSDPModule) or not torch.compiler.is_compiling()):
+            call(*inputs)
+
+    return hook
+
+
+@cache
+def _follow_optimizers() -> None:
+    """Report the steps of all optimizers to the guards. One hook serves all, since a guard may vanish during a step."""
+
+    def after_step(optimizer: Optimizer, *_: Any) -> None:
+        if not torch.compiler.is_compiling():
+            for guard in [*_guards.values()]:
+                guard.after_step(optimizer)
+
+    register_optimizer_step_post_hook(after_step)

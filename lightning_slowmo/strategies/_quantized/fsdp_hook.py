@@ -1,0 +1,382 @@
+"""The quantized all-reduce between the replicas of an FSDP2 model, driven by hooks on its sharded parameters.
+
+FSDP2 calls these hooks after its reduce-scatter, with accumulated and unpadded gradients. Its own
+``set_all_reduce_hook`` would send every micro-batch, in a buffer whose layout it does not reveal. For the latter
+reason, its all-reduce on a mesh with replicas is replaced by one that sends nothing.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from enum import IntEnum
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary, WeakMethod, WeakSet, ref
+
+import torch
+from lightning_utilities.core.rank_zero import rank_zero_warn
+from torch import Tensor
+from torch.autograd import Variable
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.fsdp import FSDPModule
+from torch.nn import Module
+
+from lightning_slowmo.algorithms.quantized import Quantized
+from lightning_slowmo.checks import check
+from lightning_slowmo.communication.layout import local_shard
+from lightning_slowmo.engine.report import SyncReport
+from lightning_slowmo.strategies._fsdp.model_mesh import (
+    HYBRID_MESH,
+    LeftToTheHook,
+    check_divide_factors,
+    fsdp_parameters,
+    replicated_modules,
+)
+from lightning_slowmo.strategies._quantized.fsdp_buckets import Bucket, Usage, make_buckets, parameters_by_unit
+from lightning_slowmo.strategies._quantized.fsdp_guard import ReplicaGuard
+from lightning_slowmo.strategies._quantized.fsdp_replicas import Replicas
+
+_hooks: WeakKeyDictionary[Module, QuantizedFSDPHook] = WeakKeyDictionary()
+"""The hook of each module that has parameters of its own. A hook lives for as long as one of its modules does."""
+
+
+def register_quantized_fsdp_hook(
+    model: Module, mesh: DeviceMesh | None = None, bits: int = 4, seed: int = 0, *, allow_divergence: bool = False
+) -> QuantizedFSDPHook:
+    """Collective: all-reduce the gradients of an FSDP2 model between its replicas in 4 or 8 bits, during ``backward``.
+
+    All workers start from worker 0's weights, also from trained ones that are set before the first forward pass.
+    Samples of the parameters are compared every 100 steps, and ``backward`` raises a SyncError if they have diverged.
+
+    Args:
+        model: a model on a CPU or a CUDA GPU, sharded over a (workers, shards) mesh, or within each worker.
+        mesh: needed only if the model is sharded within each worker: the mesh that hybrid sharding would use. A third
+            dimension is for tensor parallelism, whose ranks get the same data.
+        bits: the bits per element, 4 or 8.
+        seed: the seed of the rounding.
+        allow_divergence: whether replicas may differ. They then keep weights that are set after this call, and a
+            divergence is a warning.
+
+    Raises:
+        ValueError: if an argument or a parameter is not supported, or the model has no replicas, or a hook already.
+        SyncError: if the ranks have different models, bits or seeds.
+
+    Example::
+
+        fully_shard(model, mesh=init_device_mesh("cuda", (nodes, 8), mesh_dim_names=("replicate", "shard")))
+        lightning_slowmo.register_quantized_fsdp_hook(model)
+    """
+    if hooks_of(model):
+        raise ValueError(f"{type(model).__name__} has a quantized all-reduce already: register only one.")
+    return QuantizedFSDPHook(model, mesh, Quantized(bits, seed), allow_divergence=allow_divergence)
+
+
+def check_allow_divergence(value: Any) -> None:
+    """Raise a ValueError unless the option is a bool."""
+    check("allow_divergence", value, isinstance(value, bool), "True or False")
+
+
+def hooks_of(model: Module) -> set[QuantizedFSDPHook]:
+    """Return the hooks that average some of a model's gradients."""
+    return {_hooks[module] for module in model.modules() if module in _hooks and _hooks[module]._handles}
+
+
+class _Status(IntEnum):
+    """The status of a parameter after a backward pass. The highest of all ranks counts."""
+
+    FROZEN = 0
+    UNUSED = 1
+    USED = 2
+    LATE = 3  # its gradient has changed after its bucket was launched
+    REMOVED = 4  # its gradient has arrived, and is gone
+
+
+class QuantizedFSDPHook:
+    """The state of the all-reduce, which :func:`register_quantized_fsdp_hook` creates.
+
+    Attributes:
+        passes: the number of backward passes with an all-reduce, which seeds the next one's rounding. For a bit-exact
+            resume in plain PyTorch, save and restore it.
+    """
+
+    def __init__(
+        self, model: Module, mesh: DeviceMesh | None, config: Quantized, *, allow_divergence: bool = False
+    ) -> None:
+        check_allow_divergence(allow_divergence)
+        for module in model.modules():
+            if isinstance(module, FSDPModule):
+                module.reshard()  # after a forward pass alone, the root has its gathered parameters
+        self._config, self._replicas, self._units = config, Replicas(model, mesh, config), parameters_by_unit(model)
+        self._replicated = WeakSet(replicated_modules(model))
+        averaged = fsdp_parameters(self._replicated) or set(model.parameters())
+        floats = ((name, p) for name, p in model.named_parameters() if p.is_floating_point() or p.is_complex())
+        self._names = {p: name for name, p in floats if p in averaged}
+        self._known = set(model.parameters())
+        self._within_worker: WeakSet[Module] = WeakSet()  # the modules whose FSDP2 does not see the other workers
+        if self._replicas.across.size() > 1 and not self._replicated:
+            self._within_worker.update(module for module in model.modules() if isinstance(module, FSDPModule))
+        check_divide_factors(self._within_worker)
+        self.passes, self._report = 0, SyncReport(count=0)
+        self._syncing, self._warned = True, False
+        self._means: dict[Tensor, tuple[ref[Any], int]] = {}  # the storages and versions of all-reduced gradients
+        self._task: int | None = None  # the latest run of autograd that has produced a gradient
+        self._unsynced: set[Tensor] = set()  # the parameters with a gradient since the previous all-reduce
+        self._arrivals: Counter[Tensor] = Counter()  # the gradients of each parameter in this pass
+        self._expected: dict[Tensor, int] = {}  # the same for the latest pass that has used the parameter
+        self._sent: dict[Tensor, int] = {}  # the same at the launch of its bucket
+        self._waiting: deque[Bucket] = deque()
+        self._launched: set[Bucket] = set()
+        self._usage = Usage(self._units)
+        self._streams: set[torch.cuda.Stream] = set()
+        self._plan({p for p in self._names if p.requires_grad})
+        self._guard = ReplicaGuard(model, self._replicas, self._attach(model), allow_divergence)
+        self._warn_if_idle(model, found_mesh=mesh is None)
+
+    @property
+    def bytes_sent(self) -> int:
+        """The bytes of gradients that this worker has sent to other workers, with all its processes."""
+        return self._report.bytes_sent
+
+    @contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """Accumulate gradients in this context without sending them between workers. They stay sharded."""
+        before, self._syncing = self._syncing, False
+        try:
+            yield
+        finally:
+            self._syncing = before
+
+    def compare_replicas(self) -> None:
+        """Collective: compare a sample of each parameter between the workers. Call this before saving a checkpoint.
+
+        Raises:
+            SyncError: on all ranks, if a trained parameter has diverged and ``allow_divergence`` is not set.
+        """
+        self._guard.compare()
+
+    # Set-up -----------------------------------------------------------------------------------------------------------
+
+    def _plan(self, trained: set[Tensor]) -> None:
+        """Collective: make the buckets of the trained parameters."""
+        units = [[p for p in unit if p in trained] for unit in self._units]
+        self._trained, self._buckets = trained, make_buckets(units, self._replicas, self._config)
+        self._all_reduces = {bucket.all_reduce for bucket in self._buckets if bucket.all_reduce}
+        self._counted_bytes = 0
+
+    def _attach(self, model: Module) -> dict[Tensor, int | None]:
+        """Hook the parameters, also the frozen ones, which may be unfrozen later, and return the ids of the hooks."""
+        self._handles = [model.register_load_state_dict_post_hook(_weakly(self._check_parameters))]
+        ids: dict[Tensor, int | None] = dict.fromkeys(self._known)
+        for p in self._names:
+            self._handles.append(p.requires_grad_().register_post_accumulate_grad_hook(_weakly(self._on_gradient)))
+            p.requires_grad_(p in self._trained)
+            ids[p] = self._handles[-1].id
+        for module in self._replicated:
+            module.set_custom_all_reduce(LeftToTheHook())
+        _hooks.update({module: self for module in model.modules() if [*module.parameters(recurse=False)]})
+        return ids
+
+    def _warn_if_idle(self, model: Module, found_mesh: bool) -> None:
+        if found_mesh and self._replicas.across.size() == 1:
+            rank_zero_warn(f"The model's mesh has one replica, so nothing is quantized. For more, {HYBRID_MESH}.")
+        elif not self._trained and any(p.requires_grad for p in model.parameters()):
+            rank_zero_warn(
+                "No trained parameter is sharded, so nothing is quantized: the hook replaces only FSDP2's all-reduce. "
+                "To quantize the gradients of adapters, add them before the model is sharded."
+            )
+
+    def _check_parameters(self, model: Module, _: Any) -> None:
+        if any(p.requires_grad and p not in self._known for p in model.parameters()):
+            raise ValueError(
+                "The model has new parameters, whose gradients would not be all-reduced: call "
+                "load_state_dict(assign=True) before the hook is registered, or load without assign."
+            )
+
+    def _close(self) -> None:
+        """Remove the hook from its model, and release the threads and the parameters."""
+        self._guard.close()
+        while self._replicated:
+            self._replicated.pop().set_custom_all_reduce(None)
+        for handle in self._handles:
+            handle.remove()
+        for all_reduce in self._all_reduces:
+            all_reduce.close()
+        for value in vars(self).values():
+            if isinstance(value, dict | set | list | deque):
+                value.clear()
+        self._replicas.unsharded.clear()
+
+    # A backward pass --------------------------------------------------------------------------------------------------
+
+    def _on_gradient(self, p: Tensor) -> None:
+        """Launch the buckets that are complete, in one order on all ranks."""
+        self._unsynced.add(p)
+        self._warn_if_accumulating(p)
+        if not self._syncing:
+            return
+        if (task := torch._C._current_graph_task_id()) != self._task:
+            _after_backward(self._finish_pass)
+            self._task = task
+        if not self._arrivals:
+            check_divide_factors(self._within_worker)
+            self._begin_pass(self._usage.expected(self._buckets))
+        self._arrivals[p] += 1
+        if p.is_cuda:  # FSDP2 calls this on its reduce-scatter stream, of which each root module has one
+            self._streams.add(torch.cuda.current_stream(p.device))
+        while self._waiting and self._is_complete(self._waiting[0]):
+            self._wait_for_gradients()
+            self._launch_next()
+
+    def _warn_if_accumulating(self, p: Tensor) -> None:
+        """Warn once if FSDP2 has added to an all-reduced gradient. Unlike zeroing, that keeps a DTensor's version."""
+        if p not in self._means or self._warned:
+            return
+        storage, version = self._means.pop(p)
+        if self._all_reduces and p.grad is not None and _storage(p.grad) is storage() and p.grad._version == version:
+            self._warned = True
+            rank_zero_warn(
+                "Gradients are accumulated without no_sync, so their sum is sent and rounded after every batch. Run "
+                "all but the last batch of a step under hook.no_sync(), fabric.no_backward_sync(model), "
+                "set_requires_all_reduce(False) on a mesh with replicas or, in manual optimization, "
+                "optimizer.toggle_model(sync_grad=False)."
+            )
+
+    def _begin_pass(self, buckets: list[Bucket]) -> None:
+        for all_reduce in self._all_reduces:
+            all_reduce.begin_pass(self.passes)
+        self._waiting = deque(sorted(buckets, key=lambda bucket: bucket.data_parallel is not None))
+
+    def _is_complete(self, bucket: Bucket) -> bool:
+        """Return whether a bucket has as many gradients as in earlier passes. A wrong guess costs only time and bytes.
+
+        Unsharded parameters wait for the end of the pass: the ranks of a worker may use different ones, and must not
+        interleave their all-reduce with FSDP2's collectives in different orders.
+        """
+        default = 0 if self._expected else 1
+        arrived = (self._arrivals[p] >= self._expected.get(p, default) for p in reversed(bucket.parameters))
+        return bucket.data_parallel is None and all(arrived)
+
+    def _launch_next(self) -> None:
+        bucket = self._waiting.popleft()
+        self._sent |= {p: self._arrivals[p] for p in bucket.parameters}
+        self._launched.add(bucket)
+        bucket.launch()
+
+    def _wait_for_gradients(self) -> None:
+        """Make a GPU's current stream wait for the streams that have produced gradients."""
+        for stream in self._streams:
+            torch.cuda.current_stream(stream.device).wait_stream(stream)
+
+    @torch.no_grad()
+    def _finish_pass(self) -> None:
+        """Collective: complete the all-reduce at the end of a backward pass.
+
+        1. Launch the remaining buckets of those that the pass was expected to use.
+        2. While they are in flight, agree on the status of each parameter.
+        3. Send the buckets with unexpected or late gradients, or new buckets if parameters have been unfrozen.
+        4. Write the means. A parameter that no rank has used keeps its gradient, usually None.
+        5. Let the guard count the pass.
+        """
+        if not self._arrivals:  # each nested pass has queued a call
+            return
+        # 1.
+        self._wait_for_gradients()
+        while self._waiting:
+            self._launch_next()
+        # 2.
+        status = self._agree()
+        # 3.
+        unfrozen = {p for p in status if status[p] > _Status.FROZEN} - self._trained
+        for bucket in self._buckets:
+            needs_launch = _Status.LATE if bucket in self._launched else _Status.USED
+            if unfrozen or any(status[p] >= needs_launch for p in bucket.parameters):
+                bucket.finish(used=())
+                self._waiting.append(bucket)
+        if unfrozen:
+            self._add_to_report(count=0)
+            self._plan(self._trained | unfrozen)
+            self._begin_pass(self._buckets)
+        while self._waiting:
+            self._launch_next()
+        # 4.
+        used = {p for p in status if status[p] >= _Status.USED}
+        for bucket in self._buckets:
+            bucket.finish(used)
+        for stream in self._streams:  # they have allocated the buckets, and may now reuse the memory
+            stream.wait_stream(torch.cuda.current_stream(stream.device))
+        self._add_to_report(count=1)
+        self._means = {p: (ref(_storage(p.grad)), p.grad._version) for p in used if p.grad is not None}
+        self.passes += 1
+        self._expected |= self._arrivals
+        self._usage.record(used, self._buckets)
+        for record in (self._unsynced, self._arrivals, self._sent, self._launched, self._streams):
+            record.clear()
+        # 5.
+        self._guard.after_pass()
+
+    def _agree(self) -> dict[Tensor, int]:
+        """Collective: return each parameter's status, and sort the buckets by when their gradients have arrived."""
+        position = {p: index for index, p in enumerate(self._arrivals)}
+        ends = [max(position.get(p, 0) for p in bucket.parameters) for bucket in self._buckets]
+        agreed = self._replicas.maximum([*ends, *map(self._status, self._names)])
+        self._buckets.sort(key=dict(zip(self._buckets, agreed, strict=False)).__getitem__)
+        status: dict[Tensor, int] = dict(zip(self._names, agreed[len(ends) :], strict=True))
+        if removed := [name for p, name in self._names.items() if status[p] == _Status.REMOVED]:
+            raise RuntimeError(
+                f"The gradient of {removed[0]} was removed before its all-reduce, which ends with the backward pass: "
+                "step the optimizer after backward(), not in a hook."
+            )
+        return status
+
+    def _status(self, p: Tensor) -> _Status:
+        if p.grad is None and self._arrivals[p]:
+            return _Status.REMOVED
+        if p.grad is None or p not in self._unsynced:
+            return _Status.UNUSED if p.requires_grad else _Status.FROZEN
+        return _Status.LATE if self._arrivals[p] > self._sent.get(p, 0) else _Status.USED
+
+    def _add_to_report(self, count: int) -> None:
+        """Collective: add the finished all-reduces of the worker's processes, whose shards may differ in size."""
+        total = self._replicas.sum_in_worker(sum(all_reduce.bytes_sent for all_reduce in self._all_reduces))
+        sent, self._counted_bytes = total - self._counted_bytes, total
+        self._report += SyncReport(sent, sent, payload_bytes=sent, count=count)
+
+
+def _storage(gradient: Tensor) -> Any:
+    """Return what identifies a gradient. A weak reference to the tensor itself would make ``model.to()`` fail."""
+    return local_shard(gradient).untyped_storage()
+
+
+def _after_backward(function: Callable[[], None]) -> None:
+    """Call a function at the end of the outermost backward pass, after FSDP2 has reduce-scattered its last gradients.
+
+    Raises:
+        RuntimeError: if no backward pass is running.
+    """
+    if torch._C._current_graph_task_id() < 0:
+        raise RuntimeError(
+            "FSDP2 has reduced a gradient outside backward(), where the quantized all-reduce cannot follow it: remove "
+            "set_manual_backward_finalization(True), and accumulate gradients with the hook's no_sync()."
+        )
+
+    def call_unless_nested() -> None:
+        if node := torch._C._current_autograd_node():  # a reentrant activation checkpoint has run this pass
+            node.register_hook(lambda *_: _after_backward(function))
+        else:
+            function()
+
+    queue = Variable._execution_engine.queue_callback
+    queue(partial(queue, call_unless_nested))  # behind the callbacks that FSDP2 has yet to queue
+
+
+def _weakly(method: Callable[..., None]) -> Callable[..., None]:
+    """Wrap a method without keeping its object alive: the garbage collector misses cycles through a tensor's hooks."""
+    reference = WeakMethod(method)
+
+    def call(*arguments: Any) -> None:
+        if alive := reference():
+            alive(*arguments)
+
+    return call

@@ -1,0 +1,114 @@
+"""``"quantized"`` in the loops that otherwise take local steps: the same calls, with a hook in place of the engine."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Hashable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, TypeGuard
+
+import torch.distributed as dist
+from torch.nn import Module
+
+from lightning_slowmo.algorithms.quantized import Quantized
+from lightning_slowmo.engine.engine import Engine
+from lightning_slowmo.engine.report import SyncReport
+from lightning_slowmo.presets import configuration, with_settings
+from lightning_slowmo.runtime.base import Algorithm
+from lightning_slowmo.strategies._fsdp.model_mesh import is_sharded
+from lightning_slowmo.strategies._quantized.ddp_hook import QuantizedHook, register_quantized_hook
+from lightning_slowmo.strategies._quantized.fsdp_hook import QuantizedFSDPHook, register_quantized_fsdp_hook
+from lightning_slowmo.strategies._quantized.options import arguments_of, check_known, check_node
+from lightning_slowmo.strategies._torch.ddp_wrappers import wrappers_in
+
+
+class EqualModels:
+    """Lets a script that asks for the averaged model run where all ranks always have it."""
+
+    @contextmanager
+    def consensus(self) -> Iterator[None]:
+        """Return a context that does nothing: all ranks have the same parameters after every step."""
+        yield
+
+
+class EqualModelsInALoop(EqualModels):
+    """The further calls of :class:`~lightning_slowmo.LocalSteps` that a custom loop makes."""
+
+    def load_averaged_model(self) -> None:
+        """Do nothing: every rank has the averaged model."""
+
+    def set_epoch(self, epoch: int) -> None:
+        """Do nothing: the all-reduce has no schedule."""
+
+    def finish(self) -> None:
+        """Do nothing: no all-reduce is in flight after a backward pass."""
+
+
+class HookedSteps(EqualModelsInALoop):
+    """Collective: quantize the all-reduce of each DDP wrapper and each hybrid-sharded model, until :meth:`close`.
+
+    Raises:
+        ValueError: if a model is trained without DDP, and is not sharded over a mesh with replicas.
+    """
+
+    def __init__(
+        self, models: Sequence[Module], config: Quantized, node: Hashable, allow_divergence: bool = False
+    ) -> None:
+        wrappers = [*dict.fromkeys(wrappers_in(models))]
+        wrapped = {p for wrapper in wrappers for p in wrapper.parameters()}
+        unwrapped = [model for model in models if any(p.requires_grad and p not in wrapped for p in model.parameters())]
+        for model in unwrapped:
+            if not is_sharded(model):
+                raise ValueError(
+                    f"'quantized' is a communication hook of DDP, but {type(model).__name__} has parameters outside "
+                    "DDP: wrap it in DistributedDataParallel, which the other algorithms accept too. Accelerate and "
+                    "transformers' Trainer may omit that wrapper if they have evaluated the model before training."
+                )
+            if node is not None:
+                raise ValueError("The device mesh of a sharded model determines its workers: remove node.")
+        self.hooks: list[QuantizedHook | QuantizedFSDPHook] = [
+            register_quantized_fsdp_hook(model, None, config.bits, config.seed, allow_divergence=allow_divergence)
+            for model in unwrapped
+        ]
+        self.hooks += [register_quantized_hook(each, config.bits, config.seed, node=node) for each in wrappers]
+        self._final_report: SyncReport | None = None
+
+    @property
+    def report(self) -> SyncReport:
+        """The all-reduces and the bytes of this worker."""
+        return self._final_report or sum((hook._report for hook in self.hooks), SyncReport(count=0))
+
+    def compare_replicas(self) -> None:
+        """Collective: raise a SyncError if the replicas of a sharded model have diverged."""
+        for hook in self.hooks:
+            if isinstance(hook, QuantizedFSDPHook):
+                hook.compare_replicas()
+
+    def close(self) -> None:
+        """Release the hooks' threads, and let DDP or FSDP2 all-reduce exactly again."""
+        if self._final_report is None:
+            self._final_report = self.report
+            for hook in self.hooks:
+                hook._close()
+
+
+def runs_as_hook(algorithm: Algorithm, workers: Any = None) -> TypeGuard[Quantized]:
+    """Whether an algorithm runs within DDP. A single process and simulated workers have no DDP, and use the engine."""
+    processes = dist.get_world_size() if dist.is_initialized() else int(os.environ.get("WORLD_SIZE", 1))
+    return isinstance(algorithm, Quantized) and workers is None and processes > 1
+
+
+def algorithm_and_node(
+    caller: str, algorithm: Algorithm | str, options: dict[str, Any], workers: Any = None
+) -> tuple[Algorithm, Hashable]:
+    """Take the algorithm's settings and the hook's ``node`` out of a loop's options, which leaves the engine's.
+
+    Raises:
+        TypeError: if an option is unknown, or does not apply to the algorithm.
+    """
+    algorithm, node = configuration(algorithm), None
+    if isinstance(algorithm, Quantized) and workers is None:
+        check_known(caller, options, ["node"] if runs_as_hook(algorithm) else ["node", *arguments_of(Engine)])
+        node = options.pop("node", None)
+        check_node(node)
+    return with_settings(caller, algorithm, options, Engine), node
