@@ -136,6 +136,19 @@ def test_the_benchmarks_do_not_import_the_tests():
     assert {name.partition(".")[0] for name in imported} == {"benchmarks"}
 
 
+def test_each_test_file_is_named_after_a_module_of_the_folder_that_it_mirrors():
+    """The name may go on with a topic. ``test_all_`` starts the name of a file that covers its whole folder."""
+    root, unmatched = Path(__file__).parents[1], []
+    sources = [*(root / "lightning_slowmo").glob("*/__init__.py"), root / "recipes/__init__.py"]
+    for package in {source.parent for source in sources} - {root / "lightning_slowmo/compat"}:
+        for file in (root / "tests" / package.name).rglob("test_*.py"):
+            mirrored = package / file.parent.relative_to(root / "tests" / package.name)
+            names = ["all", *(module.stem.strip("_") for module in mirrored.glob("*.py"))]
+            if not any(f"{file.stem}_".startswith(f"test_{name}_") for name in names):
+                unmatched.append(file.relative_to(root).as_posix())
+    assert unmatched == ["tests/recipes/rehearsal/test_rehearsal.py"]  # of conf/
+
+
 def test_no_test_file_imports_another():
     imports = re.compile(r"^ *(from|import) tests\b.*\btest_", re.M)
     assert not [

@@ -34,19 +34,19 @@ FAULTS = {
         "lightning_slowmo/algorithms/slowmo.py",
         "alpha=-alpha * gamma)",
         "alpha=-gamma)",
-        "tests/algorithms/test_trajectories.py::test_slowmo_follows_the_papers_algorithm",
+        "tests/algorithms/test_slowmo.py::test_slowmo_follows_the_papers_algorithm",
     ),
     "bmuf_has_another_default_momentum": Fault(
         "lightning_slowmo/algorithms/bmuf.py",
         "return 1 - 1 / self.n if",
         "return 1 / self.n if",
-        "tests/algorithms/test_identities.py::test_the_default_block_momentum_is_one_minus_one_over_n",
+        "tests/algorithms/test_all_identities.py::test_the_default_block_momentum_is_one_minus_one_over_n",
     ),
     "diloco_loses_nesterov": Fault(
         "lightning_slowmo/algorithms/diloco.py",
         "nesterov=bool(mu)",
         "nesterov=False",
-        "tests/runtime/test_streaming.py::test_every_algorithm_follows_the_reference",
+        "tests/runtime/test_outer_loop.py::test_every_algorithm_follows_the_reference",
     ),
     "push_sum_ignores_the_senders_weights": Fault(
         "lightning_slowmo/algorithms/gossip.py",
@@ -58,13 +58,13 @@ FAULTS = {
         "lightning_slowmo/algorithms/squarm.py",
         ".norm() / eta) ** 2",
         ".norm() / eta)",
-        "tests/algorithms/test_compressed.py::test_squarm_follows_the_papers_listing",
+        "tests/algorithms/test_all_compressed.py::test_squarm_follows_the_papers_listing",
     ),
     "apmsqueeze_floors_v_without_the_square": Fault(
         "lightning_slowmo/algorithms/apmsqueeze.py",
         "v_p.mean() * floor**2",
         "v_p.mean() * floor",
-        "tests/algorithms/test_squeezed_adam.py::"
+        "tests/algorithms/test_apmsqueeze.py::"
         "test_the_floor_bounds_the_root_of_the_second_moment_by_a_share_of_the_tensors",
         in_0_13=MISSED,
     ),
@@ -72,7 +72,7 @@ FAULTS = {
         "lightning_slowmo/algorithms/lean/damping.py",
         "1 - opposition.square_() * unsteady",
         "1 - opposition.square_()",
-        "tests/algorithms/lean/test_lean.py::test_lean_matches_the_numpy_reference",
+        "tests/algorithms/lean/test_loop.py::test_lean_matches_the_numpy_reference",
     ),
     "quantized_workers_share_their_rounding_noise": Fault(
         "lightning_slowmo/algorithms/quantized.py",
@@ -84,7 +84,7 @@ FAULTS = {
         "lightning_slowmo/runtime/all_reduce/residuals.py",
         ".add(residual, runtime.workers.size)",
         ".add(residual, 1)",
-        "tests/runtime/test_residuals.py::test_the_residual_of_a_range_survives_a_change_of_its_owner",
+        "tests/runtime/all_reduce/test_residuals.py::test_the_residual_of_a_range_survives_a_change_of_its_owner",
         in_0_13=MISSED,
     ),
     "a_step_does_not_apply_the_due_outer_step": Fault(
@@ -105,7 +105,7 @@ FAULTS = {
         "lightning_slowmo/engine/_tensors/buffers.py",
         "result = mean + (now - sent)",
         "result = mean + 0 * (now - sent)",
-        "tests/engine/test_ddp_rules.py::"
+        "tests/engine/_monitors/test_guard.py::"
         "test_statistics_keep_the_updates_that_they_get_while_their_average_is_in_flight",
         in_0_13=MISSED,
     ),
@@ -120,13 +120,13 @@ FAULTS = {
         "lightning_slowmo/engine/_monitors/guard.py",
         "max(values), rel_tol=1e-6)",
         "max(values), rel_tol=1e-1)",
-        "tests/engine/test_ddp_rules.py::test_the_guard_names_global_parameters_that_differ_between_workers",
+        "tests/engine/_monitors/test_guard.py::test_the_guard_names_global_parameters_that_differ_between_workers",
     ),
     "models_of_different_dtypes_are_not_refused": Fault(
         "lightning_slowmo/strategies/trainer.py",
         'f"{list(t.shape)} {t.dtype}" for name, t in tensors.items()}',
         'f"{list(t.shape)}" for name, t in tensors.items()}',
-        "tests/strategies/test_settings.py::"
+        "tests/strategies/test_trainer_settings.py::"
         "test_settings_that_differ_between_ranks_are_one_error_on_all_before_training",
         in_0_13=MISSED,
     ),
@@ -153,21 +153,21 @@ FAULTS = {
         "lightning_slowmo/strategies/_torch/loss_scaling.py",
         "overflowed = bool(self._found_inf)",
         "overflowed = False",
-        "tests/strategies/test_loss_scaling.py::"
+        "tests/strategies/_torch/test_loss_scaling.py::"
         "test_local_steps_counts_a_skipped_step_and_takes_the_steps_of_the_scaler",
     ),
     "plain_kernels_round_the_scale_down": Fault(
         "lightning_slowmo/runtime/kernels/groups.py",
         "bits.add_(0xFFFF).bitwise_and_",
         "bits.bitwise_and_",
-        "tests/runtime/test_group_quantizer.py::"
+        "tests/runtime/kernels/test_groups.py::"
         "test_several_tensors_are_rounded_as_by_the_reference_into_messages_that_are_not_adjacent",
     ),
     "fused_kernels_drop_the_last_workers_message": Fault(
         "lightning_slowmo/runtime/kernels/fused_groups.py",
         "for message in range(messages):",
         "for message in range(min(messages, 2)):",
-        "tests/runtime/test_group_quantizer.py::test_the_average_is_the_rounded_mean_of_the_messages",
+        "tests/runtime/kernels/test_groups.py::test_the_average_is_the_rounded_mean_of_the_messages",
     ),
     "triton_truncates_to_bfloat16": Fault(
         "lightning_slowmo/runtime/kernels/_triton_groups.py",
@@ -187,7 +187,7 @@ FAULTS = {
         "lightning_slowmo/engine/_checkpoints/checkpoint.py",
         'problem = "" if local["name"] == shared["name"] else "belongs to another checkpoint"',
         'problem = ""',
-        "tests/strategies/test_checkpoints.py::"
+        "tests/engine/_checkpoints/test_checkpoint.py::"
         "test_a_missing_per_worker_file_resumes_from_the_averaged_model_with_a_warning",
     ),
     "a_resume_loses_the_push_sum_weights": Fault(
@@ -200,7 +200,7 @@ FAULTS = {
         "lightning_slowmo/engine/_checkpoints/worker_files.py",
         "int(number[1]) % processes == rank",
         "int(number[1]) == rank",
-        "tests/strategies/test_deleted_checkpoints.py::"
+        "tests/strategies/_fit/test_checkpoint_tracker.py::"
         "test_fewer_processes_remove_the_files_of_all_that_saved_a_checkpoint",
         in_0_13=MISSED,
     ),
@@ -208,13 +208,13 @@ FAULTS = {
         "recipes/training/schedules.py",
         "step >= drop * total_steps",
         "step > drop * total_steps",
-        "tests/recipes/test_schedules.py::test_a_schedule_has_the_same_rates_however_the_length_is_given",
+        "tests/recipes/training/test_schedules.py::test_a_schedule_has_the_same_rates_however_the_length_is_given",
     ),
     "intervals_have_90_percent": Fault(
         "recipes/report/intervals.py",
         "student.ppf(0.975,",
         "student.ppf(0.95,",
-        "tests/recipes/test_report.py::test_runs_that_differ_in_the_seed_alone_are_one_row",
+        "tests/recipes/report/test_main.py::test_runs_that_differ_in_the_seed_alone_are_one_row",
     ),
     "wandb_summaries_lack_the_cost": Fault(
         "recipes/tracking/wandb_runs.py",

@@ -1,7 +1,8 @@
 """Workers that die, freeze, fail or diverge, drawn at random: the others end soon, and nothing wrong is saved.
 
 Half of the draws are :mod:`~tests.strategies.disturbances` instead, in which the ranks must stay in step.
-``make test-integration`` plays a few; ``python -m tests.strategies.test_faults --seed 1 --count 100`` plays more.
+``make test-integration`` plays a few;
+``python -m tests.strategies.test_trainer_faults --seed 1 --count 100`` plays more.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ SIMULATED = ("+trainer.workers=2", "trainer.max_epochs=2", "metric=val/acc", "+t
 
 @pytest.fixture(autouse=True)
 def project(tmp_path, monkeypatch):
-    source = Path(__file__).with_name("template_project")
+    source = Path(__file__).parent.with_name("template_project")
     shutil.copytree(source / "configs", tmp_path / "configs")
     monkeypatch.syspath_prepend(source)
     monkeypatch.chdir(tmp_path)

@@ -1,6 +1,6 @@
 """Workers agree after every outer step, whatever happens while an all-reduce is in flight.
 
-``python -m tests.engine.test_combinations --seed 1 --count 2000`` checks more draws than pytest does.
+``python -m tests.engine.test_engine_combinations --seed 1 --count 2000`` checks more draws than pytest does.
 """
 
 import argparse

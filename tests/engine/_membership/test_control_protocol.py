@@ -2,7 +2,8 @@
 
 A draw has uneven epochs or streams, or else collectives of Lightning and the user within and between any batches,
 skipped steps and signals. All have stragglers, barriers, expired clocks and probes. The workers raise an error if their
-collectives differ, or if all of them wait. ``python -m tests.engine.test_interleavings 1000`` plays more draws.
+collectives differ, or if all of them wait.
+``python -m tests.engine._membership.test_control_protocol 1000`` plays more draws.
 """
 
 import sys

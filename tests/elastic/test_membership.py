@@ -1,6 +1,6 @@
 """Workers that come and go, drawn at random: nobody waits for ever, and all have what a reference has.
 
-CI plays a few events; ``python -m tests.elastic.test_elastic --seed 1 --count 200`` plays more. With
+CI plays a few events; ``python -m tests.elastic.test_membership --seed 1 --count 200`` plays more. With
 ``--jobs 4`` it plays four trainings at a time: the same events in less time, while the gaps between steps get longer.
 """
 

@@ -164,7 +164,7 @@ def test_image_experiments_train(tmp_path, every):
     all_kinds = [name for name in EXPERIMENTS if name in firsts or name not in rehearsed]
     for experiment in all_kinds if every else ("cifar10/slowmo_sgp", "imagenet/slowmo_local_sgd"):
         if folder_of(experiment) in (*MULTI30K, "wmt16", "text"):
-            continue  # in test_translation.py and test_text.py
+            continue  # in the folders translation and text
         overrides = [f"experiment={experiment}", "trainer=cpu", "trainer.devices=2", "callbacks=default"]
         overrides += ["trainer.max_epochs=1", "trainer.limit_train_batches=2", "data.batch_size=2"]
         overrides += ["trainer.limit_val_batches=2", "trainer.limit_test_batches=2"]

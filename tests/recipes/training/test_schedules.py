@@ -102,7 +102,7 @@ def runs_of_0_10(tmp_path) -> Path:
 
     ``whole`` is the run of ``seed_2`` without the interruption.
     """
-    with tarfile.open(Path(__file__).with_name("warm_ups_of_0.10.tar.xz")) as archive:
+    with tarfile.open(Path(__file__).parent.with_name("warm_ups_of_0.10.tar.xz")) as archive:
         archive.extractall(tmp_path, filter="data")
     return tmp_path
 

@@ -1,7 +1,7 @@
 """Whatever people train: the optimizers and layers of torch that keep state, with an algorithm of every family.
 
 ``make test-integration`` tries a few pairs, ``make slow-matrix`` all of them.
-``python -m tests.strategies.test_matrix`` prints them as a table.
+``python -m tests.strategies.test_trainer_matrix`` prints them as a table.
 """
 
 from __future__ import annotations

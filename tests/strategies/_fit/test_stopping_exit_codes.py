@@ -35,7 +35,7 @@ def exit_codes(cases):
     """Return the exit codes of both ranks under ddp and under lean, by case. One interpreter forks them all."""
     runs = [(loop, algorithm, *rest) for loop, *rest in cases for algorithm in ("ddp", "lean")]
     command = [sys.executable, "-m", "tests.strategies.exit_script", json.dumps(runs)]
-    limit, root = (60 + 10 * len(runs)) * busy(), Path(__file__).parents[2]
+    limit, root = (60 + 10 * len(runs)) * busy(), Path(__file__).parents[3]
     done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=limit, cwd=root)
     codes = [json.loads(line) for line in done.stdout.splitlines()]
     return dict(zip(cases, zip(codes[::2], codes[1::2], strict=True), strict=True))

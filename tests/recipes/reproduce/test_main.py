@@ -138,7 +138,7 @@ def test_an_interrupted_table_resumes_and_takes_more_seeds(tmp_path, monkeypatch
 @pytest.mark.parametrize("version", ["0.3", "0.4"])
 def test_tables_of_older_versions_resume(version, tmp_path, here, capsys):
     """Their first run has finished, and their second was interrupted in its second epoch."""
-    with tarfile.open(Path(__file__).with_name(f"table_of_{version}.tar.xz")) as archive:
+    with tarfile.open(Path(__file__).parent.with_name(f"table_of_{version}.tar.xz")) as archive:
         archive.extractall(tmp_path, filter="data")
     before = (tmp_path / "digits/digits_slowmo/seed_1/result.json").read_text()
     table = ("digits", "--rows", "slowmo$", "--seeds", "1,2", "--folder", str(tmp_path), *SMALL)
@@ -157,7 +157,7 @@ def test_tables_of_older_versions_resume(version, tmp_path, here, capsys):
 def test_a_row_keeps_the_settings_of_the_version_that_started_it(tmp_path, capsys, monkeypatch):
     """0.4 did not know that the last norm of a residual block can begin at 0, and its ``lean`` had other settings."""
     monkeypatch.setattr("lightning_slowmo.__version__", "0.5.0")
-    with tarfile.open(Path(__file__).with_name("table_of_0.4.tar.xz")) as archive:
+    with tarfile.open(Path(__file__).parent.with_name("table_of_0.4.tar.xz")) as archive:
         archive.extractall(tmp_path, filter="data")
     overrides = ["data.batch_size=2", "trainer.max_epochs=1", "trainer.limit_train_batches=1", "data.root=/data/cifar"]
     table = ("cifar10", "--rows", "10_local", "--launch", "simulated", "--workers", "2", *overrides)
