@@ -48,7 +48,7 @@ MOVED_RESULTS = {
     "step_time": "speed/#step-time",
     "stragglers": "speed/#stragglers",
     "ten_tasks": "accuracy/#the-ten-tasks",
-    "trade_off": "speed/#time-to-accuracy-in-short-runs",
+    "trade_off": "speed/#the-race",
 }
 """The sections that have replaced pages of ``recipes/results``."""
 

@@ -1,1 +1,1 @@
-"""Time to DDP's accuracy over slow links, against what people would use instead."""
+"""The methods that the race compares, their tuning, and its data."""

@@ -8,9 +8,7 @@ from benchmarks.result_rows import Row, grouped
 from benchmarks.step_time import estimates
 from benchmarks.step_time.report import link_name, timings_of
 from benchmarks.step_time.timing import ALONE
-from benchmarks.trade_off.search import needed
-from benchmarks.trade_off.tasks import ImageTask, ResNetTask, TextTask
-from docs.figures.tables import by_seed, listed, load, markdown, mean, per_machine, pivot, stamped
+from docs.figures.tables import listed, load, markdown, mean, per_machine, pivot, stamped
 
 STEP_TIMES = "speed/step_time", "speed/choice", "speed/quantized", "papers/step_time"
 
@@ -46,25 +44,6 @@ def planner_error() -> str:
                     ratios.append(planned / seconds[run.row])
         lines.append((f"`{file}`", *(f"{of(ratios):.2f}" for of in (min, median, max))))
     return markdown(("rows", "lowest", "median", "highest"), lines)
-
-
-def trade_off() -> str:
-    """Return the batches and the seconds with which each method reaches DDP's result in each task."""
-    cells = []
-    for task in (ResNetTask, ImageTask, TextTask):
-        scores = {}
-        for name, rows in grouped(load("speed/trade_off", task=task.name, kind="test"), "strategy").items():
-            lengths = {batches: by_seed(own, "value") for batches, own in grouped(rows, "batches").items()}
-            scores[name] = {n: [task.measure.merit(of[seed]) for seed in sorted(of)] for n, of in lengths.items()}
-        timings = [row for row in load("speed/trade_off", task=task.name, kind="timing") if row["strategy"] in scores]
-        for (name, _), own in grouped(timings, "strategy", "machine").items():
-            need = needed(scores[name], scores["ddp"][task.setup.steps])
-            span = f" ({need.batches / need.factor:.0f}–{need.batches * need.factor:.0f})" if need.factor > 1 else ""
-            links = grouped(own, "rate")
-            seconds = (f"{need.bound}{need.batches * _median_seconds(links[rate])[name]:.0f}" for rate in sorted(links))
-            cells.append(own[0] | {"heading": f"{task.name}: batches", "cell": f"{need.bound}{need.batches:.0f}{span}"})
-            cells.append(own[0] | {"heading": f"{task.name}: seconds", "cell": ", ".join(seconds)})
-    return pivot(cells, "{heading}".format_map, "{cell}".format_map)
 
 
 def distant_nodes() -> str:

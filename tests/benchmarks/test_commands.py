@@ -16,7 +16,7 @@ FOLDER = Path(benchmarks.__file__).parent
 
 EARLIER_COMMANDS = (
     *("distant_nodes", "elastic_sync", "goodput", "launches", "memory", "node_bytes", "owner_balance"),
-    *("sensitivity", "shard_accuracy", "sharded_links", "side_by_side", "sync_cost", "trade_off"),
+    *("sensitivity", "shard_accuracy", "sharded_links", "side_by_side", "sync_cost"),
 )
 
 

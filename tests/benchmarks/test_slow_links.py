@@ -19,7 +19,6 @@ from benchmarks.hosts.contenders import LATE, rows
 from benchmarks.hosts.network import MTU, Link, Network, Unavailable, build_commands, check, interface_bytes, stale
 from benchmarks.hosts.usage import Mark, per_step
 from benchmarks.links import node_bytes
-from benchmarks.trade_off.tasks import ImageTask
 from lightning_slowmo import PRESETS
 from tests.harness import WorkerFailed, run_trainers
 
@@ -159,31 +158,6 @@ def test_sigterm_removes_the_network_of_a_running_benchmark(rights, tmp_path):
 
 @pytest.mark.faults
 @pytest.mark.processes
-def test_the_trade_off_tunes_tests_and_times_each_method_and_reuses_its_runs(rights, tmp_path):
-    options = "--hosts 2 --steps 8 --batch 2 --seeds 1 --trials 2 --runs 1 --cycles 1 --test-images 40 --rate 1gbit"
-    command = [sys.executable, "-m", "benchmarks.trade_off", *options.split(), "--out", str(tmp_path / "out")]
-    command += ["--tasks", "CNN", "GPT", "--methods", "ddp, accumulate 4", "ddp, float16", "slowmo", "lean"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=900)
-    assert done.returncode == 0, done.stderr[-3000:]
-    assert (tmp_path / "out.png").read_bytes().startswith(b"\x89PNG")
-    assert (tmp_path / "out.md").read_text() in done.stdout
-    cnn, gpt = (task["results"] for task in json.loads((tmp_path / "out.json").read_text()))
-    for results in (gpt, cnn):
-        del results["no communication"]
-        assert {len(result["trials"]) for result in results.values()} == {2}
-        sent = {name: result["usage"][str(1e9)][0][1] for name, result in results.items()}
-        assert sent["lean"] < sent["slowmo"] < sent["ddp"] / 10
-        assert sent["ddp, float16"] == pytest.approx(sent["ddp"] / 2, rel=0.05)
-        assert sent["ddp, accumulate 4"] == pytest.approx(sent["ddp"] / 4, rel=0.05)
-    assert sent["ddp"] == pytest.approx(sum(p.nbytes for p in ImageTask(None).network(0).parameters()), rel=0.05)
-    assert gpt["ddp, float16"]["metrics"]["8"] == pytest.approx(gpt["ddp"]["metrics"]["8"], abs=0.01)
-    again = subprocess.run([*command, "--rate"], capture_output=True, text=True, timeout=500, check=True)
-    assert "Run(" in done.stdout
-    assert "Run(" not in again.stdout
-
-
-@pytest.mark.faults
-@pytest.mark.processes
 def test_the_race_times_whole_runs_over_the_limited_link_and_reuses_them(rights, tmp_path):
     options = "--epochs 2 --width 4 --batch 250 --trials 1 --trial-epochs 1 --trial-width 2 --rate 1mbit --seed 1"
     command = [sys.executable, "-m", "benchmarks.race", *options.split(), "--out", str(tmp_path)]
@@ -201,18 +175,6 @@ def test_the_race_times_whole_runs_over_the_limited_link_and_reuses_them(rights,
     assert alone[-1]["mb_sent"] < 0.005 < lean[-1]["mb_sent"] < ddp[-1]["mb_sent"]
     subprocess.run(command, capture_output=True, timeout=500, check=True)
     assert (tmp_path / "measurements.json").read_text() == measured
-
-
-@pytest.mark.faults
-@pytest.mark.processes
-def test_resnet_18_trains_on_two_hosts_that_all_reduce_its_gradients(rights, tmp_path):
-    options = "--tasks ResNet-18 --methods ddp --steps 4 --batch 2 --seeds 1 --trials 1 --runs 1 --cycles 1"
-    command = [sys.executable, "-m", "benchmarks.trade_off", *options.split(), "--test-images", "40", "--rate", "1gbit"]
-    done = subprocess.run([*command, "--out", str(tmp_path / "out")], capture_output=True, text=True, timeout=900)
-    assert done.returncode == 0, done.stderr[-3000:]
-    (task,) = json.loads((tmp_path / "out.json").read_text())
-    ((_, sent, *_),) = task["results"]["ddp"]["usage"][str(1e9)]
-    assert sent == pytest.approx(4 * 11_181_642, rel=0.02)  # four hosts would send half as much again
 
 
 @pytest.mark.faults
