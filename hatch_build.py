@@ -1,4 +1,4 @@
-"""A build hook that puts the commit into wheels and sdists, so that their runs record it as those of a clone do."""
+"""A build hook that adds generated files to wheels and sdists, without writing to the source tree."""
 
 import runpy
 import tempfile
@@ -8,17 +8,34 @@ from typing import Any
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 
-class RecordCommit(BuildHookInterface):
-    """Adds ``recipes/COMMIT`` to the build, without writing to the source tree."""
+class AddGeneratedFiles(BuildHookInterface):
+    """Adds the commit of the build, and to a wheel the type stubs of the modules that have moved."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        """Write the file. An editable install asks git, and an unpacked sdist has the file already."""
+        """Write the files. An editable install gets none, since it imports from the source tree."""
+        if version == "editable":
+            return
+        files = self._commit() | (self._stubs() if self.target_name == "wheel" else {})
+        self._scratch = tempfile.TemporaryDirectory()  # removed with this hook
+        for number, (path, text) in enumerate(files.items()):
+            file = Path(self._scratch.name, str(number))
+            file.write_text(text, encoding="utf-8")
+            build_data["force_include"][str(file)] = path
+
+    def _commit(self) -> dict[str, str]:
+        """Return the file from which runs record their commit, as those of a clone do. An unpacked sdist has it."""
         root = Path(self.root)
         code = runpy.run_path(str(root / "recipes" / "training" / "_commit.py"))
-        if version == "editable" or (root / code["BUILT_FROM"]).exists():
-            return
-        if commit := code["commit"](root):
-            self._scratch = tempfile.TemporaryDirectory()  # removed with this hook
-            file = Path(self._scratch.name, "COMMIT")
-            file.write_text(f"{commit}\n", encoding="utf-8")
-            build_data["force_include"][str(file)] = code["BUILT_FROM"]
+        if (root / code["BUILT_FROM"]).exists() or not (commit := code["commit"](root)):
+            return {}
+        return {code["BUILT_FROM"]: f"{commit}\n"}
+
+    def _stubs(self) -> dict[str, str]:
+        """Return a stub for each earlier path of a module. Type checkers cannot follow the import hook."""
+        renamed = runpy.run_path(str(Path(self.root, "lightning_slowmo", "compat", "_renamed_modules.py")))["RENAMED"]
+        packages = {old.rpartition(".")[0] for old in renamed}
+        stubs = {}
+        for old, new in renamed.items():
+            path = old.replace(".", "/") + ("/__init__" if old in packages else "")
+            stubs[f"lightning_slowmo/{path}.pyi"] = f"from lightning_slowmo.{new} import *\n"
+        return stubs

@@ -20,6 +20,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from lightning_slowmo.compat.module_aliases import RENAMED
 from recipes.storage import checkpoints
 from recipes.training.job import versions
 from tests.docs.pages import SCRIPTS, blocks_of
@@ -128,6 +129,18 @@ def test_the_wheel_has_its_typing_markers_licence_and_corpus(installed: Path) ->
     assert len(list(packages.glob("lightning_slowmo*/py.typed"))) == 2
     assert list(packages.glob("lightning_slowmo-*.dist-info/licenses/LICENSE"))
     assert (packages / "lightning_slowmo/bundled/recipes/text/coriolanus.txt").is_file()
+
+
+def test_a_type_checker_finds_the_earlier_paths_of_modules_and_their_types(installed: Path, tmp_path: Path) -> None:
+    lines = [f"import lightning_slowmo.{path}" for path in RENAMED]
+    lines += ["from lightning_slowmo.strategies.quantized_hook import bucket_cap_mb", "bucket_cap_mb()"]
+    (tmp_path / "user.py").write_text("\n".join(lines))
+    (tmp_path / "mypy.ini").write_text(
+        "[mypy]\n[mypy-torch.*,lightning.*,numba.*]\nfollow_imports = skip\n"
+    )  # is faster
+    mypy = sys.executable, "-m", "mypy", "--python-executable", installed / "python", "user.py"
+    (error,) = re.findall(r".*error.*\[.*", run(*mypy, folder=tmp_path, code=1).stdout)
+    assert error.startswith(f"user.py:{len(lines)}: error: Missing positional argument")
 
 
 @pytest.mark.parametrize("command", SCRIPTS)

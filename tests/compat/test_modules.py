@@ -6,10 +6,13 @@ import sys
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
+import torch
 from hydra.utils import get_object
 
+import lightning_slowmo
 from lightning_slowmo import Lean
 from recipes.compat.earlier import with_current_names
 from recipes.training.callbacks import NativeConvolutions
@@ -62,6 +65,21 @@ def test_the_modules_that_moved_after_0_12_keep_their_paths():
 
     assert quantized is _packed_weights
     assert quantize is _lean_loops.quantize
+
+
+def test_a_patch_through_a_path_of_0_13_changes_the_moved_module():
+    from lightning_slowmo.engine._tensors import overwrites
+
+    with patch("lightning_slowmo.engine.overwrites.MAX_SAMPLE", 4):
+        assert len(overwrites._sample_view(torch.zeros(9), is_convolution=False)) < 9
+
+
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [("quantized_hook", "QuantizedHook"), ("_quantized_fsdp", "QuantizedModelParallelStrategy")],
+)
+def test_a_class_that_0_13_has_pickled_is_found(module, name):
+    assert pickle.loads(f"clightning_slowmo.strategies.{module}\n{name}\n.".encode()) is getattr(lightning_slowmo, name)
 
 
 def test_pickles_find_classes_under_their_earlier_paths():
