@@ -5,6 +5,7 @@ import re
 import shutil
 
 import pytest
+from packaging.version import Version
 
 import lightning_slowmo
 from benchmarks.accuracy import side_by_side
@@ -52,6 +53,12 @@ def test_results_are_rows_with_their_provenance():
     assert {file.name for file in tables.RESULTS.rglob("*.md")} == {"README.md"}
     for file in tables.RESULTS.rglob("*.jsonl"):
         assert all(row.keys() >= {"seed", "machine", "commit", "version"} for row in read_rows(file)), file
+
+
+def test_rows_of_0_13_and_later_have_a_commit():
+    for file in tables.RESULTS.rglob("*.jsonl"):
+        recent = [row for row in read_rows(file) if Version(row["version"].split(" or ")[0]) >= Version("0.13")]
+        assert all(row["commit"] for row in recent), file
 
 
 def test_each_summary_of_a_task_agrees_with_a_summary_of_ddp():
