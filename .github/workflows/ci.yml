@@ -1,7 +1,7 @@
 # Every check is a make target, so that it runs the same way locally.
 name: CI
 on:
-  push: {branches: [main]}
+  push: {branches: [main], tags: ["v*"]}
   pull_request:
   schedule: [{cron: "17 3 * * 1"}]  # weekly, to catch breakage from new torch and Lightning releases
   workflow_dispatch:
@@ -73,6 +73,21 @@ jobs:
       - run: make examples
       - uses: actions/upload-artifact@v4
         with: {name: site, path: site}
+      - uses: actions/upload-pages-artifact@v3
+        if: github.ref_type == 'tag'
+        with: {path: site}
+
+  publish:
+    name: Publish a release's site
+    if: github.ref_type == 'tag'
+    needs: docs
+    runs-on: ubuntu-latest
+    timeout-minutes: 15
+    permissions: {pages: write, id-token: write}
+    environment: {name: github-pages, url: "${{ steps.deploy.outputs.page_url }}"}
+    steps:
+      - id: deploy
+        uses: actions/deploy-pages@v4
 
   weekly:
     name: make ${{ matrix.target }}
