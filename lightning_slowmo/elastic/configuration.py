@@ -9,6 +9,7 @@ from lightning_slowmo.elastic.client import check_secret
 from lightning_slowmo.quantities import address as host_and_port
 
 
+# compat/engine_aliases.py adds deprecated members.
 class Elastic:
     """Fault-tolerant elastic training: workers may join, leave or fail at any time.
 

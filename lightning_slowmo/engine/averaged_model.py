@@ -56,6 +56,7 @@ def require_equal(workers: Workers, what: str, settings: Mapping[str, str], advi
             )
 
 
+# compat/engine_aliases.py adds deprecated members.
 class AveragedModel:
     """Swaps the average of the workers into the module, and the local values back in.
 

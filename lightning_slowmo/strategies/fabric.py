@@ -34,6 +34,7 @@ from lightning_slowmo.strategies._torch.ddp_options import check_ddp_options, sy
 from lightning_slowmo.strategies.plain_loop import LocalSteps
 
 
+# compat/strategy_aliases.py adds deprecated members, and wraps __init__ to take deprecated arguments.
 class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStrategy):
     """Local steps in a loop with Fabric.
 

@@ -120,6 +120,7 @@ def _clip_across_meshes(plugin: Any, patches: Patches) -> None:
     patches.set(plugin, "clip_grad_by_norm", lambda optimizer, norm: clip_by_norm(plugin.main_params(optimizer), norm))
 
 
+# compat/strategy_aliases.py adds deprecated members, and wraps __init__ to take deprecated arguments.
 class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy):
     """Train workers of several processes, with FSDP2 and tensor parallelism inside, and an algorithm between them.
 

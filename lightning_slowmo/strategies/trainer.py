@@ -39,6 +39,7 @@ from lightning_slowmo.strategies._torch.ddp_options import (
 from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
 
 
+# compat/strategy_aliases.py adds deprecated members, and wraps __init__ to take deprecated arguments.
 class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
     """Train with local steps, gossip or compressed messages instead of DDP's per-step gradient all-reduce.
 

@@ -30,6 +30,7 @@ from lightning_slowmo.runtime.outer_loop import OuterOptimizer
 from lightning_slowmo.runtime.schedules import NEVER, QSR, Ramp, Schedule, Stages
 
 
+# compat/lean.py adds deprecated members, and wraps __init__ to take deprecated arguments.
 @dataclass(frozen=True)
 class Lean(DiLoCo):
     """Local steps, and a quantized all-reduce of the pseudo-gradients that overlaps with the following steps.

@@ -44,6 +44,7 @@ def _is_half_precision(p: Tensor) -> bool:
     return p.dtype.to_real() != precise(p.dtype)
 
 
+# compat/lean.py adds two counters, by which a run that 0.8 has started keeps its rules.
 class LeanLoop(OuterLoop):
     """The runtime of Lean.
 
