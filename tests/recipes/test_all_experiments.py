@@ -12,6 +12,7 @@ from omegaconf import OmegaConf
 from recipes.configuration import config as configuration_check
 from recipes.configuration.simulated import resolved
 from recipes.configuration.tables import TABLES, rows
+from recipes.configuration.composition import settings_of
 from recipes.report import summary
 from recipes.report.runs import find, group
 from recipes.storage.record import Record
@@ -23,7 +24,7 @@ FOLDER = CONF / "experiment"
 EXPERIMENTS = sorted(str(path.relative_to(FOLDER).with_suffix("")) for path in FOLDER.rglob("[!_]*.yaml"))
 MULTI30K = {"multi30k", "multi30k_scaled", "multi30k_long"}
 OWN = {"cifar10_small", "cifar10_scaled", "cifar10_gossip", "imagenet_scaled", "digits", "text", *MULTI30K}
-OWN |= {"cifar10_long", "cifar10_fit", "squarm_scaled"}
+OWN |= {"cifar10_long", "cifar10_fit", "cifar10_small_network", "squarm_scaled"}
 OWN |= {f"mnist_{paper}" for paper in ("slowmo", "squarm", "qprsgd", "apmsqueeze")}
 """Folders of experiments that are no paper's."""
 
@@ -46,6 +47,18 @@ def test_every_row_of_the_slowmo_papers_table_has_an_experiment():
         there = {name.partition("/")[2] for name in EXPERIMENTS if folder_of(name) == data}
         with_slowmo = {f"slowmo_{base}" for base in bases if data != "wmt16" or base != "ar_adam"}
         assert bases | with_slowmo <= there
+
+
+@pytest.mark.parametrize("experiment", TABLES["cifar10_small_network"].experiments)
+def test_the_table_with_a_small_network_differs_from_the_papers_only_in_that_and_the_rate(experiment):
+    ours = settings_of([f"experiment={experiment}"])
+    theirs = settings_of([f"experiment=cifar10/{experiment.partition('/')[2]}", "trainer=simulated"])
+    changed = {key for key in ours | theirs if ours.get(key) != theirs.get(key)}
+    assert {key for key in changed if not key.startswith("model.network.")} == {
+        "optimizer.lr",
+        "trainer.check_val_every_n_epoch",
+    }
+    assert (ours["strategy.workers"], ours["data.batch_size"], ours["trainer.max_epochs"]) == (32, 128, 200)
 
 
 @pytest.mark.parametrize("experiment", EXPERIMENTS)

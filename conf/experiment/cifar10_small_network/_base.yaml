@@ -10,3 +10,4 @@ defaults:
 trainer:
   check_val_every_n_epoch: 10
   log_every_n_steps: 12
+paper: null  # its figures are of another network

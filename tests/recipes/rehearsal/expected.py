@@ -88,6 +88,17 @@ CIFAR10 = Rehearsal(
     },
 )  # fmt: skip
 
+CIFAR10_SMALL_NETWORK = Rehearsal(
+    "cifar10_small_network", 3, 1536, CIFAR10.overrides, 400, CIFAR10.rates,
+    {
+        "cifar10_small_network/slowmo_local_sgd": Row(0.2, 33, FLOAT * 33 * ALL_REDUCE, 33, 0.7),
+        "cifar10_small_network/local_sgd": Row(0.2, 33, FLOAT * 33 * ALL_REDUCE),
+        "cifar10_small_network/sgp": Row(0.4, 400, FLOAT * 400 * PEER),
+        "cifar10_small_network/slowmo_sgp": Row(0.4, 400, FLOAT * (367 * PEER + 33 * ALL_REDUCE), 33, 0.6),
+        "cifar10_small_network/ar_sgd": Row(0.8, 400, FLOAT * 400 * ALL_REDUCE),
+    },
+)  # fmt: skip
+
 IMAGENET = Rehearsal(
     "imagenet", 3, 2304, f"trainer.limit_train_batches=3 {RARE_VALIDATION}", 270,
     # 90 epochs: five of warm-up from 1/32, and drops at 30, 60 and 80.
@@ -395,7 +406,7 @@ CIFAR10_LONG = Rehearsal(
 )  # fmt: skip
 
 REHEARSALS = (
-    *(CIFAR10, IMAGENET, WMT16, CIFAR10_SCALED, CIFAR10_SCALED_LEAN, CIFAR10_GOSSIP),
+    *(CIFAR10, CIFAR10_SMALL_NETWORK, IMAGENET, WMT16, CIFAR10_SCALED, CIFAR10_SCALED_LEAN, CIFAR10_GOSSIP),
     *(IMAGENET_SCALED, IMAGENET_SCALED_LEAN, MULTI30K_SCALED, MULTI30K_SCALED_LEAN, MULTI30K_LONG),
     *(MULTI30K_LONG_SLOWMO, CHOCO, CHOCO_TOP_1, SQUARM, QPRSGD, APMSQUEEZE, APMSQUEEZE_WMT16),
     *(MNIST_SLOWMO, MNIST_SQUARM, MNIST_QPRSGD, MNIST_APMSQUEEZE, CIFAR10_LONG, CIFAR10_FIT, SQUARM_SCALED),
