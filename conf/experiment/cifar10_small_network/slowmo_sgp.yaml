@@ -5,4 +5,4 @@ defaults:
   - /experiment/cifar10_small_network/_base
 
 optimizer:
-  lr: 0.4
+  lr: 0.8

@@ -94,7 +94,7 @@ CIFAR10_SMALL_NETWORK = Rehearsal(
         "cifar10_small_network/slowmo_local_sgd": Row(0.2, 33, FLOAT * 33 * ALL_REDUCE, 33, 0.7),
         "cifar10_small_network/local_sgd": Row(0.2, 33, FLOAT * 33 * ALL_REDUCE),
         "cifar10_small_network/sgp": Row(0.4, 400, FLOAT * 400 * PEER),
-        "cifar10_small_network/slowmo_sgp": Row(0.4, 400, FLOAT * (367 * PEER + 33 * ALL_REDUCE), 33, 0.6),
+        "cifar10_small_network/slowmo_sgp": Row(0.8, 400, FLOAT * (367 * PEER + 33 * ALL_REDUCE), 33, 0.6),
         "cifar10_small_network/ar_sgd": Row(0.8, 400, FLOAT * 400 * ALL_REDUCE),
     },
 )  # fmt: skip
