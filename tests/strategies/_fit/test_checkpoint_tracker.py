@@ -1,5 +1,6 @@
 """The per-worker files follow the checkpoints that a script deletes or renames by itself."""
 
+import logging
 import os
 import random
 import shutil
@@ -13,6 +14,7 @@ import torch
 from lightning.fabric import Fabric
 from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO
+from lightning_utilities.core import rank_zero
 
 from lightning_slowmo import SimulatedStrategy, SlowMo, SlowMoCallback, SlowMoFabricStrategy
 from lightning_slowmo.engine._checkpoints import worker_files
@@ -179,12 +181,15 @@ def test_the_files_go_with_the_last_copy():
 
 @pytest.mark.parametrize(("options", "kept"), [({}, [2, 3, 4]), ({"keep_vanished_checkpoints": None}, range(5))])
 @pytest.mark.parametrize("path", ["run/{}.ckpt", "run/last.ckpt"])
-def test_the_last_vanished_checkpoints_keep_their_files_and_older_removals_are_logged(path, options, kept, caplog):
+def test_the_last_vanished_checkpoints_keep_their_files_and_older_removals_are_logged(
+    path, options, kept, caplog, monkeypatch
+):
     def script(save, epoch):
         save(path.format(epoch))
         shell(f"gzip -c {path.format(epoch)} > {epoch}.gz && rm {path.format(epoch)}")
 
-    with caplog.at_level("INFO", "lightning_utilities.core.rank_zero"), caplog.at_level("INFO", "lightning.pytorch"):
+    monkeypatch.setattr(rank_zero, "log", logging.getLogger(__name__))  # else that of the last Lightning imported
+    with caplog.at_level("INFO", __name__):
         whole = fit(script, epochs=6, **options)
     assert len(owners("run")) == len(kept) + 1
     assert sum("keep_vanished_checkpoints=None keeps all" in text for text in caplog.messages) == 5 - len(kept)
