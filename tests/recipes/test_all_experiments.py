@@ -10,9 +10,9 @@ import pytest
 from omegaconf import OmegaConf
 
 from recipes.configuration import config as configuration_check
+from recipes.configuration.composition import settings_of
 from recipes.configuration.simulated import resolved
 from recipes.configuration.tables import TABLES, rows
-from recipes.configuration.composition import settings_of
 from recipes.report import summary
 from recipes.report.runs import find, group
 from recipes.storage.record import Record
@@ -54,10 +54,8 @@ def test_the_table_with_a_small_network_differs_from_the_papers_only_in_that_and
     ours = settings_of([f"experiment={experiment}"])
     theirs = settings_of([f"experiment=cifar10/{experiment.partition('/')[2]}", "trainer=simulated"])
     changed = {key for key in ours | theirs if ours.get(key) != theirs.get(key)}
-    assert {key for key in changed if not key.startswith("model.network.")} == {
-        "optimizer.lr",
-        "trainer.check_val_every_n_epoch",
-    }
+    without_effect = {"model.channels_last", "trainer.check_val_every_n_epoch"}
+    assert {key for key in changed if not key.startswith("model.network.")} - without_effect == {"optimizer.lr"}
     assert (ours["strategy.workers"], ours["data.batch_size"], ours["trainer.max_epochs"]) == (32, 128, 200)
 
 
