@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import yaml
 
 from benchmarks.result_rows import Row, grouped
@@ -37,7 +39,8 @@ def overview() -> str:
     long, captions = published("accuracy/cifar10_long", settings=""), task_rows("captions")
     sgd, adam = ("slowmo_local_sgd", "local_sgd"), ("slowmo_local_adam", "local_adam")
     lines = [
-        ("SlowMo", "Local SGD", "CIFAR-10, accuracy", *_compared(_runs("cifar10_scaled"), *sgd)),
+        ("SlowMo", "Local SGD", "CIFAR-10, accuracy", *_compared(_runs("cifar10_small_network"), *sgd)),
+        ("SlowMo", "SGP", "CIFAR-10, accuracy", *_compared(_runs("cifar10_small_network"), "slowmo_sgp", "sgp")),
         ("SlowMo", "Local SGD", "Tiny ImageNet, accuracy", *_compared(_runs("imagenet_scaled"), *sgd)),
         ("SlowMo", "Local Adam", "Multi30k translation, BLEU", *_compared(_runs("multi30k_long"), *adam)),
         ("SlowMo", "SGP", "Tiny ImageNet, accuracy", *_compared(_runs("imagenet_scaled"), "slowmo_sgp", "sgp")),
@@ -50,12 +53,28 @@ def overview() -> str:
     return markdown(("method", "baseline", "task and metric", "difference", "bytes ÷ baseline's"), lines, labels=3)
 
 
+def _experiment(table: str, row: str) -> dict[str, Any]:
+    return yaml.safe_load((ROOT / "conf" / "experiment" / table / f"{row}.yaml").read_text(encoding="utf-8"))
+
+
 def _published_gain(table: str, base: str) -> str:
     if not (full := FULL_TABLES.get(table.partition("_")[0])):
         return ""
-    files = (ROOT / "conf" / "experiment" / full / f"{name}.yaml" for name in (base, f"slowmo_{base}"))
-    before, after = (yaml.safe_load(file.read_text(encoding="utf-8"))["paper"]["value"] for file in files)
+    before, after = (_experiment(full, name)["paper"]["value"] for name in (base, f"slowmo_{base}"))
     return f"{after - before:+.2f}"
+
+
+def with_the_papers_batch() -> str:
+    """Return the rows of ``cifar10_small_network``, beside the paper's and those with 8 images per worker."""
+    rows = _runs("cifar10_small_network")
+    runs, small_batch, lines = grouped(rows, "strategy"), grouped(_runs("cifar10_scaled"), "strategy"), []
+    for name in ("local_sgd", "slowmo_local_sgd", "sgp", "slowmo_sgp", "ar_sgd"):
+        own, rate = runs[name], _experiment("cifar10_small_network", name)["optimizer"]["lr"]
+        ours = mean(own, "value", 2), versus(own, runs["ar_sgd"], "value", 2), mean(own, "train/epoch_loss", 3)
+        others = mean(small_batch[name], "value", 2, interval=False), _experiment("cifar10", name)["paper"]["value"]
+        lines.append((f"`{name}`", rate, *ours, others[0], f"{others[1]:.2f}"))
+    headings = "row", "learning rate", "test accuracy, %", "vs. all-reduce", "training loss"
+    return stamped(markdown((*headings, "with 8 images, %", "in the paper, %"), lines), rows)
 
 
 def slow_momentum(*tables: str) -> str:

@@ -22,6 +22,7 @@ PUBLISHED_DATA = {
     **dict.fromkeys(("cifar10_scaled", "cifar10_gossip", "cifar10_long", "squarm_scaled"), CIFAR10),
     **dict.fromkeys(("mnist_apmsqueeze", "mnist_qprsgd", "mnist_slowmo", "mnist_squarm"), MNIST),
     **dict.fromkeys(("multi30k_scaled", "multi30k_long"), MULTI30K),
+    "cifar10_small_network": CIFAR10,
     "cifar10_fit": CIFAR10_SUBSET,
     "imagenet_scaled": "200 classes, 100,000 training images, 10,000 test images",
 }
