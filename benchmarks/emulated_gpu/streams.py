@@ -3,7 +3,8 @@
 Kernels still run at once and in order. Each stream has a vector clock, and an access is a race unless the stream has
 waited for the conflicting accesses of other streams. Like CUDA's caching allocator, a stream reuses the memory of the
 tensors that it has allocated as soon as they are freed. A thread's kernels also follow all that it has waited for on
-the host, itself or by waiting for a job of another thread.
+the host, itself or by waiting for a job of another thread. Dropping a transfer's last reference counts as such a wait,
+because its job holds one until its kernels have ended.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import torch
 
 from benchmarks.emulated_gpu.device import CARD, OnCard, Pretend, arguments_of, aten, leaves
 from lightning_slowmo.communication._pipeline import hook_streams
-from lightning_slowmo.communication.transfer import Job, side_stream
+from lightning_slowmo.communication.transfer import Job, Transfer, side_stream
 
 LOCK = RLock()
 
@@ -30,6 +31,11 @@ def finished(thread: Any) -> Counter[Stream]:
     if "finished_kernels" not in vars(thread):
         thread.finished_kernels = Counter()
     return thread.finished_kernels
+
+
+def _learn(kernels: Counter[Stream]) -> None:
+    thread: Any = current_thread()
+    thread.finished_kernels = finished(thread) | kernels  # a copy: the collector may call this during a loop over it
 
 
 class Stream:
@@ -80,7 +86,7 @@ class PretendWithStreams(Pretend):
         for name, value in replaced.items():
             self.patches.insert(0, patch(f"torch.cuda.{name}", value))
             self.patches[0].start()
-        end, wait = Job.end, Job.wait
+        end, wait, run = Job.end, Job.wait, Transfer._run
 
         def end_with_knowledge(job: Job) -> None:
             finished(job).update(finished(current_thread()))
@@ -91,8 +97,16 @@ class PretendWithStreams(Pretend):
             known = finished(current_thread())
             known |= finished(job)
 
-        self.patches.insert(0, patch.multiple(Job, end=end_with_knowledge, wait=wait_and_learn))
-        self.patches[0].start()
+        def run_and_tell_the_last_owner(transfer: Transfer) -> None:
+            run(transfer)
+            finalize(transfer, _learn, finished(current_thread()).copy())
+
+        for replacement in (
+            patch.multiple(Job, end=end_with_knowledge, wait=wait_and_learn),
+            patch.object(Transfer, "_run", run_and_tell_the_last_owner),
+        ):
+            self.patches.insert(0, replacement)
+            replacement.start()
         return self
 
     @property

@@ -68,5 +68,5 @@ def _on_a_host_of_its_own(rank: int, gpu: GPU, function: Callable, arguments: tu
         return function(rank, gpu, *arguments)
     with emulated_gpu_with_nccl() as (card, _):
         result = function(rank, gpu, *arguments)
-    assert not card.races
+    assert not card.races, card.races[:3]
     return result

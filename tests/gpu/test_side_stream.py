@@ -1,5 +1,8 @@
 """Lean's side stream, on the pretend GPU with real processes: no data race, and the CPU's results."""
 
+import weakref
+from threading import Event
+
 import pytest
 import torch
 from torch import nn
@@ -35,6 +38,22 @@ def test_a_transfer_opens_no_cuda_context_on_another_gpu():
         wait = Transfer(Workers().run_in_background).add(single_phase(lambda: x.sum), CARD)
         assert wait().item() == 2
     assert card.contexts == {CARD}
+
+
+def test_a_dropped_transfer_keeps_its_tensors_until_the_side_stream_has_finished_with_them(monkeypatch):
+    with PretendWithStreams():
+        workers, x, dropped, kept = Workers(), torch.ones(2, device=CARD), Event(), []
+        alive = weakref.ref(x)
+        monkeypatch.setattr(Stream, "synchronize", lambda _: kept.append(dropped.wait(60) and alive() is not None))
+        transfer = Transfer(workers.run_in_background)
+        transfer.add(single_phase(lambda x=x: x.sum), CARD)
+        transfer.start()
+        del x, transfer
+        dropped.set()
+        wait_for_the_next_job = workers.run_in_background(bool)
+        wait_for_the_next_job()
+    assert kept == [True, True]
+    assert alive() is None
 
 
 def train(workers, device, shard_syncs):
