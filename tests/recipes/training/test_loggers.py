@@ -91,6 +91,7 @@ def test_wandb_knows_the_configuration_the_code_and_the_paper(records):
 
 def test_a_resumed_run_is_the_same_run_of_wandb_and_a_table_is_a_group(tmp_path, monkeypatch):
     monkeypatch.setenv("WANDB_RUN_GROUP", "digits")  # as slowmo-reproduce sets it
+    wandb.teardown()  # W&B reads the environment once, which an earlier test may have made it do
     overrides = ("experiment=digits/ddp", "seed=2", "trainer=simulated", "trainer.workers=2", "logger=wandb")
     job = Job("", tmp_path, (*overrides, "callbacks=checkpoint", "trainer.limit_train_batches=2"))
     for epochs in (1, 2):
