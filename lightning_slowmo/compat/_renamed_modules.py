@@ -14,8 +14,13 @@ RENAMED = {
     "elastic.engine": "elastic.rendezvous",  # for its main()
     "elastic.exchange": "elastic.connection",
     "elastic.handover": "elastic.state_transfer",
-    "earlier": "compat",
+    "earlier": "compat",  # a module of a renamed package needs its own entry, or its file would run a second time
+    "earlier.callbacks": "compat.callbacks",
+    "earlier.checkpoints": "compat.checkpoints",
     "earlier.compressors": "compat.compressors",
+    "earlier.deprecated": "compat.deprecated",
+    "earlier.flags": "compat.flags",
+    "earlier.outer_loop": "compat.outer_loop",
     "earlier.programs": "compat.module_aliases",
     "earlier.topologies": "compat.topologies",
     "engine.consensus": "engine.averaged_model",

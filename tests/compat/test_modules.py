@@ -3,6 +3,7 @@
 import pickle
 import subprocess
 import sys
+from collections import Counter
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -31,15 +32,23 @@ def imports(path):
     return True
 
 
+def loaded_twice():
+    """Return the files that have run under two names, and so have repeated their patches and migrations."""
+    ours = {module for name, module in sys.modules.items() if name.startswith(("lightning_slowmo.", "recipes."))}
+    files = Counter(vars(module).get("__file__") for module in ours)
+    return [file for file, count in files.items() if file and count > 1]
+
+
 @pytest.mark.core
 @pytest.mark.parametrize("version", VERSIONS)
-def test_every_path_of_a_release_imports(version):
+def test_every_path_of_a_release_imports_without_running_a_file_twice(version):
     paths = set(import_paths.frozen(version))
     assert "lightning_slowmo" in paths
     if find_spec("fairseq") is None:
         paths = {path for path in paths if not path.startswith("recipes.translation")}
     excused = REMOVED if version in ("0.1", "0.2") else set()
     assert {path for path in paths if not imports(path)} == paths & excused
+    assert not loaded_twice()
 
 
 def test_the_functions_and_classes_of_0_5_that_were_only_renamed_keep_their_names():
