@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from argparse import SUPPRESS
 from dataclasses import fields, is_dataclass
 from inspect import Parameter, signature
 from typing import Any
@@ -26,7 +27,8 @@ def defaults() -> str:
         values = {each.name: each.default for each in signature(kind.__init__).parameters.values()}
         if is_dataclass(kind):
             values |= {each.name: each.default_factory() for each in fields(kind) if callable(each.default_factory)}
-        shown = [name for name, value in values.items() if value is not Parameter.empty]
+        # SUPPRESS marks the arguments of algorithms and of DDP, which a strategy only passes on.
+        shown = [name for name, value in values.items() if value is not Parameter.empty and value is not SUPPRESS]
         if arguments := [f"`{name}={_code(values[name])}`" for name in shown if (kind, name) not in DEPRECATED]:
             lines.append((f"`{kind.__name__}`", ", ".join(arguments)))
     return markdown(("class", "defaults"), lines, labels=2)
