@@ -63,7 +63,7 @@ if __name__ == "__main__":
 
 
 def run(*command: str | Path, folder: Path, code: int = 0) -> subprocess.CompletedProcess[str]:
-    """Run a command outside of the repository, and nothing in the environment points there."""
+    """Run a command in a folder, without the variables that point to the repository."""
     clean = {key: value for key, value in os.environ.items() if key not in ("PYTHONPATH", "VIRTUAL_ENV")}
     done = subprocess.run(
         list(map(str, command)), cwd=folder, env=clean | {"OMP_NUM_THREADS": "1"}, capture_output=True, text=True,
@@ -73,19 +73,23 @@ def run(*command: str | Path, folder: Path, code: int = 0) -> subprocess.Complet
     return done
 
 
-@pytest.fixture(scope="module")
-def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The commands' folder of an environment with the wheel."""
+def install(kind: str, folder: Path) -> Path:
+    """Install a standard or an editable wheel alone into a new environment, and return its commands' folder."""
     if UV is None:
         pytest.skip("uv is not installed; `make test` installs it")
-    folder = tmp_path_factory.mktemp("wheel")
-    backend = ["--no-build-isolation", "--python", sys.executable] if find_spec("hatchling") else []
-    run(UV, "build", "--wheel", *backend, "--out-dir", folder, ROOT, folder=folder)
+    run(sys.executable, "-m", "hatchling", "build", "--target", f"wheel:{kind}", "--directory", folder, folder=ROOT)
     run(UV, "venv", "--python", sys.executable, folder / "env", folder=folder)
     [wheel] = folder.glob("*.whl")
     commands = folder / "env" / "bin"
     run(UV, "pip", "install", "--python", commands / "python", "--no-deps", wheel, folder=folder)
-    [packages] = folder.glob("env/lib/python*/site-packages")
+    return commands
+
+
+@pytest.fixture(scope="module")
+def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The commands' folder of an environment with the wheel."""
+    commands = install("standard", tmp_path_factory.mktemp("wheel"))
+    [packages] = commands.parent.glob("lib/python*/site-packages")
     (packages / "dependencies.pth").write_text("\n".join(site.getsitepackages()))
     return commands
 
@@ -131,16 +135,16 @@ def test_the_wheel_has_its_typing_markers_licence_and_corpus(installed: Path) ->
     assert (packages / "lightning_slowmo/bundled/recipes/text/coriolanus.txt").is_file()
 
 
-def test_a_type_checker_finds_the_earlier_paths_of_modules_and_their_types(installed: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("kind", ["standard", "editable"])
+def test_a_type_checker_finds_the_types_under_earlier_and_current_paths(kind: str, tmp_path: Path) -> None:
+    commands = install(kind, tmp_path)  # not `installed`, which also sees the stubs of the tests' own environment
     lines = [f"import lightning_slowmo.{path}" for path in RENAMED]
     lines += ["from lightning_slowmo.strategies.quantized_hook import bucket_cap_mb", "bucket_cap_mb()"]
+    lines += ["from lightning_slowmo import SlowMo", "SlowMo(sync_every=b'12')"]
     (tmp_path / "user.py").write_text("\n".join(lines))
-    (tmp_path / "mypy.ini").write_text(
-        "[mypy]\n[mypy-torch.*,lightning.*,numba.*]\nfollow_imports = skip\n"
-    )  # is faster
-    mypy = sys.executable, "-m", "mypy", "--python-executable", installed / "python", "user.py"
-    (error,) = re.findall(r".*error.*\[.*", run(*mypy, folder=tmp_path, code=1).stdout)
-    assert error.startswith(f"user.py:{len(lines)}: error: Missing positional argument")
+    mypy = sys.executable, "-m", "mypy", "--python-executable", commands / "python", "user.py"
+    errors = re.findall(r"error: .*\[([a-z-]+)\]$", run(*mypy, folder=tmp_path, code=1).stdout, re.MULTILINE)
+    assert errors == ["call-arg", "arg-type"]
 
 
 @pytest.mark.parametrize("command", SCRIPTS)
