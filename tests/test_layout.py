@@ -160,8 +160,8 @@ WITHOUT_ALIASES = """
 import runpy, sys, types
 from functools import partial
 
-for name in ("checkpoints", "engine_aliases", "module_aliases", "strategy_aliases"):
-    sys.modules[f"lightning_slowmo.compat.{name}"] = types.ModuleType(name)
+for name in sys.argv[2:]:
+    sys.modules[name] = types.ModuleType(name)
 import lightning_slowmo as ls
 
 assert not hasattr(ls.Engine, "begin")
@@ -179,8 +179,9 @@ runs["with_trainer"]("slowmo_sgp")
 """
 
 
-@pytest.mark.slow
 def test_the_core_trains_without_any_deprecated_name():
     """In all other tests, aliases that warn are errors. This also finds the silent ones."""
     runs = Path(__file__).parent / "compat" / "fingerprints.py"
-    subprocess.run([python(), "-c", WITHOUT_ALIASES, runs], check=True, timeout=600)
+    source = Path(lightning_slowmo.__file__).read_text(encoding="utf-8")
+    left_out = re.findall(r"^import (lightning_slowmo\.compat\.\w+)", source, re.M)
+    subprocess.run([python(), "-c", WITHOUT_ALIASES, runs, *left_out], check=True, timeout=240)
