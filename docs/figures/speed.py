@@ -13,7 +13,8 @@ from docs.figures.tables import listed, load, markdown, mean, per_machine, pivot
 STEP_TIMES = "speed/step_time", "speed/choice", "speed/quantized", "papers/step_time"
 
 
-def _median_seconds(rows: list[Row]) -> dict[str, float]:
+def seconds_by_strategy(rows: list[Row]) -> dict[str, float]:
+    """Return the median step time of each strategy."""
     return {name: median(row["seconds"] for row in own) for name, own in grouped(rows, "strategy").items()}
 
 
@@ -23,7 +24,7 @@ def quantized() -> str:
     def table(rows: list[Row]) -> str:
         lines = []
         for (model, rate), own in grouped(rows, "model", "rate").items():
-            seconds, rounds = _median_seconds(own), len(grouped(own, "strategy")["quantized"])
+            seconds, rounds = seconds_by_strategy(own), len(grouped(own, "strategy")["quantized"])
             times = (f"{1e3 * seconds[name]:.0f}" for name in (ALONE, "quantized"))
             ratio = seconds["quantized"] / seconds["ddp_fp16"]
             lines.append((f"`{model}`, {link_name(rate)}", *times, f"{ratio:.2f}", rounds))
@@ -38,7 +39,7 @@ def planner_error() -> str:
     for file in STEP_TIMES:
         ratios = []
         for rows in grouped(load(file), "machine", "model", "hosts", "rate").values():
-            seconds = _median_seconds(rows)
+            seconds = seconds_by_strategy(rows)
             for run in {timing.run for timing in timings_of(rows)}:
                 if planned := estimates.estimate(run, seconds[ALONE]):
                     ratios.append(planned / seconds[run.row])

@@ -9,7 +9,7 @@ import pytest
 from benchmarks.accuracy.rows import TEN
 from benchmarks.result_rows import grouped
 from benchmarks.step_time.timing import ALONE
-from docs.figures import PASSAGE, accuracy, race
+from docs.figures import PASSAGE, accuracy, race, speed
 from docs.figures.recipe_runs import published
 from docs.figures.tables import estimate, load, paired
 from tests.docs.pages import ROOT
@@ -69,7 +69,7 @@ def points_lost_by(workers, strategy):
     return -difference(accuracy.task_rows("images_adamw", best_rate, workers=workers), strategy)
 
 
-def bytes_saved(strategy, baseline):
+def byte_ratio(strategy, baseline):
     runs = grouped(race.final_runs(), "strategy")
     return estimate(runs[baseline], "mb_sent").mean / estimate(runs[strategy], "mb_sent").mean
 
@@ -89,7 +89,7 @@ def percent_of_ddps_time(strategy, rate):
 def step_time_ratios(rows, strategy, baseline):
     """Yield the ratio of two median step times for each machine, model and link."""
     for own in grouped(rows, "machine", "model", "rate").values():
-        seconds = {name: median(row["seconds"] for row in rounds) for name, rounds in grouped(own, "strategy").items()}
+        seconds = speed.seconds_by_strategy(own)
         yield seconds[strategy] / seconds[baseline]
 
 
@@ -112,10 +112,10 @@ def comparisons_of_slowmo(*signs):
 
 # The pages, a sentence with {} for its figure, and the figure.
 HEADLINES = [
-    ([README], "sends a {} of DDP's bytes", lambda: bytes_saved("quantized", "ddp")),
-    ([README], "between a {} and a quarter", lambda: bytes_saved("quantized", "ddp, float16") // 1),
-    ([README], "and a {} of the bytes of DDP's float16", lambda: bytes_saved("quantized", "ddp, float16") // 1 + 1),
-    ([README], "to about a {} of the bytes", lambda: round(bytes_saved("lean", "ddp"), -2)),
+    ([README], "sends a {} of DDP's bytes", lambda: byte_ratio("quantized", "ddp")),
+    ([README], "between a {} and a quarter", lambda: byte_ratio("quantized", "ddp, float16") // 1),
+    ([README], "and a {} of the bytes of DDP's float16", lambda: byte_ratio("quantized", "ddp, float16") // 1 + 1),
+    ([README], "to about a {} of the bytes", lambda: round(byte_ratio("lean", "ddp"), -2)),
     ([README], "It added {} % and", lambda: percent_of_loss("recommender", "quantized")),
     ([README], "% and {} % in [two", lambda: percent_of_loss("new_token", "quantized")),
     ([README], "it ended {} point of accuracy below", lambda: points_lost_at_the_end("lean")),
