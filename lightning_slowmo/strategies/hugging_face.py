@@ -5,8 +5,10 @@ from __future__ import annotations
 import inspect
 import json
 import signal
+import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import wraps
 from pathlib import Path
 from traceback import walk_stack
 from typing import Any
@@ -30,6 +32,16 @@ from lightning_slowmo.strategies._quantized.fsdp_hook import check_allow_diverge
 from lightning_slowmo.strategies._quantized.loop import HookedSteps, algorithm_and_node, runs_as_hook
 from lightning_slowmo.strategies._quantized.options import check_known
 from lightning_slowmo.strategies.plain_loop import LocalSteps
+
+_CALLED_BY_THE_LOOP = (
+    "_run_epoch",
+    "_finalize_training",
+    "_evaluate",
+    "get_batch_samples",  # without _run_epoch, the loop calls these three itself
+    "training_step",
+    "_maybe_log_save_evaluate",
+)
+"""The methods in which the Trainer's loop does its work."""
 
 
 class SlowMoCallback(LocalSteps):
@@ -87,17 +99,27 @@ class SlowMoCallback(LocalSteps):
             ValueError: with DeepSpeed or FSDP1, or with a sharded model that takes local steps or has no replicas.
         """
         _check_distribution(str(optimizer.accelerator_state.distributed_type.value), model, self.algorithm)
-        if runs_as_hook(self.algorithm):
-            check_known("SlowMoCallback", self.options, ["node"])  # the constructor may precede the process group
-            if self._hooked:  # an exception may have ended the previous train()
-                self._hooked.close()
-            wrapped = _calling_trainer(state).model_wrapped
-            self._hooked = HookedSteps([wrapped], self.algorithm, self._node, self._allow_divergence)
-            return
-        self._patches.undo()  # an exception may have ended the previous train()
+        self._remove_hooks()  # an exception that this callback cannot see may have ended the previous train()
+        try:
+            if runs_as_hook(self.algorithm):
+                self._register_hook(state)
+            else:
+                self._start_local_steps(args, state, model, optimizer, more.get("train_dataloader"))
+        except BaseException:
+            self._remove_hooks()
+            raise
+        with suppress(RuntimeError):  # a loop of the user's sends the events
+            self._remove_hooks_after_exception(_calling_trainer(state))
+
+    def _register_hook(self, state: Any) -> None:
+        check_known("SlowMoCallback", self.options, ["node"])  # the constructor may precede the process group
+        wrapped = _calling_trainer(state).model_wrapped
+        self._hooked = HookedSteps([wrapped], self.algorithm, self._node, self._allow_divergence)
+
+    def _start_local_steps(self, args: Any, state: Any, model: Any, optimizer: Any, loader: Any) -> None:
         self._count_tokens_locally(args, state)
         workers = Workers.from_world(args.ddp_timeout_delta, args.device)
-        if workers.size > 1 and type(more.get("train_dataloader")).__name__ == "DataLoaderDispatcher":
+        if workers.size > 1 and type(loader).__name__ == "DataLoaderDispatcher":
             rank_zero_warn(
                 "Rank 0 reads the stream for all workers and broadcasts each batch, so they wait for each other at "
                 'every step. Set TrainingArguments(accelerator_config={"dispatch_batches": False}).'
@@ -113,10 +135,24 @@ class SlowMoCallback(LocalSteps):
         if hasattr(handler, "is_checkpoint_requested"):  # otherwise this rank would save and stop alone
             self._patches.set(handler, "_enable_checkpoint", lambda: self.engine.request("save", "stop"))
 
+    def _remove_hooks_after_exception(self, trainer: Any) -> None:
+        """Wrap the methods that the Trainer's loop calls, because no event follows an exception."""
+        methods = [(trainer, name) for name in _CALLED_BY_THE_LOOP] + [(trainer.callback_handler, "on_epoch_begin")]
+        for owner, name in methods:
+            if hasattr(owner, name):
+                self._patches.set(owner, name, _with_clean_up(getattr(owner, name), self._remove_hooks))
+
+    def _remove_hooks(self) -> None:
+        """Undo all changes to the Trainer and its model. The engine stays, so that :meth:`finish` still averages."""
+        self._patches.undo()
+        self.detach()
+        if self._hooked:
+            self._hooked.close()
+
     def _count_tokens_locally(self, args: Any, state: Any) -> None:
         """Turn off ``average_tokens_across_devices``, with which workers would wait for one another at every step.
 
-        No event follows an exception, so it is off only within the Trainer's methods that read it.
+        It is off only within the Trainer's methods that read it, since a later run may reuse the arguments.
         """
         try:
             trainer = _calling_trainer(state)
@@ -207,7 +243,7 @@ class SlowMoCallback(LocalSteps):
         """Leave the averaged model on all workers."""
         if self._hooked:
             self._hooked.compare_replicas()
-            self._hooked.close()
+            self._remove_hooks()
             return
         self._patches.undo()
         self.finish()
@@ -215,6 +251,26 @@ class SlowMoCallback(LocalSteps):
 
     def _file(self, args: Any, state: Any) -> str:
         return f"{args.output_dir}/checkpoint-{state.global_step}/slowmo{SUFFIX}"
+
+
+def _with_clean_up(method: Callable[..., Any], clean_up: Callable[[], None]) -> Callable[..., Any]:
+    """Wrap a method, so that an exception calls ``clean_up`` if it ends the Trainer's loop.
+
+    That is certain only if transformers' own loop is the caller. A subclass may catch the exception and continue.
+    """
+
+    @wraps(method)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return method(*args, **kwargs)
+        except BaseException:
+            caller = sys._getframe(1)
+            in_transformers = caller.f_globals.get("__name__") == "transformers.trainer"
+            if in_transformers and caller.f_code.co_name == "_inner_training_loop":
+                clean_up()
+            raise
+
+    return wrapper
 
 
 @contextmanager

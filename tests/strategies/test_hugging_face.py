@@ -1,0 +1,102 @@
+"""What ``SlowMoCallback`` leaves behind when an exception ends the Trainer of transformers."""
+
+import pytest
+import torch
+
+from lightning_slowmo import LocalSGD, SlowMoCallback
+from tests.harness import run_trainers
+from tests.strategies.models import numbers
+
+pytestmark = pytest.mark.processes
+
+EVENTS = "on_epoch_begin", "on_step_end", "on_evaluate", "on_train_end"
+
+
+class Network(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layer = torch.nn.Linear(64, 64)
+
+    def forward(self, x, labels):
+        return {"loss": (self.layer(x) - labels).square().mean()}
+
+
+def trainer_of(model, folder, *callbacks, kind=None, **options):
+    import transformers
+
+    values = torch.randn(64, 2, 64, generator=torch.Generator().manual_seed(0))
+    rows = [{"x": x, "labels": labels} for x, labels in values]
+    arguments = transformers.TrainingArguments(
+        str(folder), max_steps=4, learning_rate=1e-2, use_cpu=True, disable_tqdm=True, report_to="none",
+        save_strategy="no", ddp_find_unused_parameters=False, **options,
+    )  # fmt: skip
+    return (kind or transformers.Trainer)(
+        model, arguments, train_dataset=rows, eval_dataset=rows, callbacks=[*callbacks]
+    )
+
+
+def interrupting(event):
+    import transformers
+
+    def interrupt(*_, **__):
+        raise KeyboardInterrupt
+
+    return type("Interrupting", (transformers.TrainerCallback,), {event: interrupt})()
+
+
+def train_with_ddp(model, folder):
+    model.load_state_dict(Network().state_dict())
+    vars(model).pop("_is_accelerate_prepared", None)
+    trainer_of(model, folder).train()
+    return numbers(model)
+
+
+def train_with_ddp_after_exceptions(rank, folder):
+    """Return the events after which an exception has left a trace, for local steps and for the quantized hook."""
+    expected, traces = train_with_ddp(Network(), folder), []
+    for algorithm in (LocalSGD(sync_every=3), "quantized"):
+        for event in EVENTS:
+            model, callback = Network(), SlowMoCallback(algorithm)
+            trainer = trainer_of(model, folder, interrupting(event), callback, eval_on_start=event == "on_evaluate")
+            with pytest.raises(KeyboardInterrupt):
+                trainer.train()
+            patched = [name for name in ("training_step", "_evaluate") if name in vars(trainer)]
+            is_hooked = callback._hooked and not all(hook._closed for hook in callback._hooked.hooks)
+            del trainer
+            if patched or is_hooked or train_with_ddp(model, folder) != expected:
+                traces.append((algorithm, event))
+    return traces
+
+
+def test_a_model_trains_with_ddp_after_an_exception_as_a_new_one_does(tmp_path):
+    assert run_trainers(2, train_with_ddp_after_exceptions, tmp_path) == [[], []]
+
+
+def survive_exceptions(rank, folder):
+    """Return the models after finish() has followed an exception, and with and without one that a subclass catches."""
+    import transformers
+
+    class Catching(transformers.Trainer):
+        def _maybe_log_save_evaluate(self, *args, **kwargs):
+            with pytest.raises(KeyboardInterrupt):
+                self._evaluate(None, None)
+
+        def evaluate(self, *_, **__):
+            raise KeyboardInterrupt
+
+    models, callback = [Network() for _ in range(3)], SlowMoCallback(LocalSGD(sync_every=3))
+    with pytest.raises(KeyboardInterrupt):
+        trainer_of(models[0], folder, callback, interrupting("on_step_end")).train()
+    callback.finish()
+    for model, kind in zip(models[1:], (Catching, None), strict=True):
+        trainer_of(model, folder, SlowMoCallback(LocalSGD(sync_every=3)), kind=kind).train()
+    return [numbers(model) for model in models]
+
+
+def test_finish_still_averages_after_an_exception_and_a_caught_one_changes_nothing(tmp_path):
+    first, second = run_trainers(2, survive_exceptions, tmp_path)
+    assert first == second
+    finished, caught, undisturbed = first
+    assert finished != numbers(Network())
+    assert caught == undisturbed
