@@ -25,6 +25,7 @@ from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.communication.process_groups import TIMEOUT
 from lightning_slowmo.strategies._fit.sync_log import _describe_link
 from lightning_slowmo.strategies._fsdp.arguments import refusing_fsdp1_arguments
+from lightning_slowmo.strategies._fsdp.sharded_folder import moving_metadata
 from lightning_slowmo.strategies._fsdp.worker_mesh import WorkerMesh
 from lightning_slowmo.strategies._lightning import typed_bases
 from lightning_slowmo.strategies._lightning.lightning_patches import Patches
@@ -158,7 +159,8 @@ class QuantizedShardedMixin(_HookedShards, _QuantizedFit, StartupHooks, typed_ba
         """Compare the replicas, unless an exception has stopped the fit, and save as ModelParallelStrategy does."""
         if self._hook and not self._trainer.interrupted:
             self._hook.compare_replicas()
-        super().save_checkpoint(checkpoint, filepath, storage_options)
+        with moving_metadata():
+            super().save_checkpoint(checkpoint, filepath, storage_options)
 
     @override
     @contextmanager
@@ -252,7 +254,8 @@ class QuantizedModelParallelFabricStrategy(
         for entry in state.values():
             if isinstance(entry, Module) and (hook := self._hook_of(entry)):
                 hook.compare_replicas()
-        super().save_checkpoint(path, state, *args, **kwargs)
+        with moving_metadata():
+            super().save_checkpoint(path, state, *args, **kwargs)
 
     @override
     def _hook_of(self, model: Module) -> QuantizedFSDPHook | None:

@@ -19,6 +19,7 @@ from lightning_slowmo import (
     QuantizedModelParallelStrategy,
     SlowMoModelParallelStrategy,
 )
+from tests.buckets import bucket
 from tests.harness import run_trainers
 from tests.strategies.hybrid_fits import (
     RATE,
@@ -236,6 +237,30 @@ def test_checkpoints_resume_exactly_and_move_between_strategies_and_meshes(distr
         assert_equal(loaded, saved[:-1])
         assert_equal(saved[1], uninterrupted)
     assert (tmp_path / "0.ckpt").is_dir() == distributed
+
+
+def resume_from_a_bucket(rank, folder, distributed):
+    """Return the state after two epochs, with a checkpoint in between that is saved twice, and without one."""
+    join_two_nodes(rank)
+
+    def fit(epochs, path=None):
+        strategy = QuantizedModelParallelStrategy(save_distributed_checkpoint=distributed)
+        fitted = on_two_nodes(strategy, max_steps=-1, max_epochs=epochs)
+        fitted.fit(module := Module(), loader(4), ckpt_path=path)
+        return fitted, module
+
+    with bucket(folder):
+        fitted, _ = fit(1)
+        for _ in range(2):
+            fitted.save_checkpoint(folder / "last.ckpt")
+        resumed = state_of(*fit(2, folder / "last.ckpt"))
+    return resumed, state_of(*fit(2))
+
+
+@pytest.mark.parametrize("distributed", [True, pytest.param(False, marks=pytest.mark.slow)], ids=["folder", "file"])
+def test_a_checkpoint_on_a_mounted_bucket_resumes_exactly(distributed, tmp_path):
+    for resumed, uninterrupted in run_trainers(4, resume_from_a_bucket, tmp_path, distributed):
+        assert_equal(resumed, uninterrupted)
 
 
 def lose_rank_3(rank):

@@ -105,6 +105,17 @@ class _MovingFileSystem(FileSystem):
         mounts.move(Path(path), Path(new_path))
 
 
+@contextmanager
+def moving_metadata() -> Iterator[None]:
+    """Give all of torch's writers :class:`_MovingFileSystem`'s rename, for a save whose writer Lightning creates."""
+    original = FileSystem.rename
+    FileSystem.rename = _MovingFileSystem.rename  # type: ignore[method-assign, assignment]
+    try:
+        yield
+    finally:
+        FileSystem.rename = original  # type: ignore[method-assign]
+
+
 def remove_folder(path: Path) -> None:
     """Make room for a single file, if a sharded checkpoint has its path. Any other folder stays."""
     if is_folder(path) and (path / "meta.pt").is_file():
