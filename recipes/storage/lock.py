@@ -74,7 +74,8 @@ def _opened(path: Path, flags: int) -> Iterator[int]:
     finally:
         with suppress(OSError):
             _unlock(descriptor)
-        os.close(descriptor)
+        with suppress(OSError):  # a bucket may refuse only now to write to an existing file; nothing was written
+            os.close(descriptor)
 
 
 def _acquire(descriptor: int) -> None:

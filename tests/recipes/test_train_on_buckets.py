@@ -1,5 +1,6 @@
 """Runs whose folder is on a mounted bucket, which has no renames, links, locks or appends."""
 
+import errno
 import os
 import subprocess
 
@@ -7,7 +8,7 @@ import pytest
 import torch
 
 from recipes import evaluate
-from recipes.storage import checkpoints
+from recipes.storage import checkpoints, lock
 from recipes.storage.lines import read_numbers
 from recipes.storage.record import METRICS, Record
 from tests.buckets import bucket
@@ -57,6 +58,18 @@ def test_the_command_starts_on_a_bucket_that_has_an_earlier_log(place, tmp_path)
     assert (done.stderr.count("not atomic"), done.stderr.count("cannot be locked ([")) == (1, 1)
     assert Record.read(tmp_path / "0").steps == 4
     assert (tmp_path / "0/train.log").read_text() == "earlier\n"
+
+
+def test_a_lock_is_released_on_a_mount_that_refuses_an_existing_file_only_when_it_is_closed(tmp_path, monkeypatch):
+    def close_as_rclone(descriptor, close=os.close):
+        close(descriptor)
+        raise PermissionError(errno.EPERM, "Operation not permitted")
+
+    with monkeypatch.context() as patches:
+        patches.setattr(os, "close", close_as_rclone)
+        with lock.holding(tmp_path):
+            assert lock.is_held(tmp_path)
+    assert not lock.is_held(tmp_path)
 
 
 def test_a_checkpoint_is_read_from_a_mount_that_cannot_map_files(tmp_path, monkeypatch):
