@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
-from functools import partial, wraps
 from operator import attrgetter
 from typing import Any
-from weakref import ref
 
 import torch
 from torch import Tensor
@@ -38,24 +36,12 @@ from lightning_slowmo.runtime import optimizer_probes
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 
 Engine: Any = engine.Engine
-original_init = Engine.__init__
 
 
-@wraps(original_init)
-def init_with_start_hook(self: Any, *args: Any, **kwargs: Any) -> None:
-    """Start at the first step even without ``after_backward``, which 0.2 required only to exchange gradients."""
-    if kwargs.pop("everyone", None) is not None:
+def refuse_everyone(_: list[Any], options: dict[str, Any]) -> None:
+    """Raise a TypeError that names the replacement of the constructor's removed argument."""
+    if options.pop("everyone", None) is not None:
         raise TypeError("Engine no longer has the argument everyone: pass Workers.from_world(per_node=...).")
-    original_init(self, *args, **kwargs)
-    reference = ref(self)  # the optimizer may outlive the engine
-
-    def begin(index: int, *_: Any) -> None:
-        if (alive := reference()) and not alive.runtimes[index].started:
-            alive.after_backward()
-
-    if not self.defer_outer_step:
-        for index, runtime in enumerate(self.runtimes):
-            runtime.optimizer.register_step_pre_hook(partial(begin, index))
 
 
 def rebind(self: Any, among: workers.Workers) -> None:
@@ -70,8 +56,7 @@ def rebind(self: Any, among: workers.Workers) -> None:
     self.load_shared_state(state)
 
 
-Engine.__init__ = init_with_start_hook
-accept(Engine, shard_slow_state=NO_SHARDS)
+accept(Engine, refuse_everyone, shard_slow_state=NO_SHARDS)
 renamed_argument(Engine, "__init__", "late", "defer_outer_step")
 Engine.rebind = rebind
 renamed(Engine, begin="before_batch", enter="enter_consensus", leave="leave_consensus")
