@@ -55,21 +55,37 @@ def start_manager(
         seconds: timeout of collectives and of recovery.
         on_load: called after the worker has loaded a peer's state.
     """
-    from torchft import Manager, ProcessGroupGloo
-
-    socket.gethostname = lambda: address  # torchft serves its state under this name, which all namespaces share
-    store = torch.distributed.TCPStore(address, 0, is_master=True, wait_for_workers=False)
 
     def load_state(state: dict[str, Any]) -> None:
         model.load_state_dict(state["model"])
         optimizer.load_state_dict(state["optimizer"])
         on_load()
 
+    def state() -> dict[str, Any]:
+        return {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
+
+    name = f"worker{address.rpartition('.')[2]}"
+    return manager_at(
+        address, name, lighthouse, seconds, load_state_dict=load_state, state_dict=state, min_replica_size=1
+    )
+
+
+def manager_at(address: str, name: str, lighthouse: str, seconds: float, **options: Any) -> Any:
+    """Return torchft's manager of a worker that is one process, and whose quorums block.
+
+    Args:
+        address: this host's address.
+        name: the worker's name among the replicas.
+        lighthouse: the lighthouse's address and port.
+        seconds: timeout of collectives and of recovery.
+        options: further arguments of ``torchft.Manager``.
+    """
+    from torchft import Manager, ProcessGroupGloo
+
+    socket.gethostname = lambda: address  # torchft serves its state under this name, which all namespaces share
+    store = torch.distributed.TCPStore(address, 0, is_master=True, wait_for_workers=False)
     manager = Manager(
         ProcessGroupGloo(timedelta(seconds=seconds)),
-        load_state,
-        lambda: {"model": model.state_dict(), "optimizer": optimizer.state_dict()},
-        min_replica_size=1,
         use_async_quorum=False,
         timeout=timedelta(seconds=seconds),
         rank=0,
@@ -77,8 +93,9 @@ def start_manager(
         store_addr=address,
         store_port=store.port,
         lighthouse_addr=f"http://{lighthouse}",
-        replica_id=f"worker{address.rpartition('.')[2]}",
+        replica_id=name,
         hostname=address,
+        **options,
     )
     manager.store_server = store  # it must live as long as the manager
     return manager
