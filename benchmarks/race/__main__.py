@@ -42,7 +42,7 @@ from recipes.training.job import versions
 
 HOSTS, TUNING_SEED = 2, 101
 
-AT_DDP_RATE = "quantized", "lean", "lean, every 2", "slowmo", "ddp, float16"
+AT_DDP_RATE = "quantized", "lean", "lean, every 2", "slowmo", "slowmo, streaming", "ddp, float16"
 """The methods that take DDP's best learning rate, as after a change of the flag alone."""
 
 

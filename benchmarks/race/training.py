@@ -17,13 +17,13 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from benchmarks.hosts import images
-from benchmarks.hosts.contenders import Row
+from benchmarks.hosts.contenders import Row, ours
 from benchmarks.hosts.network import Network, interface_bytes
 from benchmarks.hosts.training import Hosts, Learner, loader_of
 from benchmarks.trade_off import methods
-from benchmarks.trade_off.methods import ALONE, DEFAULT, Method
+from benchmarks.trade_off.methods import ALONE, DEFAULT, PERIOD, Method
 from benchmarks.trade_off.tasks import HELD_OUT
-from lightning_slowmo import QuantizedStrategy, SlowMoStrategy
+from lightning_slowmo import QuantizedStrategy, SlowMo, SlowMoStrategy
 from lightning_slowmo.colours import COLOURS
 from recipes.images.batches import Batch, Batches, CropAndFlip, TensorBatches
 from recipes.images.module import views
@@ -33,6 +33,7 @@ from recipes.training.schedules import cosine
 METHODS = methods.METHODS | {
     "quantized": Method({DEFAULT: Row(QuantizedStrategy)}, COLOURS["quantized"]),
     "lean, every 2": Method({DEFAULT: Row(partial(SlowMoStrategy, "lean", sync_every=2))}, "#7FCEB9"),
+    "slowmo, streaming": Method({DEFAULT: ours(SlowMo(overlap=2, fragments=4), PERIOD)}, "#EAAE80"),
 }
 METHODS[ALONE] = replace(METHODS[ALONE], variants={DEFAULT: Row(SingleDeviceStrategy)})  # not even to validate
 
