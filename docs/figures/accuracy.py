@@ -9,7 +9,19 @@ from math import isclose
 from benchmarks.accuracy.rows import TABLES, TEN
 from benchmarks.result_rows import Row, grouped
 from docs.figures.recipe_runs import published
-from docs.figures.tables import by_seed, estimate, listed, load, markdown, mean, paired, stamped, versus
+from docs.figures.tables import (
+    by_seed,
+    estimate,
+    listed,
+    load,
+    markdown,
+    mean,
+    paired,
+    sources,
+    sources_of_means,
+    stamped,
+    versus,
+)
 from lightning_slowmo import Sign, SignTopK, SQuARM
 from lightning_slowmo.engine._monitors.mixing import mixing_time
 
@@ -48,20 +60,21 @@ def end_of_training() -> str:
         costs = mean(own, "train/epoch_loss", 3), mean(own, "mb_sent", 0, interval=False)
         lines.append((f"`{name}`", mean(own, "value", 2, interval=False), *differences, *costs))
     headings = "row", "test accuracy, %", "vs. all-reduce", "vs. `quantized`", "training loss", "MB sent per worker"
-    return stamped(markdown(headings, lines), rows)
+    return stamped(markdown(headings, lines), sources_of_means(runs.values(), "value"))
 
 
 def other_settings() -> str:
     """Return the runs of ``cifar10_long`` with a changed setting, against those with the defaults."""
     rows = published("accuracy/cifar10_long")
-    runs, lines = grouped(rows, "strategy", "settings"), []
+    runs, lines, shown = grouped(rows, "strategy", "settings"), [], []
     for (name, settings), own in sorted(runs.items()):
         if settings:
             short = re.sub(r"\S*strategy\.algorithm\.", "", settings)
             differences = (versus(own, runs[baseline, ""], "value", 2) for baseline in (name, "allreduce"))
             costs = mean(own, "train/epoch_loss", 3, interval=False), mean(own, "mb_sent", 0, interval=False)
             lines.append((f"`{name}`, `{short}`", *differences, *costs))
-    return stamped(markdown(("row", "vs. its default", "vs. all-reduce", "training loss", "MB sent"), lines), rows)
+            shown += sources(*(paired(own, runs[baseline, ""], "value") for baseline in (name, "allreduce")))
+    return stamped(markdown(("row", "vs. its default", "vs. all-reduce", "training loss", "MB sent"), lines), shown)
 
 
 def tested_models() -> str:
@@ -100,7 +113,8 @@ def _against_ddp(heading: str, settings: Mapping[str, list[Row]], strategies: Se
                 is_wide = (found.half or 0) > WIDEST_INTERVAL
                 cells[name] = "unresolved" if is_wide else versus(runs[name], runs["ddp"], "value", digits)
                 seeds.append(str(found.seeds))
-                shown += runs[name]
+                shown += sources(found)
+        shown += sources(estimate(runs["ddp"], "value"))
         counts = "/".join(seeds if len(set(seeds)) > 1 else seeds[:1])
         lines.append((label, mean(runs["ddp"], "value", digits, interval=False), *cells.values(), counts))
     names = (re.sub(r"^\w+", r"`\g<0>`", name) for name in ("ddp", *strategies))
@@ -163,10 +177,9 @@ def gossip_defaults() -> str:
     columns = ("images_sgd", 8, 600), ("images_sgd", 32, 600), ("characters", 8, 600), ("characters", 32, 300)
     lines, shown = {name: [name] for name in GOSSIP_SETTINGS}, []
     for task, workers, steps in columns:
-        rows = task_rows(task, workers=workers, steps=steps, held_out=True)
-        runs = grouped(rows, "strategy")
-        shown += rows
+        runs = grouped(task_rows(task, workers=workers, steps=steps, held_out=True), "strategy")
         for name, algorithm in GOSSIP_SETTINGS.items():
+            shown += sources(paired(runs.get(name, []), runs["ddp"], "value"))
             cell = versus(runs.get(name, []), runs["ddp"], "value", _digits(task))
             lines[name].append(f"{cell} ({steps / mixing_time(algorithm, workers):.2g})" if cell else "")
     headings = "setting", *(f"`{task}`, {workers} workers" for task, workers, _ in columns)
@@ -175,9 +188,10 @@ def gossip_defaults() -> str:
 
 def shards() -> str:
     """Return the loss of ``lean`` with whole models, and what sharding adds to it."""
-    rows, lines = load("accuracy/shards"), []
-    for (task, steps, count), own in grouped(rows, "task", "steps", "shards").items():
+    runs, lines = grouped(load("accuracy/shards"), "task", "steps", "shards"), []
+    for (task, steps, count), own in runs.items():
         whole, sharded = ([row | {"loss": row[column]} for row in own] for column in ("whole", "sharded"))
         losses = mean(whole, "loss", 4, interval=False), versus(sharded, whole, "loss", 4)
         lines.append((f"`{task}`", steps, count, *losses, len(by_seed(whole, "loss"))))
-    return stamped(markdown(("task", "steps", "shards", "whole models", "on shards", "seeds"), lines), rows)
+    headings = "task", "steps", "shards", "whole models", "on shards", "seeds"
+    return stamped(markdown(headings, lines), sources_of_means(runs.values(), "whole"))

@@ -14,7 +14,7 @@ from benchmarks.race.__main__ import AT_DDP_RATE
 from benchmarks.race.training import METHODS
 from benchmarks.result_rows import Row, grouped
 from benchmarks.step_time.report import link_name
-from docs.figures.tables import load, markdown, mean, stamped, versus
+from docs.figures.tables import load, markdown, mean, sources_of_means, stamped, versus
 from recipes.report.plots import STYLE
 
 ADVICE = {
@@ -77,7 +77,8 @@ def table() -> str:
         lines.append((name, *times, *accuracies, *costs))
     minutes = (f"minutes at {link_name(rate)} on {machine}" for rate, machine in links)
     headings = "method", *minutes, "test accuracy, %", "vs. ddp", "training loss", "MB sent per host"
-    return stamped(markdown(headings, lines), [row | {"machine": None} for row in rows])
+    shown = sources_of_means(runs.values(), "accuracy") + [row for timed in links.values() for row in timed]
+    return stamped(markdown(headings, lines), [row | {"machine": None} for row in shown])
 
 
 @rc_context(STYLE)

@@ -18,8 +18,14 @@ RESULTS = ROOT / "recipes" / "results"
 
 @dataclass(frozen=True)
 class Estimate(Difference):
-    """A mean over seeds, of values or of differences. That of a rounded summary has only its ``decimals``."""
+    """A mean over seeds, of values or of differences.
 
+    Attributes:
+        rows: the rows from which it is computed, without those that later ones have superseded.
+        decimals: the digits that a rounded summary has.
+    """
+
+    rows: Sequence[Row] = ()
     decimals: int | None = None
 
 
@@ -28,16 +34,21 @@ def load(name: str, **where: object) -> list[Row]:
     return [row for row in read_rows(RESULTS / f"{name}.jsonl") if where.items() <= row.items()]
 
 
+def _rows_by_seed(rows: Iterable[Row], column: str) -> dict[int, Row]:
+    single = [row for row in rows if row["seed"] is not None or not row.get("summary")]
+    return {row["seed"]: row for row in single if column in row}
+
+
 def by_seed(rows: Iterable[Row], column: str) -> dict[int, float]:
     """Return a column by seed, without the summaries of unknown seeds. Of several rows with a seed, the last counts."""
-    single = [row for row in rows if row["seed"] is not None or not row.get("summary")]
-    return {row["seed"]: row[column] for row in single if column in row}
+    return {seed: row[column] for seed, row in _rows_by_seed(rows, column).items()}
 
 
 def estimate(rows: Sequence[Row], column: str) -> Estimate | None:
     """Return a column's mean over the seeds; None if no row has it."""
-    values = [*by_seed(rows, column).values()]
-    of_runs = Estimate(fmean(values), half_interval(values), len(values)) if values else None
+    runs = [*_rows_by_seed(rows, column).values()]
+    values = [row[column] for row in runs]
+    of_runs = Estimate(fmean(values), half_interval(values), len(values), runs) if values else None
     return _of_most_seeds(of_runs, rows, column)
 
 
@@ -46,7 +57,9 @@ def paired(rows: Sequence[Row], baseline: Sequence[Row], column: str) -> Estimat
     if rows == baseline:
         return None
     found = difference(by_seed(rows, column), by_seed(baseline, column))
-    of_runs = Estimate(found.mean, found.half, found.seeds) if found else None
+    own, others = _rows_by_seed(rows, column), _rows_by_seed(baseline, column)
+    runs = [row for seed in own if seed in others for row in (own[seed], others[seed])]
+    of_runs = Estimate(found.mean, found.half, found.seeds, runs) if found else None
     summaries = [row for row in rows if "baseline" in row and row["baseline"] == baseline[0]["strategy"]]
     return _of_most_seeds(of_runs, summaries, f"{column}_difference")
 
@@ -56,8 +69,19 @@ def _of_most_seeds(of_runs: Estimate | None, rows: Sequence[Row], column: str) -
     found = [of_runs] if of_runs else []
     for row in reversed(rows):
         if row.get("summary") and row["seed"] is None and column in row:
-            found.append(Estimate(row[column], row.get(f"{column}_interval"), row.get("seeds", 1), row.get("decimals")))
+            half, seeds = row.get(f"{column}_interval"), row.get("seeds", 1)
+            found.append(Estimate(row[column], half, seeds, [row], row.get("decimals")))
     return max(found, key=lambda each: each.seeds, default=None)
+
+
+def sources(*estimates: Estimate | None) -> list[Row]:
+    """Return the rows behind some figures, for their table's caption."""
+    return [row for each in estimates if each for row in each.rows]
+
+
+def sources_of_means(groups: Iterable[Sequence[Row]], column: str) -> list[Row]:
+    """Return the rows behind the means of a column in some groups of rows."""
+    return sources(*(estimate(rows, column) for rows in groups))
 
 
 def mean(rows: Sequence[Row], column: str, digits: int, interval: bool = True) -> str:
@@ -109,10 +133,15 @@ def pivot(rows: Sequence[Row], heading: Callable[[Row], str], cell: Callable[[Ro
         lines = [(f"`{name}`", *(cells.get((name, each), "") for each in headings)) for name in strategies]
         return markdown(("strategy", *headings), lines)
 
-    return per_machine(rows, table)
+    shown = {(row["machine"], row["strategy"], heading(row)): row for row in rows}
+    return per_machine([*shown.values()], table)
 
 
 def listed(rows: Sequence[Row], columns: Mapping[str, str], labels: int = 1) -> str:
     """Return a table with a line per row, given a template for each heading. Of equal labels, the last row counts."""
-    lines = [[template.format_map(row) for template in columns.values()] for row in rows]
-    return stamped(markdown([*columns], {tuple(line[:labels]): line for line in lines}.values(), labels), rows)
+
+    def line(row: Row) -> tuple[str, ...]:
+        return tuple(template.format_map(row) for template in columns.values())
+
+    shown = [*{line(row)[:labels]: row for row in rows}.values()]
+    return stamped(markdown([*columns], map(line, shown), labels), shown)

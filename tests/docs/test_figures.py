@@ -104,6 +104,24 @@ def test_runs_replace_a_summary_once_they_have_as_many_seeds():
     assert tables.mean([*runs, summary], "loss", 2) == "2.00 ± 2.48"
 
 
+def test_a_caption_names_only_the_rows_that_its_table_shows(results):
+    summaries = accuracy.task_rows("images_sorted")
+    for name, (row, *_) in grouped(summaries, "strategy").items():
+        settings = {key: row[key] for key in ("task", "workers", "steps", "held_out", "lr")}
+        for seed in range(1, 4):
+            run = {"strategy": name, "value": 50.0 + seed, "version": "0.99.0", "machine": None}
+            append_row(results / "accuracy/tasks.jsonl", settings | run, seed)
+    assert accuracy.disjoint_classes().endswith("\n\n*Version 0.99.*")
+
+
+def test_a_list_and_a_pivot_name_only_the_last_row_of_each_cell():
+    old = {"strategy": "ddp", "machine": None, "version": "0.8.0", "summary": True, "peak": 1}
+    rows = [old, old | {"version": "0.14.0", "summary": False, "peak": 2}]
+    listed = tables.listed(rows, {"row": "{strategy}", "peak": "{peak}"})
+    for table in (listed, tables.pivot(rows, lambda _: "peak", "{peak}".format_map)):
+        assert table.endswith("| 2 |\n\n*Version 0.14.*")
+
+
 def test_differences_are_paired_by_seed_before_they_are_rounded():
     ddp = [{"seed": seed, "loss": loss} for seed, loss in {1: 1.0, 2: 2.0, 3: 3.0, 4: 9.0}.items()]
     own = [{"seed": seed, "loss": loss} for seed, loss in {3: 3.004, 1: 1.003, 2: 2.003}.items()]
