@@ -60,7 +60,7 @@ def end_of_training() -> str:
         costs = mean(own, "train/epoch_loss", 3), mean(own, "mb_sent", 0, interval=False)
         lines.append((f"`{name}`", mean(own, "value", 2, interval=False), *differences, *costs))
     headings = "row", "test accuracy, %", "vs. all-reduce", "vs. `quantized`", "training loss", "MB sent per worker"
-    return stamped(markdown(headings, lines), sources_of_means(runs.values(), "value"))
+    return stamped(markdown(headings, lines), rows)
 
 
 def other_settings() -> str:
@@ -74,6 +74,7 @@ def other_settings() -> str:
             costs = mean(own, "train/epoch_loss", 3, interval=False), mean(own, "mb_sent", 0, interval=False)
             lines.append((f"`{name}`, `{short}`", *differences, *costs))
             shown += sources(*(paired(own, runs[baseline, ""], "value") for baseline in (name, "allreduce")))
+            shown += sources(estimate(own, "train/epoch_loss"), estimate(own, "mb_sent"))
     return stamped(markdown(("row", "vs. its default", "vs. all-reduce", "training loss", "MB sent"), lines), shown)
 
 

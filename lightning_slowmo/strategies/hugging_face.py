@@ -102,7 +102,7 @@ class SlowMoCallback(LocalSteps):
         self._remove_hooks()  # an exception that this callback cannot see may have ended the previous train()
         try:
             if runs_as_hook(self.algorithm):
-                self._register_hook(state)
+                self._register_hook(self.algorithm, state)
             else:
                 self._start_local_steps(args, state, model, optimizer, more.get("train_dataloader"))
         except BaseException:
@@ -111,10 +111,10 @@ class SlowMoCallback(LocalSteps):
         with suppress(RuntimeError):  # a loop of the user's sends the events
             self._remove_hooks_after_exception(_calling_trainer(state))
 
-    def _register_hook(self, state: Any) -> None:
+    def _register_hook(self, config: Quantized, state: Any) -> None:
         check_known("SlowMoCallback", self.options, ["node"])  # the constructor may precede the process group
         wrapped = _calling_trainer(state).model_wrapped
-        self._hooked = HookedSteps([wrapped], self.algorithm, self._node, self._allow_divergence)
+        self._hooked = HookedSteps([wrapped], config, self._node, self._allow_divergence)
 
     def _start_local_steps(self, args: Any, state: Any, model: Any, optimizer: Any, loader: Any) -> None:
         self._count_tokens_locally(args, state)
