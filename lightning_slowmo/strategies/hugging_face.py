@@ -140,7 +140,18 @@ class SlowMoCallback(LocalSteps):
         methods = [(trainer, name) for name in _CALLED_BY_THE_LOOP] + [(trainer.callback_handler, "on_epoch_begin")]
         for owner, name in methods:
             if hasattr(owner, name):
-                self._patches.set(owner, name, _with_clean_up(getattr(owner, name), self._remove_hooks))
+                self._wrap_with_clean_up(owner, name)
+
+    def _wrap_with_clean_up(self, owner: Any, name: str) -> None:
+        """Wrap a method until the hooks are removed. If a user's code replaces or deletes the wrapper, that lasts."""
+        patch, wrapper = Patches(), _with_clean_up(getattr(owner, name), self._remove_hooks)
+        patch.set(owner, name, wrapper)
+
+        def unwrap() -> None:
+            if vars(owner).get(name) is wrapper:
+                patch.undo()
+
+        self._patches.on_undo(unwrap)
 
     def _remove_hooks(self) -> None:
         """Undo all changes to the Trainer and its model. The engine stays, so that :meth:`finish` still averages."""

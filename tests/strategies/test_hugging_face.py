@@ -100,3 +100,34 @@ def test_finish_still_averages_after_an_exception_and_a_caught_one_changes_nothi
     finished, caught, undisturbed = first
     assert finished != numbers(Network())
     assert caught == undisturbed
+
+
+def train_beside_a_callback_that_replaces_a_method(rank, folder):
+    """Return the calls of a replaced ``training_step`` and whether it stays, if its callback deletes it and if not."""
+    import transformers
+
+    class Counting(transformers.TrainerCallback):
+        def __init__(self, deletes):
+            self.deletes, self.calls = deletes, 0
+
+        def training_step(self, *args, **kwargs):
+            self.calls += 1
+            return transformers.Trainer.training_step(trainer, *args, **kwargs)
+
+        def on_epoch_begin(self, *_, **__):
+            trainer.training_step = self.training_step
+
+        def on_epoch_end(self, *_, **__):
+            if self.deletes:
+                del trainer.training_step
+
+    found = []
+    for counting in (Counting(deletes=True), Counting(deletes=False)):
+        trainer = trainer_of(Network(), folder, counting, SlowMoCallback("quantized"))
+        trainer.train()
+        found.append((counting.calls, trainer.training_step == counting.training_step))
+    return found
+
+
+def test_a_method_that_another_callback_replaces_or_deletes_stays_as_that_callback_left_it(tmp_path):
+    assert run_trainers(2, train_beside_a_callback_that_replaces_a_method, tmp_path) == [[(4, False), (4, True)]] * 2
