@@ -43,6 +43,18 @@ _CALLED_BY_THE_LOOP = (
 )
 """The methods in which the Trainer's loop does its work."""
 
+_SENT_BY_THE_LOOP = (
+    "on_epoch_begin",
+    "on_step_begin",  # without _run_epoch, the loop also sends this event and the following ones itself
+    "on_substep_end",
+    "on_pre_optimizer_step",
+    "on_optimizer_step",
+    "on_step_end",
+    "on_epoch_end",
+    "on_train_end",
+)
+"""The events in which the Trainer's loop runs the callbacks."""
+
 
 class SlowMoCallback(LocalSteps):
     """The quantized all-reduce or local steps in the Trainer of transformers and its subclasses, such as trl's.
@@ -137,7 +149,8 @@ class SlowMoCallback(LocalSteps):
 
     def _remove_hooks_after_exception(self, trainer: Any) -> None:
         """Wrap the methods that the Trainer's loop calls, because no event follows an exception."""
-        methods = [(trainer, name) for name in _CALLED_BY_THE_LOOP] + [(trainer.callback_handler, "on_epoch_begin")]
+        methods = [(trainer, name) for name in _CALLED_BY_THE_LOOP]
+        methods += [(trainer.callback_handler, name) for name in _SENT_BY_THE_LOOP]
         for owner, name in methods:
             if hasattr(owner, name):
                 self._wrap_with_clean_up(owner, name)
