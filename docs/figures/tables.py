@@ -39,9 +39,13 @@ def _rows_by_seed(rows: Iterable[Row], column: str) -> dict[int, Row]:
     return {row["seed"]: row for row in single if column in row}
 
 
+def _values(rows: Mapping[int, Row], column: str) -> dict[int, float]:
+    return {seed: row[column] for seed, row in rows.items()}
+
+
 def by_seed(rows: Iterable[Row], column: str) -> dict[int, float]:
     """Return a column by seed, without the summaries of unknown seeds. Of several rows with a seed, the last counts."""
-    return {seed: row[column] for seed, row in _rows_by_seed(rows, column).items()}
+    return _values(_rows_by_seed(rows, column), column)
 
 
 def estimate(rows: Sequence[Row], column: str) -> Estimate | None:
@@ -56,8 +60,8 @@ def paired(rows: Sequence[Row], baseline: Sequence[Row], column: str) -> Estimat
     """Return the difference to a baseline, paired by seed; None for the baseline itself, or without a common seed."""
     if rows == baseline:
         return None
-    found = difference(by_seed(rows, column), by_seed(baseline, column))
     own, others = _rows_by_seed(rows, column), _rows_by_seed(baseline, column)
+    found = difference(_values(own, column), _values(others, column))
     runs = [row for seed in own if seed in others for row in (own[seed], others[seed])]
     of_runs = Estimate(found.mean, found.half, found.seeds, runs) if found else None
     summaries = [row for row in rows if "baseline" in row and row["baseline"] == baseline[0]["strategy"]]
