@@ -60,7 +60,7 @@ def end_of_training() -> str:
         costs = mean(own, "train/epoch_loss", 3), mean(own, "mb_sent", 0, interval=False)
         lines.append((f"`{name}`", mean(own, "value", 2, interval=False), *differences, *costs))
     headings = "row", "test accuracy, %", "vs. all-reduce", "vs. `quantized`", "training loss", "MB sent per worker"
-    return stamped(markdown(headings, lines), rows)
+    return stamped(markdown(headings, lines), sources_of_means(runs.values(), "value", "train/epoch_loss", "mb_sent"))
 
 
 def other_settings() -> str:

@@ -11,7 +11,7 @@ from benchmarks.step_time import papers as claims
 from benchmarks.step_time.report import timings_of
 from docs.figures.accuracy import task_rows
 from docs.figures.recipe_runs import published
-from docs.figures.tables import ROOT, estimate, load, markdown, mean, per_machine, stamped, versus
+from docs.figures.tables import ROOT, estimate, load, markdown, mean, per_machine, sources_of_means, stamped, versus
 
 FULL_TABLES = {"cifar10": "cifar10", "imagenet": "imagenet", "multi30k": "wmt16"}
 """The folders of ``conf/experiment`` with SlowMo's published figures, by the data of a scaled table."""
@@ -84,21 +84,22 @@ def _published_gain(table: str, base: str) -> str:
 
 def with_the_papers_batch() -> str:
     """Return the rows of ``cifar10_small_network``, beside the paper's and those with 8 images per worker."""
-    rows = _runs("cifar10_small_network")
-    runs, small_batch, lines = grouped(rows, "strategy"), grouped(_runs("cifar10_scaled"), "strategy"), []
+    runs, small_batch = (grouped(_runs(table), "strategy") for table in ("cifar10_small_network", "cifar10_scaled"))
+    lines, shown = [], []
     for name in ("local_sgd", "slowmo_local_sgd", "sgp", "slowmo_sgp", "ar_sgd"):
         own, rate = runs[name], _experiment("cifar10_small_network", name)["optimizer"]["lr"]
         ours = mean(own, "value", 2), versus(own, runs["ar_sgd"], "value", 2), mean(own, "train/epoch_loss", 3)
         others = mean(small_batch[name], "value", 2, interval=False), _experiment("cifar10", name)["paper"]["value"]
         lines.append((f"`{name}`", rate, *ours, others[0], f"{others[1]:.2f}"))
+        shown += sources_of_means([own], "value", "train/epoch_loss") + sources_of_means([small_batch[name]], "value")
     headings = "row", "learning rate", "test accuracy, %", "vs. all-reduce", "training loss"
-    return stamped(markdown((*headings, "with 8 images, %", "in the paper, %"), lines), rows)
+    return stamped(markdown((*headings, "with 8 images, %", "in the paper, %"), lines), shown)
 
 
 def slow_momentum(*tables: str) -> str:
     """Return what SlowMo adds to the metric and to the training loss of each base algorithm."""
     rows = [row for table in tables for row in _runs(table)]
-    runs, lines = grouped(rows, "table", "strategy"), []
+    runs, lines, shown = grouped(rows, "table", "strategy"), [], []
     for (table, name), base in runs.items():
         if slow := runs.get((table, f"slowmo_{name}")):
             loss = "train_set/loss" if table.startswith("mnist") else "train/epoch_loss"
@@ -106,8 +107,9 @@ def slow_momentum(*tables: str) -> str:
             losses = mean(base, loss, 4, interval=False), versus(slow, base, loss, 4)
             seeds = estimate(slow, "value").seeds
             lines.append((f"`{table}/{name}`", *metrics, _published_gain(table, name), *losses, seeds))
+            shown += sources_of_means([base, slow], "value", loss)
     headings = "base", "test", "with SlowMo", "in the paper", "training loss", "with SlowMo", "seeds"
-    return stamped(markdown(headings, lines), rows)
+    return stamped(markdown(headings, lines), shown)
 
 
 def against(*comparisons: str) -> str:
@@ -117,22 +119,22 @@ def against(*comparisons: str) -> str:
         experiment, baseline = comparison.split(":")
         table, name = experiment.split("/")
         rows = _runs(table)
-        shown += rows
-        value = mean(grouped(rows, "strategy")[name], "value", 2, interval=False)
+        runs = grouped(rows, "strategy")
+        shown += sources_of_means([runs[name], runs[baseline]], "value", "mb_sent")
+        value = mean(runs[name], "value", 2, interval=False)
         lines.append((f"`{experiment}`", f"`{baseline}`", value, *_compared(rows, name, baseline)))
     return stamped(markdown(("row", "baseline", "test", "difference", "bytes ÷ baseline's"), lines, labels=2), shown)
 
 
 def compressed_gossip() -> str:
     """Return each row's accuracies, loss and payload in ``squarm_scaled``."""
-    rows = _runs("squarm_scaled")
-    runs, lines = grouped(rows, "strategy"), []
+    runs, lines = grouped(_runs("squarm_scaled"), "strategy"), []
+    columns = "value", "test/own_accuracy", "train/epoch_loss", "payload_mb"
     for name, own in runs.items():
-        columns = "value", "test/own_accuracy", "train/epoch_loss", "payload_mb"
         accuracy, *others = (mean(own, column, 2, interval=False) for column in columns)
         lines.append((f"`{name}`", accuracy, versus(own, runs["all_reduce"], "value", 2), *others))
     headings = "row", "test accuracy, %", "vs. all-reduce", "own models, %", "training loss", "MB of payload"
-    return stamped(markdown(headings, lines), rows)
+    return stamped(markdown(headings, lines), sources_of_means(runs.values(), *columns))
 
 
 def speed_claims() -> str:

@@ -83,9 +83,9 @@ def sources(*estimates: Estimate | None) -> list[Row]:
     return [row for each in estimates if each for row in each.rows]
 
 
-def sources_of_means(groups: Iterable[Sequence[Row]], column: str) -> list[Row]:
-    """Return the rows behind the means of a column in some groups of rows."""
-    return sources(*(estimate(rows, column) for rows in groups))
+def sources_of_means(groups: Iterable[Sequence[Row]], *columns: str) -> list[Row]:
+    """Return the rows behind the means of some columns in some groups of rows."""
+    return sources(*(estimate(rows, column) for rows in groups for column in columns))
 
 
 def mean(rows: Sequence[Row], column: str, digits: int, interval: bool = True) -> str:
