@@ -8,7 +8,9 @@ from typing import Any
 import hydra.version
 import torch
 from hydra.core.config_store import ConfigStore
+from hydra.core.plugins import Plugins
 
+Plugins.instance()  # registers Hydra's own launcher and sweeper, which only happens once
 _CONFIGS = ConfigStore.instance().repo  # fairseq adds its own to this dict, which the recipes then replace
 
 from recipes.translation.quiet_fairseq import fairseq  # noqa: E402  # isort: skip
