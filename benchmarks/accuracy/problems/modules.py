@@ -37,6 +37,7 @@ class OfModule(ABC):
     def initial(self, seed: int) -> list[Tensor]:
         """Return the initial parameters of one model."""
         with torch.random.fork_rng(devices=()):
+            _ = self._network  # the first model of a process may draw random numbers to load a pretrained one
             torch.manual_seed(seed)
             return [parameter.detach() for parameter in self.module().parameters() if parameter.requires_grad]
 
