@@ -131,6 +131,25 @@ def ten_tasks() -> str:
     return _against_ddp("task", _tasks(*TEN), (*QUANTIZED, "lean"))
 
 
+def quantized_by_steps(task: str) -> dict[int, list[Row]]:
+    """Return a task's runs of ``quantized`` by their number of steps, from the fewest to the most."""
+    lengths = sorted({row["steps"] for row in load("accuracy/tasks", task=task, strategy="quantized")})
+    return {steps: task_rows(task, steps=steps, strategy="quantized") for steps in lengths}
+
+
+def extra_steps() -> str:
+    """Return the loss of ever longer runs of ``quantized``, against that of DDP after the task's own steps."""
+    lines, shown = [], []
+    for task in ("recommender", "new_token"):
+        ddp, digits, own_steps = task_rows(task, strategy="ddp"), _digits(task), TABLES[task].training.steps
+        for steps, rows in quantized_by_steps(task).items():
+            losses = mean(rows, "value", digits, interval=False), versus(rows, ddp, "value", digits)
+            lines.append((f"`{task}`", steps, f"{100 * (steps / own_steps - 1):.0f}", *losses))
+            shown += sources(paired(rows, ddp, "value"))
+    headings = "task", "steps", "more than DDP's, %", "loss of `quantized`", "vs. `ddp` without more steps"
+    return stamped(markdown(headings, lines), shown)
+
+
 def disjoint_classes() -> str:
     """Return the task in which each worker has its own class."""
     return _against_ddp("task", _tasks("images_sorted"), (*QUANTIZED, "lean, every 2"))

@@ -40,6 +40,13 @@ def test_quantized_usually_adds_under_one_percent_to_the_loss():
     assert tasks_within_a_percent() > len(TEN) / 2
 
 
+def percent_of_extra_steps(task):
+    """Return by how much the shortest run of ``quantized`` that reaches DDP's mean loss is longer than DDP's."""
+    ddp, runs = accuracy.task_rows(task, strategy="ddp"), accuracy.quantized_by_steps(task)
+    enough = min(steps for steps, rows in runs.items() if paired(rows, ddp, "value").mean <= 0)
+    return 100 * (enough / ddp[0]["steps"] - 1)
+
+
 def points_lost_at_the_end(strategy, baseline="quantized"):
     return -difference(published("accuracy/cifar10_long", settings=""), strategy, baseline)
 
@@ -135,6 +142,8 @@ HEADLINES = [
     ),
     ([README], "It added {} % and", lambda: percent_of_loss("recommender", "quantized")),
     ([README], "% and {} % in [two", lambda: percent_of_loss("new_token", "quantized")),
+    ([README], "which needed {} % and", lambda: percent_of_extra_steps("recommender")),
+    ([README], "% and {} % more steps", lambda: percent_of_extra_steps("new_token")),
     ([README], "it ended {} point of accuracy below", lambda: points_lost_at_the_end("lean")),
     ([README], "and `slowmo` {}. Dozens", lambda: points_lost_at_the_end("slowmo")),
     ([README], "an estimated {} % more with", lambda: 100 * (memory_over_ddps("quantized") - 1)),
@@ -154,6 +163,8 @@ HEADLINES = [
     ([RESULTS], "cost more than {} points", lambda: points_lost_at_the_end("local_sgd", "allreduce") // 1),
     ([RESULTS], "but {} % in [`recommender`]", lambda: percent_of_loss("recommender", "quantized")),
     ([RESULTS], "and {} % in `new_token`", lambda: percent_of_loss("new_token", "quantized")),
+    ([RESULTS], "DDP's loss with {} % more steps", lambda: percent_of_extra_steps("recommender")),
+    ([RESULTS], "and `new_token` with {} % more", lambda: percent_of_extra_steps("new_token")),
     ([RESULTS], "`lean` is ahead in {} tasks", lambda: tasks_of_lean(ahead=True)),
     ([RESULTS], "tasks and behind in {}", lambda: tasks_of_lean(ahead=False)),
     ([RESULTS], "and `slowmo` loses {}", lambda: points_lost_by(64, "slowmo")),
