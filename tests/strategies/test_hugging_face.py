@@ -1,5 +1,7 @@
 """What ``SlowMoCallback`` leaves behind when an exception ends the Trainer of transformers."""
 
+from importlib.util import find_spec
+
 import pytest
 import torch
 
@@ -7,7 +9,10 @@ from lightning_slowmo import LocalSGD, SlowMoCallback
 from tests.harness import run_trainers
 from tests.strategies.models import numbers
 
-pytestmark = pytest.mark.processes
+pytestmark = [
+    pytest.mark.processes,
+    pytest.mark.skipif(not find_spec("transformers"), reason="transformers is not installed: make setup"),
+]
 
 EVENTS = "on_epoch_begin", "on_step_end", "on_evaluate", "on_train_end"
 
