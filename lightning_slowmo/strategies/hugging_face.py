@@ -8,7 +8,7 @@ import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from traceback import walk_stack
 from typing import Any
@@ -152,12 +152,13 @@ class SlowMoCallback(LocalSteps):
         methods = [(trainer, name) for name in _CALLED_BY_THE_LOOP]
         methods += [(trainer.callback_handler, name) for name in _SENT_BY_THE_LOOP]
         for owner, name in methods:
-            if hasattr(owner, name):
-                self._wrap_with_clean_up(owner, name)
+            self._wrap(owner, name, partial(_with_clean_up, clean_up=self._remove_hooks))
 
-    def _wrap_with_clean_up(self, owner: Any, name: str) -> None:
-        """Wrap a method until the hooks are removed. If a user's code replaces or deletes the wrapper, that lasts."""
-        patch, wrapper = Patches(), _with_clean_up(getattr(owner, name), self._remove_hooks)
+    def _wrap(self, owner: Any, name: str, decorator: Callable[[Any], Any]) -> None:
+        """Wrap a method, if it exists, until training ends. If a user's code replaces or deletes it, that lasts."""
+        if not hasattr(owner, name):
+            return
+        patch, wrapper = Patches(), decorator(getattr(owner, name))
         patch.set(owner, name, wrapper)
 
         def unwrap() -> None:
@@ -183,9 +184,8 @@ class SlowMoCallback(LocalSteps):
         except RuntimeError:  # a loop of the user's sends the events
             self._patches.set(args, "average_tokens_across_devices", False)
             return
-        for name in ("get_batch_samples", "training_step", "prediction_step"):
-            if hasattr(trainer, name):
-                self._patches.set(trainer, name, _without_averaged_tokens(args)(getattr(trainer, name)))
+        for name in ("get_batch_samples", "training_step", "compute_loss", "prediction_step"):
+            self._wrap(trainer, name, _without_averaged_tokens(args))
 
     def on_step_begin(self, args: Any = None, state: Any = None, *_: Any, **__: Any) -> None:
         """Restore the worker's local weights, even if the step begins by generating text without gradients."""

@@ -1,5 +1,6 @@
 """What ``SlowMoCallback`` leaves behind when an exception ends the Trainer of transformers."""
 
+from functools import partial
 from importlib.util import find_spec
 
 import pytest
@@ -107,7 +108,7 @@ def test_finish_still_averages_after_an_exception_and_a_caught_one_changes_nothi
     assert caught == undisturbed
 
 
-def train_beside_a_callback_that_replaces_a_method(rank, folder):
+def train_beside_a_callback_that_replaces_a_method(rank, folder, algorithm):
     """Return the calls of a replaced ``training_step`` and whether it stays, if its callback deletes it and if not."""
     import transformers
 
@@ -128,11 +129,39 @@ def train_beside_a_callback_that_replaces_a_method(rank, folder):
 
     found = []
     for counting in (Counting(deletes=True), Counting(deletes=False)):
-        trainer = trainer_of(Network(), folder, counting, SlowMoCallback("quantized"))
+        trainer = trainer_of(Network(), folder, counting, SlowMoCallback(algorithm))
         trainer.train()
         found.append((counting.calls, trainer.training_step == counting.training_step))
     return found
 
 
-def test_a_method_that_another_callback_replaces_or_deletes_stays_as_that_callback_left_it(tmp_path):
-    assert run_trainers(2, train_beside_a_callback_that_replaces_a_method, tmp_path) == [[(4, False), (4, True)]] * 2
+@pytest.mark.parametrize("algorithm", ["quantized", "local_sgd"])
+def test_a_method_that_another_callback_replaces_or_deletes_stays_as_that_callback_left_it(algorithm, tmp_path):
+    found = run_trainers(2, train_beside_a_callback_that_replaces_a_method, tmp_path, algorithm)
+    assert found == [[(4, False), (4, True)]] * 2
+
+
+class TokenNetwork(Network):
+    """Divides its loss by the Trainer's count of tokens, as language models do."""
+
+    def forward(self, x, labels, num_items_in_batch=None, **_):
+        return {"loss": (self.layer(x) - labels).square().sum() / num_items_in_batch}
+
+
+def losses_with_and_without_a_replaced_step(rank, folder):
+    import transformers
+
+    class Replacing(transformers.TrainerCallback):
+        def on_epoch_begin(self, *_, **__):
+            trainer.training_step = partial(transformers.Trainer.training_step, trainer)
+
+    losses = []
+    for callbacks in ([Replacing()], []):
+        trainer = trainer_of(TokenNetwork(), folder, *callbacks, SlowMoCallback("local_sgd"))
+        losses.append(trainer.train().training_loss)
+    return losses
+
+
+def test_a_replaced_training_step_does_not_scale_the_loss_by_the_number_of_workers(tmp_path):
+    for replaced, original in run_trainers(2, losses_with_and_without_a_replaced_step, tmp_path):
+        assert replaced == original
