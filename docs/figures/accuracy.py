@@ -74,7 +74,7 @@ def other_settings() -> str:
             costs = mean(own, "train/epoch_loss", 3, interval=False), mean(own, "mb_sent", 0, interval=False)
             lines.append((f"`{name}`, `{short}`", *differences, *costs))
             shown += sources(*(paired(own, runs[baseline, ""], "value") for baseline in (name, "allreduce")))
-            shown += sources(estimate(own, "train/epoch_loss"), estimate(own, "mb_sent"))
+            shown += sources_of_means([own], "train/epoch_loss", "mb_sent")
     return stamped(markdown(("row", "vs. its default", "vs. all-reduce", "training loss", "MB sent"), lines), shown)
 
 
