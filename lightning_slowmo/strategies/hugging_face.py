@@ -6,8 +6,8 @@ import inspect
 import json
 import signal
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial, wraps
 from pathlib import Path
 from traceback import walk_stack
@@ -129,7 +129,7 @@ class SlowMoCallback(LocalSteps):
         self._hooked = HookedSteps([wrapped], config, self._node, self._allow_divergence)
 
     def _start_local_steps(self, args: Any, state: Any, model: Any, optimizer: Any, loader: Any) -> None:
-        self._count_tokens_locally(args, state)
+        self._patches.set(args, "average_tokens_across_devices", False)  # or workers would wait at every step
         workers = Workers.from_world(args.ddp_timeout_delta, args.device)
         if workers.size > 1 and type(loader).__name__ == "DataLoaderDispatcher":
             rank_zero_warn(
@@ -173,19 +173,6 @@ class SlowMoCallback(LocalSteps):
         self.detach()
         if self._hooked:
             self._hooked.close()
-
-    def _count_tokens_locally(self, args: Any, state: Any) -> None:
-        """Turn off ``average_tokens_across_devices``, with which workers would wait for one another at every step.
-
-        It is off only within the Trainer's methods that read it, since a later run may reuse the arguments.
-        """
-        try:
-            trainer = _calling_trainer(state)
-        except RuntimeError:  # a loop of the user's sends the events
-            self._patches.set(args, "average_tokens_across_devices", False)
-            return
-        for name in ("get_batch_samples", "training_step", "compute_loss", "prediction_step"):
-            self._wrap(trainer, name, _without_averaged_tokens(args))
 
     def on_step_begin(self, args: Any = None, state: Any = None, *_: Any, **__: Any) -> None:
         """Restore the worker's local weights, even if the step begins by generating text without gradients."""
@@ -295,16 +282,6 @@ def _with_clean_up(method: Callable[..., Any], clean_up: Callable[[], None]) -> 
             raise
 
     return wrapper
-
-
-@contextmanager
-def _without_averaged_tokens(args: Any) -> Iterator[None]:
-    patches = Patches()
-    patches.set(args, "average_tokens_across_devices", False)
-    try:
-        yield
-    finally:
-        patches.undo()
 
 
 def _check_distribution(kind: str, model: Any, algorithm: Algorithm) -> None:

@@ -69,8 +69,9 @@ def train_with_ddp_after_exceptions(rank, folder):
                 trainer.train()
             patched = [name for name in ("training_step", "_evaluate") if name in vars(trainer)]
             is_hooked = callback._hooked and not all(hook._closed for hook in callback._hooked.hooks)
+            counts_locally = not trainer.args.average_tokens_across_devices
             del trainer
-            if patched or is_hooked or train_with_ddp(model, folder) != expected:
+            if patched or is_hooked or counts_locally or train_with_ddp(model, folder) != expected:
                 traces.append((algorithm, event))
     return traces
 
@@ -148,20 +149,25 @@ class TokenNetwork(Network):
         return {"loss": (self.layer(x) - labels).square().sum() / num_items_in_batch}
 
 
-def losses_with_and_without_a_replaced_step(rank, folder):
+def losses_with_replaced_methods(rank, folder):
+    """Return the training loss with the Trainer's own methods, and after a callback has replaced some by equal ones."""
     import transformers
 
     class Replacing(transformers.TrainerCallback):
+        def __init__(self, names):
+            self.names = names
+
         def on_epoch_begin(self, *_, **__):
-            trainer.training_step = partial(transformers.Trainer.training_step, trainer)
+            for name in self.names:
+                setattr(trainer, name, partial(getattr(transformers.Trainer, name), trainer))
 
     losses = []
-    for callbacks in ([Replacing()], []):
-        trainer = trainer_of(TokenNetwork(), folder, *callbacks, SlowMoCallback("local_sgd"))
+    for names in ([], ["training_step"], ["training_step", "compute_loss"], ["get_batch_samples"]):
+        trainer = trainer_of(TokenNetwork(), folder, Replacing(names), SlowMoCallback("local_sgd"))
         losses.append(trainer.train().training_loss)
     return losses
 
 
-def test_a_replaced_training_step_does_not_scale_the_loss_by_the_number_of_workers(tmp_path):
-    for replaced, original in run_trainers(2, losses_with_and_without_a_replaced_step, tmp_path):
-        assert replaced == original
+def test_replaced_methods_of_the_trainer_do_not_scale_the_loss_by_the_number_of_workers(tmp_path):
+    for original, *replaced in run_trainers(2, losses_with_replaced_methods, tmp_path):
+        assert replaced == [original] * 3
