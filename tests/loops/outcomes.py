@@ -68,6 +68,7 @@ def _run_series(series, context, folder, with_ddp, stall):
 def _read(program, folder, have_ended):
     results = [json.loads(file.read_text()) for file in sorted(folder.glob(f"{program.seed}_*.json"))]
     if errors := [result["error"] for result in results if "error" in result]:
+        errors.sort(key=lambda text: "lost the connection" in text)  # such an error may only follow another rank's
         return {"end": "raises", "error": next((text for text in errors if "zero_grad()" in text), errors[0])}
     if len(results) < program.ranks:
         return {"end": "aborts" if have_ended else "hangs"}
