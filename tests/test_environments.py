@@ -104,7 +104,9 @@ print(type(trainer.strategy.algorithm).__name__)
     [
         ("--config=cli.yaml", "Lean"),
         ("hydra", "Lean"),
-        pytest.param("--trainer.strategy=lightning_slowmo.QuantizedStrategy", "Quantized", marks=pytest.mark.slow),
+        pytest.param(
+            "--trainer.strategy.class_path=lightning_slowmo.QuantizedStrategy", "Quantized", marks=pytest.mark.slow
+        ),
     ],
 )
 def test_the_guide_selects_a_strategy_in_a_program_that_does_not_import_the_package(way, algorithm, tmp_path):
