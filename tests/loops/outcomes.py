@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
+import torch
 import torch.distributed as dist
 
 from benchmarks.hosts.processes import free_port
@@ -94,6 +95,9 @@ def _sleeps(process):
 
 
 def _run(rank, series, folder, batches, with_ddp):
+    # After a fork, torch replaces its thread pool at the first use, and aborts if two threads get there at once
+    # (pytorch#178535). This is that first use, while there is one thread.
+    torch.set_num_threads(1)
     os.environ.update(MASTER_ADDR="127.0.0.1", TORCHELASTIC_RUN_ID="test", GROUP_RANK="0")
     os.environ.update(dict.fromkeys(("RANK", "LOCAL_RANK"), str(rank)))
     os.environ.update(dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(series[0][0].ranks)))
