@@ -8,7 +8,7 @@ import signal
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial, wraps
+from functools import wraps
 from pathlib import Path
 from traceback import walk_stack
 from typing import Any
@@ -152,13 +152,12 @@ class SlowMoCallback(LocalSteps):
         methods = [(trainer, name) for name in _CALLED_BY_THE_LOOP]
         methods += [(trainer.callback_handler, name) for name in _SENT_BY_THE_LOOP]
         for owner, name in methods:
-            self._wrap(owner, name, partial(_with_clean_up, clean_up=self._remove_hooks))
+            if hasattr(owner, name):
+                self._wrap_with_clean_up(owner, name)
 
-    def _wrap(self, owner: Any, name: str, decorator: Callable[[Any], Any]) -> None:
-        """Wrap a method, if it exists, until training ends. If a user's code replaces or deletes it, that lasts."""
-        if not hasattr(owner, name):
-            return
-        patch, wrapper = Patches(), decorator(getattr(owner, name))
+    def _wrap_with_clean_up(self, owner: Any, name: str) -> None:
+        """Wrap a method until the hooks are removed. If a user's code replaces or deletes the wrapper, that lasts."""
+        patch, wrapper = Patches(), _with_clean_up(getattr(owner, name), self._remove_hooks)
         patch.set(owner, name, wrapper)
 
         def unwrap() -> None:
