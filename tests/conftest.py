@@ -6,6 +6,7 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
+from multiprocessing import forkserver
 from pathlib import Path
 
 import pytest
@@ -95,3 +96,16 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 def pytest_collection_modifyitems() -> None:
     """Load what most tests need; the process that deals out the files needs nothing of it, and does not come here."""
     import tests.preload  # noqa: F401
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Start the workers' fork server in the repository's root, before a test's fixtures can change the folder.
+
+    Python 3.11's server ignores its parent's ``sys.path`` when it preloads. In any other folder it finds the
+    ``benchmarks`` package that fairscale installs, and no worker that it forks can then import ours.
+    """
+    if "tests.harness" in sys.modules:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.chdir(item.config.rootpath)
+            forkserver.ensure_running()

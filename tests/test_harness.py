@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+import sys
 import threading
 import time
 
@@ -78,3 +79,20 @@ def test_a_process_that_ends_while_its_time_is_counted_is_no_failure() -> None:
         reaper.start()
         while reaper.is_alive():
             assert patience.left() > 0
+
+
+def folder_and_preloaded(rank: int) -> tuple[str, bool]:
+    return os.getcwd(), "tests.preload" in sys.modules
+
+
+def test_workers_start_preloaded_in_the_callers_folder(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert run(1, folder_and_preloaded) == [(os.getcwd(), True)]
+
+
+@pytest.mark.slow
+def test_the_first_test_of_a_run_may_change_the_folder_before_it_starts_workers(request) -> None:
+    test = f"{__file__}::{test_workers_start_preloaded_in_the_callers_folder.__name__}"
+    command = [sys.executable, "-m", "pytest", "-q", test]
+    done = subprocess.run(command, cwd=request.config.rootpath, capture_output=True, text=True, timeout=600)
+    assert done.returncode == 0, done.stdout
