@@ -22,11 +22,12 @@ class GlobalStep:
         before_batch: the ``global_step`` at the start of this batch.
         shown: the steps that ``global_step`` includes only until the next batch.
         has_differed: whether the ranks' counts are known to have differed in this run.
+        most_adopted: an upper bound on the steps that any rank has adopted for good in this fit.
     """
 
     def __init__(self, trainer: Trainer, limit: StepLimit, rank: Callable[[], int]) -> None:
         self._trainer, self._limit, self._rank = trainer, limit, rank
-        self.before_batch = self.shown = 0
+        self.before_batch = self.shown = self.most_adopted = 0
         self.has_differed = self._has_warned = False
 
     def add(self, count: int) -> None:
@@ -49,6 +50,7 @@ class GlobalStep:
 
     def adopt_highest(self, gathered: Gathered) -> None:
         """Adopt the highest count in some control messages for good, with a warning the first time that adds steps."""
+        self.most_adopted += int(gathered.global_steps.max() - gathered.global_steps.min())
         missing, self.shown = int(gathered.global_steps.max()) - self._trainer.global_step, 0
         if missing and not self._has_warned:
             self._has_warned = True

@@ -152,7 +152,7 @@ class Skipping:
                 scheduler: Any = config.scheduler
                 follows = 0 < runtime.steps - count == getattr(scheduler, "last_epoch", None)
                 if follows and scheduler.optimizer is runtime.optimizer and _steps_without_arguments(config):
-                    self._limit.advance(scheduler, count)
+                    self._limit.advance(scheduler, count, self._resumed_at or 0)
 
     def start_validation(self) -> None:
         """Collective: show the highest ``global_step``, and let all ranks make the saves that any has deferred."""
@@ -192,9 +192,6 @@ class Skipping:
         in_batch = is_in_step(self._trainer)
         self._has_met |= in_batch
         if "behind" in gathered.anywhere or (in_batch and self._had_met):
-            if len(set(gathered.global_steps)) > 1:
-                # A scheduler that cannot follow stays behind on one rank, so a resume needs each rank's own.
-                self._count.has_differed |= not all(map(_steps_without_arguments, strategy.lr_scheduler_configs))
             self._count.adopt_highest(gathered)
         elif not in_batch:
             self.show_highest_step()
@@ -257,22 +254,43 @@ class Skipping:
     def state_dict(self) -> dict[str, Any]:
         """Return what an exact resume needs once the ranks' counts have differed: Lightning saves rank 0's."""
         latest = self._workers[0].membership.latest if self._counts_own_steps else None
-        if not latest or not (self._count.has_differed or self._has_missed_save or len(set(latest.global_steps)) > 1):
-            return {}
-        return {
+        spare_steps = self._limit.spare_steps()
+        state = {"spare_steps": spare_steps} if any(count is not None for count in spare_steps) else {}
+        if not latest:
+            return state
+        has_differed = self._count.has_differed or self._has_missed_save or len(set(latest.global_steps)) > 1
+        if not (has_differed or self._leaves_scheduler_behind()):
+            return state
+        return state | {
             "lag": int(latest.global_steps[0]) - self._trainer.global_step + self._count.shown,
             "schedulers": [each.scheduler.state_dict() for each in self._strategy.lr_scheduler_configs],
             "taken": self._limit.taken,
             "served": [saver.served for saver in self._savers] if self._has_missed_save else None,
         }
 
+    def _leaves_scheduler_behind(self) -> bool:
+        """Return whether a scheduler by step has stayed behind on some rank, because its ``step`` needs an argument."""
+        if not self._count.most_adopted:
+            return False
+        for runtime in self._workers[0].engine.runtimes:
+            for config in self._strategy.lr_scheduler_configs:
+                scheduler: Any = config.scheduler
+                position = getattr(scheduler, "last_epoch", None)
+                counts_steps = position in range(runtime.steps - self._count.most_adopted, runtime.steps + 1)
+                if counts_steps and scheduler.optimizer is runtime.optimizer and not _steps_without_arguments(config):
+                    return True
+        return False
+
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Keep the result of :meth:`state_dict` for the first batch, when Lightning has restored rank 0's state."""
         self._count.has_differed = "lag" in state
-        self._resumed = state if "lag" in state else {}
+        self._resumed = state
 
     def _resume(self) -> None:
         state, self._resumed = self._resumed, {}
+        self._limit.restore_spare_steps(state.get("spare_steps", ()))
+        if "lag" not in state:
+            return
         for config, saved in zip(self._strategy.lr_scheduler_configs, state["schedulers"], strict=False):
             config.scheduler.load_state_dict(saved)
         self._count.add(-state["lag"])

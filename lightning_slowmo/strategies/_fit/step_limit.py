@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -68,15 +68,35 @@ class StepLimit:
             stacklevel=2,
         )
 
-    def advance(self, scheduler: Any, count: int) -> None:
-        """Step a scheduler for ``count`` adopted steps, and keep these steps from making it raise at its end."""
+    def advance(self, scheduler: Any, count: int, resumed_at: int) -> None:
+        """Step a scheduler for ``count`` adopted steps, and keep these steps from making it raise at its end.
+
+        Args:
+            scheduler: one of the Trainer's.
+            count: the steps that this rank has just adopted.
+            resumed_at: the ``global_step`` at which this fit began. Any of those steps may have been adopted, unless
+                the checkpoint has a count of them. Those of 0.15 and earlier never have one.
+        """
         if id(scheduler) not in self._spare_steps:
-            self._spare_steps[id(scheduler)] = 0
-            guard = _step_within_cycle if isinstance(scheduler, OneCycleLR) else self._step_or_stay
-            self._patches.shadow(scheduler, "step", partial(guard, scheduler, scheduler.step))
+            self._guard(scheduler, resumed_at)
         self._spare_steps[id(scheduler)] += count
         for _ in range(count):
             scheduler.step()
+
+    def spare_steps(self) -> list[int | None]:
+        """Return how many steps of each scheduler may still fail, or None for one that has followed no adopted step."""
+        return [self._spare_steps.get(id(config.scheduler)) for config in self._trainer.lr_scheduler_configs]
+
+    def restore_spare_steps(self, counts: Sequence[int | None]) -> None:
+        """Guard the schedulers again after a resume, from the result of :meth:`spare_steps`."""
+        for config, count in zip(self._trainer.lr_scheduler_configs, counts, strict=False):
+            if count is not None:
+                self._guard(config.scheduler, count)
+
+    def _guard(self, scheduler: Any, spare_steps: int) -> None:
+        self._spare_steps[id(scheduler)] = spare_steps
+        guard = _step_within_cycle if isinstance(scheduler, OneCycleLR) else self._step_or_stay
+        self._patches.shadow(scheduler, "step", partial(guard, scheduler, scheduler.step))
 
     def _step_or_stay(self, scheduler: Any, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Step a scheduler whose end is unknown, and take back as many failed steps as it has adopted.

@@ -2,17 +2,22 @@
 
 import pickle
 from copy import deepcopy
+from functools import partial
 
 import pytest
 import torch
 import torch.distributed as dist
 from lightning.pytorch.callbacks import ModelCheckpoint
-from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
+from torch.optim.lr_scheduler import LRScheduler, OneCycleLR, ReduceLROnPlateau
 
 from tests.harness import run_trainers
+from tests.loops.schedulers import GivenTheLoss
 from tests.strategies.lone_skips import Skipping, fit
 
 SKIP = {(1, 1)}
+
+SKIPS_BEFORE_A_RESUME = (0, 0), (1, 0), (0, 7), (1, 7)
+"""Each rank skips the first step, or the last one before the checkpoint."""
 
 
 def saving(folder):
@@ -45,8 +50,8 @@ class Finite(LRScheduler):
 class WithOwnScheduler(Skipping):
     """Takes 15 steps on each rank, and adopts one more, because every batch has a collective."""
 
-    def __init__(self, total_steps):
-        super().__init__({(1, 1), (0, 7)}, one_cycle=True)
+    def __init__(self, total_steps, skips=((1, 1), (0, 7))):
+        super().__init__(skips, one_cycle=True)
         self.total_steps = total_steps
 
     def on_train_batch_end(self, *_):
@@ -58,12 +63,73 @@ class WithOwnScheduler(Skipping):
         return [optimizer], [self.schedule]
 
 
+class WithPlateauByEpoch(Skipping):
+    """Steps a ReduceLROnPlateau after each epoch, and gives it more patience when it resumes."""
+
+    def on_train_batch_end(self, *_):
+        dist.barrier()
+
+    def on_train_epoch_end(self):
+        self.schedule.step(1.0)
+
+    def on_load_checkpoint(self, checkpoint):
+        checkpoint["lr_schedulers"][0]["patience"] = 20
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), 0.05)
+        self.schedule = ReduceLROnPlateau(optimizer, patience=10)
+        return [optimizer], [self.schedule]
+
+
+class WithSchedulerGivenTheLoss(Skipping):
+    """Steps a scheduler that needs an argument together with its optimizer."""
+
+    def training_step(self, batch, index):
+        calls = self.calls
+        super().training_step(batch, index)
+        if self.calls > calls:
+            self.schedule.step(1.0)
+
+    def on_train_batch_end(self, *_):
+        dist.barrier()
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), 0.05)
+        self.schedule = GivenTheLoss(optimizer, total_steps=None)
+        return [optimizer], [self.schedule]
+
+
 def fit_own_schedulers(rank):
     module = WithOwnScheduler(15)
     found = fit(rank, module)
     with pytest.raises(ValueError, match="The schedule has ended"):
         fit(rank, WithOwnScheduler(14))
     return found, module.schedule.last_epoch
+
+
+def fit_and_resume(rank, folder, make_module):
+    """Train two epochs of eight batches, and then resume after the first. Return both fits and the second module."""
+    arguments = {"batches": 8, "max_epochs": 2}
+    whole = fit(rank, make_module(), saver=ModelCheckpoint(folder, "{epoch}", save_top_k=-1), **arguments)
+    module = make_module()
+    return whole, fit(rank, module, ckpt_path=folder / "epoch=0.ckpt", **arguments), module
+
+
+def resume_own_schedulers(rank, folder):
+    before, after = {(1, 1), (0, 3)}, {(1, 8), (0, 10)}
+    found = {
+        "before": fit_and_resume(rank, folder / "before", lambda: WithOwnScheduler(15, before))[:2],
+        "before and after": fit_and_resume(rank, folder / "both", lambda: WithOwnScheduler(14, before | after))[:2],
+    }
+    for skip in SKIPS_BEFORE_A_RESUME:
+        make_module = partial(WithSchedulerGivenTheLoss, {skip})
+        found[skip] = fit_and_resume(rank, folder / f"skip {skip[0]} {skip[1]}", make_module)[:2]
+    saver = ModelCheckpoint(folder / "no count", "{epoch}")
+    fit(rank, WithOwnScheduler(14, ()), batches=8, saver=saver)
+    path = folder / "no count" / "epoch=0.ckpt"
+    found["no count"] = fit(rank, WithOwnScheduler(14, after), batches=8, max_epochs=2, ckpt_path=path)
+    *_, module = fit_and_resume(rank, folder / "plateau", lambda: WithPlateauByEpoch({(1, 3)}))
+    return found | {"patience": module.schedule.patience}
 
 
 def fit_all(rank, folder):
@@ -121,3 +187,31 @@ def test_a_users_scheduler_raises_at_its_end_only_if_it_is_too_short_for_the_ran
     for found, last_epoch in run_trainers(2, fit_own_schedulers):
         assert (found.calls, found.global_step, last_epoch) == (15, 16, 15)
         assert "stays at its last step after raising ValueError('The schedule has ended')" in found.warnings
+
+
+@pytest.fixture(scope="module")
+def resumes(tmp_path_factory):
+    return run_trainers(2, resume_own_schedulers, tmp_path_factory.mktemp("resumes"))
+
+
+@pytest.mark.parametrize("skips", ["before", "before and after"])
+def test_steps_adopted_before_a_resume_do_not_make_a_users_scheduler_raise_after_it(resumes, skips):
+    for whole, resumed in (found[skips] for found in resumes):
+        assert "stays at its last step" in resumed.warnings
+        assert resumed.weights == whole.weights
+
+
+def test_any_step_of_a_checkpoint_without_a_count_of_adopted_steps_may_have_been_adopted(resumes):
+    for resumed in (found["no count"] for found in resumes):
+        assert resumed.global_step == 16
+        assert resumed.warnings.count("stays at its last step") == 2  # it has adopted one step since the resume
+
+
+@pytest.mark.parametrize("skip", SKIPS_BEFORE_A_RESUME, ids=str)
+def test_a_scheduler_by_step_that_needs_an_argument_resumes_exactly_after_a_skip(resumes, skip):
+    for whole, resumed in (found[skip] for found in resumes):
+        assert resumed.weights == whole.weights
+
+
+def test_an_adopted_step_does_not_undo_a_change_to_a_scheduler_by_epoch_at_a_resume(resumes):
+    assert [found["patience"] for found in resumes] == [20, 20]
