@@ -144,13 +144,11 @@ def test_a_scheduler_that_cannot_follow_an_adopted_step_resumes_at_its_own_ranks
 
 @draws(range(DRAWS))
 def test_a_drawn_program_keeps_within_max_steps_and_keeps_a_sound_outcome(seed, part):
-    program, outcome, before = Program.drawn(seed), outcomes(part)[seed], dict(recorded("0.14")[seed])
+    program, outcome, before = Program.drawn(seed), outcomes(part)[seed], recorded("0.14")[seed]
     if "updates" in outcome:
         assert not overruns(program, outcome), outcome
     if program.lengths or not is_sound(program, before):  # where uneven streams end depends on the ranks' speeds
         return
-    if program.simulated and "sgp" in program.algorithm:  # 0.14 counted the messages of their meetings
-        assert outcome["bytes"] <= before.pop("bytes")
     for key, value in before.items():
         assert outcome.get(key) == (pytest.approx(value, rel=1e-9) if key in ("weights", "resumed") else value), outcome
 
