@@ -35,7 +35,8 @@ LIMIT = 2 * 3600
 def repository_copy() -> Iterator[Path]:
     """Copy the working tree with its bytecode and compiled kernels, but without environments and outputs."""
     tracked = subprocess.check_output(["git", "ls-files"], cwd=ROOT, text=True, timeout=60).splitlines()
-    with TemporaryDirectory() as folder:
+    # After a short run of pytest, its fork server may still be importing the copy, and writes bytecode into it.
+    with TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         for name in {file.partition("/")[0] for file in tracked}:
             copy = shutil.copytree if (ROOT / name).is_dir() else shutil.copy2
             copy(ROOT / name, Path(folder, name))
