@@ -25,7 +25,8 @@ from benchmarks.accuracy.problems import (
     Translation,
 )
 from benchmarks.accuracy.stacked import Inner, Training
-from lightning_slowmo import PRESETS, Algorithm, AllReduce, Quantized
+from lightning_slowmo import PRESETS, Algorithm, AllReduce, Quantized, SlowMo
+from lightning_slowmo.compression import Uniform
 
 
 def sgd(parameters: Sequence[nn.Parameter], rate: float) -> list[Optimizer]:
@@ -125,9 +126,19 @@ def with_muon(table: Table, rate: float) -> Table:
     )
 
 
+def with_row(table: Table, name: str, algorithm: Algorithm) -> Table:
+    """Add an algorithm over ``ddp``'s optimizer."""
+    return replace(table, rows={**table.rows, name: Row(algorithm, table.rows["ddp"].inner)})
+
+
 def with_apmsqueeze(table: Table) -> Table:
     """Add the preset ``apmsqueeze``, whose paper trains BERT."""
-    return replace(table, rows={**table.rows, "apmsqueeze": Row(PRESETS["apmsqueeze"], table.rows["ddp"].inner)})
+    return with_row(table, "apmsqueeze", PRESETS["apmsqueeze"])
+
+
+def with_quantized_slowmo(table: Table) -> Table:
+    """Add SlowMo with pseudo-gradients of three bits, which replaces ``lean`` over Muon."""
+    return with_row(table, "slowmo, 3 bits", SlowMo(compressor=Uniform(3, fit_range=True)))
 
 
 CHARACTERS = partial(Text, length=48, layers=2, width=64)
@@ -162,17 +173,33 @@ LONG = {
 
 OVER_MUON = {
     "characters_muon": replace(
-        of_minutes(CHARACTERS, "Nesterov Muon", 0.04, Training(4, 32, 300, 15), "text"),
+        with_quantized_slowmo(of_minutes(CHARACTERS, "Nesterov Muon", 0.04, Training(4, 32, 300, 15), "text")),
         tuning=(101,),  # the neighbouring rates are 3 % and 8 % behind
     ),
     "burgers_muon": of_minutes(lambda _: Burgers(), "Nesterov Muon", 0.064, Training(2, 128, 300, 15)),
 }
 """Two tasks in which every strategy runs over Muon. The first has four times the batch of ``characters``."""
 
+
+def pretraining(inner: str, rate: float, workers: int) -> Table:
+    """Return a table that pretrains a GPT of 0.36 million parameters on 8.2 million characters, in batches of 32."""
+    problem = partial(Text, length=64, layers=3, width=96, evaluated=3000)
+    table = of_minutes(problem, inner, rate, Training(workers, 32 // workers, 4000, 200), "corpus")
+    return replace(table, tuning=(101,))
+
+
+PRETRAINING = {
+    "pretraining": with_row(pretraining("AdamW", 0.004, workers=8), "diloco", PRESETS["diloco"]),
+    "pretraining_32_workers": pretraining("AdamW", 0.004, workers=32),
+    "pretraining_muon": with_quantized_slowmo(pretraining("Nesterov Muon", 0.01, workers=8)),
+}
+"""Runs of the usual length, about 20 tokens per parameter. In a corpus of 11 MB or more, each token is seen once."""
+
 TABLES = {
     **TEN,
     **LONG,
     **OVER_MUON,
+    **PRETRAINING,
     "burgers_spikes": of_minutes(lambda _: Burgers(), "Adam", 0.064, Training(2, 128, 300, 15, spike_every=50)),
     "images_sorted": replace(TEN["images_adamw"], training=Training(10, 8, 600, 30, sorted_shards=10)),
     "distilgpt2": of_minutes(DistilGPT2, "AdamW", 5e-5, Training(4, 4, 96, 5), "text"),

@@ -35,6 +35,8 @@ from recipes.report.runs import shorten_path
 from recipes.storage.record import Record
 from recipes.storage.sources import GET_CIFAR10_JPEG, GET_MULTI30K
 
+GET_CORPUS = "The published runs read Webster's dictionary, from Debian's package dict-gcide"
+
 
 def algorithm_of(expression: str) -> Algorithm:
     """Evaluate a Python expression for an algorithm, with the names of ``lightning_slowmo`` in scope."""
@@ -65,7 +67,8 @@ def argument_parser() -> argparse.ArgumentParser:
     add("--task", nargs="+", choices=["ten", *TABLES], default=["images_sgd"], metavar="TASK", help=", ".join(TABLES))
     kinds = (
         "data paths. images=: CIFAR-10 as torchvision's files, a folder or a tar; text=: a text file (one caption per "
-        "line for the caption tasks); pairs=: a folder with train.en.gz and train.de.gz. A bare path serves all kinds"
+        "line for the caption tasks); corpus=: a text file of at least 11 MB; pairs=: a folder with train.en.gz and "
+        "train.de.gz. A bare path serves all kinds"
     )
     add("--data", nargs="+", default=[], metavar="KIND=PATH", help=kinds)
     add("--rows", help="run only ddp and the rows that match this regular expression")
@@ -98,7 +101,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     for task in a.task:
         kind = TABLES[task].data
         if kind and not a.paths.keys() & {kind, ""}:
-            source = GET_CIFAR10_JPEG if kind == "images" else GET_MULTI30K
+            source = {"images": GET_CIFAR10_JPEG, "corpus": GET_CORPUS}.get(kind, GET_MULTI30K)
             parser.error(f"The task {task} needs --data {kind}=PATH. {source}; see docs/recipes/data.md.")
     names = {*(name for task in a.task for name in TABLES[task].rows), *(name for name, _ in a.row)}
     if not any(re.search(a.rows or "", name) for name in names):

@@ -35,6 +35,7 @@ class Text(OfModule):
         layers: number of transformer blocks.
         width: width of the residual stream.
         heads: number of attention heads.
+        evaluated: the most sequences to evaluate on, evenly spaced over their split; None takes all.
     """
 
     path: str
@@ -42,6 +43,7 @@ class Text(OfModule):
     layers: int = 1
     width: int = 32
     heads: int = 4
+    evaluated: int | None = None
     measure: ClassVar[Measure] = Measure("test/bits_per_character", 3, lower=True)
     hidden_in: ClassVar[tuple[str, ...]] = ("gpt.blocks.",)
 
@@ -55,7 +57,8 @@ class Text(OfModule):
         learn, rating = (Pieces(part, self.length) for part in parts)
         if not len(rating):
             raise ValueError(f"The text is too short: its evaluation split has under {self.length + 1} characters.")
-        return (learn[list(range(len(learn)))],), (rating[list(range(len(rating)))],)
+        stride = math.ceil(len(rating) / (self.evaluated or len(rating)))
+        return (learn[list(range(len(learn)))],), (rating[list(range(0, len(rating), stride))],)
 
     def initial(self, seed: int) -> list[Tensor]:
         """Return the initial parameters of one model, in the GPT's order.
