@@ -18,6 +18,7 @@ from typing import Any
 import numba
 import numpy as np
 from numba.core import event
+from numba.core.registry import cpu_target
 from numba.extending import intrinsic
 from numpy import float32, int32
 
@@ -26,8 +27,8 @@ from lightning_slowmo.version import __version__
 TINY = np.finfo(float32).tiny
 WORD, EACH_BYTE = numba.int64, 0x0101010101010101
 
-_VECTORS = str(Path(__file__).with_name("_vectors.py"))
-"""The other file from which loops are compiled."""
+_SHARED_SOURCES = [Path(__file__).with_name(name) for name in ("jit.py", "_vectors.py", "groups.py")]
+"""The files from which the loops import functions and constants, which are compiled into them."""
 
 Floats = Any  # a pointer, or an array
 
@@ -94,9 +95,14 @@ def entry(signature: str) -> Callable[[Any], Any]:
 
 
 def _fingerprint(function: Any) -> str:
-    """Return a hash of all that a loop is compiled from. numba's own check covers only its file, and no version."""
-    sources = [Path(file).read_bytes() for file in (getfile(function), __file__, _VECTORS)]
-    return sha256(b"".join([*sources, f"{__version__} {numba.__version__}".encode()])).hexdigest()[:12]
+    """Return a hash of a loop's source files, the versions of this package and of numba, and the kind of CPU.
+
+    numba's own check covers only the loop's file. It tells CPUs apart, but numbers their files without a lock, so that
+    two which first start together can leave one's entry pointing to the other's machine code.
+    """
+    sources = [file.read_bytes() for file in (Path(getfile(function)), *_SHARED_SOURCES)]
+    target = cpu_target.target_context.codegen().magic_tuple()
+    return sha256(b"".join([*sources, f"{__version__} {numba.__version__} {target}".encode()])).hexdigest()[:12]
 
 
 def _pointer_to(element: Any) -> Any:

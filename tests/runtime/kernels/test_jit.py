@@ -1,10 +1,13 @@
-"""No failure of numba ends a fit, and its cache never returns the kernels of another version."""
+"""No failure of numba ends a fit, and its cache never returns the kernels of another version or CPU."""
 
+import ast
 import importlib
 import resource
+import shutil
 import sys
 import warnings
 from contextlib import contextmanager
+from pathlib import Path
 
 import numba
 import pytest
@@ -124,14 +127,40 @@ def test_an_error_in_the_import_of_numba_selects_the_plain_kernels(package, tmp_
     assert f"cannot be imported ({error}: built for another numpy)" in warning
 
 
-@pytest.mark.parametrize("changed", ["__version__", "__file__", "_VECTORS"])
+@pytest.mark.parametrize("changed", ["version.py", "jit.py", "_vectors.py", "groups.py"])
 def test_an_upgrade_that_leaves_the_file_of_a_loop_alone_compiles_it_again(package, tmp_path, monkeypatch, changed):
     package.start()
-    (tmp_path / "upgraded.py").write_text("TINY = 3.0")
-    monkeypatch.setattr(jit, changed, "99.0" if changed == "__version__" else str(tmp_path / "upgraded.py"))
+    (upgraded := tmp_path / "upgraded.py").write_text("TINY = 3.0")
+    if changed == "version.py":
+        monkeypatch.setattr(jit, "__version__", "99.0")
+    monkeypatch.setattr(jit, "_SHARED_SOURCES", [upgraded if f.name == changed else f for f in jit._SHARED_SOURCES])
     monkeypatch.setattr(jit, "TINY", 3.0)
     assert package.start()[1] == []
     assert package.loop(2.0) == 6
+
+
+def test_the_fingerprint_covers_every_module_from_which_a_loop_imports():
+    loops = [file for file in Path(jit.__file__).parent.glob("*.py") if "@entry(" in file.read_text()]
+    imported = set()
+    for file in [*loops, Path(jit.__file__).with_name("_vectors.py")]:
+        for node in ast.walk(ast.parse(file.read_text())):
+            if isinstance(node, ast.ImportFrom) and node.module == kernels.__name__:
+                imported |= {f"{node.module}.{alias.name}" for alias in node.names}
+            elif isinstance(node, ast.ImportFrom) and node.module.startswith("lightning_slowmo"):
+                imported.add(node.module)
+    assert imported == {f"{kernels.__name__}.{file.stem}" for file in jit._SHARED_SOURCES}
+
+
+def test_two_kinds_of_cpu_write_no_file_in_common(package, monkeypatch):
+    """Then no order of their writes can give one CPU the machine code of the other."""
+    written = []
+    for cpu in None, "another":
+        monkeypatch.setattr(numba.config, "CPU_NAME", cpu)  # numba's compiler has its target, but names this one
+        package.start()
+        written.append({file.name for file in package.cache.rglob("*.nb[ic]")})
+        shutil.rmtree(package.cache)
+    assert [len(names) for names in written] == [2, 2]
+    assert written[0].isdisjoint(written[1])
 
 
 def test_only_a_process_that_compiles_says_so(package, capsys, monkeypatch):
