@@ -13,6 +13,7 @@ from typing import Any
 from llvmlite import ir
 from numba import types
 from numba.core import cgutils
+from numba.core.errors import TypingError
 from numba.extending import intrinsic, lower_builtin, models, register_model, type_callable
 
 from lightning_slowmo.runtime.kernels.groups import GROUP
@@ -35,6 +36,10 @@ class _Model(models.PrimitiveModel):
 
 
 FLOATS, DOUBLES, INTEGERS, MASK = map(Vector, (types.float32, types.float64, types.int32, types.boolean))
+
+
+def _is_unsigned(element: Any) -> bool:
+    return isinstance(element, types.Integer) and not element.signed
 
 
 def _lanes(values: Iterable[int]) -> ir.Constant:
@@ -65,6 +70,8 @@ def _define_operator(function: Callable[..., Any], of_floats: str, of_integers: 
     @type_callable(function)
     def result_type(_: Any) -> Any:
         def typer(left: Any, right: Any) -> Any:
+            if function is operator.rshift and isinstance(left, Vector) and _is_unsigned(left.element):
+                raise TypingError(f"A right shift would extend the sign of a {left}: convert it to int32 first.")
             if isinstance(left, Vector) and (right == left or isinstance(right, types.Number | types.Boolean)):
                 return MASK if compares else left
             return None
@@ -146,17 +153,26 @@ def zeros(_: Any, element: Any) -> Any:
     return kind(element), lambda context, *_: context.get_value_type(kind)(None)
 
 
+_CONVERSIONS = {
+    (types.float32, types.float64): "fpext",
+    (types.float64, types.float32): "fptrunc",
+    (types.float32, types.int32): "fptosi",
+    (types.int32, types.float32): "sitofp",
+    (types.uint8, types.int32): "zext",
+    (types.uint16, types.int32): "zext",
+    (types.int32, types.uint8): "trunc",
+    (types.int32, types.uint16): "trunc",
+}
+"""LLVM's instruction by source and target. Its integers have no sign, so the instruction must fit both types."""
+
+
 @intrinsic
 def convert(_: Any, x: Any, element: Any) -> Any:
-    """Return the same numbers with another type of element. Narrow integers are unsigned, and floats are truncated."""
+    """Return the same numbers with another type of element. Floats are truncated to integers."""
     source, target = x.element, element.dtype
-    widens = target.bitwidth > source.bitwidth
-    instruction = {
-        (True, True): "fpext" if widens else "fptrunc",
-        (True, False): "fptosi",
-        (False, True): "sitofp",
-        (False, False): "zext" if widens else "trunc",
-    }[isinstance(source, types.Float), isinstance(target, types.Float)]
+    instruction = _CONVERSIONS.get((source, target))
+    if instruction is None:
+        raise TypingError(f"A {x} cannot be converted to {target}: go through int32, or add the instruction.")
 
     def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         return getattr(builder, instruction)(arguments[0], context.get_value_type(signature.return_type))
