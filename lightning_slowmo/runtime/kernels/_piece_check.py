@@ -1,4 +1,4 @@
-"""Compiles the Triton kernels before the first step, and admits them only if they give the plain kernels' bytes."""
+"""Admits Triton's and numba's kernels of the quantized all-reduce only if they give the plain kernels' bytes."""
 
 from __future__ import annotations
 
@@ -63,6 +63,26 @@ def _load_triton(
         )
         return None
     return TritonPiece
+
+
+@cache
+def passes_on_cpu(kind: type[Piece], quantizer: type[GroupQuantizer]) -> bool:
+    """Return whether a CPU's kernels give the plain bytes for each pair of options; warn if they do not."""
+    cpu, single, nodes = torch.device("cpu"), Placement((1, 1), 1), Placement((2, 2), 2)
+    try:
+        for bits, place, error_feedback in (4, single, False), (4, nodes, True), (8, nodes, False), (8, single, True):
+            spans, bucket, words = next(samples(cpu, torch.float32, place))
+            plain = Piece(spans, bucket.dtype, place, GroupQuantizer(bits))
+            fused = kind(spans, bucket.dtype, place, quantizer(bits))
+            require_equal(fused, plain, bucket, sample_residuals(plain, cpu) if error_feedback else words)
+    except Exception as error:
+        warnings.warn(
+            f"The fused kernels cannot be used on this CPU ({type(error).__name__}: {error}), so this rank's quantized "
+            f"all-reduce takes the slower plain kernels. Upgrade numba, or set {SWITCH}=plain.",
+            stacklevel=2,
+        )
+        return False
+    return True
 
 
 def _require_support(device: torch.device) -> None:

@@ -1,15 +1,23 @@
 """The CPU's piece of the quantized all-reduce gives the plain piece's bytes, with one compiled call per stage."""
 
+from functools import cache
+
 import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.memory.stand_ins import SilentPeers
 from lightning_slowmo.algorithms.quantized import Quantized, QuantizedAllReduce
-from lightning_slowmo.runtime.kernels import SWITCH
+from lightning_slowmo.runtime.kernels import SWITCH, _group_loops
 from lightning_slowmo.runtime.kernels._fused_piece import FusedPiece
 from lightning_slowmo.runtime.kernels._piece import Piece, Placement
-from lightning_slowmo.runtime.kernels._piece_check import _check, require_equal, run_alone, sample_residuals
+from lightning_slowmo.runtime.kernels._piece_check import (
+    _check,
+    passes_on_cpu,
+    require_equal,
+    run_alone,
+    sample_residuals,
+)
 from lightning_slowmo.runtime.kernels.fused_groups import FusedGroupQuantizer
 from lightning_slowmo.runtime.kernels.groups import GroupQuantizer
 from tests.runtime.kernels.random_pieces import random_case
@@ -70,3 +78,19 @@ def test_the_operators_of_an_all_reduce_do_not_grow_with_its_tensors(processes, 
             all_reduce.average(bucket, spans, words, SilentPeers(processes), SilentPeers(2))
         counts.append(operators.count)
     assert counts[0] == counts[1] <= 10
+
+
+@pytest.mark.parametrize("loop", ["encode", "average", "decode"])
+def test_a_loop_that_gives_other_bytes_is_replaced_by_the_plain_kernels_before_training(loop, monkeypatch):
+    monkeypatch.delenv(SWITCH, raising=False)
+    monkeypatch.setattr("lightning_slowmo.runtime.kernels.fused.passes_on_cpu", cache(passes_on_cpu.__wrapped__))
+    monkeypatch.setattr(_group_loops, loop, lambda *_: None)
+    with pytest.warns(UserWarning, match=f"cannot be used on this CPU .*{loop} differs from the plain") as warned:
+        all_reduce = QuantizedAllReduce(Quantized(), [torch.zeros(8, 64)])
+    assert (len(warned), all_reduce._fused, type(all_reduce.quantizer)) == (1, {}, GroupQuantizer)
+
+
+def test_the_check_of_the_loops_draws_none_of_the_users_random_numbers():
+    before = torch.get_rng_state()
+    assert passes_on_cpu.__wrapped__(FusedPiece, FusedGroupQuantizer)
+    assert torch.equal(torch.get_rng_state(), before)
