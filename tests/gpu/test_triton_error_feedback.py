@@ -1,5 +1,7 @@
 """With error feedback, the Triton kernels compile for each kind of GPU, and a step gets no further launch."""
 
+from itertools import product
+
 import pytest
 import torch
 
@@ -8,25 +10,25 @@ pytest.importorskip("triton")
 from benchmarks.compute.absent_gpu import TARGETS, compiling_for, registers_and_spills
 from benchmarks.compute.hook_costs import count
 from lightning_slowmo.runtime.kernels._piece import Placement
-from lightning_slowmo.runtime.kernels._piece_check import run_alone, sample_residuals, samples
+from lightning_slowmo.runtime.kernels._piece_check import DTYPES, run_alone, sample_residuals, samples
 from lightning_slowmo.runtime.kernels._triton_piece import TritonPiece
 from lightning_slowmo.runtime.kernels.groups import GroupQuantizer
 
 CPU, ONE_NODE, FOUR_NODES = torch.device("cpu"), Placement((1,) * 4, 1), Placement((8,) * 4, 8)
 VARIANTS = (torch.float32, 4, ONE_NODE), (torch.bfloat16, 4, FOUR_NODES), (torch.float16, 8, ONE_NODE)
-CASES = [
-    pytest.param(target, *VARIANTS[index % 3], marks=[] if target == "sm_90" else [pytest.mark.slow])
-    for index, target in enumerate(TARGETS)
-]
+ONE_PER_GPU = [(target, *VARIANTS[index % 3]) for index, target in enumerate(TARGETS)]
+MARKS = {case: () if case[0] == "sm_90" else pytest.mark.slow for case in ONE_PER_GPU}
+OPTIONS = TARGETS, sorted(DTYPES, key=str), (4, 8), (ONE_NODE, FOUR_NODES)
+CASES = [pytest.param(*case, marks=MARKS.get(case, pytest.mark.exhaustive)) for case in product(*OPTIONS)]
 
 
 @pytest.mark.parametrize(("target", "dtype", "bits", "place"), CASES)
 def test_the_kernels_compile_without_spills_or_approximations(target, dtype, bits, place):
-    spans, bucket, _ = next(samples(CPU, dtype, place))
-    piece = TritonPiece(spans, dtype, place, GroupQuantizer(bits))
     with compiling_for(target) as variants:
-        list(run_alone(piece, bucket, sample_residuals(piece, CPU)))
-        assert [registers_and_spills(variant)[1] for variant in variants] == [0] * (3 if place is ONE_NODE else 4)
+        for spans, bucket, _ in samples(CPU, dtype, place):
+            piece = TritonPiece(spans, dtype, place, GroupQuantizer(bits))
+            list(run_alone(piece, bucket, sample_residuals(piece, CPU)))
+        assert [registers_and_spills(variant)[1] for variant in variants] == [0] * (5 if place is ONE_NODE else 6)
     code = "".join(variant.asm.get("ptx", "") for variant in variants)
     assert not [word for word in (".approx", "div.full", "fma.") if word in code]
 
