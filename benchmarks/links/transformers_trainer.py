@@ -1,161 +1,148 @@
-"""Fine-tune DistilGPT2 with transformers' Trainer over a slow link: DDP, its float16 hook, and ``quantized``.
+r"""Fine-tune a language model with transformers' Trainer over a slow link: DDP, its hooks, and our strategies.
 
     sudo python -m benchmarks.links.transformers_trainer
+    sudo python -m benchmarks.links.transformers_trainer --model HuggingFaceTB/SmolLM2-135M --float32 --rate 1gbit \
+        --strategies all --rounds 5 --steps 4
 
-Two emulated hosts with one core each train all parameters with AdamW. A first run without an all-reduce times a step,
-and the link's rate is set so that DDP's all-reduce takes five such steps. The time is that of all training steps,
-without the start and the evaluation. The loss is on the last fifth of the text, which is held out.
+Two emulated hosts with one core each train all parameters with AdamW. Each run has new processes, so that it inherits
+no memory from another. Without ``--rate``, a first run without an all-reduce times a step, and the link's rate is set
+so that DDP's all-reduce takes five such steps.
+
+Without ``--rounds``, each strategy trains once. The time is that of all training steps, without the start and the
+evaluation. The loss is on the last fifth of the text, which is held out.
+
+With ``--rounds``, only steps are timed. The strategies take turns, in the reverse order in every second round. A run
+warms up for three steps, and is then timed for ``--steps``, rounded up to whole periods, without the final average.
 """
 
 from __future__ import annotations
 
 import argparse
-import gc
-import time
-from collections.abc import Sequence
-from itertools import pairwise
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
-from statistics import median
+from statistics import fmean, median
 from typing import Any
 
 import torch
-import torch.distributed as dist
 import transformers
-from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from tqdm import tqdm
 
-from benchmarks.hosts.network import FAST, Network, interface_bytes, running
+from benchmarks.hosts.network import FAST, Network, running
 from benchmarks.hosts.training import Hosts
+from benchmarks.links._fine_tuning import BATCH, EVERY_STEP, HOSTS, LENGTH, WARM_UP, Run, evaluate, time_steps, train
 from benchmarks.printed_table import printed_table
-from benchmarks.result_rows import Row, append_row
-from lightning_slowmo import SlowMoCallback
-from lightning_slowmo.quantities import bandwidth
+from benchmarks.result_rows import Row, append_row, grouped
+from lightning_slowmo.plan import described
+from lightning_slowmo.quantities import bandwidth, count
 
 TEXT = Path(__file__).parents[2] / "recipes" / "text" / "coriolanus.txt"
-HOSTS, BATCH, LENGTH, LEARNING_RATE = 2, 2, 64, 1e-4
-STEPS_PER_ALL_REDUCE, CALIBRATION_STEPS = 5, 5
+STEPS_PER_ALL_REDUCE, CALIBRATION_STEPS = 5, 3
 
-TORCH_HOOKS = {"no_all_reduce": noop_hook, "ddp_fp16": fp16_compress_hook}
-BITS = {"quantized": 4, "quantized_8_bits": 8}
+ALL = "no_all_reduce", "ddp", "ddp_fp16", "ddp_powersgd", "quantized", "lean", "slowmo"
 
 
-class TorchHook(transformers.TrainerCallback):
-    """Registers one of torch's communication hooks on a Trainer's DDP model."""
-
-    def __init__(self, trainer: transformers.Trainer, hook: Any) -> None:
-        self.trainer, self.hook = trainer, hook
-
-    def on_train_begin(self, *_: Any, **__: Any) -> None:
-        self.trainer.model_wrapped.register_comm_hook(None, self.hook)
-
-
-class Meter(transformers.TrainerCallback):
-    """Limits the link's rate during training, and records the time after each step and the host's bytes."""
-
-    def __init__(self, name: str, network: Any, rate: float) -> None:
-        self.name, self.network, self.rate = name, network, rate
-
-    def set_rate(self, rate: float) -> None:
-        if dist.get_rank() == 0:
-            self.network.set_rate(rate)
-        dist.barrier()
-
-    def on_train_begin(self, args: Any, *_: Any, **__: Any) -> None:
-        self.bar = tqdm(desc=self.name, total=args.max_steps, leave=False, disable=True if dist.get_rank() else None)
-        self.set_rate(self.rate)
-        self.sent_before, self.times = interface_bytes()[0], [time.perf_counter()]
-
-    def on_step_end(self, *_: Any, **__: Any) -> None:
-        self.times.append(time.perf_counter())
-        self.bar.update()
-
-    def on_train_end(self, *_: Any, **__: Any) -> None:
-        self.set_rate(FAST)
-        self.sent = interface_bytes()[0] - self.sent_before
-        self.bar.close()
-
-
-def make_trainer(name: str, folder: Path, steps: int, seed: int) -> transformers.Trainer:
-    """Return a strategy's Trainer for the model and the tokens in a folder."""
-    data = [{"input_ids": row, "labels": row} for row in torch.load(folder / "tokens.pt")]
-    split = len(data) * 4 // 5
-    arguments = transformers.TrainingArguments(
-        str(folder), max_steps=steps, per_device_train_batch_size=BATCH, per_device_eval_batch_size=BATCH,
-        learning_rate=LEARNING_RATE, seed=seed, ddp_find_unused_parameters=False, ddp_broadcast_buffers=False,
-        use_cpu=True, save_strategy="no", report_to="none", disable_tqdm=True,
-    )  # fmt: skip
-    model = transformers.AutoModelForCausalLM.from_pretrained(folder, local_files_only=True)
-    trainer = transformers.Trainer(model, arguments, train_dataset=data[:split], eval_dataset=data[split:])
-    trainer.remove_callback(transformers.PrinterCallback)
-    if name in BITS:
-        trainer.add_callback(SlowMoCallback("quantized", bits=BITS[name], seed=seed))
-    elif name in TORCH_HOOKS:
-        trainer.add_callback(TorchHook(trainer, TORCH_HOOKS[name]))
-    return trainer
-
-
-def calibrate(hosts: Hosts, folder: Path, given: argparse.Namespace) -> Row:
-    """Return the pretrained model's loss, the time of a step without an all-reduce, and the link's rate."""
-    # A Trainer that has evaluated first does not wrap its model in DDP, so the two measurements take one each.
-    loss = make_trainer("ddp", folder, given.steps, given.seed).evaluate()["eval_loss"]
-    trainer = make_trainer("no_all_reduce", folder, CALIBRATION_STEPS, given.seed)
-    meter = Meter("calibration", hosts.network, FAST)
-    trainer.add_callback(meter)
-    trainer.train()
-    step = median(later - earlier for earlier, later in pairwise(meter.times[2:]))  # DDP has rebuilt its buckets
-    bits = 8 * sum(p.nbytes for p in trainer.model.parameters())  # each of two hosts sends as much as the gradients
-    return {"initial_loss": loss, "compute_seconds": step, "rate": given.rate or bits / (STEPS_PER_ALL_REDUCE * step)}
-
-
-def train(hosts: Hosts, rank: int, folder: Path, given: argparse.Namespace) -> list[Row]:
-    """Return a row for each strategy."""
-    transformers.logging.set_verbosity_error()
-    transformers.logging.disable_progress_bar()
-    setting, rows = calibrate(hosts, folder, given), []
-    for name in given.strategies:
-        gc.collect()  # a Trainer holds its model and optimizer in reference cycles
-        trainer = make_trainer(name, folder, given.steps, given.seed)
-        meter = Meter(name, hosts.network, setting["rate"])
-        trainer.add_callback(meter)
-        trainer.train()
-        loss, seconds = trainer.evaluate()["eval_loss"], meter.times[-1] - meter.times[0]
-        rows.append({"strategy": name, "loss": loss, "seconds": seconds, "bytes_sent": meter.sent} | setting)
-    return rows
-
-
-def download(model: str, text: Path, folder: Path) -> None:
-    """Store a model and a text's tokens in a folder, since the hosts reach only each other."""
-    tokenizer = transformers.AutoTokenizer.from_pretrained(model)
-    tokens = tokenizer(text.read_text(encoding="utf-8"), verbose=False)["input_ids"]
+def download(given: argparse.Namespace, folder: Path) -> int:
+    """Store the model and the tokens in a folder, since the hosts reach only each other. Return the model's bytes."""
+    tokenizer = transformers.AutoTokenizer.from_pretrained(given.model)
+    tokens = tokenizer(given.text.read_text(encoding="utf-8"), verbose=False)["input_ids"]
     if len(tokens) < (fewest := 5 * HOSTS * BATCH * LENGTH):
-        raise SystemExit(f"error: {text} has {len(tokens)} tokens; give a text of at least {fewest}.")
+        raise SystemExit(f"error: {given.text} has {len(tokens)} tokens; give a text of at least {fewest}.")
     torch.save(torch.tensor(tokens).unfold(0, LENGTH, LENGTH), folder / "tokens.pt")
-    transformers.AutoModelForCausalLM.from_pretrained(model).save_pretrained(folder)
+    model = transformers.AutoModelForCausalLM.from_pretrained(given.model)
+    if given.float32:
+        model = model.float()
+    model.save_pretrained(folder)
+    return sum(p.nbytes for p in model.parameters())
 
 
-def main(arguments: Sequence[str] | None = None) -> None:
-    """Append and print one row per strategy."""
+def on_hosts(hosts: Hosts, function: Callable[..., Any], run: Run) -> Any:
+    """Call a function of :mod:`benchmarks.links._fine_tuning` in new processes, and return the first host's result."""
+    return hosts.run(function, run, limit=600 + 120 * (WARM_UP + run.timed_steps))[0]
+
+
+def calibrate(hosts: Hosts, run: Run, model_bytes: int) -> Row:
+    """Return the time of a step without an all-reduce, and the rate at which DDP's all-reduce takes five of them."""
+    alone = on_hosts(hosts, time_steps, replace(run, strategy="no_all_reduce", steps=CALIBRATION_STEPS))
+    step = median(alone["step_seconds"])
+    # Each of two hosts sends as many bytes as the gradients have.
+    return {"compute_seconds": step, "rate": 8 * model_bytes / (STEPS_PER_ALL_REDUCE * step)}
+
+
+def trained_once(hosts: Hosts, run: Run, strategies: Sequence[str]) -> Iterator[Row]:
+    """Yield each strategy's loss and usage."""
+    initial_loss = on_hosts(hosts, evaluate, run)
+    for name in tqdm(strategies, "runs", leave=False, disable=None):
+        yield {"strategy": name, **on_hosts(hosts, train, replace(run, strategy=name)), "initial_loss": initial_loss}
+
+
+def timed_in_rounds(hosts: Hosts, run: Run, strategies: Sequence[str], rounds: int) -> Iterator[Row]:
+    """Yield each strategy's usage in each round."""
+    turns = [(number, name) for number in range(rounds) for name in strategies[:: -1 if number % 2 else 1]]
+    for number, name in tqdm(turns, "runs", leave=False, disable=None):
+        yield {"strategy": name, "round": number, **on_hosts(hosts, time_steps, replace(run, strategy=name))}
+
+
+def print_losses(rows: Sequence[Row]) -> None:
+    """Print a line for each run."""
+    with printed_table(["strategy"], ["held-out loss", "seconds", "MB sent"]) as print_row:
+        for row in rows:
+            print_row(row["strategy"], f"{row['loss']:.4f}", f"{row['seconds']:.1f}", f"{row['bytes_sent'] / 1e6:.0f}")
+
+
+def print_step_times(rows: Sequence[Row]) -> None:
+    """Print a line for each strategy, with its median over the rounds and their range."""
+    with printed_table(["strategy"], ["seconds per step", "range", "MB sent per step", "peak, GB"]) as print_row:
+        for name, own in grouped(rows, "strategy").items():
+            seconds = [row["seconds"] / row["steps"] for row in own]
+            times = f"{median(seconds):.2f}", f"{min(seconds):.2f} to {max(seconds):.2f}"
+            sent, peak = fmean(row["bytes_sent"] / row["steps"] for row in own), max(row["peak_bytes"] for row in own)
+            print_row(name, *times, f"{sent / 1e6:.1f}", f"{peak / 1e9:.2f}")
+
+
+def strategy(text: str) -> str:
+    """Check a value of ``--strategies``, and return it."""
+    return text if text in ("all", *EVERY_STEP) else described(text)
+
+
+def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
+    """Parse the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
     add("--model", default="distilbert/distilgpt2", help="a causal language model's name or folder")
+    add("--float32", action="store_true", help="train in float32, whatever dtype the model was saved in")
     add("--text", type=Path, default=TEXT, help="a text file")
     add("--steps", type=int, default=10)
+    add("--learning-rate", type=float, default=1e-4)
     add("--seed", type=int, default=1)
     add("--rate", type=bandwidth, help="bandwidth of the link, such as 300mbit, instead of the calibrated one")
-    add("--strategies", nargs="+", choices=["ddp", "ddp_fp16", *BITS], default=["ddp", "ddp_fp16", "quantized"])
+    add("--strategies", nargs="+", type=strategy, default=["ddp", "ddp_fp16", "quantized"], metavar="STRATEGY",
+        help=f"{', '.join(EVERY_STEP)}, a preset, or a configuration such as 'Lean(overlap=0)'; "
+        f"all stands for {', '.join(ALL)}")  # fmt: skip
+    add("--rounds", type=count, help="time the steps in so many alternating rounds, instead of measuring the loss")
     add("--out", type=Path, default=Path("outputs/transformers_trainer.jsonl"), help="the file that gets the rows")
     given = parser.parse_args(arguments)
-    network = Network(HOSTS, FAST)
+    given.strategies = [name for each in given.strategies for name in (ALL if each == "all" else [each])]
+    return given
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Append each run's row as it ends, and then print a table."""
+    given, network, rows = parse(arguments), Network(HOSTS, FAST), []
     with running(network) as folder:
-        download(given.model, given.text, folder)
-        rows = Hosts(HOSTS, network, own_cores=True).run(train, folder, given, limit=600 + 120 * given.steps)[0]
-    with printed_table(["strategy"], ["held-out loss", "seconds", "MB sent"]) as print_row:
-        for row in rows:
-            append_row(
-                given.out, row | {"model": given.model, "text": given.text.name, "steps": given.steps}, given.seed
-            )
-            print_row(row["strategy"], f"{row['loss']:.4f}", f"{row['seconds']:.1f}", f"{row['bytes_sent'] / 1e6:.0f}")
+        model_bytes, hosts = download(given, folder), Hosts(HOSTS, network, own_cores=True)
+        run = Run(folder, "ddp", given.steps, given.learning_rate, given.seed)
+        setting = {"rate": given.rate} if given.rate else calibrate(hosts, run, model_bytes)
+        run = replace(run, rate=setting["rate"])
+        setting |= {"model": given.model, "float32": given.float32, "text": given.text.name, "lr": given.learning_rate}
+        if given.rounds:
+            measured = timed_in_rounds(hosts, run, given.strategies, given.rounds)
+        else:
+            measured = trained_once(hosts, run, given.strategies)
+        for row in measured:
+            rows.append(append_row(given.out, row | setting, given.seed))
+    print_table = print_step_times if given.rounds else print_losses
+    print_table(rows)
 
 
 if __name__ == "__main__":

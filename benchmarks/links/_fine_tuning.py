@@ -1,0 +1,186 @@
+"""One run of :mod:`benchmarks.links.transformers_trainer`: a strategy's Trainer in the process of one host."""
+
+from __future__ import annotations
+
+import resource
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+import transformers
+from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
+from tqdm import tqdm
+
+from benchmarks.hosts.network import FAST, Network, interface_bytes
+from benchmarks.hosts.training import Hosts
+from benchmarks.result_rows import Row
+from lightning_slowmo import SlowMoCallback
+from lightning_slowmo.plan import written
+from lightning_slowmo.runtime.schedules import with_constant_period
+
+HOSTS, BATCH, LENGTH = 2, 2, 64
+
+WARM_UP = 3
+"""The steps before a timed run's measurement. In them DDP rebuilds its buckets, and PowerSGD starts to compress."""
+
+TORCH_HOOKS: dict[str, Callable[[], tuple[Any, Callable]]] = {
+    "no_all_reduce": lambda: (None, noop_hook),
+    "ddp_fp16": lambda: (None, fp16_compress_hook),
+    "ddp_powersgd": lambda: (PowerSGDState(None, matrix_approximation_rank=4, start_powerSGD_iter=2), powerSGD_hook),
+}
+BITS = {"quantized": 4, "quantized_8_bits": 8}
+EVERY_STEP = "ddp", *TORCH_HOOKS, *BITS
+"""The strategies that run within DDP. Any other name is a preset or a configuration of local steps."""
+
+ONE_BUCKET_MB = 100_000
+"""PowerSGD's hook blocks one of gloo's two threads, so two buckets would deadlock."""
+
+
+@dataclass(frozen=True)
+class Run:
+    """The settings of a run.
+
+    Attributes:
+        folder: the folder with the model and the tokens.
+        strategy: the strategy's name.
+        steps: the optimizer steps; in a timed run, the fewest that are measured.
+        learning_rate: the first learning rate of AdamW, which falls linearly to zero.
+        seed: the seed of the batches' order and of the rounding.
+        rate: the link's bits per second.
+    """
+
+    folder: Path
+    strategy: str
+    steps: int
+    learning_rate: float
+    seed: int
+    rate: float = FAST
+
+    @property
+    def timed_steps(self) -> int:
+        """The steps, rounded up to whole periods of the strategy's first stage."""
+        if self.strategy in EVERY_STEP:
+            return self.steps
+        period = getattr(with_constant_period(written(self.strategy), first=True), "sync_every", 1)
+        return -(-self.steps // period) * period
+
+
+class TorchHook(transformers.TrainerCallback):
+    """Registers one of torch's communication hooks on a Trainer's DDP model."""
+
+    def __init__(self, trainer: transformers.Trainer, name: str) -> None:
+        self.trainer, self.name = trainer, name
+
+    def on_train_begin(self, *_: Any, **__: Any) -> None:
+        self.trainer.model_wrapped.register_comm_hook(*TORCH_HOOKS[self.name]())
+
+
+class Usage(NamedTuple):
+    """The counters of a process and of its host."""
+
+    seconds: float
+    cpu_seconds: float
+    kernel_seconds: float
+    page_faults: int
+    bytes_sent: int
+
+    @staticmethod
+    def now() -> Usage:
+        own = resource.getrusage(resource.RUSAGE_SELF)
+        cpu_seconds = own.ru_utime + own.ru_stime
+        return Usage(time.perf_counter(), cpu_seconds, own.ru_stime, own.ru_minflt, interface_bytes()[0])
+
+
+class Meter(transformers.TrainerCallback):
+    """Limits the link's rate during some steps, and records the usage before them and after each."""
+
+    def __init__(self, run: Run, network: Network, skipped: int, steps: int) -> None:
+        self.run, self.network, self.first, self.last = run, network, skipped, skipped + steps
+        self.marks: list[Usage] = []
+
+    def on_train_begin(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
+        hidden = True if dist.get_rank() else None
+        self.bar = tqdm(desc=self.run.strategy, total=args.max_steps, leave=False, disable=hidden)
+        self._mark(state.global_step)
+
+    def on_step_end(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
+        self.bar.update()
+        self._mark(state.global_step)
+
+    def on_train_end(self, *_: Any, **__: Any) -> None:
+        self.bar.close()
+
+    def _mark(self, step: int) -> None:
+        if step == self.first:
+            self._set_rate(self.run.rate)
+        if self.first <= step <= self.last:
+            self.marks.append(Usage.now())
+        if step == self.last:
+            self._set_rate(FAST)
+            self.marks[-1] = self.marks[-1]._replace(bytes_sent=interface_bytes()[0])  # with those that were queued
+
+    def _set_rate(self, rate: float) -> None:
+        if dist.get_rank() == 0:
+            self.network.set_rate(rate)
+        dist.barrier()
+
+    def measurements(self) -> Row:
+        """Return the usage of all measured steps together, the seconds of each, and the process's peak memory."""
+        first, last = self.marks[0]._asdict(), self.marks[-1]._asdict()
+        totals = {name: last[name] - first[name] for name in first}
+        each = [round(later.seconds - earlier.seconds, 3) for earlier, later in pairwise(self.marks)]
+        return totals | {"step_seconds": each, "peak_bytes": 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss}
+
+
+def make_trainer(run: Run, steps: int) -> transformers.Trainer:
+    """Return a Trainer that takes so many steps."""
+    transformers.logging.set_verbosity_error()
+    transformers.logging.disable_progress_bar()
+    data = [{"input_ids": row, "labels": row} for row in torch.load(run.folder / "tokens.pt")]
+    split = len(data) * 4 // 5
+    arguments = transformers.TrainingArguments(
+        str(run.folder), max_steps=steps, per_device_train_batch_size=BATCH, per_device_eval_batch_size=BATCH,
+        learning_rate=run.learning_rate, seed=run.seed, ddp_find_unused_parameters=False, ddp_broadcast_buffers=False,
+        ddp_bucket_cap_mb=ONE_BUCKET_MB if run.strategy == "ddp_powersgd" else None,
+        use_cpu=True, save_strategy="no", report_to="none", disable_tqdm=True,
+    )  # fmt: skip
+    model = transformers.AutoModelForCausalLM.from_pretrained(run.folder, local_files_only=True)
+    trainer = transformers.Trainer(model, arguments, train_dataset=data[:split], eval_dataset=data[split:])
+    trainer.remove_callback(transformers.PrinterCallback)
+    if run.strategy in BITS:
+        trainer.add_callback(SlowMoCallback("quantized", bits=BITS[run.strategy], seed=run.seed))
+    elif run.strategy in TORCH_HOOKS:
+        trainer.add_callback(TorchHook(trainer, run.strategy))
+    elif run.strategy != "ddp":
+        trainer.add_callback(SlowMoCallback(written(run.strategy)))
+    return trainer
+
+
+def evaluate(hosts: Hosts, rank: int, run: Run) -> float:
+    """Return the pretrained model's held-out loss."""
+    return make_trainer(run, run.steps).evaluate()["eval_loss"]
+
+
+def train(hosts: Hosts, rank: int, run: Run) -> Row:
+    """Return the held-out loss after training, and the usage of all steps with any final average."""
+    trainer, meter = make_trainer(run, run.steps), Meter(run, hosts.network, 0, run.steps)
+    trainer.add_callback(meter)
+    trainer.train()
+    measured = meter.measurements()
+    return {"loss": trainer.evaluate()["eval_loss"], **measured, "steps": run.steps, "epochs": trainer.state.epoch}
+
+
+def time_steps(hosts: Hosts, rank: int, run: Run) -> Row:
+    """Return the usage of whole periods after a warm-up. One more step follows them, which has the final average."""
+    steps = run.timed_steps
+    trainer, meter = make_trainer(run, WARM_UP + steps + 1), Meter(run, hosts.network, WARM_UP, steps)
+    trainer.add_callback(meter)
+    trainer.train()
+    return {**meter.measurements(), "steps": steps}
