@@ -319,6 +319,26 @@ def _for_shards(name: str, text: str) -> tuple[str, str]:
     return f'"{name}_fsdp"', text.replace("DDP", "FSDP2")
 
 
+def _advised_bits(
+    name: str, inputs: dict[str, Any], costs: dict[str, Cost], device: Literal["cpu", "gpu"]
+) -> int | None:
+    """Return 8 if they are as fast as 4, and None if the recommended strategy is not ``quantized``."""
+    if name != "quantized":
+        return None
+    return 8 if _slowdown_of_8_bits(inputs, costs, device) <= _NO_SLOWER else 4
+
+
+def _with_8_bits(sharded: bool) -> str:
+    return "QuantizedModelParallelStrategy(bits=8)" if sharded else "QuantizedStrategy(bits=8)"
+
+
+def _line_to_copy(strategy: str, bits: int | None, sharded: bool) -> str:
+    """Return the Trainer's call with the advised setting, given the code of the strategy with its defaults."""
+    if bits == 8:
+        strategy = f"lightning_slowmo.{_with_8_bits(sharded)}"
+    return f"    Trainer(strategy={strategy})"
+
+
 def _per_process(inputs: dict[str, Any], shards: int) -> dict[str, Any]:
     """Return the inputs of one process, which syncs its shard over its share of the worker's link."""
     return inputs | {"params": inputs["params"] / shards, "bandwidth": inputs["bandwidth"] / shards}
@@ -351,10 +371,12 @@ def _advice_to_shard(given: argparse.Namespace, inputs: dict[str, Any]) -> str:
     blocking, background = (_per_process(each, _GPUS_PER_NODE) for each in (inputs, inputs | given.background))
     costs = costs_on("gpu", blocking["params"], sharded=True)
     rows = plan_over_both_links(blocking, background, sync_every=given.sync_every, costs=costs)
-    strategy, _ = _for_shards(*advise(rows))
+    name, text = advise(rows)
+    strategy, _ = _for_shards(name, text)
+    line = _line_to_copy(strategy, _advised_bits(name, blocking, costs, "gpu"), sharded=True)
     return (
         f"{problem}. For {_GPUS_PER_NODE} GPUs per node, --shards {_GPUS_PER_NODE} shows the times and peaks of\n\n"
-        f"    Trainer(strategy={strategy})\n\n{otherwise}"
+        f"{line}\n\n{otherwise}"
     )
 
 
@@ -398,12 +420,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if name == RECOMMENDED and inputs["workers"] >= MANY_WORKERS:
         text += " With this many workers, also try half the rate."
     strategy, text = _for_shards(name, text) if given.shards > 1 else (f'"{name}"', text)
-    bits = None
-    if name == "quantized":
-        bits = 8 if _slowdown_of_8_bits(of_process, costs, _device_kind(given)) <= _NO_SLOWER else 4
+    bits = _advised_bits(name, of_process, costs, _device_kind(given))
     if bits == 8:
-        kind = "QuantizedModelParallelStrategy" if given.shards > 1 else "QuantizedStrategy"
-        text += f"\nOn this link 8 bits are as fast as 4, and more accurate: prefer {kind}(bits=8)."
+        text += f"\nOn this link 8 bits are as fast as 4, and more accurate: prefer {_with_8_bits(given.shards > 1)}."
     text = _advice_to_shard(given, inputs) + text
     kept = dict(KEPT)  # by the row's name
     for own in given.algorithm:
@@ -427,7 +446,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         print(_describe_interconnect(interconnect))
     print("Bandwidth and bytes are those of the link between one worker, which is a node or a site, and the others.")
     print(f"A float32 all-reduce takes {all_reduce_steps:,.{1 if all_reduce_steps >= 1 else 2}f} steps on this link.")
-    print(f"\n{text}\n\n    Trainer(strategy={strategy})")
+    print(f"\n{text}\n\n{_line_to_copy(strategy, bits, given.shards > 1)}")
     if rows[name]["kept"] > LARGE:
         needs = rows[name]["kept"] / 1e9
         kind = "SlowMoModelParallelStrategy" if given.shards > 1 else "SlowMoStrategy"

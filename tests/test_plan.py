@@ -12,7 +12,9 @@ from unittest.mock import DEFAULT, patch
 
 import pytest
 import torch
+from lightning.pytorch.strategies import ModelParallelStrategy
 
+import lightning_slowmo
 from benchmarks.compute.sync_cost import passes
 from benchmarks.result_rows import grouped
 from benchmarks.step_time.estimates import estimate
@@ -306,6 +308,11 @@ def planned(capsys, arguments):
     return json.loads(capsys.readouterr().out)
 
 
+def lines_to_copy(capsys, arguments):
+    main(arguments.split())
+    return [line.strip() for line in capsys.readouterr().out.splitlines() if "Trainer(" in line]
+
+
 @pytest.mark.parametrize(
     ("arguments", "strategy", "bits"),
     [
@@ -325,6 +332,13 @@ def test_common_setups_get_the_manuals_advice_and_8_bits_where_they_are_free(arg
     assert (advice["strategy"], advice["bits"]) == (f'"{strategy}"', bits)
     assert strategy in advice["recommendation"].lower()
     assert ("(bits=8)" in advice["recommendation"]) == (bits == 8)
+    copied = eval(lines_to_copy(capsys, arguments)[-1], {"Trainer": dict, "lightning_slowmo": lightning_slowmo})[
+        "strategy"
+    ]
+    if bits == 8:
+        assert (copied.algorithm.bits, isinstance(copied, ModelParallelStrategy)) == (8, "--shards" in arguments)
+    else:
+        assert copied == strategy
 
 
 def test_8_bits_send_what_is_planned():
@@ -338,12 +352,10 @@ def test_a_model_too_large_for_one_gpu_is_advised_to_be_sharded(options, advised
     assert ("--shards" in advice["recommendation"]) == advised
 
 
-@pytest.mark.parametrize("link", ["1gbit", "25gbit", "400gbit"])
+@pytest.mark.parametrize("link", ["1gbit", "25gbit", "50gbit", "400gbit"])
 def test_the_first_advice_for_a_model_too_large_for_one_gpu_is_that_for_eight_shards(link, capsys):
     arguments = f"--params 7e9 --step-ms 3000 --workers 2 --bandwidth {link}"
-    main(arguments.split())
-    first = next(line.strip() for line in capsys.readouterr().out.splitlines() if "Trainer(" in line)
-    assert first == f"Trainer(strategy={planned(capsys, f'{arguments} --shards 8')['strategy']})"
+    assert lines_to_copy(capsys, arguments)[:1] == lines_to_copy(capsys, f"{arguments} --shards 8")
 
 
 def test_eight_shards_are_not_advised_for_a_model_that_they_cannot_hold(capsys):
