@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from functools import cache, cached_property
 from math import isfinite, nan
 from pathlib import Path
+from statistics import median
 
 from benchmarks.accuracy.problems import Problem
 from benchmarks.accuracy.rows import Table, inner_of
@@ -107,6 +108,8 @@ class Runs:
         record.write(folder)
         run = {"task": self.task.partition(",")[0], "workers": n, "steps": steps, "held_out": held_out}
         run |= {"strategy": name, "lr": rate, "value": record.value, "mb_sent": record.mb_sent}
+        if outcome.drifts:
+            run |= {"median_drift": median(outcome.drifts), "largest_drift": max(outcome.drifts)}
         append_row(self.out / "tasks.jsonl", run, seed)
         result = f"{record.value:.{measure.digits}f}, {record.mb_sent:.4g} MB"
         print(f"{kind}/{self.task}/{folder.name}: {result}", flush=True)

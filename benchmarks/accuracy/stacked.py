@@ -51,10 +51,17 @@ class Training:
 
 
 class Outcome(NamedTuple):
-    """The result of a run: the averaged model's metric, and the MB (10^6 bytes) sent per worker."""
+    """The result of a run.
+
+    Attributes:
+        rating: the averaged model's metric.
+        mb: the MB (10^6 bytes) sent per worker.
+        drifts: worker 0's ``sync/drift`` at each sync that has one; in a diverged run, up to its end.
+    """
 
     rating: float
     mb: float
+    drifts: Sequence[float] = ()
 
 
 def rate_at(step: int, steps: int, warmup: int) -> float:
@@ -93,7 +100,7 @@ def train(
         held_out: whether to evaluate on held-out training data instead of the test data.
 
     Returns:
-        The metric (NaN if the run diverged) and the MB sent per worker.
+        The outcome, whose metric is NaN if the run diverged.
     """
     learn, rating = problem.data(held_out)
     count = len(learn[0])
@@ -120,8 +127,11 @@ def train(
             return
         for index, optimizer in enumerate(mine):
             optimizer.step()
-            engine.after_step(index)
+            report = engine.after_step(index)
+            if own.rank == 0 and report and 0 < report.drift < math.inf:
+                drifts.append(report.drift)
 
+    drifts: list[float] = []
     sent = [own.sent for own in workers]
     for step in range(steps):
         chosen = shards[:, torch.arange(step * of_shard, (step + 1) * of_shard) % shards.shape[1]].flatten()
@@ -129,7 +139,7 @@ def train(
         loss = problem.loss(stacked, examples)
         gradients = [each.contiguous() for each in torch.autograd.grad(loss, stacked)]  # fused optimizers assume it
         if not math.isfinite(loss.item()):
-            return Outcome(float("nan"), 0.0)
+            return Outcome(float("nan"), 0.0, drifts)
         if training.has_spike(step):
             for gradient in gradients:
                 gradient[0] *= 1e6
@@ -144,6 +154,6 @@ def train(
     sent = [own.sent - before for own, before in zip(workers, sent, strict=True)]
     together(workers, lambda own: engines[own.rank].finish())
     if not all(value.isfinite().all() for value in models[0]):
-        return Outcome(float("nan"), 0.0)
+        return Outcome(float("nan"), 0.0, drifts)
     with torch.no_grad():
-        return Outcome(problem.rating(models[0], rating), sum(sent) / training.workers / 1e6)
+        return Outcome(problem.rating(models[0], rating), sum(sent) / training.workers / 1e6, drifts)
