@@ -1,12 +1,16 @@
-"""Hashes the content of a run's data, so that reports tell other data from a copy in another place."""
+"""Hashes the content of a run's data, so that other data can be told from a copy in another place."""
 
 from __future__ import annotations
 
 import hashlib
 import math
 import os
+import time
 import unicodedata
+import warnings
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -22,10 +26,23 @@ MOST_FILES = 500
 """Number of files up to which all are read. Of more, an evenly spaced sample is."""
 
 MOST_ENTRIES = 10_000
-"""Number of files and subfolders at which the listing of a custom data module's folder ends."""
+"""Number of files and subfolders at which the listing of a folder ends, and of files whose sizes are looked up."""
+
+MOST_RARE_FILES = 50
+"""Number of files that are read besides the sample of a folder, because few are like them, as with labels."""
+
+MOST_SECONDS = 60
+"""Time after which no further file is read. The other ranks wait meanwhile."""
 
 OF_FOLDER = "folder:"
 """Prefix of the fingerprint of a custom data module's folder, which may hold more than the data, such as caches."""
+
+DETAILS = "+"
+"""Separates the hash of a sample from that of the other files, which 0.16 and slow file systems leave out."""
+
+
+class _OutOfTimeError(Exception):
+    """Ends a hash after ``MOST_SECONDS``."""
 
 
 class Digest:
@@ -38,6 +55,9 @@ class Digest:
     def __init__(self) -> None:
         self._hash = hashlib.sha256()
         self.is_partial = False
+        self._deadline = time.monotonic() + MOST_SECONDS
+        self._sampled: list[Sequence[str | Path]] = []
+        self._rare: list[str] = []
 
     def __str__(self) -> str:
         return self._hash.hexdigest()[:16]
@@ -54,18 +74,54 @@ class Digest:
 
     def add_files(self, paths: Sequence[str | Path]) -> None:
         """Add the content of some files. One that cannot be read is left out: training fails if it needs that file."""
-        sample = paths[:: math.ceil(len(paths) / MOST_FILES) or 1]
-        self.is_partial |= len(sample) < len(paths)
+        sample = _spaced(paths, MOST_FILES)
+        if len(sample) < len(paths):
+            self.is_partial = True
+            self._sampled.append(paths)
         for path in sample:
+            self._check_time()
             try:
                 self._add_file(path, MOST_BYTES // len(sample))
             except OSError:
                 self.is_partial = True
 
+    def add_path(self, path: str) -> None:
+        """Add a file or a folder. Anything else, such as a URL or a data set's name on a hub, counts as spelled."""
+        local = os.path.expanduser(path)
+        if os.path.isdir(local):
+            files = [entry for entry, is_file in islice(self._entries(local), MOST_ENTRIES) if is_file]
+            self.add_text("\n".join(Path(file).relative_to(local).as_posix() for file in files))
+            self.add_files(files)
+            if len(files) > MOST_FILES:
+                self._rare += _rarest(files)
+        elif os.path.isfile(local):
+            self.add_files([local])
+        else:
+            self.add_text(path)
+
+    def details(self) -> Digest | None:
+        """Return a hash of the sizes of the sampled sets of files, and of their rare files; None without a sample."""
+        if not self._sampled:
+            return None
+        details = Digest()
+        details._deadline = self._deadline
+        details.add_files(self._rare)
+        for paths in self._sampled:
+            for path in _spaced(paths, MOST_ENTRIES):
+                self._check_time()
+                with suppress(OSError):
+                    details.add_text(str(os.stat(path).st_size))
+        return details
+
+    def _check_time(self) -> None:
+        if time.monotonic() > self._deadline:
+            raise _OutOfTimeError
+
     def _add_file(self, path: str | Path, most: int) -> None:
         with open(path, "rb") as file:
 
             def block(start: int) -> bytes:
+                self._check_time()
                 file.seek(start)
                 return file.read(BLOCK_BYTES)
 
@@ -77,50 +133,94 @@ class Digest:
         for start in range(0, size, BLOCK_BYTES * max(1, math.ceil(size / most))):
             self._hash.update(block(start))
 
+    def _entries(self, folder: str) -> Iterator[tuple[str, bool]]:
+        """Yield a folder and all that is below it and not hidden, in a fixed order, each with whether it is a file."""
+        subfolders, others = [], []
+        try:
+            with os.scandir(folder) as entries:
+                for entry in entries:  # which know their kind without a further call to the file system
+                    self._check_time()
+                    if entry.name.startswith("."):
+                        continue
+                    try:
+                        is_folder, is_file = entry.is_dir(), entry.is_file()
+                    except OSError:  # a link that cannot be followed
+                        is_folder = is_file = False
+                    if is_folder:
+                        subfolders.append(entry.path)
+                    else:
+                        others.append((entry.path, is_file))
+        except OSError:
+            return
+        yield folder, False
+        yield from sorted(others)
+        for subfolder in sorted(subfolders):
+            self._check_time()
+            yield from self._entries(subfolder)
+
+
+def _spaced(paths: Sequence[str | Path], most: int) -> Sequence[str | Path]:
+    return paths[:: math.ceil(len(paths) / most) or 1]
+
+
+def _rarest(files: Sequence[str]) -> list[str]:
+    """Return the files that share their depth and their suffix with the fewest others."""
+    kinds = {file: (file.count(os.sep), os.path.splitext(file)[1]) for file in files}
+    counts = Counter(kinds.values())
+    return sorted(files, key=lambda file: counts[kinds[file]])[:MOST_RARE_FILES]
+
+
+def paths_of(settings: Mapping[str, Any]) -> dict[str, str]:
+    """Return the values of ``data.root`` and ``data.path`` by these keys, given a configuration's ``data`` section."""
+    given = {key: settings.get(key.removeprefix("data.")) for key in PLACES}
+    return {key: str(path) for key, path in given.items() if isinstance(path, (str, Path))}
+
 
 def data_identity(settings: Mapping[str, Any], module: Any) -> dict[str, Any]:
     """Return the fields ``data_paths`` and ``data_fingerprint`` of a run's record.
 
-    The last components of the paths count too, unless all that the module reads has been hashed.
+    The last components of the paths count too, unless all that the module reads has been hashed. What is hashed never
+    depends on the speed of the file system: a hash that runs out of time is left out, with a warning.
 
     Args:
         settings: the ``data`` section of the resolved configuration.
-        module: the data module, after its setup.
+        module: the data module. Of a custom one, only the files at its paths are read.
     """
-    given = {key: settings.get(key.removeprefix("data.")) for key in PLACES}
-    paths = {key: str(path) for key, path in given.items() if isinstance(path, (str, Path))}
-    digest, prefix = Digest(), ""
+    paths, digest, fingerprint = paths_of(settings), Digest(), None
+    try:
+        fingerprint = _fingerprint(digest, list(paths.values()), module)
+        if details := digest.details():
+            fingerprint = f"{fingerprint}{DETAILS}{details}"
+    except _OutOfTimeError:
+        outcome = "they have no fingerprint" if fingerprint is None else "their fingerprint covers only a sample"
+        warnings.warn(
+            f"Reading {' and '.join(paths.values()) or 'the data'} took more than {MOST_SECONDS} s, so {outcome}. "
+            "Give other data another last path component, so that reports keep them apart.",
+            stacklevel=1,
+        )
+    return {"data_paths": paths, "data_fingerprint": fingerprint}
+
+
+def _fingerprint(digest: Digest, paths: Sequence[str], module: Any) -> str | None:
+    """Add the data to a digest, and return the fingerprint without its details; None if there is nothing to hash."""
     # A user's subclass may read other files, or draw its data from the seed.
     is_built_in = type(module).__module__.startswith("recipes.") and hasattr(module, "_add_content")
+    prefix = ""
     if is_built_in:
         module._add_content(digest)
     elif paths:
-        for path in paths.values():
-            _add_path(digest, path)
-        prefix = OF_FOLDER if any(os.path.isdir(os.path.expanduser(path)) for path in paths.values()) else ""
+        for path in paths:
+            digest.add_path(path)
+        prefix = OF_FOLDER if any(os.path.isdir(os.path.expanduser(path)) for path in paths) else ""
     else:
-        return {"data_paths": paths, "data_fingerprint": None}
+        return None
     if digest.is_partial or not is_built_in:
-        digest.add_text(" ".join(Path(path).name for path in paths.values()))
-    return {"data_paths": paths, "data_fingerprint": f"{prefix}{digest}"}
+        digest.add_text(" ".join(Path(path).name for path in paths))
+    return f"{prefix}{digest}"
 
 
-def _add_path(digest: Digest, path: str) -> None:
-    """Add a file or a folder. Anything else, such as a URL or a data set's name on a hub, counts as it is spelled."""
-    local = os.path.expanduser(path)
-    if os.path.isdir(local):
-        files = [entry for entry in islice(_entries(local), MOST_ENTRIES) if os.path.isfile(entry)]
-        digest.add_text("\n".join(Path(file).relative_to(local).as_posix() for file in files))
-        digest.add_files(files)
-    elif os.path.isfile(local):
-        digest.add_files([local])
-    else:
-        digest.add_text(path)
-
-
-def _entries(top: str) -> Iterator[str]:
-    """Yield the folders and files below a folder in a fixed order, without hidden ones."""
-    for folder, subfolders, files in os.walk(top, followlinks=True):
-        subfolders[:] = sorted(name for name in subfolders if not name.startswith("."))
-        yield folder
-        yield from (os.path.join(folder, name) for name in sorted(files) if not name.startswith("."))
+def are_different(first: str | None, second: str | None) -> bool:
+    """Return whether two fingerprints are known, and disagree in a hash that both have."""
+    if first is None or second is None:
+        return False
+    return any(a != b for a, b in zip(first.split(DETAILS), second.split(DETAILS), strict=False))

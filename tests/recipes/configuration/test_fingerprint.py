@@ -1,8 +1,10 @@
 """A copy of some data has their fingerprint wherever it lies, and other data of the same size have another."""
 
 import gzip
+import os
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import lightning as L
 import numpy as np
@@ -114,3 +116,54 @@ def test_a_subclass_without_a_path_has_no_fingerprint_since_it_may_draw_its_data
         pass
 
     assert fingerprint(Drawn()) is None
+
+
+def write_pets(root, labels="0,1,0"):
+    Path(root, "images").mkdir(parents=True)
+    Path(root, "README.md").write_text("Cats and dogs.")
+    Path(root, "labels.csv").write_text(labels)
+    for number in range(600):
+        Path(root, f"images/{number}.jpg").write_text(str(number))
+
+
+def test_other_labels_and_a_file_of_another_size_outside_the_sample_change_the_fingerprint_of_a_folder():
+    for place, labels in {"a": "0,1,0", "copy": "0,1,0", "noisy": "1,1,0", "longer": "0,1,0"}.items():
+        write_pets(f"{place}/pets", labels)
+    Path("longer/pets/images/99.jpg").write_text("a larger image")
+    a, copy, *others = (fingerprint(object(), root=f"{place}/pets") for place in ("a", "copy", "noisy", "longer"))
+    assert a == copy
+    assert len({a, *others}) == 3
+    assert {each.partition(_fingerprint.DETAILS)[0] for each in (a, *others)} == {OF_0_16}
+
+
+OF_0_16 = "folder:791f956a8e7cbe25"
+"""The fingerprint that version 0.16 gives the folder of ``write_pets``."""
+
+
+def test_an_image_of_another_size_outside_the_sample_changes_the_fingerprint_of_a_tree(monkeypatch):
+    monkeypatch.setattr(_fingerprint, "MOST_FILES", 2)
+    write_tree(Path("a/images"), train=2, held_out=1, size=8)
+    shutil.copytree("a", "b")
+    with open("b/images/train/cat/0001.jpg", "ab") as file:
+        file.write(b"\0")
+    assert of_images(ImageNet, "a/images") != of_images(ImageNet, "b/images")
+
+
+@pytest.mark.parametrize(("seconds_per_call", "left"), [(1.0, None), (0.1, OF_0_16)])
+def test_on_a_slow_file_system_the_hash_that_runs_out_of_time_is_left_out(seconds_per_call, left, monkeypatch):
+    write_pets("pets")
+    clock = [0.0]
+
+    def slow(call):
+        def slowed(*arguments, **options):
+            clock[0] += seconds_per_call
+            return call(*arguments, **options)
+
+        return slowed
+
+    monkeypatch.setattr(_fingerprint, "time", SimpleNamespace(monotonic=lambda: clock[0]))
+    monkeypatch.setattr(os, "stat", slow(os.stat))
+    monkeypatch.setattr(os, "fstat", slow(os.fstat))
+    with pytest.warns(UserWarning, match="Reading pets took more than 60 s"):
+        assert fingerprint(object(), root="pets") == left
+    assert clock[0] < _fingerprint.MOST_SECONDS + 2
