@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import warnings
 from argparse import ArgumentTypeError
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -17,6 +18,7 @@ from typing import Any, get_type_hints
 from hydra import compose, initialize_config_dir
 from hydra.core.global_hydra import GlobalHydra
 from hydra.core.override_parser.overrides_parser import OverridesParser
+from hydra.core.override_parser.types import Override, ValueType
 from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 from yaml import YAMLError
@@ -169,7 +171,7 @@ def rows(table: Table) -> list[Row]:
 
     Raises:
         hydra.errors.HydraException: if there is no such experiment.
-        ValueError: if two rows would have the same name.
+        ValueError: if two rows would have the same name, or the values of a sweep cannot be listed.
     """
     found: list[Row] = []
     for experiment, *own in map(shlex.split, table.experiments):
@@ -178,18 +180,48 @@ def rows(table: Table) -> list[Row]:
         config = compose_train(given)
         nodes, devices = config.trainer.get("num_nodes", 1), config.trainer.get("devices")
         processes = devices if isinstance(devices, int) else None
-        params = dict(config.hydra.sweeper.params) if config.hydra.mode else {}
-        choices = [[f"{name}={value}" for value in str(values).split(",")] for name, values in params.items()]
-        for chosen in product(*choices):
+        for chosen in product(*_axes(experiment, config, given)):
             parts = [experiment.replace("/", "_"), *(choice.rpartition("=")[2] for choice in (*own, *chosen))]
             # Each combination of a sweep is a run of its own, so that finished ones can be skipped.
-            alone = ("hydra.mode=RUN",) if params else ()
+            alone = ("hydra.mode=RUN",) if config.hydra.mode and config.hydra.sweeper.get("params") else ()
             workers, simulated = (config.machines or {}).get("workers"), config.trainer.get("workers") is not None
             name = re.sub(r"[^\w.+-]", "_", "_".join(parts))
             if name in (row.name for row in found):
                 raise ValueError(f"Two rows of the table are named {name}: make one of them an experiment of its own.")
             found.append(Row(name, (*given, *chosen, *alone), nodes, processes, workers, simulated))
     return found
+
+
+def _axes(experiment: str, config: DictConfig, given: Sequence[str]) -> list[list[str]]:
+    """Return one override per value for each key of ``hydra.sweeper.params``, except the keys that the row sets.
+
+    Without ``hydra.mode`` a file is also a single run. So the table's seeds replace its own, and a search is left out.
+    """
+    sweeper, is_optional = config.hydra.sweeper, not config.hydra.mode
+    if not sweeper.get("params"):
+        return []
+    taken = {word.partition("=")[0].lstrip("+~") for word in given} | ({"seed"} if is_optional else set())
+    words = [f"{key}={value}" for key, value in sweeper.params.items() if key.lstrip("+~") not in taken]
+    with _initialized(given):
+        swept = OverridesParser.create(GlobalHydra.instance().config_loader()).parse_overrides(words)
+        is_search = not sweeper._target_.endswith(".BasicSweeper") or any(each.is_interval_sweep() for each in swept)
+        if swept and is_search and is_optional:
+            warnings.warn(f"The table trains {experiment} without its search in hydra.sweeper.params.", stacklevel=1)
+            return []
+        return [_values(experiment, each) for each in swept]
+
+
+def _values(experiment: str, swept: Override) -> list[str]:
+    """Return one override per value of a key. Those of a plain list keep their spelling, which names the folders."""
+    word, key = str(swept.input_line), swept.get_key_element()
+    if not swept.is_sweep_override():
+        return [word]
+    values = list(swept.sweep_string_iterator()) if swept.is_discrete_sweep() else []
+    if not values:
+        raise ValueError(f"{experiment} sweeps over {word}, which gives a table no list of values. List the values.")
+    typed = word.partition("=")[2].split(",")
+    is_plain = swept.value_type == ValueType.SIMPLE_CHOICE_SWEEP and len(typed) == len(values)
+    return [f"{key}={value}" for value in (typed if is_plain else values)]
 
 
 def chosen(table: Table, patterns: str | None) -> list[Row]:
@@ -222,8 +254,16 @@ def compose_train(overrides: Sequence[str]) -> DictConfig:
     """Compose as ``slowmo-train`` would, including the ``hydra`` section. Safe to call while that command runs."""
     options = [word for word in overrides if word.startswith("--")]
     words = [word for word in overrides if word not in options]
-    with _without_running_hydra(), project_first(options), initialize_config_dir(str(CONF), "train", **VERSION_BASE):
+    with _initialized(options):
         return compose(config_options(options)[1], words, return_hydra_config=True)
+
+
+@contextmanager
+def _initialized(arguments: Sequence[str]) -> Iterator[None]:
+    """Initialize Hydra with the config folders that ``slowmo-train`` has with these arguments."""
+    options = [word for word in arguments if word.startswith("--")]
+    with _without_running_hydra(), project_first(options), initialize_config_dir(str(CONF), "train", **VERSION_BASE):
+        yield
 
 
 @contextmanager

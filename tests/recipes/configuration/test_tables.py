@@ -14,7 +14,7 @@ from lightning_slowmo import PRESETS, __version__
 from recipes.configuration import config as configuration
 from recipes.configuration.paper import departures
 from recipes.configuration.simulated import resolved
-from recipes.configuration.tables import CONF, TABLES, read_table
+from recipes.configuration.tables import CONF, TABLES, Table, read_table, rows
 from recipes.images import MNIST
 from recipes.launching.jobs import Job, composed, legacy_overrides, settings_of, with_legacy_settings
 from recipes.reproduce.__main__ import main
@@ -241,3 +241,41 @@ def test_the_authors_form_of_osgp_does_not_carry_over_to_another_strategy():
         replaced = settings_of([f"experiment=cifar10/{row}", f"strategy={other}"])
         assert replaced == settings_of([f"experiment=cifar10/{other}"])
     assert settings_of(["strategy=osgp"])["strategy.algorithm.overlap"] == 1
+
+
+def rows_of_sweep(my_conf, params, row="swept", **hydra):
+    """Return the rows of a table over an experiment with these ``hydra.sweeper.params``, by their names."""
+    section = OmegaConf.to_yaml({"hydra": {"sweeper": {"params": params}, **hydra}})
+    Path(my_conf, "experiment/swept.yaml").write_text(EXPERIMENT + section)
+    return {each.name: each for each in rows(Table("", (row,), (1,), config_dir=my_conf))}
+
+
+@pytest.mark.parametrize("mode", [{}, {"mode": "MULTIRUN"}])
+@pytest.mark.parametrize(
+    ("key", "values", "expected"),
+    [
+        ("optimizer.lr", "1e-2,0.30", {"1e-2": 0.01, "0.30": 0.3}),
+        ("optimizer.lr", "choice(0.01,0.3)", {"0.01": 0.01, "0.3": 0.3}),
+        ("strategy.algorithm.sync_every", "range(6,13,6)", {"6": 6, "12": 12}),
+        ("++data.std", "[1,2],[3]", {"_1_2_": [1, 2], "_3_": [3]}),
+        ("++model.note", "'a,b'", {"_a_b_": "a,b"}),
+        ("strategy", "glob(sgp)", {"sgp": None}),
+    ],
+)
+def test_a_table_has_a_row_for_each_value_that_hydra_reads_in_a_sweep(key, values, expected, mode, my_conf):
+    found = rows_of_sweep(my_conf, {key: values}, **mode)
+    got = {name: settings_of(row.overrides).get(key.lstrip("+")) for name, row in found.items()}
+    assert got == {f"swept_{name}": value for name, value in expected.items()}
+
+
+def test_the_overrides_of_a_row_and_the_seeds_of_its_table_replace_those_of_a_sweep(my_conf):
+    (row,) = rows_of_sweep(my_conf, {"optimizer.lr": "0.01,0.3", "seed": "1,2"}, "swept optimizer.lr=0.2").values()
+    assert (row.name, settings_of(row.overrides)["optimizer.lr"]) == ("swept_0.2", 0.2)
+
+
+def test_a_table_leaves_out_the_search_of_a_file_that_is_also_a_single_run_and_refuses_any_other(my_conf):
+    search = {"optimizer.lr": "interval(0.01,0.3)"}
+    with pytest.raises(ValueError, match=r"swept sweeps over optimizer.lr=interval.* List the values"):
+        rows_of_sweep(my_conf, search, mode="MULTIRUN")
+    with pytest.warns(UserWarning, match="trains swept without its search"):
+        assert list(rows_of_sweep(my_conf, search)) == ["swept"]
