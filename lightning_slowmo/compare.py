@@ -6,7 +6,6 @@ returns a LightningModule and its data. :func:`compare` does the same from Pytho
 
 from __future__ import annotations
 
-import argparse
 import sys
 import time
 import warnings
@@ -20,6 +19,7 @@ from typing import Any, Literal
 import lightning as L
 
 from lightning_slowmo import quantities
+from lightning_slowmo._compare_options import make_parser
 from lightning_slowmo.algorithms.all_reduce import AllReduce
 from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.checks import check_integer
@@ -279,30 +279,9 @@ def _check_validated(watch: Watch, steps: int, workers: int) -> None:
         raise ValueError(f"The data must have {wanted}: pass a training and a validation loader.")
 
 
-def _seed_count(text: str) -> int:
-    """Parse the value of ``--seeds``."""
-    if not text.isdecimal() or int(text) < 1:
-        raise argparse.ArgumentTypeError(f"give a count instead of {text!r}: --seeds 3 --seed 1 runs seeds 1, 2 and 3.")
-    return int(text)
-
-
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command; ``arguments`` default to ``sys.argv``."""
-    parser = argparse.ArgumentParser("slowmo-compare", description="Compare algorithms on your own model and data.")
-    add = parser.add_argument
-    add("function", metavar="MODULE:FUNCTION", help="a function that returns your LightningModule and its data")
-    add("--algorithms", type=lambda text: text.split(","), help="besides ddp (default: quantized,lean,slowmo,qprsgd)")
-    add("--monitor", help="a metric that the module logs in validation (default: val_loss)")
-    add("--mode", choices=("min", "max"), help="whether lower or higher values are better (default: min)")
-    add("--steps", type=quantities.count, help="optimizer steps per run (default: 500)")
-    add("--workers", type=quantities.count, help="number of simulated workers (default: 8)")
-    add("--bandwidth", type=quantities.bandwidth, help="bandwidth of each worker's link (default: 100mbit)")
-    add("--latency", type=quantities.latency, help="round-trip time as ping shows it (default: 0.2ms)")
-    add("--step-ms", dest="step_seconds", type=quantities.duration,
-        help="step time of a single worker on your hardware (default: as measured here)")  # fmt: skip
-    add("--seeds", type=_seed_count, default=3, help="number of runs per algorithm (default: 3)")
-    add("--seed", type=int, default=0, help="the first seed (default: 0)")
-    add("--plot", help="file for a plot of the metric against time, such as compare.png; needs matplotlib")
+    parser = make_parser()
     given = {name: value for name, value in vars(parser.parse_args(arguments)).items() if value is not None}
     plot = given.pop("plot", None)
     if plot:

@@ -1,7 +1,7 @@
 """Entry points of the commands, such as ``slowmo-train``.
 
 They are outside ``lightning_slowmo`` because importing that package imports torch. This can take minutes on a cluster's
-file system, and a SLURM job must install its signal handlers first. The rendezvous server needs no torch at all.
+file system, and a SLURM job must install its signal handlers first. The rendezvous server and ``--help`` need no torch.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import shlex
 import sys
 from importlib import import_module, metadata
 from importlib.util import find_spec, module_from_spec
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -26,12 +27,12 @@ def train() -> None:
 
 def evaluate() -> None:
     """Evaluate saved weights."""
-    _run("recipes.evaluate", "hydra", "torchvision", "sklearn")
+    _run("recipes.evaluate", "hydra", "torchvision", "sklearn", options="evaluate")
 
 
 def report() -> None:
     """Write tables and plots of finished runs."""
-    _run("recipes.report", "hydra", "matplotlib")
+    _run("recipes.report", "hydra", "matplotlib", options="report")
 
 
 def reproduce() -> None:
@@ -48,14 +49,14 @@ def binarize() -> None:
     """Preprocess parallel text for translation."""
     if sys.version_info >= (3, 14):
         sys.exit(FAIRSEQ_NEEDS_OLDER_PYTHON)
-    _run("recipes.translation", "hydra", "fairseq", extra="translation")
+    _run("recipes.translation", "hydra", "fairseq", extra="translation", options="binarize")
 
 
 def translate() -> None:
     """Translate text with an exported model."""
     if sys.version_info >= (3, 14):
         sys.exit(FAIRSEQ_NEEDS_OLDER_PYTHON)
-    _run("recipes.translation._translate", "hydra", "fairseq", extra="translation")
+    _run("recipes.translation._translate", "hydra", "fairseq", extra="translation", options="translate")
 
 
 def plan() -> None:
@@ -63,9 +64,27 @@ def plan() -> None:
     _import_without_torch("lightning_slowmo.plan").main()
 
 
+def check() -> None:
+    """Verify this package on the user's devices and network."""
+    _answer_help("lightning_slowmo.self_check._options")
+    import_module("lightning_slowmo.self_check.command").main()
+
+
+def compare() -> None:
+    """Compare algorithms on the user's model."""
+    _answer_help("lightning_slowmo._compare_options")
+    import_module("lightning_slowmo.compare").main()
+
+
 def rendezvous() -> None:
     """Serve elastic workers."""
     _import_without_torch("lightning_slowmo.elastic.rendezvous").main()
+
+
+def _answer_help(module: str) -> None:
+    """Print the help of the parser that a module makes and exit, if the command line asks for it."""
+    if {"-h", "--help"}.intersection(takewhile(lambda word: word != "--", sys.argv[1:])):
+        _import_without_torch(module).make_parser().parse_args(["--help"])
 
 
 def _import_without_torch(module: str) -> Any:
@@ -98,8 +117,15 @@ def install_command(extra: str) -> str:
     return shlex.join(["pip", "install", *needed])
 
 
-def _run(module: str, *needs: str, extra: str = "recipes") -> None:
-    """Run a module as ``python -m`` does, or exit if a package that it needs is missing."""
+def _run(module: str, *needs: str, extra: str = "recipes", options: str | None = None) -> None:
+    """Run a module as ``python -m`` does, or exit if a package that it needs is missing.
+
+    Args:
+        module: the command's module.
+        needs: the packages that it imports.
+        extra: the extra that installs them.
+        options: the module of ``recipes.configuration._command_lines`` with its help, if it imports torch at once.
+    """
     missing = [name for name in needs if find_spec(name) is None]
     if missing:
         command = Path(sys.argv[0]).name
@@ -109,4 +135,6 @@ def _run(module: str, *needs: str, extra: str = "recipes") -> None:
     folder = str(bundled if bundled.is_dir() else top)  # in a wheel, or in a clone
     sys.path[:0] = [folder, os.getcwd()]
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [folder, os.environ.get("PYTHONPATH")]))
+    if options:
+        _answer_help(f"recipes.configuration._command_lines.{options}")
     runpy.run_module(module, run_name="__main__", alter_sys=True)

@@ -1,22 +1,7 @@
-"""Evaluates the saved weights of a run, or the average of its last checkpoints, on one device.
-
-    slowmo-evaluate outputs/wmt16
-    slowmo-evaluate outputs/wmt16 --average 5 model.generation.beam=4 model.generation.lenpen=0.6
-    slowmo-evaluate outputs/multi30k/checkpoints/last.ckpt data.text.test=test2017
-    slowmo-evaluate weights.ckpt experiment=cifar10/sgp data.root=data/cifar10
-    slowmo-evaluate outputs/wmt16 --average 5 --export en-de
-
-The model and the data are built from the configuration in the run's folder. Overrides change it as in slowmo-train;
-data=NAME replaces the whole data set. A checkpoint outside its run's folder needs experiment=NAME, or model=NAME and
-data=NAME. callbacks=average makes a training run keep the checkpoints for --average. weights_only=false loads a
-trusted checkpoint that contains Python objects. --export needs no data, and for translation only the checkpoint.
-
-The run's configuration names the functions to call, so evaluate only folders that you trust.
-"""
+"""``slowmo-evaluate``: evaluates or exports the saved weights of a run, or the average of its last checkpoints."""
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import sys
@@ -32,7 +17,7 @@ from hydra.core.config_store import ConfigStore
 from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 
-from recipes.configuration._folders import output_folder
+from recipes.configuration._command_lines.evaluate import make_parser
 from recipes.configuration._hydra_versions import REPLACE, VERSION_BASE
 from recipes.configuration.config import check, instantiated
 from recipes.configuration.overrides import quote_paths
@@ -242,25 +227,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     Raises:
         SystemExit: if the checkpoints, the configuration or the data cannot be used.
     """
-    parser = argparse.ArgumentParser(
-        prog="slowmo-evaluate", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("path", type=Path, help="a run's folder (its newest checkpoint is used), or a checkpoint")
-    parser.add_argument("overrides", nargs="*", help="config overrides, such as model.generation.beam=4")
-    parser.add_argument("--average", type=int, default=1, metavar="N", help="average the last N checkpoints")
-    parser.add_argument("--split", choices=("test", "val"), default="test", help="data to evaluate on (default: test)")
-    parser.add_argument(
-        "--save", type=output_folder, metavar="FILE", help="keep the evaluated weights in this new checkpoint"
-    )
-    parser.add_argument(
-        "--export",
-        type=output_folder,
-        metavar="FOLDER",
-        help="write the network to this new folder, for fairseq or torchvision",
-    )
-    parser.add_argument(
-        "--out", type=output_folder, metavar="FILE", help="write the metrics and their inputs to this JSON file"
-    )
+    parser = make_parser()
     args = parser.parse_intermixed_args(arguments)
     if args.average < 1:
         parser.error(f"--average must be at least 1, got {args.average}.")

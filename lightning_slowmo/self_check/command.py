@@ -6,12 +6,9 @@ import argparse
 import logging
 import os
 import sys
-import tempfile
 import warnings
 from collections.abc import Sequence
 from functools import partial
-from pathlib import Path
-from typing import Literal
 
 import torch
 import torch.distributed as dist
@@ -19,9 +16,14 @@ from torch.multiprocessing import ProcessExitedException
 
 from lightning_slowmo.communication.process_groups import ranks_by_worker
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.presets import configuration
-from lightning_slowmo.quantities import count
 from lightning_slowmo.self_check._kernels import check_kernels
+from lightning_slowmo.self_check._options import (  # noqa: F401  (re-exported)
+    DEFAULT_PRESETS,
+    UNCONFIRMED,
+    make_parser,
+    preset,
+    processes,
+)
 from lightning_slowmo.self_check.collectives import check_collectives, connect
 from lightning_slowmo.self_check.fits import check_fits
 from lightning_slowmo.self_check.job import Job, find_job, launcher, named_node, start_processes
@@ -31,10 +33,6 @@ from lightning_slowmo.self_check.shortened import HOOK
 from lightning_slowmo.self_check.syncs import check_syncs
 from lightning_slowmo.self_check.teams import TEAM, form_teams, job_of_team
 
-DEFAULT_PRESETS = "slowmo", "lean", "slowmo_osgp", "qprsgd", HOOK
-"""A blocking all-reduce, a compressed one in the background, gossip, a quantized ring, and DDP's quantized hook."""
-
-UNCONFIRMED = "The limits were chosen on an emulated GPU. No real GPU has confirmed them yet."
 BUG = "report this output as a bug."
 
 
@@ -87,46 +85,9 @@ def _silence_lightning() -> None:
     warnings.filterwarnings("ignore", module=r"(pytorch_)?lightning(_fabric)?\.")
 
 
-def preset(text: str) -> str:
-    """Return the name of a preset whose runs can be repeated; for use as an argument's ``type``."""
-    if text.lower() == "quantized_fsdp":
-        return text.lower()
-    try:
-        algorithm = configuration(text)
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from error
-    if getattr(algorithm, "sync_every", None) == "auto":
-        raise argparse.ArgumentTypeError(f"{text} follows the clock, so no two runs are equal. Check lean instead.")
-    return text.lower()
-
-
-def processes(text: str) -> int | Literal["all"]:
-    """Parse the number of processes per worker."""
-    return "all" if text == "all" else count(text)
-
-
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     """Return the options."""
-    parser = argparse.ArgumentParser(
-        "slowmo-check",
-        description="Verify lightning-slowmo on this machine's GPUs, or on two CPU processes. Under torchrun or srun, "
-        "verify it on that job's nodes. With MASTER_ADDR, MASTER_PORT and NODE_RANK, start it on each node.",
-        epilog=UNCONFIRMED,
-    )
-    add = parser.add_argument
-    add("presets", nargs="*", type=preset, default=DEFAULT_PRESETS, metavar="PRESET",
-        help=f"the presets to check (default: {' '.join(DEFAULT_PRESETS)})")  # fmt: skip
-    add("--processes-per-worker", type=processes, default=1, metavar="N", help="as in the strategy: a number, or all")
-    add("--nodes", type=count, metavar="N", help="the number of nodes that are started with NODE_RANK (default: 2)")
-    add("--backend", choices=("nccl", "gloo"), help="of blocking collectives (default: nccl on GPUs, else gloo)")
-    add(
-        "--folder",
-        type=Path,
-        default=Path(tempfile.gettempdir()),
-        help="where to try checkpoints (default: %(default)s)",
-    )
-    add("--timeout", type=count, default=60, metavar="SECONDS",
-        help="the limit of each wait; five times this for a short training run (default: %(default)s)")  # fmt: skip
+    parser = make_parser()
     options = parser.parse_args(arguments)
     if options.backend == "nccl" and not torch.cuda.device_count():
         parser.error("--backend nccl needs a GPU, and torch finds none.")

@@ -1,15 +1,7 @@
-"""Translates the lines of the standard input with a model that ``slowmo-evaluate --export`` has written.
-
-    echo "A dog runs on the beach." | slowmo-translate exported
-
-The beam and the length penalty are those of the model's run. An export with bpecodes takes and gives plain text, and
-any other takes and gives text in the encoding of its training data. The input is read as training reads its files. A
-line that is too long for the model stays blank, and the command then ends with an error that has its number.
-"""
+"""``slowmo-translate``: translates the lines of the standard input with an exported model."""
 
 from __future__ import annotations
 
-import argparse
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -19,6 +11,7 @@ import torch
 import recipes.translation.quiet_fairseq  # noqa: F401  # isort: skip
 from fairseq import hub_utils
 
+from recipes.configuration._command_lines.translate import make_parser
 from recipes.storage.lines import _read_standard_input
 
 BATCH_TOKENS = 4096
@@ -60,10 +53,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     Raises:
         SystemExit: if the input cannot be decoded, or after the translations if a line is too long.
     """
-    parser = argparse.ArgumentParser(
-        prog="slowmo-translate", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("folder", type=Path, help="the exported model")
+    parser = make_parser()
     folder = parser.parse_args(arguments).folder.expanduser()
     if not (folder / "model.pt").is_file() or not any(folder.glob("dict.*.txt")):
         parser.error(
