@@ -1,19 +1,7 @@
-"""Write tables and plots of finished runs.
-
-    slowmo-report outputs/cifar10_small
-    slowmo-report outputs/simulated --bandwidth 100mbit --latency 1ms --step-ms 20 --target 95
-    slowmo-report multirun outputs/2025-01-31 --out report --title "Digits" --metric val/loss
-
-Reads every ``result.json`` and ``csv/metrics.csv`` below the folders, and groups runs that differ only in their seed.
-Writes ``table.md``, ``table.csv``, ``table.tex``, plots as PNG and PDF, and ``index.html``, which contains everything.
-A second table has the steps, bytes and time until the curves reach a target. Time is predicted for a link with the
-cost model of ``slowmo-plan``; --bandwidth also adds the predicted step time and its plot. ``rows.jsonl`` has one line
-for each run of a built-in experiment, which is how a result is sent to the project.
-"""
+"""``slowmo-report``: writes tables and plots of finished runs."""
 
 from __future__ import annotations
 
-import argparse
 import shlex
 import sys
 from collections.abc import Sequence
@@ -21,8 +9,7 @@ from dataclasses import replace
 from itertools import zip_longest
 from pathlib import Path
 
-from lightning_slowmo.quantities import bandwidth, duration, latency
-from recipes.configuration._folders import output_folder
+from recipes.configuration._command_lines.report import make_parser
 from recipes.configuration.tables import compose_train, rows, table_named
 from recipes.report import _rows, _search, escapes, summary
 from recipes.report.page import page
@@ -34,26 +21,6 @@ from recipes.storage.record import validation_counterpart
 
 _MOST_REMARKS = 20
 """Number of remarks that are printed. A search over few values repeats many trials, and the page names them all."""
-
-
-def make_parser() -> argparse.ArgumentParser:
-    """Return the parser of the command line."""
-    parser = argparse.ArgumentParser(
-        prog="slowmo-report", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    add = parser.add_argument
-    add("folders", nargs="+", type=Path, help="folders that are searched recursively for runs")
-    add("--out", type=output_folder, help="output folder (default: report/ in the first folder)")
-    add("--title", help="heading of the report (default: the runs' experiment)")
-    add("--metric", help="metric of the training curves (default: val/NAME for test/NAME, else val/nll or val/loss)")
-    add("--target", type=float, help="value that this metric must reach (default: the best that all runs reach)")
-    add("--also", action="append", default=[], metavar="METRIC", help="a column for another final metric; repeatable")
-    add("--paper", metavar="TABLE", help="show SlowMo's gains next to those of a paper's rows of the same names")
-    add("--bandwidth", type=bandwidth, help="bandwidth of each worker's link (default: 100mbit)")
-    add("--latency", type=latency, default=2e-4, help="latency of a message (default: 0.2ms)")
-    add("--step-ms", type=duration, help="step time of a single worker (default: as measured in simulated runs)")
-    add("--skip-missing", action="store_true", help="leave out the metrics that no run has logged, instead of failing")
-    return parser
 
 
 def check_options(options: str, table: str) -> list[str]:
@@ -237,7 +204,7 @@ def _section(problem: Problem, network: Network | None, target: Target | None) -
     if by_base := summary.slowmo_table(problem):
         paragraphs.append(summary.as_markdown(by_base))
     lines = [*summary.slowmo_lines(problem), *summary.optimizer_lines(problem), *summary.order_lines(problem)]
-    paragraphs += _bullets([*lines, *summary._validation_lines(problem)])
+    paragraphs += _bullets([*summary._best_folders(problem), *lines, *summary._validation_lines(problem)])
     if target is not None:
         paragraphs += [summary.as_markdown(summary.target_table(problem, target)), summary.target_note(problem, target)]
     return paragraphs
@@ -246,7 +213,8 @@ def _section(problem: Problem, network: Network | None, target: Target | None) -
 def _excerpt(problem: Problem, network: Network | None, target: Target | None) -> list[str]:
     """Return the paragraphs of Markdown with the best rows of a search."""
     shown = 1 + _search.BEST_ROWS
-    note = escapes.markdown(f"{summary._ranking_note(problem)} The report's files have all.")
+    others = " The report's files have all rows." if len(problem.groups) > _search.BEST_ROWS else ""
+    note = escapes.markdown(summary._ranking_note(problem) + others)
     paragraphs = _with_heading(problem, note, summary.as_markdown(summary._ranking(problem, network)[:shown]))
     paragraphs += _bullets([*summary.order_lines(problem), *summary._validation_lines(problem)])
     if target is not None:

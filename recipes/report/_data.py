@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from scipy.cluster.hierarchy import DisjointSet
 
-from recipes.configuration._fingerprint import OF_FOLDER
+from recipes.configuration._fingerprint import DETAILS, OF_FOLDER
 from recipes.configuration.inventory import differences
 from recipes.configuration.settings import PLACES
+from recipes.report._origin import Origin
 from recipes.storage.record import Record
 
 MARK = "data.fingerprint"
@@ -44,13 +46,25 @@ class DataName:
 
 @dataclass(frozen=True)
 class _Source:
-    """What a record states about its data. ``names`` are the last components of ``paths``, both by config key."""
+    """What a run states about its data.
+
+    Attributes:
+        preparation: the settings in ``PREPARATION``.
+        names: the last components of the paths, by config key.
+        paths: the paths, by config key.
+        inventory: the sizes that a built-in data module has found.
+        fingerprint: the hash of the content, if there is one.
+        place: the paths, joined to the folder in which the command was typed.
+        given: what the runs of a custom data module share if they were given the same path; None for a built-in one.
+    """
 
     preparation: str
     names: Pairs
     paths: Pairs
     inventory: Pairs
     fingerprint: str | None
+    place: Pairs = field(repr=False)
+    given: Hashable = field(repr=False)
 
 
 @dataclass(eq=False)
@@ -66,20 +80,22 @@ class _DataSet:
         self.paths.add(source.paths)
 
 
-def identify(records: Sequence[Record]) -> tuple[list[DataName | None], list[str]]:
+def identify(records: Sequence[Record], origins: Sequence[Origin]) -> tuple[list[DataName | None], list[str]]:
     """Name the data of each run, so that equally prepared data have the same name only if they are the same.
 
     Records of 0.15 and earlier have no fingerprint. Their data count as the same if the last components of their
-    paths and their inventories agree.
+    paths and their inventories agree. The fingerprint of a custom data module is only a guess, since the module may
+    rewrite its files or have a folder for each job. So its runs that were given the same path have the same data too.
 
     Args:
         records: the runs of one problem, oldest first.
+        origins: how each was started.
 
     Returns:
         A name for each record, which is None if it has no settings, and remarks on data that may differ after all.
     """
-    sources = [None if record.settings is None else _source(record) for record in records]
-    data_sets = _data_sets([source for source in dict.fromkeys(sources) if source])
+    sources = _with_details([_source(record, origin) for record, origin in zip(records, origins, strict=True)])
+    data_sets = _data_sets([source for source in dict.fromkeys(sources) if source], _ambiguous(records, sources))
     namesakes: dict[Pairs, list[_DataSet]] = defaultdict(list)
     for data_set in data_sets:
         namesakes[data_set.first.names].append(data_set)
@@ -99,8 +115,9 @@ def with_name(settings: dict[str, Any], name: DataName | None) -> dict[str, Any]
     return {**kept, **name.settings}
 
 
-def _source(record: Record) -> _Source:
-    settings = record.settings or {}
+def _source(record: Record, origin: Origin) -> _Source | None:
+    if (settings := record.settings) is None:
+        return None
     preparation = json.dumps(
         {key: value for key, value in settings.items() if key.startswith(PREPARATION)}, sort_keys=True
     )
@@ -110,18 +127,61 @@ def _source(record: Record) -> _Source:
     paths = {key: known.get(key, name) for key, name in names.items()}
     is_built_in = str(settings.get("data._target_", "recipes.")).startswith("recipes.")  # others may vary by seed
     inventory = (record.inventory or {}) if is_built_in else {}
-    return _Source(preparation, (*names.items(),), (*paths.items(),), (*inventory.items(),), record.data_fingerprint)
+    place = tuple((key, os.path.normpath(os.path.join(origin.cwd, path))) for key, path in paths.items())
+    given: Hashable = None
+    if not is_built_in or str(record.data_fingerprint).startswith(OF_FOLDER):
+        command = tuple(word for word in record.overrides if not word.startswith("seed="))
+        given = origin.spelled or (*names.items(), command)
+    stated = (*names.items(),), (*paths.items(),), (*inventory.items(),)
+    return _Source(preparation, *stated, record.data_fingerprint, place, given)
 
 
-def _data_sets(sources: Sequence[_Source]) -> list[_DataSet]:
+def _with_details(sources: Sequence[_Source | None]) -> list[_Source | None]:
+    """Complete each fingerprint that lacks its details, if the other runs, or those of its path, agree on them."""
+    complete: dict[Hashable, set[str]] = defaultdict(set)
+    for source in filter(None, sources):
+        if source.fingerprint and DETAILS in source.fingerprint:
+            sample = source.fingerprint.partition(DETAILS)[0]
+            complete[sample].add(source.fingerprint)
+            complete[sample, source.paths].add(source.fingerprint)
+
+    def completed(source: _Source) -> _Source:
+        found = complete.get((source.fingerprint, source.paths)) or complete.get(source.fingerprint, ())
+        return replace(source, fingerprint=min(found)) if len(found) == 1 else source
+
+    return [source and completed(source) for source in sources]
+
+
+def _ambiguous(records: Sequence[Record], sources: Sequence[_Source | None]) -> set[Hashable]:
+    """Return the given paths that stand for other data in another place in two runs of the same settings and seed.
+
+    An environment variable may name a job's scratch folder, but also the data set.
+    """
+    first: dict[Hashable, _Source] = {}
+    found = set()
+    for record, source in zip(records, sources, strict=True):
+        if source is None or source.given is None or source.fingerprint is None:
+            continue
+        settings = json.dumps(with_name(record.settings or {}, DataName({})), sort_keys=True)
+        other = first.setdefault((source.given, record.label, settings, record.first_seed), source)
+        if other.place != source.place and other.fingerprint != source.fingerprint:
+            found.add(source.given)
+    return found
+
+
+def _data_sets(sources: Sequence[_Source], ambiguous: Collection[Hashable]) -> list[_DataSet]:
     """Partition distinct sources: first those with a fingerprint, and then the others by the little that they state."""
     same = DisjointSet()
     fingerprinted = [source for source in sources if source.fingerprint]
     for source in fingerprinted:
         same.add(source.fingerprint)
-        if str(source.fingerprint).startswith(OF_FOLDER):  # a folder in one place stays the same when files are added
-            same.add(source.paths)
-            same.merge(source.fingerprint, source.paths)
+        if source.given is None:
+            continue
+        same.add(source.place)
+        same.merge(source.fingerprint, source.place)
+        if source.given not in ambiguous:
+            same.add(source.given)
+            same.merge(source.fingerprint, source.given)
     found: dict[object, _DataSet] = {}
     by_name: dict[tuple[str, Pairs], dict[_DataSet, None]] = defaultdict(dict)
     for source in fingerprinted:
@@ -181,7 +241,7 @@ def _ends(paths: Pairs, depth: int) -> Pairs:
 def _mark(source: _Source) -> str:
     """Return the start of a fingerprint. For an older record it is a hash of what that states."""
     fingerprint = source.fingerprint or hashlib.sha256(repr(source).encode()).hexdigest()
-    return fingerprint.removeprefix(OF_FOLDER)[:8]
+    return fingerprint.removeprefix(OF_FOLDER).rpartition(DETAILS)[2][:8]
 
 
 def _doubts(data_set: _DataSet) -> Iterator[str]:
@@ -193,8 +253,12 @@ def _doubts(data_set: _DataSet) -> Iterator[str]:
     advice = "If the data differ, report these runs separately."
     if None in fingerprints and others:
         yield (
-            f"{first} and {others[0]} count as copies of the same data, because runs of 0.15 and earlier have no "
-            f"fingerprint of their data. {advice}"
+            f"{first} and {others[0]} count as copies of the same data, because some runs, such as those of 0.15 "
+            f"and earlier, have no fingerprint of their data. {advice}"
         )
+    elif len(fingerprints - {None}) > 1 and len({each.paths for each in data_set.sources}) == len(data_set.sources):
+        other = next(each for each in data_set.sources if each.fingerprint != data_set.first.fingerprint)
+        name = " ".join(path for _, path in _ends(other.paths, depth))
+        yield f"{first} and {name} differ, but count as the same data, because their runs spell them alike. {advice}"
     elif len(fingerprints - {None}) > 1:
         yield f"The files in {first} have changed between runs, which still count as runs on the same data. {advice}"

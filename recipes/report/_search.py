@@ -12,7 +12,7 @@ from recipes.report.runs import Group, Problem
 from recipes.storage.record import SWEPT
 
 MOST_ROWS = 30
-"""Number of rows above which a problem counts as a search, whose page and printed table show the best rows first."""
+"""Number of rows above which any sweep counts as a search, whose page and printed table show the best rows first."""
 
 BEST_ROWS = 15
 """Number of a search's rows that are shown at first sight."""
@@ -22,8 +22,8 @@ FEWEST_VALUES = 3
 
 
 def is_search(problem: Problem) -> bool:
-    """Return whether a problem has too many rows to be read in the order of its table."""
-    return len(problem.groups) > MOST_ROWS
+    """Return whether a problem has a sweeper's trials, or too many rows to be read in the order of its table."""
+    return problem._has_trials or len(problem.groups) > MOST_ROWS
 
 
 def merit(group: Group) -> float:
@@ -36,6 +36,11 @@ def merit(group: Group) -> float:
 def ranked(groups: Iterable[Group]) -> list[Group]:
     """Return groups with the best first."""
     return sorted(groups, key=merit, reverse=True)
+
+
+def leading(groups: Sequence[Group]) -> list[Group]:
+    """Return the better half of a search's groups, as far as they are shown. The others may have learned nothing."""
+    return ranked(groups)[: min(BEST_ROWS, math.ceil(len(groups) / 2))]
 
 
 def best_first(problem: Problem, table: Sequence[Sequence[str]]) -> list[list[str]]:

@@ -120,8 +120,9 @@ def _search_results(
         _table(ranking[: 1 + _search.BEST_ROWS]),
         _list([*summary.order_lines(problem), *summary._validation_lines(problem)]),
         _plots(pictures),
-        _folded(f"All {len(problem.groups):,} rows, best first", _table(ranking)),
     ]
+    if len(problem.groups) > _search.BEST_ROWS:
+        parts.append(_folded(f"All {len(problem.groups):,} rows, best first", _table(ranking)))
     if target is not None:
         costs = _table(_search.best_first(problem, summary.target_table(problem, target)))
         parts.append(_folded(f"Costs until {target}", _note(summary.target_note(problem, target)) + costs))

@@ -18,6 +18,7 @@ from recipes.configuration.overrides import shorten_path
 from recipes.configuration.paper import departures
 from recipes.report import _data, parts
 from recipes.report._names import RowNames
+from recipes.report._origin import Origin, origin_of
 from recipes.report.intervals import half_interval
 from recipes.storage.lines import read_numbers
 from recipes.storage.record import FILE, METRICS, SUPERSEDED, SWEPT, Record
@@ -58,6 +59,7 @@ class Run:
     folder: Path
     record: Record
     history: dict[int, dict[str, float]]
+    _origin: Origin = field(default_factory=Origin, compare=False)
 
 
 @dataclass(frozen=True, eq=False)
@@ -184,6 +186,10 @@ class Problem:
     def _names(self) -> RowNames:
         return RowNames(self.groups)
 
+    @cached_property
+    def _has_trials(self) -> bool:
+        return any(run._origin.is_trial for group in self.groups for run in group.runs)
+
     @property
     def common(self) -> tuple[str, ...]:
         """The overrides that all groups share."""
@@ -227,9 +233,8 @@ def find(folders: Iterable[Path]) -> tuple[list[Run], list[str]]:
     unfinished: list[str] = []
     for folder in sorted({found.resolve() for top in folders for found in _candidates(top)}):
         try:
-            runs.append(
-                Run(folder, *with_current_units(parts.with_origin(Record.read(folder), folder), read_history(folder)))
-            )
+            record = parts.with_origin(Record.read(folder), folder)
+            runs.append(Run(folder, *with_current_units(record, read_history(folder)), origin_of(folder, record)))
         except FileNotFoundError:
             unfinished.append(_tail(folder))
         except (OSError, ValueError) as error:
@@ -290,7 +295,7 @@ def group(runs: Iterable[Run]) -> tuple[list[Problem], list[str]]:
 
 def _groups(runs: Sequence[Run]) -> tuple[list[Group], list[str]]:
     """Return the groups of one problem's runs, which are sorted by their age, and remarks."""
-    data_names, remarks = _data.identify([run.record for run in runs])
+    data_names, remarks = _data.identify([run.record for run in runs], [run._origin for run in runs])
     seeds: dict[str, dict[int, Run]] = {}
     data_of = {}
     for run, data_name in zip(runs, data_names, strict=True):

@@ -5,9 +5,11 @@ from __future__ import annotations
 import csv
 import io
 import json
+import math
 import shlex
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from itertools import combinations, zip_longest
+from pathlib import Path
 from statistics import fmean
 from typing import Any
 
@@ -18,7 +20,7 @@ from recipes.configuration.settings import PLACES as DATA_PATHS
 from recipes.report import _data, _search, escapes, parts
 from recipes.report.intervals import Difference, difference, half_interval, spread
 from recipes.report.predicted import Network, is_simulated
-from recipes.report.runs import EVERY_STEP, Group, Problem, with_unit
+from recipes.report.runs import EVERY_STEP, Group, Problem, _tail, with_unit
 from recipes.report.target import Target
 
 MISSING = "–"
@@ -84,12 +86,27 @@ def rows(problem: Problem, network: Network | None = None) -> list[list[str]]:
 def _ranking(problem: Problem, network: Network | None = None) -> list[list[str]]:
     """Return the header and the rows with the best first. They are compared with the first only if it is a baseline."""
     table = _search.best_first(problem, [head(problem, network), *rows(problem, network)])
-    return table if problem.record.label in EVERY_STEP else [[*line[:2], *line[3:]] for line in table]
+    if problem.record.label in EVERY_STEP or len(problem.groups) == 1:
+        return table
+    return [[*line[:2], *line[3:]] for line in table]
 
 
 def _ranking_note(problem: Problem) -> str:
-    """Return the sentence above the first rows of a ranking."""
-    return f"The best {_search.BEST_ROWS} of {len(problem.groups):,} rows, by {problem.record.metric}."
+    """Return the sentences above the first rows of a ranking."""
+    count = len(problem.groups)
+    shown = f"The best {_search.BEST_ROWS} of {count:,} rows" if count > _search.BEST_ROWS else "All rows, best first"
+    return " ".join([f"{shown}, by {problem.record.metric}.", *_best_folders(problem)])
+
+
+def _best_folders(problem: Problem) -> list[str]:
+    """Return a sentence with the folders of a search's best row, unless all rows have diverged."""
+    best = max(problem.groups, key=_search.merit)
+    if not _search.is_search(problem) or not math.isfinite(best.mean):
+        return []
+    here = Path.cwd()
+    folders = [run.folder for run in best.runs]
+    names = [each.relative_to(here).as_posix() if here in each.parents else _tail(each) for each in folders]
+    return [f"The best trial is in {', '.join(names)}."]
 
 
 def _has_intervals(problem: Problem) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from math import isfinite
 
+from recipes.report import _search
 from recipes.report.predicted import Network
 from recipes.report.runs import PAYLOAD, Group, Problem, Run
 from recipes.storage.record import mode_of
@@ -70,12 +71,15 @@ def choose_target(problem: Problem, metric: str, value: float | None, network: N
     Args:
         problem: the groups.
         metric: the metric of the training curves.
-        value: the value to reach; None for the best value that all runs reach.
+        value: the value to reach; None for the best value that all runs reach, or in a search its leading rows.
         network: the link for which time is estimated.
     """
     mode = mode_of(metric) or problem.record.mode
     best, worst = (max, min) if mode == "max" else (min, max)
-    curves = [values for group in problem.groups for run in group.runs if (values := _values(run, metric))]
+    groups = [group for group in problem.groups if any(_values(run, metric) for run in group.runs)]
+    if _search.is_search(problem):
+        groups = _search.leading(groups)
+    curves = [values for group in groups for run in group.runs if (values := _values(run, metric))]
     if not curves or (value is None and len(problem.groups) == 1):
         return None
     return Target(metric, worst(best(each.values()) for each in curves) if value is None else value, mode, network)

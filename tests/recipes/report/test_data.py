@@ -11,8 +11,10 @@ import pytest
 from recipes.report import plots, summary
 from recipes.report.runs import find, group
 from tests.recipes.outputs import record
-from tests.recipes.small_runs import train_here
+from tests.recipes.own_data import OWN
+from tests.recipes.small_runs import TINY, command, finish, train_here
 
+SHORT = "trainer.max_epochs=1"
 TEXT = "experiment=text/slowmo", "data.length=8", "trainer.max_epochs=1", "trainer.limit_train_batches=1"
 
 
@@ -103,3 +105,42 @@ def test_the_folder_of_a_custom_module_stays_the_same_data_when_files_are_added_
     found, (remark,) = rows(tmp_path)
     assert found == {"slowmo, root=a/data": [0, 1, 2], "slowmo, root=b/data": [3]}
     assert remark.startswith("The files in a/data have changed between runs")
+
+
+def test_a_fingerprint_without_details_joins_the_runs_of_its_path_or_else_the_only_ones_that_match(tmp_path):
+    """Version 0.16 has hashed only a sample of many files."""
+    runs = [("clean", "a"), ("noisy", "a"), ("clean", "a+1"), ("noisy", "a+2"), ("wild", "b"), ("moved", "b+1")]
+    for seed, (place, fingerprint) in enumerate(runs):
+        write(tmp_path, f"{place}/pets", f"folder:{fingerprint}", seed, "data.root")
+    seeds = {"clean": [0, 2], "noisy": [1, 3], "wild": [4, 5]}
+    assert rows(tmp_path) == ({f"slowmo, root={place}/pets": each for place, each in seeds.items()}, [])
+
+
+def test_the_seeds_of_a_custom_module_that_rewrites_its_file_are_one_row_and_another_path_is_another(tmp_path):
+    for seed, place in enumerate("aab"):
+        train_here(tmp_path / str(seed), OWN, SHORT, f"+data.path={tmp_path / place}/table.gz", f"seed={seed}")
+    found, (remark,) = rows(tmp_path)
+    assert found == {"slowmo, path=a/table.gz": [0, 1], "slowmo, path=b/table.gz": [2]}
+    assert remark.startswith("The files in table.gz have changed between runs")
+
+
+def sweep(folder, *words, **variables):
+    """Run a sweep on a custom module's data. As under a launcher, its jobs start no worker processes."""
+    code, output = finish(command("train", folder, "-m", *TINY, SHORT, OWN, *words, LOCAL_RANK="0", **variables))
+    assert code == 0, output
+
+
+@pytest.mark.processes
+def test_jobs_with_a_scratch_folder_each_have_the_same_data(tmp_path):
+    sweep(tmp_path, "+top=scratch/${hydra:job.num}", "+data.root=${top}/data", "strategy=local_sgd,slowmo", "seed=1,2")
+    found, (remark,) = rows(tmp_path)
+    assert found == {"local_sgd": [1, 2], "slowmo": [1, 2]}
+    assert remark.startswith("0/data and 1/data differ, but count as the same data")
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_variable_that_names_other_data_for_the_same_seed_makes_two_rows(tmp_path):
+    for language in ("english", "german"):
+        sweep(tmp_path, "+data.root=${oc.env:CORPUS}/data", CORPUS=language)
+    assert rows(tmp_path) == ({"slowmo, root=english/data": [1], "slowmo, root=german/data": [1]}, [])

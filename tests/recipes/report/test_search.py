@@ -6,13 +6,21 @@ import math
 import pstats
 import random
 import re
+from dataclasses import replace
+from importlib.util import find_spec
+from pathlib import Path
 
 import pytest
 
 from recipes.report import plots, summary
-from recipes.report.__main__ import write
-from recipes.report.runs import Problem
+from recipes.report.__main__ import main, write
+from recipes.report._origin import Origin
+from recipes.report.predicted import Network
+from recipes.report.runs import Group, Problem
+from recipes.report.target import choose_target
+from recipes.storage.record import Record
 from tests.recipes.report.grids import SLOW_MOMENTUM, SYNC_EVERY, axes_of, row
+from tests.recipes.small_runs import TINY, command, finish
 
 
 def trials(count, labels=("slowmo",), **fields):
@@ -91,3 +99,33 @@ def test_four_times_the_trials_take_at_most_four_times_the_calls(tmp_path, monke
         return pstats.Stats(profile).total_calls
 
     assert calls(200) < 4.2 * calls(50)
+
+
+@pytest.mark.parametrize(("count", "reached_by"), [(12, 6), (20, 10), (40, 15)])
+def test_the_default_target_of_a_search_is_that_of_its_leading_rows(count, reached_by):
+    groups = [row({"optimizer.lr": number}, 90 + number / 10 if number else 10.0) for number in range(count)]
+    problem = Problem(tuple(Group((replace(each.runs[0], _origin=Origin(is_trial=True)),)) for each in groups))
+    target = choose_target(problem, "val/accuracy", None, Network(1e8, 0.0))
+    assert [each for each in problem.groups if target.costs(each)] == list(problem.groups[-reached_by:])
+
+
+@pytest.mark.skipif(not find_spec("optuna"), reason="needs the sweeps extra")
+@pytest.mark.processes
+@pytest.mark.usefixtures("without_rendering")
+def test_a_small_search_is_ranked_and_names_the_folder_of_its_best_trial(tmp_path, monkeypatch, capsys):
+    search = "hydra/sweeper=optuna hydra.sweeper.n_trials=4 hydra.sweeper.sampler.seed=1 hydra.sweep.dir=runs"
+    objective = "metric=val/loss mode=min data.held_out=0.1 optimizer.lr=interval(0.001,0.2) trainer.max_epochs=1"
+    words = "--multirun", *TINY, *search.split(), *objective.split()
+    code, output = finish(command("train", tmp_path, *words, LOCAL_RANK="0"))
+    assert code == 0, output
+    monkeypatch.chdir(tmp_path)
+    Path("runs/optimization_results.yaml").unlink()  # an interrupted search has none
+    losses = {file.parent.as_posix(): Record.read(file.parent).value for file in Path("runs").glob("*/result.json")}
+    best = min(losses, key=losses.get)
+    main(["runs"])
+    printed = capsys.readouterr().out
+    assert re.findall(r"\| slowmo[^|]*\| (\S+)", printed)[:4] == [*map(summary.number, sorted(losses.values()))]
+    for text in (printed, Path("runs/report/index.html").read_text(), Path("runs/report/table.md").read_text()):
+        assert f"The best trial is in {best}." in text
+    main([best])
+    assert "| run | val/loss | MB sent per worker |" in capsys.readouterr().out
