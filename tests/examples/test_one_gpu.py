@@ -1,4 +1,4 @@
-"""The README's commands for two terminals do not put two ranks of NCCL on a machine's only GPU."""
+"""The manual's commands for two terminals do not put two ranks of NCCL on a machine's only GPU."""
 
 import runpy
 from pathlib import Path
