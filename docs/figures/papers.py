@@ -41,7 +41,7 @@ def _beside_baseline(rows: list[Row], name: str, baseline: str, digits: int = 2)
 
 
 def overview() -> str:
-    """Return the README's table: SlowMo against its base algorithms."""
+    """Return the manual's table of SlowMo against its base algorithms."""
     comparisons = [
         ("CIFAR-10, accuracy", "cifar10_small_network", "local_sgd"),
         ("CIFAR-10, accuracy", "cifar10_small_network", "sgp"),
