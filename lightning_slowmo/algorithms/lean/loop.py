@@ -1,4 +1,12 @@
-"""The runtime of :class:`~lightning_slowmo.Lean`."""
+"""The runtime of :class:`~lightning_slowmo.Lean`.
+
+A regular sync waits only for the previous sync's control message. So changed layers, requests to stop, NaN and the end
+of a stream are acted on one sync later, and an average that includes a diverged worker is discarded.
+
+A sync waits for the GPU once, to check its fragment for NaN and the weights for overwrites. With the default schedule,
+outer steps fall on syncs, and no other step waits. An outer step between two syncs also checks for overwrites. The
+strategies defer it to the next batch and wait for the optimizer's kernels, after which a hook may edit the weights.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +19,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from lightning_slowmo.algorithms.lean._advice import warn_of_muon
 from lightning_slowmo.algorithms.lean.all_reduce import BlockMean, OuterStep
 from lightning_slowmo.algorithms.lean.blocks import BLOCKS, Blocks
 from lightning_slowmo.algorithms.lean.damping import dense_momenta, prepare_damping
@@ -65,6 +74,7 @@ class LeanLoop(OuterLoop):
     _residual_keys = (*OuterLoop._residual_keys, *PROGRESS_KEYS)
 
     _kernels: Kernels
+    _has_advised = False
 
     blocks: Blocks = BLOCKS
     few_workers: float = FEW_WORKERS
@@ -111,6 +121,10 @@ class LeanLoop(OuterLoop):
     def after_step(self) -> None:
         """Count an optimizer step, and note whether the learning rate has risen."""
         super().after_step()
+        if not self._has_advised and self.workers.size > 1:  # an elastic worker starts alone
+            self._has_advised = True
+            if self.workers.rank == 0:
+                warn_of_muon(self.optimizer)
         rate = max(learning_rates(self.optimizer), default=0.0)
         if rate > self.last_rate:
             self.rising_until = self.steps + self.period * self.fragments

@@ -1,0 +1,19 @@
+"""Warns of an inner optimizer over which ``lean`` has ended far above DDP's loss."""
+
+from __future__ import annotations
+
+from lightning_utilities.core.rank_zero import rank_zero_warn
+from torch.optim import Optimizer
+
+from lightning_slowmo.runtime._quantized_advice import _is_named, _with_wrapped
+
+
+def warn_of_muon(optimizer: Optimizer) -> None:
+    """Warn if an optimizer is a Muon or wraps one, and name the two strategies that lost less."""
+    found = [each for each in _with_wrapped([optimizer], set()) if _is_named(each, ["muon"])]
+    if found:
+        rank_zero_warn(
+            f"{type(found[-1]).__name__} orthogonalizes each worker's updates, and lean orthogonalizes their mean "
+            "again, which can raise the final loss well above DDP's: use the quantized strategy with "
+            "error_feedback=True, or on the slowest links the algorithm SlowMo(compressor=Uniform(3, fit_range=True))."
+        )
