@@ -97,16 +97,11 @@ nav:
   - Results:
       - Main results: results.md
       - What is verified against what: verification.md
-      - All results: recipes/results/README.md
-      - Accuracy: recipes/results/accuracy/README.md
-      - Speed: recipes/results/speed/README.md
-      - Memory: recipes/results/memory/README.md
-      - Papers: recipes/results/papers/README.md
-      - Benchmarks: benchmarks/README.md
   - Reference: reference.md
   - Metrics and environment variables: metrics-and-variables.md
   - Contributing:
       - CONTRIBUTING.md
       - Architecture: architecture.md
       - How lean syncs: algorithms/lean-design.md
+      - Benchmarks: benchmarks/README.md
       - Changelog: CHANGELOG.md

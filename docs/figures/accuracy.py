@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from itertools import product
 from math import isclose
 from statistics import fmean
 
-from benchmarks.accuracy.rows import OVER_MUON, TABLES, TEN
+from benchmarks.accuracy.rows import TABLES, TEN
 from benchmarks.result_rows import Row, grouped
 from docs.figures.recipe_runs import published
 from docs.figures.tables import (
@@ -29,9 +27,6 @@ from docs.figures.tables import (
 OVER_ADAM = "allreduce_adam", "apmsqueeze"
 QUANTIZED = "quantized", "quantized, 8 bits"
 ROUNDINGS = "quantized", "quantized, error feedback", "quantized, 8 bits"
-
-WIDEST_INTERVAL = 10
-"""A difference whose interval is wider than this many points says nothing, and is not shown."""
 
 
 # The end of training --------------------------------------------------------------------------------------------------
@@ -94,19 +89,18 @@ def _digits(task: str) -> int:
 
 
 def _against_ddp(heading: str, settings: Mapping[str, list[Row]], strategies: Sequence[str]) -> str:
-    """Return a line per setting with DDP's result, each strategy's difference to it, and the numbers of their seeds."""
+    """Return a line per setting with DDP's result, each strategy's difference to it, and the range of their seeds."""
     lines, shown = [], []
     for label, rows in settings.items():
         runs, digits = grouped(rows, "strategy"), _digits(rows[0]["task"])
         cells, seeds = dict.fromkeys(strategies, ""), []
         for name in strategies:
             if found := paired(runs.get(name, []), runs["ddp"], "value"):
-                is_wide = (found.half or 0) > WIDEST_INTERVAL
-                cells[name] = "unresolved" if is_wide else versus(runs[name], runs["ddp"], "value", digits)
-                seeds.append(str(found.seeds))
+                cells[name] = versus(runs[name], runs["ddp"], "value", digits)
+                seeds.append(found.seeds)
                 shown += sources(found)
         shown += sources(estimate(runs["ddp"], "value"))
-        counts = "/".join(seeds if len(set(seeds)) > 1 else seeds[:1])
+        counts = " to ".join(map(str, sorted({min(seeds), max(seeds)})))
         lines.append((label, mean(runs["ddp"], "value", digits, interval=False), *cells.values(), counts))
     return stamped(markdown((heading, *map(_as_code, ("ddp", *strategies)), "seeds"), lines), shown)
 
@@ -150,36 +144,10 @@ def over_muon() -> str:
     return stamped(markdown(("task", *map(_as_code, strategies)), lines), shown)
 
 
-def lean_over_muon() -> str:
-    """Return the loss of ``lean`` above that of DDP at its best rate: at other rates, and without each of its rules."""
-    cells, shown = defaultdict[str, dict[str, str]](dict), []
-    for task, (factor, suffix) in product(OVER_MUON, {1: "", 0.5: ", half the rate", 2: ", twice the rate"}.items()):
-        ddp = task_rows(task, strategy="ddp")
-        for name, rows in grouped(task_rows(task, factor), "strategy").items():
-            if name.startswith("lean"):
-                cells[name + suffix][task] = _in_percent(rows, ddp)
-                shown += sources(paired(rows, ddp, "value"))
-    lines = [(_as_code(name), *(own.get(task, "") for task in OVER_MUON)) for name, own in cells.items()]
-    return stamped(markdown(("setting", *(f"`{task}`" for task in OVER_MUON)), lines), shown)
-
-
 def quantized_by_steps(task: str) -> dict[int, list[Row]]:
     """Return a task's runs of ``quantized`` by their number of steps, from the fewest to the most."""
     lengths = sorted({row["steps"] for row in load("accuracy/tasks", task=task, strategy="quantized")})
     return {steps: task_rows(task, steps=steps, strategy="quantized") for steps in lengths}
-
-
-def extra_steps() -> str:
-    """Return the loss of ever longer runs of ``quantized``, against that of DDP after the task's own steps."""
-    lines, shown = [], []
-    for task in ("recommender", "new_token"):
-        ddp, digits, own_steps = task_rows(task, strategy="ddp"), _digits(task), TABLES[task].training.steps
-        for steps, rows in quantized_by_steps(task).items():
-            losses = mean(rows, "value", digits, interval=False), versus(rows, ddp, "value", digits)
-            lines.append((f"`{task}`", steps, f"{100 * (steps / own_steps - 1):.0f}", *losses))
-            shown += sources(paired(rows, ddp, "value"))
-    headings = "task", "steps", "more than DDP's, %", "loss of `quantized`", "vs. `ddp` without more steps"
-    return stamped(markdown(headings, lines), shown)
 
 
 def disjoint_classes() -> str:

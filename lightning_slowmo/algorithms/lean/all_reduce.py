@@ -2,6 +2,11 @@
 
 The training thread copies the fragment, and collects its slow state. The two phases may then run on another thread.
 That thread also decodes their result, unless the kernels can decode it straight into the global parameters.
+
+Three background threads with gloo groups of their own take the syncs in turn, with the same bits as without them. On a
+GPU they launch their kernels on a side stream, which has its own memory pool, and send through pinned host memory.
+Blocks and embedding tables share one reduce-scatter and one all-gather. A fragment that is larger than a bucket takes
+several, so that one is on the link while the next is encoded.
 """
 
 from __future__ import annotations

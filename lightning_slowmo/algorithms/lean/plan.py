@@ -1,4 +1,9 @@
-"""What Lean's all-reduce derives from a fragment's layout. It is computed once, and each sync only replays it."""
+"""What Lean's all-reduce derives from a fragment's layout. It is computed once, and each sync only replays it.
+
+A plan is kept until the fragments or the workers change. On a GPU, Python's work per sync then grows with the buckets
+and tensors, and not with the blocks. The exceptions are compressors other than ``Uniform``, and a bucket whose blocks'
+sizes have no large common divisor, as with a bias of odd length: it is copied block by block.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Keeps a rank's optimizers and schedulers within ``max_steps``, when its ``global_step`` has followed other ranks'."""
+"""Keeps a rank's optimizers and schedulers within ``max_steps``, when its ``global_step`` has followed other ranks'.
+
+A scheduler follows an adopted step if its ``last_epoch`` equals its optimizer's steps, and its ``step()`` needs no
+argument. Its errors are tolerated for only as many steps as it has adopted. Checkpoints of 0.15 and earlier do not
+record that count, so after a resume from one of them, any of the steps before it may have been adopted.
+"""
 
 from __future__ import annotations
 
