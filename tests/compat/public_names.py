@@ -1,8 +1,11 @@
-"""Lists every module, name, argument, member, preset and flag that a program can rely on.
+"""Lists every exported or documented name, argument and member, and every preset and flag.
 
 Each stays for good, so a new one must be added to the list on purpose::
 
     python -m tests.compat.public_names > tests/compat/public_names.txt
+
+Up to 0.16, all members and modules without a leading underscore were public. They stay so, and are frozen in
+``public_members_of_0.16.txt`` and in the lists of import paths.
 """
 
 import argparse
@@ -10,13 +13,13 @@ import ast
 import inspect
 import pkgutil
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import cache
 from pathlib import Path
 
 import lightning_slowmo
 from lightning_slowmo.presets import SIMULATED
-from tests.compat.interface import REFERENCE, find, member_names
+from tests.compat.interface import REFERENCE, documented_members, find
 
 ROOT = Path(__file__).parents[2]
 LISTED = Path(__file__).with_suffix(".txt")
@@ -55,26 +58,26 @@ def flags(file: Path) -> set[str]:
     return {text for text in texts if isinstance(text, str) and text.startswith("--")}
 
 
+def names_within(thing: object, members: Iterable[str]) -> set[str]:
+    """Return the arguments of a function or class, and some of its members with theirs."""
+    names = {f"{argument}=" for argument in arguments(thing)}
+    for member in members:
+        names |= {member, *(f"{member}({each}=)" for each in arguments(inspect.getattr_static(thing, member, None)))}
+    return names
+
+
 def public_names() -> Iterator[tuple[str, set[str]]]:
     """Yield each thing that has public names, with those names."""
     yield "presets", set(SIMULATED)
     files = sorted(
         file.relative_to(ROOT) for top in ("lightning_slowmo", "recipes") for file in (ROOT / top).rglob("*.py")
     )
-    for folder in dict.fromkeys(file.parent for file in files if not file.parent.name.startswith("_")):
-        yield f"modules of {folder.as_posix()}", {f.stem for f in files if f.parent == folder and f.stem[0] != "_"}
     for file in files:
         if found := flags(ROOT / file):
             yield f"flags of {file.as_posix()}", found
+    members = {name.rpartition(".")[2]: listed for name, listed in documented_members().items()}
     for name in sorted(exported()):
-        thing = resolved(name)
-        names = {f"{argument}=" for argument in arguments(thing)}
-        for member in member_names(thing) if isinstance(thing, type) else ():
-            names |= {
-                member,
-                *(f"{member}({each}=)" for each in arguments(inspect.getattr_static(thing, member, None))),
-            }
-        yield name, names
+        yield name, names_within(resolved(name), members.get(name.rpartition(".")[2], ()))
 
 
 def lines() -> list[str]:
