@@ -25,7 +25,7 @@ PASSIVE_CALLBACKS = {"Progress", "ModelCheckpoint", "LearningRateMonitor", "Devi
 """Callbacks that do not affect the result."""
 
 PLACES = ("data.root", "data.path")
-"""Keys of paths, which differ between machines: only the last component is compared."""
+"""Keys of paths, which differ between machines: settings have only the last component."""
 
 
 def settings(config: Mapping[str, Any]) -> dict[str, Any]:

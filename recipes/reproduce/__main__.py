@@ -48,8 +48,10 @@ from recipes.reproduce.options import (
     value_of,
 )
 from recipes.reproduce.pool import train_all
+from recipes.storage._other_data import other_data_of_command
 from recipes.storage.lines import read_json
 from recipes.storage.record import FILE, Record
+from recipes.storage.run_folder import saved_config
 from recipes.tracking._shared_id import shared_id_error
 from recipes.tracking.logs import IN_TABLE
 
@@ -243,9 +245,12 @@ def _is_made_by(
     try:
         given = (*row.overrides, *also)
         words = (*given, *fitted(launcher(options, row, also).overrides, given, folder / row.name))
-        for record in map(Record.read, runs):
-            wanted = settings_of((*words, f"seed={record.seed}"))
-            if record.parts or (record.settings is not None and differing(record.settings, wanted)):
+        for run in runs:
+            record = Record.read(run)
+            overrides = (*words, f"seed={record.seed}")
+            if record.parts or (record.settings is not None and differing(record.settings, settings_of(overrides))):
+                return False
+            if other_data_of_command(run, saved_config(run), overrides):
                 return False
     except (*ERRORS, SystemExit):  # the options do not fit a row that they have not selected
         return False

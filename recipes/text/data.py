@@ -136,6 +136,7 @@ class TextFile(L.LightningDataModule):
         return {name: len(self.parts[part]) for part, name in names.items() if part in self.parts}
 
     def _add_content(self, digest: Digest) -> None:
+        self.setup("fit")
         digest.add_text(next(read_chunks(self.path))[:1000])  # texts in different alphabets can have the same tokens
         for tokens in self.parts.values():
             digest.add_array(tokens.numpy())

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import warnings
 from typing import Any
 
 import lightning as L
 from omegaconf import DictConfig
 
-from recipes.configuration._fingerprint import data_identity
+from recipes.configuration._fingerprint import are_different, data_identity
 from recipes.configuration.inventory import Inventory, check_inventory, described, inventory_of, report_lines
 from recipes.tracking.logs import note
 from recipes.training.callbacks import from_all_ranks
+
+_KEY = "data_identity"
+"""Checkpoint key of the paths and the fingerprint of the data."""
 
 
 class CheckData(L.Callback):
@@ -50,6 +54,23 @@ class CheckData(L.Callback):
         check_inventory(self.inventory, self.config)
         if trainer.is_global_zero:
             self._identity = data_identity(self.config.data or {}, trainer.datamodule)
+
+    def on_save_checkpoint(self, trainer: Any, pl_module: L.LightningModule, checkpoint: dict[str, Any]) -> None:
+        """Add the paths and the fingerprint of the data."""
+        checkpoint[_KEY] = self._identity
+
+    def on_load_checkpoint(self, trainer: Any, pl_module: L.LightningModule, checkpoint: dict[str, Any]) -> None:
+        """Warn if the checkpoint was trained on another path with other content."""
+        had, now = checkpoint.get(_KEY), self._identity
+        if not had or not now or had["data_paths"] == now["data_paths"]:
+            return
+        if are_different(had["data_fingerprint"], now["data_fingerprint"]):
+            before, after = (" and ".join(each["data_paths"].values()) or "the default data" for each in (had, now))
+            warnings.warn(
+                f"The checkpoint was trained on {before}, and this run continues on {after}, whose content differs. "
+                "To start at step 0, use another output folder and no ckpt_path.",
+                stacklevel=1,
+            )
 
     def _recorded(self) -> dict[str, Any]:
         """Return the fields of the run's record that describe its data. Only rank 0 has their fingerprint."""

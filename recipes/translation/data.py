@@ -184,6 +184,8 @@ class TranslationData(L.LightningDataModule):
         return found | {"references": "raw" if is_raw else "detokenized"}
 
     def _add_content(self, digest: Digest) -> None:
+        if self._task is None:  # outside of a fit
+            self.prepare_data()
         for dictionary in (self.task.source_dictionary, self.task.target_dictionary):
             digest.add_text("\n".join(dictionary.symbols))
         for path in _binarized.split_files(Path(self.task.cfg.data), self.source, self.target):

@@ -14,7 +14,8 @@ class Writing(Digits):
     def __init__(self, path=None, root=None, **settings):
         super().__init__(**settings)
         self.file = Path(path or Path(root, "split.txt"))
+        self.content = token_hex()
 
     def prepare_data(self):
         self.file.parent.mkdir(parents=True, exist_ok=True)
-        self.file.write_text(token_hex())
+        self.file.write_text(self.content)
