@@ -21,6 +21,7 @@ from lightning_slowmo.communication.workers import SyncError, Workers
 from lightning_slowmo.elastic.state import from_bytes, to_bytes
 from lightning_slowmo.engine._tensors.state import weight_copies
 from lightning_slowmo.engine.replica import Replica
+from lightning_slowmo.runtime._packed_state import copied
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 
 T = TypeVar("T")
@@ -144,8 +145,9 @@ def backup(replica: Replica) -> Callable[[], None]:
     Buffers and optimizer moments that the failed sync has already averaged stay averaged, which is harmless.
     """
     tensors = [*replica.parameters(), *(p for runtime in replica.runtimes for p in runtime.synced)]
-    tensors += [copy for runtime in replica.runtimes for copy, _ in weight_copies(runtime)]
     values = [(local_tensor(t), local_tensor(t).to("cpu", copy=True)) for t in dict.fromkeys(tensors)]
+    copies = [local_tensor(copy) for runtime in replica.runtimes for copy, _ in weight_copies(runtime)]
+    values += [(x, copied(x, "cpu")) for x in copies]
     dictionaries = [(state, dict(state)) for optimizer in replica.optimizers for state in optimizer.state.values()]
     slow_states = []
     for runtime in replica.all_runtimes():

@@ -5,13 +5,15 @@ from __future__ import annotations
 import io
 from collections.abc import Mapping, Sequence
 from itertools import zip_longest
+from pickle import UnpicklingError
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import Parameter
-from torch.utils._pytree import tree_map_only
+from torch.serialization import get_unsafe_globals_in_checkpoint
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from lightning_slowmo.communication._packed_weights import as_stored
 from lightning_slowmo.communication.buckets import local_tensor
@@ -20,6 +22,7 @@ from lightning_slowmo.elastic.state_transfer import State
 from lightning_slowmo.engine._tensors.state import parameter_names, parameter_order, shared_tensors
 from lightning_slowmo.engine.averaged_model import AveragedModel
 from lightning_slowmo.engine.replica import Replica
+from lightning_slowmo.runtime._packed_state import copied, is_packed
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 
 NUMPY: list[Any] = [np.ndarray, np.dtype, np.float64(0).__reduce__()[0], np.zeros(1).__reduce__()[0]]
@@ -106,9 +109,11 @@ def pack(model: LastAverage, objects: Sequence[Any], extra: Mapping[str, Any]) -
     replica, tensors = model.replica, list[Tensor]()
     frozen = as_stored({name: p for name, p in replica.module.named_parameters() if not p.requires_grad})
     constant = {*map(id, frozen.values()), *map(id, model.latest.values())}
+    optimizers = [optimizer.state_dict() for optimizer in replica.optimizers]
+    packed = {id(leaf) for leaf in tree_leaves(optimizers) if is_packed(leaf)}
 
     def put(t: Tensor) -> Tensor:
-        if hasattr(t, "_local_tensor"):  # a DTensor is serialized with its placement
+        if hasattr(t, "_local_tensor") or id(t) in packed:  # serialized with its placement, or with its class
             return t
         tensors.append(t.detach() if id(t) in constant else t.detach().to("cpu", copy=True))
         return torch.tensor(len(tensors) - 1)
@@ -124,7 +129,7 @@ def pack(model: LastAverage, objects: Sequence[Any], extra: Mapping[str, Any]) -
         "runtimes": replica.state_dict(replicated=True),
         "tensors": {name: getattr(t, "_local_tensor", t) for name, t in named.items()},
         "latest": {name: model.latest[t] for name, t in named.items() if t in model.latest},  # mostly deduplicated
-        "optimizers": [optimizer.state_dict() for optimizer in replica.optimizers],
+        "optimizers": optimizers,
         "order": parameter_order(replica.module, replica.optimizers),
         **extra,
     }
@@ -136,9 +141,16 @@ def restore(model: LastAverage, objects: Sequence[Any], state: State) -> dict[st
     """Load the result of a peer's :func:`pack`, and return its content.
 
     Raises:
-        SyncError: if the state of an object in ``Elastic(state=...)`` could not be transferred; names the object.
+        SyncError: if the state of an optimizer, or of an object in ``Elastic(state=...)``, could not be transferred.
     """
-    replica, (content, serialized) = model.replica, from_bytes(state.message)
+    try:
+        replica, (content, serialized) = model.replica, from_bytes(state.message)
+    except UnpicklingError as error:
+        raise SyncError(
+            "This worker cannot load its peer's state, which contains "
+            f"{', '.join(get_unsafe_globals_in_checkpoint(io.BytesIO(state.message)))}. Allow that on all workers: "
+            "torch.serialization.add_safe_globals([...])."
+        ) from error
     for each, message in zip(objects, serialized, strict=True):
         try:
             each.load_state_dict(from_bytes(message))
@@ -152,7 +164,7 @@ def restore(model: LastAverage, objects: Sequence[Any], state: State) -> dict[st
     # Tensors that this worker already had were not transferred, and are its live ones: copy those that may change.
     live = {id(t) for t in named.values() if t.requires_grad or not isinstance(t, Parameter)}
     received = [t.detach().clone() if id(t) in live else t for t in state.tensors]
-    content = tree_map_only(Tensor, lambda t: t if hasattr(t, "_local_tensor") else received[int(t)], content)
+    content = tree_map_only(Tensor, lambda t: received[int(t)] if type(t) is Tensor else t, content)
     for runtime in replica.all_runtimes():
         runtime.state.clear()
     replica.load_state_dict(content["runtimes"])
@@ -161,7 +173,7 @@ def restore(model: LastAverage, objects: Sequence[Any], state: State) -> dict[st
     model.latest = {named[name]: value.clone() for name, value in content["latest"].items()}
     orders = parameter_order(replica.module, replica.optimizers)
     for index, runtime in enumerate(replica.runtimes):
-        saved = tree_map_only(Tensor, Tensor.clone, content["optimizers"][index])  # equal tensors arrive as one
+        saved = tree_map_only(Tensor, copied, content["optimizers"][index])  # equal tensors arrive as one
         if content["order"][index] != orders[index]:  # the peer has added parameter groups, or this worker has
             local, groups = runtime.optimizer.state_dict()["param_groups"], saved["param_groups"]
             pairs: Any = zip_longest(local, groups[: len(local)], fillvalue={})

@@ -29,6 +29,7 @@ from lightning_slowmo.engine._tensors.state import (
     weight_copies,
 )
 from lightning_slowmo.engine.replica import Replica
+from lightning_slowmo.runtime._packed_state import copied
 from lightning_slowmo.runtime.base import average
 from lightning_slowmo.runtime.optimizer_probes import weight_copy_keys
 
@@ -99,9 +100,7 @@ class AveragedModel:
 
     def _save_local_values(self, tensors: Iterable[Tensor]) -> None:
         offload = self.replica.offload
-        self.local_values = [
-            (t, t.detach().to("cpu" if offload else t.device, copy=True)) for t in dict.fromkeys(tensors)
-        ]
+        self.local_values = [(t, copied(t, "cpu" if offload else t.device)) for t in dict.fromkeys(tensors)]
 
     def _load_average(self, exact: Sequence[bool]) -> None:
         """Apply the rules of :mod:`lightning_slowmo.engine._tensors.state`. Tensors whose shapes differ stay local."""

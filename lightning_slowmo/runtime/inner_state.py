@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Collection, Sequence
 from typing import Any, Literal, get_args
 
@@ -9,11 +10,10 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_slowmo.communication.buckets import (
-    local_tensor,
-    wait_for,
-)
+from lightning_slowmo.communication.buckets import bucket_numel, buckets, local_tensor, wait_for
+from lightning_slowmo.communication.layout import local_shard
 from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.runtime._packed_state import editing, is_editable, is_packed
 from lightning_slowmo.runtime.base import Runtime, average
 from lightning_slowmo.runtime.optimizer_probes import innermost, is_per_element_state, proportional
 
@@ -71,7 +71,27 @@ def average_state(workers: Workers, optimizer: Optimizer, groups: Sequence[Seque
             )
             everywhere = wait_for(workers.gather_numbers(has)).all(0).tolist()
             holders = [p for p, shared in zip(group, everywhere, strict=True) if shared]
-            average(workers, [[optimizer.state[p][name] for p in holders]])
+            tensors = [optimizer.state[p][name] for p in holders]
+            if any(map(is_packed, tensors)):
+                _average_packed(workers, tensors)
+            else:
+                average(workers, [tensors])
+
+
+def _average_packed(workers: Workers, tensors: Sequence[Tensor]) -> None:
+    """Collective: average tensors of which some are packed. Only one bucket of them is unpacked at a time."""
+    examples = {type(local_shard(t)): t for t in tensors}
+    refused = [kind for kind, t in examples.items() if not is_editable(t)]
+    for kind in refused:
+        warnings.warn(
+            f"The optimizer's state of type {kind.__name__} is not averaged, and stays different on each worker. To "
+            "have it averaged, let that class implement copy_() to and from plain tensors.",
+            stacklevel=2,
+        )
+    groups = [[t for t in tensors if type(local_shard(t)) not in refused]]
+    for bucket in buckets(groups, bucket_numel(groups)):
+        with editing(bucket.parameters) as values:
+            average(workers, [values])
 
 
 def initial_state(optimizer: Optimizer, parameters: Sequence[Tensor] | None = None) -> dict[Tensor, dict[str, Any]]:
@@ -112,5 +132,8 @@ def reset_state(optimizer: Optimizer, parameters: Sequence[Tensor], only_momentu
         elif alone or not only_momentum:
             state.clear()
             state.update(initial.get(p, {}))
-    if momenta:
-        torch._foreach_zero_(momenta)
+    for momentum in filter(is_packed, momenta):
+        with editing([momentum]) as (values,):
+            values.zero_()
+    if plain := [momentum for momentum in momenta if not is_packed(momentum)]:
+        torch._foreach_zero_(plain)

@@ -19,6 +19,8 @@ from torch.optim import Optimizer
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
+from lightning_slowmo.runtime._packed_state import unpacked
+
 
 def is_per_element_state(buffer: Any, p: Tensor) -> bool:
     """Return whether an optimizer state entry is a float tensor with its parameter's shape and device."""
@@ -85,7 +87,7 @@ def _find_copies(optimizer: Any, parameters: list[Parameter]) -> tuple[str, ...]
         name
         for p in parameters
         for name, value in optimizer.state[p].items()
-        if is_per_element_state(value, p) and torch.allclose(value.to(p.dtype), p, rtol=0.1)
+        if is_per_element_state(value, p) and torch.allclose(unpacked(value).to(p.dtype), p, rtol=0.1)
     ]
     return tuple(dict.fromkeys(found))
 

@@ -515,7 +515,7 @@ FAULTS = {
     ),
     "an_asynchronous_save_writes_live_tensors": Fault(
         "lightning_slowmo/engine/_checkpoints/worker_files.py",
-        't.detach().to("cpu", copy=True)',
+        'copied(t, "cpu")',
         't.detach().to("cpu")',
         "tests/engine/_checkpoints/test_worker_files.py::"
         "test_an_asynchronous_plugin_writes_the_state_as_it_was_at_the_save",

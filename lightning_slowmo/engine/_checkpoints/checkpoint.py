@@ -23,7 +23,7 @@ from lightning_slowmo.engine._checkpoints import worker_files
 from lightning_slowmo.engine._checkpoints.checkpoint_io import is_local
 from lightning_slowmo.engine._checkpoints.file_names import find_worker_file, make_name
 from lightning_slowmo.engine._checkpoints.node_files import omit_duplicates, restore_duplicates
-from lightning_slowmo.engine._checkpoints.optimizer_state import load_optimizer, without_main_file
+from lightning_slowmo.engine._checkpoints.optimizer_state import has_packed_state, load_optimizer, without_main_file
 from lightning_slowmo.engine._checkpoints.worker_files import worker_file, worker_file_to_write
 from lightning_slowmo.engine._tensors.edits import changed, fingerprints, whole_fingerprint
 from lightning_slowmo.engine._tensors.names import by_name, without_wrappers
@@ -101,6 +101,8 @@ def add_shared_state(engine: Engine, checkpoint: dict[str, Any], rank: int | str
     names = [name for name, p in weights.items() if p in overwritten]
     if is_sharded(weights.values()):
         names = sorted(set().union(*gather_objects(engine.workers, names)))
+    if isinstance(rank, str) and has_packed_state(engine.replica.optimizers):  # a sharded model's rank names its mesh
+        checkpoint[KEY]["packed_shards"] = True
     checkpoint[KEY]["weights"] = {name: whole_fingerprint(p) for name, p in weights.items()}
     checkpoint[KEY]["overwritten"] = names  # the slow state has not seen these weights
 
@@ -216,6 +218,11 @@ def load(
             load_optimizer(optimizer, local["optimizers"][index], saved_prints)
         engine.load_local_state(local["state"])
         extra = deepcopy(local["extra"])
+    elif shared.get("packed_shards") and not has_packed_state(optimizers):
+        rank_zero_warn(
+            "The optimizer's low-bit state resumes in full precision, which takes more memory. To keep its format, "
+            "resume on the same device mesh, with the per-worker files."
+        )
     overwritten = {p for name, p in _trained_weights(engine).items() if name in shared.get("overwritten", ())}
     for runtime in engine.runtimes:
         runtime.mark_overwritten(overwritten.intersection(engine.replica.watched_parameters()))

@@ -8,9 +8,11 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves
 
 from lightning_slowmo.engine._checkpoints.node_files import identities, is_plain_tensor, leaves_by_path, with_leaves
 from lightning_slowmo.engine._tensors.edits import fingerprints, with_edits
+from lightning_slowmo.runtime._packed_state import copied, is_packed
 
 IN_MAIN_FILE = "<in the main file>"
 """What a per-worker file has instead of such a tensor."""
@@ -54,8 +56,13 @@ def load_optimizer(optimizer: Optimizer, local: Any, saved_prints: Any) -> None:
         elif _same_layout(leaf, loaded.get(path)):
             tensors[path] = loaded[path].copy_(leaf)
         elif isinstance(leaf, Tensor):
-            tensors[path] = leaf.clone()
+            tensors[path] = copied(leaf)
     optimizer.load_state_dict(with_leaves(local, tensors))
+
+
+def has_packed_state(optimizers: Iterable[Optimizer]) -> bool:
+    """Return whether any optimizer keeps state in a tensor subclass, such as an 8-bit moment."""
+    return any(map(is_packed, tree_leaves([list(optimizer.state.values()) for optimizer in optimizers])))
 
 
 def _same_layout(a: Any, b: Any) -> bool:

@@ -19,6 +19,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
 from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamingCheckpointIO, is_local
+from lightning_slowmo.runtime._packed_state import copied
 
 SUFFIX = ".state"
 """The suffix of our files, which a script's search for ``*.ckpt`` or ``*.pt`` must not find."""
@@ -151,7 +152,7 @@ def write(io: Any, state: Mapping[str, Any], file: str) -> None:
         with suppress(OSError):
             Path(file).parent.mkdir(parents=True, exist_ok=True)
             Path(file).touch()
-    snapshot = tree_map_only(Tensor, lambda t: t.detach().to("cpu", copy=True), state)
+    snapshot = tree_map_only(Tensor, lambda t: copied(t, "cpu"), state)
     io._ensure_setup()  # its own save_checkpoint() would raise a write error at the next save
     io._executor.submit(_write_or_warn, io.checkpoint_io, snapshot, file, Exception)
 

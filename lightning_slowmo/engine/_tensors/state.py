@@ -32,6 +32,7 @@ from lightning_slowmo.communication.buckets import buckets, local_tensor, wait_f
 from lightning_slowmo.communication.checksums import checksums
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine._tensors.names import by_name
+from lightning_slowmo.runtime._packed_state import editing
 from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.runtime.inner_state import average_state
 from lightning_slowmo.runtime.optimizer_probes import is_per_element_state, weight_copy_keys
@@ -220,12 +221,14 @@ def _shifting(runtime: Runtime) -> Iterator[None]:
     was_equal, copies = runtime.parameters_identical, weight_copies(runtime)
     with torch.no_grad():
         for copy, p in copies:
-            local_tensor(copy).sub_(local_tensor(p))
+            with editing([copy]) as (values,):
+                local_tensor(values).sub_(local_tensor(p))
         yield
         if runtime.parameters_identical and not was_equal:
             average_weight_copies(runtime)
         for copy, p in copies:
-            local_tensor(copy).add_(local_tensor(p))
+            with editing([copy]) as (values,):
+                local_tensor(values).add_(local_tensor(p))
 
 
 def outer_step(runtime: Runtime) -> None:

@@ -24,6 +24,7 @@ from lightning_slowmo.communication.layout import local_shard
 from lightning_slowmo.engine._checkpoints.checkpoint import KEY
 from lightning_slowmo.engine._tensors.names import by_name, listed, without_wrappers
 from lightning_slowmo.engine._tensors.state import parameter_names
+from lightning_slowmo.runtime._packed_state import is_packed, unpacked
 from lightning_slowmo.strategies._fsdp.sharded_folder import allocate_whole, nested_dicts, read_folder, write_folder
 
 SLOW_STATE = "slow_state"
@@ -56,7 +57,12 @@ class ShardedCheckpoint:
             keys |= {index: new_keys[p] for index, p in zip(saved["params"], group["params"], strict=True)}
             saved["params"] = [keys[index] for index in saved["params"]]
         state["state"] = {keys.get(index, index): entries for index, entries in state["state"].items()}
-        return self._gathered(state) if single_file else state
+        if not single_file:
+            return state
+        for p, position in self.positions.items():
+            if self.writes and position in state["state"]:
+                state["state"][position] = tree_map_only(DTensor, partial(_gatherable, p), state["state"][position])
+        return self._gathered(state)
 
     def gather_slow_state(self, checkpoint: Mapping[str, Any]) -> None:
         """Collective: replace the shards of a checkpoint's slow state by whole tensors on rank 0, for a single file."""
@@ -182,6 +188,14 @@ def _from_shard(p: Any, shard: Tensor) -> Tensor:
     return x.to(shard.device)  # from_local() has moved it to the mesh's device
 
 
+def _gatherable(p: Tensor, x: DTensor) -> Tensor:
+    """Return a parameter's state with a plain shard: a packed one cannot be padded, or joined with a plain one."""
+    if not is_packed(x) or x.device_mesh.size() == 1:
+        return x
+    shard = unpacked(x).to(p.dtype)
+    return DTensor.from_local(shard, x.device_mesh, x.placements, shape=x.shape, stride=x.stride()).to("cpu")
+
+
 def _sharded(p: Any, entries: Any) -> Any:
     """Return the state of a parameter with its whole tensors distributed over the parameter's device mesh."""
     if not isinstance(p, DTensor):
@@ -196,4 +210,4 @@ def _distribute(p: DTensor, x: Tensor) -> Tensor:
     if isinstance(x, DTensor) or x.dim() < p.dim():
         return x
     placements = p.placements if x.shape[: p.dim()] == p.shape else [Replicate()] * p.device_mesh.ndim
-    return distribute_tensor(x, p.device_mesh, placements, src_data_rank=None).to("cpu", copy=True)
+    return distribute_tensor(unpacked(x), p.device_mesh, placements, src_data_rank=None).to("cpu", copy=True)

@@ -20,6 +20,7 @@ from lightning_slowmo.engine._checkpoints import worker_files
 from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamingCheckpointIO
 from tests.engine.quantized_bases import QUANTIZERS
 from tests.harness import busy
+from tests.runtime.low_bits import in_8_bits, needs_torchao
 from tests.strategies.models import Regression, data, numbers, trainer
 
 WRAPPERS = {"compiled": partial(torch.compile, backend="eager"), "recomputed": checkpoint_wrapper}
@@ -108,8 +109,9 @@ def test_a_per_worker_file_that_does_not_fit_on_the_disk_is_removed_with_a_warni
     assert not any(tmp_path.iterdir())
 
 
-def test_an_asynchronous_plugin_writes_the_state_as_it_was_at_the_save(tmp_path):
-    has_trained_on, weights = Event(), torch.ones(2)
+@pytest.mark.parametrize("stored", [torch.clone, pytest.param(in_8_bits, marks=needs_torchao)], ids=["plain", "packed"])
+def test_an_asynchronous_plugin_writes_the_state_as_it_was_at_the_save(tmp_path, stored):
+    has_trained_on, weights = Event(), stored(torch.ones(4))
 
     class Late(TorchCheckpointIO):
         def save_checkpoint(self, *arguments):
@@ -118,10 +120,10 @@ def test_an_asynchronous_plugin_writes_the_state_as_it_was_at_the_save(tmp_path)
 
     plugin, file = AsyncCheckpointIO(Late()), worker_files.worker_file_to_write(f"{tmp_path}/last.ckpt", 0)
     worker_files.write(plugin, {"weights": weights}, file)
-    weights.add_(1)
+    weights.copy_(torch.zeros(4))
     has_trained_on.set()
     plugin.teardown()
-    assert torch.load(file)["weights"].tolist() == [1, 1]
+    assert torch.load(file)["weights"].dequantize().tolist() == [1] * 4
 
 
 def test_a_save_replaces_a_link_to_the_folder_of_another_checkpoint_and_leaves_its_files(tmp_path):
