@@ -87,8 +87,17 @@ FOREIGN_ARGUMENTS = {
         "slowmo_num_shards": "to save memory, give the strategy offload_slow_state='cpu'",
         "synch_freq": "gossip has no counterpart, and Gossip(overlap=k) delays every message by k steps",
     },
+    "fairseq's BMUF": {
+        "global_sync_iter": "write BMUF(sync_every={!r})",
+        "block_momentum": "write BMUF(block_momentum={!r})",
+        "block_lr": "write BMUF(block_lr={!r})",
+        "use_nbm": "write BMUF(block_momentum=m, block_lr=1 + m), and not nesterov=True",
+        "warmup_iterations": "the closest is BMUF(warmup_steps={!r}), which averages without momentum meanwhile",
+    },
     "PyTorch's post-local SGD": {
         "period": "write sync_every={!r}",
+        "model_averaging_period": "write LocalSGD(sync_every=PostLocal(start=..., every={!r}))",
+        "period_group_size_dict": "give the strategy processes_per_worker for the first level, and sync_every",
         "warmup_steps": "write LocalSGD(sync_every=PostLocal(start={!r}, every=...))",
         "start_localSGD_iter": "write LocalSGD(sync_every=PostLocal(start={!r}, every=...))",
         "post_local_gradient_allreduce": "to all-reduce within each node, give the strategy processes_per_worker='all'",
@@ -99,6 +108,9 @@ FOREIGN_ARGUMENTS = {
         "comm_backend_name": "give the strategy process_group_backend='nccl' or 'gloo'",
         "cuda_aware": "MPI is not used, so give the strategy process_group_backend='nccl' or 'gloo'",
         "exp_avg_mask": "remove it, as APMSqueeze masks elements without gradients by itself",
+    },
+    "DeepSpeed's ZeRO++": {
+        "zeropp_loco_param": "the closest is QuantizedModelParallelStrategy(error_feedback=True)",
     },
 }
 """The arguments of other libraries, each with what to do instead; the braces stand for its value."""
