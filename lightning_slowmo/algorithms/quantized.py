@@ -1,4 +1,4 @@
-"""A quantized all-reduce of the gradients at every step: DDP's result for a seventh of its bytes."""
+"""A quantized all-reduce of the gradients at every step, which in 4 bits sends about a seventh of DDP's bytes."""
 
 from __future__ import annotations
 

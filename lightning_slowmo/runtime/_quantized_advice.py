@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
@@ -10,8 +11,11 @@ from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch import Tensor
 from torch.optim import Optimizer
 
-ORTHOGONALIZING, PRECONDITIONING = ("muon",), ("soap", "shampoo")
+ORTHOGONALIZING, PRECONDITIONING = ("muon", "scion"), ("soap", "shampoo")
 """The words, in any case, by which the name of a class or of one of its bases marks an optimizer outside torch."""
+
+_SPLUS = re.compile("^(?i:splus)|(?<![A-Z])SPlus")
+"""The name of the variant of Shampoo that error feedback helps. LARSPlus and MarsPlus are other optimizers."""
 
 LARGE_MODEL = 1_000_000
 """The number of trained parameters from which it matters that most of them are sent exactly."""
@@ -27,10 +31,13 @@ def warn_of_optimizers(optimizers: Iterable[Any], bits: int, error_feedback: boo
     found = [*_with_wrapped(optimizers, set())]
     preconditioning = [each for each in found if _is_named(each, PRECONDITIONING)]
     orthogonalizing = [each for each in found if isinstance(each, torch.optim.Muon) or _is_named(each, ORTHOGONALIZING)]
+    splus = [each for each in found if any(_SPLUS.search(kind.__name__) for kind in type(each).__mro__)]
     if preconditioning:
         optimizer, action, remedy = preconditioning[-1], "preconditions", "bits=8, since error feedback does not help"
     elif orthogonalizing and not error_feedback:
         optimizer, action, remedy = orthogonalizing[-1], "orthogonalizes", "error_feedback=True or bits=8"
+    elif splus and not error_feedback:
+        optimizer, action, remedy = splus[-1], "preconditions", "error_feedback=True or bits=8"
     else:
         return False
     rank_zero_warn(

@@ -168,3 +168,26 @@ def test_a_matrix_takes_its_bits_and_a_scale_per_group(bits, share, error_feedba
 def test_invalid_settings_are_refused(options):
     with pytest.raises(ValueError, match=f"{next(iter(options))} must be"):
         Quantized(**options)
+
+
+@pytest.mark.parametrize("masks_weights", [False, True])
+def test_under_error_feedback_pruned_weights_stay_zero_only_if_the_weights_are_masked(masks_weights):
+    """A masked gradient is zero, but the residual from before the pruning is not."""
+
+    def train(workers):
+        weight, mask = torch.nn.Parameter(torch.zeros(8, 64)), torch.arange(64) % 2
+        optimizer, generator = torch.optim.SGD([weight], 0.1), torch.Generator().manual_seed(workers.rank)
+        engine = Engine(Quantized(error_feedback=True), [optimizer], workers)
+        for step in range(6):
+            weight.grad = torch.randn(8, 64, generator=generator) * (mask if step >= 3 else 1)
+            engine.after_backward()
+            optimizer.step()
+            engine.after_step()
+            if step == 2 or (step > 2 and masks_weights):
+                weight.detach().mul_(mask)
+        return weight.detach()
+
+    first, second = together(Workers.simulated(2), train)
+    assert torch.equal(first, second)
+    assert first[:, 1::2].all()
+    assert bool(first[:, ::2].any()) is not masks_weights

@@ -51,12 +51,14 @@ def warnings_of(config, make_optimizer, shapes=((8, 8),), size=2):
         (named("Mine", Muon), "Mine"),
         (named("SingleDeviceMuonWithAuxAdam"), "SingleDeviceMuonWithAuxAdam"),
         (named("Tuned", named("NorMuon")), "Tuned"),
+        (named("SCION"), "SCION"),
+        (named("ScionLight"), "ScionLight"),
         (within("base_optimizer", lambda muon: muon), "Muon"),
         (within("optimizers", lambda muon: [weakref.proxy(set()), muon]), "Muon"),
         (within("by_name", lambda muon: {"hidden": muon}), "Muon"),
     ],
 )
-def test_muon_is_named_once_with_both_remedies_and_either_silences_the_warning(make, name):
+def test_an_orthogonalizing_optimizer_is_named_once_with_both_remedies_and_either_silences_the_warning(make, name):
     (warning,) = warnings_of(Quantized(), make)
     assert warning.startswith(f"{name} orthogonalizes")
     assert warning.endswith("error_feedback=True or bits=8.")
@@ -73,6 +75,14 @@ def test_only_eight_bits_silence_the_warning_of_a_preconditioner(name, error_fee
     assert warnings_of(Quantized(8, error_feedback=error_feedback), named(name)) == []
 
 
+@pytest.mark.parametrize("name", ["SPlus", "Splus", "DistributedSPlus"])
+def test_splus_is_named_with_both_remedies_and_either_silences_the_warning(name):
+    (warning,) = warnings_of(Quantized(), named(name))
+    assert warning.startswith(f"{name} preconditions")
+    assert warning.endswith("error_feedback=True or bits=8.")
+    assert warnings_of(Quantized(error_feedback=True), named(name)) == warnings_of(Quantized(8), named(name)) == []
+
+
 def test_a_preconditioner_beside_muon_gets_the_remedy_that_serves_both():
     parameters = [torch.nn.Parameter(torch.zeros(8, 8))]
     optimizers: list[Optimizer] = [named("SOAP")(parameters), LightningOptimizer(Muon(parameters))]
@@ -83,6 +93,7 @@ def test_a_preconditioner_beside_muon_gets_the_remedy_that_serves_both():
 
 def test_other_optimizers_and_a_single_worker_get_no_warning():
     assert warnings_of(Quantized(), SGD) == warnings_of(Quantized(), AdamW) == []
+    assert warnings_of(Quantized(), named("LARSPlus")) == warnings_of(Quantized(), named("MarsPlus")) == []
     assert warnings_of(Quantized(), Muon, size=1) == []
 
 
