@@ -23,14 +23,14 @@ def train(address, name, has_trained, must_stop, steps):
         for step in range(steps):
             optimizer.zero_grad()
             model(batches(step, 1)[0]).backward()
-            joined = joined or described(model, optimizer)
+            joined = joined or described(optimizer)
             optimizer.step()
             if step > 2:
                 has_trained.set()
             time.sleep(0.01)
             if loop.engine.stop or must_stop.is_set():
                 break
-    return joined, described(model, optimizer)
+    return joined, described(optimizer)
 
 
 def join_a_run(name):

@@ -96,9 +96,10 @@ def batches(rank, count=8):
     return torch.randn(count, 4, WIDTH, generator=torch.Generator().manual_seed(rank))
 
 
-def described(model, optimizer):
+def described(optimizer):
     """Return this process's weights and optimizer state, each as the name of its class and its values."""
-    tensors = [*model.parameters(), *(t for p in model.parameters() for t in optimizer.state[p].values())]
+    weights = optimizer.param_groups[0]["params"]
+    tensors = [*weights, *(t for p in weights for _, t in sorted(optimizer.state[p].items()))]
     return [(type(x).__name__, x.detach().dequantize().tolist()) for x in map(local_shard, tensors)]
 
 

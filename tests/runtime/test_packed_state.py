@@ -45,7 +45,7 @@ def state_after(steps, name, key, algorithm):
 
 @pytest.mark.parametrize("preset", [name for name in DISTINCT_PRESETS if name not in TAKES_ADAM | TAKES_PLAIN_SGD])
 def test_a_loop_ends_with_equal_weights_and_equal_packed_state(preset):
-    first, second = simulate(2, lambda workers: described(*train(workers, "AdamW8bit", configured(preset), 9)))
+    first, second = simulate(2, lambda workers: described(train(workers, "AdamW8bit", configured(preset), 9)[1]))
     assert first == second
     assert has_packed_state(first)
 
@@ -87,17 +87,17 @@ def test_loading_the_averaged_model_leaves_packed_weight_copies_as_they_were():
                 pass
 
     def run(workers, *hook):
-        return described(*train(workers, "Anchored8bit", LocalSGD(3), 4, *hook))
+        return described(train(workers, "Anchored8bit", LocalSGD(3), 4, *hook)[1])
 
     assert simulate(2, lambda workers: run(workers, look)) == simulate(2, run)
 
 
 def test_an_elastic_rollback_restores_packed_weight_copies():
     def roll_back(step, loop, model, optimizer):
-        before, restore = described(model, optimizer), backup(loop.engine.replica)
+        before, restore = described(optimizer), backup(loop.engine.replica)
         optimizer.state[model.layer.weight]["slow"].copy_(torch.ones_like(model.layer.weight))
         restore()
-        assert described(model, optimizer) == before
+        assert described(optimizer) == before
 
     simulate(2, lambda workers: train(workers, "Anchored8bit", LocalSGD(3), 1, roll_back))
 

@@ -11,6 +11,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import DataLoader
 
 from lightning_slowmo import (
+    QuantizedModelParallelStrategy,
     SimulatedStrategy,
     SlowMoCallback,
     SlowMoFabricStrategy,
@@ -32,7 +33,7 @@ def fit(rank, processes, strategy, module, folder, resume, count=SAVED, **option
     fitting = trainer(processes, strategy, callbacks=[saving], enable_checkpointing=True, **options)
     loader = DataLoader(batches(rank, count), batch_size=None)
     fitting.fit(module, loader, loader, ckpt_path=f"{folder}/step={SAVED}.ckpt" if resume else None)
-    return described(module, fitting.optimizers[0])
+    return described(fitting.optimizers[0])
 
 
 def in_the_trainer(rank, name, folder, resume, processes=2, **options):
@@ -70,6 +71,10 @@ def in_two_workers_and_one_file(rank, name, folder, resume):
     return in_shards(rank, name, folder, resume, workers=2, save_distributed_checkpoint=False)
 
 
+def in_quantized_shards(rank, name, folder, resume):
+    return fit(rank, 2, QuantizedModelParallelStrategy(workers=2), Wide(name), folder, resume)
+
+
 def in_fabric(rank, name, folder, resume):
     fabric = Fabric(accelerator="cpu", devices=2, strategy=SlowMoFabricStrategy("slowmo", sync_every=EVERY))
     fabric.launch()
@@ -85,7 +90,7 @@ def in_fabric(rank, name, folder, resume):
         if step + 1 == SAVED:
             fabric.save(f"{folder}/saved.ckpt", state)
     fabric.strategy.finish()
-    return described(module, optimizer)
+    return described(optimizer)
 
 
 class WithLoss(Wide):
@@ -103,12 +108,13 @@ def in_transformers(rank, name, folder, resume):
     model, rows = WithLoss(), [{"x": x} for x in batches(0, 32).flatten(0, 1)]
     training = transformers.Trainer(model, arguments, train_dataset=rows, callbacks=[SlowMoCallback(sync_every=EVERY)])
     training.train(resume and f"{folder}/checkpoint-{SAVED}")
-    return described(model, training.optimizer.optimizer)
+    return described(training.optimizer.optimizer)
 
 
 CASES = [(in_the_trainer, name) for name in ADAMS]
 CASES += [(loop, "AdamW8bit") for loop in (in_bfloat16_with_offloading, under_the_quantized_hook, in_fabric)]
 CASES += [(loop, "AdamW4bit") for loop in (in_shards, in_shards_and_one_file, in_two_workers_and_one_file)]
+CASES += [(in_quantized_shards, "AdamW8bit")]
 CASES += [(in_transformers, "AdamW8bit")] if find_spec("transformers") else []
 
 
