@@ -36,7 +36,7 @@ def hydra_job(config: DictConfig) -> Iterator[None]:
             if hydra.job.chdir:
                 os.makedirs(hydra.runtime.output_dir, exist_ok=True)
                 os.chdir(hydra.runtime.output_dir)
-            with env_override(hydra.job.env_set):
+            with env_override({name: str(value) for name, value in hydra.job.env_set.items()}):
                 yield
     finally:
         os.chdir(cwd)

@@ -6,6 +6,9 @@ import warnings
 from collections.abc import Collection
 from typing import Any
 
+NAMES = ("name", "project", "group", "id", "entity", "job_type", "notes", "experiment_name", "run_name")
+"""The arguments of Lightning's loggers that must be text."""
+
 
 def normalize(config: dict[str, Any], set_by_user: Collection[str]) -> None:
     """Fill in Lightning's defaults, and move the Trainer's loggers, callbacks and strategy to their groups.
@@ -32,10 +35,23 @@ def normalize(config: dict[str, Any], set_by_user: Collection[str]) -> None:
             config[group] = {}
         elif inline or config[group]:
             config[group] = _by_name(f"trainer.{group}", inline) | _by_name(group, config[group]) or None
+    for logger in (config["logger"] or {}).values():
+        _make_names_text(logger)
     if "project_keys" in config["run"]:  # its own script gets Hydra's default
         for node in (config["data"], config["model"], *(config["callbacks"] or {}).values()):
             if not node["_target_"].startswith("recipes."):
                 node.setdefault("_convert_", "none")
+
+
+def _make_names_text(logger: dict[str, Any]) -> None:
+    """Convert the names of one of Lightning's loggers that Hydra has read as numbers, such as a date."""
+    if not logger["_target_"].startswith(("lightning.", "pytorch_lightning.")):
+        return
+    for key in NAMES:
+        if isinstance(logger.get(key), (int, float)):
+            logger[key] = str(logger[key])
+    if isinstance(logger.get("tags"), list):
+        logger["tags"] = [str(tag) if isinstance(tag, (int, float)) else tag for tag in logger["tags"]]
 
 
 def _check_strategy(config: dict[str, Any], of_trainer: Any, is_selected: bool) -> None:
