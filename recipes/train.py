@@ -35,6 +35,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 
 from recipes.compat.earlier import ignoring_removed_options
 from recipes.configuration import config as configuration
+from recipes.configuration._folders import check_not_url
 from recipes.configuration._hydra_versions import VERSION_BASE
 from recipes.configuration._launch_paths import anchor_paths
 from recipes.configuration._swept_files import allowing_keys_of_swept_files
@@ -44,6 +45,7 @@ from recipes.configuration.overrides import _with_absolute_interpolations, optio
 from recipes.configuration.paper import deviation_notice
 from recipes.configuration.search_path import project_first, replacement_notice
 from recipes.configuration.simulated import is_simulated, resolved
+from recipes.launching._ending import ending_without_traceback
 from recipes.launching.jobs import with_legacy_settings
 from recipes.launching.preflight import _check_strategy, take_inventory
 from recipes.launching.processes import processes_of, start_workers
@@ -52,6 +54,7 @@ from recipes.storage import run_folder
 from recipes.storage.lock import holding
 from recipes.storage.record import FILE, Record
 from recipes.tracking.logs import in_table, logged, note
+from recipes.training._first_line import print_first_line
 from recipes.training.ranks import is_first_process, name_launch, started_outside
 
 # torch and Lightning are imported only when a run starts, so that --help and --cfg are fast.
@@ -85,6 +88,8 @@ def main(config: DictConfig) -> float | None:
     with_report = is_simulated(config) and context.mode == RunMode.RUN and not in_table()
     with without_traceback():
         config.run.overrides = _with_absolute_interpolations(context.overrides.task)
+        if context.mode == RunMode.MULTIRUN:  # a swept file may have its own
+            check_not_url(str(context.sweep.dir), "hydra.sweep.dir")
         check_choice(config, context)
         configuration.check_names(config)
         print_notices(config, context)
@@ -163,9 +168,10 @@ def without_traceback() -> Iterator[None]:
 
 
 if __name__ == "__main__":
+    print_first_line(sys.argv[1:])
     sys.argv[1:] = quote_paths(sys.argv[1:])
     configuration.check_files(sys.argv[1:])
     slurm.name_default_folder(sys.argv[1:])
     name_launch()
-    with project_first(sys.argv[1:]), allowing_keys_of_swept_files():
+    with project_first(sys.argv[1:]), allowing_keys_of_swept_files(), ending_without_traceback():
         main()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 REQUESTS = {
     "gpus_per_node": r" (--gpus|-G|--(gres|tres-per-task)[= ]\S*(gpu(?!_?mem)|\bmps\b|\bshard\b))",
@@ -23,16 +23,36 @@ TIMEOUT = 30
 """The seconds that scontrol has to answer."""
 
 
-def as_option(name: str, value: object) -> str:
-    """Return a parameter of submitit, or a variable without its prefix, as an option of sbatch."""
-    return f"--{name.lower().replace('_', '-')}={value}"
+def as_options(parameters: Mapping[str, object]) -> list[str]:
+    """Return parameters of submitit, or variables without their prefix, as options of sbatch."""
+    return [f"--{name.lower().replace('_', '-')}={value}" for name, value in parameters.items() if value is not None]
 
 
 def requested_by_user(options: Iterable[str]) -> set[str]:
     """Return the keys of :data:`REQUESTS` whose resource the user requests, in sbatch's options or its variables."""
-    variables = [as_option(name, value) for name in VARIABLES if (value := os.environ.get(f"SBATCH_{name}"))]
-    given = " ".join(["", *options, *variables])
-    return {key for key, pattern in REQUESTS.items() if re.search(pattern, given)}
+    return {key for key, pattern in REQUESTS.items() if re.search(pattern, _with_variables(options))}
+
+
+def too_few_gpus(options: Iterable[str], needed: Mapping[str, int | None]) -> str | None:
+    """Return a warning if sbatch's options or variables request fewer GPUs than a job's ``resources`` have devices."""
+    requests = re.findall(
+        r" (--gres[= ](?:\S*[,/:])?gpu\b([^\s,]*)|(?:--gpus(-per-node)?|-G)[= ](\S+))", _with_variables(options)
+    )
+    for option, of_gres, per_node, of_gpus in requests:
+        last = (of_gres or of_gpus).rpartition(":")[2]
+        count = int(last) if last.isdecimal() else 1
+        wanted = (needed["gpus_per_node"] or 0) * (1 if per_node or not of_gpus else needed["nodes"] or 1)
+        if count < wanted and "," not in of_gpus:
+            return (
+                f"{option}, from your settings or an SBATCH_ variable, requests {count} of the {wanted} GPUs that the "
+                "trainer uses. Raise or remove that request, or lower trainer.devices."
+            )
+    return None
+
+
+def _with_variables(options: Iterable[str]) -> str:
+    variables = as_options({name: os.environ.get(f"SBATCH_{name}") or None for name in VARIABLES})
+    return " ".join(["", *options, *variables])
 
 
 def largest_array() -> int | None:

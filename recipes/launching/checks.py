@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import nullcontext
 
 from omegaconf import DictConfig, OmegaConf
 
@@ -45,22 +46,32 @@ def check_data(configs: Mapping[Job, DictConfig], queued: bool = False) -> None:
     Raises:
         SystemExit: if data cannot be read, or cannot be right.
     """
-    inventories: dict[str, Inventory] = {}
+    inventories: dict[str, Inventory | Exception] = {}
     lines: list[str] = []
     for job, config in configs.items():
-        if is_checked_in_job(config):
-            lines.append("Each job checks its data when it starts.")
-            continue
         try:
-            if (data := _data_of(config)) not in inventories:
-                with hydra_job(with_hydra_section(job)):
-                    inventories[data] = preflight.take_inventory(config)
-            check_inventory(inventories[data], config)
+            is_new = not is_checked_in_job(config) and _data_of(config) not in inventories
+            with hydra_job(with_hydra_section(job)) if is_new else nullcontext():
+                lines += _checked_data(config, inventories)
         except preflight.ERRORS as error:
             sys.exit(f"{error} {ON_NODES}" if queued and isinstance(error, FileNotFoundError) else str(error))
-        lines += report_lines(inventories[data], config.get("paper"))
     for line in dict.fromkeys(lines):
         print(f"# {line}", flush=True)
+
+
+def _checked_data(config: DictConfig, inventories: dict[str, Inventory | Exception]) -> list[str]:
+    """Return the lines that describe a run's data. ``inventories`` keeps what was prepared, or its error."""
+    if is_checked_in_job(config):
+        return ["Each job checks its data when it starts."]
+    if (data := _data_of(config)) not in inventories:
+        try:
+            inventories[data] = preflight.take_inventory(config)
+        except Exception as error:
+            inventories[data] = error
+    if isinstance(inventory := inventories[data], Exception):
+        raise inventory
+    check_inventory(inventory, config)
+    return report_lines(inventory, config.get("paper"))
 
 
 def _data_of(config: DictConfig) -> str:

@@ -14,6 +14,7 @@ from recipes.compat.earlier import EARLIER_WARM_UP, ENDLESS_WARM_UP
 from recipes.configuration.composition import HYDRA_KEY, compose_run, compose_with_hydra, settings_of  # noqa: F401
 from recipes.configuration.overrides import override
 from recipes.configuration.settings import IRRELEVANT, PLACES, _is_trial, default_of, differing, settings
+from recipes.storage._other_data import other_data_of_command
 from recipes.storage.record import FILE, Record
 from recipes.storage.run_folder import CHECKPOINTS, has_checkpoint, saved_config, started_by
 
@@ -95,6 +96,8 @@ class Job:
             sys.exit(
                 f"{self.folder} has a run with {has}; this command has {wants}. Remove it, or use another --folder."
             )
+        if data := other_data_of_command(self.folder, _saved_config(self.folder), self.overrides):
+            sys.exit(f"{data} Remove it, or use another --folder.")
 
     def train(self, *more: str) -> list[str]:
         """Return the Python arguments that train this run."""

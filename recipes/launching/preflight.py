@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import inspect
+import re
 import warnings
 from collections.abc import Iterable
 from pathlib import Path
@@ -14,11 +16,15 @@ from omegaconf.errors import OmegaConfBaseException
 from recipes.configuration.arguments import check_read
 from recipes.configuration.config import check, check_names, instantiated
 from recipes.configuration.inventory import Inventory, inventory_of
+from recipes.configuration.replaced import DDP
 from recipes.configuration.settings import PLACES
 from recipes.configuration.simulated import resolved
 
 ERRORS = (ValueError, ImportError, OSError, HydraException, OmegaConfBaseException)
 """The exceptions with which a mistake in a configuration is reported."""
+
+LIBRARIES = ("recipes", "lightning_slowmo", "lightning", "torch", "torchvision", "datetime")
+"""The packages whose classes the built-in files build."""
 
 
 def checked(config: DictConfig) -> DictConfig:
@@ -37,7 +43,7 @@ def checked(config: DictConfig) -> DictConfig:
 def check_values(config: DictConfig, metrics: Iterable[str] = ()) -> None:
     """Build the strategy and a built-in model, whose constructors check their values, and look up the metric.
 
-    A custom model is not built, because it may not fit a login node.
+    A custom model is not built, because it may not fit a login node, and neither is a custom data module.
 
     Args:
         config: a resolved configuration.
@@ -48,20 +54,40 @@ def check_values(config: DictConfig, metrics: Iterable[str] = ()) -> None:
     from recipes.training import job, probe
 
     _check_strategy(config)
-    if config.model._target_.startswith("recipes."):
+    if not config.model._target_.startswith("recipes."):
+        return
+    data = None if _own_targets(config.data) else instantiated(config.data)
+    try:
         with torch.device("meta"):
-            model, data = job.build(config)
-        logged = getattr(model, "logged_metrics", ())
-        probe.check_logged(config.metric, logged, model, data)
-        known = *logged, *getattr(model, "_metrics_of_gossip", ()), probe.EPOCH_LOSS, "train/lr"
-        for name in metrics:
-            if name not in known and not name.startswith(("sync/", "progress/")):
-                warnings.warn(f"The report asks for {name}, but the model logs {', '.join(logged)}.", stacklevel=1)
+            model = job._build_model(config)
+    except ERRORS as error:
+        if any(target in str(error) for target in _own_targets(config.model)) or "meta tensor" in str(error):
+            return  # this network may only need real tensors
+        raise
+    logged = getattr(model, "logged_metrics", ())
+    if config.metric not in (*logged, probe.EPOCH_LOSS):
+        probe.check_logged(config.metric, logged, model, data or instantiated(config.data))
+    known = *logged, *getattr(model, "_metrics_of_gossip", ()), probe.EPOCH_LOSS, "train/lr"
+    for name in metrics:
+        if name not in known and not name.startswith(("sync/", "progress/")):
+            warnings.warn(f"The report asks for {name}, but the model logs {', '.join(logged)}.", stacklevel=1)
+
+
+def _own_targets(config: DictConfig | None) -> list[str]:
+    """Return the ``_target_``s of a configuration that are a project's own code."""
+    targets = re.findall(r"\b_target_: ([\w.]+)", OmegaConf.to_yaml(config or {}))
+    return [target for target in targets if target.partition(".")[0] not in LIBRARIES]
 
 
 def _check_strategy(config: DictConfig) -> None:
     """Build the strategy, whose constructor checks its values."""
-    instantiate(config.strategy, _convert_="all")
+    strategy = instantiate(config.strategy, _convert_="all")
+    if config.strategy._target_ == DDP:  # it passes every unknown argument on to torch, once the workers have started
+        from torch.nn.parallel import DistributedDataParallel
+
+        for name in strategy._ddp_kwargs:
+            if name not in inspect.signature(DistributedDataParallel).parameters:
+                raise ValueError(f"strategy.{name} is not known to Lightning's DDPStrategy. Run DDP without it.")
 
 
 def prepare_data(configs: Iterable[DictConfig]) -> None:

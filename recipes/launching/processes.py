@@ -20,6 +20,7 @@ from hydra.core.hydra_config import HydraConfig
 from omegaconf import DictConfig, OmegaConf
 
 from recipes.configuration.hydra_context import hydra_job, with_current_hydra
+from recipes.storage import _trials  # noqa: F401  (the workers need its resolver to read a trial's hydra section)
 from recipes.tracking.logs import LOG
 from recipes.training.ranks import is_first_process, started_outside  # noqa: F401  (re-exported)
 from recipes.training.slurm import Requeued
@@ -84,10 +85,12 @@ def start_workers(config: DictConfig, processes: int) -> Record:
     multiprocessing.get_context("forkserver").set_forkserver_preload([job.__name__, *sorted(modules)])
     if os.environ.get("HYDRA_FULL_ERROR") != "1":  # the agent would print the traceback that is in the run's log
         logging.getLogger("torch.distributed.elastic.multiprocessing.api").setLevel(logging.CRITICAL)
+    _start_server()
     with _restoring_signal_handlers():
         try:
             return _run_in_workers(_run_worker, (config, hydra), processes)
         except SignalException as received:
+            _stop_server()  # it may still be importing, and would then fork a worker for a run that has ended
             print(f"Stopped by {received.sigval.name}.", file=sys.stderr)
             sys.exit(128 + received.sigval)
         except _WorkerError as error:
@@ -100,19 +103,37 @@ def _renew_server(variables: dict[str, str]) -> None:
 
     Setting the variables in the workers is too late for those that a library reads when it is imported.
     """
+    if variables != _server_variables:
+        _stop_server()
+    _server_variables.clear()
+    _server_variables.update(variables)
+
+
+def _stop_server() -> None:
     from multiprocessing import forkserver
 
     server: Any = forkserver._forkserver  # type: ignore[attr-defined]
-    if variables != _server_variables and server._forkserver_pid is not None:
+    if server._forkserver_pid is not None:
         os.kill(server._forkserver_pid, signal.SIGKILL)  # it would wait for all processes that it has ever forked
         server._stop()
-    _server_variables.clear()
-    _server_variables.update(variables)
+
+
+def _start_server() -> None:
+    """Start the fork server with SIGINT blocked. Ctrl-C would otherwise end its imports with a traceback."""
+    from multiprocessing import forkserver, resource_tracker
+
+    resource_tracker.ensure_running()  # its start unblocks the signal
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
+    try:
+        forkserver.ensure_running()
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 def _run_worker(config: DictConfig, hydra: DictConfig | None) -> Record | None:
     from recipes.training import job
 
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
     with hydra_job(hydra) if hydra is not None else nullcontext():
         try:
             return job.run(config)

@@ -19,6 +19,7 @@ from typing import Any
 import yaml
 
 from recipes.configuration.settings import differing, settings
+from recipes.storage._other_data import other_data
 from recipes.storage.record import FILE, METRICS, SUPERSEDED
 
 CONFIG = "resolved_config.yaml"
@@ -76,7 +77,7 @@ def plan(config: Mapping[str, Any]) -> Plan:
     if _is_inside(given, folder):
         return Plan(given, continues=True)
     finished, saved = (folder / FILE).is_file(), saved_config(folder)
-    if saved is None or differing(_identity(saved), _identity(config)):
+    if saved is None or differing(_identity(saved), _identity(config)) or other_data(folder, saved, config):
         return Plan(given)
     if finished:
         return Plan(given, finished=True)

@@ -13,14 +13,18 @@ import tempfile
 import warnings
 from contextlib import ExitStack, redirect_stderr, redirect_stdout
 from dataclasses import dataclass, field
+from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import patch
 
+import lightning as L
 import pytest
+import torch
 from hydra.core.hydra_config import HydraConfig
 from hydra.experimental.callback import Callback
 from omegaconf import OmegaConf
+from torch.utils.data import random_split
 
 from recipes.launching import processes, sweeps
 from tests.recipes import fake_slurm
@@ -28,6 +32,9 @@ from tests.recipes.small_runs import CONF
 
 SLURM = "defaults: [/experiment/digits/slowmo, override /hydra/launcher: slurm]\n"
 DIGITS = "defaults: [/experiment/digits/slowmo]\n"
+
+LIMITS = "echo MaxArraySize = 4"
+"""What scontrol reports."""
 
 EXPERIMENTS = {
     "long": SLURM + "hydra: {launcher: {partition: long}}",
@@ -40,6 +47,10 @@ EXPERIMENTS = {
     "callback": DIGITS + f"hydra: {{callbacks: {{mark: {{_target_: {__name__}.Mark}}}}}}",
     "folder_by_seed": DIGITS + "hydra: {sweep: {subdir: '${seed}'}}",
     "bucket": DIGITS + "hydra: {sweep: {dir: 'memory://bucket'}}",
+    "folds": f"defaults: [override /data: null]\ndata: {{_target_: {__name__}.Folds, fold: 0}}",
+    "small": SLURM + "hydra: {launcher: {mem_gb: 16}}",
+    "large": SLURM + "hydra: {launcher: {mem_gb: 32}}",
+    "absent_on_cluster": "defaults: [/experiment/cifar10/sgp, override /hydra/launcher: slurm]",
     "1e-3": DIGITS + "optimizer: {lr: 1.0e-3}",
     "2024": DIGITS + "seed: 2024",
 }
@@ -51,6 +62,25 @@ class Mark(Callback):
 
     def on_job_start(self, config, **_):
         Path(config.hydra.runtime.output_dir, "marked").touch()
+
+
+class Folds(L.LightningDataModule):
+    """Splits its data when it is built, which the meta device cannot, and notes each preparation."""
+
+    def __init__(self, fold: int, needs: str = "torch"):
+        super().__init__()
+        self.fold, self.needs = fold, needs
+        self.parts = random_split(range(10), [8, 2])
+
+    def prepare_data(self):
+        import_module(self.needs)
+        with open("prepared", "a") as file:
+            print(self.fold, file=file)
+
+
+def network_with_real_tensors(**_):
+    """Return a network whose constructor reads a tensor's value."""
+    return torch.nn.Linear(int(torch.tensor(64)), 10)
 
 
 @dataclass
@@ -75,10 +105,21 @@ class Outcome:
     output: str = ""
     has_jobs: bool = False
     """Whether Hydra has begun any job."""
+    script: str = ""
+    """The last script that sbatch got."""
+    prepared: list[str] = field(default_factory=list)
+    """The folds for which :class:`Folds` has prepared its data."""
+
+    @property
+    def warning(self) -> str:
+        """The warning before the first job; empty if there is none."""
+        found = re.findall(r"^Warning: (.*?)^\[\d{4}-", self.output, re.M | re.S)
+        assert len(found) <= 1, self.output
+        return "".join(found)
 
 
-def start(*words: str) -> Outcome:
-    """Run a command in an empty folder, with the experiments above."""
+def start(*words: str, sbatch: str = "exit 1") -> Outcome:
+    """Run a command in an empty folder, with the experiments above, and a script that answers in place of sbatch."""
     outcome, printed = Outcome(), io.StringIO()
 
     def record(config, _):
@@ -97,24 +138,29 @@ def start(*words: str) -> Outcome:
         for name, text in EXPERIMENTS.items():
             (top / f"conf/experiment/{name}.yaml").write_text(f"# @package _global_\n{text}\n")
         stack.enter_context(patch.dict(os.environ, HOME=str(top / "home"), XDG_CACHE_HOME="cache"))
-        fake_slurm.install(top / "bin", sbatch='cp "$1" script; exit 1', srun="exit 1")
+        fake_slurm.install(top / "bin", sbatch=f'cp "$1" script; {sbatch}', srun="exit 1", scontrol=LIMITS)
         patches = stack.enter_context(pytest.MonkeyPatch.context())
         patches.chdir(top)
         patches.setattr(logging.root, "handlers", [])  # Hydra replaces them
         patches.setattr(logging.root, "level", logging.root.level)
         patches.setattr(sys, "argv", ["train", "--config-dir=conf", *words])
         patches.setattr(processes, "start_workers", record)
-        patches.setattr(sweeps, "atexit", SimpleNamespace(register=lambda *_: None))
+        at_exit = []
+        patches.setattr(sweeps, "atexit", SimpleNamespace(register=at_exit.append))
         with redirect_stdout(printed), redirect_stderr(printed), warnings.catch_warnings(record=True) as warned:
             warnings.simplefilter("always")
             try:
                 runpy.run_path(str(CONF.parent / "recipes/train.py"), run_name="__main__")
             except SystemExit as stop:
                 print(stop.code)
+            for function in at_exit:
+                function()
         outcome.output = "\n".join([printed.getvalue(), *(str(each.message) for each in warned)])
         outcome.has_jobs = any(top.rglob(".hydra"))
+        outcome.prepared = (top / "prepared").read_text().split() if (top / "prepared").exists() else []
         if (script := top / "bin/script").exists():
-            options = re.findall(r"^#SBATCH --([\w-]+)=(.*)", script.read_text(), re.M)
+            outcome.script = script.read_text()
+            options = re.findall(r"^#SBATCH --([\w-]+)=(.*)", outcome.script, re.M)
             outcome.request = dict(options)
             assert len(outcome.request) == len(options), "sbatch would drop one of two equal options"
     assert " raised " not in outcome.output, outcome.output  # Hydra's warning for an exception in a callback

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from recipes.configuration.tables import CONF, TABLES, chosen, compose_train
-from recipes.launching import sweeps
-from recipes.launching._sbatch import requested_by_user
+from recipes.launching import _sweep_grid, sweeps
+from recipes.launching._sbatch import requested_by_user, too_few_gpus
 from recipes.launching.jobs import Job
 from recipes.reproduce import pool
 from recipes.reproduce.__main__ import main
@@ -142,14 +142,14 @@ def test_a_sweep_requests_the_resources_of_its_jobs(overrides, expected, submitt
 @pytest.mark.parametrize(
     ("overrides", "message"),
     [
-        (["experiment=imagenet/sgp,cifar10/sgp"], "need tasks_per_node=1 and 8"),
+        (["experiment=imagenet/sgp,cifar10/sgp", "check_data=in_job"], "need tasks_per_node=1 and 8"),
         (["trainer.devices=2,4"], "need tasks_per_node=2 and 4"),
         (["experiment=imagenet/sgp", "seed=1,2"], "has no images .* add check_data=in_job"),
         (["+optimizer.fuse=true,false"], "Did you mean fused"),
-        (["strategy.algorithm.sync_every=6,0"], "The job with strategy.algorithm.sync_every=0 would fail"),
+        (["strategy.algorithm.sync_every=-1,0"], "The job with strategy.algorithm.sync_every=0 would fail"),
     ],
 )
-def test_a_sweep_whose_jobs_would_fail_is_refused(overrides, message, submitted):
+def test_a_sweep_is_refused_if_its_jobs_differ_in_size_or_would_all_fail(overrides, message, submitted):
     with pytest.raises(SystemExit, match=message):
         slurm_request(*overrides)
 
@@ -172,13 +172,25 @@ def test_a_request_of_the_user_is_recognized_in_options_and_variables(options, v
 
 
 @pytest.mark.parametrize(
+    ("option", "is_too_few"),
+    [
+        *((option, True) for option in ("--gres=gpu", "--gres=tmp:9,gpu:a100:4", "--gpus-per-node=a100:4", "-G 8")),
+        *((option, False) for option in ("--gres=gpu:8,tmp:1", "--gres=gpumem:2", "--gpus=16", "--gpus-per-task=1")),
+    ],
+)
+def test_a_request_is_compared_with_the_devices_of_two_nodes(option, is_too_few):
+    assert bool(too_few_gpus(option.split(), {"nodes": 2, "gpus_per_node": 8})) == is_too_few
+
+
+@pytest.mark.parametrize(
     ("settings", "limit"),
     [("MaxArraySize = 1001", 1001), ("MaxArraySize = 9999 SchedulerParameters = max_array_tasks=500", 500)],
 )
-def test_a_sweep_beyond_the_array_size_is_refused_before_its_jobs_are_checked(settings, limit, submitted, tmp_path):
+def test_a_sweep_beyond_the_array_size_is_refused(settings, limit, submitted, tmp_path, monkeypatch):
+    monkeypatch.setattr(_sweep_grid, "SAMPLE", 2)
     fake_slurm.install(tmp_path, scontrol=f"echo {settings}")
     with pytest.raises(SystemExit, match=f"array of 1,002 jobs.* Add hydra.sweeper.max_batch_size={limit},"):
-        slurm_request("seed=range(0,501)", "strategy=misspelt,sgp")
+        slurm_request("seed=range(0,501)", "strategy=slowmo,sgp")
 
 
 def _report_gpu(job, alone):

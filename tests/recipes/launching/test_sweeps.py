@@ -6,6 +6,7 @@ import logging
 import os
 import re
 import runpy
+import shlex
 import signal
 import sys
 from contextlib import ExitStack
@@ -18,10 +19,12 @@ import wandb
 import yaml
 from hydra import compose, initialize_config_dir
 from hydra.core.hydra_config import HydraConfig
-from omegaconf import open_dict
+from omegaconf import DictConfig, open_dict
 
+from recipes.configuration.hydra_context import _as_current, hydra_job, with_current_hydra
+from recipes.configuration.tables import compose_train
 from recipes.images import Digits
-from recipes.launching import sweeps
+from recipes.launching import processes, sweeps
 from recipes.launching.processes import started_outside
 from recipes.storage.lines import read_numbers
 from recipes.storage.record import Record
@@ -44,6 +47,7 @@ def sweep_here(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("LOCAL_RANK", "0")  # as under a launcher: the jobs start no worker processes
     monkeypatch.setattr(logging.root, "handlers", [])  # Hydra replaces them
     monkeypatch.setattr(logging.root, "level", logging.root.level)
+    monkeypatch.setattr(logging, "raiseExceptions", False)  # Optuna keeps the closed stream of an earlier test
 
     def run(*overrides: str) -> tuple[int | str | None, str]:
         words = ["train", "--multirun", *TINY, "trainer.max_epochs=1", "hydra.sweep.dir=runs/a", *overrides]
@@ -95,16 +99,82 @@ def test_a_diverging_trial_fails_and_the_study_continues(steps_between_syncs, er
     assert result["best_params"] == {"optimizer.lr": 0.1}
 
 
-@pytest.mark.slow
-def test_a_stored_study_is_continued(sweep_here, tmp_path):
+SEARCH = ("hydra/sweeper=optuna", "data.held_out=0.1", "metric=val/accuracy", "optimizer.lr=interval(0.01,0.5)")
+STORED = ("hydra.sweeper.storage=sqlite:///study.db", "hydra.sweeper.study_name=lr")
+
+
+def finished_trials() -> list[float]:
+    """Return the learning rates of the finished trials in the study of :data:`STORED`."""
     import optuna
 
-    storage = f"sqlite:///{tmp_path}/study.db"
-    study = (f"hydra.sweeper.storage={storage}", "hydra.sweeper.study_name=lr", "hydra.sweeper.n_trials=1")
-    for _ in range(2):
-        code, output = sweep_here(*OPTUNA, *study, "metric=val/accuracy", "optimizer.lr=interval(0.01,0.5)")
+    trials = optuna.load_study(study_name="lr", storage="sqlite:///study.db").trials
+    return sorted(trial.params["optimizer.lr"] for trial in trials if trial.state.name == "COMPLETE")
+
+
+def reported(output: str) -> list[float]:
+    """Return the learning rates of the runs in the folders that the printed command for a report names."""
+    _, *folders = shlex.split(re.search("slowmo-report .*", output)[0])
+    runs = [path.parent for folder in folders for path in Path(folder).glob("*/result.json")]
+    return sorted(Record.read(run).settings["optimizer.lr"] for run in runs)
+
+
+def continuation(output: str) -> list[str]:
+    """Return the arguments of the command with which an interrupted sweep has ended."""
+    assert "Traceback" not in output
+    return shlex.split(re.search("To continue the sweep.*: slowmo-train (.*)", output)[1])
+
+
+def test_a_continued_study_keeps_its_trials_and_the_report_command_covers_all_its_folders(sweep_here):
+    for folder in ("runs/a", "runs/a", "runs/b"):
+        code, output = sweep_here(*SEARCH, *STORED, "hydra.sweeper.n_trials=1", f"hydra.sweep.dir={folder}")
         assert code == 0, output
-    assert [trial.state.name for trial in optuna.load_study("lr", storage).trials] == ["COMPLETE"] * 2
+    assert "The study has 2 finished trials, to which this command adds 1." in output
+    assert len(finished_trials()) == 3
+    assert reported(output) == finished_trials()
+
+
+@pytest.mark.slow
+def test_a_seeded_search_without_a_study_skips_the_trials_that_it_draws_again(sweep_here):
+    for trials in (1, 2):
+        _, output = sweep_here(*SEARCH, "hydra.sweeper.sampler.seed=1", f"hydra.sweeper.n_trials={trials}")
+    assert output.count("Skipping") == 1
+    assert len(set(reported(output))) == len(reported(output)) == 2
+
+
+@pytest.mark.slow
+def test_trials_whose_folders_have_one_name_do_not_replace_each_other(sweep_here):
+    _, output = sweep_here(*SEARCH, "hydra.sweeper.n_trials=2", "hydra.sweep.subdir=seed_${oc.select:seed,'1'}")
+    assert len(reported(output)) == 2
+
+
+@pytest.mark.parametrize("study", [STORED, pytest.param((), marks=pytest.mark.slow)], ids=["stored", "in_memory"])
+def test_an_interrupted_search_ends_with_the_command_that_completes_it(study, sweep_here, monkeypatch):
+    def interrupt_second_trial(self, stage):
+        if HydraConfig.get().job.num == 1:  # Optuna hears of the first only when both have ended
+            raise KeyboardInterrupt
+
+    seed = ["hydra.sweeper.sampler.seed=1"] if study else []
+    with monkeypatch.context() as patches:
+        patches.setattr(
+            Digits,
+            "setup",
+            lambda self, stage, setup=Digits.setup: interrupt_second_trial(self, stage) or setup(self, stage),
+        )
+        patches.setattr(signal, "signal", lambda *_: None)  # Lightning would ignore Ctrl-C from now on
+        code, output = sweep_here(*SEARCH, *study, *seed, "hydra.sweeper.n_trials=3", "hydra.sweep.dir=runs/${now:%f}")
+    assert code != 0
+    code, output = sweep_here(*continuation(output)[1:])
+    assert code == 0, output
+    assert len(set(reported(output))) == 3
+    assert not study or reported(output) == finished_trials()
+
+
+@pytest.mark.parametrize("study", [(), pytest.param(STORED, marks=pytest.mark.slow)], ids=["in_memory", "stored"])
+def test_a_search_whose_trials_all_fail_ends_with_their_error(study, sweep_here):
+    code, output = sweep_here(*SEARCH, *study, "hydra.sweeper.n_trials=2", "model.network.inputs=32")
+    assert code == 1
+    assert re.match("Every trial has failed, 2 of 2 with this error: .*shapes cannot", output.splitlines()[-1]), output
+    assert "Traceback" not in output
 
 
 @pytest.mark.parametrize(
@@ -118,13 +188,11 @@ def test_a_stored_study_is_continued(sweep_here, tmp_path):
         (["hydra/sweeper=optuna"], "on test data .* Set metric=val/accuracy data.held_out=0.1"),
         (["hydra/sweeper=optuna", "metric=val/accuracy"], "Set metric=val/accuracy data.held_out=0.1"),
         (["hydra/launcher=submitit_local", "hydra.launcher.tasks_per_node=2"], "2 copies .* set trainer.devices=2"),
-        (["experiment=digits/tau_sweep,digits/local_sgd"], "digits/tau_sweep is itself a sweep over strategy, "),
         (["experiment=glob(digits/*)"], "matches nothing.* experiment=digits/ddp,digits/lean,"),
-        (["strategy=glob([sgp,nothing*])"], r"strategy=glob\(nothing\*\) matches nothing"),
         (["trainer.max_steps=range(3,3)"], "has no values"),
         (
             ["optimizer.lr=0.1,0.2", "hydra.sweep.dir=runs/${now:%f}", "hydra.sweep.subdir=${seed}"],
-            "lr=0.1 and with optimizer.lr=0.2 would both",
+            "lr=0.1 seed=1 and with optimizer.lr=0.2 seed=1 would both",
         ),
         (["logger=wandb", "+logger.wandb.id=mine"], "would make all runs one run"),
         (["hydra.sweep.dir=memory://runs"], "hydra.sweep.dir=memory://runs is a URL"),
@@ -152,11 +220,10 @@ def test_the_direction_of_nevergrad_and_ax_is_checked(sweeper, fix):
         sweeps.check_choice(config, config.hydra)
 
 
-def test_missing_data_of_a_later_job_stop_a_local_sweep_before_the_first(sweep_here, tmp_path, monkeypatch):
-    monkeypatch.delenv("LOCAL_RANK")
-    code, _ = sweep_here("data=digits,cifar10", "seed=${hydra:job.num}")
-    assert "There is no data/cifar10" in code
-    assert not (tmp_path / "runs").exists()
+def test_missing_data_of_a_later_job_are_named_before_the_first():
+    sweep = start("--multirun", "data=digits,cifar10", "seed=${hydra:job.num}")
+    assert "The job with data=cifar10 will fail. There is no data/cifar10" in sweep.warning
+    assert list(sweep.starts) == [0]
 
 
 INTERPOLATIONS = (
@@ -173,7 +240,7 @@ INTERPOLATIONS = (
 @pytest.mark.parametrize("words", [INTERPOLATIONS, (*OPTUNA, "metric=val/accuracy", *INTERPOLATIONS[:3])])
 def test_a_sweep_with_interpolations_is_checked_before_its_first_job(words, sweep_here, tmp_path, monkeypatch):
     monkeypatch.delenv("LOCAL_RANK")
-    code, _ = sweep_here("data=digits,cifar10", *words)
+    code, _ = sweep_here("data=mnist,cifar10", "data.download=false", *words)
     assert "There is no data/cifar10" in code
     assert not (tmp_path / "runs").exists()
 
@@ -206,8 +273,11 @@ def test_relative_data_are_found_by_the_check_and_by_a_job_that_changes_its_fold
     assert Record.read(tmp_path / "runs/a/0").settings["data.root"] == "images"
     assert list(tmp_path.rglob("cache")) == [tmp_path / "cache"]
     monkeypatch.delenv("LOCAL_RANK")
-    code, _ = sweep_here(*words, "data.root=images,../../images,absent")  # the second is relative to the sweep's folder
-    assert f"There is no {tmp_path}/absent" in code
+    monkeypatch.setattr(processes, "start_workers", lambda *_: None)
+    _, output = sweep_here(*words, "data.root=images,../../../images,absent")  # the second starts in the job's folder
+    assert re.findall(r"Warning: (.*?)\. This", output) == [
+        f"The job with data.root=absent will fail. There is no {tmp_path}/absent"
+    ]
 
 
 def test_each_run_of_a_sweep_extends_the_wandb_id_of_the_environment(sweep_here, tmp_path, monkeypatch):
@@ -239,21 +309,18 @@ def test_a_search_over_experiments_takes_their_keys_and_their_direction():
 
 
 @pytest.mark.slow
-def test_a_search_takes_a_value_that_suits_only_some_others_and_refuses_one_that_suits_none():
-    words = ["--multirun", *OPTUNA, "metric=val/accuracy", "strategy.algorithm.sync_every=2,12"]
-    assert start(*words, "strategy.algorithm.overlap=0,4").starts
-    refused = start(*words, "strategy.algorithm.overlap=0,40")
-    assert not refused.has_jobs
-    assert "strategy.algorithm.overlap=40 would fail" in refused.output
+def test_a_search_starts_although_the_middle_of_an_interval_cannot_run():
+    search = start("--multirun", *OPTUNA, "metric=val/accuracy", "data.batch_size=int(tag(log,interval(4,2048)))")
+    assert "data.batch_size=1026 will fail" in search.warning
+    assert search.starts
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (["experiment=glob([1e*,20*])"], "Hydra reads this experiment as a number"),
-        (["experiment=digits/ddp,text/ddp", "data.length=32"], "digits/ddp would fail. It has no data.length"),
-        (["trainer.num_nodes=1,2"], "trainer.num_nodes=2 needs a launcher on each node"),
+        (["experiment=glob([1e*,20*])"], "It reads this experiment as a number"),
+        (["experiment=digits/ddp,text/ddp", "data.length=32"], "digits/ddp. It has no data.length"),
         (["strategy=sgp,osgp", "hydra.sweep.subdir=${run.model}"], "would both train in"),
     ],
 )
@@ -285,6 +352,27 @@ def test_the_workers_of_a_job_have_only_the_variables_of_its_own_experiment(tmp_
     code, output = finish(command("train", tmp_path, *words))
     assert code == 0, output
     assert [(tmp_path / f"runs/{job}/variable").read_text() for job in "01"] == ["007 007", "None None"]
+
+
+def test_a_variable_from_the_number_of_a_job_is_text_in_its_workers():
+    config = compose_train(["+hydra.job.env_set.JOB=${hydra:job.num}", "hydra.job.num=3"])
+    with _as_current(config):
+        for_workers = with_current_hydra(DictConfig({}))
+    with hydra_job(for_workers):
+        assert os.environ["JOB"] == "3"
+
+
+def test_names_that_look_like_numbers_reach_wandb_as_text(sweep_here, tmp_path):
+    try:
+        code, output = sweep_here(
+            "logger=wandb", "sweep_name=20270103", "logger.wandb.project=2024", "logger.wandb.tags=[7]"
+        )
+    finally:
+        wandb.teardown()
+    assert code == 0, output
+    (path,) = tmp_path.glob("runs/a/0/wandb/offline-run-*/run-*.wandb")
+    run = next(record.run for record in read_wandb(path) if record.WhichOneof("record_type") == "run")
+    assert (run.run_group, run.project, list(run.tags)) == ("20270103", "2024", ["7"])
 
 
 # Failed jobs and W&B --------------------------------------------------------------------------------------------------
@@ -334,19 +422,20 @@ def test_each_job_has_its_log_and_its_wandb_run_and_failures_are_listed(tmp_path
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_sigterm_stops_the_whole_sweep_and_the_same_command_resumes_it(tmp_path):
+@pytest.mark.parametrize("stop", [signal.SIGTERM, signal.SIGINT])
+def test_a_signal_stops_the_whole_sweep_and_the_printed_command_resumes_it(stop, tmp_path):
     words = ["--multirun", *TWO_PROCESSES, "callbacks=checkpoint", "hydra.sweep.dir=runs", "trainer.max_epochs=10,1"]
     first, last = command("train", tmp_path, *words), tmp_path / "runs/0/checkpoints/last.ckpt"
     try:
         wait_until(lambda: last.exists() or first.poll() is not None)
     finally:
-        first.terminate()
+        first.send_signal(stop)
     code, output = finish(first)
-    assert code == 128 + signal.SIGTERM, output
+    assert code == 128 + stop, output
     assert not (tmp_path / "runs/1").exists()
     saved = torch.load(last)["global_step"]
     assert 0 < saved < 10 * 44
-    code, output = finish(command("train", tmp_path, *words))
+    code, output = finish(command("train", tmp_path, *continuation(output)))
     assert code == 0, output
     assert [Record.read(tmp_path / "runs" / job).steps for job in "01"] == [10 * 44, 44]
     assert min(row["step"] for row in read_numbers(tmp_path / "runs/0/csv/metrics.csv")) >= saved - 1

@@ -1,13 +1,17 @@
-"""Each job of a drawn sweep is the single run with the same overrides, or the sweep is refused before its first job."""
+"""A drawn sweep is refused exactly if the rule says so. Otherwise each job is the single run with the same overrides.
+
+The rule is applied here to the single runs, so it knows nothing of the order of the values.
+"""
 
 import random
+import re
 from functools import cache
 from importlib.util import find_spec
 from itertools import product
 
 import pytest
 
-from tests.recipes.launching.starts import start
+from tests.recipes.launching.starts import Outcome, start
 
 pytestmark = pytest.mark.skipif(not (find_spec("optuna") and find_spec("submitit")), reason="needs the sweeps extra")
 
@@ -40,13 +44,8 @@ VALUES = {
     "data.batch_size": ("8", "4096"),
 }
 
-OF_ONE_RUN = {
-    "callback": "hydra.callbacks.mark",
-    "bucket": "hydra.sweep.dir",
-    "optuna": "hydra/sweeper",
-    "digits/tau_sweep": "strategy.algorithm.sync_every",
-}
-"""The experiments that train alone and cannot be swept, with the key that the refusal names."""
+IGNORED = {"callback": "hydra.callbacks.mark", "optuna": "hydra/sweeper", "digits/tau_sweep": "the sweep over"}
+"""The experiments with a setting that a swept file cannot have, and the words with which the warning names it."""
 
 
 def draw(rng):
@@ -72,13 +71,13 @@ def distinct_sweeps(count):
 
 @cache
 def single_run(*words):
-    """Return the start of a single run; None if it is refused."""
+    """Return the outcome of a single run."""
     try:
-        return start(*words, "hydra.mode=RUN").starts.get(None)
+        return start(*words, "hydra.mode=RUN")
     except ValueError as error:
         if "must be a string" not in str(error):  # Hydra's own, for a file's name that it reads as a number
             raise
-        return None
+        return Outcome()
 
 
 def needs(run):
@@ -95,46 +94,52 @@ def folder_of(number, words):
     return given.get("seed", "1") if given.get("experiment") == "folder_by_seed" else str(number)
 
 
-def check_refusal(output, swept, jobs):
-    """Check that a refusal has a cause, and names its key."""
-    files = swept.get("experiment", ())
-    keys = [OF_ONE_RUN[name] for name in files if name in OF_ONE_RUN]
-    if len({folder_of(number, words) for number, words in enumerate(jobs)}) < len(jobs):
-        keys.append("hydra.sweep.subdir")
-    if any(key in output for key in keys):
-        return
-    for words in jobs:
-        if single_run(*words) is None:
-            assert any(word.lstrip("+~").partition("=")[0].rpartition(".")[2] in output for word in words), output
-            return
-    first, *others = (needs(single_run(*words)) for words in jobs)
-    assert any(other != first for other in others), f"each job trains alone, on the same machine: {output}"
-    assert any(key in output for key in ("hydra/launcher=", "hydra.launcher.partition=", "tasks_per_node=")), output
+def trains(words):
+    """Return the start that a job must have; None if it must fail. Only a sweep reads the URL in ``bucket``."""
+    return None if "experiment=bucket" in words else single_run(*words).starts.get(None)
+
+
+def reasons_to_refuse(jobs):
+    """Return the words of which a refusal must have one; none if the sweep must start."""
+    if not all(single_run(*words).has_jobs for words in jobs):
+        return ["Hydra refuses", "Could not"]
+    runnable = {number: words for number, words in enumerate(jobs) if trains(words)}
+    if not runnable:
+        return ["No checked job"]
+    first, *others = (needs(trains(words)) for words in runnable.values())
+    if any(other != first for other in others):
+        return ["hydra/launcher=", "hydra.launcher.partition=", "tasks_per_node="]
+    if len({folder_of(*each) for each in runnable.items()}) < len(runnable):
+        return ["hydra.sweep.subdir"]
+    return []
+
+
+def without_mark(run):
+    """Return what a run's workers get, without the trace of a callback of Hydra."""
+    return run and run.run | {"context": run.run["context"][:-1]}
 
 
 @pytest.mark.parametrize(("swept", "fixed"), distinct_sweeps(200))
-def test_each_job_is_its_single_run_or_the_sweep_is_refused_by_a_key(swept, fixed, record_property):
+def test_a_sweep_is_refused_only_by_the_rule_and_each_job_is_its_single_run(swept, fixed, record_property):
     axes = [[f"{key}={value}" for value in values] for key, values in swept.items()]
     jobs = [(*words, *fixed) for words in product(*axes)]
     sweep = start("--multirun", *(f"{key}={','.join(values)}" for key, values in swept.items()), *fixed)
     record_property("outcome", "submitted" if sweep.request else "started" if sweep.has_jobs else "refused")
-    if sweep.request:
-        assert sweep.request["array"].startswith(f"0-{len(jobs) - 1}%")
-        passed = [words for words in jobs if single_run(*words)]
-        for words in passed:
-            wanted = needs(single_run(*words))
-            assert wanted is not None, f"{words} asks for this machine"
-            assert wanted == {key: sweep.request.get(key) for key in wanted}, words
-    elif sweep.has_jobs:
-        passed = [jobs[number] for number in sweep.starts]
-        for number, words in enumerate(jobs):
-            job, alone = sweep.starts.get(number), single_run(*words)
-            assert (job and job.run) == (alone and alone.run), words
-            assert alone is None or needs(alone) is None, f"{words} has run on this machine"
-        folders = [job.folder for job in sweep.starts.values()]
-        assert len(set(folders)) == len(folders)
-        assert not any("memory:" in folder for folder in folders)
-    else:
-        check_refusal(sweep.output, swept, jobs)
+    if reasons := reasons_to_refuse(jobs):
+        assert not sweep.request
+        assert not sweep.has_jobs
+        assert any(reason in sweep.output for reason in reasons), sweep.output
         return
-    assert {word for words in passed for word in words} == {word for words in jobs for word in words}, "never checked"
+    failing = re.findall(r"^The jobs? with (.*?) will fail\.", sweep.warning, re.M)
+    assert sum(len(names.split("; ")) for names in failing) == sum(not trains(words) for words in jobs), sweep.output
+    for name in set(IGNORED) & set(swept.get("experiment", ())):
+        if any(f"experiment={name}" in words and trains(words) for words in jobs):
+            assert IGNORED[name] in sweep.warning
+    if wanted := needs(next(filter(None, map(trains, jobs)))):
+        assert sweep.request["array"].startswith(f"0-{len(jobs) - 1}%")
+        assert wanted == {key: sweep.request.get(key) for key in wanted}
+        return
+    for number, words in enumerate(jobs):
+        assert without_mark(sweep.starts.get(number)) == without_mark(trains(words)), words
+    folders = [job.folder for job in sweep.starts.values()]
+    assert len(set(folders)) == len(folders)
