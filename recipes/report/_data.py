@@ -146,7 +146,7 @@ def _with_details(sources: Sequence[_Source | None]) -> list[_Source | None]:
             complete[sample, source.paths].add(source.fingerprint)
 
     def completed(source: _Source) -> _Source:
-        found = complete.get((source.fingerprint, source.paths)) or complete.get(source.fingerprint, ())
+        found = complete.get((source.fingerprint, source.paths)) or complete.get(source.fingerprint) or set()
         return replace(source, fingerprint=min(found)) if len(found) == 1 else source
 
     return [source and completed(source) for source in sources]

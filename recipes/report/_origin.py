@@ -43,13 +43,14 @@ def origin_of(folder: Path, record: Record) -> Origin:
         is_trial = _at(hydra, "hydra.mode") == "MULTIRUN" and not str(sweeper).endswith(".BasicSweeper")
     else:
         is_trial = os.path.isfile(folder.parent / SEARCH_RESULTS)
+    cwd = str(_at(hydra, "hydra.runtime.cwd") or "")
     # Hydra overwrites its files for each command in the folder, also for one that skips the run or fails.
     literal = {word for word in _at(hydra, "hydra.overrides.task") or () if "${" not in word}
     if not record.data_paths or not literal.issubset(record.overrides):
-        return Origin(is_trial)
+        return Origin(is_trial, cwd=cwd)
     config = _read(folder / ".hydra" / "config.yaml")
     spelled = tuple((key, _spelled(config, f"${{{key}}}")) for key in record.data_paths) if config else ()
-    return Origin(is_trial, spelled, str(_at(hydra, "hydra.runtime.cwd") or ""))
+    return Origin(is_trial, spelled, cwd)
 
 
 def _spelled(config: Any, text: str, depth: int = 10) -> str:
