@@ -17,10 +17,7 @@ from torch.optim import Optimizer
 from lightning_slowmo.communication.buckets import local_tensor, precise
 from lightning_slowmo.compression import Compressor
 from lightning_slowmo.runtime.kernels.codec import FUSED_CODECS
-from lightning_slowmo.runtime.kernels.plain import Kernels
-
-SWITCH = "SLOWMO_KERNELS"
-"""The environment variable that selects the ``plain`` kernels; or, for tests, those of ``triton`` even on a CPU."""
+from lightning_slowmo.runtime.kernels.plain import SWITCH, Kernels
 
 PLAIN = Kernels()
 

@@ -22,6 +22,9 @@ from lightning_slowmo.runtime.kernels.owned_blocks import Batch, OwnedBlocks
 from lightning_slowmo.runtime.orthogonalize import in_blocks, orthogonalized
 from lightning_slowmo.runtime.row_rules import embedding_step, match_norms
 
+SWITCH = "SLOWMO_KERNELS"
+"""The environment variable that selects the ``plain`` kernels; or, for tests, those of ``triton`` even on a CPU."""
+
 
 @dataclass(frozen=True)
 class RowRule:
