@@ -22,8 +22,9 @@ REQUESTS = "stop", "terminate", "save", "validate", "clock"
 the callbacks whose time is up."""
 
 EQUAL_BATCHES = (
-    "All workers have taken the same steps: they train on the same batches, and do the work of one. Give each rank its "
-    "own data, or seed its random numbers by rank."
+    "All workers have taken the same steps. Either they train on the same batches: give each rank its own data, or "
+    "seed its random numbers by rank. Or something else all-reduces their gradients, such as torch's replicate() or a "
+    "dist.all_reduce in the loop: remove it, because the syncs take its place."
 )
 
 
