@@ -226,8 +226,9 @@ class SlowMoCallback(LocalSteps):
             self._warned_of_blocking = True
             rank_zero_warn(
                 f"In {self._blocking_steps} steps in a row, workers waited for one another in a collective of the "
-                "Trainer, such as trl's gather of metrics. To keep those local, let "
-                "trainer.accelerator.gather_for_metrics return its argument while trainer.model.training is True."
+                "Trainer. If it only gathers metrics, as in trl's SFTTrainer and DPOTrainer, let both "
+                "trainer.accelerator.gather and gather_for_metrics return their argument during training_step. "
+                "If the loss needs it, as in GRPOTrainer, leave it and use SlowMoCallback('quantized')."
             )
 
     def on_prediction_step(self, *_: Any, model: Any = None, **__: Any) -> None:

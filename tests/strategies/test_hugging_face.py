@@ -1,45 +1,17 @@
 """What ``SlowMoCallback`` leaves behind when an exception ends the Trainer of transformers."""
 
 from functools import partial
-from importlib.util import find_spec
 
 import pytest
-import torch
 
 from lightning_slowmo import LocalSGD, SlowMoCallback
 from tests.harness import run_trainers
+from tests.strategies.hugging_face_fits import Network, needs_transformers, trainer_of
 from tests.strategies.models import numbers
 
-pytestmark = [
-    pytest.mark.processes,
-    pytest.mark.skipif(not find_spec("transformers"), reason="transformers is not installed: make setup"),
-]
+pytestmark = [pytest.mark.processes, needs_transformers]
 
 EVENTS = "on_epoch_begin", "on_step_end", "on_evaluate", "on_train_end"
-
-
-class Network(torch.nn.Module):
-    def __init__(self):
-        super().__init__()
-        torch.manual_seed(0)
-        self.layer = torch.nn.Linear(64, 64)
-
-    def forward(self, x, labels):
-        return {"loss": (self.layer(x) - labels).square().mean()}
-
-
-def trainer_of(model, folder, *callbacks, kind=None, **options):
-    import transformers
-
-    values = torch.randn(64, 2, 64, generator=torch.Generator().manual_seed(0))
-    rows = [{"x": x, "labels": labels} for x, labels in values]
-    arguments = transformers.TrainingArguments(
-        str(folder), max_steps=4, learning_rate=1e-2, use_cpu=True, disable_tqdm=True, report_to="none",
-        save_strategy="no", ddp_find_unused_parameters=False, **options,
-    )  # fmt: skip
-    return (kind or transformers.Trainer)(
-        model, arguments, train_dataset=rows, eval_dataset=rows, callbacks=[*callbacks]
-    )
 
 
 def interrupting(event):
