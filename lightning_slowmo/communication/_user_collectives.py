@@ -8,16 +8,20 @@ seen, and one rank may run eagerly what another has compiled. So compiled functi
 
 Two calls block with a timeout of their own, which a wait before them would defeat: ``monitored_barrier``, and the start
 of Fabric's ``rank_zero_first()``. They run on a thread, and count as asynchronous collectives.
+
+In torch's ``Join``, a rank without inputs launches a blocking all-reduce for each asynchronous one of the others. It is
+made asynchronous too, so that no rank meets before it.
 """
 
 from __future__ import annotations
 
 import sys
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
 from functools import partial
+from itertools import count
 from operator import attrgetter
 from threading import Thread, get_ident
 from types import FrameType
@@ -42,6 +46,12 @@ COMPOUND_CALLS = {
 }
 """The functions of torch, Lightning and torchmetrics that run several collectives, of which only the first counts."""
 
+JOIN = "join()"
+"""The name under which a listener hears of the all-reduce in which ``Join`` counts the ranks that have inputs left."""
+
+JOIN_END = "the end of join()"
+"""The name of the all-reduce that follows, after which DDP copies the weights of a rank that has finished last."""
+
 TORCH_INTERNALS = (
     "_C._dynamo.eval_frame.get_eval_frame_callback",
     "_C._current_graph_task_id",
@@ -64,6 +74,9 @@ class Listener(Protocol):
 
     def before_wait(self, name: str, number: int, work: Any) -> None:
         """Run before the wait for an asynchronous collective, given the value of ``launched`` after its launch."""
+
+    def before_join_round(self, rounds: int) -> None:
+        """Run before each :data:`JOIN` in any group, given how many forward passes this rank has missed so far."""
 
 
 _listeners: list[tuple[Listener, int, ref[Any]]] = []  # with their threads and groups
@@ -120,16 +133,22 @@ def _wrap(owner: type, name: str, wrapper: Callable[[Any], Any]) -> None:
 
 def _announced(name: str, collective: Callable[..., Any]) -> Callable[..., Any]:
     def announced(group: Any, *args: Any, **kwargs: Any) -> Any:
-        if not _is_eager() or group in own_groups or not (listener := _listener_of(group)):
+        if not _is_eager():
             return collective(group, *args, **kwargs)
-        blocks = any(getattr(each, "asyncOp", None) is False for each in (*args, *kwargs.values()))
+        blocking = [each for each in (*args, *kwargs.values()) if getattr(each, "asyncOp", None) is False]
+        is_join = bool(blocking) and name == "allreduce" and _announce_join_round()
+        if group in own_groups or not (listener := _listener_of(group)):
+            return collective(group, *args, **kwargs)
+        blocks = bool(blocking) and not is_join
+        if is_join:
+            blocking[0].asyncOp = True  # dist.all_reduce still waits for the work
         if blocks and _is_first_of_its_call():
-            listener.before_collective(name, group)
+            listener.before_collective(JOIN_END if _caller_among(["_sync_final_model"]) else name, group)
         listener.launched += 1
         work = collective(group, *args, **kwargs)
         is_lazy = "reduce_scatter" in name or "coalesced" in name  # over gloo, these complete only within their wait
         if not blocks and not is_lazy and work is not None:
-            _before_wait[work] = listener, name, listener.launched
+            _before_wait[work] = listener, JOIN if is_join else name, listener.launched
         return work
 
     return announced
@@ -191,8 +210,23 @@ def _listener_of(group: Any) -> Listener | None:
 
 def _is_first_of_its_call() -> bool:
     """Return False if one of the :data:`COMPOUND_CALLS` is running, and has already launched a collective."""
-    frame: FrameType | None = sys._getframe(2)
-    while frame and frame.f_code.co_name not in COMPOUND_CALLS:
-        frame = frame.f_back
-    mark = object()
+    frame, mark = _caller_among(COMPOUND_CALLS), object()
     return frame is None or frame.f_locals.setdefault("_slowmo_has_met", mark) is mark
+
+
+def _announce_join_round() -> bool:
+    """Return whether the collective that is being launched is :data:`JOIN`, and if so tell this thread's listener."""
+    frame = _caller_among(["_get_num_nonjoined_procs"])
+    listeners = [listener for listener, thread, _ in _listeners if thread == get_ident()]
+    if not (frame and frame.f_back and listeners):
+        return False
+    listeners[-1].before_join_round(next(frame.f_back.f_locals.setdefault("_slowmo_rounds", count())))
+    return True
+
+
+def _caller_among(functions: Collection[str]) -> FrameType | None:
+    """Return the innermost frame of a running function with one of these names."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame and frame.f_code.co_name not in functions:
+        frame = frame.f_back
+    return frame

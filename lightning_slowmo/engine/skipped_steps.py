@@ -8,6 +8,8 @@ sync while this worker waits in the collective. The rule is:
 
 A meeting therefore changes nothing unless the program would deadlock. Workers may launch an asynchronous collective at
 different points, so they do not meet before it. One that has long waited for it looks up whether the others need it.
+
+A rank that waits in DDP's ``join()`` skips all further steps, and so joins the others' syncs in the same way.
 """
 
 from __future__ import annotations
@@ -21,13 +23,22 @@ from typing import Any, cast
 import torch
 from torch.nn.parameter import is_lazy
 
-from lightning_slowmo.communication._user_collectives import listening
+from lightning_slowmo.communication._user_collectives import JOIN, JOIN_END, listening
+from lightning_slowmo.communication.process_groups import SyncError
 from lightning_slowmo.communication.waits import BLOCKED_SECONDS
 from lightning_slowmo.engine._membership.base import Trigger
 from lightning_slowmo.engine._membership.control import Gathered
 from lightning_slowmo.engine._membership.fixed import FixedMembership
 from lightning_slowmo.engine._membership.places import FIRST_STEP
 from lightning_slowmo.engine.engine import Engine
+from lightning_slowmo.runtime.base import Runtime
+
+JOIN_WITHIN_A_WORKER = (
+    "This process has run out of inputs in join() before the others of its worker, but the processes of a worker must "
+    "take the same steps. Give them equally many batches, as DistributedSampler does, or use 'quantized'."
+)
+
+JOIN_IN_LOCKSTEP = "join() cannot make up for missing batches with this algorithm; with 'quantized' or 'slowmo' it can."
 
 
 class SkippedSteps:
@@ -37,22 +48,31 @@ class SkippedSteps:
         engine: the worker's engine.
         global_step: returns the loop's own count of steps, for the control messages to carry.
         before_giving_way: a collective for the case that some workers wait at such a step, and all others elsewhere.
+        only_in_join: whether to leave all collectives alone but those of DDP's ``join()``. Any workers may use this.
 
     Attributes:
         launched: the number of the user's collectives so far.
         adopted: by optimizer, the steps that this worker has counted without taking them.
+        lags_within_worker: whether this process has missed batches in ``join()`` that the others of its worker had.
     """
 
     def __init__(
-        self, engine: Engine, global_step: Callable[[], int] = int, before_giving_way: Callable[[Gathered], Any] = bool
+        self,
+        engine: Engine,
+        global_step: Callable[[], int] = int,
+        before_giving_way: Callable[[Gathered], Any] = bool,
+        *,
+        only_in_join: bool = False,
     ) -> None:
         self.engine, self.membership = engine, cast(FixedMembership, engine.membership)
         self.launched, self.adopted = 0, Counter[int]()
+        self._only_in_join, self.lags_within_worker = only_in_join, False
         workers, resources = engine.workers, ExitStack()
-        _set(resources, workers, "_may_skip", True)
-        _set(resources, engine, "_before_start", self._before_start)
-        _set(resources, self.membership, "global_step", global_step)
-        _set(resources, self.membership, "before_giving_way", before_giving_way)
+        if not only_in_join:
+            _set(resources, workers, "_may_skip", True)
+            _set(resources, engine, "_before_start", self._before_start)
+            _set(resources, self.membership, "global_step", global_step)
+            _set(resources, self.membership, "before_giving_way", before_giving_way)
         if workers.control is not None:
             resources.enter_context(listening(self, workers.control))
         if workers._monitor:
@@ -62,8 +82,42 @@ class SkippedSteps:
     @torch.compiler.disable
     def before_collective(self, name: str, group: Any = None) -> None:
         """Collective: meet before a blocking collective, for as long as its group waits; None is the default group."""
+        ends_join = name == JOIN_END and self.engine.workers.node is None
+        if self._only_in_join and not ends_join:
+            return
         with self.engine.workers._waiting_as_long_as(group):
-            self.meet(name)
+            gathered = self.meet(name)
+        if gathered and ends_join:
+            self._align_outer_steps()
+
+    def _align_outer_steps(self) -> None:
+        """Collective: apply the outer steps that another worker has applied, before ``join()`` copies its weights.
+
+        The deferred outer step of a blocking sync reads the average from the weights.
+        """
+        engine = self.engine
+        with engine.workers.counted_as(0):
+            rows = engine.workers.gather_objects([runtime.result_due for runtime in engine.runtimes])
+        for runtime, *due in zip(engine.runtimes, *rows, strict=True):
+            if runtime.blocking_sync and runtime.result_due and not all(due):
+                engine.replica.apply_outer_step(runtime)
+
+    @torch.compiler.disable
+    def before_join_round(self, rounds: int) -> None:
+        """Check that the other ranks can train on without this one, which has missed some forward passes in ``join()``.
+
+        Raises:
+            SyncError: if they exchange gradients with it, or belong to its worker and may have reached a sync.
+        """
+        if self.engine.workers.node is not None:
+            self.lags_within_worker |= rounds > 0
+            if rounds and any(rounds >= _steps_until_sync(each) for each in self.engine.replica.all_runtimes()):
+                raise SyncError(JOIN_WITHIN_A_WORKER)
+        elif rounds == 0:
+            try:
+                self.membership.meet_in_lockstep()
+            except SyncError as error:
+                raise SyncError(f"{error} {JOIN_IN_LOCKSTEP}") from error
 
     def meet(self, place: str, adopts: bool = True) -> Gathered | None:
         """Collective: wait until all workers are at a place, and meanwhile join their syncs.
@@ -131,6 +185,9 @@ class SkippedSteps:
     def before_wait(self, name: str, number: int, work: Any) -> None:
         """Wait for an asynchronous collective, and answer any worker that needs this one before it can launch that."""
         workers, start = self.engine.workers, time.monotonic()
+        is_ignored = workers.node is not None if name == JOIN else self._only_in_join
+        if is_ignored:
+            return
         looked_at = start
         while (monitor := workers._monitor) and not work.is_completed():
             if (now := time.monotonic()) - start > workers.timeout.total_seconds():
@@ -154,6 +211,10 @@ class SkippedSteps:
             yield
         if adopts:
             self.adopted += Counter({i: runtime.steps - before[i] for i, runtime in enumerate(self.engine.runtimes)})
+
+
+def _steps_until_sync(runtime: Runtime) -> int:
+    return runtime.period - runtime.steps_since_sync if runtime.steps_since_sync else runtime.next_period()
 
 
 def _set(resources: ExitStack, owner: Any, name: str, value: Any) -> None:
