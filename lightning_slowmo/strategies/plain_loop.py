@@ -17,17 +17,19 @@ from torch.distributed.tensor import DTensor
 from torch.jit import ScriptModule
 from torch.nn import Module, ModuleList
 from torch.nn.parallel import DistributedDataParallel
+from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from lightning_slowmo.communication._user_collectives import is_listening
 from lightning_slowmo.communication.buckets import trainable
 from lightning_slowmo.communication.connections import SKIP_IDIOM
+from lightning_slowmo.communication.process_groups import SyncError
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.elastic.configuration import Elastic
 from lightning_slowmo.elastic.membership import ElasticMembership, processes_as_one_worker
 from lightning_slowmo.engine._tensors.state import broadcast_if_different
 from lightning_slowmo.engine.engine import Engine, SyncReport
-from lightning_slowmo.engine.skipped_steps import SkippedSteps
+from lightning_slowmo.engine.skipped_steps import JOIN_IN_LOCKSTEP, JOIN_WITHIN_A_WORKER, SkippedSteps
 from lightning_slowmo.presets import configuration
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.inner_state import average_state
@@ -36,6 +38,7 @@ from lightning_slowmo.strategies._quantized.loop import HookedSteps, algorithm_a
 from lightning_slowmo.strategies._torch.ddp_options import check_ddp_options, initial_tensors, options_of, syncs_buffers
 from lightning_slowmo.strategies._torch.ddp_wrappers import as_models, called_modules, other_wrappers, wrappers_in
 from lightning_slowmo.strategies._torch.loss_scaling import ScaledSteps
+from lightning_slowmo.strategies._torch.optimizer_steps import StepInParts, enclosing_steps, hooks_of, with_wrapped
 from lightning_slowmo.strategies.sharded import for_shards
 
 FIRST_BACKWARD_DONE = "_static_graph_delay_allreduce_enqueued"
@@ -68,10 +71,14 @@ class LocalSteps:
     def __init__(self) -> None:
         self._hooks: list[Any] = []
         self._scaled_steps: list[ScaledSteps] = []  # of each optimizer
+        self._steps_in_parts: list[StepInParts] = []
+        self._registries: list[set[int]] = []  # of each optimizer: ``id()`` of the registries that have its hooks
         self._forward_hooks: dict[Module, ExitStack] = {}
+        self._gradient_hooks: list[Any] = []  # until a forward pass is seen
         self._wrappers: dict[DistributedDataParallel, Any] = {}  # each with its original FIRST_BACKWARD_DONE
         self._epoch: int | None = None
         self._sees_forward = False  # a loop may call parts of the model only
+        self._has_seen_join = False
         self._steps: SkippedSteps | None = None
 
     def attach(
@@ -92,7 +99,7 @@ class LocalSteps:
             options: options of :class:`~lightning_slowmo.Engine`.
         """
         for optimizer in optimizers:
-            if not hasattr(optimizer, "_optimizer_step_pre_hooks"):
+            if hooks_of(optimizer) is None:
                 raise TypeError(
                     f"{type(optimizer).__name__} has no step hooks, because it does not call Optimizer.__init__: pass "
                     "the optimizer that it wraps."
@@ -110,9 +117,30 @@ class LocalSteps:
         self._needs_epoch = counts_epochs(chosen)
         self._scaled_steps = [ScaledSteps(optimizer, self._exchanges_gradients) for optimizer in optimizers]
         self._hooks += self._scaled_steps
-        for index, optimizer in enumerate(optimizers):
-            self._hooks.append(optimizer.register_step_pre_hook(partial(self._before_step, index)))
-            self._hooks.append(optimizer.register_step_post_hook(partial(self._after_step, index)))
+        self._steps_in_parts = [StepInParts(optimizer) for optimizer in optimizers]
+        self._registries = [self._hook_steps(index) for index in range(len(optimizers))]
+        self._hook_gradients()
+
+    def _hook_steps(self, index: int) -> set[int]:
+        """Hook an optimizer and those that it wraps, and return ``id()`` of their registries of hooks."""
+        runtime, hooked = self.engine.runtimes[index], set[int]()
+        for optimizer in with_wrapped(runtime.optimizer, runtime.excluded):
+            if (registry := hooks_of(optimizer)) is not None and id(registry) not in hooked:
+                hooked.add(id(registry))
+                self._hooks.append(optimizer.register_step_pre_hook(partial(self._before_step, index)))
+                self._hooks.append(optimizer.register_step_post_hook(partial(self._after_step, index)))
+        return hooked
+
+    def _hook_gradients(self) -> None:
+        """Let the engine see backward passes, in case the loop calls neither the model itself nor an optimizer."""
+        parameters = [p for p in self.engine.module.parameters() if p.requires_grad and p.is_leaf and not is_lazy(p)]
+        note_pass = self.engine._note_pass
+        for p in {*parameters[:1], *parameters[-1:]}:
+            self._gradient_hooks.append(p.register_post_accumulate_grad_hook(lambda _: note_pass()))
+
+    def _unhook_gradients(self) -> None:
+        while self._gradient_hooks:
+            self._gradient_hooks.pop().remove()
 
     def _track_skipped_steps(self) -> None:
         """Meet the other workers before each of the loop's collectives, until :meth:`detach`."""
@@ -144,17 +172,31 @@ class LocalSteps:
 
     @torch.compiler.disable
     def _before_forward(self, model: Module, _: Any) -> None:
-        if not torch.is_grad_enabled():
-            return
         wrapper = (
             model if isinstance(model, DistributedDataParallel) else DistributedDataParallel._get_active_ddp_module()
         )
+        is_training = (model.module if isinstance(model, DistributedDataParallel) else model).training
+        if not torch.is_grad_enabled():
+            if is_training:  # a zeroth-order method needs no gradients
+                self.engine._note_pass()
+            return
+        self._unhook_gradients()
         self.disable_ddp_sync(wrapper)
+        if wrapper is not None and wrapper._join_config.enable:
+            self._follow_join()
         if wrapper is not None and wrapper.module is model:  # the model itself need not have the hook any longer
             self._hook_forward(wrapper if other is model else other for other in self._forward_hooks)
-        if (model.module if isinstance(model, DistributedDataParallel) else model).training:
+        if is_training:
             self._sees_forward = True
             self.engine.before_batch()
+        else:
+            self.engine._note_pass()
+
+    def _follow_join(self) -> None:
+        """Let a rank that waits in DDP's ``join()`` attend to the others, even if skipped steps are not tracked."""
+        self._has_seen_join = True
+        if self._steps is None and self.engine.workers.control is not None and not is_listening():
+            self._steps = SkippedSteps(self.engine, only_in_join=True)
 
     def disable_ddp_sync(self, wrapper: DistributedDataParallel | None) -> None:
         """Disable DDP's gradient all-reduce between workers, as its ``no_sync()`` does, until :meth:`detach`."""
@@ -164,17 +206,35 @@ class LocalSteps:
             if wrapper.static_graph:  # or its first backward pass would wait for an exchange
                 setattr(wrapper, FIRST_BACKWARD_DONE, True)
 
+    def _is_part_of_a_step(self, index: int, optimizer: Optimizer) -> bool:
+        """Return whether a hooked step runs within another for the same optimizer, or is a wrapped one's in a backward.
+
+        A wrapper that updates each parameter as soon as it has its gradient ends the step with its own ``step()``.
+        """
+        if not self._is_given(index, optimizer) and torch._C._current_graph_task_id() >= 0:
+            return True
+        return any(id(hooks_of(outer)) in self._registries[index] for outer in enclosing_steps())
+
+    def _is_given(self, index: int, optimizer: Optimizer) -> bool:
+        """Return whether a hook was called for the optimizer that the loop has given, and not for one inside it."""
+        return hooks_of(optimizer) is hooks_of(self._scaled_steps[index].optimizer)
+
+    @torch.compiler.disable
     def _before_step(self, index: int, optimizer: Any, arguments: Any, options: Any) -> Any:
+        if self._is_part_of_a_step(index, optimizer) or not self._steps_in_parts[index].begins(optimizer):
+            return None
+        if self._steps and self._steps.lags_within_worker:
+            raise SyncError(JOIN_WITHIN_A_WORKER)
         self._pass_on_epoch()
         self.engine.before_batch(sync_buffers=not self._sees_forward)
         closure = next((value for value in (*arguments[1:], *options.values()) if callable(value)), None)
         if closure is None or not self._exchanges_gradients:
-            return self._after_backward(index)
+            return self._after_backward(index, optimizer)
         self.engine.before_update()  # the optimizer may move the weights before it calls the closure
 
         def exchanging() -> Any:
             loss = closure()
-            self._after_backward(index)
+            self._after_backward(index, optimizer)
             return loss
 
         def instead(value: Any) -> Any:
@@ -182,16 +242,25 @@ class LocalSteps:
 
         return tuple(map(instead, arguments)), {name: instead(value) for name, value in options.items()}
 
-    def _after_backward(self, index: int) -> None:
-        self.engine.after_backward(index=index)
-        self._scaled_steps[index].skip_if_overflowed()
+    def _after_backward(self, index: int, optimizer: Optimizer) -> None:
+        try:
+            self.engine.after_backward(index=index)
+        except SyncError as error:
+            if self._has_seen_join and self._exchanges_gradients:
+                raise SyncError(f"{error} {JOIN_IN_LOCKSTEP}") from error
+            raise
+        if self._is_given(index, optimizer):  # a GradScaler skips any other by itself
+            self._scaled_steps[index].skip_if_overflowed()
 
-    def _after_step(self, index: int, *_: Any) -> None:
-        self.engine.after_step(index)
+    @torch.compiler.disable
+    def _after_step(self, index: int, optimizer: Optimizer, *_: Any) -> None:
+        if not self._is_part_of_a_step(index, optimizer) and self._steps_in_parts[index].ends(optimizer):
+            self.engine.after_step(index)
 
     def detach(self) -> None:
         """Remove the hooks, and enable DDP's gradient all-reduce again."""
         self._hook_forward(())
+        self._unhook_gradients()
         if self._steps:
             self._steps.close()
         self._steps, self._scaled_steps = None, []

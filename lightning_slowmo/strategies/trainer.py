@@ -163,7 +163,7 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
     def __getstate__(self) -> dict[str, Any]:
         """Omit the state of a fit: process groups cannot be pickled."""
         omitted = "workers", "engines", "_patches", "_stopping", "_sync_log", "_failures", "_clocks", "_skipping"
-        return {k: v for k, v in super().__getstate__().items() if k not in omitted}
+        return {k: v for k, v in super().__getstate__().items() if k not in (*omitted, "_direct_steps")}
 
     @override
     def __setstate__(self, state: dict[str, Any]) -> None:

@@ -1,0 +1,167 @@
+"""DDP's ``join()`` ends with equal models, or with an error that names it."""
+
+from contextlib import nullcontext
+from unittest.mock import patch
+
+import pytest
+import torch
+from lightning.fabric import Fabric
+from torch.distributed.algorithms.join import Join
+from torch.nn.parallel import DistributedDataParallel
+
+from lightning_slowmo import Gossip, Lean, SlowMo, SlowMoFabricStrategy, Stages, SyncError, Workers, local_steps
+from tests.harness import run, run_trainers
+from tests.on_workers import on_workers
+from tests.strategies.hugging_face_fits import needs_transformers
+from tests.strategies.models import Regression, data, numbers
+
+pytestmark = pytest.mark.processes
+
+SLOWMO = SlowMo(sync_every=4)
+
+
+def prepare(**options):
+    module = Regression(batch_norm=True)
+    return DistributedDataParallel(module.net, **options), module.configure_optimizers()
+
+
+def run_epochs(model, optimizer, rank, lengths, join, epochs=2, backward=torch.Tensor.backward):
+    for _ in range(epochs):
+        with join():
+            for inputs, targets in [*data(rank)][: lengths[rank]]:
+                backward((model(inputs) - targets).square().mean())
+                optimizer.step()
+                optimizer.zero_grad()
+
+
+UNEVEN = {
+    "slowmo": (SLOWMO, (3, 5), True),
+    "lean": (Lean(Stages({0: 4})), (5, 3), True),
+    "gossip": (Gossip(), (3, 4), True),
+    "no batch": (SLOWMO, (0, 4), True),
+    "untracked": (SLOWMO, (3, 5), False),
+}
+"""An algorithm, each rank's batches in an epoch, and whether skipped steps are tracked."""
+
+
+@on_workers(2, each=[*UNEVEN])
+def test_uneven_inputs_end_with_equal_models_after_the_syncs_of_the_longest(workers, case):
+    algorithm, lengths, tracks = UNEVEN[case]
+    model, optimizer = prepare()
+    with local_steps(model, optimizer, algorithm, workers, track_skipped_steps=tracks) as steps:
+        run_epochs(model, optimizer, workers.rank, lengths, model.join)
+    assert steps.engine.replica.steps == 2 * max(lengths)
+    assert steps.report.count >= 2
+    assert workers.gather_objects(numbers(model)) == [numbers(model)] * 2
+
+
+PENDING = {
+    "it has no inputs": ([(3, 5)], True),
+    "its sync follows its last batch": ([(1, 2), (3, 3)], False),
+}
+"""Epochs after which only rank 1 has stepped since the sync, and whether skipped steps are tracked."""
+
+
+@on_workers(2, each=[*PENDING])
+def test_a_rank_applies_its_outer_step_before_join_overwrites_its_weights(workers, case):
+    (epochs, tracks), (model, optimizer) = PENDING[case], prepare()
+    with local_steps(model, optimizer, SLOWMO, workers, track_skipped_steps=tracks) as steps:
+        for lengths in [*epochs, (1, 1)]:
+            run_epochs(model, optimizer, workers.rank, lengths, model.join, epochs=1)
+        (runtime,) = steps.engine.runtimes
+        anchors = [runtime.state[p]["anchor"].tolist() for p in model.parameters()]
+    assert workers.gather_objects(anchors) == [anchors] * 2
+
+
+@on_workers(2, each=[True, False])
+def test_with_even_inputs_join_only_copies_the_last_ranks_model(workers, tracks):
+    results = []
+    for joins in (True, False):
+        model, optimizer = prepare()
+        with local_steps(model, optimizer, SLOWMO, workers, track_skipped_steps=tracks):
+            for _ in range(2):
+                run_epochs(model, optimizer, workers.rank, (5, 5), model.join if joins else nullcontext, epochs=1)
+                if not joins:
+                    for tensor in model.state_dict().values():
+                        torch.distributed.broadcast(tensor, src=1)
+        results.append([p.tolist() for p in model.parameters()])
+    assert results[0] == results[1]
+
+
+@on_workers(2)
+def test_all_ranks_throw_on_early_termination_and_can_finish(workers):
+    model, optimizer = prepare()
+    with local_steps(model, optimizer, SLOWMO, workers), pytest.raises(RuntimeError, match="exhausted"):
+        run_epochs(model, optimizer, workers.rank, (5, 7), lambda: model.join(throw_on_early_termination=True))
+    assert workers.gather_objects(numbers(model)) == [numbers(model)] * 2
+
+
+def exchange_gradients(rank, tracks):
+    model, optimizer = prepare()
+    with local_steps(model, optimizer, "allreduce", track_skipped_steps=tracks):
+        run_epochs(model, optimizer, rank, (3, 3), model.join)
+        with pytest.raises(SyncError, match=r"join\(\) cannot make up .* with 'quantized' or 'slowmo' it can"):
+            run_epochs(model, optimizer, rank, (3, 5), model.join)
+
+
+@pytest.mark.parametrize("tracks", [True, False])
+def test_an_algorithm_that_exchanges_gradients_refuses_uneven_inputs_on_all_ranks(tracks):
+    assert run(2, exchange_gradients, tracks) == [None, None]
+
+
+def train_one_worker(rank, lengths, epochs):
+    workers = Workers.from_world(per_node=2)
+    model, optimizer = prepare(process_group=workers.node)
+    with local_steps(model, optimizer, SLOWMO, workers):
+        run_epochs(model, optimizer, rank, lengths, model.join, epochs)
+    return numbers(model)
+
+
+@pytest.mark.parametrize(("lengths", "epochs"), [((3, 5), 1), ((1, 2), 3)], ids=["in join", "after it"])
+def test_uneven_inputs_within_a_worker_are_refused_before_a_sync(lengths, epochs):
+    error, _ = run(2, train_one_worker, lengths, epochs, expect_failure=True)
+    assert "run out of inputs in join() before the others of its worker" in error
+
+
+def test_uneven_inputs_within_a_worker_may_end_training_between_two_syncs():
+    first, second = run(2, train_one_worker, (5, 6), 1)
+    assert first == second
+
+
+def train_with_fabric(rank):
+    fabric = Fabric(accelerator="cpu", devices=2, strategy=SlowMoFabricStrategy(SLOWMO))
+    fabric.launch()
+    module = Regression()
+    model, optimizer = fabric.setup(module.net, module.configure_optimizers())
+    run_epochs(model, optimizer, rank, (3, 5), lambda: Join([model._forward_module]), backward=fabric.backward)
+    fabric.strategy.finish()
+    return fabric.strategy.report.count, numbers(model)
+
+
+def test_uneven_inputs_end_with_equal_models_under_fabric():
+    first, second = run_trainers(2, train_with_fabric)
+    assert first == second
+    assert first[0] == 2
+
+
+def train_with_accelerate(rank):
+    from accelerate import Accelerator
+
+    accelerator, module = Accelerator(cpu=True), Regression()
+    model, optimizer = accelerator.prepare(module.net, module.configure_optimizers())
+
+    def join():
+        return accelerator.join_uneven_inputs([model], even_batches=False)
+
+    # Accelerate enters Join only on GPUs.
+    with patch.object(Accelerator, "multi_device", True), local_steps(model, optimizer, SLOWMO) as steps:
+        run_epochs(model, optimizer, rank, (3, 5), join, backward=accelerator.backward)
+    assert model._join_config.enable
+    return steps.report.count, numbers(model)
+
+
+@needs_transformers
+def test_accelerates_join_uneven_inputs_ends_with_equal_models():
+    first, second = run_trainers(2, train_with_accelerate)
+    assert first == second
+    assert first[0] == 2
