@@ -12,6 +12,7 @@ from torch import Tensor
 
 from lightning_slowmo.communication.checksums import norms
 from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.engine._tensors.master_copies import with_master_copies
 from lightning_slowmo.engine._tensors.state import shared_buffers, shared_tensors
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.runtime.base import Runtime
@@ -64,6 +65,7 @@ class Guard:
     def __init__(self, replica: Replica) -> None:
         self.replica, self._reported = replica, set[str]()
         self._restarts: dict[Tensor, list[int]] = {}  # for each tensor, the periods in which it was last restarted
+        self._with_master_copies = with_master_copies(replica.module, replica.optimizers)
 
     def check(self, workers: Workers, runtimes: Sequence[Runtime]) -> None:
         """Collective: compare everything that should be equal now; of buffers, only the shapes.
@@ -79,7 +81,7 @@ class Guard:
         held = {p for optimizer in self.replica.optimizers for group in optimizer.param_groups for p in group["params"]}
         for name, t in tensors.items():
             if t not in held:
-                if t.requires_grad and t.is_leaf:
+                if t.requires_grad and t.is_leaf and t not in self._with_master_copies:
                     expected["unsynced", name] = t
                 continue
             for runtime in runtimes:
