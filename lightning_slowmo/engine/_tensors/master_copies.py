@@ -24,7 +24,7 @@ def with_master_copies(module: Module, optimizers: Iterable[Optimizer]) -> set[T
     """
     held = dict.fromkeys(p for optimizer in optimizers for group in optimizer.param_groups for p in group["params"])
     own = dict.fromkeys(module.parameters())
-    candidates = {p: local_tensor(p) for p in own if p not in held and _is_comparable(p)}
+    candidates: dict[Tensor, Tensor] = {p: local_tensor(p) for p in own if p not in held and _is_comparable(p)}
     found = set[Tensor]()
     for master in held:
         if master in own or not candidates or not _is_comparable(master):
