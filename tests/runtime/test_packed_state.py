@@ -1,14 +1,25 @@
 """Optimizer state that is a tensor subclass, in a plain loop: syncs and the end of training."""
 
+from functools import partial
+
 import pytest
 import torch
 
-from lightning_slowmo import LocalSGD, SlowMo, local_steps
+from lightning_slowmo import Lean, LocalSGD, SlowMo, local_steps
 from lightning_slowmo.elastic.quorum import backup
 from lightning_slowmo.runtime._packed_state import copied
 from tests.algorithms.presets import DISTINCT_PRESETS, TAKES_ADAM, TAKES_PLAIN_SGD, configured
 from tests.on_workers import simulate
-from tests.runtime.low_bits import ADAMS, Wide, batches, described, has_packed_state, needs_torchao, uncompiled
+from tests.runtime.low_bits import (
+    ADAMS,
+    Wide,
+    batches,
+    described,
+    has_packed_state,
+    needs_torchao,
+    optimizer_named,
+    uncompiled,
+)
 
 pytestmark = needs_torchao
 
@@ -139,3 +150,28 @@ def test_state_whose_values_cannot_be_read_stays_local_with_a_warning():
     with pytest.warns(UserWarning, match="state of type Sealed is not averaged"):
         models = simulate(2, lambda workers: train(workers, "AdamW8bit", LocalSGD(3), 4, seal)[0])
     assert torch.equal(*(model.layer.weight for model in models))
+
+
+def test_lean_reads_the_packed_second_moments_of_an_embedding_table():
+    def run(workers):
+        torch.manual_seed(0)
+        table = torch.nn.Embedding(96, 64)
+        optimizer = optimizer_named("AdamW8bit", table.parameters())
+        with local_steps(table, optimizer, configured("lean in fragments"), workers):
+            for tokens in torch.randint(96, (20, 32), generator=torch.Generator().manual_seed(workers.rank)):
+                optimizer.zero_grad()
+                table(tokens).square().mean().backward()
+                optimizer.step()
+        return described(optimizer)
+
+    first, second = simulate(2, run, largest=1000)
+    assert first == second
+    assert has_packed_state(first)
+
+
+def test_lean_damps_a_packed_momentum():
+    def run(workers, damps):
+        return described(train(workers, "Momentum8bit", Lean(4, damp_momentum=damps), 20)[1])
+
+    damped, undamped = (simulate(2, partial(run, damps=damps)) for damps in (True, False))
+    assert damped[0] == damped[1] != undamped[0]

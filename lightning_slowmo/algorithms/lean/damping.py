@@ -9,6 +9,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_slowmo.communication.buckets import Bucket, repeated
+from lightning_slowmo.runtime._packed_state import editing
 from lightning_slowmo.runtime.optimizer_probes import is_per_element_state
 
 STEADY = 0.5
@@ -45,7 +46,7 @@ def prepare_damping(optimizer: Optimizer, bucket: Bucket, sent: Tensor, anchor: 
     """
     if not (momenta := dense_momenta(optimizer, bucket.parameters)):
         return lambda: None
-    momentum = bucket.of(momenta[p] if p in momenta else torch.zeros_like(p) for p in bucket.parameters)
+    buffers = [momenta[p] if p in momenta else torch.zeros_like(p) for p in bucket.parameters]
     # The update before the sync, negated, and the one since.
     device = bucket.tensors[0].device
     start = sent.to(device)
@@ -53,7 +54,9 @@ def prepare_damping(optimizer: Optimizer, bucket: Bucket, sent: Tensor, anchor: 
     before = bucket.read().to(sent.device)
 
     def damp() -> None:
-        opposition = cosines(bucket.add_to(before.to(device), -1), m := momentum.read(), bucket.sizes).clamp_(max=0)
-        momentum.write(m.mul_(repeated(1 - opposition.square_() * unsteady, bucket.sizes)))
+        with editing(buffers) as values:
+            momentum = bucket.of(values)
+            opposition = cosines(bucket.add_to(before.to(device), -1), m := momentum.read(), bucket.sizes).clamp_(max=0)
+            momentum.write(m.mul_(repeated(1 - opposition.square_() * unsteady, bucket.sizes)))
 
     return damp

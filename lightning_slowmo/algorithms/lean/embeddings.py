@@ -7,6 +7,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lightning_slowmo.communication.buckets import Bucket
+from lightning_slowmo.runtime._packed_state import unpacked
 from lightning_slowmo.runtime.optimizer_probes import is_per_element_state
 
 SECOND_MOMENTS = "exp_avg_sq", "sum", "square_avg"
@@ -39,7 +40,7 @@ def undo_elementwise_scaling(optimizer: Optimizer, bucket: Bucket, update: Tenso
     v = next((state[key] for key in SECOND_MOMENTS if is_per_element_state(state.get(key), table)), None)
     if v is None or "acc_delta" in state:  # Adadelta's step is not divided by the root alone
         return update.new_full((len(update),), eps)
-    v = bucket.of([v]).tensors[0].to(update.dtype)
+    v = bucket.of([unpacked(v)]).tensors[0].to(update.dtype)
     rms = v.mean(1).sqrt_().add_(eps)
     update.mul_(torch.sqrt(v).add_(eps)).div_(rms[:, None])
     return rms

@@ -31,6 +31,7 @@ from lightning_slowmo.communication.buckets import Bucket, buckets, cut_rows, lo
 from lightning_slowmo.communication.layout import Slices
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, Identity, Uniform
+from lightning_slowmo.runtime._packed_state import editing
 from lightning_slowmo.runtime.all_reduce.base import FragmentMean
 from lightning_slowmo.runtime.all_reduce.residuals import first_residual
 from lightning_slowmo.runtime.base import learning_rates
@@ -249,7 +250,8 @@ class LeanLoop(OuterLoop):
             damp()
         if self.shards.owners:
             momenta = dense_momenta(self.optimizer, slices)
-            self.shards.broadcast({p: slices[p] for p in momenta}, momenta)
+            with editing([*momenta.values()]) as values:
+                self.shards.broadcast({p: slices[p] for p in momenta}, dict(zip(momenta, values, strict=True)))
 
     def _apply(self, sync: PendingSync) -> None:
         """Add an overlapped result to the global parameters, and continue from them, unless an optimizer steps."""
