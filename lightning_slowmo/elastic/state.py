@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import Parameter
-from torch.serialization import get_unsafe_globals_in_checkpoint
+from torch.serialization import get_safe_globals, get_unsafe_globals_in_checkpoint
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from lightning_slowmo.communication._packed_weights import as_stored
@@ -22,7 +22,7 @@ from lightning_slowmo.elastic.state_transfer import State
 from lightning_slowmo.engine._tensors.state import parameter_names, parameter_order, shared_tensors
 from lightning_slowmo.engine.averaged_model import AveragedModel
 from lightning_slowmo.engine.replica import Replica
-from lightning_slowmo.runtime._packed_state import copied, is_packed
+from lightning_slowmo.runtime._packed_state import copied, is_packed, unpacked
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 
 NUMPY: list[Any] = [np.ndarray, np.dtype, np.float64(0).__reduce__()[0], np.zeros(1).__reduce__()[0]]
@@ -109,7 +109,7 @@ def pack(model: LastAverage, objects: Sequence[Any], extra: Mapping[str, Any]) -
     replica, tensors = model.replica, list[Tensor]()
     frozen = as_stored({name: p for name, p in replica.module.named_parameters() if not p.requires_grad})
     constant = {*map(id, frozen.values()), *map(id, model.latest.values())}
-    optimizers = [optimizer.state_dict() for optimizer in replica.optimizers]
+    optimizers = tree_map_only(Tensor, _loadable, [optimizer.state_dict() for optimizer in replica.optimizers])
     packed = {id(leaf) for leaf in tree_leaves(optimizers) if is_packed(leaf)}
 
     def put(t: Tensor) -> Tensor:
@@ -137,6 +137,12 @@ def pack(model: LastAverage, objects: Sequence[Any], extra: Mapping[str, Any]) -
 
 
 @torch.no_grad()
+def _loadable(t: Tensor) -> Tensor:
+    """Return the plain values of a packed tensor whose class a peer may not unpickle, and any other tensor as it is."""
+    is_unknown = is_packed(t) and not hasattr(t, "_local_tensor") and type(t) not in get_safe_globals()
+    return unpacked(t) if is_unknown else t
+
+
 def restore(model: LastAverage, objects: Sequence[Any], state: State) -> dict[str, Any]:
     """Load the result of a peer's :func:`pack`, and return its content.
 

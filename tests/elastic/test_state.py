@@ -56,14 +56,26 @@ def test_a_joining_worker_receives_packed_state_and_ends_with_the_same_weights(n
     assert end[:2] == end_of_late[:2]
 
 
-def test_a_class_that_torch_may_not_load_is_named_before_the_joining_worker_trains():
+@pytest.fixture
+def forbidden():
+    """Take the class of torchao's 8-bit state off the list of those that torch may unpickle, and return it."""
     from torchao.optim.subclass_8bit import OptimState8bit
 
     allowed = torch.serialization.get_safe_globals()
     torch.serialization.clear_safe_globals()
     torch.serialization.add_safe_globals([each for each in allowed if each is not OptimState8bit])
-    try:
-        with pytest.raises(SyncError, match=r"contains torchao\S*OptimState8bit\. .*add_safe_globals"):
-            join_a_run("AdamW8bit")
-    finally:
-        torch.serialization.add_safe_globals([OptimState8bit])
+    yield OptimState8bit
+    torch.serialization.add_safe_globals([OptimState8bit])
+
+
+def test_state_of_a_class_that_torch_may_not_load_arrives_as_plain_values(forbidden):
+    (_, end), (joined, end_of_late) = join_a_run("AdamW8bit")
+    assert not has_packed_state(joined)
+    assert all(torch.tensor(values).any() for _, values in joined)
+    assert end[:2] == end_of_late[:2]
+
+
+def test_a_class_that_only_the_peer_allows_is_named_before_the_joining_worker_trains(forbidden, monkeypatch):
+    monkeypatch.setattr("lightning_slowmo.elastic.state.get_safe_globals", lambda: [forbidden])
+    with pytest.raises(SyncError, match=r"contains torchao\S*OptimState8bit\. .*add_safe_globals"):
+        join_a_run("AdamW8bit")
