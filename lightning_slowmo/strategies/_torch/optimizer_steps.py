@@ -11,7 +11,6 @@ from collections.abc import Collection, Iterator
 from types import FrameType
 from typing import Any
 
-import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
@@ -46,11 +45,11 @@ def hooks_of(optimizer: Optimizer) -> Any:
     return getattr(optimizer, "_optimizer_step_pre_hooks", None)
 
 
-@torch.compiler.disable
 def enclosing_steps() -> list[Optimizer]:
     """From a step hook, return the optimizers within whose ``step`` the hooked one runs.
 
-    The stack is read, because no hook follows a step that raises an exception, and so none could keep a count.
+    The stack is read, because no hook follows a step that raises an exception, and so none could keep a count. Call
+    this with ``torch.compile`` disabled.
     """
     running = []
     frame: FrameType | None = sys._getframe(1)
