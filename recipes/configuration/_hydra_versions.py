@@ -9,6 +9,7 @@ from typing import Any
 
 import hydra
 from hydra.utils import instantiate
+from omegaconf import OmegaConf
 
 IS_1_3 = hydra.__version__.startswith("1.3.")
 
@@ -17,6 +18,9 @@ VERSION_BASE: dict[str, Any] = {"version_base": "1.3"} if IS_1_3 else {}
 
 REPLACE: dict[str, Any] = {} if IS_1_3 else {"replace": True}
 """The argument with which ``ConfigStore.store`` replaces a config without a warning."""
+
+register_resolver: Any = OmegaConf.register_new_resolver if IS_1_3 else OmegaConf.register_resolver
+"""OmegaConf's function for a new resolver, which the version for Hydra 1.4 has renamed."""
 
 
 def _hide_whitelist_warnings() -> None:

@@ -36,6 +36,8 @@ def allowing_keys_of_swept_files() -> Iterator[None]:
             if run_mode == RunMode.MULTIRUN:
                 with suppress(ConfigCompositionException):
                     is_group = self.config_loader.get_group_options
+                    if "parsed_overrides" in options:  # Hydra 1.4 would read these in place of the relaxed ones
+                        compose = partial(compose, parsed_overrides=None)
                     config = _compose_relaxed(compose, overrides, is_group)
                     swept = [each for each in task_overrides(config.hydra).values() if each.is_sweep_override()]
                     if any(is_group(each.key_or_group) for each in swept):

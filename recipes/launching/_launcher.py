@@ -37,6 +37,9 @@ DERIVED = {
 MACHINES = re.compile(r"\b(partition|node(s|list)|n?tasks|gres|gpus|constraint|exclude|reservation|clust|account|qos)")
 """The launcher's settings that select machines, or the account that pays for them."""
 
+LARGEST = ("mem_gb", "cpus_per_task")
+"""The settings of which all jobs get the largest value that one of them asks for."""
+
 LABELS = re.compile(r"\b(name|comment|submitit_folder)$")
 """The settings that describe a sweep as a whole, whatever each job would make of their interpolations."""
 
@@ -59,7 +62,7 @@ def launcher_for(plan: Plan) -> DictConfig:
             if values[0] == written[0].get(key) and _are_equal(values):
                 continue
             own = _resolved(sweep, key)  # it may refer to a key of the swept files
-            if key in ("mem_gb", "cpus_per_task") and all(isinstance(value, int) for value in values):
+            if key in LARGEST and all(isinstance(value, int) for value in values):
                 _set(hydra, key, max(values))
             elif own is ... or (_are_equal(values) and own != values[0]):
                 _set(hydra, key, values[0])
@@ -71,7 +74,19 @@ def request_for(plan: Plan, hydra: HydraConf) -> dict[str, int | None]:
     return {key: max(needs) or None for key, needs in _needs(plan, hydra).items() if needs}
 
 
-def setup_for(hydra: HydraConf) -> list[str]:
+def settings_for(plan: Plan, hydra: HydraConf) -> dict[str, Any]:
+    """Return the keys of a SLURM launcher that the recipes set, also in the jobs' configurations."""
+    if not is_slurm(hydra):
+        return {}
+    disputes = _disputes(plan)
+    return (
+        {key: value for key, value in _settings(hydra).items() if key in disputes}
+        | request_for(plan, hydra)
+        | {"setup": _setup_for(hydra)}
+    )
+
+
+def _setup_for(hydra: HydraConf) -> list[str]:
     """Return the lines of a SLURM job's script before srun: the user's, and those without which it may not start."""
     own: Any = OmegaConf.to_container(hydra.launcher.setup) if hydra.launcher.setup else []
     defaults: Any = OmegaConf.load(CONF / "hydra/launcher/slurm.yaml")

@@ -14,6 +14,7 @@ from hydra.conf import HydraConf
 from hydra.core.global_hydra import GlobalHydra
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import InstantiationException
+from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 from tqdm import tqdm
@@ -154,12 +155,13 @@ def _composed_jobs(sweep: DictConfig, checked: Sequence[tuple[str, ...]]) -> lis
 
 def _composed(sweep: DictConfig, words: Sequence[str], number: int) -> tuple[DictConfig, Path | None]:
     """Return a job as the launcher will compose it, with its number and its folder, and its ``hydra.sweep.dir``."""
-    if GlobalHydra.instance().is_initialized():
-        job = GlobalHydra.instance().config_loader().load_sweep_config(sweep, list(words))
+    overrides = [*_as_typed(sweep.hydra.overrides.hydra), *words]
+    if (running := GlobalHydra.instance()).is_initialized():
+        job = running.config_loader().load_configuration(sweep.hydra.job.config_name, overrides, RunMode.RUN)
     else:
-        job = compose_train([*options(sweep.hydra), *_as_typed(sweep.hydra.overrides.hydra), *words])
-        OmegaConf.copy_cache(sweep, job)
-    job.hydra.job.num = job.hydra.job.id = number
+        job = compose_train([*options(sweep.hydra), *overrides])
+    OmegaConf.copy_cache(sweep, job)  # ${now:...} is the same for all
+    job.hydra.job.num, job.hydra.job.id = number, str(number)
     with _as_current(job), suppress(OmegaConfBaseException):
         top = Path(with_home(str(job.hydra.sweep.dir))).absolute()
         job.hydra.runtime.output_dir = os.path.abspath(top / str(job.hydra.sweep.subdir))

@@ -21,8 +21,9 @@ from omegaconf import DictConfig, OmegaConf, read_write
 from omegaconf.errors import OmegaConfBaseException
 
 from recipes.configuration._folders import check_not_url, with_home
+from recipes.configuration._hydra_versions import IS_1_3
 from recipes.configuration.hydra_context import _as_current
-from recipes.configuration.overrides import _as_typed, override
+from recipes.configuration.overrides import _as_typed, override, quoted
 from recipes.launching import _ending, _findings, _launcher, _search
 from recipes.launching._ending import FAILED, print_failures, print_report_command  # noqa: F401  (re-exported)
 from recipes.launching._plan import Plan, plan_of, swept_keys
@@ -88,9 +89,9 @@ class Sweep(Callback):
 
     def on_job_end(self, config: DictConfig, job_return: JobReturn, **kwargs: Any) -> None:
         """Write a failed job's error to its log and to the sweep's list."""
-        if job_return.status != JobStatus.FAILED:
-            return
         hydra, error = config.hydra, job_return._return_value  # the public property raises the error
+        if job_return.status != JobStatus.FAILED or not isinstance(error, Exception):  # Hydra 1.4 reports Ctrl-C too
+            return
         log = Path(hydra.runtime.output_dir, LOG)
         append(log, f"Failed: {error}")
         if self._failed is None:
@@ -145,7 +146,7 @@ def _sweep_settings(plan: Plan, launched: HydraConf) -> dict[str, Any]:
     if any(job.hydra.sweeper._target_ != hydra.sweeper._target_ for job in plan.jobs):
         settings["sweeper._target_"] = hydra.sweeper._target_  # else a job of a grid would take itself for a trial
     settings |= _search.settings_for(plan.sweep, [job.composed for job in plan.jobs])
-    return settings | {f"launcher.{key}": value for key, value in _launcher.request_for(plan, launched).items()}
+    return settings | {f"launcher.{key}": value for key, value in _launcher.settings_for(plan, launched).items()}
 
 
 def _apply(config: DictConfig, settings: Mapping[str, Any], launched: HydraConf | None = None) -> None:
@@ -161,11 +162,14 @@ def _apply(config: DictConfig, settings: Mapping[str, Any], launched: HydraConf 
         if launched is not None:
             hydra.launcher = launched.launcher
             hydra.runtime.choices[_launcher.LAUNCHER] = launched.runtime.choices[_launcher.LAUNCHER]
-            if _launcher.is_slurm(launched):
-                hydra.launcher.setup = _launcher.setup_for(launched)
         for key, value in settings.items():
-            OmegaConf.update(hydra, key, value)
-            hydra.overrides.hydra.append(override(f"++hydra.{key}", "null" if value is None else value))
+            OmegaConf.update(hydra, key, value, merge=False)
+            if isinstance(value, list):
+                word = f"++hydra.{key}=[{','.join(map(quoted, value))}]"
+            else:
+                word = override(f"++hydra.{key}", "null" if value is None else value)
+            if key != "launcher.setup" or not IS_1_3:  # only Hydra 1.4 needs the script in the jobs as well
+                hydra.overrides.hydra.append(word)
 
 
 def _joined_study(hydra: HydraConf, folders: Sequence[Path]) -> Any:

@@ -12,6 +12,7 @@ from hydra.conf import HydraConf
 from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 
+from recipes.configuration._hydra_versions import register_resolver
 from recipes.configuration.overrides import _as_typed, repeatable
 from recipes.storage.record import Record
 from recipes.storage.run_folder import saved_config
@@ -46,7 +47,7 @@ def _has_other_trial(folder: Path, words: list[str]) -> bool:
     return len(had) != len(words) or any(word not in had for word in words if "${" not in word)
 
 
-OmegaConf.register_new_resolver("free_folder", _free_folder, replace=True)
+register_resolver("free_folder", _free_folder, replace=True)
 
 
 def stored_study(hydra: HydraConf) -> Any:
