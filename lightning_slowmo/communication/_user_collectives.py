@@ -220,7 +220,8 @@ def _announce_join_round() -> bool:
     listeners = [listener for listener, thread, _ in _listeners if thread == get_ident()]
     if not (frame and frame.f_back and listeners):
         return False
-    listeners[-1].before_join_round(next(frame.f_back.f_locals.setdefault("_slowmo_rounds", count())))
+    if not frame.f_locals["self"]._throw_on_early_termination:  # then no rank trains on without another
+        listeners[-1].before_join_round(next(frame.f_back.f_locals.setdefault("_slowmo_rounds", count())))
     return True
 
 

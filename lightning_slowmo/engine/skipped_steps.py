@@ -23,6 +23,7 @@ from typing import Any, cast
 import torch
 from torch.nn.parameter import is_lazy
 
+from lightning_slowmo.algorithms.all_reduce import NO_STEP
 from lightning_slowmo.communication._user_collectives import JOIN, JOIN_END, listening
 from lightning_slowmo.communication.process_groups import SyncError
 from lightning_slowmo.communication.waits import BLOCKED_SECONDS
@@ -115,7 +116,8 @@ class SkippedSteps:
                 raise SyncError(JOIN_WITHIN_A_WORKER)
         elif rounds == 0:
             try:
-                self.membership.meet_in_lockstep()
+                with self.engine.workers.counted_as(0):
+                    self.membership._announce_step(NO_STEP)
             except SyncError as error:
                 raise SyncError(f"{error} {JOIN_IN_LOCKSTEP}") from error
 

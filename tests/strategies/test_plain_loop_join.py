@@ -1,6 +1,7 @@
 """DDP's ``join()`` ends with equal models, or with an error that names it."""
 
 from contextlib import nullcontext
+from itertools import product
 from unittest.mock import patch
 
 import pytest
@@ -88,10 +89,11 @@ def test_with_even_inputs_join_only_copies_the_last_ranks_model(workers, tracks)
     assert results[0] == results[1]
 
 
-@on_workers(2)
-def test_all_ranks_throw_on_early_termination_and_can_finish(workers):
-    model, optimizer = prepare()
-    with local_steps(model, optimizer, SLOWMO, workers), pytest.raises(RuntimeError, match="exhausted"):
+@on_workers(2, each=[*product(["slowmo", "allreduce"], [True, False])])
+def test_all_ranks_throw_on_early_termination_and_can_finish(workers, case):
+    (algorithm, tracks), (model, optimizer) = case, prepare()
+    steps = local_steps(model, optimizer, algorithm, workers, track_skipped_steps=tracks)
+    with steps, pytest.raises(RuntimeError, match="exhausted"):
         run_epochs(model, optimizer, workers.rank, (5, 7), lambda: model.join(throw_on_early_termination=True))
     assert workers.gather_objects(numbers(model)) == [numbers(model)] * 2
 
@@ -107,6 +109,18 @@ def exchange_gradients(rank, tracks):
 @pytest.mark.parametrize("tracks", [True, False])
 def test_an_algorithm_that_exchanges_gradients_refuses_uneven_inputs_on_all_ranks(tracks):
     assert run(2, exchange_gradients, tracks) == [None, None]
+
+
+def exchange_gradients_without_a_batch(rank):
+    model, optimizer = prepare()
+    with local_steps(model, optimizer, "allreduce"):
+        run_epochs(model, optimizer, rank, (0, 3), model.join)
+
+
+def test_an_algorithm_that_exchanges_gradients_refuses_a_rank_without_any_batch():
+    first, second = run(2, exchange_gradients_without_a_batch, expect_failure=True)
+    assert "join() cannot make up" in first
+    assert "Give all workers the same number of batches" in second
 
 
 def train_one_worker(rank, lengths, epochs):
