@@ -69,9 +69,10 @@ class SkippedSteps:
         self.launched, self.adopted = 0, Counter[int]()
         self._only_in_join, self.lags_within_worker = only_in_join, False
         workers, resources = engine.workers, ExitStack()
+        if not only_in_join or (workers.node is None and isinstance(engine.membership, FixedMembership)):
+            _set(resources, engine, "_before_start", self._before_start)  # in join(), a rank may have no batch
         if not only_in_join:
             _set(resources, workers, "_may_skip", True)
-            _set(resources, engine, "_before_start", self._before_start)
             _set(resources, self.membership, "global_step", global_step)
             _set(resources, self.membership, "before_giving_way", before_giving_way)
         if workers.control is not None:
@@ -110,11 +111,13 @@ class SkippedSteps:
         Raises:
             SyncError: if they exchange gradients with it, or belong to its worker and may have reached a sync.
         """
+        # DDP's first forward pass broadcasts the buffers, and without a meeting it must not be kept waiting.
+        is_first_pass = self._only_in_join and not any(runtime.started for runtime in self.engine.runtimes)
         if self.engine.workers.node is not None:
             self.lags_within_worker |= rounds > 0
             if rounds and any(rounds >= _steps_until_sync(each) for each in self.engine.replica.all_runtimes()):
                 raise SyncError(JOIN_WITHIN_A_WORKER)
-        elif rounds == 0:
+        elif rounds == (1 if is_first_pass else 0):
             try:
                 with self.engine.workers.counted_as(0):
                     self.membership._announce_step(NO_STEP)

@@ -176,6 +176,7 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
         self.attach(self._models, self._optimizers, self.algorithm, self._workers, shard_syncs=True, **options)
         if self._tracks_skipped_steps:
             self._track_skipped_steps()
+        self._watch_for_join(self._models)
         self._take_over_scaling(False)
         return optimizer
 

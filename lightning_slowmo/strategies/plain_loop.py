@@ -34,6 +34,7 @@ from lightning_slowmo.presets import configuration
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.inner_state import average_state
 from lightning_slowmo.runtime.schedules import Stages
+from lightning_slowmo.strategies._lightning.lightning_patches import Patches
 from lightning_slowmo.strategies._quantized.loop import HookedSteps, algorithm_and_node, runs_as_hook
 from lightning_slowmo.strategies._torch.ddp_options import check_ddp_options, initial_tensors, options_of, syncs_buffers
 from lightning_slowmo.strategies._torch.ddp_wrappers import as_models, called_modules, other_wrappers, wrappers_in
@@ -78,7 +79,7 @@ class LocalSteps:
         self._wrappers: dict[DistributedDataParallel, Any] = {}  # each with its original FIRST_BACKWARD_DONE
         self._epoch: int | None = None
         self._sees_forward = False  # a loop may call parts of the model only
-        self._has_seen_join = False
+        self._has_seen_join, self._join_patches = False, Patches()
         self._steps: SkippedSteps | None = None
 
     def attach(
@@ -192,6 +193,17 @@ class LocalSteps:
         else:
             self.engine._note_pass()
 
+    def _watch_for_join(self, wrappers: Iterable[DistributedDataParallel]) -> None:
+        """Follow ``join()`` from its start, where nothing listens yet: a rank without a batch has no forward pass."""
+
+        def following(join_hook: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+            self._follow_join()
+            return join_hook(*args, **kwargs)
+
+        if self._steps is None:
+            for wrapper in wrappers:
+                self._join_patches.set(wrapper, "join_hook", partial(following, wrapper.join_hook))
+
     def _follow_join(self) -> None:
         """Let a rank that waits in DDP's ``join()`` attend to the others, even if skipped steps are not tracked."""
         self._has_seen_join = True
@@ -261,6 +273,7 @@ class LocalSteps:
         """Remove the hooks, and enable DDP's gradient all-reduce again."""
         self._hook_forward(())
         self._unhook_gradients()
+        self._join_patches.undo()
         if self._steps:
             self._steps.close()
         self._steps, self._scaled_steps = None, []
@@ -399,6 +412,7 @@ def local_steps(
             )
         if track_skipped_steps:
             steps._track_skipped_steps()
+        steps._watch_for_join(wrappers)
         for wrapper in wrappers:
             steps.disable_ddp_sync(wrapper)  # before its first forward pass, which DDP counts
         with _reporting_other_wrappers(models, participants):

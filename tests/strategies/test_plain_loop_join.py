@@ -1,6 +1,8 @@
 """DDP's ``join()`` ends with equal models, or with an error that names it."""
 
+import pickle
 from contextlib import nullcontext
+from copy import deepcopy
 from itertools import product
 from unittest.mock import patch
 
@@ -41,6 +43,7 @@ UNEVEN = {
     "gossip": (Gossip(), (3, 4), True),
     "no batch": (SLOWMO, (0, 4), True),
     "untracked": (SLOWMO, (3, 5), False),
+    "untracked, no batch": (SLOWMO, (0, 4), False),
 }
 """An algorithm, each rank's batches in an epoch, and whether skipped steps are tracked."""
 
@@ -98,6 +101,14 @@ def test_all_ranks_throw_on_early_termination_and_can_finish(workers, case):
     assert workers.gather_objects(numbers(model)) == [numbers(model)] * 2
 
 
+@on_workers(2)
+def test_a_wrapper_that_is_watched_for_join_can_be_copied_and_is_left_as_it_was(workers):
+    model, optimizer = prepare()
+    with local_steps(model, optimizer, SLOWMO, workers, track_skipped_steps=False):
+        copies = deepcopy(model), pickle.loads(pickle.dumps(model))
+    assert not [each for each in (model, *copies) if {"join_hook", "__getstate__"} & vars(each).keys()]
+
+
 def exchange_gradients(rank, tracks):
     model, optimizer = prepare()
     with local_steps(model, optimizer, "allreduce", track_skipped_steps=tracks):
@@ -111,14 +122,15 @@ def test_an_algorithm_that_exchanges_gradients_refuses_uneven_inputs_on_all_rank
     assert run(2, exchange_gradients, tracks) == [None, None]
 
 
-def exchange_gradients_without_a_batch(rank):
+def exchange_gradients_without_a_batch(rank, tracks):
     model, optimizer = prepare()
-    with local_steps(model, optimizer, "allreduce"):
+    with local_steps(model, optimizer, "allreduce", track_skipped_steps=tracks):
         run_epochs(model, optimizer, rank, (0, 3), model.join)
 
 
-def test_an_algorithm_that_exchanges_gradients_refuses_a_rank_without_any_batch():
-    first, second = run(2, exchange_gradients_without_a_batch, expect_failure=True)
+@pytest.mark.parametrize("tracks", [True, False])
+def test_an_algorithm_that_exchanges_gradients_refuses_a_rank_without_any_batch(tracks):
+    first, second = run(2, exchange_gradients_without_a_batch, tracks, expect_failure=True)
     assert "join() cannot make up" in first
     assert "Give all workers the same number of batches" in second
 
@@ -131,7 +143,9 @@ def train_one_worker(rank, lengths, epochs):
     return numbers(model)
 
 
-@pytest.mark.parametrize(("lengths", "epochs"), [((3, 5), 1), ((1, 2), 3)], ids=["in join", "after it"])
+@pytest.mark.parametrize(
+    ("lengths", "epochs"), [((3, 5), 1), ((1, 2), 3), ((0, 5), 1)], ids=["in join", "after it", "no batch"]
+)
 def test_uneven_inputs_within_a_worker_are_refused_before_a_sync(lengths, epochs):
     error, _ = run(2, train_one_worker, lengths, epochs, expect_failure=True)
     assert "run out of inputs in join() before the others of its worker" in error
@@ -142,18 +156,19 @@ def test_uneven_inputs_within_a_worker_may_end_training_between_two_syncs():
     assert first == second
 
 
-def train_with_fabric(rank):
-    fabric = Fabric(accelerator="cpu", devices=2, strategy=SlowMoFabricStrategy(SLOWMO))
+def train_with_fabric(rank, lengths, tracks):
+    fabric = Fabric(accelerator="cpu", devices=2, strategy=SlowMoFabricStrategy(SLOWMO, track_skipped_steps=tracks))
     fabric.launch()
     module = Regression()
     model, optimizer = fabric.setup(module.net, module.configure_optimizers())
-    run_epochs(model, optimizer, rank, (3, 5), lambda: Join([model._forward_module]), backward=fabric.backward)
+    run_epochs(model, optimizer, rank, lengths, lambda: Join([model._forward_module]), backward=fabric.backward)
     fabric.strategy.finish()
     return fabric.strategy.report.count, numbers(model)
 
 
-def test_uneven_inputs_end_with_equal_models_under_fabric():
-    first, second = run_trainers(2, train_with_fabric)
+@pytest.mark.parametrize(("lengths", "tracks"), [((3, 5), True), ((0, 5), False)])
+def test_uneven_inputs_end_with_equal_models_under_fabric(lengths, tracks):
+    first, second = run_trainers(2, train_with_fabric, lengths, tracks)
     assert first == second
     assert first[0] == 2
 
