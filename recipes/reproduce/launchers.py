@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 import subprocess
 import sys
+import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,7 +14,7 @@ from recipes.configuration.machines import resources
 from recipes.configuration.search_path import config_options
 from recipes.configuration.simulated import resolved
 from recipes.configuration.tables import compose_train
-from recipes.launching._sbatch import requested_by_user
+from recipes.launching._sbatch import requested_by_user, too_few_gpus
 from recipes.launching.jobs import Job, composed
 from recipes.reproduce.states import JOB_ID, SLURM_TIMEOUT
 from recipes.storage.run_folder import saved_config
@@ -115,6 +116,8 @@ class Slurm:
     def _resources(self, job: Job) -> list[str]:
         """Return the job's size, and the GPUs and CPUs unless the user requests them. SLURM grants no GPU."""
         needed, given = resources(resolved(composed(job))), requested_by_user(self.options)
+        if problem := too_few_gpus(self.options, needed):
+            warnings.warn(problem, stacklevel=1)
         options = [f"--nodes={needed['nodes']}", f"--ntasks-per-node={needed['tasks_per_node']}"]
         if needed["gpus_per_node"] and "gpus_per_node" not in given:
             options.append(f"--gpus-per-node={needed['gpus_per_node']}")

@@ -143,6 +143,13 @@ def test_slurm_jobs_request_the_gpus_and_cpus_of_their_configuration(table, opti
     assert {word for word in words[:-2] if re.match("--gpus|--gres|--cpus|-c", word)} == expected
 
 
+def test_a_request_for_fewer_gpus_than_devices_is_queued_with_a_warning(capsys):
+    options = "--rows ^imagenet_sgp$ --seeds 1 --launch slurm --sbatch=--gres=gpu:1"
+    with pytest.warns(UserWarning, match="requests 1 of the 8 GPUs"):
+        (words,) = commands(capsys, "imagenet", *options.split())
+    assert "--gres=gpu:1" in words
+
+
 def test_choco_has_the_settings_of_its_authors_code(tmp_path):
     config = configured(tmp_path, ["experiment=choco/qsgd_4bit"])
     assert (config.optimizer.lr, config.optimizer.lr * config.schedule.warmup_from) == (1.6, 0.1)
