@@ -2,6 +2,9 @@
 
 A training thread may be blocked in a round with the very worker that calls, so a second thread answers for it. The
 caller announces its call in the store, which these threads poll, and the answers are an all-gather of their own group.
+
+NCCL does not notice a lost peer. A process that has waited for a peer for three seconds therefore makes a *probe*: a
+call without a limit, which fails if any process is lost. At the end, all stop their probes before any closes its group.
 """
 
 from __future__ import annotations

@@ -3,6 +3,14 @@
 A gossip round involves only peers, so workers are at different rounds. One that needs all others, for a barrier or a
 request, makes a *call*. Every process answers with a position that it promises not to pass until the call has ended.
 The furthest answer is the *limit*: all workers run the rounds up to it, and then join the control all-gather.
+
+* In ``GOSSIPING``, the training thread runs steps and rounds, and a caller waits. A process answers a call with its
+  position, or the caller's if that is further, which leads to ``PROMISED``.
+* In ``PROMISED``, the thread runs up to that answer. Once all have answered, the state is ``LIMITED``.
+* In ``LIMITED``, it runs up to the limit; at a barrier, it runs those rounds without steps. The control all-gather then
+  leads to ``GOSSIPING``, or to ``AGREEING`` if it leaves work.
+* In ``AGREEING``, every sync starts with a control all-gather, until no worker waits at a barrier and no change is
+  pending.
 """
 
 from __future__ import annotations

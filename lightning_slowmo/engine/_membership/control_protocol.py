@@ -3,6 +3,15 @@
 Algorithms that sync often do not wait for the current control all-gather: they read it at their next sync. A worker
 that has run out of batches does wait, so the workers learn of an epoch's end at different syncs. This machine makes
 them all leave the epoch after the same all-gather. It sees only the flags that any process has set in a message.
+
+* In ``RUNNING``, a worker waits if its algorithm does. An earlier message with ``last_batch`` leads to ``READ_LATE``.
+  The current one leads to ``OTHERS_UNAWARE`` if it has ``last_batch`` and ``non_blocking``, and with the first alone to
+  ``ENDED``.
+* In ``READ_LATE``, it waits for the current all-gather, which leads to ``ENDED``.
+* In ``OTHERS_UNAWARE``, it joins the others' next all-gather. Any but a ``buffer_sync`` leads to ``ENDED``.
+* In ``ENDED``, it leaves the epoch. The next epoch starts in ``RUNNING``.
+
+A worker at a barrier repeats the all-gather, and takes part in the syncs that it announces, until all are there.
 """
 
 from __future__ import annotations

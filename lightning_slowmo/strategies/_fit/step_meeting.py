@@ -1,7 +1,25 @@
 """The meeting of the ranks before they save or stop at a ``global_step``, under manual optimization.
 
 A rank that has skipped a step reaches that count a batch later than the others, or waits elsewhere and never does.
-``docs/architecture.md`` has the table of the transitions between the states.
+
+So a rank that is about to save or stop repeats a control all-gather, and joins the syncs that the others announce. Each
+batch starts in ``OPEN``, and the first of these rules that applies decides. The other three states last until the next
+batch, so that all saves and the stop after one batch get the same answer.
+
+1. The algorithm exchanges gradients, so the counts cannot differ: the rank saves or stops, in ``MET``.
+2. Some ranks wait at ``max_steps``, all others wait elsewhere right after the same batch, and only ``max_steps`` can
+   end the fit: all adopt the highest count and stop, in ``STOPPED_APART``.
+3. All have arrived for a stop, and another rank has launched more collectives: this one gives way, in ``GAVE_WAY``.
+4. All have arrived for a stop, and another rank has launched fewer: this one waits for that rank's next batch.
+5. All have arrived: the rank adopts the highest count, and saves or stops, in ``MET``.
+6. Another rank has passed the step of a save, and no save had been missed before: this one leaves without saving.
+   Unless the ranks have saved since the last multiple of the interval, that save counts as missed.
+7. Another rank waits in a validation, in a collective, or without batches: this one gives way, in ``GAVE_WAY``.
+8. The other ranks are in a sync: this one joins it, and waits on.
+
+A rank that *gives way* sets its ``global_step`` back to the start of its batch and trains on, so that it arrives again
+a batch later. Once a save has been missed, a rank arrives after every batch while a save is overdue, and so keeps its
+count unless it is at ``max_steps``.
 """
 
 from __future__ import annotations
