@@ -103,6 +103,7 @@ def test_every_preset_is_among_the_algorithms():
 
 def test_each_argument_with_a_hint_is_in_the_guide_for_other_libraries():
     guide = (ROOT / "docs" / "how-to" / "from-other-libraries.md").read_text()
+    guide += " ".join(f"`{flag.replace('-', '_')}" for flag in re.findall(r"`--([\w-]+)", guide))  # fairseq's flags
     assert not [name for arguments in FOREIGN_ARGUMENTS.values() for name in arguments if f"`{name}" not in guide]
 
 
