@@ -31,6 +31,7 @@ from lightning_slowmo.strategies._fit.checkpoint_tracker import KEPT, Checkpoint
 from lightning_slowmo.strategies._lightning.lightning_patches import require_internals
 from lightning_slowmo.strategies._lightning.small_messages import SmallMessages, place_of
 from lightning_slowmo.strategies._torch.ddp_options import check_ddp_options, syncs_buffers
+from lightning_slowmo.strategies._torch.ddp_wrappers import wrappers_in
 from lightning_slowmo.strategies.plain_loop import LocalSteps
 
 
@@ -176,7 +177,7 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
         self.attach(self._models, self._optimizers, self.algorithm, self._workers, shard_syncs=True, **options)
         if self._tracks_skipped_steps:
             self._track_skipped_steps()
-        self._watch_for_join(self._models)
+        self._watch_for_join(wrappers_in(self._models))
         self._take_over_scaling(False)
         return optimizer
 

@@ -29,7 +29,7 @@ def allowing_keys_of_swept_files() -> Iterator[None]:
     original = Hydra.compose_config
 
     def compose_config(self: Hydra, config_name: str, overrides: list[str], run_mode: RunMode, **options: Any) -> Any:
-        compose: Callable[[list[str]], Any] = partial(original, self, config_name, run_mode=run_mode, **options)
+        compose: Callable[..., Any] = partial(original, self, config_name, run_mode=run_mode, **options)
         try:
             return compose(overrides)
         except ConfigCompositionException:
