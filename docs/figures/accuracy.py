@@ -136,7 +136,7 @@ def over_muon() -> str:
         "`burgers_muon`, a quarter of the rate": task_rows("burgers_muon", 0.25),
         "`burgers_spikes`, over Adam": task_rows("burgers_spikes"),
     }
-    strategies, lines, shown = (*ROUNDINGS, "lean", "slowmo"), [], []
+    strategies, lines, shown = (*ROUNDINGS, "lean", "slowmo", "slowmo, 3 bits"), [], []
     for label, rows in settings.items():
         runs = grouped(rows, "strategy")
         lines.append((label, *(_in_percent(runs.get(name, []), runs["ddp"]) for name in strategies)))
