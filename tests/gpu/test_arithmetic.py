@@ -4,6 +4,7 @@ import re
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -43,6 +44,7 @@ BRANCHES = {
     "communication/scheduling.py": "test_nodes.py: it copies a transfer's messages through host memory",
     "runtime/peer_exchange.py": "test_on_pretend.py: it only reuses memory on the CPU",
     "engine/report.py": "test_norms_and_drift_are_those_of_the_cpu",
+    "engine/_monitors/step_monitor.py": "test_updates_by_hand_get_a_warning_unless_a_cuda_graph_is_captured",
     "engine/engine.py": "test_nodes.py: it only waits",
     "engine/_tensors/overwrites.py": "test_an_overwrite_is_detected_and_a_step_is_not",
     "strategies/_quantized/bucket_all_reduce.py": "test_quantized.py",
@@ -247,3 +249,18 @@ def test_blocks_and_tables_take_the_lengthened_outer_steps_of_the_cpu(table):
         found = run(CARD)
     torch.testing.assert_close(found, run("cpu"), rtol=0, atol=1e-4)
     assert found.norm() > 1.1 * run("cpu", match_progress=False).norm()
+
+
+@pytest.mark.parametrize("captures", [False, True])
+def test_updates_by_hand_get_a_warning_unless_a_cuda_graph_is_captured(captures, recwarn):
+    def update_by_hand(workers):
+        model = nn.Linear(8, 8).to(CARD)
+        with local_steps(model, torch.optim.SGD(model.parameters()), "local_sgd", workers):
+            for _ in range(40):
+                model(torch.ones(8).to(CARD))
+                for p in model.parameters():
+                    p.detach().add_(0.01)
+
+    with gpu("float32"), patch.object(torch.cuda, "is_current_stream_capturing", lambda: captures):
+        together(Workers.simulated(2), update_by_hand)
+    assert sum("The weights keep changing" in str(each.message) for each in recwarn) == (0 if captures else 1)

@@ -18,6 +18,7 @@ from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.engine._monitors.guard import DivergenceWarning
 from lightning_slowmo.engine._tensors.drift_sample import _view
 from lightning_slowmo.engine.replica import Replica
+from lightning_slowmo.runtime._packed_state import is_packed
 from lightning_slowmo.runtime.base import Runtime
 
 FIRST_PASS, FIRST_SAMPLES = 4, 12
@@ -118,7 +119,7 @@ class StepMonitor:
 
 def _is_plain(x: Tensor) -> bool:
     """Return whether a tensor has elements of which a strided view can be taken."""
-    return type(x) is Tensor and x.layout is torch.strided and x.numel() > 0
+    return not is_packed(x) and x.layout is torch.strided and x.numel() > 0
 
 
 def _shows_training(samples: list[Sample]) -> bool:
