@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from math import isclose
+from math import isclose, isfinite
 from statistics import fmean
 
 from benchmarks.accuracy.rows import TABLES, TEN
@@ -177,6 +177,20 @@ def workers_over_sgd() -> str:
     points = (8, 1), (32, 4), (64, 4), (32, 0.4)
     settings = {f"{n}, {factor}": task_rows("images_sgd", factor, workers=n) for n, factor in points}
     return _against_ddp("workers, rate factor", settings, ("lean", "lean, half of the rate", "slowmo"))
+
+
+def drift() -> str:
+    """Return the median and the largest drift of each run of local steps, beside its result and DDP's."""
+    rows, lines = load("accuracy/drift"), []
+    for (task, workers), own in grouped(rows, "task", "workers").items():
+        runs, digits = {row["strategy"]: row for row in own}, _digits(task)
+        ddp = f"{runs.pop('ddp')['value']:.{digits}f}"
+        for name, row in runs.items():
+            result = f"{row['value']:.{digits}f}" if isfinite(row["value"]) else "diverged"
+            drifts = f"{row['median_drift']:.3f}", f"{row['largest_drift']:.3f}"
+            lines.append((f"`{task}`", _as_code(name), workers, result, ddp, *drifts))
+    headings = "task", "strategy", "workers", "result", "DDP's", "median drift", "largest drift"
+    return stamped(markdown(headings, sorted(lines, key=lambda line: line[0]), labels=2), rows)
 
 
 def shards() -> str:
