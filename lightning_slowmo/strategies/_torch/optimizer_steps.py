@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_slowmo.communication.buckets import trainable
+from lightning_slowmo.runtime._quantized_advice import _members
 
 HOOKED_STEP = Optimizer.profile_hook_step(print).__code__
 """The code of the function with which torch wraps every ``step``, and which runs the hooks."""
@@ -28,8 +29,7 @@ def held_by(optimizer: Optimizer) -> set[Tensor]:
 def members(owner: Any) -> Iterator[Optimizer]:
     """Yield the optimizers among an object's attributes, also those in a list, a tuple or a dictionary."""
     for value in vars(owner).values():
-        values = value.values() if isinstance(value, dict) else value if type(value) in (list, tuple) else [value]
-        yield from (each for each in values if isinstance(each, Optimizer))
+        yield from (each for each in _members(value) if issubclass(type(each), Optimizer))
 
 
 def with_wrapped(optimizer: Optimizer, excluded: Collection[int] = ()) -> list[Optimizer]:

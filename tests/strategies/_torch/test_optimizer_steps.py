@@ -1,5 +1,6 @@
 """Each step counts once, through whichever wrappers an optimizer is stepped."""
 
+import weakref
 from contextlib import suppress
 from functools import partial
 
@@ -214,3 +215,13 @@ def test_fabric_trains_as_with_the_bare_optimizer():
     for expected, *others in run_trainers(2, train_with_fabric):
         assert expected[0] == BATCHES // 3
         assert others == [expected] * len(WAYS)
+
+
+def test_an_optimizer_with_a_dead_weak_proxy_among_its_attributes_has_its_steps_counted():
+    model = torch.nn.Linear(2, 2)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    optimizer.owner = weakref.proxy(torch.nn.Identity())
+    with local_steps(model, optimizer, "local_sgd") as steps:
+        model(torch.ones(2)).sum().backward()
+        optimizer.step()
+    assert steps.engine.replica.steps == 1
