@@ -64,12 +64,22 @@ class Run:
     rate: float = FAST
 
     @property
-    def timed_steps(self) -> int:
-        """The steps, rounded up to whole periods of the strategy's first stage."""
+    def period(self) -> int:
+        """The steps between two syncs of a parameter, in the strategy's first stage."""
         if self.strategy in EVERY_STEP:
-            return self.steps
-        period = getattr(with_constant_period(written(self.strategy), first=True), "sync_every", 1)
-        return -(-self.steps // period) * period
+            return 1
+        return getattr(with_constant_period(written(self.strategy), first=True), "sync_every", 1)
+
+    @property
+    def timed_steps(self) -> int:
+        """The steps, rounded up to whole periods."""
+        return -(-self.steps // self.period) * self.period
+
+    @property
+    def warm_up(self) -> int:
+        """The steps before the timed ones. Overlapped syncs allocate their buffers during one more period."""
+        overlaps = self.strategy not in EVERY_STEP and written(self.strategy).overlap_steps >= 1
+        return WARM_UP + self.period if overlaps else WARM_UP
 
 
 class TorchHook(transformers.TrainerCallback):
@@ -83,10 +93,11 @@ class TorchHook(transformers.TrainerCallback):
 
 
 class Usage(NamedTuple):
-    """The counters of a process and of its host."""
+    """The counters of a process and of its host. The CPU's seconds include the training thread's and the kernel's."""
 
     seconds: float
     cpu_seconds: float
+    training_thread_seconds: float
     kernel_seconds: float
     page_faults: int
     bytes_sent: int
@@ -94,8 +105,8 @@ class Usage(NamedTuple):
     @staticmethod
     def now() -> Usage:
         own = resource.getrusage(resource.RUSAGE_SELF)
-        cpu_seconds = own.ru_utime + own.ru_stime
-        return Usage(time.perf_counter(), cpu_seconds, own.ru_stime, own.ru_minflt, interface_bytes()[0])
+        seconds = time.perf_counter(), own.ru_utime + own.ru_stime, time.thread_time(), own.ru_stime
+        return Usage(*seconds, own.ru_minflt, interface_bytes()[0])
 
 
 class Meter(transformers.TrainerCallback):
@@ -180,7 +191,7 @@ def train(hosts: Hosts, rank: int, run: Run) -> Row:
 def time_steps(hosts: Hosts, rank: int, run: Run) -> Row:
     """Return the usage of whole periods after a warm-up. One more step follows them, which has the final average."""
     steps = run.timed_steps
-    trainer, meter = make_trainer(run, WARM_UP + steps + 1), Meter(run, hosts.network, WARM_UP, steps)
+    trainer, meter = make_trainer(run, run.warm_up + steps + 1), Meter(run, hosts.network, run.warm_up, steps)
     trainer.add_callback(meter)
     trainer.train()
     return {**meter.measurements(), "steps": steps}

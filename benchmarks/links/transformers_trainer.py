@@ -12,7 +12,11 @@ Without ``--rounds``, each strategy trains once. The time is that of all trainin
 evaluation. The loss is on the last fifth of the text, which is held out.
 
 With ``--rounds``, only steps are timed. The strategies take turns, in the reverse order in every second round. A run
-warms up for three steps, and is then timed for ``--steps``, rounded up to whole periods, without the final average.
+warms up for three steps, and for another period if its syncs overlap with training. It is then timed for ``--steps``,
+rounded up to whole periods, without the final average.
+
+glibc's allocator returns the freed gradients to the system in some runs and not in others, which changes a step's time
+by its page faults. For steady times, put ``LD_PRELOAD=libtcmalloc_minimal.so.4`` before ``python``.
 """
 
 from __future__ import annotations
@@ -30,7 +34,7 @@ from tqdm import tqdm
 
 from benchmarks.hosts.network import FAST, Network, running
 from benchmarks.hosts.training import Hosts
-from benchmarks.links._fine_tuning import BATCH, EVERY_STEP, HOSTS, LENGTH, WARM_UP, Run, evaluate, time_steps, train
+from benchmarks.links._fine_tuning import BATCH, EVERY_STEP, HOSTS, LENGTH, Run, evaluate, time_steps, train
 from benchmarks.printed_table import printed_table
 from benchmarks.result_rows import Row, append_row, grouped
 from lightning_slowmo.plan import described
@@ -58,7 +62,12 @@ def download(given: argparse.Namespace, folder: Path) -> int:
 
 def on_hosts(hosts: Hosts, function: Callable[..., Any], run: Run) -> Any:
     """Call a function of :mod:`benchmarks.links._fine_tuning` in new processes, and return the first host's result."""
-    return hosts.run(function, run, limit=600 + 120 * (WARM_UP + run.timed_steps))[0]
+    return hosts.run(function, run, limit=600 + 120 * (run.warm_up + run.timed_steps))[0]
+
+
+def allocator() -> str:
+    """Return the allocator of this process, which the hosts inherit."""
+    return "tcmalloc" if "libtcmalloc" in Path("/proc/self/maps").read_text() else "default"
 
 
 def calibrate(hosts: Hosts, run: Run, model_bytes: int) -> Row:
@@ -135,6 +144,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         setting = {"rate": given.rate} if given.rate else calibrate(hosts, run, model_bytes)
         run = replace(run, rate=setting["rate"])
         setting |= {"model": given.model, "float32": given.float32, "text": given.text.name, "lr": given.learning_rate}
+        setting["allocator"] = allocator()
         if given.rounds:
             measured = timed_in_rounds(hosts, run, given.strategies, given.rounds)
         else:

@@ -23,6 +23,11 @@ def test_a_timed_run_has_whole_periods(strategy, steps):
     assert Run(Path(), strategy, 4, 1e-4, 1).timed_steps == steps
 
 
+@pytest.mark.parametrize(("strategy", "steps"), [("ddp", 3), ("slowmo", 3), ("Lean(overlap=0)", 3), ("lean", 9)])
+def test_overlapped_syncs_warm_up_for_another_period(strategy, steps):
+    assert Run(Path(), strategy, 4, 1e-4, 1).warm_up == steps
+
+
 def test_a_misspelt_strategy_is_refused_before_the_download(capsys):
     assert parse(["--strategies", "all", "Lean(overlap=0)"]).strategies == [*ALL, "Lean(overlap=0)"]
     with pytest.raises(SystemExit):
