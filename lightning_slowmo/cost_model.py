@@ -1,4 +1,9 @@
-"""Cost model: what each preset sends and computes, and the resulting step time. Does not import torch."""
+"""Cost model: what each preset sends and computes, and the resulting step time. Does not import torch.
+
+For ``quantized`` on GPUs, it counts each bucket's Triton kernels and collectives, on nodes of eight. Their exchange
+within the node overlaps with the link, so the slower of the two counts in full, and the faster for one bucket. For the
+other strategies, that exchange is a part of a worker's step time.
+"""
 
 from __future__ import annotations
 

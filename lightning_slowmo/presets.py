@@ -1,4 +1,9 @@
-"""Named presets, their registration with Lightning, and error messages for common mistakes in selecting one."""
+"""Named presets, their registration with Lightning, and error messages for common mistakes in selecting one.
+
+Patches ``available_strategies`` of the strategy registries on import and for good, so that a misspelt name gets an
+error with the right one. The patch inspects its caller's stack frame in every Trainer and Fabric, to recognize
+Lightning's connector and read its ``devices``.
+"""
 
 from __future__ import annotations
 

@@ -10,6 +10,17 @@ took this simulation. Runs cannot be resumed, and other models, compression and 
 
 ``compiled_trainer`` in place of ``trainer`` computes the gradients of CIFAR-10's network in C++, for batches that are
 multiples of 16. It needs a C++ compiler, as does the transformer. Install the clone with ``pip install -e``.
+
+These commands tune, train, report and publish SlowMo's CIFAR-10 table with the paper's batch::
+
+    fast="data.root=data/cifar10-jpeg trainer._target_=benchmarks.fast_simulation.compiled_trainer"
+    slowmo-tune cifar10_small_network --processes 2 --grid optimizer.lr=x0.5,x1,x2 $fast
+    slowmo-reproduce cifar10_small_network --parallel 2 $fast
+    python -m benchmarks.recipe_rows outputs/reproduce/cifar10_small_network --out recipes/results/papers/runs.jsonl
+    make figures
+
+The experiments' files have the rates that the search chose. To train with those of another search, give its
+``tuned.json`` to ``--tuned``.
 """
 
 from benchmarks.fast_simulation.strategy import compiled_trainer, trainer

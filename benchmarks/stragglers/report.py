@@ -1,4 +1,8 @@
-"""The benchmark's tables and its plot."""
+"""The benchmark's tables and its plot.
+
+The computed time follows from who waits for whose messages, over three draws of 1,200 steps. The computed bytes are a
+fit of a payload and a cost per worker, which matters only for small models.
+"""
 
 from __future__ import annotations
 

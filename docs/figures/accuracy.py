@@ -13,7 +13,6 @@ from docs.figures.recipe_runs import published
 from docs.figures.tables import (
     by_seed,
     estimate,
-    listed,
     load,
     markdown,
     mean,
@@ -61,12 +60,6 @@ def other_settings() -> str:
             shown += sources(*(paired(own, runs[baseline, ""], "value") for baseline in (name, "allreduce")))
             shown += sources_of_means([own], "train/epoch_loss", "mb_sent")
     return stamped(markdown(("row", "vs. its default", "vs. all-reduce", "training loss", "MB sent"), lines), shown)
-
-
-def tested_models() -> str:
-    """Return the accuracies of a gossip run's three models."""
-    columns = {"own models": "{own:.2f}", "their average": "{average:.2f}", "with fresh statistics": "{fresh:.2f}"}
-    return listed(load("accuracy/fresh_statistics"), {"run": "`{strategy}`", "seed": "{seed}"} | columns, labels=2)
 
 
 # The small tasks ------------------------------------------------------------------------------------------------------
@@ -142,12 +135,6 @@ def over_muon() -> str:
         lines.append((label, *(_in_percent(runs.get(name, []), runs["ddp"]) for name in strategies)))
         shown += sources(*(paired(runs.get(name, []), runs["ddp"], "value") for name in strategies))
     return stamped(markdown(("task", *map(_as_code, strategies)), lines), shown)
-
-
-def quantized_by_steps(task: str) -> dict[int, list[Row]]:
-    """Return a task's runs of ``quantized`` by their number of steps, from the fewest to the most."""
-    lengths = sorted({row["steps"] for row in load("accuracy/tasks", task=task, strategy="quantized")})
-    return {steps: task_rows(task, steps=steps, strategy="quantized") for steps in lengths}
 
 
 def disjoint_classes() -> str:

@@ -16,7 +16,6 @@ from benchmarks.result_rows import Row
 from benchmarks.step_time import report
 from benchmarks.step_time.estimates import parameter_count
 from benchmarks.step_time.timing import ALONE
-from docs.figures.tables import load, markdown, per_machine
 from lightning_slowmo import plan
 from lightning_slowmo.colours import COLOURS
 from recipes.report.plots import STYLE
@@ -63,20 +62,6 @@ def links(rows: Sequence[Row]) -> list[Link]:
         ratios = {row: report.median_seconds(rounds[row]) / alone for row in LINES}
         found.append(Link(name, alone, steps, ratios))
     return found
-
-
-def table() -> str:
-    """Return the points of the picture."""
-    strategies = "`ddp`", "`quantized`", "`lean`, first stage", "`lean`, last stage"
-
-    def of_machine(rows: list[Row]) -> str:
-        lines = [
-            (link.name, f"{link.steps:.2g}", f"{1e3 * link.alone:.0f}", *(f"{link.ratios[row]:.2f}" for row in LINES))
-            for link in links(rows)
-        ]
-        return markdown(("link", "all-reduce, steps", "alone, ms", *strategies), lines)
-
-    return per_machine(load("speed/choice"), of_machine)
 
 
 @rc_context(STYLE)

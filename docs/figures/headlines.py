@@ -9,7 +9,7 @@ from statistics import median
 from benchmarks.accuracy.rows import TEN
 from benchmarks.result_rows import Row, grouped
 from benchmarks.step_time.timing import ALONE
-from docs.figures import accuracy, race, speed
+from docs.figures import accuracy, parity, race, speed
 from docs.figures.recipe_runs import published
 from docs.figures.tables import Estimate, estimate, load, paired
 
@@ -81,6 +81,12 @@ def top_percent_gap() -> float:
     return -paired(sparse, runs["allreduce", ""], "value").mean
 
 
+def unmixed_accuracy(model: str) -> float:
+    """Return the accuracy of the ``own``, ``average`` or ``fresh`` model of ``squarm_sgd`` with the top 1 %."""
+    rows = load("accuracy/fresh_statistics", strategy="squarm_sgd, sync_every=5, compressor.fraction=0.01")
+    return estimate(rows, model).mean
+
+
 # The small tasks ------------------------------------------------------------------------------------------------------
 
 
@@ -101,13 +107,6 @@ def costly_tasks() -> int:
     return sum(task_gap(task) >= 1 for task in TEN)
 
 
-def extra_steps(task: str) -> float:
-    """Return by how many percent the shortest run of ``quantized`` that reaches DDP's mean loss is longer."""
-    ddp, runs = accuracy.task_rows(task, strategy="ddp"), accuracy.quantized_by_steps(task)
-    enough = min(steps for steps, rows in runs.items() if paired(rows, ddp, "value").mean <= 0)
-    return 100 * (enough / ddp[0]["steps"] - 1)
-
-
 def tasks_of_lean(side: str) -> int:
     """Count the tasks in which ``lean`` is measurably ``ahead`` of DDP, or ``behind`` it."""
     gaps = {task: _gap(accuracy.task_rows(task), "lean") for task in TEN}
@@ -123,6 +122,11 @@ def disjoint_gap() -> float:
 def gap_of_64_workers(strategy: str) -> float:
     """Return the points that a strategy loses with 64 workers, at DDP's best rate."""
     return -_gap(accuracy.task_rows("images_adamw", 2, workers=64), strategy).mean
+
+
+def sharded_trainer_loss(strategy: str) -> float:
+    """Return the held-out loss of a hybrid-sharded model under transformers' Trainer."""
+    return estimate(load("accuracy/sharded_transformers", strategy=strategy), "loss").mean
 
 
 # Time, bytes and memory -----------------------------------------------------------------------------------------------
@@ -144,6 +148,21 @@ def slowdown(statistic: str, strategy: str) -> float:
 def quantized_step_time(statistic: str, baseline: str) -> float:
     """Return a statistic of the step times of ``quantized`` over a baseline's."""
     return STATISTICS[statistic](_step_time_ratios(load("speed/quantized"), "quantized", baseline))
+
+
+def error_feedback_step_time() -> float:
+    """Return the step time with error feedback over that with stochastic rounding."""
+    return median(_step_time_ratios(load("speed/error_feedback"), "quantized_error_feedback", "quantized"))
+
+
+def node_megabytes(strategy: str, processes: str) -> float:
+    """Return the MB that leave a host with a number of processes."""
+    return load("speed/node_bytes", strategy=strategy, processes=int(processes))[-1]["interface_mb"]
+
+
+def goodput(workers: str) -> float:
+    """Return the goodput of elastic or of fixed workers, in percent."""
+    return 100 * estimate(load("speed/goodput", strategy=workers), "goodput").mean
 
 
 def busiest_owner(model: str) -> float:
@@ -169,3 +188,8 @@ def slowmo(outcome: str = "") -> int:
             gain = paired(slow, base, "value")
             outcomes.append(("won" if gain.mean > 0 else "lost") if gain.is_seen else "unresolved")
     return outcomes.count(outcome) if outcome else len(outcomes)
+
+
+def validation_loss(column: str) -> float:
+    """Return our or fairseq's last validation loss in the comparison of BMUF, which ends at a sync."""
+    return parity.latest()["fairseq_bmuf"][column]

@@ -36,11 +36,3 @@ def conventions() -> str:
             each = Convention[key]
             lines.append((each.title, each.theirs, each.ours, f"`{name}`", table.number(effect)))
     return markdown(("convention", "theirs", "ours", "measured in", "effect"), lines, labels=4)
-
-
-def validation() -> str:
-    """Return both sides' last validation loss, without an outer step and at a sync."""
-    rows, lines = latest(), []
-    for name in ("fairseq_allreduce", "fairseq_defaults", "fairseq_slowmo", "fairseq_bmuf"):
-        lines.append((f"`{name}`", f"{rows[name]['val_loss']:.3f}", f"{rows[name]['their_val_loss']:.3f}"))
-    return markdown(("comparison", "our loss, bits", "fairseq's"), lines)

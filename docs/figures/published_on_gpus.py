@@ -1,4 +1,8 @@
-"""The planner's estimates beside the step times that others have measured on GPUs."""
+"""The planner's estimates beside the step times that others have measured on GPUs.
+
+SlowMo's Table 2 is left out, because its compute time would have to be inferred from the step times that are to be
+estimated.
+"""
 
 from __future__ import annotations
 
@@ -42,5 +46,5 @@ def _line(source: Row, label: str, rows: list[Row]) -> list[object]:
 
 
 def credits() -> str:
-    """Return a list of the sources, each with its setup and our assumptions."""
-    return "\n".join(map("* [{credit}]({url}). {setup} {assumptions}".format_map, sources()))
+    """Return a list of the sources."""
+    return "\n".join(map("* [{credit}]({url})".format_map, sources()))

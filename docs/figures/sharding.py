@@ -6,7 +6,7 @@ from collections import defaultdict
 from statistics import median
 
 from benchmarks.result_rows import Row, grouped
-from docs.figures.tables import by_seed, load, markdown, mean, stamped, versus
+from docs.figures.tables import load, markdown, mean, stamped, versus
 
 HYBRID = "hybrid sharding"
 LABELS = {
@@ -38,17 +38,6 @@ def table() -> str:
     ]
     headings = "strategy", "MB per step and node", "seconds per step", "peak MB per process", "loss", "vs. HSDP"
     return stamped(markdown(headings, lines), [row for rows in files for row in rows])
-
-
-def fine_tuning() -> str:
-    """Return DistilGPT2's held-out losses."""
-    rows = load("accuracy/sharding", task="distilgpt2")
-    runs = grouped(rows, "strategy")
-    lines = [
-        (LABELS.get(name, name), mean(own, "loss", 3), versus(own, runs[HYBRID], "loss", 3), len(by_seed(own, "loss")))
-        for name, own in runs.items()
-    ]
-    return stamped(markdown(("strategy", "held-out loss", "vs. HSDP", "seeds"), lines), rows)
 
 
 def _median(rows: list[Row], column: str, unit: float, digits: int) -> str:

@@ -8,7 +8,7 @@ from benchmarks.result_rows import Row, grouped
 from benchmarks.step_time import estimates
 from benchmarks.step_time.report import link_name, timings_of
 from benchmarks.step_time.timing import ALONE
-from docs.figures.tables import load, markdown, mean, per_machine, pivot, stamped
+from docs.figures.tables import load, markdown, per_machine, pivot
 
 STEP_TIMES = "speed/step_time", "speed/choice", "speed/quantized", "papers/step_time"
 
@@ -33,19 +33,6 @@ def quantized() -> str:
     return per_machine(load("speed/quantized"), table)
 
 
-def error_feedback() -> str:
-    """Return the step time of each rounding, and its ratio to that of stochastic rounding in 4 bits."""
-
-    def table(rows: list[Row]) -> str:
-        seconds = seconds_by_strategy(rows)
-        lines = [
-            (f"`{name}`", f"{1e3 * own:.0f}", f"{own / seconds['quantized']:.2f}") for name, own in seconds.items()
-        ]
-        return markdown(("row", "ms per step", "÷ `quantized`"), lines)
-
-    return per_machine(load("speed/error_feedback"), table)
-
-
 def planner_error() -> str:
     """Return the range of today's estimates over the measured step times, for each file of those."""
     lines = []
@@ -67,19 +54,3 @@ def distant_nodes() -> str:
         heading=lambda row: f"{1e3 * row['round_trip']:g} ms apart",
         cell=lambda row: f"{1e3 * row['seconds']:.0f} ({row['planned_ratio']:.2f})",
     )
-
-
-def node_bytes() -> str:
-    """Return the MB that leave a host over its number of processes, as counted and as reported."""
-
-    def cell(row: Row) -> str:
-        return f"{row['interface_mb']:.2f}" + (f" ({row['reported_mb']:.2f})" if row["reported_mb"] else "")
-
-    return pivot(load("speed/node_bytes"), "{processes} per node".format_map, cell)
-
-
-def goodput() -> str:
-    """Return the goodput of elastic and of fixed workers."""
-    rows = [row | {"percent": 100 * row["goodput"]} for row in load("speed/goodput")]
-    lines = [(name, mean(own, "percent", 1)) for name, own in grouped(rows, "strategy").items()]
-    return stamped(markdown(("workers", "goodput, %"), lines), rows)

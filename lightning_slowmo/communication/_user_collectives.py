@@ -11,6 +11,8 @@ of Fabric's ``rank_zero_first()``. They run on a thread, and count as asynchrono
 
 In torch's ``Join``, a rank without inputs launches a blocking all-reduce for each asynchronous one of the others. It is
 made asynchronous too, so that no rank meets before it.
+
+Patches these methods and Fabric's function during training, if steps can be skipped or DDP's ``join()`` is used.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Runs the exchanges of a DDP communication hook beside the backward pass: on a GPU's streams, or on threads."""
+"""Runs the exchanges of a DDP communication hook beside the backward pass: on a GPU's streams, or on threads.
+
+On a GPU, the work is queued on streams of high priority, and the host never waits for it. Messages are padded to
+multiples of 16 bytes, which NCCL copies fastest.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Creates all process groups of this package, and defines their settings and errors."""
+"""Creates all process groups of this package, and defines their settings and errors.
+
+Patches the default group's ``bound_device_id`` while a group is created. Otherwise torch would split a gloo group from
+NCCL's communicator, and hang.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The operating system's limits on gloo's sockets: the number of open files, idle connections, and TCP's slow start."""
+"""The operating system's limits on gloo's sockets: the number of open files, idle connections, and TCP's slow start.
+
+A process opens a few sockets per worker and per process of its node, such as 177 for ``lean`` on 32 nodes of 8 GPUs.
+"""
 
 from __future__ import annotations
 

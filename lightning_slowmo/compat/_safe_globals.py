@@ -2,6 +2,8 @@
 
 ``torch.serialization.add_safe_globals`` allows a class under its current path, and the safe loader imports nothing,
 so it never meets the aliases of :mod:`module_aliases`. This module adds names only: no other object becomes loadable.
+
+Patches the list of allowed classes in ``torch.load`` on import and for good.
 """
 
 from __future__ import annotations

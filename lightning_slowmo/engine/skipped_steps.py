@@ -10,6 +10,9 @@ A meeting therefore changes nothing unless the program would deadlock. Workers m
 different points, so they do not meet before it. One that has long waited for it looks up whether the others need it.
 
 A rank that waits in DDP's ``join()`` skips all further steps, and so joins the others' syncs in the same way.
+
+A sync of ``lean`` usually does not wait for the other ranks. With several optimizers, as in a GAN, it waits for one
+round trip, because after a skip the ranks might be about to sync different optimizers.
 """
 
 from __future__ import annotations

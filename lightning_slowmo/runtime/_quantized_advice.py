@@ -1,4 +1,8 @@
-"""Warns at the start of training where the quantized all-reduce would cost loss, or would save few bytes."""
+"""Warns at the start of training where the quantized all-reduce would cost loss, or would save few bytes.
+
+An optimizer is recognized by its class or by that class's name, also within a wrapper's attributes. Fabric checks those
+that are passed to ``setup`` or ``setup_optimizers``.
+"""
 
 from __future__ import annotations
 

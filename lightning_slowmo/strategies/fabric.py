@@ -1,4 +1,8 @@
-"""Runs the algorithms in a loop with Lightning Fabric."""
+"""Runs the algorithms in a loop with Lightning Fabric.
+
+Patches a DDP wrapper's flags for syncs of gradients and buffers, and for a static graph, for as long as that wrapper
+lives. That turns off its own communication between workers.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,17 @@
-"""Runs the algorithms in the Trainer of Hugging Face's transformers."""
+"""Runs the algorithms in the Trainer of Hugging Face's transformers.
+
+Patches these during training:
+
+* ``average_tokens_across_devices`` and the handler of SIGTERM, since workers would wait at each step, and one would
+  save alone;
+* the methods that the Trainer's loop calls, to remove our hooks after an exception, for which it has no event.
+
+It also removes Accelerate's mark from a model that was prepared for an evaluation, so that a later ``train()`` still
+wraps the model in DDP.
+
+An exception goes unseen in another callback's ``on_train_begin``, in a subclass's own training loop, or, with
+transformers 4, in the optimizer's step. The patches and hooks are then removed only at the next ``train()``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""Runs the algorithms in any PyTorch loop, through hooks on a model and its optimizers."""
+"""Runs the algorithms in any PyTorch loop, through hooks on a model and its optimizers.
+
+Patches these during training:
+
+* DDP's flags for syncs of gradients and buffers, and for a static graph, to turn off its communication between workers;
+* ``join_hook`` of a DDP wrapper if skipped steps are not tracked, to notice ``join()`` on a rank without any batch;
+* ``__reduce_ex__`` of a model's forward hooks, so that pickles and copies of the model omit our hook.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 Process k of each worker holds the same shards, and syncs only with process k of the other workers. Slow state is
 therefore sharded like the parameters.
+
+Patches the precision plugin's ``clip_grad_by_norm`` during a fit, since torch refuses to clip shards of several meshes.
+On import it allows ``torch.load`` to read torch's ``_StridedShard``, which the per-worker files of tensor parallelism
+contain.
 """
 
 from __future__ import annotations

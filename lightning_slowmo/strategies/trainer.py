@@ -1,4 +1,7 @@
-"""``Trainer(strategy="slowmo")``: each process takes local steps, and an algorithm syncs the workers."""
+"""``Trainer(strategy="slowmo")``: each process takes local steps, and an algorithm syncs the workers.
+
+Patches the results of a spawning launcher, so that ``strategy.report`` reaches the main process.
+"""
 
 from __future__ import annotations
 

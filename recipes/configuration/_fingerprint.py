@@ -1,4 +1,17 @@
-"""Hashes the content of a run's data, so that other data can be told from a copy in another place."""
+"""Hashes the content of a run's data, so that other data can be told from a copy in another place.
+
+A fingerprint covers:
+
+* the tokens of text and of translations;
+* all pixels and labels of the digits, MNIST and CIFAR-10;
+* all file names and labels of ``data=imagenet``, and in each split the sizes of up to 10,000 images and the content of
+  up to 500;
+* the name and content of the file at ``data.path`` or ``data.root`` of a custom DataModule. Of a folder, it covers the
+  first 10,000 names and sizes, and up to 550 files, among them the rarest kinds, such as labels.
+
+Content above 256 MiB is sampled, and reading ends after a minute. A copy of sampled data must keep the last component
+of its path, and an edit outside the sample that keeps a file's size goes unnoticed.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Lets the recipes behave alike under Hydra 1.3 and 1.4. Importing this module applies the changes for 1.4."""
+"""Lets the recipes behave alike under Hydra 1.3 and 1.4. Importing this module applies the changes for 1.4.
+
+Patches the pickling of Hydra's partial functions, which checkpoints hold, and its warning about a whitelist, since no
+list can name all users' classes.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 Hydra first composes a sweep without its swept arguments, and so with the default files, which may lack such a key. See
 https://github.com/facebookresearch/hydra/issues/2888. Each job is still composed with the overrides as they were typed,
 so a misspelt key remains an error.
+
+Patches Hydra's ``compose_config``.
 """
 
 from __future__ import annotations

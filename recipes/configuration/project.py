@@ -1,4 +1,18 @@
-"""Brings a project's own config files into the form that the recipes read, and rejects what they cannot honour."""
+"""Brings a project's own config files into the form that the recipes read, and rejects what they cannot honour.
+
+The project's parts are treated as follows:
+
+* A file with the name of a built-in one takes precedence, and the run says so.
+* ``train.yaml``, or the file of ``--config-name``, gains ``strategy``, ``metric`` (by default its ``optimized_metric``)
+  and the recipes' other keys. ``_convert_`` has Hydra's default, ``seed: null`` becomes 1, and ``test: true`` tests the
+  final weights. The run lists the keys that only the project's script reads.
+* Callbacks are kept, and the recipes add their counters of time, bytes, loss and learning rate.
+* The first logger is ``self.logger``, and the recipes append a CSV logger for the report.
+* A trainer file is kept, also by ``--launch simulated`` and ``slowmo-tune``, and ``+trainer.workers=4`` simulates a
+  single run with it. Its ``strategy: ddp`` yields only to an explicit ``strategy=``.
+* A batch size that is divided by ``trainer.world_size`` is divided by the number of simulated workers. A DataModule
+  that also shards by rank cannot be simulated.
+"""
 
 from __future__ import annotations
 

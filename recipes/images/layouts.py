@@ -1,4 +1,9 @@
-"""Finds the images and classes of an ImageNet download in place, and says how to convert forms that cannot be read."""
+"""Finds the images and classes of an ImageNet download in place, and says how to convert forms that cannot be read.
+
+Class indices come from ``train/``. With both ``val/`` (or ``valid/``, ``validation/``) and ``test/``, each is used for
+its purpose, and a single one serves for both. Greyscale images of more than 8 bits are scaled by the bit depth that the
+data use, which ``imagenet`` infers from 64 training images.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Says how a sweep has ended: which jobs have failed, how to continue it, and how to get its report."""
+"""Says how a sweep has ended: which jobs have failed, how to continue it, and how to get its report.
+
+Patches Hydra's ``multirun``, to end a failed search, or a refusal by sbatch, with a sentence.
+"""
 
 from __future__ import annotations
 

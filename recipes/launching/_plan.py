@@ -1,4 +1,8 @@
-"""The plan of a sweep: the jobs that are checked, each composed once, and what each would meet at its start."""
+"""The plan of a sweep: the jobs that are checked, each composed once, and what each would meet at its start.
+
+Of more than 32 jobs, a sample is checked, which has every combination of swept files, numbers of devices and data
+paths. Three values stand for a search's ``interval()`` or ``range()``.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """A Hydra callback that checks and configures a sweep before its first job, and lists its failed jobs.
 
 ``_plan.py`` composes the jobs, ``_findings.py`` judges them, and :func:`_apply` alone changes Hydra's configuration.
+
+Patches the class of Hydra's log handler, to keep logs on a mount that cannot append.
 """
 
 from __future__ import annotations

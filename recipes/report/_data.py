@@ -1,4 +1,12 @@
-"""Decides which runs have trained on the same data, and names the data sets whose paths end alike."""
+"""Decides which runs have trained on the same data, and names the data sets whose paths end alike.
+
+If a built-in module's file was replaced in its place, the rows are named by their fingerprints. A custom DataModule may
+rewrite its files, or have a folder for each job. So runs that spell its path alike, such as ``${oc.env:TMPDIR}/data``,
+count as runs on the same data, with a remark if their fingerprints differ.
+
+Runs of 0.15 and earlier have no fingerprint. Their data count as the same if the last component of the path and the
+recorded sizes agree, with a remark if the paths differ.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Finds fonts for the characters that matplotlib's default font lacks, such as Chinese ones."""
+"""Finds fonts for the characters that matplotlib's default font lacks, such as Chinese ones.
+
+Without such a font, PNG and PDF show code points such as ``<4E2D>``.
+"""
 
 from __future__ import annotations
 

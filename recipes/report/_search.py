@@ -1,4 +1,9 @@
-"""Ranks the rows of a hyperparameter search, and finds the settings that it has varied."""
+"""Ranks the rows of a hyperparameter search, and finds the settings that it has varied.
+
+The default target is the best value that the better half of the rows reach, or the best 15. The plots show every trial
+over each searched setting, the five best curves, and at most the eight best lines of a grid. The whole ranking follows
+on the page, collapsed.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Plots the final metric of every row over one setting, and marks an axis with the values of a setting."""
+"""Plots the final metric of every row over one setting, and marks an axis with the values of a setting.
+
+A diverged row, or one far worse than the others, is marked at the edge.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Lets a run keep its logs on a mount that cannot append to a file, such as a bucket."""
+"""Lets a run keep its logs on a mount that cannot append to a file, such as a bucket.
+
+Patches the CSV logger's ``save``.
+"""
 
 from __future__ import annotations
 

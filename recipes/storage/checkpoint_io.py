@@ -1,4 +1,7 @@
-"""Writes a run's checkpoints so that it can read them again: atomically, with their paths noted, and checked."""
+"""Writes a run's checkpoints so that it can read them again: atomically, with their paths noted, and checked.
+
+Patches the default checkpoint plugin, and ``save_checkpoint``, since no hook receives the path.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,18 @@
 Under torchrun or srun, every rank calls :func:`plan` before there is a process group, while rank 0 may already be in
 :func:`prepare`. All ranks still decide alike: :func:`prepare` moves the checkpoints first, and :func:`plan` looks for
 them last.
+
+A run in a used folder depends on the run that the folder holds:
+
+* If that is still running, the new run is refused.
+* If it has the same settings, data and seed, and is unfinished, the new run resumes from its newest checkpoint. If it
+  is finished, the new run is skipped in a sweep, a table or a requeued job, even if the code has changed.
+* Otherwise the new run starts at step 0. The old checkpoints, metrics and result move to ``superseded/N/``, which
+  reports skip.
+
+A table refuses a folder whose run has other settings or data, unless that run is a trial with ``trainer.fast_dev_run``.
+Data under another path count as the same unless their content differs. An unfinished run of a custom DataModule then
+still resumes, with a warning.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""A data module that tokenizes a text file and cuts it into sequences of equal length."""
+"""A data module that tokenizes a text file and cuts it into sequences of equal length.
+
+The text is UTF-8 or has a byte-order mark, and may be compressed with gzip. A large file is tokenized once, and all
+processes of a machine share the memory-mapped tokens: one byte per token, or two if ``data.vocabulary`` is above 256.
+Learning ``byte_pair`` merges also takes memory for every distinct word.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Starts and finishes W&B runs within a time limit, so that a server that is away or refuses a run never ends training.
 
 In between, W&B's own process uploads in the background, and writes everything to disk as well.
+
+Patches the W&B logger's settings and its upload of checkpoints.
 """
 
 from __future__ import annotations

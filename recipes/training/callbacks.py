@@ -1,4 +1,8 @@
-"""Lightning callbacks of the recipes."""
+"""Lightning callbacks of the recipes.
+
+Patches ``save_checkpoint``, to leave saves out of the times. Some small experiments also set oneDNN's switch, to take
+the faster convolutions for tiny batches.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Makes the settings of a run take effect when it resumes from a checkpoint that was trained with others.
 
 Lightning restores the optimizer's hyperparameters, the scheduler, and the state of callbacks over the configured ones.
+
+Patches the rates of a ``LambdaLR``.
 """
 
 from __future__ import annotations

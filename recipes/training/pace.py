@@ -2,6 +2,9 @@
 
 A schedule keeps the length that it had in the run's first part. Its steps that are left are spread evenly over the
 optimizer steps that are left: with twice the workers, a run of epochs takes two of the schedule's steps at a time.
+
+Patches ``Trainer.estimated_stepping_batches``, the module's ``lr_scheduler_step``, and the epoch loop's counts of
+batches.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 A signal only sets a flag. The ranks then agree on a step and save between two batches, where a run resumes exactly.
 Lightning's own handler saves wherever the signal interrupts each rank, which may be inside DDP's backward pass.
+
+Patches the epoch loop's ``advance``, and the handlers of SIGTERM and of SLURM's signal.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Lightning restores neither. It also starts the DataLoader's workers before it sets the sampler's epoch, so the first
 epoch after resuming would repeat the order of epoch 0.
+
+Patches the epoch loop's ``advance``, a loader's sampler and position, and ``_iteration_based_training``, to resume
+within an epoch and to end that epoch only once.
 """
 
 from __future__ import annotations

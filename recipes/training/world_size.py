@@ -3,6 +3,8 @@
 Simulated workers take turns at one loader, in a Trainer of one process. A DataModule that divides its batch size by the
 world size must see the number of workers; one that shards its samples by rank must see 1. Throwaway copies of the
 DataModule show which kind it is.
+
+Patches the DataModule's ``setup`` and ``trainer``.
 """
 
 from __future__ import annotations

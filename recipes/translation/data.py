@@ -1,4 +1,23 @@
-"""A data module for fairseq's binarized translation data, batched by token count and sharded across workers."""
+"""A data module for fairseq's binarized translation data, batched by token count and sharded across workers.
+
+``data.source`` and ``data.target`` are the files' suffixes, such as ``en``, ``en_US`` or ``eng_Latn``. Binarized data
+serve both directions. Pairs with a blank side, and training pairs longer than ``data.max_length``, are skipped with a
+warning that counts them. fairseq also drops the last training batch, of the longest pairs, unless its size is a
+multiple of ``data.batch_multiple``. Validation and test score every sentence, with any number of processes. All losses
+are in bits per target token.
+
+A folder may have fairseq's formats ``mmap``, ``lazy``, ``cached`` or ``raw``, of which only the first is not read into
+each process's memory. ``train1``, ``train2`` and so on are part of the training set. Separate dictionaries need
+``model.settings.share_all_embeddings=false``. A path with a colon, which fairseq takes for a list of folders, is
+refused.
+
+BLEU's references are ``test.de`` and ``valid.de`` in that folder, or else the decoded targets. The pieces of
+subword-nmt and SentencePiece are joined, and ``data.bpe`` names other encodings as fairseq's ``--remove-bpe`` does.
+References that are encoded or tokenized are decoded as the translations are, and the run then records "detokenized
+references". Plain references are refused if the translations would stay encoded. BLEU uses sacreBLEU's tokenizer for
+the target language. Japanese and Korean need ``sacrebleu[ja]`` and ``sacrebleu[ko]`` for that, and a warning names any
+substitute.
+"""
 
 from __future__ import annotations
 

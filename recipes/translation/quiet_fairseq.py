@@ -5,6 +5,8 @@ library. fairseq also registers Hydra configs under names such as ``optimizer/ad
 Hydra would validate the files of the same names in ``conf/`` against them.
 
 fairseq decorates a few functions with ``torch.jit.script``, which torch 2.16 removed. They then run as plain Python.
+
+Patches ``torch.jit.script`` only while fairseq is imported.
 """
 
 import copy

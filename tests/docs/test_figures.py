@@ -10,7 +10,7 @@ from packaging.version import Version
 import lightning_slowmo
 from benchmarks.accuracy import side_by_side
 from benchmarks.result_rows import append_row, grouped, read_rows
-from docs.figures import FIGURE, PASSAGE, accuracy, choice, pages, presets, race, regenerated, speed, tables
+from docs.figures import FIGURE, PASSAGE, accuracy, pages, presets, race, regenerated, speed, tables
 from docs.figures.pictures import IMAGES, pictures
 from docs.figures.tables import load
 from lightning_slowmo import plan
@@ -103,7 +103,7 @@ def test_a_new_seed_enters_the_readmes_figures_and_outdates_its_picture(results)
 
 @pytest.mark.parametrize(
     ("name", "table"),
-    [("quantized", speed.quantized), ("choice", choice.table), ("distant_nodes", speed.distant_nodes)],
+    [("quantized", speed.quantized), ("distant_nodes", speed.distant_nodes)],
 )
 def test_another_machines_times_get_a_table_of_their_own(name, table, results):
     before = table()

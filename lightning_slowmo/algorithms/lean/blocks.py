@@ -1,4 +1,14 @@
-"""Blocks: the ranges of rows that Lean reduces as a whole. They depend only on the shape of the local shard."""
+"""Blocks: the ranges of rows that Lean reduces as a whole. They depend only on the shape of the local shard.
+
+An owner decodes every worker's copy of a block, so no block has more than 2**21 elements.
+
+* A convolution's weight is one matrix, with a row per output channel.
+* Each of the stacked experts ``[experts, out, in]`` is a matrix with its own blocks, and fragments and buckets end
+  between experts. A stack has several matrices, each with several rows, at least 64 columns and at least 16,384
+  elements. Smaller experts are treated like a convolution.
+* Rows of more than 65,536 elements form blocks of fewer than 32 rows. Rows of more than 2**21 elements are cut, and
+  averaged like vectors.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,14 @@
-"""Finds a model's embedding tables, and reads their second moments from the inner optimizer."""
+"""Finds a model's embedding tables, and reads their second moments from the inner optimizer.
+
+The embedding step applies to the weights of ``nn.Embedding`` and ``nn.EmbeddingBag`` of any width, if the compressor is
+``Uniform``. A weight that is tied to another kind of layer has dense gradients, and counts as a matrix. An ``Engine``
+needs its ``module`` argument to find the tables.
+
+The second moments come from Adam and its variants, SparseAdam, Adagrad or RMSprop. With other optimizers they count as
+equal. Each worker owns equally many rows, which share one gain. Each row has its own quantization scale. That and its
+second moment add 4 bytes per row to the reduce-scatter and 2 to the all-gather, which is half as many bytes again at a
+width of 16.
+"""
 
 from __future__ import annotations
 

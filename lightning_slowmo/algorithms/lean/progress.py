@@ -10,7 +10,13 @@ block's mean pseudo-gradients of this sync and of the previous one, and d its ou
 An oscillation also looks steady, from rest and between its turning points, and a gain would feed it. So the rule pauses
 at the start, and after a negative cosine. It also pauses during a warm-up, where it costs accuracy with many workers.
 
-The base gain b is 1, except where many workers take shortened steps of SGD: see :meth:`ProgressRule.base_gains`.
+G is DDP's step over the workers' mean. For SGD it is the inverse of ``sgd_lr_scale``. For Adam it lies between 1 and
+the root of n, and is estimated from the workers' disagreement. The gain fades in as the cosine exceeds what momentum
+alone causes, from 0.67 to 0.9 at a period of 6. The pause after a negative cosine lasts for 50 periods.
+
+The base gain b is 1, except where many workers take shortened steps of SGD: see :meth:`ProgressRule.base_gains`. It is
+at most the workers' mean norm over the norm of their mean. An oscillation that all workers share is therefore not
+amplified, whereas a constant ``outer_lr`` of that size can diverge on a linear regression.
 """
 
 from __future__ import annotations

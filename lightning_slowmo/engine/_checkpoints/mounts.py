@@ -1,4 +1,16 @@
-"""Replaces files atomically by renaming them, and by copying on a mount that cannot rename, such as a bucket."""
+"""Replaces files atomically by renaming them, and by copying on a mount that cannot rename, such as a bucket.
+
+On such a mount:
+
+* Without the permission to delete and overwrite, the first save leaves a ``.part`` file behind, and no checkpoint can
+  be replaced.
+* With ``save_last="link"``, Lightning copies the file with its permissions, which a bucket may refuse under any
+  strategy.
+* Rank 0 copies all shards of a sharded folder of local steps into place, which is slow for a large model. A folder
+  without ``meta.pt`` is incomplete. Under ``quantized_fsdp``, each rank writes its shards in place.
+* A recipe cannot lock its folder, and warns that a second run in it goes unnoticed. Each of its processes writes a log
+  of its own beside ``train.log``, and ``metrics.csv`` is rewritten as it grows.
+"""
 
 from __future__ import annotations
 

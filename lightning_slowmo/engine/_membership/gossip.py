@@ -6,6 +6,19 @@ all have joined it, every worker sends what was last agreed, so the messages of 
 How far the others have run by then depends on timing, but the weights must not. A change of the parameters or buffers
 therefore takes effect in the first round in which all workers have one, or else at a *deadline* that follows from the
 topology: the first round that no worker could have entered without the caller.
+
+All workers act on an event at these times:
+
+* On a validation, a checkpoint, a slow update or the end of training, once the slowest worker has reached it.
+* On SIGTERM, SLURM's signal, ``max_time``, or a timed checkpoint or validation, one step after the furthest worker has
+  heard of it, which takes at most a second. The others first catch up to that step.
+* On one rank's ``trainer.should_stop`` likewise, but only from its next round on, or from its next slow update under
+  SlowMo.
+* On one worker's NaN likewise from its next round on, with an error. No peer mixes with it in the meantime.
+* On a killed worker with an error, a second after a peer has reached its next round with it, so up to a period later.
+* On a layer that all workers unfreeze, freeze or overwrite in the same period, as if every round had an agreement.
+* On such a change on some workers only, once that worker's messages have reached all others: about log2(n) rounds later
+  for SGP and NoLoCo, and n / 2 on a ring.
 """
 
 from __future__ import annotations

@@ -1,4 +1,25 @@
-"""The arithmetic of a sync on whole buckets. ``plain.py`` defines it, and ``fused.py`` is its faster twin for CPUs."""
+"""The arithmetic of a sync on whole buckets.
+
+``plain.py`` is the interface and the reference, and is what a GPU runs. ``fused.py`` overrides it for float32 on a CPU,
+with numba's loops in ``_lean_loops.py`` and ``codec_loops.py``. Property tests compare the two. They may round
+differently, except in decoding and in APMSqueeze's step: these determine parameters that are identical on all workers,
+and so must not use fused multiply-adds or fast-math.
+
+Lean calls ``encode``, ``reduce`` and ``encode_steps`` on a background thread, and ``add_decoded`` and
+``merge_progress`` on the training thread. The other compressed algorithms get a ``Codec``, which encodes a vector, with
+error feedback if asked, and adds a decoded message to the tensors that need it.
+
+In the quantized all-reduce, a *piece* of a bucket computes what lies between the collectives, with a quantizer of
+groups. Its three sets of kernels decode to the same bits, so ranks may differ in theirs:
+
+* Plain torch has the piece ``_piece.py``, which defines the messages, and the quantizer ``groups.py``.
+* numba has ``_fused_piece.py`` for float32, and otherwise the plain piece with ``fused_groups.py``. Both call
+  ``_group_loops.py``, which computes on the vectors of ``_vectors.py``.
+* Triton has ``_triton_piece.py`` and ``_triton_groups.py``. To run them on a CPU, slowly, set ``SLOWMO_KERNELS=triton``
+  and ``TRITON_INTERPRET=1``.
+
+``_piece_check.py`` compares the last two sets with the first at start-up.
+"""
 
 from __future__ import annotations
 

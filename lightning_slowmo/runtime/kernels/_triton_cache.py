@@ -1,4 +1,8 @@
-"""Chooses the folder into which Triton compiles, and from which it loads its launchers as shared libraries."""
+"""Chooses the folder into which Triton compiles, and from which it loads its launchers as shared libraries.
+
+A cache on NFS can crash ranks, so each process takes a temporary folder. If the system's is mounted ``noexec``, it
+makes its folder within ``~/.triton/cache``.
+"""
 
 from __future__ import annotations
 

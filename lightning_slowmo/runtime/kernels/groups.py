@@ -2,6 +2,9 @@
 
 Each group is a *record* of its own, with its scale in bfloat16 and then its packed codes. So records can be divided
 among any number of owners by a view, and no method's kernel launches grow with the tensors or the owners.
+
+With error feedback, a group whose gradient is zero stays zero, and keeps its residual for its next gradient. An error
+that is not finite never enters a residual.
 """
 
 from __future__ import annotations

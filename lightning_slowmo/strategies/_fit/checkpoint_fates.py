@@ -1,4 +1,11 @@
-"""Classifies a checkpoint whose per-worker files no longer belong to the main file at its path. It reads no file."""
+"""Classifies a checkpoint whose per-worker files no longer belong to the main file at its path. It reads no file.
+
+An export without the optimizer state does not count as a copy. If its checkpoint is deleted, the per-worker files stay
+until three newer checkpoints have been exported and deleted too.
+
+If checkpoints are saved to a temporary folder, or their whole folder is removed, the other nodes keep the files of the
+last three, and remove older ones. The emptied folders stay.
+"""
 
 from __future__ import annotations
 

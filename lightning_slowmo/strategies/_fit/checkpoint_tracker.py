@@ -2,6 +2,23 @@
 
 Rank 0 decides, because only its disk has the main files. Each rank then moves or removes its own files, in order with
 its asynchronous writes.
+
+A run removes only the files of checkpoints that it has written to rank 0's disk, or that ``ModelCheckpoint`` removes.
+In the following cases the files stay, and one warning gives their size and the command that removes them:
+
+* Another run has saved the checkpoint, or an earlier job has saved it after the checkpoint from which this job resumes.
+* The checkpoint was in a folder that only an earlier job saved to, as when a job resumes from ``version_0/`` and saves
+  to ``version_1/``. The warning waits until more than six checkpoints have vanished from such folders.
+* More than three checkpoints of earlier jobs vanish between two saves, as when the user archives them.
+* More than three checkpoints leave rank 0's disk together with their per-worker files. The other nodes keep theirs.
+
+The rules have these limits:
+
+* The search for copies ends after 5,000 entries of subfolders. A checkpoint whose copy it has not reached counts as
+  vanished, even if Lightning has removed the original.
+* A job knows only the saves up to the checkpoint from which it resumes. If the previous job saved to temporary folders
+  after that, up to four of those saves keep their files on the other nodes, without a warning.
+* At a URL, the per-worker files follow only ``ModelCheckpoint``'s own deletions.
 """
 
 from __future__ import annotations

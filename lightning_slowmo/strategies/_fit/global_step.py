@@ -1,4 +1,17 @@
-"""Moves one rank's ``global_step`` under manual optimization, where it counts only that rank's own steps."""
+"""Moves one rank's ``global_step`` under manual optimization, where it counts only that rank's own steps.
+
+Patches the epoch loop's counts of steps during a fit in which steps can be skipped.
+
+A user sees these consequences:
+
+* Per-step schedulers catch up, unless their ``step()`` needs an argument, as that of ``ReduceLROnPlateau`` does. A
+  ``OneCycleLR`` stays at its last step. Another scheduler that raises for these extra steps stays where it is, with a
+  warning.
+* A resume may not be exact if a rank has skipped a step between the last sync and the checkpoint. If every batch has a
+  collective, all ranks may then resume with rank 0's scheduler.
+* If a rank joins a sync at a collective between its forward and its backward pass, that one backward pass sees the
+  changed weights.
+"""
 
 from __future__ import annotations
 

@@ -9,6 +9,9 @@ Under manual optimization each rank's ``global_step`` counts its own steps, and 
 * No rank trains on beyond ``max_steps``. If the others wait right after the same batch, they adopt its count and all
   stop. Otherwise it runs the batches that they need without an update: see ``step_limit.py``.
 * Once the ranks have missed a save by step, they meet and save as soon as each has reached or passed the next multiple.
+
+Patches the module's ``optimizer_step``, the epoch loop's ``on_advance_end``, and the checkpoint callbacks' hooks during
+a fit in which steps can be skipped.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 A scheduler follows an adopted step if its ``last_epoch`` equals its optimizer's steps, and its ``step()`` needs no
 argument. Its errors are tolerated for only as many steps as it has adopted. Checkpoints of 0.15 and earlier do not
 record that count, so after a resume from one of them, any of the steps before it may have been adopted.
+
+Patches ``step`` of the optimizers and schedulers through their classes' ``__getattribute__``, so that copies are
+unaffected. That lasts for the rest of a fit, once a rank has reached ``max_steps`` before the others, or a scheduler
+has followed an adopted step.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Follows which saves of a ``ModelCheckpoint`` with ``every_n_train_steps`` are due, and makes up for missed ones."""
+"""Follows which saves of a ``ModelCheckpoint`` with ``every_n_train_steps`` are due, and makes up for missed ones.
+
+Patches the callback's period and its flag for a deferred save, during a save that makes up for a missed one.
+"""
 
 from __future__ import annotations
 

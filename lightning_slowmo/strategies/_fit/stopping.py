@@ -1,4 +1,8 @@
-"""Lets all workers stop, terminate and save for a requeue after the same step, whichever of them is told to."""
+"""Lets all workers stop, terminate and save for a requeue after the same step, whichever of them is told to.
+
+Patches the loops' ``on_advance_end``, the handlers of SIGTERM and of SLURM's signal, and the broadcast of SIGTERM
+during a fit, so that no batch needs a collective for that.
+"""
 
 from __future__ import annotations
 

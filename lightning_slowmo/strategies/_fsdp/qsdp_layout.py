@@ -1,6 +1,9 @@
 """The layout of FSDP2's flat communication buffers, and which of their shards QSDP may quantize.
 
 FSDP2 gives a custom collective only the buffer. The layout therefore comes from FSDP2's internals.
+
+Patches FSDP2's ``foreach_reduce`` for good once QSDP is used, since only its arguments tell which gradients a buffer
+has.
 """
 
 from __future__ import annotations

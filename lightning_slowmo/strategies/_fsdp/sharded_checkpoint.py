@@ -2,6 +2,10 @@
 
 As with whole models, the checkpoint has the optimizers of worker 0, and the slow state that is replicated on all
 workers. The optimizers have the format of Lightning's ``ModelParallelStrategy``, so each resumes the other's runs.
+
+With another number of workers or shards, or from ``SlowMoStrategy``, training resumes from the averaged model with that
+state, and error-feedback residuals start at zero. A kill during a save to the previous checkpoint's path may have
+replaced its per-process files already, and training then resumes in the same way.
 """
 
 from __future__ import annotations

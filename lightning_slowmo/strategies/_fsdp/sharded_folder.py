@@ -5,6 +5,9 @@ replace an existing folder, so its new files are written to a subfolder, committ
 The next save or load finishes moves that were interrupted. A link is replaced, as it is by a file, and never followed.
 
 On a mount that cannot rename folders, the files are moved one by one. A kill then leaves a folder without ``meta.pt``.
+
+Patches ``rename`` of the file system in ``torch.distributed.checkpoint`` during a save of ``quantized_fsdp``, since a
+mounted bucket cannot rename a folder's metadata.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The strategies' use of Lightning's private API: a table of all of it, and helpers that patch and read it."""
+"""The strategies' use of Lightning's private API: a table of all of it, and helpers that patch and read it.
+
+Patches the epoch loop's counters during a requested save, which belongs to the previous batch, and the flags of
+``toggle_optimizer()`` during a sync, which covers all optimizers.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The quantized all-reduce as a communication hook of DistributedDataParallel."""
+"""The quantized all-reduce as a communication hook of DistributedDataParallel.
+
+Patches the wrapper's ``bucket_bytes_cap`` for good, since ``torch.compile`` would cut its graph at the hook's small
+buckets.
+"""
 
 from __future__ import annotations
 

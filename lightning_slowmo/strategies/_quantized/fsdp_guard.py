@@ -1,6 +1,12 @@
 """Checks that the replicas of a sharded model stay one model, and that they read different data.
 
 The guard reads the parameters that the model has at the time, and so also sees those that the hook does not know.
+
+A trained parameter that has diverged, as when a layer is added or replaced after the hook is registered, raises a
+``SyncError`` that names it. A difference that rounding may have caused, as on different kinds of GPUs, and different
+frozen weights cause one ``DivergenceWarning``. In bfloat16, the allowance for rounding is 31 % of a weight's value over
+100 steps. Buffers, parameters in ``_ddp_params_and_buffers_to_ignore``, and weights that each node perturbs for one
+pass, as SAM does, may differ.
 """
 
 from __future__ import annotations

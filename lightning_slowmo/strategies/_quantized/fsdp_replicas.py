@@ -1,4 +1,9 @@
-"""Connects the replicas of a sharded model, checks them, and makes them equal before training."""
+"""Connects the replicas of a sharded model, checks them, and makes them equal before training.
+
+If only some ranks call the model with gradients before the first step, they wait for the others: for up to 20 s under
+the Trainer, and otherwise for up to half of the process group's timeout. They then continue, and the weights are copied
+in the first step instead.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Makes a GradScaler call ``optimizer.step()`` even after an overflow, so that every worker counts every step.
 
 A worker that missed a step would sync one step after the others, and deadlock with any collective of the loop.
+
+Patches the optimizer's flag for handling loss scaling during training.
 """
 
 from __future__ import annotations
