@@ -33,6 +33,7 @@ import transformers
 from tqdm import tqdm
 
 from benchmarks.hosts.network import FAST, Network, running
+from benchmarks.hosts.processes import preload
 from benchmarks.hosts.training import Hosts
 from benchmarks.links._fine_tuning import BATCH, EVERY_STEP, HOSTS, LENGTH, Run, evaluate, time_steps, train
 from benchmarks.printed_table import printed_table
@@ -138,6 +139,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
 def main(arguments: Sequence[str] | None = None) -> None:
     """Append each run's row as it ends, and then print a table."""
     given, network, rows = parse(arguments), Network(HOSTS, FAST), []
+    preload("benchmarks.links._preload_transformers")
     with running(network) as folder:
         model_bytes, hosts = download(given, folder), Hosts(HOSTS, network, own_cores=True)
         run = Run(folder, "ddp", given.steps, given.learning_rate, given.seed)
