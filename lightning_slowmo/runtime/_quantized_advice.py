@@ -7,13 +7,14 @@ that are passed to ``setup`` or ``setup_optimizers``.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import torch
 from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch import Tensor
-from torch.optim import Optimizer
+
+from lightning_slowmo.runtime.wrapped_optimizers import is_named, with_members
 
 ORTHOGONALIZING, PRECONDITIONING = ("muon", "scion"), ("soap", "shampoo")
 """The words, in any case, by which the name of a class or of one of its bases marks an optimizer outside torch."""
@@ -32,12 +33,12 @@ def warn_of_optimizers(optimizers: Iterable[Any], bits: int, error_feedback: boo
     """
     if bits != 4:
         return False
-    found = [*_with_wrapped(optimizers, set())]
-    preconditioning = [each for each in found if _is_named(each, PRECONDITIONING)]
-    orthogonalizing = [each for each in found if isinstance(each, torch.optim.Muon) or _is_named(each, ORTHOGONALIZING)]
+    found = with_members(optimizers)
+    preconditioning = [each for each in found if is_named(each, PRECONDITIONING)]
+    orthogonalizing = [each for each in found if isinstance(each, torch.optim.Muon) or is_named(each, ORTHOGONALIZING)]
     splus = [each for each in found if any(_SPLUS.search(kind.__name__) for kind in type(each).__mro__)]
     if preconditioning:
-        optimizer, action, remedy = preconditioning[-1], "preconditions", "bits=8, since error feedback does not help"
+        optimizer, action, remedy = preconditioning[-1], "preconditions", "bits=8"
     elif orthogonalizing and not error_feedback:
         optimizer, action, remedy = orthogonalizing[-1], "orthogonalizes", "error_feedback=True or bits=8"
     elif splus and not error_feedback:
@@ -65,26 +66,3 @@ def warn_if_mostly_vectors(parameters: Sequence[Tensor]) -> None:
 def is_matrix(p: Tensor) -> bool:
     """Return whether a tensor has several dimensions, apart from those of size 1."""
     return sum(size > 1 for size in p.shape) > 1
-
-
-def _with_wrapped(optimizers: Iterable[Any], seen: set[int]) -> Iterator[Any]:
-    """Yield each optimizer, and after it those that its attributes hold, directly or in a list, tuple or dict."""
-    for optimizer in optimizers:
-        if id(optimizer) in seen:
-            continue
-        seen.add(id(optimizer))
-        yield optimizer
-        for value in getattr(optimizer, "__dict__", {}).values():
-            held = [each for each in _members(value) if issubclass(type(each), Optimizer)]
-            yield from _with_wrapped(held, seen)
-
-
-def _members(value: Any) -> Iterable[Any]:
-    """Return the members of a container, or the value alone. ``isinstance`` would raise for a dead weak proxy."""
-    if issubclass(type(value), dict):
-        return value.values()
-    return value if issubclass(type(value), list | tuple) else [value]
-
-
-def _is_named(optimizer: Any, words: Sequence[str]) -> bool:
-    return any(word in kind.__name__.lower() for kind in type(optimizer).__mro__ for word in words)

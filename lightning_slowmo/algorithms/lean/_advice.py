@@ -5,12 +5,12 @@ from __future__ import annotations
 from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch.optim import Optimizer
 
-from lightning_slowmo.runtime._quantized_advice import _is_named, _with_wrapped
+from lightning_slowmo.runtime.wrapped_optimizers import is_named, with_members
 
 
 def warn_of_muon(optimizer: Optimizer) -> None:
     """Warn if an optimizer is a Muon or wraps one, and name the two strategies that lost less."""
-    found = [each for each in _with_wrapped([optimizer], set()) if _is_named(each, ["muon"])]
+    found = [each for each in with_members([optimizer]) if is_named(each, ["muon"])]
     if found:
         rank_zero_warn(
             f"{type(found[-1]).__name__} orthogonalizes each worker's updates, and lean orthogonalizes their mean "

@@ -7,7 +7,7 @@ each. SAM's ``second_step`` calls only the inner one, and a container may have o
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from types import FrameType
 from typing import Any
 
@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_slowmo.communication.buckets import trainable
-from lightning_slowmo.runtime._quantized_advice import _members
+from lightning_slowmo.runtime.wrapped_optimizers import members, with_members
 
 HOOKED_STEP = Optimizer.profile_hook_step(print).__code__
 """The code of the function with which torch wraps every ``step``, and which runs the hooks."""
@@ -26,18 +26,10 @@ def held_by(optimizer: Optimizer) -> set[Tensor]:
     return {p for group in optimizer.param_groups for p in group["params"]}
 
 
-def members(owner: Any) -> Iterator[Optimizer]:
-    """Yield the optimizers among an object's attributes, also those in a list, a tuple or a dictionary."""
-    for value in vars(owner).values():
-        yield from (each for each in _members(value) if issubclass(type(each), Optimizer))
-
-
 def with_wrapped(optimizer: Optimizer, excluded: Collection[int] = ()) -> list[Optimizer]:
     """Return an optimizer, and those at any depth inside it that train its parameters, except for these ``id()``."""
-    trained, found = {p for group in trainable(optimizer, excluded) for p in group}, [optimizer]
-    for each in found:
-        found += [inner for inner in members(each) if inner not in found and not trained.isdisjoint(held_by(inner))]
-    return found
+    trained = {p for group in trainable(optimizer, excluded) for p in group}
+    return with_members([optimizer], lambda inner: not trained.isdisjoint(held_by(inner)))
 
 
 def hooks_of(optimizer: Optimizer) -> Any:
