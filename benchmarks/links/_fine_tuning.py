@@ -194,4 +194,4 @@ def time_steps(hosts: Hosts, rank: int, run: Run) -> Row:
     trainer, meter = make_trainer(run, run.warm_up + steps + 1), Meter(run, hosts.network, run.warm_up, steps)
     trainer.add_callback(meter)
     trainer.train()
-    return {**meter.measurements(), "steps": steps}
+    return {**meter.measurements(), "steps": steps, "period": run.period}

@@ -36,6 +36,7 @@ from benchmarks.hosts.network import FAST, Network, running
 from benchmarks.hosts.processes import preload
 from benchmarks.hosts.training import Hosts
 from benchmarks.links._fine_tuning import BATCH, EVERY_STEP, HOSTS, LENGTH, Run, evaluate, time_steps, train
+from benchmarks.links._periods import step_seconds_by_period
 from benchmarks.printed_table import printed_table
 from benchmarks.result_rows import Row, append_row, grouped
 from lightning_slowmo.plan import described
@@ -101,10 +102,10 @@ def print_losses(rows: Sequence[Row]) -> None:
 
 
 def print_step_times(rows: Sequence[Row]) -> None:
-    """Print a line for each strategy, with its median over the rounds and their range."""
+    """Print a line for each strategy, with its median over all periods and their range."""
     with printed_table(["strategy"], ["seconds per step", "range", "MB sent per step", "peak, GB"]) as print_row:
         for name, own in grouped(rows, "strategy").items():
-            seconds = [row["seconds"] / row["steps"] for row in own]
+            seconds = step_seconds_by_period(own)
             times = f"{median(seconds):.2f}", f"{min(seconds):.2f} to {max(seconds):.2f}"
             sent, peak = fmean(row["bytes_sent"] / row["steps"] for row in own), max(row["peak_bytes"] for row in own)
             print_row(name, *times, f"{sent / 1e6:.1f}", f"{peak / 1e9:.2f}")
