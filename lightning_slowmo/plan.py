@@ -74,7 +74,7 @@ def advise(rows: dict[str, dict[str, float]]) -> tuple[str, str]:
     text = f"Use {name}, at DDP's learning rate."
     if "quantized" in steps:
         slower = steps["quantized"] / steps[name]
-        text += f" quantized ends closer to DDP's result, and takes {slower:.1f} times as long."
+        text += f" quantized matches DDP's result more reliably, and takes {slower:.1f} times as long."
     elif min(row["step"] for row in rows.values()) < 0.99 * steps[name]:
         text += " Faster presets were less accurate."
     return name, text
@@ -442,6 +442,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         return
     _print_table(rows, rows if given.all else [row for row in shown if row in rows])
     print(f"\nThe times include the syncs' computation, {source}.")
+    if _device_kind(given) == "cpu":
+        print("That can be far too high for quantized: on a faster CPU, a large model needed a seventh of it.")
     if interconnect:
         print(_describe_interconnect(interconnect))
     print("Bandwidth and bytes are those of the link between one worker, which is a node or a site, and the others.")

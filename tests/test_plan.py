@@ -341,6 +341,12 @@ def test_common_setups_get_the_manuals_advice_and_8_bits_where_they_are_free(arg
         assert copied == strategy
 
 
+@pytest.mark.parametrize(("device", "doubted"), [("cpu", True), ("gpu", False)])
+def test_only_the_estimate_for_cpus_says_that_quantized_can_be_far_faster(device, doubted, capsys):
+    main(f"--params 134.5e6 --step-ms 1940 --workers 2 --bandwidth 1gbit --device {device}".split())
+    assert ("far too high for quantized" in capsys.readouterr().out) == doubted
+
+
 def test_8_bits_send_what_is_planned():
     sent = plan_of(written("Quantized(8)"), 1e6, 0.1, workers=2, bandwidth=1e9, latency=0)["sent"]
     assert sent == pytest.approx(1e6 * _PAYLOAD_OF_8_BITS, rel=0.001)
