@@ -3,6 +3,11 @@
 For ``quantized`` on GPUs, it counts each bucket's Triton kernels and collectives, on nodes of eight. Their exchange
 within the node overlaps with the link, so the slower of the two counts in full, and the faster for one bucket. For the
 other strategies, that exchange is a part of a worker's step time.
+
+With T the step time of a single worker plus its share of the syncs' computation, and h the steps that overlap with
+communication, a step takes::
+
+    T + max(0, 8 * bytes per step / bandwidth + (round trips * latency - h T) / steps between syncs)
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@ Trainer resumes it. ``qlora`` is the pretrained GPT-2 in 4 bits with LoRA; it ne
 On the CPU, the peak is the process's resident memory without mapped files. Two workers are real processes, which must
 resume exactly. Otherwise one worker runs among stand-ins, and DDP is training alone plus its gradient buckets. The GPU
 is emulated: its figures are **estimates** from the sizes of the live tensors, without the allocator's fragmentation.
+
+On a resume, each process maps its per-worker file. The kernel can drop those pages at any time, but ``top`` counts them
+until training continues.
 """
 
 from __future__ import annotations

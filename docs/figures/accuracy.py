@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from math import isclose, isfinite
-from statistics import fmean
 
 from benchmarks.accuracy.rows import TABLES, TEN
 from benchmarks.result_rows import Row, grouped
@@ -13,6 +12,7 @@ from docs.figures.recipe_runs import published
 from docs.figures.tables import (
     by_seed,
     estimate,
+    in_percent,
     load,
     markdown,
     mean,
@@ -95,21 +95,12 @@ def _against_ddp(heading: str, settings: Mapping[str, list[Row]], strategies: Se
         shown += sources(estimate(runs["ddp"], "value"))
         counts = " to ".join(map(str, sorted({min(seeds), max(seeds)})))
         lines.append((label, mean(runs["ddp"], "value", digits, interval=False), *cells.values(), counts))
-    return stamped(markdown((heading, *map(_as_code, ("ddp", *strategies)), "seeds"), lines), shown)
+    return stamped(markdown((heading, *map(as_code, ("ddp", *strategies)), "seeds"), lines), shown)
 
 
-def _as_code(strategy: str) -> str:
+def as_code(strategy: str) -> str:
+    """Format the preset with which a row's name starts as code."""
     return re.sub(r"^\w+", r"`\g<0>`", strategy)
-
-
-def _in_percent(rows: list[Row], ddp: list[Row]) -> str:
-    """Return the loss above DDP's, in percent of DDP's mean with the same seeds; nothing without rows."""
-    if not rows:
-        return ""
-    losses = by_seed(ddp, "value")
-    unit = fmean(losses[seed] for seed in by_seed(rows, "value")) / 100
-    own, baseline = ([row | {"value": row["value"] / unit} for row in each] for each in (rows, ddp))
-    return versus(own, baseline, "value", 1)
 
 
 def _tasks(*tasks: str, factor: float = 1) -> dict[str, list[Row]]:
@@ -132,9 +123,10 @@ def over_muon() -> str:
     strategies, lines, shown = (*ROUNDINGS, "lean", "slowmo", "slowmo, 3 bits"), [], []
     for label, rows in settings.items():
         runs = grouped(rows, "strategy")
-        lines.append((label, *(_in_percent(runs.get(name, []), runs["ddp"]) for name in strategies)))
+        gaps = (versus(*in_percent(runs.get(name, []), runs["ddp"], "value"), "value", 1) for name in strategies)
+        lines.append((label, *gaps))
         shown += sources(*(paired(runs.get(name, []), runs["ddp"], "value") for name in strategies))
-    return stamped(markdown(("task", *map(_as_code, strategies)), lines), shown)
+    return stamped(markdown(("task", *map(as_code, strategies)), lines), shown)
 
 
 def disjoint_classes() -> str:
@@ -145,11 +137,6 @@ def disjoint_classes() -> str:
 def period_of_two() -> str:
     """Return ``lean`` with its own periods and with one of two steps."""
     return _against_ddp("task", _tasks("bag_of_words", "recommender", "photos"), ("lean", "lean, every 2"))
-
-
-def muon() -> str:
-    """Return ``lean`` over AdamW and DDP over Muon."""
-    return _against_ddp("task", _tasks("images_adamw", "characters", "translation"), ("lean", "ddp, Muon"))
 
 
 def workers_over_adamw() -> str:
@@ -175,7 +162,7 @@ def drift() -> str:
         for name, row in runs.items():
             result = f"{row['value']:.{digits}f}" if isfinite(row["value"]) else "diverged"
             drifts = f"{row['median_drift']:.3f}", f"{row['largest_drift']:.3f}"
-            lines.append((f"`{task}`", _as_code(name), workers, result, ddp, *drifts))
+            lines.append((f"`{task}`", as_code(name), workers, result, ddp, *drifts))
     headings = "task", "strategy", "workers", "result", "DDP's", "median drift", "largest drift"
     return stamped(markdown(headings, sorted(lines, key=lambda line: line[0]), labels=2), rows)
 

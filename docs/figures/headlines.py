@@ -8,10 +8,12 @@ from statistics import median
 
 from benchmarks.accuracy.rows import TEN
 from benchmarks.result_rows import Row, grouped
+from benchmarks.step_time.estimates import LATENCY
 from benchmarks.step_time.timing import ALONE
-from docs.figures import accuracy, parity, race, speed
+from docs.figures import accuracy, fine_tuning, parity, pretraining, race, speed
 from docs.figures.recipe_runs import published
-from docs.figures.tables import Estimate, estimate, load, paired
+from docs.figures.tables import Estimate, estimate, in_percent, load, paired
+from lightning_slowmo.cost_model import costs_on, plan
 
 STATISTICS = {"min": min, "median": median, "max": max}
 
@@ -19,6 +21,43 @@ STATISTICS = {"min": min, "median": median, "max": max}
 def _gap(rows: list[Row], strategy: str, baseline: str = "ddp") -> Estimate:
     runs = grouped(rows, "strategy")
     return paired(runs[strategy], runs[baseline], "value")
+
+
+# Fine-tuning and pretraining ------------------------------------------------------------------------------------------
+
+
+def fine_tuning_gap(strategy: str) -> float:
+    """Return by how many percent a strategy's loss exceeds DDP's, at DDP's best rate."""
+    return paired(*fine_tuning.above_ddp(strategy), "loss").mean
+
+
+def fine_tuning_gap_at(strategy: str, rate: str) -> float:
+    """Return by how many percent a strategy's loss exceeds DDP's, where both have another learning rate."""
+    runs = grouped(load("accuracy/fine_tuning", lr=float(rate)), "strategy")
+    return paired(*in_percent(runs[strategy], runs["ddp"], "loss"), "loss").mean
+
+
+def fine_tuning_trial(rate: str) -> float:
+    """Return the loss of DDP's first seed at a learning rate."""
+    return estimate(load("accuracy/fine_tuning", strategy="ddp", seed=1, lr=float(rate)), "loss").mean
+
+
+def fine_tuning_slowdown(strategy: str, allocator: str = "tcmalloc") -> float:
+    """Return a strategy's step time at 1 Gbit/s over that of training alone."""
+    return fine_tuning.slowdowns(allocator=allocator)[strategy]
+
+
+def fine_tuning_planner_error(strategy: str) -> float:
+    """Return the step time that ``slowmo-plan --device cpu`` estimates at 1 Gbit/s, divided by the measured one."""
+    runs = grouped([row for row in fine_tuning.timed() if row["rate"] == fine_tuning.GIGABIT], "strategy")
+    alone, costs = fine_tuning.step_seconds(runs[fine_tuning.ALONE]), costs_on("cpu", fine_tuning.PARAMETERS)
+    estimates = plan(fine_tuning.PARAMETERS, alone, 2, fine_tuning.GIGABIT, LATENCY, at_first=True, costs=costs)
+    return estimates[strategy]["step"] / fine_tuning.step_seconds(runs[strategy])
+
+
+def pretraining_gap(strategy: str, task: str = "pretraining") -> float:
+    """Return by how many percent a strategy's loss exceeds DDP's in a task of pretraining."""
+    return paired(*pretraining.above_ddp(strategy, task), "value").mean
 
 
 # The race -------------------------------------------------------------------------------------------------------------
@@ -102,6 +141,11 @@ def task_gap(task: str, strategy: str = "quantized", rate_factor: str = "1") -> 
     return 100 * _sign_of_worse(task) * _gap(rows, strategy).mean / ddp
 
 
+def task_lead(task: str, strategy: str) -> float:
+    """Return by how many percent of DDP's result a strategy is better."""
+    return -task_gap(task, strategy)
+
+
 def costly_tasks() -> int:
     """Count the tasks in which ``quantized`` is at least 1 % worse than DDP."""
     return sum(task_gap(task) >= 1 for task in TEN)
@@ -177,6 +221,11 @@ def memory(*strategies: str) -> float:
     return 100 * (max(peaks[name] for name in strategies) / peaks["ddp"] - 1)
 
 
+def checkpoint_copies(strategy: str) -> float:
+    """Return the size of a checkpoint of two workers, in float32 copies of the parameters."""
+    return load("memory/peaks", device="cpu", model="float32", workers=2, shrink=2, strategy=strategy)[-1]["disk"]
+
+
 # The papers -----------------------------------------------------------------------------------------------------------
 
 
@@ -193,3 +242,13 @@ def slowmo(outcome: str = "") -> int:
 def validation_loss(column: str) -> float:
     """Return our or fairseq's last validation loss in the comparison of BMUF, which ends at a sync."""
     return parity.latest()["fairseq_bmuf"][column]
+
+
+def paper_speedup(strategy: str, megabits: str) -> float:
+    """Return DDP's step time over that of a paper's method on a link."""
+    return median(_step_time_ratios(load("papers/step_time", rate=1e6 * float(megabits)), "ddp", strategy))
+
+
+def below(table: str, strategy: str, baseline: str) -> float:
+    """Return by how much a row of one of the papers' tables ends below another."""
+    return -_gap(published("papers/runs", table=table, settings=""), strategy, baseline).mean

@@ -7,11 +7,9 @@ from typing import Any
 import yaml
 
 from benchmarks.result_rows import Row, grouped
-from benchmarks.step_time import papers as claims
-from benchmarks.step_time.report import timings_of
 from docs.figures.accuracy import task_rows
 from docs.figures.recipe_runs import published
-from docs.figures.tables import ROOT, estimate, load, markdown, mean, per_machine, sources_of_means, stamped, versus
+from docs.figures.tables import ROOT, estimate, load, markdown, mean, sources_of_means, stamped, versus
 
 FULL_TABLES = {"cifar10": "cifar10", "imagenet": "imagenet", "multi30k": "wmt16"}
 """The folders of ``conf/experiment`` with SlowMo's published figures, by the data of a scaled table."""
@@ -135,8 +133,3 @@ def compressed_gossip() -> str:
         lines.append((f"`{name}`", accuracy, versus(own, runs["all_reduce"], "value", 2), *others))
     headings = "row", "test accuracy, %", "vs. all-reduce", "own models, %", "training loss", "MB of payload"
     return stamped(markdown(headings, lines), sources_of_means(runs.values(), *columns))
-
-
-def speed_claims() -> str:
-    """Return each preset's speed-up on each link, beside its paper's."""
-    return per_machine(load("papers/step_time"), lambda rows: claims.markdown(timings_of(rows)).strip())

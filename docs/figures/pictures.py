@@ -18,7 +18,7 @@ from PIL.PngImagePlugin import PngInfo
 from benchmarks.result_rows import Row
 from benchmarks.step_time import report as step_time
 from benchmarks.stragglers import report as stragglers
-from docs.figures import choice, race
+from docs.figures import choice, overview
 from docs.figures.tables import ROOT, load
 
 IMAGES = ROOT / "docs" / "images"
@@ -53,7 +53,7 @@ class Picture:
 def pictures() -> dict[Path, Picture]:
     """Return the pictures by their files."""
     return {
-        IMAGES / "race.png": Picture(race.draw, race.readme_runs()),
+        IMAGES / "overview.png": Picture(overview.draw, overview.figures()),
         IMAGES / "choice.png": Picture(choice.draw, _of_last_machine("speed/choice"), {"limits": choice.LIMITS}),
         IMAGES / "step_time.png": Picture(_draw_step_time, _of_last_machine("speed/step_time")),
         IMAGES / "stragglers.png": Picture(_draw_stragglers, load("speed/stragglers")),

@@ -6,9 +6,9 @@ from statistics import median
 
 from benchmarks.result_rows import Row, grouped
 from benchmarks.step_time import estimates
-from benchmarks.step_time.report import link_name, timings_of
+from benchmarks.step_time.report import timings_of
 from benchmarks.step_time.timing import ALONE
-from docs.figures.tables import load, markdown, per_machine, pivot
+from docs.figures.tables import load, markdown, pivot
 
 STEP_TIMES = "speed/step_time", "speed/choice", "speed/quantized", "papers/step_time"
 
@@ -16,21 +16,6 @@ STEP_TIMES = "speed/step_time", "speed/choice", "speed/quantized", "papers/step_
 def seconds_by_strategy(rows: list[Row]) -> dict[str, float]:
     """Return the median step time of each strategy."""
     return {name: median(row["seconds"] for row in own) for name, own in grouped(rows, "strategy").items()}
-
-
-def quantized() -> str:
-    """Return the step time of ``quantized`` for each model and link, and its ratio to that of DDP's float16 hook."""
-
-    def table(rows: list[Row]) -> str:
-        lines = []
-        for (model, rate), own in grouped(rows, "model", "rate").items():
-            seconds, rounds = seconds_by_strategy(own), len(grouped(own, "strategy")["quantized"])
-            times = (f"{1e3 * seconds[name]:.0f}" for name in (ALONE, "quantized"))
-            ratio = seconds["quantized"] / seconds["ddp_fp16"]
-            lines.append((f"`{model}`, {link_name(rate)}", *times, f"{ratio:.2f}", rounds))
-        return markdown(("model and link", "alone, ms", "`quantized`, ms", "÷ float16 hook", "rounds"), lines)
-
-    return per_machine(load("speed/quantized"), table)
 
 
 def planner_error() -> str:

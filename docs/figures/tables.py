@@ -68,6 +68,17 @@ def paired(rows: Sequence[Row], baseline: Sequence[Row], column: str) -> Estimat
     return _of_most_seeds(of_runs, summaries, f"{column}_difference")
 
 
+def in_percent(rows: Sequence[Row], baseline: Sequence[Row], column: str) -> tuple[list[Row], list[Row]]:
+    """Return both with a column in percent of the baseline's mean over their common seeds; no rows without any."""
+    values = by_seed(baseline, column)
+    common = [values[seed] for seed in by_seed(rows, column) if seed in values]
+    if not common:
+        return [], []
+    unit = fmean(common) / 100
+    own, others = ([row | {column: row[column] / unit} for row in each] for each in (rows, baseline))
+    return own, others
+
+
 def _of_most_seeds(of_runs: Estimate | None, rows: Sequence[Row], column: str) -> Estimate | None:
     """Choose between the runs and the summaries, which cannot be pooled. Among equals, runs and then later rows win."""
     found = [of_runs] if of_runs else []
@@ -139,13 +150,3 @@ def pivot(rows: Sequence[Row], heading: Callable[[Row], str], cell: Callable[[Ro
 
     shown = {(row["machine"], row["strategy"], heading(row)): row for row in rows}
     return per_machine([*shown.values()], table)
-
-
-def listed(rows: Sequence[Row], columns: Mapping[str, str], labels: int = 1) -> str:
-    """Return a table with a line per row, given a template for each heading. Of equal labels, the last row counts."""
-
-    def line(row: Row) -> tuple[str, ...]:
-        return tuple(template.format_map(row) for template in columns.values())
-
-    shown = [*{line(row)[:labels]: row for row in rows}.values()]
-    return stamped(markdown([*columns], map(line, shown), labels), shown)

@@ -13,6 +13,17 @@ A rank that waits in DDP's ``join()`` skips all further steps, and so joins the 
 
 A sync of ``lean`` usually does not wait for the other ranks. With several optimizers, as in a GAN, it waits for one
 round trip, because after a skip the ranks might be about to sync different optimizers.
+
+In some programs, every rank must call ``step()``. A rank that leaves it out causes:
+
+* an error as soon as the ranks wait in different places, with each one's line and steps. That happens if
+  ``global_step`` decides on a collective, a save, ``consensus()``, or reading ``trainer.log_dir``, which is a
+  broadcast. It also happens if the rank leaves out a collective with the step, or if one rank stops or saves on a
+  signal or a clock before a rare collective, and another after it.
+* an error in that step, if the algorithm exchanges gradients, as ``allreduce`` does.
+* an error after the timeout, if a collective runs in a compiled function or a backward pass, in a subgroup of the
+  ranks, or through ``torch.distributed._functional_collectives``. The same holds for two nested ``local_steps``, which
+  warn at the start.
 """
 
 from __future__ import annotations

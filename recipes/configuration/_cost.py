@@ -1,4 +1,10 @@
-"""The estimated hours, memory and disk of a table's runs, from the ``cost`` in its file."""
+"""The estimated hours, memory and disk of a table's runs, from the ``cost`` in its file.
+
+ImageNet and WMT'16 use the step times of SlowMo's Table 2, which are 0.27 to 0.42 s and 0.5 to 1.6 s. The other tables
+for GPUs assume 0.1 s per step, or 3,000 images per second if simulated. The tables for CPUs extrapolate twelve steps of
+one simulated row on one slow core, without start-up and validation, and ``imagenet_scaled`` is scaled from
+``cifar10_scaled``.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,11 @@
 Lightning restores the optimizer's hyperparameters, the scheduler, and the state of callbacks over the configured ones.
 
 Patches the rates of a ``LambdaLR``.
+
+The optimizer's numbers, the schedule, the run's length, the algorithm and the seed apply from the first step. With
+other workers, batch size or accumulation, the schedule and the epoch continue from the fraction that is done, and the
+rate is not scaled with the batch. What saved state would replace is refused by name: another optimizer, the rate under
+a scheduler other than ``LambdaLR``, or a callback's saved value.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from packaging.version import Version
 import lightning_slowmo
 from benchmarks.accuracy import side_by_side
 from benchmarks.result_rows import append_row, grouped, read_rows
-from docs.figures import FIGURE, PASSAGE, accuracy, pages, presets, race, regenerated, speed, tables
+from docs.figures import FIGURE, PASSAGE, accuracy, fine_tuning, overview, pages, presets, regenerated, speed, tables
 from docs.figures.pictures import IMAGES, pictures
 from docs.figures.tables import load
 from lightning_slowmo import plan
@@ -91,19 +91,27 @@ def test_the_pictures_are_up_to_date():
 
 
 def test_a_new_seed_enters_the_readmes_figures_and_outdates_its_picture(results):
-    picture = pictures()[IMAGES / "race.png"]
-    picture.save(results / "race.png")
-    assert picture.is_in(results / "race.png")
-    accuracies = [row["accuracy"] for row in grouped(race.final_runs(), "strategy")["ddp"]]
-    append_row(results / "speed/race.jsonl", grouped(picture.rows, "strategy")["ddp"][0] | {"accuracy": 0, "seed": 99})
-    assert f"| {sum(accuracies) / (len(accuracies) + 1):.1f} ± " in race.advice()
-    assert regenerated("three<!--=race_seeds-->") == "four<!--=race_seeds-->"
-    assert not pictures()[IMAGES / "race.png"].is_in(results / "race.png")
+    picture = pictures()[IMAGES / "overview.png"]
+    picture.save(results / "overview.png")
+    assert picture.is_in(results / "overview.png")
+    runs = fine_tuning.at_best_rate()
+    ddp, own = tables.by_seed(runs["ddp"], "loss"), tables.by_seed(runs["lean"], "loss")
+    for name, loss in (("ddp", 3.0), ("lean", 4.0)):
+        append_row(results / "accuracy/fine_tuning.jsonl", runs[name][0] | {"loss": loss, "seed": 99})
+    gap = 100 * ((sum(own.values()) + 4) / (sum(ddp[seed] for seed in own) + 3) - 1)
+    assert re.search(rf"\| `lean` \|.* {re.escape(f'{gap:+.1f}')} ± ", overview.table())
+    assert not pictures()[IMAGES / "overview.png"].is_in(results / "overview.png")
+
+
+def test_a_better_rate_of_ddp_leaves_no_strategy_compared_at_the_earlier_one(results):
+    best = fine_tuning.at_best_rate()["ddp"][0]
+    append_row(results / "accuracy/fine_tuning.jsonl", best | {"loss": 0.1, "lr": 0.5, "seed": 1})
+    assert fine_tuning.at_best_rate().keys() == {"ddp"}
 
 
 @pytest.mark.parametrize(
     ("name", "table"),
-    [("quantized", speed.quantized), ("distant_nodes", speed.distant_nodes)],
+    [("fine_tuning", fine_tuning.times), ("distant_nodes", speed.distant_nodes)],
 )
 def test_another_machines_times_get_a_table_of_their_own(name, table, results):
     before = table()
@@ -131,12 +139,10 @@ def test_a_caption_names_only_the_rows_that_its_table_shows(results):
     assert accuracy.disjoint_classes().endswith("\n\n*Version 0.99.*")
 
 
-def test_a_list_and_a_pivot_name_only_the_last_row_of_each_cell():
+def test_a_pivot_names_only_the_last_row_of_each_cell():
     old = {"strategy": "ddp", "machine": None, "version": "0.8.0", "summary": True, "peak": 1}
     rows = [old, old | {"version": "0.14.0", "summary": False, "peak": 2}]
-    listed = tables.listed(rows, {"row": "{strategy}", "peak": "{peak}"})
-    for table in (listed, tables.pivot(rows, lambda _: "peak", "{peak}".format_map)):
-        assert table.endswith("| 2 |\n\n*Version 0.14.*")
+    assert tables.pivot(rows, lambda _: "peak", "{peak}".format_map).endswith("| 2 |\n\n*Version 0.14.*")
 
 
 def test_differences_are_paired_by_seed_before_they_are_rounded():
@@ -165,11 +171,11 @@ def test_the_tables_find_the_rows_that_the_accuracy_benchmark_appends(results, c
 def test_the_readme_names_the_strategy_that_the_planner_recommends_for_resnet_50(link, arguments, capsys):
     plan.main(f"--params 25.6e6 --step-ms 170 {arguments} --json".split())
     recommended = json.loads(capsys.readouterr().out)["recommended"]
-    assert [name for name, when in race.ADVICE.items() if link in when] == [recommended]
+    assert [name for name, when in overview.ADVICE.items() if link in when] == [recommended]
 
 
 def test_the_readme_advises_no_other_link():
-    assert sorted(re.findall(r"\d+(?= Gbit/s| or \d)", " ".join(race.ADVICE.values()))) == ["1", "10", "100"]
+    assert sorted(re.findall(r"\d+(?= Gbit/s| or \d)", " ".join(overview.ADVICE.values()))) == ["1", "10", "100"]
 
 
 def test_the_planner_assumes_the_measured_peak_memory():

@@ -1,0 +1,97 @@
+"""The tables of fine-tuning SmolLM2-135M with ``benchmarks.links.transformers_trainer``."""
+
+from __future__ import annotations
+
+from statistics import median
+
+from benchmarks.links._periods import step_seconds_by_period
+from benchmarks.result_rows import Row, grouped
+from benchmarks.step_time.report import link_name
+from docs.figures.tables import by_seed, estimate, in_percent, load, markdown, per_machine, stamped, versus
+
+ALONE, GIGABIT, PARAMETERS = "no_all_reduce", 1e9, 134_515_008
+
+LABELS = {
+    ALONE: "no all-reduce",
+    "ddp": "`ddp`",
+    "ddp_fp16": "torch's float16 hook",
+    "ddp_powersgd": "torch's PowerSGD hook",
+    "quantized": "`quantized`",
+    "lean": "`lean`",
+    "slowmo": "`slowmo`",
+}
+"""The rows of ``--strategies all``."""
+
+
+def at_best_rate() -> dict[str, list[Row]]:
+    """Return each strategy's runs at the learning rate at which DDP's first seed has the lowest loss."""
+    trials = load("accuracy/fine_tuning", strategy="ddp", seed=1)
+    rate = min(trials, key=lambda row: row["loss"])["lr"]
+    return grouped(load("accuracy/fine_tuning", lr=rate), "strategy")
+
+
+def above_ddp(strategy: str) -> tuple[list[Row], list[Row]]:
+    """Return a strategy's runs and DDP's, with their losses in percent of DDP's."""
+    runs = at_best_rate()
+    return in_percent(runs.get(strategy, []), runs["ddp"], "loss")
+
+
+def timed(allocator: str = "tcmalloc") -> list[Row]:
+    """Return the timed rounds of the last machine."""
+    rows = load("speed/fine_tuning", allocator=allocator)
+    return [row for row in rows if row["machine"] == rows[-1]["machine"]]
+
+
+def step_seconds(rows: list[Row]) -> float:
+    """Return the step time, as the median over all periods."""
+    return median(step_seconds_by_period(rows))
+
+
+def per_step(rows: list[Row], column: str) -> float:
+    """Return a counter's increase per step, as the median over the rounds."""
+    return median(row[column] / row["steps"] for row in rows)
+
+
+def slowdowns(rate: float = GIGABIT, allocator: str = "tcmalloc") -> dict[str, float]:
+    """Return each strategy's step time on a link over that of training alone."""
+    runs = grouped([row for row in timed(allocator) if row["rate"] == rate], "strategy")
+    return {name: step_seconds(own) / step_seconds(runs[ALONE]) for name, own in runs.items()}
+
+
+def losses() -> str:
+    """Return the held-out loss of each strategy and setting."""
+    runs, lines = at_best_rate(), []
+    for name in dict.fromkeys([*(each for each in LABELS if each in runs), *runs]):
+        loss, seeds = estimate(runs[name], "loss").mean, len(by_seed(runs[name], "loss"))
+        lines.append((LABELS.get(name, f"`{name}`"), f"{loss:.3f}", versus(*above_ddp(name), "loss", 1), seeds))
+    table = markdown(("strategy", "held-out loss", "above DDP's, %", "seeds"), lines)
+    return stamped(table, [row for own in runs.values() for row in own])
+
+
+def times() -> str:
+    """Return each strategy's step time on each link, its bytes and its memory."""
+
+    def table(rows: list[Row]) -> str:
+        links = {rate: grouped(own, "strategy") for rate, own in grouped(rows, "rate").items()}
+        lines = []
+        for name, own in links[GIGABIT].items():
+            seconds = [f"{step_seconds(runs[name]):.2f}" if name in runs else "" for runs in links.values()]
+            ratio = step_seconds(own) / step_seconds(links[GIGABIT][ALONE])
+            sent, peak = per_step(own, "bytes_sent") / 1e6, max(row["peak_bytes"] for row in own) / 1e9
+            lines.append((LABELS.get(name, f"`{name}`"), f"{ratio:.2f}", *seconds, f"{sent:.0f}", f"{peak:.1f}"))
+        seconds_on = (f"seconds at {link_name(rate)}" for rate in links)
+        return markdown(("strategy", "step ÷ training alone", *seconds_on, "MB sent", "peak GB"), lines)
+
+    return per_machine(load("speed/fine_tuning", allocator="tcmalloc"), table)
+
+
+def breakdown() -> str:
+    """Return where the time of a step goes at 1 Gbit/s, with each allocator."""
+    rows, lines = [row for each in ("tcmalloc", "default") for row in timed(each) if row["rate"] == GIGABIT], []
+    for (allocator, name), own in grouped(rows, "allocator", "strategy").items():
+        if name in (ALONE, "quantized", "lean"):
+            total, cpu, thread = (per_step(own, key) for key in ("seconds", "cpu_seconds", "training_thread_seconds"))
+            seconds = (f"{each:.2f}" for each in (thread, cpu - thread, total - cpu))
+            lines.append((allocator, LABELS[name], *seconds, f"{per_step(own, 'page_faults'):,.0f}"))
+    headings = "allocator", "strategy", "training thread, s", "other threads, s", "idle, s", "page faults"
+    return stamped(markdown(headings, lines, labels=2), rows)

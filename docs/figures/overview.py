@@ -1,0 +1,92 @@
+"""The README's table and picture: the step time and the loss of fine-tuning, and the loss of pretraining."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from matplotlib import rc_context
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+
+from benchmarks.result_rows import Row
+from docs.figures import fine_tuning, pretraining
+from docs.figures.tables import markdown, paired, with_interval
+from lightning_slowmo.colours import COLOURS
+from recipes.report.plots import STYLE
+
+ADVICE = {
+    "ddp": "fast links, such as 100 Gbit/s",
+    "ddp_fp16": "",
+    "ddp_powersgd": "",
+    "quantized": "**try first**: Ethernet within a site, such as 10 Gbit/s",
+    "lean": "the slowest links: 1 Gbit/s or less, or between sites",
+    "slowmo": "to use the SlowMo paper's method",
+}
+"""The strategies that are shown, and when to take each."""
+
+RIVALS_COLOUR = "#BBBBBB"
+
+
+def figures() -> list[Row]:
+    """Return each strategy's step time over that of training alone, and the percent by which its losses exceed DDP's.
+
+    A loss is a mean with the half-width of its interval. It is None for DDP itself, and where there is no run.
+    """
+    slowdowns, rows = fine_tuning.slowdowns(), []
+    for name in ADVICE:
+        gaps = {
+            "fine-tuning": paired(*fine_tuning.above_ddp(name), "loss"),
+            "pretraining": paired(*pretraining.above_ddp(name), "value"),
+        }
+        losses = {task: gap and (gap.mean, gap.half) for task, gap in gaps.items()}
+        rows.append({"strategy": name, "slowdown": slowdowns[name], **losses})
+    return rows
+
+
+def table() -> str:
+    """Return the README's table."""
+    lines = []
+    for row in figures():
+        name = row["strategy"]
+        losses = (with_interval(*row[task], 1, "+") if row[task] else "" for task in ("fine-tuning", "pretraining"))
+        lines.append((fine_tuning.LABELS[name], ADVICE[name], f"{row['slowdown']:.2f}", *losses))
+    headings = "strategy", "when to take it", "step ÷ training alone", "fine-tuning loss, %", "pretraining loss, %"
+    return markdown(headings, lines, labels=2)
+
+
+@rc_context(STYLE)
+def draw(rows: Sequence[Row], path: Path) -> None:
+    """Plot the result of :func:`figures` as three panels of bars."""
+    figure = Figure(figsize=(10, 3.2), layout="constrained")
+    time, *losses = figure.subplots(1, 3, sharey=True)
+    losses[1].sharex(losses[0])
+    for place, row in enumerate(rows):
+        colour = COLOURS.get(row["strategy"], RIVALS_COLOUR)
+        _bar(time, place, colour, f"{row['slowdown']:.2f}", row["slowdown"])
+        for axes, task in zip(losses, ("fine-tuning", "pretraining"), strict=True):
+            if row[task]:
+                _bar(axes, place, colour, f"{row[task][0]:+.1f}", *row[task])
+            else:
+                _bar(axes, place, colour, "baseline" if row["strategy"] == "ddp" else "not run", 0)
+    time.set_yticks(range(len(rows)), [fine_tuning.LABELS[row["strategy"]].strip("`") for row in rows])
+    time.invert_yaxis()
+    time.axvline(1, color="white", linewidth=1)
+    time.set(title="Fine-tuning at 1 Gbit/s", xlabel="step time ÷ training alone")
+    losses[0].set(title="Fine-tuning, 120 steps", xlabel="loss above DDP's, %")
+    losses[1].set(title="Pretraining, 4,000 steps", xlabel="loss above DDP's, %")
+    for axes in losses:
+        axes.axvline(0, color="black", linewidth=0.8)
+    for axes in (time, *losses):
+        axes.margins(x=0.2)
+        axes.grid(False)
+        axes.tick_params(left=False)
+        axes.spines.left.set_visible(False)
+    figure.savefig(path, dpi=150)
+
+
+def _bar(axes: Axes, place: int, colour: str, label: str, value: float, half: float | None = None) -> None:
+    """Draw a bar with its interval, and its label to the right of both."""
+    axes.barh(place, value, height=0.7, color=colour, xerr=half, error_kw={"linewidth": 1, "capsize": 2})
+    end = max(0.0, value + (half or 0.0))
+    axes.annotate(label, (end, place), xytext=(4, 0), textcoords="offset points", va="center")
