@@ -37,8 +37,8 @@ def above_ddp(strategy: str) -> tuple[list[Row], list[Row]]:
 
 
 def timed(allocator: str = "tcmalloc") -> list[Row]:
-    """Return the timed rounds of the last machine."""
-    rows = load("speed/fine_tuning", allocator=allocator)
+    """Return the last machine's timed rounds at 1 Gbit/s."""
+    rows = load("speed/fine_tuning", allocator=allocator, rate=GIGABIT)
     return [row for row in rows if row["machine"] == rows[-1]["machine"]]
 
 
@@ -52,9 +52,9 @@ def per_step(rows: list[Row], column: str) -> float:
     return median(row[column] / row["steps"] for row in rows)
 
 
-def slowdowns(rate: float = GIGABIT, allocator: str = "tcmalloc") -> dict[str, float]:
-    """Return each strategy's step time on a link over that of training alone."""
-    runs = grouped([row for row in timed(allocator) if row["rate"] == rate], "strategy")
+def slowdowns() -> dict[str, float]:
+    """Return each strategy's step time at 1 Gbit/s over that of training alone."""
+    runs = grouped(timed(), "strategy")
     return {name: step_seconds(own) / step_seconds(runs[ALONE]) for name, own in runs.items()}
 
 
@@ -87,7 +87,7 @@ def times() -> str:
 
 def breakdown() -> str:
     """Return where the time of a step goes at 1 Gbit/s, with each allocator."""
-    rows, lines = [row for each in ("tcmalloc", "default") for row in timed(each) if row["rate"] == GIGABIT], []
+    rows, lines = timed() + timed("default"), []
     for (allocator, name), own in grouped(rows, "allocator", "strategy").items():
         if name in (ALONE, "quantized", "lean"):
             total, cpu, thread = (per_step(own, key) for key in ("seconds", "cpu_seconds", "training_thread_seconds"))

@@ -42,22 +42,22 @@ def fine_tuning_trial(rate: str) -> float:
     return estimate(load("accuracy/fine_tuning", strategy="ddp", seed=1, lr=float(rate)), "loss").mean
 
 
-def fine_tuning_slowdown(strategy: str, allocator: str = "tcmalloc") -> float:
+def fine_tuning_slowdown(strategy: str) -> float:
     """Return a strategy's step time at 1 Gbit/s over that of training alone."""
-    return fine_tuning.slowdowns(allocator=allocator)[strategy]
+    return fine_tuning.slowdowns()[strategy]
 
 
 def fine_tuning_planner_error(strategy: str) -> float:
     """Return the step time that ``slowmo-plan --device cpu`` estimates at 1 Gbit/s, divided by the measured one."""
-    runs = grouped([row for row in fine_tuning.timed() if row["rate"] == fine_tuning.GIGABIT], "strategy")
+    runs = grouped(fine_tuning.timed(), "strategy")
     alone, costs = fine_tuning.step_seconds(runs[fine_tuning.ALONE]), costs_on("cpu", fine_tuning.PARAMETERS)
     estimates = plan(fine_tuning.PARAMETERS, alone, 2, fine_tuning.GIGABIT, LATENCY, at_first=True, costs=costs)
     return estimates[strategy]["step"] / fine_tuning.step_seconds(runs[strategy])
 
 
-def pretraining_gap(strategy: str, task: str = "pretraining") -> float:
-    """Return by how many percent a strategy's loss exceeds DDP's in a task of pretraining."""
-    return paired(*pretraining.above_ddp(strategy, task), "value").mean
+def pretraining_gap(strategy: str) -> float:
+    """Return by how many percent a strategy's loss exceeds DDP's in pretraining with eight workers."""
+    return paired(*pretraining.above_ddp(strategy), "value").mean
 
 
 # The race -------------------------------------------------------------------------------------------------------------

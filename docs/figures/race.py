@@ -25,9 +25,9 @@ def timed_runs() -> dict[tuple[float, str], list[Row]]:
     return {link: rows for link, rows in links.items() if "ddp" in grouped(rows, "strategy")}
 
 
-def _minutes(rows: Sequence[Row], strategy: str, digits: int) -> str:
+def _minutes(rows: Sequence[Row], strategy: str) -> str:
     seconds = [row["seconds"] for row in rows if row["strategy"] == strategy]
-    return f"{median(seconds) / 60:.{digits}f}" if seconds else ""
+    return f"{median(seconds) / 60:.1f}" if seconds else ""
 
 
 def table() -> str:
@@ -35,7 +35,7 @@ def table() -> str:
     rows, links = final_runs(), timed_runs()
     runs, lines = grouped(rows, "strategy"), []
     for name, own in sorted(runs.items(), key=lambda item: item[1][0]["mb_sent"]):
-        times = (_minutes(timed, name, 1) for timed in links.values())
+        times = (_minutes(timed, name) for timed in links.values())
         accuracies = mean(own, "accuracy", 2), versus(own, runs["ddp"], "accuracy", 2)
         costs = mean(own, "loss", 3, interval=False), mean(own, "mb_sent", 0, interval=False)
         lines.append((name, *times, *accuracies, *costs))
