@@ -443,7 +443,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     _print_table(rows, rows if given.all else [row for row in shown if row in rows])
     print(f"\nThe times include the syncs' computation, {source}.")
     if _device_kind(given) == "cpu":
-        print("That can be far too high for quantized: on a faster CPU, a large model needed a seventh of it.")
+        print("That can be far too high for quantized, with a large model on a fast CPU.")
     if interconnect:
         print(_describe_interconnect(interconnect))
     print("Bandwidth and bytes are those of the link between one worker, which is a node or a site, and the others.")
