@@ -54,6 +54,21 @@ def test_a_failure_is_reported_with_its_rank() -> None:
         run(2, fail_on_one)
 
 
+def abort_on_one(rank: int) -> None:
+    dist.barrier()
+    if rank == 1:
+        os.abort()
+    dist.barrier()
+
+
+def test_a_crash_is_named_before_any_traceback_and_reported_with_its_stack() -> None:
+    with pytest.raises(WorkerFailed) as failure:
+        run(2, abort_on_one)
+    summary, _, of_rank_1 = str(failure.value).split("--- rank")
+    assert "rank 1: died with exit code -6" in summary
+    assert "abort_on_one" in of_rank_1
+
+
 def test_a_process_that_does_not_end_fails_the_test_with_its_stack() -> None:
     with pytest.raises(WorkerFailed, match=r"Still alive after 2 s(.|\n)*hang_on_one"):
         run(2, hang_on_one, limit=2)

@@ -175,9 +175,14 @@ def _run(
         finally:
             _kill(processes)
     if not expect_failure and any(failed for failed, _ in outcomes):
-        texts = [f"--- rank {rank}\n{text}" for rank, (failed, text) in enumerate(outcomes) if failed]
-        raise WorkerFailed("\n".join(texts))
+        raise WorkerFailed(_report({rank: text for rank, (failed, text) in enumerate(outcomes) if failed}))
     return [value for _, value in outcomes]
+
+
+def _report(errors: Mapping[int, str]) -> str:
+    """Return one line for each failed rank, and then the tracebacks, so that a truncated log still has the cause."""
+    summary = [f"rank {rank}: {text.splitlines()[0]}" for rank, text in errors.items()]
+    return "\n".join([*summary, *(f"--- rank {rank}\n{text}" for rank, text in errors.items())])
 
 
 def _kill(processes: list) -> None:
@@ -193,13 +198,13 @@ def _collect(processes: list, receivers: list, limit: float, folder: str) -> lis
     patience = Patience(limit, [process.pid for process in processes])
     outcomes: list[tuple[bool, Any]] = []
     late = False
-    for process, receiver in zip(processes, receivers, strict=True):
+    for rank, (process, receiver) in enumerate(zip(processes, receivers, strict=True)):
         if patience.wait(receiver.poll):
             try:
                 outcomes.append(pickle.loads(receiver.recv_bytes()))
             except EOFError:
                 process.join(5)
-                outcomes.append((True, f"died with exit code {process.exitcode}"))
+                outcomes.append((True, f"died with exit code {process.exitcode}{_stacks_of_crash(folder, rank)}"))
         else:
             late = True
             outcomes.append((True, "no result"))
@@ -215,6 +220,13 @@ def _collect(processes: list, receivers: list, limit: float, folder: str) -> lis
     return outcomes
 
 
+def _stacks_of_crash(folder: str, rank: int) -> str:
+    """Return a new line and the stacks that a segmentation fault or an abort has left; "" if there are none."""
+    file = Path(folder, str(rank))
+    stacks = file.read_text() if file.exists() else ""
+    return stacks and f"\n{stacks}"
+
+
 def _worker(
     call: Callable,
     function: Callable,
@@ -228,6 +240,7 @@ def _worker(
 ) -> None:
     with open(Path(folder, str(rank)), "w") as stacks:
         faulthandler.register(signal.SIGUSR2, stacks, all_threads=True)
+        faulthandler.enable(stacks)
         signal.alarm(30 * int(limit))  # the last resort, should the parent die
         os.environ.clear()  # the fork server has kept the variables of its first caller, such as Lightning's seed
         os.environ.update(environment)
