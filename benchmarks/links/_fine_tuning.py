@@ -77,9 +77,14 @@ class Run:
 
     @property
     def warm_up(self) -> int:
-        """The steps before the timed ones. Overlapped syncs allocate their buffers during one more period."""
-        overlaps = self.strategy not in EVERY_STEP and written(self.strategy).overlap_steps >= 1
-        return WARM_UP + self.period if overlaps else WARM_UP
+        """The steps before the timed ones, in which the syncs allocate their buffers.
+
+        Overlapped syncs take one more period for that. Blocking ones fault in new pages during their first two syncs.
+        """
+        if self.strategy in EVERY_STEP:
+            return WARM_UP
+        periods = 1 if written(self.strategy).overlap_steps >= 1 else 2
+        return WARM_UP + periods * self.period
 
 
 class TorchHook(transformers.TrainerCallback):

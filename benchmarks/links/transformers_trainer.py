@@ -12,8 +12,8 @@ Without ``--rounds``, each strategy trains once. The time is that of all trainin
 evaluation. The loss is on the last fifth of the text, which is held out.
 
 With ``--rounds``, only steps are timed. The strategies take turns, in the reverse order in every second round. A run
-warms up for three steps, and for another period if its syncs overlap with training. It is then timed for ``--steps``,
-rounded up to whole periods, without the final average.
+warms up for three steps, and with local steps for another period, or for two if its syncs block. It is then timed for
+``--steps``, rounded up to whole periods, without the final average.
 
 glibc's allocator returns the freed gradients to the system in some runs and not in others, which changes a step's time
 by its page faults. For steady times, put ``LD_PRELOAD=libtcmalloc_minimal.so.4`` before ``python``.

@@ -23,8 +23,8 @@ def test_a_timed_run_has_whole_periods(strategy, steps):
     assert Run(Path(), strategy, 4, 1e-4, 1).timed_steps == steps
 
 
-@pytest.mark.parametrize(("strategy", "steps"), [("ddp", 3), ("slowmo", 3), ("Lean(overlap=0)", 3), ("lean", 9)])
-def test_overlapped_syncs_warm_up_for_another_period(strategy, steps):
+@pytest.mark.parametrize(("strategy", "steps"), [("ddp", 3), ("slowmo", 27), ("Lean(overlap=0)", 15), ("lean", 9)])
+def test_the_warm_up_covers_the_syncs_that_allocate_buffers(strategy, steps):
     assert Run(Path(), strategy, 4, 1e-4, 1).warm_up == steps
 
 
