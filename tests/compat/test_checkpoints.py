@@ -174,30 +174,33 @@ def test_each_worker_continues_with_its_own_loss_scale_from_a_checkpoint_of_toda
     assert [each["scales"] for each in (went, *results)] == [[8.0, 4.0]] * 4
 
 
-def resume_shards(rank, case, paths):
-    losses = []
-    for version, path in paths.items():
-        with with_the_rate_of(version):
-            losses.append(runs.fit(case, resume=path)["losses"])
-    return losses
+def resume_shards(rank, case, version, path):
+    with with_the_rate_of(version):
+        return runs.fit(case, resume=path)["losses"]
+
+
+SAVED_SHARDS = [
+    (case, version)
+    for case, since in [(runs.SHARDS, "0.2"), (runs.LEAN_SHARDS, "0.9")]
+    for version in VERSIONS[VERSIONS.index(since) :]
+]
+"""Each has processes of its own, because a device mesh keeps its threads and sockets after the fit."""
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize(("case", "since"), [(runs.SHARDS, "0.2"), (runs.LEAN_SHARDS, "0.9")])
-def test_shards_continue_as_in_the_version_that_saved_them(folders, case, since):
-    went = {version: file for version, folder in folders.items() for file in folder.glob(f"{case}.json")}
+@pytest.mark.parametrize(("case", "version"), SAVED_SHARDS)
+def test_shards_continue_as_in_the_version_that_saved_them(folders, case, version):
+    checkpoint = folders[version] / f"{case}.ckpt"
     try:
-        FileSystemReader(went[since].with_suffix(".ckpt")).read_metadata()
+        FileSystemReader(checkpoint).read_metadata()
     except ValueError as error:  # TensorProperties has gained a field, strides
         if torch.__version__ >= SHARDS_TORCH or "too many values to unpack (expected 5" not in str(error):
             raise
         pytest.skip(f"torch {torch.__version__} cannot read the distributed checkpoints of torch {SHARDS_TORCH}")
-    paths = {version: str(file.with_suffix(".ckpt")) for version, file in went.items()}
-    goes = run_trainers(4, resume_shards, case, paths)[0]
-    assert [*went] == VERSIONS[VERSIONS.index(since) :]
-    for file, losses in zip(went.values(), goes, strict=True):
-        before = json.loads(file.read_text())["losses"]
-        assert losses == pytest.approx({name: before[name] for name in losses}, rel=1e-9)
+    losses = run_trainers(4, resume_shards, case, version, str(checkpoint))[0]
+    before = json.loads(checkpoint.with_suffix(".json").read_text())["losses"]
+    assert losses
+    assert losses == pytest.approx({name: before[name] for name in losses}, rel=1e-9)
 
 
 @pytest.mark.parametrize("version", WITH_THE_LAST_RATE)
