@@ -191,11 +191,11 @@ def pretraining(inner: str, rate: float, workers: int) -> Table:
 PRETRAINING = {
     "pretraining": with_row(pretraining("AdamW", 0.008, workers=8), "diloco", PRESETS["diloco"]),
     "pretraining_32_workers": pretraining("AdamW", 0.008, workers=32),
-    "pretraining_muon": with_quantized_slowmo(pretraining("Nesterov Muon", 0.01, workers=8)),
+    "pretraining_muon": with_quantized_slowmo(pretraining("Nesterov Muon", 0.04, workers=8)),
 }
 """Runs of the usual length, about 20 tokens per parameter. In a corpus of 11 MB or more, each token is seen once.
 
-AdamW's learning rate is the result of the search for ``ddp``. Muon's is only the centre of its search.
+Each learning rate is ``ddp``'s best of four.
 """
 
 TABLES = {

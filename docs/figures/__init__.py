@@ -1,4 +1,4 @@
-"""Generates the manual's tables and figures from the result rows and the presets: ``make figures``.
+"""Generates the manual's tables and figures from the result rows: ``make figures``.
 
 A page marks a generated passage as follows. The first word names a module of this package and its function, and any
 others are its arguments::

@@ -116,6 +116,7 @@ def over_muon() -> str:
     """Return each strategy's loss above DDP's where all run over Muon, and under skipped spikes."""
     settings = {
         "`characters_muon`": task_rows("characters_muon"),
+        "`pretraining_muon`, one seed": task_rows("pretraining_muon"),
         "`burgers_muon`": task_rows("burgers_muon"),
         "`burgers_muon`, a quarter of the rate": task_rows("burgers_muon", 0.25),
         "`burgers_spikes`, over Adam": task_rows("burgers_spikes"),
@@ -132,11 +133,6 @@ def over_muon() -> str:
 def disjoint_classes() -> str:
     """Return the task in which each worker has its own class."""
     return _against_ddp("task", _tasks("images_sorted"), (*QUANTIZED, "lean, every 2"))
-
-
-def period_of_two() -> str:
-    """Return ``lean`` with its own periods and with one of two steps."""
-    return _against_ddp("task", _tasks("bag_of_words", "recommender", "photos"), ("lean", "lean, every 2"))
 
 
 def workers_over_adamw() -> str:

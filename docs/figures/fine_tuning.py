@@ -18,9 +18,18 @@ LABELS = {
     "ddp_powersgd": "torch's PowerSGD hook",
     "quantized": "`quantized`",
     "lean": "`lean`",
+    "Lean(overlap=0)": "`lean`, `overlap=0`",
+    "Lean(sync_every=2)": "`lean`, `sync_every=2`",
+    "DiLoCo(6, 1.0, 0.0, compressor=Uniform(bits=3, fit_range=True))": "a plain mean, without overlap",
     "slowmo": "`slowmo`",
 }
-"""The rows of ``--strategies all``."""
+"""The rows of ``--strategies all`` and the variants of ``lean``, in the order of the tables."""
+
+
+def _labelled(runs: dict[str, list[Row]]) -> dict[str, str]:
+    """Return the label of each strategy that has runs. Those without a label of their own come last."""
+    known = {name: label for name, label in LABELS.items() if name in runs}
+    return known | {name: f"`{name}`" for name in runs if name not in known}
 
 
 def at_best_rate() -> dict[str, list[Row]]:
@@ -36,9 +45,9 @@ def above_ddp(strategy: str) -> tuple[list[Row], list[Row]]:
     return in_percent(runs.get(strategy, []), runs["ddp"], "loss")
 
 
-def timed(allocator: str = "tcmalloc") -> list[Row]:
-    """Return the last machine's timed rounds at 1 Gbit/s."""
-    rows = load("speed/fine_tuning", allocator=allocator, rate=GIGABIT)
+def timed(file: str = "fine_tuning", rate: float = GIGABIT) -> list[Row]:
+    """Return the last machine's timed rounds with tcmalloc on one link."""
+    rows = load(f"speed/{file}", allocator="tcmalloc", rate=rate)
     return [row for row in rows if row["machine"] == rows[-1]["machine"]]
 
 
@@ -52,18 +61,18 @@ def per_step(rows: list[Row], column: str) -> float:
     return median(row[column] / row["steps"] for row in rows)
 
 
-def slowdowns() -> dict[str, float]:
-    """Return each strategy's step time at 1 Gbit/s over that of training alone."""
-    runs = grouped(timed(), "strategy")
+def slowdowns(file: str = "fine_tuning", rate: float = GIGABIT) -> dict[str, float]:
+    """Return each strategy's step time over that of training alone."""
+    runs = grouped(timed(file, rate), "strategy")
     return {name: step_seconds(own) / step_seconds(runs[ALONE]) for name, own in runs.items()}
 
 
 def losses() -> str:
     """Return the held-out loss of each strategy and setting."""
     runs, lines = at_best_rate(), []
-    for name in dict.fromkeys([*(each for each in LABELS if each in runs), *runs]):
+    for name, label in _labelled(runs).items():
         loss, seeds = estimate(runs[name], "loss").mean, len(by_seed(runs[name], "loss"))
-        lines.append((LABELS.get(name, f"`{name}`"), f"{loss:.3f}", versus(*above_ddp(name), "loss", 1), seeds))
+        lines.append((label, f"{loss:.3f}", versus(*above_ddp(name), "loss", 1), seeds))
     table = markdown(("strategy", "held-out loss", "above DDP's, %", "seeds"), lines)
     return stamped(table, [row for own in runs.values() for row in own])
 
@@ -74,11 +83,12 @@ def times() -> str:
     def table(rows: list[Row]) -> str:
         links = {rate: grouped(own, "strategy") for rate, own in grouped(rows, "rate").items()}
         lines = []
-        for name, own in links[GIGABIT].items():
+        for name, label in _labelled(links[GIGABIT]).items():
+            own = links[GIGABIT][name]
             seconds = [f"{step_seconds(runs[name]):.2f}" if name in runs else "" for runs in links.values()]
             ratio = step_seconds(own) / step_seconds(links[GIGABIT][ALONE])
             sent, peak = per_step(own, "bytes_sent") / 1e6, max(row["peak_bytes"] for row in own) / 1e9
-            lines.append((LABELS.get(name, f"`{name}`"), f"{ratio:.2f}", *seconds, f"{sent:.0f}", f"{peak:.1f}"))
+            lines.append((label, f"{ratio:.2f}", *seconds, f"{sent:.0f}", f"{peak:.1f}"))
         seconds_on = (f"seconds at {link_name(rate)}" for rate in links)
         return markdown(("strategy", "step ÷ training alone", *seconds_on, "MB sent", "peak GB"), lines)
 
@@ -87,11 +97,10 @@ def times() -> str:
 
 def breakdown() -> str:
     """Return where the time of a step goes at 1 Gbit/s, with each allocator."""
-    rows, lines = timed() + timed("default"), []
+    rows, lines = load("speed/fine_tuning_allocators"), []
     for (allocator, name), own in grouped(rows, "allocator", "strategy").items():
-        if name in (ALONE, "quantized", "lean"):
-            total, cpu, thread = (per_step(own, key) for key in ("seconds", "cpu_seconds", "training_thread_seconds"))
-            seconds = (f"{each:.2f}" for each in (thread, cpu - thread, total - cpu))
-            lines.append((allocator, LABELS[name], *seconds, f"{per_step(own, 'page_faults'):,.0f}"))
+        total, cpu, thread = (per_step(own, key) for key in ("seconds", "cpu_seconds", "training_thread_seconds"))
+        seconds = (f"{each:.2f}" for each in (thread, cpu - thread, total - cpu))
+        lines.append((allocator, LABELS[name], *seconds, f"{per_step(own, 'page_faults'):,.0f}"))
     headings = "allocator", "strategy", "training thread, s", "other threads, s", "idle, s", "page faults"
     return stamped(markdown(headings, lines, labels=2), rows)

@@ -42,9 +42,14 @@ def fine_tuning_trial(rate: str) -> float:
     return estimate(load("accuracy/fine_tuning", strategy="ddp", seed=1, lr=float(rate)), "loss").mean
 
 
-def fine_tuning_slowdown(strategy: str) -> float:
-    """Return a strategy's step time at 1 Gbit/s over that of training alone."""
-    return fine_tuning.slowdowns()[strategy]
+def fine_tuning_slowdown(strategy: str, mbit: str = "1000") -> float:
+    """Return a strategy's step time on a link over that of training alone."""
+    return fine_tuning.slowdowns(rate=1e6 * float(mbit))[strategy]
+
+
+def older_cpus_slowdown(strategy: str) -> float:
+    """Return a strategy's step time at 1 Gbit/s over that of training alone, in the comparison of the allocators."""
+    return fine_tuning.slowdowns("fine_tuning_allocators")[strategy]
 
 
 def fine_tuning_planner_error(strategy: str) -> float:
@@ -55,9 +60,14 @@ def fine_tuning_planner_error(strategy: str) -> float:
     return estimates[strategy]["step"] / fine_tuning.step_seconds(runs[strategy])
 
 
-def pretraining_gap(strategy: str) -> float:
-    """Return by how many percent a strategy's loss exceeds DDP's in pretraining with eight workers."""
-    return paired(*pretraining.above_ddp(strategy), "value").mean
+def pretraining_loss(strategy: str, task: str = "pretraining", rate_factor: str = "1") -> float:
+    """Return a strategy's bits per character after pretraining."""
+    return estimate(accuracy.task_rows(task, float(rate_factor), strategy=strategy), "value").mean
+
+
+def pretraining_gap(strategy: str, task: str = "pretraining") -> float:
+    """Return by how many percent a strategy's loss exceeds DDP's in pretraining, by default with eight workers."""
+    return paired(*pretraining.above_ddp(strategy, task), "value").mean
 
 
 # The race -------------------------------------------------------------------------------------------------------------

@@ -21,11 +21,13 @@ ADVICE = {
     "ddp_powersgd": "",
     "quantized": "**try first**: Ethernet within a site, such as 10 Gbit/s",
     "lean": "the slowest links: 1 Gbit/s or less, or between sites",
+    "Lean(overlap=0)": "`lean`'s setting for pretrained models",
     "slowmo": "to use the SlowMo paper's method",
 }
 """The strategies that are shown, and when to take each."""
 
 RIVALS_COLOUR = "#BBBBBB"
+BAR_COLOURS = COLOURS | {"Lean(overlap=0)": COLOURS["lean"]}
 
 
 def figures() -> list[Row]:
@@ -58,18 +60,18 @@ def table() -> str:
 @rc_context(STYLE)
 def draw(rows: Sequence[Row], path: Path) -> None:
     """Plot the result of :func:`figures` as three panels of bars."""
-    figure = Figure(figsize=(10, 3.2), layout="constrained")
+    figure = Figure(figsize=(10, 3.5), layout="constrained")
     time, *losses = figure.subplots(1, 3, sharey=True)
     losses[1].sharex(losses[0])
     for place, row in enumerate(rows):
-        colour = COLOURS.get(row["strategy"], RIVALS_COLOUR)
+        colour = BAR_COLOURS.get(row["strategy"], RIVALS_COLOUR)
         _bar(time, place, colour, f"{row['slowdown']:.2f}", row["slowdown"])
         for axes, task in zip(losses, ("fine-tuning", "pretraining"), strict=True):
             if row[task]:
                 _bar(axes, place, colour, f"{row[task][0]:+.1f}", *row[task])
             else:
                 _bar(axes, place, colour, "baseline" if row["strategy"] == "ddp" else "not run", 0)
-    time.set_yticks(range(len(rows)), [fine_tuning.LABELS[row["strategy"]].strip("`") for row in rows])
+    time.set_yticks(range(len(rows)), [fine_tuning.LABELS[row["strategy"]].replace("`", "") for row in rows])
     time.invert_yaxis()
     time.axvline(1, color="white", linewidth=1)
     time.set(title="Fine-tuning at 1 Gbit/s", xlabel="step time ÷ training alone")

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from benchmarks.accuracy.rows import TABLES
-from benchmarks.result_rows import Row, grouped
+from benchmarks.result_rows import Row
 from docs.figures.accuracy import as_code, task_rows
-from docs.figures.tables import by_seed, in_percent, markdown, mean, stamped, versus
+from docs.figures.tables import in_percent, markdown, mean, paired, sources, stamped, versus
 
 SETTINGS = {
     "8 workers": ("pretraining", 1),
     "half the rate": ("pretraining", 0.5),
     "twice the rate": ("pretraining", 2),
     "32 workers": ("pretraining_32_workers", 1),
-    "Muon": ("pretraining_muon", 1),
 }
 """Each setting's task, and the factor on its learning rate."""
+
+STRATEGIES = "quantized", "lean", "slowmo"
 
 
 def above_ddp(strategy: str, task: str = "pretraining", factor: float = 1) -> tuple[list[Row], list[Row]]:
@@ -27,15 +27,14 @@ def above_ddp(strategy: str, task: str = "pretraining", factor: float = 1) -> tu
 
 
 def table() -> str:
-    """Return the loss and the bytes of each strategy in each setting."""
+    """Return each strategy's loss above DDP's in each setting over AdamW, and its bytes."""
     lines, shown = [], []
     for label, (task, factor) in SETTINGS.items():
-        runs = grouped(task_rows(task, factor), "strategy")
-        for name in sorted(runs, key=[*TABLES[task].rows].index):
-            own = runs[name]
-            loss, sent = mean(own, "value", 3, interval=False), mean(own, "mb_sent", 0, interval=False)
-            gap = versus(*above_ddp(name, task, factor), "value", 1)
-            lines.append((label, as_code(name), loss, gap, sent, len(by_seed(own, "value"))))
-            shown += own
-    headings = "setting", "strategy", "bits per character", "above DDP's, %", "MB sent per worker", "seeds"
-    return stamped(markdown(headings, lines, labels=2), shown)
+        runs = [above_ddp(name, task, factor) for name in STRATEGIES]
+        gaps = [gap for each in runs if (gap := paired(*each, "value"))]
+        counts = " to ".join(map(str, sorted({gap.seeds for gap in gaps})))
+        lines.append((label, *(versus(*each, "value", 1) for each in runs), counts))
+        shown += sources(*gaps)
+    sent = (mean(task_rows("pretraining", strategy=name), "mb_sent", 0, interval=False) for name in STRATEGIES)
+    lines.append(("MB sent by each of 8 workers", *sent, ""))
+    return stamped(markdown(("setting", *map(as_code, STRATEGIES), "seeds"), lines), shown)

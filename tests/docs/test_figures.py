@@ -7,10 +7,9 @@ import shutil
 import pytest
 from packaging.version import Version
 
-import lightning_slowmo
 from benchmarks.accuracy import side_by_side
 from benchmarks.result_rows import append_row, grouped, read_rows
-from docs.figures import FIGURE, PASSAGE, accuracy, fine_tuning, overview, pages, presets, regenerated, speed, tables
+from docs.figures import FIGURE, PASSAGE, accuracy, fine_tuning, overview, pages, regenerated, speed, tables
 from docs.figures.pictures import IMAGES, pictures
 from docs.figures.tables import load
 from lightning_slowmo import plan
@@ -182,8 +181,3 @@ def test_the_planner_assumes_the_measured_peak_memory():
     rows = load("memory/peaks", device="gpu", model="float32", workers=2, shrink=1)
     peaks = {row["strategy"]: round(row["all"], 1) for row in rows}
     assert {strategy: peaks[strategy] for strategy in PEAK} == PEAK
-
-
-def test_the_listed_configurations_build_the_presets():
-    listed = re.findall(r"^\| `(\w+)` \| `(.+)` \|$", presets.table(), flags=re.M)
-    assert {name: eval(code, vars(lightning_slowmo).copy()) for name, code in listed} == lightning_slowmo.PRESETS
