@@ -137,7 +137,7 @@ def with_apmsqueeze(table: Table) -> Table:
 
 
 def with_quantized_slowmo(table: Table) -> Table:
-    """Add SlowMo with pseudo-gradients of three bits, which replaces ``lean`` over Muon."""
+    """Add SlowMo with pseudo-gradients of three bits, the alternative to ``lean`` over Muon."""
     return with_row(table, "slowmo, 3 bits", SlowMo(compressor=Uniform(3, fit_range=True)))
 
 

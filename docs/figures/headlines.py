@@ -52,6 +52,11 @@ def older_cpus_slowdown(strategy: str) -> float:
     return fine_tuning.slowdowns("fine_tuning_allocators")[strategy]
 
 
+def planner_error(statistic: str) -> float:
+    """Return the lowest, median or highest ratio of ``slowmo-plan``'s estimate to a smaller model's step time."""
+    return STATISTICS[statistic](speed.planner_errors())
+
+
 def fine_tuning_planner_error(strategy: str) -> float:
     """Return the step time that ``slowmo-plan --device cpu`` estimates at 1 Gbit/s, divided by the measured one."""
     runs = grouped(fine_tuning.timed(), "strategy")

@@ -8,7 +8,7 @@ from benchmarks.result_rows import Row, grouped
 from benchmarks.step_time import estimates
 from benchmarks.step_time.report import timings_of
 from benchmarks.step_time.timing import ALONE
-from docs.figures.tables import load, markdown, pivot
+from docs.figures.tables import load, pivot
 
 STEP_TIMES = "speed/step_time", "speed/choice", "speed/quantized", "papers/step_time"
 
@@ -18,18 +18,16 @@ def seconds_by_strategy(rows: list[Row]) -> dict[str, float]:
     return {name: median(row["seconds"] for row in own) for name, own in grouped(rows, "strategy").items()}
 
 
-def planner_error() -> str:
-    """Return the range of today's estimates over the measured step times, for each file of those."""
-    lines = []
+def planner_errors() -> list[float]:
+    """Return today's estimates over the measured step times. A free link counts as 10 Gbit/s."""
+    ratios = []
     for file in STEP_TIMES:
-        ratios = []
         for rows in grouped(load(file), "machine", "model", "hosts", "rate").values():
             seconds = seconds_by_strategy(rows)
             for run in {timing.run for timing in timings_of(rows)}:
                 if planned := estimates.estimate(run, seconds[ALONE]):
                     ratios.append(planned / seconds[run.row])
-        lines.append((f"`{file}`", *(f"{of(ratios):.2f}" for of in (min, median, max))))
-    return markdown(("rows", "lowest", "median", "highest"), lines)
+    return ratios
 
 
 def distant_nodes() -> str:

@@ -9,11 +9,12 @@ from lightning_slowmo.runtime.wrapped_optimizers import is_named, with_members
 
 
 def warn_of_muon(optimizer: Optimizer) -> None:
-    """Warn if an optimizer is a Muon or wraps one, and name the two strategies that lost less."""
+    """Warn if an optimizer is a Muon or wraps one, and name the alternatives."""
     found = [each for each in with_members([optimizer]) if is_named(each, ["muon"])]
     if found:
         rank_zero_warn(
             f"{type(found[-1]).__name__} orthogonalizes each worker's updates, and lean orthogonalizes their mean "
             "again, which can raise the final loss well above DDP's: use the quantized strategy with "
-            "error_feedback=True, or on the slowest links the algorithm SlowMo(compressor=Uniform(3, fit_range=True))."
+            "error_feedback=True, or on the slowest links compare lean with the algorithm "
+            "SlowMo(compressor=Uniform(3, fit_range=True)), which lost less only in short runs."
         )
