@@ -45,9 +45,9 @@ def above_ddp(strategy: str) -> tuple[list[Row], list[Row]]:
     return in_percent(runs.get(strategy, []), runs["ddp"], "loss")
 
 
-def timed(file: str = "fine_tuning", rate: float = GIGABIT) -> list[Row]:
-    """Return the last machine's timed rounds with tcmalloc on one link."""
-    rows = load(f"speed/{file}", allocator="tcmalloc", rate=rate)
+def timed(file: str = "fine_tuning") -> list[Row]:
+    """Return the last machine's timed rounds with tcmalloc at 1 Gbit/s."""
+    rows = load(f"speed/{file}", allocator="tcmalloc", rate=GIGABIT)
     return [row for row in rows if row["machine"] == rows[-1]["machine"]]
 
 
@@ -61,9 +61,9 @@ def per_step(rows: list[Row], column: str) -> float:
     return median(row[column] / row["steps"] for row in rows)
 
 
-def slowdowns(file: str = "fine_tuning", rate: float = GIGABIT) -> dict[str, float]:
-    """Return each strategy's step time over that of training alone."""
-    runs = grouped(timed(file, rate), "strategy")
+def slowdowns(file: str = "fine_tuning") -> dict[str, float]:
+    """Return each strategy's step time at 1 Gbit/s over that of training alone."""
+    runs = grouped(timed(file), "strategy")
     return {name: step_seconds(own) / step_seconds(runs[ALONE]) for name, own in runs.items()}
 
 

@@ -42,9 +42,9 @@ def fine_tuning_trial(rate: str) -> float:
     return estimate(load("accuracy/fine_tuning", strategy="ddp", seed=1, lr=float(rate)), "loss").mean
 
 
-def fine_tuning_slowdown(strategy: str, mbit: str = "1000") -> float:
-    """Return a strategy's step time on a link over that of training alone."""
-    return fine_tuning.slowdowns(rate=1e6 * float(mbit))[strategy]
+def fine_tuning_slowdown(strategy: str) -> float:
+    """Return a strategy's step time at 1 Gbit/s over that of training alone."""
+    return fine_tuning.slowdowns()[strategy]
 
 
 def older_cpus_slowdown(strategy: str) -> float:
@@ -65,9 +65,9 @@ def fine_tuning_planner_error(strategy: str) -> float:
     return estimates[strategy]["step"] / fine_tuning.step_seconds(runs[strategy])
 
 
-def pretraining_loss(strategy: str, task: str = "pretraining", rate_factor: str = "1") -> float:
+def pretraining_loss(strategy: str) -> float:
     """Return a strategy's bits per character after pretraining."""
-    return estimate(accuracy.task_rows(task, float(rate_factor), strategy=strategy), "value").mean
+    return estimate(accuracy.task_rows("pretraining", strategy=strategy), "value").mean
 
 
 def pretraining_gap(strategy: str, task: str = "pretraining") -> float:
