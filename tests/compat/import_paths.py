@@ -1,6 +1,6 @@
 """Lists the public import paths of a commit. This command freezes those of a release::
 
-python -m tests.compat.import_paths HEAD > tests/compat/import_paths_of_0.16.txt
+python -m tests.compat.import_paths HEAD > tests/compat/import_paths_of_0.17.txt
 """
 
 import re

@@ -1,7 +1,7 @@
 """What a version offers to programs, one line for each name. These commands freeze it::
 
-python tests/compat/interface.py > tests/compat/interface_of_0.16.txt
-python tests/compat/interface.py --members > tests/compat/members_of_0.16.txt
+python tests/compat/interface.py > tests/compat/interface_of_0.17.txt
+python tests/compat/interface.py --members > tests/compat/members_of_0.17.txt
 
 A release freezes only the members that ``docs/reference.md`` documents. The files up to 0.9 have every member without a
 leading underscore, and stay as they are.
