@@ -11,6 +11,8 @@ from collections.abc import Hashable, Iterable
 from typing import Any
 
 from torch import Tensor
+from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves
 
 
 def sharding_of(p: Any) -> Hashable:
@@ -40,3 +42,17 @@ def shard_index(p: Any) -> int:
         if not placement.is_replicate():
             index = index * p.device_mesh.size(dim) + p.device_mesh.get_coordinate()[dim]
     return index
+
+
+def bind_to_live_meshes(state: Any, optimizer: Optimizer) -> None:
+    """Give the unpickled ``DTensor``s of an optimizer's state the device meshes of its parameters, in place.
+
+    A pickled mesh knows its process groups by name. torch numbers them in the order of their creation, so in another
+    run a name may belong to other ranks, or to none. Call this before any operation on the tensors: the two meshes
+    compare equal, so torch's caches could hand the stale one to the results of other operations.
+    """
+    parameters = (p for group in optimizer.param_groups for p in group["params"])
+    meshes = {p.device_mesh for p in parameters if hasattr(p, "placements")}
+    loaded: list[Any] = [t for t in tree_leaves(state) if isinstance(t, Tensor) and hasattr(t, "placements")]
+    for t in loaded:  # the meshes are compared one by one, because a pickled one keeps the hash of another process
+        t._spec.mesh = next((mesh for mesh in meshes if mesh == t.device_mesh), t.device_mesh)

@@ -17,6 +17,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 from lightning_slowmo.communication._packed_weights import as_stored
 from lightning_slowmo.communication.buckets import local_tensor
+from lightning_slowmo.communication.sharding import bind_to_live_meshes
 from lightning_slowmo.communication.workers import SyncError
 from lightning_slowmo.elastic.state_transfer import State
 from lightning_slowmo.engine._tensors.state import parameter_names, parameter_order, shared_tensors
@@ -179,6 +180,7 @@ def restore(model: LastAverage, objects: Sequence[Any], state: State) -> dict[st
     model.latest = {named[name]: value.clone() for name, value in content["latest"].items()}
     orders = parameter_order(replica.module, replica.optimizers)
     for index, runtime in enumerate(replica.runtimes):
+        bind_to_live_meshes(content["optimizers"][index], runtime.optimizer)
         saved = tree_map_only(Tensor, copied, content["optimizers"][index])  # equal tensors arrive as one
         if content["order"][index] != orders[index]:  # the peer has added parameter groups, or this worker has
             local, groups = runtime.optimizer.state_dict()["param_groups"], saved["param_groups"]

@@ -174,9 +174,17 @@ def test_each_worker_continues_with_its_own_loss_scale_from_a_checkpoint_of_toda
     assert [each["scales"] for each in (went, *results)] == [[8.0, 4.0]] * 4
 
 
+class GatherMomentum(L.Callback):
+    """All-gathers the optimizer's state, which needs this run's process groups. Those of 0.6 had other names."""
+
+    def on_train_start(self, trainer, module):
+        for p in module.parameters():
+            assert trainer.optimizers[0].state[p]["momentum_buffer"].full_tensor().shape == p.shape
+
+
 def resume_shards(rank, case, version, path):
     with with_the_rate_of(version):
-        return runs.fit(case, resume=path)["losses"]
+        return runs.fit(case, resume=path, callbacks=[GatherMomentum()])["losses"]
 
 
 SAVED_SHARDS = [
