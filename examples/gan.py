@@ -6,6 +6,9 @@
 The generator produces handwritten digits (8 x 8 pixels). Under local steps, each optimizer has its own step count,
 global parameters and slow momentum. The module needs no change, as long as it gets its optimizers from
 ``self.optimizers()``, as Lightning requires.
+
+This GAN learns less under ``slowmo`` and ``lean`` than under DDP; docs/limits.md has the figures. For a GAN of your
+own, start with ``quantized`` or ``local_sgd``.
 """
 
 import argparse
@@ -19,6 +22,7 @@ import lightning as L
 import torch
 from sklearn.datasets import load_digits
 from torch import nn
+from torch.optim.lr_scheduler import LinearLR
 from torch.utils.data import DataLoader, TensorDataset
 
 import lightning_slowmo  # noqa: F401  registers the strategies' names
@@ -58,11 +62,15 @@ class GAN(L.LightningModule):
         for_generator.step()
         self.untoggle_optimizer(for_generator)
 
+    def on_train_epoch_end(self):
+        for scheduler in self.lr_schedulers():
+            scheduler.step()
+
     def configure_optimizers(self):
-        kwargs = {"lr": 1e-3, "betas": (0.5, 0.999)}
-        return torch.optim.Adam(self.generator.parameters(), **kwargs), torch.optim.Adam(
-            self.discriminator.parameters(), **kwargs
-        )
+        networks = self.generator, self.discriminator
+        optimizers = [torch.optim.Adam(network.parameters(), lr=1e-3, betas=(0.5, 0.999)) for network in networks]
+        # At a constant rate the two networks keep oscillating, and the result depends on where training stops.
+        return optimizers, [LinearLR(optimizer, 1.0, 0.0, total_iters=EPOCHS) for optimizer in optimizers]
 
 
 @torch.no_grad()
@@ -74,24 +82,30 @@ def distance(module, images):
     return (generated.mean(0) - images.mean(0)).abs().mean().item()
 
 
-def main():
-    """Train, and print the distance between generated and real images."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--strategy", default="slowmo")
+def train(strategy, seed=1):
+    """Train a new GAN, and return its Trainer, and the distance before and after training."""
     logging.disable(logging.INFO)
     warnings.filterwarnings("ignore", module=r"lightning\.|torch\.")
-    L.seed_everything(1, workers=True, verbose=False)
+    L.seed_everything(seed, workers=True, verbose=False)
     images = torch.tensor(load_digits().data, dtype=torch.float32) / 16
     module = GAN()
     before = distance(module, images)
     trainer = L.Trainer(
-        strategy=parser.parse_args().strategy, accelerator="cpu", devices=2, max_epochs=EPOCHS,
+        strategy=strategy, accelerator="cpu", devices=2, max_epochs=EPOCHS,
         logger=False, enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False,
     )  # fmt: skip
     trainer.fit(module, DataLoader(TensorDataset(images), 32, shuffle=True, drop_last=True))
+    return trainer, before, distance(module, images)
+
+
+def main():
+    """Train, and print the distance between generated and real images."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--strategy", default="slowmo")
+    trainer, before, after = train(parser.parse_args().strategy)
     if trainer.is_global_zero:
         report = trainer.strategy.report
-        print(f"distance from the mean image: {before:.3f} before training, {distance(module, images):.3f} after")
+        print(f"distance from the mean image: {before:.3f} before training, {after:.3f} after")
         print(f"{report.count} syncs of generator and discriminator, {report.bytes_sent / 1e6:.1f} MB sent")
 
 
