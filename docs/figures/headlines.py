@@ -183,6 +183,12 @@ def gap_of_64_workers(strategy: str) -> float:
     return -_gap(accuracy.task_rows("images_adamw", 2, workers=64), strategy).mean
 
 
+def gan_distance(strategy: str) -> float:
+    """Return a GAN's mean distance from the real images under a strategy, divided by that under DDP."""
+    runs = grouped(load("accuracy/gan"), "strategy")
+    return estimate(runs[strategy], "value").mean / estimate(runs["ddp"], "value").mean
+
+
 def sharded_trainer_loss(strategy: str) -> float:
     """Return the held-out loss of a hybrid-sharded model under transformers' Trainer."""
     return estimate(load("accuracy/sharded_transformers", strategy=strategy), "loss").mean
