@@ -23,7 +23,7 @@ In some programs, every rank must call ``step()``. A rank that leaves it out cau
 * an error in that step, if the algorithm exchanges gradients, as ``allreduce`` does.
 * an error after the timeout, if a collective runs in a compiled function or a backward pass, in a subgroup of the
   ranks, or through ``torch.distributed._functional_collectives``. The same holds for two nested ``local_steps``, which
-  warn at the start.
+  warn at the start, and for ``new_group()``, unless a ``barrier()`` precedes it.
 """
 
 from __future__ import annotations

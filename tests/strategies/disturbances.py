@@ -6,6 +6,7 @@ import random
 import signal
 import tempfile
 import time
+from collections import Counter
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from pathlib import Path
@@ -109,6 +110,8 @@ class Disturbed(Regression):
         if self.has("all_reduce"):
             dist.all_reduce(torch.ones(1))
         elif self.has("new_group"):
+            if self.plan.skips:
+                dist.barrier()  # the ranks do not meet before new_group(): see engine/skipped_steps.py
             dist.barrier(dist.new_group(backend="gloo"))
 
 
@@ -128,6 +131,16 @@ def fit(rank: int, plan: Disturbance, folder: str, timeout: float) -> dict[str, 
     return found | {"model": None if error else numbers(module)}
 
 
+def end_alike(plan: Disturbance, first: dict[str, Any], other: dict[str, Any]) -> bool:
+    """Return whether two ranks have ended in the same way, and at the same step.
+
+    Each rank counts its own steps, so in a fit that is interrupted, each skip may have shifted them by one.
+    """
+    shift = 0 if plan.ending == "finishes" else max(Counter(rank for _, rank in {*plan.skips}).values(), default=0)
+    counts = "batch", "global_step"
+    return all(abs(first[key] - other[key]) <= shift if key in counts else first[key] == other[key] for key in first)
+
+
 def play(plan: Disturbance) -> list[str]:
     """Return what did not hold."""
     with tempfile.TemporaryDirectory() as folder:
@@ -137,7 +150,8 @@ def play(plan: Disturbance) -> list[str]:
             return [str(hang)]
         file = Path(folder, "on_exception.ckpt")
         saved = torch.load(file, weights_only=False) if file.exists() else None
-    found = [f"the ranks ended differently: {first} and {other}" for other in others if other != first]
+    differing = [other for other in others if not end_alike(plan, first, other)]
+    found = [f"the ranks ended differently: {first} and {other}" for other in differing]
     expected = {"finishes": "None", "SIGTERM": "SIGTERMException", "diverges": "have become NaN"}[plan.ending]
     if expected not in str(first["error"]):
         found.append(f"rank 0 ended with {first['error']}")
