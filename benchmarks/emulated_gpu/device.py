@@ -274,6 +274,7 @@ class Pretend(TorchDispatchMode):
         changed = {"tensor": tensor, "Generator": Generator, "cuda._lazy_init": lambda: None, "cuda.Event": Event}
         changed["cuda.get_device_capability"] = lambda device: (8, 0)
         changed["cuda._sleep"] = lambda cycles: None
+        changed["cuda.is_current_stream_capturing"] = lambda: False
         changed["cuda.current_stream"] = lambda device: device
         changed["cuda.set_device"] = lambda device: card.current_devices.update({current_thread(): device})
         self.patches = [patch(f"torch.{name}", value) for name, value in changed.items()]

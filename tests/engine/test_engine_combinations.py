@@ -69,7 +69,7 @@ def findings(seed):
     return [finding for kind in kinds if (finding := next(kind, None))]
 
 
-@pytest.mark.parametrize("seed", [*range(42), 105, 188, 339, 688])
+@pytest.mark.parametrize("seed", [*range(42), 77, 105, 188, 339, 688])
 def test_workers_agree_and_runs_repeat_in_a_random_combination(seed):
     assert not findings(seed), draw(seed)
 
