@@ -41,9 +41,14 @@ def figures() -> list[Row]:
             "fine-tuning": paired(*fine_tuning.above_ddp(name), "loss"),
             "pretraining": paired(*pretraining.above_ddp(name), "value"),
         }
-        losses = {task: gap and (gap.mean, gap.half) for task, gap in gaps.items()}
-        rows.append({"strategy": name, "slowdown": slowdowns[name], **losses})
+        losses = {task: gap and (_rounded(gap.mean), _rounded(gap.half)) for task, gap in gaps.items()}
+        rows.append({"strategy": name, "slowdown": _rounded(slowdowns[name]), **losses})
     return rows
+
+
+def _rounded(value: float | None) -> float | None:
+    """Drop the last digits, which differ between versions of the libraries and would change the picture's digest."""
+    return None if value is None else round(value, 6)
 
 
 def table() -> str:
