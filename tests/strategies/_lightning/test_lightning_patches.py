@@ -296,7 +296,10 @@ def taken_from_other_objects():
     return found
 
 
-NAMESAKES = {"_step", "_start", "_records", "_handles", "_optimizers", "_version", "_ddp_params_and_buffers_to_ignore"}
+NAMESAKES = {
+    *("_step", "_start", "_records", "_handles", "_optimizers"),
+    *("_version", "_spec", "_ddp_params_and_buffers_to_ignore"),
+}
 """Attributes of this package's or of torch's objects. Some object of Lightning has one of the same name."""
 
 
