@@ -26,7 +26,7 @@ def warnings_with(cause, workers, algorithm):
     if cause == "replicate":
         replicate(model)
     elif cause == "replicate with FSDP2":
-        replicate_with_fsdp(model, mesh=init_device_mesh("cpu", (workers.size,)))
+        replicate_with_fsdp(model, mesh=init_device_mesh("cpu", (workers.size,), mesh_dim_names=("replicate",)))
     optimizer = torch.optim.SGD(model.parameters(), 0.05)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
