@@ -94,7 +94,7 @@ def test_each_layer_imports_only_from_earlier_ones(package):
 
 
 PARTS = {
-    "strategies": ["_torch", "_lightning", "_fsdp", "_quantized", "_fit", ENTRY_POINTS],
+    "strategies": ["_torch", "_lightning", "_fsdp", "_quantized", "_fit", "_hooks", ENTRY_POINTS],
     "engine": [
         *("_tensors", "replica averaged_model report", "_monitors", "_membership"),
         *("engine", "_checkpoints", "skipped_steps"),
@@ -188,10 +188,12 @@ def test_the_core_trains_without_any_deprecated_name():
 
 
 def test_the_base_strategy_declares_every_attribute_that_it_sets():
-    file = Path(lightning_slowmo.__file__).with_name("strategies") / "base.py"
-    (strategy,) = (node for node in syntax_tree(file).body if isinstance(node, ast.ClassDef))
-    names = {node.id for each in strategy.body if not isinstance(each, ast.FunctionDef) for node in stored(each)}
-    attributes = {ast.unparse(node) for node in stored(strategy) if isinstance(node, ast.Attribute)}
+    folder = Path(lightning_slowmo.__file__).with_name("strategies")
+    files = [folder / "base.py", *(folder / "_hooks").glob("*.py")]
+    classes = [node for file in files for node in syntax_tree(file).body if isinstance(node, ast.ClassDef)]
+    members = [member for each in classes for member in each.body]
+    names = {node.id for each in members if not isinstance(each, ast.FunctionDef) for node in stored(each)}
+    attributes = {ast.unparse(node) for each in members for node in stored(each) if isinstance(node, ast.Attribute)}
     assert {name for name in attributes if re.fullmatch(r"self\.\w+", name)} <= {f"self.{name}" for name in names}
 
 

@@ -568,7 +568,7 @@ FAULTS = {
         "tests/strategies/test_trainer_uneven.py::test_workers_with_uneven_data_take_equal_steps_and_stop_together",
     ),
     "an_exception_saves_diverged_weights": Fault(
-        "lightning_slowmo/strategies/base.py",
+        "lightning_slowmo/strategies/_hooks/checkpoints.py",
         "        if self._diverged_before_exception():\n            rank_zero_warn(",
         "        if False:\n            rank_zero_warn(",
         "tests/strategies/test_trainer_faults.py::"
@@ -581,14 +581,14 @@ FAULTS = {
         "tests/strategies/test_base_failed_fits.py::test_all_patches_are_undone_if_a_hook_for_exceptions_raises_too",
     ),
     "a_resume_loses_the_workers_loss_scale": Fault(
-        "lightning_slowmo/strategies/base.py",
+        "lightning_slowmo/strategies/_hooks/checkpoints.py",
         'if extra.get("precision"):',
         'if extra.get("scaler"):',
         "tests/compat/test_checkpoints.py::"
         "test_each_worker_continues_with_its_own_loss_scale_from_a_checkpoint_of_today_and_of_0_2",
     ),
     "slurms_signal_waits_for_the_validation": Fault(
-        "lightning_slowmo/strategies/base.py",
+        "lightning_slowmo/strategies/_hooks/averaged_model.py",
         "            self._stopping.interruptible = True\n",
         "",
         "tests/strategies/_fit/test_stopping.py::test_slurms_signal_saves_at_once_in_a_validation",
