@@ -98,10 +98,8 @@ def main(config: DictConfig) -> float | None:
         if context.mode == RunMode.MULTIRUN or not Path(config.run.folder, FILE).exists():
             config = with_legacy_settings(config)
         anchor_paths(config, context)
-        hierarchical, config = (
-            OmegaConf.select(config, "strategy.workers_per_node"),
-            resolved(config),
-        )  # set under either name
+        hierarchical = OmegaConf.select(config, "strategy.processes_per_worker")
+        config = resolved(config)
         config.run.swept = list(OmegaConf.select(context.callbacks, "sweep.swept", default=[]))  # type: ignore[arg-type]
         configuration.check(config)
         check_read(config)

@@ -2,7 +2,6 @@
 _target_: lightning_slowmo.SlowMoStrategy
 on_nonfinite: raise  # or skip: exclude a worker whose parameters are not finite
 processes_per_worker: null  # or "all", or a number: processes per worker, which use DDP among themselves
-workers_per_node: ${.processes_per_worker}  # its deprecated name, which takes precedence if it is set
 offload_slow_state: null  # or cpu
 log_syncs: true
 timeout:

@@ -20,6 +20,3 @@ algorithm:
   sgd_lr_scale: auto  # local SGD steps take about half of the rate; beyond 8 workers 1/sqrt(workers), down to 1/8
   damp_momentum: null  # off
   match_progress: true  # longer outer steps during a steady descent, up to DDP's progress
-  as_far: null  # deprecated name of match_row_norms
-  sgd_share: null  # deprecated name of sgd_lr_scale
-  divided: null  # deprecated, and without effect

@@ -7,7 +7,6 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from recipes.compat.earlier import rename_deprecated
 from recipes.configuration.arguments import set_by_user, unread
 from recipes.configuration.machines import number_of, share_out
 from recipes.configuration.project import normalize
@@ -21,7 +20,7 @@ QUANTIZED = "lightning_slowmo.QuantizedStrategy"
 INERT = (
     *("_target_", "_convert_", "timeout", "sync_timeout", "process_group_backend", "start_method", "local_metrics"),
     "equal_streams",
-    *("processes_per_worker", "workers_per_node", "use_ddp", "ddp_kwargs"),
+    *("processes_per_worker", "use_ddp", "ddp_kwargs"),
     *("find_unused_parameters", "static_graph", "gradient_as_bucket_view", "bucket_cap_mb"),
 )
 """Strategy options that only concern how processes communicate."""
@@ -93,7 +92,6 @@ def resolved(config: DictConfig) -> DictConfig:
     plain: Any = OmegaConf.to_container(config, resolve=True)
     plain["run"]["unread"] = unread(config)
     normalize(plain, list(set_by_user(config.run)))
-    rename_deprecated(plain["strategy"])
     share_out(plain)
     use_ddp_for_baseline(plain)
     return simulated(DictConfig(plain))

@@ -140,15 +140,6 @@ def test_a_papers_table_has_its_workers_and_its_batch_on_any_machines(table, tmp
         assert workers * (played.data.get("batch_size") or played.data.max_tokens) == batch
 
 
-@pytest.mark.parametrize(("value", "expected"), [("null", None), ("2", 2)])
-def test_workers_per_node_overrides_processes_per_worker(tmp_path, capsys, value, expected):
-    overrides = ["experiment=imagenet/sgp", "trainer.as_in_paper=false", f"strategy.workers_per_node={value}"]
-    strategy = configuration(tmp_path, overrides).strategy
-    assert strategy.processes_per_worker == expected
-    assert "workers_per_node" not in strategy
-    assert "strategy.workers_per_node is deprecated" in capsys.readouterr().err
-
-
 def test_without_as_in_paper_the_given_devices_are_the_workers(tmp_path):
     own = configuration(tmp_path, ["experiment=imagenet/sgp", "trainer=cpu"])
     assert (own.trainer.devices, own.strategy.processes_per_worker, own.data.batch_size) == (2, None, 32)
