@@ -18,7 +18,6 @@ from collections.abc import Iterable, Sequence
 from statistics import fmean
 from typing import Any, Literal
 
-from lightning_slowmo.compat import flags
 from lightning_slowmo.cost_model import (
     _GPUS_PER_NODE,
     _INTERCONNECTS,
@@ -38,8 +37,6 @@ from lightning_slowmo.cost_model import (
     seconds,
 )
 from lightning_slowmo.quantities import bandwidth, count, duration, latency
-
-globals().update(flags.EARLIER_NAMES)
 
 LARGE = 1e10
 """Bytes of algorithm state above which the command suggests offloading."""
@@ -283,7 +280,6 @@ def parse(arguments: Sequence[str] | None) -> tuple[argparse.ArgumentParser, arg
     add("--step", dest="function", metavar="MODULE:FUNCTION",
         help="with --measure: a function that returns a model and a training step to time")  # fmt: skip
     parser.set_defaults(background={})
-    flags.accept(parser)
     return parser, parser.parse_args(arguments)
 
 

@@ -141,11 +141,8 @@ def with_settings(caller: str, algorithm: Algorithm | str, given: dict[str, Any]
     """
     chosen: Any = configuration(algorithm)
     hyperparameters = [field.name for field in fields(chosen) if field.init] if is_dataclass(chosen) else []
-    accepted = [*hyperparameters, *getattr(chosen, "deprecated_arguments", ())]
-    settings = {name: given.pop(name) for name in accepted if name in given}
-    signatures = (
-        inspect.signature(inspect.unwrap(consumer.__init__)) for consumer in consumers
-    )  # without deprecated arguments
+    settings = {name: given.pop(name) for name in hyperparameters if name in given}
+    signatures = (inspect.signature(inspect.unwrap(consumer.__init__)) for consumer in consumers)
     parameters = [p for signature in signatures for p in [*signature.parameters.values()][1:]]
     known = [p.name for p in parameters if p.kind not in (p.VAR_KEYWORD, p.VAR_POSITIONAL) and p.name != "sync_every"]
     for name, value in given.items():

@@ -117,7 +117,6 @@ class Exchange(NamedTuple):
     receives: tuple[tuple[int, float], ...]
 
 
-# compat/topologies.py adds deprecated members.
 class Rounds:
     """The mixing matrices of a fixed number of workers; created by :meth:`Topology.on`.
 

@@ -13,9 +13,6 @@ import pytest
 
 from tests import preloaded
 
-DEPRECATED_NAME = r"(\w+\.\w+|[\w.]+\(\w+=\.+\)) is deprecated\. "
-"""The warnings about deprecated members and arguments. They are errors, so that the core cannot come to use them."""
-
 LONG = "slow", "docs", "examples", "slurm", "exhaustive"
 """The markers that keep a test out of ``make ci``."""
 
@@ -28,8 +25,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Make deprecated names errors outside the compatibility tests, and start the server of the preloaded Python."""
-    config.addinivalue_line("filterwarnings", f"error:{DEPRECATED_NAME}:DeprecationWarning:(?!tests.compat)")
+    """Start the server of the preloaded Python."""
     server = ExitStack()
     server.enter_context(preloaded.serving())
     config.add_cleanup(server.close)

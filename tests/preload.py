@@ -2,7 +2,6 @@
 
 import atexit
 import gc
-import warnings
 from getpass import getuser
 from pathlib import Path
 from tempfile import gettempdir
@@ -16,16 +15,12 @@ from filelock import FileLock
 
 import lightning_slowmo  # noqa: F401
 from tests import caches
-from tests.conftest import DEPRECATED_NAME
 
 # With an empty cache, one process compiles the fused kernels, and the others then read them.
 with FileLock(Path(gettempdir(), f"slowmo-kernels-{getuser()}.lock"), timeout=600):
     import benchmarks.hosts.preload  # noqa: F401
 
 caches.install()
-
-# For worker processes; pytest has filters of its own.
-warnings.filterwarnings("error", DEPRECATED_NAME, DeprecationWarning, r"(?!tests\.compat)")
 
 # Collections would otherwise traverse the imported modules again and again, and each fork would copy their memory.
 gc.freeze()

@@ -3,7 +3,6 @@
 import ast
 import pkgutil
 import re
-import subprocess
 from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -11,8 +10,6 @@ from pathlib import Path
 import pytest
 
 import lightning_slowmo
-from lightning_slowmo.compat.module_aliases import RENAMED
-from tests.preloaded import python
 
 
 def nodes_that_run(tree):
@@ -54,12 +51,6 @@ def test_imports_that_run_have_no_cycles():
     TopologicalSorter(
         import_graph(["lightning_slowmo", "lightning_slowmo_commands", "recipes"], nodes_that_run)
     ).prepare()
-
-
-def test_the_core_does_not_import_the_compatibility_layer():
-    graph = {module: imported for module, imported in import_graph().items() if ".compat" not in module}
-    importers = {module for module, imported in graph.items() if any(".compat" in name for name in imported)}
-    assert importers == {"lightning_slowmo", "lightning_slowmo.plan"}  # the entry points, which install it
 
 
 def test_strategies_change_an_engine_only_through_its_methods():
@@ -112,14 +103,6 @@ def test_each_part_of_a_layer_imports_only_from_earlier_ones(layer):
     assert not [(a, b) for a in parts for b in graph[a] & parts.keys() if ranks[parts[a]] < ranks[parts[b]]]
 
 
-def test_the_package_imports_no_module_by_an_earlier_path():
-    package = Path(lightning_slowmo.__file__).parent
-    nodes = (node for file in package.rglob("*.py") for node in ast.walk(syntax_tree(file)))
-    imports = [node for node in nodes if isinstance(node, ast.ImportFrom)]
-    imported = {path for node in imports for path in (node.module, *(f"{node.module}.{n.name}" for n in node.names))}
-    assert not imported & {f"lightning_slowmo.{path}" for path in RENAMED}
-
-
 def test_every_part_of_the_recipes_has_a_layer():
     parts = {module.split(".")[1] for module in import_graph(["recipes"]) if "." in module}
     assert parts == set(LAYERS["recipes"].split())
@@ -154,37 +137,6 @@ def test_no_test_file_imports_another():
     assert not [
         file for file in Path(__file__).parent.rglob("*.py") if imports.search(file.read_text(encoding="utf-8"))
     ]
-
-
-WITHOUT_ALIASES = """
-import runpy, sys, types
-from functools import partial
-
-for name in sys.argv[2:]:
-    sys.modules[name] = types.ModuleType(name)
-import lightning_slowmo as ls
-
-assert not hasattr(ls.Engine, "begin")
-import pytorch_lightning, torch
-from lightning_slowmo.runtime.outer_loop import OuterLoop
-
-assert {"lean_fsdp", "lean_simulated"} <= {*pytorch_lightning.strategies.StrategyRegistry}
-bound = torch.optim.SGD([torch.zeros(1, requires_grad=True)]), ls.Workers()
-assert OuterLoop(*bound, 4, base=ls.AllReduce().bind(*bound)).communicates_every_step
-runs = runpy.run_path(sys.argv[1])
-for name in runs["ALGORITHMS"]:
-    ls.together(ls.Workers.simulated(2), partial(runs["with_engine"], name=name))
-ls.together(ls.Workers.simulated(2), partial(runs["with_local_steps"], name="lean"))
-runs["with_trainer"]("slowmo_sgp")
-"""
-
-
-def test_the_core_trains_without_any_deprecated_name():
-    """In all other tests, aliases that warn are errors. This also finds the silent ones."""
-    runs = Path(__file__).parent / "compat" / "fingerprints.py"
-    source = Path(lightning_slowmo.__file__).read_text(encoding="utf-8")
-    left_out = re.findall(r"^import (lightning_slowmo\.compat\.\w+)", source, re.M)
-    subprocess.run([python(), "-c", WITHOUT_ALIASES, runs, *left_out], check=True, timeout=240)
 
 
 def test_the_base_strategy_declares_every_attribute_that_it_sets():

@@ -20,7 +20,6 @@ from pathlib import Path
 import pytest
 import torch
 
-from lightning_slowmo.compat.module_aliases import RENAMED
 from recipes.storage import checkpoints
 from recipes.training.job import versions
 from tests.docs.pages import SCRIPTS, blocks_of
@@ -136,15 +135,13 @@ def test_the_wheel_has_its_typing_markers_licence_and_corpus(installed: Path) ->
 
 
 @pytest.mark.parametrize("kind", ["standard", "editable"])
-def test_a_type_checker_finds_the_types_under_earlier_and_current_paths(kind: str, tmp_path: Path) -> None:
-    commands = install(kind, tmp_path)  # not `installed`, which also sees the stubs of the tests' own environment
-    lines = [f"import lightning_slowmo.{path}" for path in RENAMED]
-    lines += ["from lightning_slowmo.strategies.quantized_hook import bucket_cap_mb", "bucket_cap_mb()"]
-    lines += ["from lightning_slowmo import SlowMo", "SlowMo(sync_every=b'12')"]
+def test_a_type_checker_finds_the_types(kind: str, tmp_path: Path) -> None:
+    commands = install(kind, tmp_path)
+    lines = ["from lightning_slowmo import SlowMo", "SlowMo(sync_every=b'12')"]
     (tmp_path / "user.py").write_text("\n".join(lines))
     mypy = sys.executable, "-m", "mypy", "--python-executable", commands / "python", "user.py"
     errors = re.findall(r"error: .*\[([a-z-]+)\]$", run(*mypy, folder=tmp_path, code=1).stdout, re.MULTILINE)
-    assert errors == ["call-arg", "arg-type"]
+    assert errors == ["arg-type"]
 
 
 @pytest.mark.parametrize("command", SCRIPTS)

@@ -117,7 +117,6 @@ def to_peers(topology: Any, mixing: str, workers: int) -> tuple[float, float]:
     return min(1, most), most
 
 
-# compat/engine_aliases.py adds deprecated members.
 class PushSum(GossipRuntime):
     """Runtime of SGP, OSGP and D-PSGD.
 

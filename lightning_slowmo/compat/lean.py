@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
 from math import inf
-from operator import attrgetter
-from typing import Any, Literal
+from typing import Any
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -21,7 +20,6 @@ from lightning_slowmo.algorithms.lean.loop import FEW_WORKERS, LeanLoop
 from lightning_slowmo.communication.buckets import Bucket, cut_rows
 from lightning_slowmo.communication.layout import matrix_shape
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.compat.deprecated import accept, attribute, deprecated
 from lightning_slowmo.compat.embedding_chunks import EmbeddingChunks, embedding_bytes
 from lightning_slowmo.compression import Compressor, Uniform
 from lightning_slowmo.engine._checkpoints.checkpoint import KEY
@@ -31,28 +29,6 @@ from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.row_rules import embedding_step, norm_matched_mean, orthogonalized_mean
 from lightning_slowmo.runtime.schedules import shortest
-
-RENAMED = {"as_far": "match_row_norms", "sgd_share": "sgd_lr_scale"}
-
-
-def rename_arguments(_: list[Any], kwargs: dict[str, Any]) -> None:
-    """Replace the deprecated keyword arguments of Lean by their successors."""
-    for old, new in RENAMED.items():
-        if (value := kwargs.pop(old, None)) is not None:
-            deprecated(f"Lean({old}=...)", f"Use {new}=.")
-            kwargs[new] = value
-
-
-accept(
-    Lean,
-    rename_arguments,
-    as_far=(bool | None, None, None),
-    sgd_share=(float | Literal["auto"] | None, None, None),
-    divided=(bool | None, None, "Remove it: Lean always shards the orthogonalization."),
-)
-Lean.deprecated_arguments = (*RENAMED, "divided")  # type: ignore[attr-defined]
-for old, new in RENAMED.items():
-    attribute(Lean, old, attrgetter(new), new)
 
 
 class BlocksOf08(Blocks):

@@ -108,7 +108,6 @@ class QSGD(Compressor):
         return from_rows(codes.to(norm.dtype).sub_(self._s).mul_(norm[..., None] / self._s), segments)
 
 
-# compat/module_aliases.py wraps codes() to take a deprecated argument.
 @dataclass(frozen=True)
 class Uniform(Compressor):
     """Deterministic uniform quantizer with a level at zero, for use with error feedback.

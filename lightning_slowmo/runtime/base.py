@@ -45,7 +45,6 @@ CHECKPOINT_KEYS = {
 """Checkpoint keys of the counters that are not saved under their attribute's name."""
 
 
-# compat/engine_aliases.py adds deprecated members.
 class Algorithm(ABC):
     """The configuration of an algorithm: a frozen dataclass that validates its arguments on construction."""
 
@@ -94,7 +93,6 @@ class Algorithm(ABC):
         """
 
 
-# compat/engine_aliases.py adds deprecated members.
 class Runtime(ABC):
     """The runtime of an algorithm: its state and its communication, bound to one inner optimizer.
 

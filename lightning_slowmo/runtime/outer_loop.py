@@ -57,7 +57,6 @@ def _discard(in_flight: Iterable[InFlight]) -> None:
         mean()
 
 
-# compat/engine_aliases.py adds deprecated members, and wraps __init__ to take deprecated arguments.
 class OuterLoop(EnclosingRuntime):
     """Local steps, followed by an average and a step of an outer optimizer.
 

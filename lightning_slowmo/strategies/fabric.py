@@ -7,6 +7,7 @@ lives. That turns off its own communication between workers.
 from __future__ import annotations
 
 import atexit
+from datetime import timedelta
 from typing import Any, Literal
 
 import torch
@@ -31,15 +32,17 @@ from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamsCheckpoint
 from lightning_slowmo.engine.engine import check_options
 from lightning_slowmo.presets import fork_in_notebooks, register, with_settings
 from lightning_slowmo.runtime.base import Algorithm
+from lightning_slowmo.runtime.saved_arguments import reading_retired_keys
 from lightning_slowmo.strategies._fit.checkpoint_tracker import KEPT, CheckpointTracker
 from lightning_slowmo.strategies._lightning.lightning_patches import require_internals
 from lightning_slowmo.strategies._lightning.small_messages import SmallMessages, place_of
 from lightning_slowmo.strategies._torch.ddp_options import check_ddp_options, syncs_buffers
 from lightning_slowmo.strategies._torch.ddp_wrappers import wrappers_in
+from lightning_slowmo.strategies.base import as_timeout
 from lightning_slowmo.strategies.plain_loop import LocalSteps
 
 
-# compat/strategy_aliases.py adds deprecated members, and wraps __init__ to take deprecated arguments.
+@reading_retired_keys("workers_per_node")
 class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStrategy):
     """Local steps in a loop with Fabric.
 
@@ -48,9 +51,10 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
     Args:
         algorithm: a configuration, or the name of a preset.
         processes_per_worker: how many processes of a machine form one worker, with DDP between them: a number, or
-            ``"all"``. ``workers_per_node`` is its deprecated name.
+            ``"all"``.
         on_nonfinite: what to do when a worker's parameters are NaN or infinite, as for
             :class:`~lightning_slowmo.SlowMoStrategy`.
+        sync_timeout: how long a process waits for the others, in seconds or as a timedelta; None for ``timeout``.
         offload_slow_state: as for :class:`~lightning_slowmo.SlowMoStrategy`.
         save_worker_state: as for :class:`~lightning_slowmo.SlowMoStrategy`.
         keep_vanished_checkpoints: as for :class:`~lightning_slowmo.SlowMoStrategy`.
@@ -80,6 +84,7 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
         processes_per_worker: int | Literal["all"] = 1,
         on_nonfinite: Literal["raise", "skip"] = "raise",
         *,
+        sync_timeout: timedelta | float | None = None,
         offload_slow_state: Literal["cpu"] | None = None,
         save_worker_state: bool = True,
         keep_vanished_checkpoints: int | None = KEPT,
@@ -89,6 +94,8 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
         takers = SlowMoFabricStrategy, DDPStrategy, DistributedDataParallel
         self.algorithm = with_settings(type(self).__name__, algorithm, options, *takers)
         check_options(on_nonfinite, offload_slow_state)
+        if sync_timeout is not None:
+            options["timeout"] = as_timeout("sync_timeout", sync_timeout)
         check_ddp_options(options, hierarchical=processes_per_worker != 1)
         self.processes_per_worker, self.on_nonfinite = processes_per_worker, on_nonfinite
         self._engine_options = {"offload_slow_state": offload_slow_state, "save_worker_state": save_worker_state}

@@ -69,7 +69,6 @@ def counts_epochs(setting: Any) -> bool:
     return is_dataclass(type(setting)) and any(counts_epochs(getattr(setting, f.name)) for f in fields(setting))
 
 
-# compat/strategy_aliases.py adds deprecated members.
 class LocalSteps:
     """Runs an algorithm in an unmodified training loop, through forward and optimizer hooks."""
 

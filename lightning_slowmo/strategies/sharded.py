@@ -37,6 +37,7 @@ from lightning_slowmo.engine._tensors.state import broadcast_if_different, share
 from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.presets import PRESETS, configuration, with_settings
 from lightning_slowmo.runtime.base import Algorithm
+from lightning_slowmo.runtime.saved_arguments import reading_retired_keys
 from lightning_slowmo.strategies._fit.checkpoint_tracker import KEPT
 from lightning_slowmo.strategies._fit.unsharded_layers import UnshardedLayers
 from lightning_slowmo.strategies._fsdp.arguments import refusing_fsdp1_arguments
@@ -125,7 +126,7 @@ def _clip_across_meshes(plugin: Any, patches: Patches) -> None:
     patches.set(plugin, "clip_grad_by_norm", lambda optimizer, norm: clip_by_norm(plugin.main_params(optimizer), norm))
 
 
-# compat/strategy_aliases.py adds deprecated members, and wraps __init__ to take deprecated arguments.
+@reading_retired_keys("bucket_cap_mb")
 class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy):
     """Train workers of several processes, with FSDP2 and tensor parallelism inside, and an algorithm between them.
 

@@ -5,6 +5,7 @@ Patches the results of a spawning launcher, so that ``strategy.report`` reaches 
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
@@ -27,10 +28,11 @@ from lightning_slowmo.engine.averaged_model import require_equal
 from lightning_slowmo.engine.engine import SyncReport
 from lightning_slowmo.presets import fork_in_notebooks, register, with_settings
 from lightning_slowmo.runtime.base import Algorithm
+from lightning_slowmo.runtime.saved_arguments import reading_retired_keys
 from lightning_slowmo.runtime.schedules import Schedule
 from lightning_slowmo.strategies._fit.checkpoint_tracker import KEPT
 from lightning_slowmo.strategies._lightning import typed_bases
-from lightning_slowmo.strategies._lightning.command_line import naming_settings
+from lightning_slowmo.strategies._lightning.command_line import Constructor, naming_settings
 from lightning_slowmo.strategies._lightning.lightning_patches import require_internals
 from lightning_slowmo.strategies._torch.ddp_options import (
     DDP_OPTION_TYPES,
@@ -42,7 +44,22 @@ from lightning_slowmo.strategies._torch.ddp_options import (
 from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
 
 
-# compat/strategy_aliases.py adds deprecated members, and wraps __init__ to take deprecated arguments.
+def refusing_a_period_as_timeout(constructor: Constructor) -> Constructor:
+    """Make a constructor raise a TypeError if its second argument is a number too small to be meant as seconds."""
+
+    @functools.wraps(constructor)
+    def __init__(self: Any, *args: Any, **kwargs: Any) -> None:
+        if len(args) > 1 and isinstance(number := args[1], int | float) and number < 60:
+            raise TypeError(
+                f"SlowMoStrategy({args[0]!r}, {number!r}) does not say what the number is. Write sync_every={number} "
+                f"for steps between syncs, or sync_timeout={number} for seconds to wait."
+            )
+        constructor(self, *args, **kwargs)
+
+    return cast(Constructor, __init__)
+
+
+@reading_retired_keys("shard_slow_state", "workers_per_node")
 class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
     """Train with local steps, gossip or compressed messages instead of DDP's per-step gradient all-reduce.
 
@@ -54,7 +71,7 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
         on_nonfinite: what to do when a worker's parameters are NaN or infinite at a sync: ``"raise"``, or ``"skip"``
             that worker and reset it to the average of the others.
         processes_per_worker: how many processes of a machine form one worker, with DDP between them: a number, or
-            ``"all"``. None makes every process a worker. ``workers_per_node`` is its deprecated name.
+            ``"all"``. None makes every process a worker.
         ddp_kwargs: options of that DistributedDataParallel.
         offload_slow_state: ``"cpu"`` to keep the global parameters, the slow momentum and the error-feedback residuals
             in CPU memory, and the local weights during a validation.
@@ -105,6 +122,7 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
     """
 
     @naming_settings(DDP_OPTION_TYPES)
+    @refusing_a_period_as_timeout
     def __init__(
         self,
         algorithm: Algorithm | str = "slowmo",

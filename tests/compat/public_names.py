@@ -3,9 +3,6 @@
 Each stays for good, so a new one must be added to the list on purpose::
 
     python -m tests.compat.public_names > tests/compat/public_names.txt
-
-Up to 0.16, all members and modules without a leading underscore were public. They stay so, and are frozen in
-``public_members_of_0.16.txt`` and in the lists of import paths.
 """
 
 import argparse
@@ -17,11 +14,13 @@ from collections.abc import Iterable, Iterator
 from functools import cache
 from pathlib import Path
 
+import yaml
+
 import lightning_slowmo
 from lightning_slowmo.presets import SIMULATED
-from tests.compat.interface import REFERENCE, documented_members, find
 
 ROOT = Path(__file__).parents[2]
+REFERENCE = ROOT / "docs" / "reference.md"
 LISTED = Path(__file__).with_suffix(".txt")
 
 
@@ -34,7 +33,14 @@ def exported() -> set[str]:
 
 def resolved(name: str) -> object:
     """Return the object of an exported name, which may follow the path of its module."""
-    return find(name) if name.count(".") < 2 else pkgutil.resolve_name(f"lightning_slowmo.{name}")
+    return pkgutil.resolve_name(f"lightning_slowmo.{name}") if "." in name else getattr(lightning_slowmo, name)
+
+
+def documented_members() -> dict[str, list[str]]:
+    """Return the members that the reference lists, by the name of their class."""
+    entries = re.findall(r"^::: lightning_slowmo\.(\S+)\n    options: (\{.*?\})$", REFERENCE.read_text(), re.M | re.S)
+    options = {name: yaml.safe_load(text) for name, text in entries}
+    return {own.get("heading", name): own["members"] for name, own in options.items() if "members" in own}
 
 
 def arguments(thing: object) -> list[str]:

@@ -14,7 +14,7 @@ from packaging.version import Version
 import lightning_slowmo
 from lightning_slowmo import compression
 from lightning_slowmo.checks import FOREIGN_ARGUMENTS
-from tests.compat.interface import documented_members, find
+from tests.compat.public_names import documented_members, resolved
 from tests.docs.pages import PAGES, RESULT_PAGES, ROOT, SCRIPTS, Block, blocks_of, commands_in_prose, prose, words_of
 
 LANGUAGES = {"python", "bash", "console", "yaml", "ini", "text", "diff", ""}
@@ -133,7 +133,7 @@ def test_every_logged_metric_and_environment_variable_is_on_their_page():
 def test_members_in_the_reference_exist():
     members = [(name, each) for name, listed in documented_members().items() for each in listed]
     assert ("Engine", "load_state") in members  # on the second line of its entry
-    assert not [(name, each) for name, each in members if not hasattr(find(name), each)]
+    assert not [(name, each) for name, each in members if not hasattr(resolved(name), each)]
 
 
 def test_a_mention_of_a_missing_name_fails():

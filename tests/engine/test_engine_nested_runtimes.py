@@ -1,10 +1,9 @@
 """What the engine passes to a runtime reaches its base algorithm and its other phases, whenever outer steps apply."""
 
-import pytest
 import torch
 from torch import nn
 
-from lightning_slowmo import Engine, Gossip, Lean, PostLocal, SketchedSGD, SlowMo, SQuARM, Threshold, TopK, Workers
+from lightning_slowmo import Engine, Gossip, Lean, PostLocal, SketchedSGD, SlowMo, SQuARM, Threshold, TopK
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from tests.engine.combinations import normal
 from tests.on_workers import taking_turns
@@ -79,12 +78,6 @@ def test_deferring_the_outer_step_does_not_change_the_local_steps(workers):
         return values(model)
 
     assert train(True) == train(False)
-
-
-def test_a_deprecated_name_is_an_error_in_the_tests(monkeypatch):
-    monkeypatch.setattr("lightning_slowmo.compat.deprecated._warned", set())
-    with pytest.raises(DeprecationWarning, match="look_seconds is deprecated"):
-        Workers().look_seconds  # noqa: B018
 
 
 @taking_turns(2)

@@ -426,24 +426,12 @@ FAULTS = {
         "begin + index",
         "tests/compression/test_all_compressors.py::test_random_k_keeps_every_element_equally_often",
     ),
-    "the_safe_loader_allows_other_classes": Fault(
-        "lightning_slowmo/compat/_safe_globals.py",
-        "if value is cls)",
-        "if value is cls or getattr(value, '__module__', '') == cls.__module__)",
-        "tests/compat/test_safe_globals.py::test_an_allowed_class_does_not_allow_its_neighbours",
-    ),
     "a_migration_loses_the_loss_scaler": Fault(
         "lightning_slowmo/compat/checkpoints.py",
         '{"precision": scaler[0]} if scaler else {}',
         "{}",
         "tests/compat/test_checkpoints.py::"
         "test_each_worker_continues_with_its_own_loss_scale_from_a_checkpoint_of_today_and_of_0_2",
-    ),
-    "a_deprecation_that_is_an_error_is_raised_once": Fault(
-        "lightning_slowmo/compat/deprecated.py",
-        "    level, frame = 1, sys._getframe()\n",
-        "    _warned.add(old)\n    level, frame = 1, sys._getframe()\n",
-        "tests/compat/test_programs.py::test_a_deprecation_warns_once_but_raises_at_every_use_while_it_is_an_error",
     ),
     "a_frozen_parameter_misses_its_last_average": Fault(
         "lightning_slowmo/engine/_membership/agreement.py",

@@ -7,7 +7,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
-import lightning_slowmo.qsdp as qsdp_module
+import lightning_slowmo.strategies.qsdp as qsdp_module
 from lightning_slowmo import QSDP, SlowMoModelParallelStrategy
 from lightning_slowmo.compression import seeded_generator
 from tests.harness import run, run_trainers

@@ -35,7 +35,6 @@ from lightning_slowmo import (
     local_steps,
     pl,
 )
-from lightning_slowmo.compat.deprecated import _warned as already_warned
 from tests.harness import run_trainers
 from tests.strategies.command_line import cli
 from tests.strategies.models import Regression, data, trainer
@@ -257,9 +256,7 @@ def test_keyword_settings_override_a_sharded_preset():
 
 
 def test_a_large_positional_number_is_the_timeout():
-    already_warned.clear()
-    with pytest.warns(DeprecationWarning, match="sync_every=600 for steps"):
-        assert SlowMoStrategy("lean", 600).sync_timeout == timedelta(minutes=10)
+    assert SlowMoStrategy("lean", 600).sync_timeout == timedelta(minutes=10)
     assert SlowMoStrategy("lean", timedelta(seconds=6)).sync_timeout == timedelta(seconds=6)
 
 

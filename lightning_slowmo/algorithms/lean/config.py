@@ -27,10 +27,11 @@ from lightning_slowmo.compression import Compressor, Uniform
 from lightning_slowmo.period_tuner import SHORTEST
 from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.runtime.outer_loop import OuterOptimizer
+from lightning_slowmo.runtime.saved_arguments import reading_retired_keys
 from lightning_slowmo.runtime.schedules import NEVER, QSR, Ramp, Schedule, Stages
 
 
-# compat/lean.py adds deprecated members, and wraps __init__ to take deprecated arguments.
+@reading_retired_keys("as_far", "sgd_share", "divided")
 @dataclass(frozen=True)
 class Lean(DiLoCo):
     """Local steps, and a quantized all-reduce of the pseudo-gradients that overlaps with the following steps.

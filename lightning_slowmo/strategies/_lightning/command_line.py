@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import functools
 import inspect
 from collections.abc import Callable, Mapping
@@ -10,6 +9,7 @@ from dataclasses import fields
 from typing import Any, TypeVar, cast, get_type_hints
 
 from lightning_slowmo.presets import PRESETS
+from lightning_slowmo.runtime.saved_arguments import with_keywords
 
 Constructor = TypeVar("Constructor", bound=Callable[..., None])
 
@@ -28,8 +28,6 @@ def setting_types() -> dict[str, Any]:
 def naming_settings(options: Mapping[str, Any] | None = None) -> Callable[[Constructor], Constructor]:
     """Return a decorator that adds to a constructor's signature what it takes through ``**settings``.
 
-    These arguments have the default ``argparse.SUPPRESS``, so a parser passes on and saves only those that were given.
-
     Args:
         options: the types of further arguments, besides the settings of algorithms.
     """
@@ -39,16 +37,8 @@ def naming_settings(options: Mapping[str, Any] | None = None) -> Callable[[Const
         def __init__(self: Any, *args: Any, **kwargs: Any) -> None:
             original(self, *args, **kwargs)
 
-        signature = inspect.signature(original)
-        *named, variadic = signature.parameters.values()
         types = setting_types() | dict(options or {})
-        types = {name: types[name] for name in sorted(types.keys() - signature.parameters.keys())}
-        added = [
-            inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=argparse.SUPPRESS, annotation=hint)
-            for name, hint in types.items()
-        ]
-        __init__.__signature__ = signature.replace(parameters=[*named, *added, variadic])  # type: ignore[attr-defined]
-        __init__.__annotations__ = original.__annotations__ | types
-        return cast(Constructor, __init__)
+        added = sorted(types.keys() - inspect.signature(original).parameters.keys())
+        return cast(Constructor, with_keywords(__init__, {name: types[name] for name in added}))
 
     return decorate

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from lightning_slowmo import PRESETS, Engine, Identity, IsoLoCo, Lean, SlowMoStrategy, Stages, Uniform
+from lightning_slowmo import Engine, Identity, IsoLoCo, Lean, Stages, Uniform
 from lightning_slowmo.algorithms.lean import blocks as lean_blocks
 from lightning_slowmo.algorithms.lean.embeddings import embedding_tables
 from lightning_slowmo.communication import buckets
@@ -324,14 +324,6 @@ def test_a_worker_of_weight_0_does_not_change_a_table(rows):
 
 
 # Arguments ------------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_the_arguments_of_0_5_still_work():
-    expected = Lean(match_row_norms=False, sgd_lr_scale=1.0)
-    assert replace(PRESETS["lean"], as_far=False, sgd_share=1.0, divided=True) == expected
-    assert SlowMoStrategy("lean", as_far=False, sgd_share=1.0).algorithm == expected
-    assert (expected.as_far, expected.sgd_share) == (False, 1.0)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,53 @@
+"""Lets a constructor take the keys of LightningCLI's files, which the parser looks up in its signature."""
+
+from __future__ import annotations
+
+import argparse
+import functools
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
+
+Class = TypeVar("Class", bound=type)
+
+RETIRED_KEYS = {
+    "as_far": "match_row_norms",
+    "bucket_cap_mb": None,
+    "divided": None,
+    "sgd_share": "sgd_lr_scale",
+    "shard_slow_state": None,
+    "workers_per_node": "processes_per_worker",
+}
+"""Keys of saved files that are no arguments, each with the argument that takes its value, if it has an effect."""
+
+
+def with_keywords(constructor: Callable[..., None], types: Mapping[str, Any]) -> Callable[..., None]:
+    """Add keyword arguments to a constructor's signature. A parser passes on and saves only those that were given."""
+    signature = inspect.signature(constructor)
+    added = [
+        inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=argparse.SUPPRESS, annotation=hint)
+        for name, hint in types.items()
+    ]
+    parameters = sorted([*signature.parameters.values(), *added], key=lambda parameter: parameter.kind)
+    constructor.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
+    constructor.__annotations__ = constructor.__annotations__ | dict(types)
+    return constructor
+
+
+def reading_retired_keys(*keys: str) -> Callable[[Class], Class]:
+    """Return a decorator by which a class takes some of the :data:`RETIRED_KEYS`."""
+
+    def decorate(cls: Any) -> Any:
+        original = cls.__init__
+
+        @functools.wraps(original)
+        def __init__(self: Any, *args: Any, **kwargs: Any) -> None:
+            for key in keys:
+                if (value := kwargs.pop(key, None)) is not None and (argument := RETIRED_KEYS[key]):
+                    kwargs[argument] = value
+            original(self, *args, **kwargs)
+
+        cls.__init__ = with_keywords(__init__, dict.fromkeys(keys, Any))
+        return cls
+
+    return decorate

@@ -1,0 +1,84 @@
+seed_everything: 1
+trainer:
+  accelerator: cpu
+  strategy:
+    class_path: lightning_slowmo.SlowMoStrategy
+    init_args:
+      algorithm:
+        class_path: lightning_slowmo.SlowMo
+        init_args:
+          base: null
+          sync_every: 12
+          slow_momentum: 0.5
+          slow_lr: 1.0
+          inner_buffers: auto
+          average: true
+          compressor: null
+          overlap: 0
+          fragments: 1
+      sync_timeout: null
+      on_nonfinite: skip
+      processes_per_worker: null
+      ddp_kwargs: null
+      offload_slow_state: null
+      log_syncs: true
+      local_metrics: false
+      elastic: null
+      accelerator: null
+      parallel_devices: null
+      cluster_environment: null
+      checkpoint_io: null
+      precision_plugin: null
+      process_group_backend: null
+      timeout: 0:30:00
+      start_method: popen
+      shard_slow_state: false
+      bucket_cap_mb: null
+      workers_per_node: null
+      weight: 1.0
+      sync_every: null
+      save_worker_state: true
+      keep_vanished_checkpoints: 3
+      track_skipped_steps: true
+      equal_streams: false
+  devices: 2
+  num_nodes: 1
+  precision: null
+  logger: false
+  callbacks: null
+  fast_dev_run: false
+  max_epochs: 6
+  min_epochs: null
+  max_steps: -1
+  min_steps: null
+  max_time: null
+  limit_train_batches: null
+  limit_val_batches: null
+  limit_test_batches: null
+  limit_predict_batches: null
+  overfit_batches: 0.0
+  val_check_interval: null
+  check_val_every_n_epoch: 1
+  num_sanity_val_steps: null
+  log_every_n_steps: null
+  enable_checkpointing: false
+  enable_progress_bar: false
+  enable_model_summary: false
+  accumulate_grad_batches: 1
+  gradient_clip_val: null
+  gradient_clip_algorithm: null
+  deterministic: null
+  benchmark: null
+  inference_mode: true
+  use_distributed_sampler: true
+  profiler: null
+  detect_anomaly: false
+  barebones: false
+  plugins: null
+  sync_batchnorm: false
+  reload_dataloaders_every_n_epochs: 0
+  default_root_dir: null
+  enable_autolog_hparams: true
+  model_registry: null
+optimizer: null
+lr_scheduler: null
