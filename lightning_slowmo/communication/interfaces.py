@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import socket
-import struct
 import warnings
 from contextlib import suppress
-from pathlib import Path
+from ipaddress import ip_address
+
+import psutil
 
 INTERFACE = "GLOO_SOCKET_IFNAME"
 """Environment variable that gloo reads whenever a process group is created."""
@@ -17,13 +18,9 @@ LOCAL_PREFIXES = ("lo", "docker", "virbr")
 
 
 def address_of(interface: str) -> str | None:
-    """Return the IPv4 address of a network interface; None if it has none, or the system is not Linux."""
-    with suppress(ImportError, OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
-        from fcntl import ioctl  # not on Windows
-
-        answer = ioctl(any_socket.fileno(), 0x8915, struct.pack("256s", interface.encode()[:15]))  # SIOCGIFADDR
-        return socket.inet_ntoa(answer[20:24])
-    return None
+    """Return the IPv4 address of a network interface; None if it has none."""
+    addresses = psutil.net_if_addrs().get(interface, ())
+    return next((each.address for each in addresses if each.family == socket.AF_INET), None)
 
 
 def name_interface(main_address: str | None = None) -> None:
@@ -72,11 +69,10 @@ def matches_nccl_pattern(interface: str, pattern: str) -> bool:
 
 def _addressed_interfaces() -> list[str]:
     """Return the interfaces that have an IPv4 address, and then those with a global IPv6 address."""
-    names = [name for _, name in socket.if_nameindex() if address_of(name)]
-    with suppress(OSError):
-        rows = map(str.split, Path("/proc/net/if_inet6").read_text().splitlines())
-        names += [name for *_, scope, _, name in rows if scope == "00"]
-    return names
+    addresses = [(name, each) for name, listed in psutil.net_if_addrs().items() for each in listed]
+    ipv6 = [(name, ip_address(each.address)) for name, each in addresses if each.family == socket.AF_INET6]
+    names = [name for name, each in addresses if each.family == socket.AF_INET]
+    return names + [name for name, address in ipv6 if not (address.is_link_local or address.is_loopback)]
 
 
 def _interface_towards(host: str | None) -> str | None:
@@ -91,4 +87,4 @@ def _interface_towards(host: str | None) -> str | None:
 
 
 def _interface_with(address: str) -> str | None:
-    return next((name for _, name in socket.if_nameindex() if address_of(name) == address), None)
+    return next((name for name in psutil.net_if_addrs() if address_of(name) == address), None)
