@@ -22,6 +22,9 @@ def redirect_output(path: str) -> None:
         os.dup2(file.fileno(), 2)
 
 
+SECRET = "of the benchmark"  # its hosts are network namespaces that nothing else can reach
+
+
 def serve(contender: str, namespace: str, address: str, options: Namespace) -> None:
     """Run our rendezvous or torchft's lighthouse until the process is killed."""
     enter(namespace)
@@ -32,7 +35,7 @@ def serve(contender: str, namespace: str, address: str, options: Namespace) -> N
     else:
         from lightning_slowmo.elastic.rendezvous import Rendezvous
 
-        asyncio.run(Rendezvous().listen(PORT, address))
+        asyncio.run(Rendezvous(SECRET).listen(PORT, address))
 
 
 def train(contender: str, namespace: str, address: str, server: str, file: str, options: Namespace) -> None:
@@ -71,7 +74,8 @@ def our_syncs(
     from lightning_slowmo import Elastic, local_steps
 
     period = {} if options.algorithm.startswith("lean") else {"sync_every": options.sync_every}
-    with local_steps(model, optimizer, options.algorithm, Elastic(server, grace=options.grace), **period) as loop:
+    elastic = Elastic(server, grace=options.grace, secret=SECRET)
+    with local_steps(model, optimizer, options.algorithm, elastic, **period) as loop:
         loop.engine.before_batch()  # joins the run
         membership = loop.engine.membership
         while True:

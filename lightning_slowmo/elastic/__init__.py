@@ -30,6 +30,6 @@ These concern the rendezvous server:
 * If it is still away when training ends, a worker waits for three times ``grace``. It then warns, and ``fit`` returns
   that worker's own model.
 
-After restarts and partitions, workers can hold different states. ``rendezvous.py`` says which one wins. The other
-workers load it, and warn if they give up a higher step count.
+After restarts and partitions, workers can hold different states. ``coordinator.py`` says which one wins. The other
+workers load it, or stop with an error if they would lose progress.
 """

@@ -1,7 +1,8 @@
 """The worker's connection to the rendezvous server, and the authentication of all elastic connections.
 
 This module does not import torch. Every message is one line of JSON. A connection starts with a mutual HMAC
-challenge-response: both sides send a nonce and sign the two nonces with the shared secret, which may be empty.
+challenge-response: both sides send a nonce and sign the two nonces with the shared secret, which is empty only on
+the loopback interface.
 """
 
 from __future__ import annotations
@@ -46,6 +47,19 @@ def check_secret(secret: str | None) -> str:
     if given is not None and not given.strip():
         raise ValueError("The secret of elastic workers is empty. Make one with `openssl rand -hex 32`, or give none.")
     return (given or "").strip()
+
+
+def require_secret(secret: str, host: str) -> None:
+    """Raise a ValueError if there is no secret, unless ``host`` is ``localhost`` or a loopback address."""
+    try:
+        is_local = host == "localhost" or ip_address(host).is_loopback
+    except ValueError:  # a name
+        is_local = False
+    if not (secret or is_local):
+        raise ValueError(
+            f"Elastic training at {host!r} needs a secret, or anyone who can connect could read and change the model: "
+            "make one with `openssl rand -hex 32`, and set SLOWMO_SECRET to it for the rendezvous and all workers."
+        )
 
 
 def sign(secret: str, *parts: str) -> str:

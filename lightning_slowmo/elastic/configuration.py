@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from lightning_slowmo.elastic.client import check_secret
+from lightning_slowmo.elastic.client import check_secret, require_secret
 from lightning_slowmo.quantities import address as host_and_port
 
 
-# compat/engine_aliases.py adds deprecated members.
 class Elastic:
     """Fault-tolerant elastic training: workers may join, leave or fail at any time.
 
@@ -28,17 +27,19 @@ class Elastic:
             is unreachable when training ends, a worker waits three times as long, and then ends with its own model.
         state: objects with ``state_dict()`` and ``load_state_dict()`` that a joining worker loads from a peer, such as
             learning-rate schedulers or an :class:`ElasticSampler`. The Trainer adds its own.
-        secret: the secret shared by the server and all workers; None reads ``SLOWMO_SECRET``, if it is set.
+        secret: the secret shared by the server and all workers; None reads ``SLOWMO_SECRET``, if it is set. Without
+            one, ``address`` must be ``localhost`` or a loopback address, so all workers share the server's machine.
         run: the name of the training run, if one server hosts several. Workers with the same name train together.
         steps: the step count of the checkpoint from which a custom loop resumes. A new run starts from the worker with
-            the most steps, and among equals from the first to connect. After its first 100 steps, it keeps its state.
+            the most steps, and among equals from the first to connect. After its first 100 steps, it keeps its state,
+            and a worker that comes with more progress stops with an error.
 
     Raises:
-        ValueError: if the address is malformed, or the secret is empty.
+        ValueError: if the address is malformed, the secret is empty, or another machine is named without a secret.
 
     Example::
 
-        with local_steps(model, optimizer, SlowMo(), workers=Elastic("host:29400", min_workers=2)) as steps:
+        with local_steps(model, optimizer, SlowMo(), workers=Elastic("localhost:29400", min_workers=2)) as steps:
             ...
     """
 
@@ -58,3 +59,4 @@ class Elastic:
             self.host_and_port = host_and_port(address)
         except ValueError as error:
             raise ValueError(f"The address of the rendezvous {error}.") from None
+        require_secret(self.secret, self.host_and_port[0])

@@ -21,7 +21,7 @@ from lightning_slowmo.elastic.state_transfer import StateServer
 log = logging.getLogger("lightning.pytorch")
 
 
-def advertised_address(local: str) -> str:
+def advertised_address(local: str, secret: str) -> str:
     """Return the address at which other workers reach this one.
 
     It is the address of the interface in ``GLOO_SOCKET_IFNAME``, or else the one from which this worker reaches the
@@ -29,7 +29,10 @@ def advertised_address(local: str) -> str:
 
     Args:
         local: the local address of the connection to the rendezvous server.
+        secret: the shared secret. Without one, the server is on the loopback interface, and so is this worker.
     """
+    if not secret:
+        return local
     if name := os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]:
         return address_of(name) or local
     if local.startswith(("127.", "::1")):
@@ -81,7 +84,7 @@ class Connection:
 
     def listen(self) -> bool:
         """Open the ports for other workers, again if the address has changed; return False without a server."""
-        address = self.call(lambda client: advertised_address(client.socket.getsockname()[0]))
+        address = self.call(lambda client: advertised_address(client.socket.getsockname()[0], self.config.secret))
         if address and address != self.endpoints.get("address"):
             if self.server:
                 self.server.close()

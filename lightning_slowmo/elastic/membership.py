@@ -187,6 +187,7 @@ class ElasticMembership(Membership):
                 self._reply = reply
                 return True
             elif "load" in reply:
+                self._refuse_to_lose_progress(reply)
                 if state := self.joiner.download(reply):
                     self._join(reply, state)
                     if not finished and len(self.names) >= self.config.min_workers:
@@ -434,6 +435,20 @@ class ElasticMembership(Membership):
 
     # Joining ----------------------------------------------------------------------------------------------------------
 
+    def _refuse_to_lose_progress(self, reply: dict[str, Any]) -> None:
+        """Raise SyncError if this worker is ahead of another run that it is told to join.
+
+        A lead of up to one period does not count: a checkpoint of the same run may have such local steps.
+        """
+        steps = max(member["steps"] for member in reply["members"])
+        period = sum(runtime.period for runtime in self.replica.runtimes)
+        if reply["run_id"] != self.run_id and self._steps_at_sync > steps + period:
+            raise SyncError(
+                f"This worker brings a state of {self._steps_at_sync} steps, and would lose it by joining the run at "
+                f"{self.config.address}, which is at step {steps}. To continue from this state, stop the other workers "
+                "and start this one first. To join that run, start this worker without a checkpoint, in a new folder."
+            )
+
     def _join(self, reply: dict[str, Any], state: State) -> None:
         """Load the state of the last sync. A worker that has missed only this sync reapplies its local update."""
         runtimes, counts = self.replica.runtimes, zip(self.replica.runtimes, self._steps, strict=True)
@@ -441,16 +456,9 @@ class ElasticMembership(Membership):
         has_update = any(local_steps for local_steps, _ in local) and not self._outage
         updates = self.model.local_updates() if has_update else {}
         self._staged = []
-        content, own_steps = restore(self.model, self.config.state, state), self._steps_at_sync
+        content = restore(self.model, self.config.state, state)
         self._adopt_step_counts()
         self._committed_syncs = content["syncs"]
-        if own_steps > self._steps_at_sync and reply["run_id"] != self.run_id and not self.connection.local_rank:
-            warnings.warn(
-                f"This worker gives up its state of {own_steps} steps to join the active run at step "
-                f"{self._steps_at_sync}. To resume from its checkpoint instead, copy the file before it is "
-                "overwritten, stop all workers, and start this one first.",
-                stacklevel=2,
-            )
         if updates and content["previous"] == self.sync_id:
             for runtime, steps, (local_steps, progress) in zip(runtimes, self._steps, local, strict=True):
                 outer_step(runtime)

@@ -44,8 +44,8 @@ from lightning_slowmo import (
     SyncError,
     local_steps,
 )
+from lightning_slowmo.elastic.client import RendezvousClient
 from lightning_slowmo.elastic.membership import ElasticMembership
-from lightning_slowmo.elastic.rendezvous import RendezvousClient
 from tests.elastic.servers import serve, start
 from tests.strategies.models import Regression, data, trainer
 

@@ -20,13 +20,9 @@ from unittest.mock import ANY, Mock
 import pytest
 
 from benchmarks.hosts.processes import busy, free_port
-from lightning_slowmo.elastic.client import VERSION, OtherVersion
-from lightning_slowmo.elastic.rendezvous import (
-    MAX_MESSAGE_BYTES,
-    RendezvousClient,
-    RunCoordinator,
-    WrongSecret,
-)
+from lightning_slowmo.elastic.client import VERSION, OtherVersion, RendezvousClient, WrongSecret
+from lightning_slowmo.elastic.coordinator import RunCoordinator
+from lightning_slowmo.elastic.messages import MAX_MESSAGE_BYTES
 from tests.elastic.servers import STATUS, rendezvous, serve, start
 
 HELLO = b'{"worker": "me", "trained": true, "waited": 1, "version": %d}\n' % VERSION

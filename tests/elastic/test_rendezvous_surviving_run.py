@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from lightning_slowmo.elastic.rendezvous import STARTUP_STEPS, RunCoordinator
+from lightning_slowmo.elastic.coordinator import STARTUP_STEPS, RunCoordinator
 from tests.elastic.servers import STATUS
 
 PERIOD = 2

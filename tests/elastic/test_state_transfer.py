@@ -165,15 +165,17 @@ def test_schedules_follow_the_steps_of_the_fastest(pool):
             assert all(95 <= end.result(60).last_epoch <= 105 for end in (fast, slow))
 
 
-def test_an_old_checkpoint_joins_a_running_run_with_a_warning(pool):
+def test_a_worker_stops_rather_than_give_up_its_progress_for_a_shorter_run(pool):
+    restored = Net(50)
     with rendezvous() as address:
         note, wait = await_steps(120)
-        running = pool.submit(train, address, note, count=10**5)  # until the other worker finishes
+        running = pool.submit(train, address, note, count=10**5)  # until another worker finishes
         wait()
-        with pytest.warns(UserWarning, match="gives up its state of 1000000 steps"):
-            old = train(address, net=Net(50), steps=10**6, count=10)
-        assert running.result(60).sums == old.sums
-    assert max(map(abs, old.sums)) < 50
+        with pytest.raises(SyncError, match="brings a state of 1000000 steps, and would lose it"):
+            train(address, net=restored, steps=10**6, count=10)
+        behind = train(address, net=Net(50), steps=60, count=10)
+        assert running.result(60).sums == behind.sums
+    assert restored.sums == Net(50).sums
 
 
 def test_chained_schedulers_follow_the_steps_of_the_fastest(pool):
