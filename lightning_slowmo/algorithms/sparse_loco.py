@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
+from typing import Literal
 
+import torch
 from torch import Tensor
 from torch.optim import SGD, Optimizer
 
-from lightning_slowmo.checks import check, check_integer, check_rate
+from lightning_slowmo.checks import check, check_choice, check_integer, check_rate
 from lightning_slowmo.communication.buckets import Bucket
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import ChunkedTopK, Compressor, check_compressor
@@ -30,11 +32,13 @@ class DecayedMean(BucketMean):
         compressor: the compressor Q(TopK_chunk(.)).
         beta: decay factor of the residual per sync.
         seed: seed of the compressor's randomness.
+        by_senders: whether an element's mean is over the workers that have sent it, instead of over all.
     """
 
     compressor: Compressor
     beta: float
     seed: int = 0
+    by_senders: bool = False
 
     def __call__(self, runtime: Runtime, bucket: Bucket, x_i: Tensor) -> Callable[[], Tensor]:
         """Launch the all-gather for a bucket; return a function that waits for x - mean_i q_i."""
@@ -47,12 +51,19 @@ class DecayedMean(BucketMean):
         incoming = workers.all_gather(message)
         residual.write(e.sub_(self.compressor.decompress(message, bucket.sizes, e.dtype)))  # e_i = e_i - q_i
 
-        def result() -> Tensor:
+        def mean_over_workers() -> Tensor:
             for q in incoming():
                 x.sub_(self.compressor.decompress(q, bucket.sizes, x.dtype), alpha=1 / workers.size)
             return x
 
-        return result
+        def mean_over_senders() -> Tensor:
+            total, senders = torch.zeros_like(x), torch.zeros_like(x)
+            for each in incoming():
+                total += (q := self.compressor.decompress(each, bucket.sizes, x.dtype))
+                senders += q != 0
+            return x.addcdiv_(total, senders.clamp_(min=1), value=-1)
+
+        return mean_over_senders if self.by_senders else mean_over_workers
 
 
 @dataclass(frozen=True)
@@ -71,6 +82,8 @@ class SparseLoCo(Algorithm):
         error_decay: decay factor beta of the error-feedback residual per sync, in [0, 1].
         compressor: the compressor Q(TopK_chunk(.)).
         seed: seed of the compressor's randomness.
+        divide_by: what divides an element's sum of the q_i: the number of ``"workers"``, as in the paper, or of that
+            element's ``"senders"``, as in its authors' code. With 8 workers, the second step is about 5 times as long.
 
     Raises:
         ValueError: if an argument is out of its range.
@@ -87,6 +100,7 @@ class SparseLoCo(Algorithm):
     error_decay: float = 0.95
     compressor: Compressor = field(default_factory=ChunkedTopK)
     seed: int = 0
+    divide_by: Literal["workers", "senders"] = "workers"
 
     def __post_init__(self) -> None:
         check_sync_every(self.sync_every)
@@ -94,6 +108,7 @@ class SparseLoCo(Algorithm):
         check_rate("outer_lr", self.outer_lr)
         check("error_decay", self.error_decay, 0 <= self.error_decay <= 1, "a number in [0, 1]")
         check_integer("seed", self.seed, least=0)
+        check_choice("divide_by", self.divide_by, ("workers", "senders"))
 
     def messages(self, workers: int) -> tuple[float, float]:
         """Return the message counts of an all-gather."""
@@ -101,5 +116,5 @@ class SparseLoCo(Algorithm):
 
     def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""
-        average = DecayedMean(self.compressor, self.error_decay, self.seed)
+        average = DecayedMean(self.compressor, self.error_decay, self.seed, self.divide_by == "senders")
         return OuterLoop(optimizer, workers, self.sync_every, partial(SGD, lr=self.outer_lr), average=average)

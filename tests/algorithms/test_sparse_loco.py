@@ -1,6 +1,7 @@
 """SparseLoCo against its equations in numpy, quantizer included, and what it becomes at the ends of its settings."""
 
 from functools import partial
+from itertools import product
 
 import numpy as np
 import pytest
@@ -41,7 +42,7 @@ def sparse(e, k, chunk):
     return q.reshape(e.shape)
 
 
-def listing(problem, workers, every, eta, beta, compress):
+def listing(problem, workers, every, eta, beta, compress, divide_by):
     """e = beta e + D; q = Q(TopK(e)); e = e - q; x = x - eta mean q; heavy-ball SGD inside."""
     shared = problem.initial()
     x = [[value.copy() for value in shared] for _ in range(workers)]
@@ -59,7 +60,8 @@ def listing(problem, workers, every, eta, beta, compress):
                     e[i][p] = beta * e[i][p] + (shared[p] - x[i][p])
                     told.append(compress(e[i][p]))
                     e[i][p] = e[i][p] - told[-1]
-                shared[p] = shared[p] - eta * sum(told) / workers
+                count = workers if divide_by == "workers" else np.maximum(1, np.count_nonzero(told, axis=0))
+                shared[p] = shared[p] - eta * sum(told) / count
                 for i in range(workers):
                     x[i][p] = shared[p].copy()
         rows.append([np.concatenate([value.ravel() for value in each]) for each in x])
@@ -68,10 +70,11 @@ def listing(problem, workers, every, eta, beta, compress):
 
 @taking_turns(1, 2, 4)
 def test_sparse_loco_follows_its_equations(workers):
-    for every, eta, beta, k, chunk in ((4, 1.0, 0.95, 2, 4), (3, 0.7, 0.8, 3, 5), (2, 1.0, 1.0, 1, 8)):
-        ours = train(workers, SparseLoCo(every, eta, beta, ChunkedTopK(k, chunk=chunk)), CHANGING, MOMENTUM)
-        compress = partial(sparse, k=k, chunk=chunk)
-        same(ours, listing(CHANGING, workers.size, every, eta, beta, compress)[:, workers.rank])
+    settings = (4, 1.0, 0.95, 2, 4), (3, 0.7, 0.8, 3, 5), (2, 1.0, 1.0, 1, 8)
+    for (every, eta, beta, k, chunk), divide_by in product(settings, ("workers", "senders")):
+        algorithm = SparseLoCo(every, eta, beta, ChunkedTopK(k, chunk=chunk), divide_by=divide_by)
+        expected = listing(CHANGING, workers.size, every, eta, beta, partial(sparse, k=k, chunk=chunk), divide_by)
+        same(train(workers, algorithm, CHANGING, MOMENTUM), expected[:, workers.rank])
 
 
 @taking_turns(1, 3)
