@@ -36,7 +36,6 @@ def permutation(size: int, seed: int) -> Tensor:
     return torch.randperm(size, generator=torch.Generator().manual_seed(seed))
 
 
-# compat/engine_aliases.py adds deprecated members.
 class ElasticSampler(Sampler[int]):
     """Shard a dataset across the live workers, and reshard the remaining samples at each sync.
 
