@@ -57,7 +57,7 @@ def read_rows(path: Path, check: Callable[[Row], None] | None = None) -> list[Ro
     """Return a file's rows in the order in which they were appended.
 
     Args:
-        path: the ``.jsonl`` file, in UTF-8 or with a byte-order mark.
+        path: the ``.jsonl`` file, in UTF-8.
         check: a function that raises a ValueError for a faulty row.
 
     Raises:

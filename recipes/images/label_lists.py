@@ -10,9 +10,9 @@ A list lies in the validation folder or beside it. One of its lines has
 
 :mod:`~recipes.images.label_rows` has the forms of a line, and :mod:`~recipes.images.class_order` the order of indices.
 
-A list may have a header, row numbers, quotes, commas, semicolons, tabs and Windows' paths, in UTF-8 or UTF-16, and
-names may contain spaces. A header selects the column of labels by a title such as ``label`` or ``class``, and never one
-of predictions. A line that cannot be read, or has two classes, is refused by its number.
+A list may have a header, row numbers, quotes, commas, semicolons, tabs and Windows' paths, and names may contain
+spaces. A header selects the column of labels by a title such as ``label`` or ``class``, and never one of predictions. A
+line that cannot be read, or has two classes, is refused by its number.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
-"""Read text, JSON and CSV files in the encodings and dialects that editors, Windows and spreadsheets produce."""
+"""Reads text, JSON and CSV files. All are UTF-8, and those with the suffix ``.gz`` are compressed with gzip."""
 
 from __future__ import annotations
 
-import codecs
 import csv
-import gzip
+import io
 import json
 import re
 import sys
@@ -12,128 +11,88 @@ import unicodedata
 import warnings
 import zlib
 from collections.abc import Iterator
-from dataclasses import dataclass
-from io import BytesIO
-from itertools import chain
+from gzip import BadGzipFile
 from pathlib import Path
-from typing import Any
-
-MARKS = {
-    codecs.BOM_UTF8: "utf-8",
-    codecs.BOM_UTF32_LE: "utf-32-le",  # starts with the UTF-16 mark, so it is tried first
-    codecs.BOM_UTF32_BE: "utf-32-be",
-    codecs.BOM_UTF16_LE: "utf-16-le",
-    codecs.BOM_UTF16_BE: "utf-16-be",
-}
+from typing import IO, Any
 
 INVISIBLE = {"\ufeff": "", "\u200b": "", "\u00ad": "", "\u00a0": " "}
-"""Replacements for byte-order marks (also within concatenated files), zero-width spaces, soft hyphens and no-break
-spaces."""
+"""Replacements for byte-order marks within concatenated files, zero-width spaces, soft hyphens and no-break spaces."""
 
-_PACKED = {
-    rb"PK\x03\x04": (".zip", "unzip"),
-    rb"\xfd7zXZ\x00": (".xz", "unxz"),
-    rb"BZh[1-9]1AY&SY": (".bz2", "bunzip2"),
-    rb"\x28\xb5\x2f\xfd": (".zst", "unzstd"),
-    rb"7z\xbc\xaf\x27\x1c": (".7z", "7z x"),
-    rb".{257}ustar": (".tar", "tar xf"),
-}
-"""For the first bytes of each archive and compressed format, its suffix and the command that unpacks it."""
+BLOCK_CHARACTERS = 2**20
+"""Number of characters that are decoded at a time."""
 
-BLOCK_BYTES = 2**20
-"""Number of bytes that are decoded at a time."""
+MAX_JSON_BYTES, MAX_JSON_DEPTH = 2**24, 32
+"""Limits of a JSON file's size, and of the nesting of its lists and objects."""
 
+MAX_CSV_BYTES, MAX_CSV_ROWS, MAX_CSV_CELLS = 2**28, 2_000_000, 50_000_000
+"""Limits of a CSV file. Empty cells count, and the ``csv`` module limits a cell to 131,072 characters."""
 
-@dataclass(frozen=True)
-class _Piped:
-    """The bytes of the standard input, which can be read several times, as a file can."""
-
-    content: bytes
-
-    def open(self, mode: str) -> BytesIO:
-        return BytesIO(self.content)
-
-    def __str__(self) -> str:
-        return "The standard input"
+_NOT_TEXT = re.compile("[\0\udc80-\udcff]")  # zero bytes, and what surrogateescape makes of undecodable ones
 
 
 def read_text(path: Path) -> str:
-    r"""Return the text of a file in UTF-8 or in the encoding of its byte-order mark, optionally compressed with gzip.
-
-    The text is normalized: lines end in ``\n``, accents are composed (NFC), and invisible characters are removed.
+    r"""Return a file's text, normalized: lines end in ``\n``, accents are composed, and invisible characters are gone.
 
     Raises:
-        ValueError: if the file cannot be decoded; the message names the file and the line.
+        ValueError: if the file is not UTF-8; the message names the file and the line.
     """
     return "".join(read_chunks(path))
 
 
-def read_chunks(path: Path | _Piped) -> Iterator[str]:
-    """Yield the text of :func:`read_text` in chunks, for files of any size. Chunks are cut only before white space."""
-    has_line_feeds = any("\n" in block for block in _decoded_blocks(path))
-    pending: list[str] = []
-    for block in _decoded_blocks(path):
-        block = block if has_line_feeds else block.replace("\r", "\n")
-        last_space = max(0, block.rfind(" "), block.rfind("\n"))
-        if head := block[:last_space].rstrip("\r"):
-            yield _normalize("".join([*pending, head]))
-            pending = []
-        pending.append(block[len(head) :])
-    yield _normalize("".join(pending))
+def read_chunks(path: Path) -> Iterator[str]:
+    """Yield the text of :func:`read_text` in chunks of bounded size, cut before white space where there is any."""
+    has_line_feeds = any("\n" in block for block in _blocks(path))
+    rest = ""
+    for block in _blocks(path):
+        text = rest + (block if has_line_feeds else block.replace("\r", "\n"))
+        end = len(text[: max(0, text.rfind(" "), text.rfind("\n"))].rstrip("\r"))
+        if not end and len(text) > BLOCK_CHARACTERS:
+            end = next((index for index in range(len(text) - 1, 0, -1) if _stands_alone(text[index])), len(text))
+        if end:
+            yield _normalize(text[:end])
+        rest = text[end:]
+    yield _normalize(rest)
+
+
+def _stands_alone(character: str) -> bool:
+    """Return whether normalization never joins a character to those before it, as it does accents and Hangul's jamo."""
+    is_jamo = "\u1160" <= character <= "\u11ff"
+    return not is_jamo and not unicodedata.category(character).startswith(("M", "C", "Lm"))
 
 
 def _normalize(text: str) -> str:
     if "\r" in text:
-        text = re.sub("\r+\n", "\n", text)
+        text = re.sub("(?<!\r)\r+\n", "\n", text)
     for character, replacement in INVISIBLE.items():
         text = text.replace(character, replacement)
     return unicodedata.normalize("NFC", text)
 
 
-def _decoded_blocks(path: Path | _Piped) -> Iterator[str]:
-    blocks = _blocks(path)
-    first = next(blocks, b"")
-    encoding = next((name for mark, name in MARKS.items() if first.startswith(mark)), "utf-8")
-    decoder_class = codecs.getincrementaldecoder(encoding)
-    decoder, line = decoder_class(), 1
-    for block in chain([first], blocks, [b""]):
-        if encoding == "utf-8" and b"\0" in block:
-            _refuse_packed(path, first)
+def _blocks(path: Path) -> Iterator[str]:
+    import fsspec  # a command's --help does not wait for this import
+
+    compression = "gzip" if path.suffix.lower() == ".gz" else None
+    try:
+        with fsspec.open(path, "rt", compression, encoding="utf-8-sig", errors="surrogateescape", newline="\n") as file:
+            yield from _checked_blocks(file, str(path))
+    except (EOFError, BadGzipFile, zlib.error) as error:
+        raise ValueError(
+            f"{path} cannot be unpacked: {error}. Copy or download it again, or remove .gz from the name of plain text."
+        ) from None
+
+
+def _checked_blocks(file: IO[str], name: str) -> Iterator[str]:
+    line = 1
+    while block := file.read(BLOCK_CHARACTERS):
+        if found := _NOT_TEXT.search(block):
+            line += block.count("\n", 0, found.start())
             raise ValueError(
-                f"{path} has zero bytes: it is a binary file, or UTF-16 without a byte-order mark. Save it as UTF-8."
+                f"{name} is not UTF-8 text: line {line} has the byte 0x{ord(found[0]) % 256:02x}. Save it as UTF-8, or "
+                "convert it with `iconv -f UTF-16 -t UTF-8` or `iconv -f WINDOWS-1252 -t UTF-8`. Gzipped text needs "
+                "the suffix .gz, and other archives must be unpacked."
             )
-        try:
-            text = decoder.decode(block, final=not block)
-        except UnicodeDecodeError as error:
-            _refuse_packed(path, first)
-            line += error.object[: error.start].count(b"\n")
-            raise ValueError(
-                f"{path} is not {encoding.upper()}: line {line} has the byte 0x{error.object[error.start]:02x}. Save "
-                "it as UTF-8. Text from Windows is often WINDOWS-1252: `iconv -f WINDOWS-1252 -t UTF-8` converts it."
-            ) from None
-        line += text.count("\n")
-        yield text
-
-
-def _refuse_packed(path: Path | _Piped, start: bytes) -> None:
-    """Raise a ValueError with the command that unpacks it, if a file that is no text starts as an archive does."""
-    for signature, (kind, command) in _PACKED.items():
-        if re.match(signature, start, re.DOTALL):
-            raise ValueError(
-                f"{path} is a {kind} file, but text must be plain or compressed with gzip. Unpack it with `{command}`."
-            ) from None
-
-
-def _blocks(path: Path | _Piped) -> Iterator[bytes]:
-    with path.open("rb") as file:
-        compressed = file.read(2) == b"\x1f\x8b"  # the suffix is unreliable: browsers unpack .gz and keep the name
-        file.seek(0)
-        stream = gzip.GzipFile(fileobj=file) if compressed else file
-        try:
-            while block := stream.read(BLOCK_BYTES):
-                yield block
-        except (EOFError, gzip.BadGzipFile, zlib.error) as error:
-            raise ValueError(f"{path} cannot be unpacked: {error}. Copy or download it again.") from None
+        line += block.count("\n")
+        yield block
 
 
 def read_lines(path: Path) -> list[str]:
@@ -141,94 +100,100 @@ def read_lines(path: Path) -> list[str]:
     return read_text(path).removesuffix("\n").split("\n")
 
 
-def iterate_lines(path: Path | _Piped) -> Iterator[str]:
+def iterate_lines(path: Path) -> Iterator[str]:
     """Yield the lines of :func:`read_lines`, for files of any size."""
     rest = ""
     for chunk in read_chunks(path):
-        *lines, rest = (rest + chunk).split("\n")
-        yield from lines
+        *lines, last = chunk.split("\n")
+        for line in lines:
+            yield rest + line
+            rest = ""
+        rest += last
     if rest:
         yield rest
 
 
-def _read_standard_input() -> list[str]:
-    """Return the lines of the standard input, decoded as a file is; or else in the encoding that the stream declares.
+def read_standard_input() -> list[str]:
+    """Return the lines of the standard input, decoded and normalized as those of a file are.
 
     Raises:
-        ValueError: if neither encoding fits; the message names the line.
+        ValueError: if it is not UTF-8; the message names the line.
     """
-    if not hasattr(sys.stdin, "buffer"):  # a program has replaced it by text
-        return list(iterate_lines(_Piped(sys.stdin.read().encode())))
-    content = sys.stdin.buffer.read()
-    try:
-        return list(iterate_lines(_Piped(content)))
-    except ValueError as error:
-        try:  # the locale or PYTHONIOENCODING may name another encoding
-            recoded = content.decode(sys.stdin.encoding).encode()
-        except UnicodeError:
-            raise error from None
-        return list(iterate_lines(_Piped(recoded)))
+    stream = io.TextIOWrapper(io.BytesIO(sys.stdin.buffer.read()), "utf-8-sig", "surrogateescape", newline="\n")
+    text = _normalize("".join(_checked_blocks(stream, "The standard input")))
+    end = "\n" if "\n" in text else "\r"
+    return text.removesuffix(end).split(end) if text else []
+
+
+def _read_at_most(path: Path, limit: int) -> str:
+    """Return :func:`read_text` of a file, or raise a ValueError if it has more bytes than a limit."""
+    if path.exists() and not path.is_file():  # a pipe or a device may never end
+        raise ValueError(f"{path} is not a regular file.")
+    if path.stat().st_size > limit:
+        raise ValueError(f"{path} is larger than the limit of {limit // 2**20} MiB.")
+    return read_text(path)
 
 
 def read_json(path: Path) -> Any:
     """Parse a JSON file, decoded by :func:`read_text`.
 
     Raises:
-        ValueError: if the file is not valid JSON; the message names the file and the line.
+        ValueError: if the file is not valid JSON, or beyond the limits above; the message names the file.
     """
+    text = _read_at_most(path, MAX_JSON_BYTES)
+    too_deep = f"{path} is nested deeper than the limit of {MAX_JSON_DEPTH} levels."
     try:
-        return json.loads(read_text(path))
-    except json.JSONDecodeError as error:
+        content = json.loads(text)
+    except RecursionError:
+        raise ValueError(too_deep) from None
+    except ValueError as error:
         raise ValueError(f"{path} is not valid JSON: {error}.") from None
+    level = [content]
+    for _ in range(MAX_JSON_DEPTH + 1):
+        containers = [each for each in level if isinstance(each, (list, dict))]
+        if not containers:
+            return content
+        level = [inner for each in containers for inner in (each.values() if isinstance(each, dict) else each)]
+    raise ValueError(too_deep)
 
 
 def read_numbers(path: Path, key: str | None = None) -> list[dict[str, float]]:
-    """Return the rows of a numeric CSV file, keyed by column name, also after a spreadsheet has saved it.
-
-    Semicolons, tabs, decimal commas and thousands separators are understood. Empty rows and cells are skipped, as are
-    columns without any number, such as remarks.
+    """Return the rows of a CSV logger's file by column name, without empty cells and columns that have no number.
 
     Args:
         path: the file.
-        key: the name of a column that identifies the header, so that titles above it are skipped; None if the header
-            is the first line.
+        key: a column that the file must have.
 
     Raises:
-        ValueError: if the header is missing, a cell is not a number, or the decimal separator is ambiguous.
+        ValueError: if the file is damaged, or beyond the limits above.
     """
-    lines = read_lines(path)
-    if not any(lines):
-        return []
-    headers = (number for number, line in enumerate(lines) if key is None or key in re.split(r'[,;"\s]+', line))
-    if (start := next(headers, None)) is None:
-        raise ValueError(f"it has no column {key!r}")
-    reader = csv.reader(lines[start:], delimiter=max(",;\t", key=lines[start].count), skipinitialspace=True)
-    names, *table = ([cell.strip() for cell in line] for line in reader)
-    cells: dict[tuple[int, str], str] = {}
-    for number, line in enumerate(table, start + 2):
-        if any(line[len(names) :]):
-            raise ValueError(f"line {number} has {len(line)} values for {len(names)} columns")
-        cells |= {(number, name): cell for name, cell in zip(names, line, strict=False) if cell}
-    rows: dict[int, dict[str, float]] = {}
-    for (number, name), value in _parse_cells(cells).items():
-        rows.setdefault(number, {})[name] = value
-    return list(rows.values())
-
-
-def _parse_cells(cells: dict[tuple[int, str], str]) -> dict[tuple[int, str], float]:
-    """Parse cells, keyed by line and column, with the decimal separator that fits all numeric columns."""
-    from lightning_slowmo.quantities import parse_number  # the package imports torch
-
-    signs = [sign for sign in ".," if any(sign in cell for cell in cells.values())] or ["."]
-    readings = [{place: parse_number(cell, sign) for place, cell in cells.items()} for sign in signs]
-    numeric = {name for reading in readings for (_, name), value in reading.items() if value is not None}
-    failures = [[place for place, value in each.items() if value is None and place[1] in numeric] for each in readings]
-    if all(failures):
-        number, name = min(failures, key=len)[0]
-        raise ValueError(f"{name} in line {number} is {cells[number, name]!r}, not a number")
-    if len(signs) == 2 and not any(failures) and repr(readings[0]) != repr(readings[1]):  # repr, as NaN != NaN
-        raise ValueError("commas or points could be its decimal separator. Save it without thousands separators")
-    return {place: value for place, value in readings[failures.index([])].items() if value is not None}
+    text = _read_at_most(path, MAX_CSV_BYTES)
+    lines, columns = text.count("\n"), text.partition("\n")[0].count(",") + 1
+    if lines > MAX_CSV_ROWS or max(lines * columns, text.count(",")) > MAX_CSV_CELLS:
+        raise ValueError(f"it is beyond the limit of {MAX_CSV_ROWS:,} rows and {MAX_CSV_CELLS:,} cells")
+    reader = csv.DictReader(io.StringIO(text), restval="", skipinitialspace=True)
+    rows, words = [], dict[str, str]()
+    try:
+        if key is not None and text.strip() and key not in (reader.fieldnames or ()):
+            raise ValueError(f"its first line has no column {key!r}. Save it with commas and decimal points")
+        for cells in reader:
+            if any(cells.pop(None, ())):
+                raise ValueError(f"line {reader.line_num} has more values than there are columns")
+            row = {}
+            for name, cell in cells.items():
+                try:
+                    if cell.strip():
+                        row[name] = float(cell)
+                except ValueError:
+                    words.setdefault(name, f"{name} in line {reader.line_num} is {cell[:40]!r}, not a number")
+            if row:
+                rows.append(row)
+    except csv.Error as error:
+        raise ValueError(f"line {reader.reader.line_num} cannot be split: {error}") from None
+    numeric = {key}.union(*rows)
+    if problem := next((problem for name, problem in words.items() if name in numeric), None):
+        raise ValueError(problem)
+    return rows
 
 
 def read_pairs(source: Path, target: Path) -> list[tuple[str, str]]:

@@ -1,8 +1,4 @@
-"""Gives a folder to one process at a time. The operating system releases the lock however the process ends.
-
-``filelock`` serves only where ``fcntl`` is missing, because it has no shared lock. Without one, two processes that look
-at a folder would take each other for its holder, and NFS would refuse the lock to a process that only reads.
-"""
+"""Gives a folder to one process at a time. The operating system releases the lock however the process ends."""
 
 from __future__ import annotations
 
@@ -15,17 +11,13 @@ from pathlib import Path
 
 from recipes.storage._appends import REFUSED
 
-try:
-    import fcntl
-except ImportError:  # Windows
-    import filelock
-
-    fcntl = None  # type: ignore[assignment]
-
 LOCK = ".lock"
 
 WAIT_SECONDS = 2
 """Time to wait for the lock, which :func:`is_held` takes for a moment."""
+
+LOOK_SECONDS = 0.1
+"""Time for which :func:`is_held` waits, so that it does not take another look for a holder."""
 
 
 class FolderInUse(RuntimeError):
@@ -42,8 +34,7 @@ def holding(folder: str | Path) -> Iterator[None]:
     Path(folder).mkdir(parents=True, exist_ok=True)
     with ExitStack() as held:
         try:
-            descriptor = held.enter_context(_opened(Path(folder, LOCK), os.O_WRONLY | os.O_CREAT))
-            _acquire(descriptor)
+            held.enter_context(_locked(folder, WAIT_SECONDS))
         except BlockingIOError:
             raise FolderInUse(
                 f"{folder} is in use by another process. Wait for it to end, stop it, or choose another folder."
@@ -57,49 +48,32 @@ def holding(folder: str | Path) -> Iterator[None]:
 
 def is_held(folder: Path) -> bool:
     """Return whether a live process holds a folder."""
+    if not (folder / LOCK).exists():
+        return False
     try:
-        with _opened(folder / LOCK, os.O_RDONLY) as descriptor:
-            _lock(descriptor, shared=True)
+        with _locked(folder, LOOK_SECONDS):
+            return False
     except OSError as error:
         return isinstance(error, BlockingIOError)
-    return False
 
 
 @contextmanager
-def _opened(path: Path, flags: int) -> Iterator[int]:
-    """Open a lock file, and release its lock at the end: forked DataLoader workers may keep the file open."""
-    descriptor = os.open(path, flags, 0o666)
+def _locked(folder: str | Path, seconds: float) -> Iterator[None]:
+    """Lock a folder, or raise a BlockingIOError after some seconds.
+
+    ``FileLock`` would report the error of closing the file in place of a holder: rclone's mounts refuse that close.
+    """
+    from filelock import lock_descriptor, unlock_descriptor  # a command's --help does not wait for this import
+
+    descriptor, deadline = os.open(Path(folder, LOCK), os.O_WRONLY | os.O_CREAT, 0o666), time.monotonic() + seconds
     try:
-        yield descriptor
+        while not lock_descriptor(descriptor, blocking=False):
+            if time.monotonic() > deadline:
+                raise BlockingIOError
+            time.sleep(0.02)
+        yield
     finally:
         with suppress(OSError):
-            _unlock(descriptor)
-        with suppress(OSError):  # a bucket may refuse only now to write to an existing file; nothing was written
+            unlock_descriptor(descriptor)  # forked DataLoader workers may keep the file open
+        with suppress(OSError):
             os.close(descriptor)
-
-
-def _acquire(descriptor: int) -> None:
-    deadline = time.monotonic() + WAIT_SECONDS
-    while True:
-        try:
-            _lock(descriptor, shared=False)
-            return
-        except BlockingIOError:
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(0.05)
-
-
-def _lock(descriptor: int, shared: bool) -> None:
-    """Lock an open file, or raise a BlockingIOError if another process has locked it."""
-    if fcntl is not None:
-        fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
-    elif not filelock.lock_descriptor(descriptor, blocking=False):
-        raise BlockingIOError
-
-
-def _unlock(descriptor: int) -> None:
-    if fcntl is not None:
-        fcntl.flock(descriptor, fcntl.LOCK_UN)
-    else:
-        filelock.unlock_descriptor(descriptor)

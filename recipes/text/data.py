@@ -1,13 +1,14 @@
 """A data module that tokenizes a text file and cuts it into sequences of equal length.
 
-The text is UTF-8 or has a byte-order mark, and may be compressed with gzip. A large file is tokenized once, and all
+The text is UTF-8, and compressed with gzip if its suffix is ``.gz``. A large file is tokenized once, and all
 processes of a machine share the memory-mapped tokens: one byte per token, or two if ``data.vocabulary`` is above 256.
 Learning ``byte_pair`` merges also takes memory for every distinct word.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import re
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import lightning as L
@@ -31,6 +32,9 @@ FORMAT = 1
 MIN_CACHED_BYTES = 2**20
 """Size from which a file's tokens are cached. Smaller files are tokenized by every process."""
 
+MAX_WORD = 10_000_000
+"""Most characters of a word under ``byte_pair``, whose merges are learned on whole words in memory."""
+
 
 class TextFile(L.LightningDataModule):
     """A text file whose first part is the training set and whose end is the test set.
@@ -39,8 +43,7 @@ class TextFile(L.LightningDataModule):
     takes one byte if ``vocabulary`` is at most 256, two up to 32,768, and four above.
 
     Args:
-        path: the file, in UTF-8 or with a byte-order mark, optionally compressed with gzip; None for
-            :data:`CORPUS`.
+        path: the file, in UTF-8, with the suffix ``.gz`` if it is gzipped; None for :data:`CORPUS`.
         tokens: the tokenizer, ``"character"`` or ``"byte_pair"``.
         vocabulary: the maximum size of the vocabulary.
         length: the context length in tokens.
@@ -53,7 +56,8 @@ class TextFile(L.LightningDataModule):
 
     Raises:
         FileNotFoundError: from :meth:`prepare_data`, if the file is missing.
-        ValueError: if ``tokens`` is unknown, the vocabulary is too small, or the text is too short.
+        ValueError: if ``tokens`` is unknown, the vocabulary is too small, the text is too short, or ``byte_pair`` meets
+            more than :data:`MAX_WORD` characters without white space.
     """
 
     shards_itself = True
@@ -97,7 +101,7 @@ class TextFile(L.LightningDataModule):
                 with atomic_write(path) as file:
                     file.writelines(chunk.numpy().data for chunk in self._tokenize())
             except OSError as error:
-                if error.filename == str(self.path):
+                if error.filename == str(self.path.absolute()):
                     raise
                 warn_unwritable(self.cache, error)
                 return None
@@ -113,9 +117,26 @@ class TextFile(L.LightningDataModule):
     def _read(self, task: str) -> Iterator[str]:
         size = self.path.stat().st_size  # of a compressed file this is too low, and the bar becomes a counter
         with tqdm(desc=f"{task} {self.path.name}", total=size, unit="B", unit_scale=True, delay=2) as bar:
-            for chunk in read_chunks(self.path):
+            chunks = read_chunks(self.path)
+            for chunk in chunks if self.kind == "character" else self._with_whole_words(chunks):
                 yield chunk
                 bar.update(len(chunk.encode()))
+
+    def _with_whole_words(self, chunks: Iterable[str]) -> Iterator[str]:
+        """Yield a text in chunks that are cut only before white space."""
+        rest = ""
+        for chunk in chunks:
+            space = re.search(r"\s", chunk)
+            rest += chunk[: space.start()] if space else chunk
+            if len(rest) > MAX_WORD and re.fullmatch(r"\S+", rest[-MAX_WORD - 1 :]):
+                raise ValueError(
+                    f"{self.path} has more than {MAX_WORD:,} characters without white space, too many for one word of "
+                    "byte_pair. Break it into lines, or set data.tokens=character."
+                )
+            if space:
+                yield rest
+                rest = chunk[space.start() :]
+        yield rest
 
     def setup(self, stage: str) -> None:
         """Load the tokens and split them."""

@@ -12,7 +12,7 @@ import recipes.translation.quiet_fairseq  # noqa: F401  # isort: skip
 from fairseq import hub_utils
 
 from recipes.configuration._command_lines.translate import make_parser
-from recipes.storage.lines import _read_standard_input
+from recipes.storage.lines import read_standard_input
 
 BATCH_TOKENS = 4096
 """The most tokens in a batch, unless one line has more. Without a limit, all lines would be one batch."""
@@ -60,7 +60,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             f"{folder} is no exported translation model. Write one with `slowmo-evaluate RUN --export FOLDER`."
         )
     try:
-        lines = _read_standard_input()
+        lines = read_standard_input()
     except ValueError as error:
         sys.exit(str(error))
     translations, errors = translate(folder, lines)

@@ -60,9 +60,8 @@ def test_a_faulty_line_is_named_with_its_file(line, cause, tmp_path):
         read_rows(tmp_path / "rows.jsonl")
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_rows_are_read_as_windows_saves_them(encoding, tmp_path):
-    (tmp_path / "rows.jsonl").write_text('{"machine": "1 × GPU"}\r\n{"loss": 1}', encoding=encoding)
+def test_rows_are_read_as_windows_saves_them(tmp_path):
+    (tmp_path / "rows.jsonl").write_text('{"machine": "1 × GPU"}\r\n{"loss": 1}', encoding="utf-8-sig")
     assert read_rows(tmp_path / "rows.jsonl") == [{"machine": "1 × GPU"}, {"loss": 1}]
 
 

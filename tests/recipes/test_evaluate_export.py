@@ -146,10 +146,10 @@ def test_a_translation_checkpoint_alone_is_exported_and_translates_plain_text(tm
     main([shutil.move("run/checkpoints/weights.ckpt", "alone.ckpt"), "--export", "exported"])
     assert Path("of_the_run/bpecodes").read_text() == Path("exported/bpecodes").read_text()
     capsys.readouterr()
-    monkeypatch.setattr("sys.stdin", io.StringIO("\n\n".join(pairs)))
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO("\n\n".join(pairs).encode())))
     _translate.main(["exported"])
     assert capsys.readouterr().out == "\n\n".join(pairs.values()) + "\n"
-    piped = "\r\n".join(["A dog, ple\u00adase.", "dog " * 1024, "Two trees."]).encode("utf-16")
+    piped = "\r\n".join(["A dog, ple\u00adase.", "dog " * 1024, "Two trees."]).encode("utf-8-sig")
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(piped), "utf-8"))
     with pytest.raises(SystemExit, match=r"^Line 2 was left blank: it has \d+ tokens, and the model takes 1024"):
         _translate.main(["exported"])

@@ -44,9 +44,10 @@ def change_last_byte(path):
     Path(path).write_bytes(content[:-1] + bytes([content[-1] ^ 1]))
 
 
-def test_a_text_keeps_its_fingerprint_under_another_name_and_in_another_encoding():
-    copies = TEXT.encode(), TEXT.replace("\n", "\r\n").encode(), TEXT.encode("utf-16"), gzip.compress(TEXT.encode())
-    assert len({of_text(f"{number}.txt", content) for number, content in enumerate(copies)}) == 1
+def test_a_text_keeps_its_fingerprint_under_another_name_and_saved_in_another_way():
+    saved = {"a.txt": TEXT.encode(), "b.txt": TEXT.replace("\n", "\r\n").encode("utf-8-sig")}
+    saved["c.txt.gz"] = gzip.compress(TEXT.encode())
+    assert len({of_text(name, content) for name, content in saved.items()}) == 1
 
 
 def test_texts_of_equal_size_have_different_fingerprints():

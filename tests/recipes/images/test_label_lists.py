@@ -69,7 +69,7 @@ def right(classes=CLASSES):
         ("val.txt", "image,class_id,class_name\n", "{image}.JPEG,{guess},{name}"),
     ],
 )
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_a_list_that_a_spreadsheet_or_windows_has_saved_is_read_like_a_clean_one(
     name, header, form, encoding, tmp_path
 ):

@@ -25,7 +25,7 @@ from recipes.report import plots, summary
 from recipes.report.__main__ import main
 from recipes.report.intervals import difference, half_interval
 from recipes.report.plots import INK, curve, sweeps
-from recipes.report.runs import Group, Problem, Run, find, group, read_history
+from recipes.report.runs import Group, Problem, Run, find, group
 from recipes.storage.record import Record
 from tests.recipes.outputs import record
 from tests.recipes.small_runs import run_all, train_here
@@ -247,47 +247,6 @@ def test_the_report_page_is_self_contained(outputs, tmp_path):
     assert "prefers-color-scheme: dark" in page
     assert "A &lt;title&gt;" in page
     assert str(outputs) not in page
-
-
-@pytest.mark.parametrize(
-    "saved",
-    [
-        "epoch,step,val/loss\n0,9.0,0.5\n1,19.0,0.25\n,,\n",
-        "\ufeffepoch;step;val/loss\r\n0;9;0,5\r\n1;19;2,5E-01\r\n",
-        "epoch\tstep\tval/loss\n0\t9\t0.5\n \n1\t19\t0.25\n",
-        'epoch, step, val/loss\n0, 9, "0,5"\n1, 19, "0,25"\n',
-        "sep=;\nMy runs;;\n\nepoch;step;val/loss\n0;9;0,5\n1;19;0,25\n",
-        'epoch,step,val/loss,remark\n0,9,0.5,"fine, so far"\n1,19,0.25,\n',
-    ],
-)
-def test_metrics_that_a_spreadsheet_has_saved_are_the_same(saved, tmp_path):
-    (tmp_path / "csv").mkdir()
-    (tmp_path / "csv/metrics.csv").write_text(saved, encoding="utf-8")
-    assert read_history(tmp_path) == {9: {"epoch": 0, "val/loss": 0.5}, 19: {"epoch": 1, "val/loss": 0.25}}
-
-
-@pytest.mark.parametrize("row", ["12,019;-1,234.5", "12.019;-1.234,5", "12\u202f019;\u22121 234,5", "12'019;-1'234.5"])
-def test_metrics_with_thousands_separators_are_read(row, tmp_path):
-    (tmp_path / "csv").mkdir()
-    (tmp_path / "csv/metrics.csv").write_text(f"step;reward\n{row}\n", encoding="utf-8")
-    assert read_history(tmp_path) == {12019: {"reward": -1234.5}}
-
-
-@pytest.mark.parametrize(
-    ("saved", "message"),
-    [
-        ("step;val/loss\n1.019;1,250\n", "could be its decimal separator. Save it without thousands separators"),
-        ("step,val/loss\n9,0,5\n", "line 2 has 3 values for 2 columns"),
-        ("step,val/loss\n9,n/a\n19,0.5\n", "val/loss in line 2 is 'n/a', not a number"),
-        ("step;val/loss\n9;0,5\n19;0.25\n", "val/loss in line 2 is '0,5', not a number"),
-        ("My runs\n9\n", "no column 'step'"),
-    ],
-)
-def test_an_ambiguous_number_is_refused(saved, message, tmp_path):
-    (tmp_path / "csv").mkdir()
-    (tmp_path / "csv/metrics.csv").write_text(saved)
-    with pytest.raises(ValueError, match=f"csv/metrics.csv is damaged: .*{message}"):
-        read_history(tmp_path)
 
 
 @pytest.mark.processes

@@ -217,7 +217,7 @@ def test_an_option_that_an_older_version_did_not_know_had_its_default():
 def test_choices_of_the_search_are_read_as_editors_save_them(tmp_path, capsys):
     tuned = tmp_path / "tuned.json"
     asked = "digits", "--rows", "ddp", "--seeds", "1", "--tuned", str(tuned)
-    tuned.write_text('{"digits_ddp": {"overrides": ["optimizer.lr=0.3"]}}\r\n', encoding="utf-16")
+    tuned.write_text('{"digits_ddp": {"overrides": ["optimizer.lr=0.3"]}}\r\n', encoding="utf-8-sig")
     (words,) = commands(capsys, *asked)
     assert "optimizer.lr=0.3" in words
     for text, message in (

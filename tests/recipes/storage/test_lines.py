@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
-import bz2
 import codecs
 import gzip
 import io
 import lzma
-import shutil
 import unicodedata
-from pathlib import Path
 
 import pytest
 
-from recipes.storage.lines import _read_standard_input, read_chunks, read_lines, read_pairs, read_text
+from recipes.storage import lines
+from recipes.storage.lines import (
+    iterate_lines,
+    read_chunks,
+    read_json,
+    read_lines,
+    read_numbers,
+    read_pairs,
+    read_standard_input,
+    read_text,
+)
 
 LINES = ["Ein Café.", "", "Grüße – 日本"]
 TEXT = "\n".join(LINES) + "\n"
@@ -22,51 +29,46 @@ SAVED = {
     "utf-8": TEXT.encode(),
     "with a mark": codecs.BOM_UTF8 + TEXT.encode(),
     "joined of two with marks": b"".join(codecs.BOM_UTF8 + line.encode() + b"\n" for line in LINES),
-    "utf-16": TEXT.encode("utf-16"),
-    "utf-16, the other order": codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be"),
-    "utf-32": TEXT.encode("utf-32"),
     "Windows": TEXT.replace("\n", "\r\n").encode(),
     "Windows twice": TEXT.replace("\n", "\r\r\n").encode(),
     "old Mac": TEXT.replace("\n", "\r").encode(),
     "without an end": TEXT.removesuffix("\n").encode(),
     "accents apart": unicodedata.normalize("NFD", TEXT).encode(),
     "unseen characters": TEXT.replace("Ein Café", "Ein\u00a0Ca\u00adf\u200bé").encode(),
-    "packed": gzip.compress(TEXT.encode()),
-    "packed in two parts": gzip.compress(TEXT[:5].encode()) + gzip.compress(TEXT[5:].encode()),
-    "packed on Windows": gzip.compress(codecs.BOM_UTF8 + TEXT.replace("\n", "\r\n").encode()),
 }
 
 
 @pytest.mark.parametrize("content", SAVED.values(), ids=SAVED)
-@pytest.mark.parametrize("name", ["train.de", "train.de.gz"])
-def test_the_same_lines_are_read_however_they_are_saved(name, content, tmp_path):
-    (tmp_path / name).write_bytes(content)
-    assert read_lines(tmp_path / name) == LINES
+def test_the_same_lines_are_read_however_they_are_saved(content, tmp_path):
+    (tmp_path / "train[1]*.de").write_bytes(content)
+    (tmp_path / "train.de.gz").write_bytes(gzip.compress(content[:5]) + gzip.compress(content[5:]))
+    assert [read_lines(path) for path in tmp_path.iterdir()] == [LINES, LINES]
 
 
 @pytest.mark.parametrize("content", SAVED.values(), ids=SAVED)
 def test_the_text_does_not_depend_on_where_blocks_end(content, tmp_path, monkeypatch):
     (tmp_path / "text").write_bytes(content)
     for size in range(4, 20):
-        monkeypatch.setattr("recipes.storage.lines.BLOCK_BYTES", size)
-        first, *others = read_chunks(tmp_path / "text")
-        assert "".join([first, *others]).removesuffix("\n") == TEXT.removesuffix("\n")
-        assert all(chunk[0].isspace() for chunk in others)
+        monkeypatch.setattr(lines, "BLOCK_CHARACTERS", size)
+        assert list(iterate_lines(tmp_path / "text")) == LINES
+
+
+@pytest.mark.parametrize("word", ["ACGT", "e\u0323\u0302x", "e\u00ad\u0301", unicodedata.normalize("NFD", "한국어")])
+def test_a_text_without_spaces_is_read_in_small_chunks_and_normalized_as_a_whole(word, tmp_path, monkeypatch):
+    (tmp_path / "text").write_text(50 * word, encoding="utf-8")
+    for size in range(5, 12):
+        monkeypatch.setattr(lines, "BLOCK_CHARACTERS", size)
+        chunks = list(read_chunks(tmp_path / "text"))
+        assert max(map(len, chunks)) <= 2 * size
+        assert "".join(chunks) == 50 * unicodedata.normalize("NFC", word.replace("\u00ad", ""))
 
 
 @pytest.mark.parametrize("end", [b"\xe9 au lait", b"\xc3"], ids=["Latin-1", "truncated"])
 def test_a_decoding_error_in_a_later_block_names_its_line(end, tmp_path, monkeypatch):
-    monkeypatch.setattr("recipes.storage.lines.BLOCK_BYTES", 16)
+    monkeypatch.setattr(lines, "BLOCK_CHARACTERS", 16)
     (tmp_path / "text").write_bytes("Café\n".encode() * 40 + b"Caf" + end)
-    with pytest.raises(ValueError, match=f"text is not UTF-8: line 41 has the byte {end[0]:#x}"):
+    with pytest.raises(ValueError, match=f"text is not UTF-8 text: line 41 has the byte {end[0]:#x}"):
         read_text(tmp_path / "text")
-
-
-@pytest.mark.parametrize(("form", "command"), [("zip", "unzip"), ("gztar", "tar xf")])
-def test_an_archive_is_refused_with_the_command_that_unpacks_it(form, command, tmp_path):
-    (tmp_path / "text").write_bytes(TEXT.encode())
-    with pytest.raises(ValueError, match=f"Unpack it with `{command}`"):
-        read_text(Path(shutil.make_archive(str(tmp_path / "corpus"), form, tmp_path, "text")))
 
 
 def test_only_line_ends_end_a_line(tmp_path):
@@ -74,20 +76,23 @@ def test_only_line_ends_end_a_line(tmp_path):
     assert read_text(tmp_path / "text") == "a\u2028b\u0085c\x0cd\re\nf"
 
 
-@pytest.mark.parametrize(
-    ("content", "message"),
-    [
-        ("Gruß\nCafé".encode("cp1252"), "is not UTF-8: line 1 has the byte 0xdf. .*iconv -f WINDOWS-1252"),
-        ("Café".encode("utf-16-le"), "has zero bytes: .*UTF-16 without a byte-order mark"),
-        (gzip.compress(b"text" * 99, mtime=0)[:-9], "cannot be unpacked: .*Copy or download it again"),
-        pytest.param(lzma.compress(b"text"), "is a .xz file, .*`unxz`", id="xz"),
-        pytest.param(bz2.compress(b"text"), "is a .bz2 file, .*`bunzip2`", id="bz2"),
-    ],
-)
-def test_a_binary_file_is_refused_with_a_clear_error(content, message, tmp_path):
-    (tmp_path / "text").write_bytes(content)
-    with pytest.raises(ValueError, match=f"text {message}"):
-        read_text(tmp_path / "text")
+REFUSED = {
+    "windows": ("Gruß\nCafé".encode("cp1252"), "line 1 has the byte 0xdf. .*iconv -f WINDOWS-1252"),
+    "with_mark": ("Cafe".encode("utf-16"), "is not UTF-8 .*iconv -f UTF-16"),
+    "without_mark": ("Cafe".encode("utf-16-le"), "has the byte 0x00. .*iconv -f UTF-16"),
+    "gzipped": (gzip.compress(b"text"), "needs the suffix .gz"),
+    "text.xz": (lzma.compress(b"text"), "other archives must be unpacked"),
+    "cut.gz": (gzip.compress(b"text" * 99, mtime=0)[:-9], "cannot be unpacked: .*Copy or download it again"),
+    "plain.gz": (b"text", "remove .gz from the name"),
+}
+
+
+@pytest.mark.parametrize("name", REFUSED)
+def test_a_file_that_is_not_utf_8_is_refused_with_the_fix(name, tmp_path):
+    content, message = REFUSED[name]
+    (tmp_path / name).write_bytes(content)
+    with pytest.raises(ValueError, match=f"{name} .*{message}"):
+        read_text(tmp_path / name)
 
 
 @pytest.mark.filterwarnings("ignore:1 pairs of .* are left out")
@@ -109,9 +114,9 @@ def test_sides_of_different_length_and_without_text_are_refused(tmp_path):
         read_pairs(tmp_path / "empty", tmp_path / "empty")
 
 
-def piped(monkeypatch, content, encoding="utf-8"):
-    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(content), encoding, "surrogateescape"))
-    return _read_standard_input()
+def piped(monkeypatch, content):
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(content), "cp1252"))
+    return read_standard_input()
 
 
 @pytest.mark.parametrize("form", SAVED)
@@ -119,9 +124,60 @@ def test_the_standard_input_is_read_as_a_file_is(form, monkeypatch):
     assert piped(monkeypatch, SAVED[form]) == LINES
 
 
-def test_the_standard_input_has_another_encoding_only_if_it_declares_that(monkeypatch):
-    content = "Zwei\nBäume\n".encode("cp1252")
-    assert piped(monkeypatch, content, "cp1252") == ["Zwei", "Bäume"]
+def test_the_standard_input_is_utf_8_in_every_locale(monkeypatch):
     assert piped(monkeypatch, b"") == []
-    with pytest.raises(ValueError, match="The standard input is not UTF-8: line 2"):
-        piped(monkeypatch, content)
+    with pytest.raises(ValueError, match="The standard input is not UTF-8 text: line 2"):
+        piped(monkeypatch, "Zwei\nBäume\n".encode("cp1252"))
+
+
+def numbers(folder, text):
+    (folder / "metrics.csv").write_bytes(text.encode())
+    return read_numbers(folder / "metrics.csv", "step")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "step,loss,rate\n9,0.5,\n19.0,,2.5E-01\n,,\n",
+        "\ufeffstep, loss, rate\r\n9, 0.5\r\n \r\n19,,0.25,\r\n",
+        'step,loss,rate,remark\n9,0.5,,"fine, so far"\n19,,0.25,\n',
+    ],
+)
+def test_the_numbers_of_a_log_are_read_without_empty_cells_and_remarks(text, tmp_path):
+    assert numbers(tmp_path, text) == [{"step": 9, "loss": 0.5}, {"step": 19, "rate": 0.25}]
+
+
+DAMAGED = {
+    "has no column 'step'. Save it with commas": "step;loss\n9;0,5\n",
+    "line 2 has more values": "step,loss\n9,0,5\n",
+    "loss in line 2 is 'n/a', not a number": "step,loss\n9,n/a\n19,0.5\n",
+    "loss in line 2 is '0,5', not a number": 'step,loss\n9,"0,5"\n19,1\n',
+    "line 2 cannot be split: field larger": "step\n" + "7" * 140_000,
+    "limit of 2,000,000 rows": "step\n" + "1\n" * 2_000_001,
+    "50,000,000 cells": "step" + ",a" * 10_000 + "\n1" * 10_000,
+}
+
+
+@pytest.mark.parametrize("message", DAMAGED)
+def test_a_damaged_or_oversized_log_is_a_value_error(message, tmp_path):
+    with pytest.raises(ValueError, match=message):
+        numbers(tmp_path, DAMAGED[message])
+
+
+@pytest.mark.parametrize("read", [read_json, read_numbers])
+def test_a_file_above_the_limit_is_refused_unread(read, tmp_path):
+    with (tmp_path / "large").open("wb") as file:
+        file.truncate(lines.MAX_CSV_BYTES + 1)
+    with pytest.raises(ValueError, match=r"large is larger than the limit of \d+ MiB"):
+        read(tmp_path / "large")
+
+
+def test_json_may_nest_up_to_the_limit(tmp_path):
+    def nested(depth):
+        (tmp_path / "result.json").write_text("[" * depth + "]" * depth)
+        return read_json(tmp_path / "result.json")
+
+    assert nested(lines.MAX_JSON_DEPTH)
+    for depth in (lines.MAX_JSON_DEPTH + 1, 100_000):
+        with pytest.raises(ValueError, match=r"result\.json is nested deeper than the limit of 32"):
+            nested(depth)

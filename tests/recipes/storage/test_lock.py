@@ -1,9 +1,8 @@
-"""The lock of a run's folder, with ``fcntl`` and with the substitute for Windows."""
+"""The lock of a run's folder."""
 
 import subprocess
 import sys
 
-import filelock
 import pytest
 
 from recipes.storage import lock
@@ -27,12 +26,8 @@ with holding(sys.argv[1]):
 """
 
 
-@pytest.mark.parametrize("library", ["fcntl", "filelock"])
-def test_a_folder_is_held_until_its_holder_is_killed(library, tmp_path, monkeypatch):
+def test_a_folder_is_held_until_its_holder_is_killed(tmp_path, monkeypatch):
     monkeypatch.setattr(lock, "WAIT_SECONDS", 0.1)
-    if library == "filelock":
-        monkeypatch.setattr(lock, "fcntl", None)
-        monkeypatch.setattr(lock, "filelock", filelock, raising=False)
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen([sys.executable, "-c", HOLD, tmp_path], cwd=CONF.parent, **pipes) as holder:
         holder.stdout.readline()
@@ -43,6 +38,11 @@ def test_a_folder_is_held_until_its_holder_is_killed(library, tmp_path, monkeypa
     with lock.holding(tmp_path):
         assert lock.is_held(tmp_path)
     assert not lock.is_held(tmp_path)
+
+
+def test_looking_at_a_folder_creates_nothing(tmp_path):
+    assert not lock.is_held(tmp_path / "run")
+    assert not any(tmp_path.iterdir())
 
 
 def test_the_training_command_is_imported_and_takes_its_folder_without_fcntl(tmp_path):

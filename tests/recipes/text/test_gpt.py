@@ -36,6 +36,24 @@ def test_byte_pair_encoding_merges_the_most_frequent_pair_first_and_round_trips(
         BytePairs(TEXT, 100)
 
 
+@pytest.mark.parametrize("kind", ["character", "byte_pair"])
+def test_long_words_have_the_same_tokens_however_the_text_is_cut(kind, tmp_path, monkeypatch):
+    text = "\t".join(TEXT.replace(" ", "")[:length].replace("\n", "\u3000") for length in range(10, 90, 7))
+    (tmp_path / "text").write_text(text, encoding="utf-8")
+    monkeypatch.setattr("recipes.storage.lines.BLOCK_CHARACTERS", 7)
+    data = TextFile(str(tmp_path / "text"), kind, vocabulary=280, length=4)
+    data.setup("fit")
+    whole = (Characters if kind == "character" else BytePairs)(text, 280).encode(text)
+    assert torch.cat([*data.parts.values()]).tolist() == whole.tolist()
+
+
+def test_byte_pair_refuses_a_word_that_would_exhaust_the_memory(tmp_path, monkeypatch):
+    monkeypatch.setattr("recipes.text.data.MAX_WORD", 100)
+    (tmp_path / "genome.txt").write_text("ACGT" * 26)
+    with pytest.raises(ValueError, match=r"genome\.txt has more than 100 characters .* data\.tokens=character"):
+        TextFile(str(tmp_path / "genome.txt"), "byte_pair").setup("fit")
+
+
 def test_sequences_overlap_by_the_last_target_token():
     pieces = Pieces(torch.arange(10), 3)
     assert len(pieces) == 3
@@ -64,7 +82,7 @@ def test_text_that_is_held_out_lies_between_what_is_trained_and_tested_on(tmp_pa
 def small_chunks(monkeypatch):
     """Cache every file, and read it in many chunks."""
     monkeypatch.setattr("recipes.text.data.MIN_CACHED_BYTES", 0)
-    monkeypatch.setattr("recipes.storage.lines.BLOCK_BYTES", 50)
+    monkeypatch.setattr("recipes.storage.lines.BLOCK_CHARACTERS", 50)
 
 
 @pytest.mark.parametrize(
@@ -88,7 +106,7 @@ def test_cached_tokens_equal_the_tokens_of_the_whole_text(kind, vocabulary, toke
 
 
 def test_tokenizing_takes_less_memory_than_the_file(tmp_path, monkeypatch):
-    monkeypatch.setattr("recipes.storage.lines.BLOCK_BYTES", 2**16)
+    monkeypatch.setattr("recipes.storage.lines.BLOCK_CHARACTERS", 2**16)
     (tmp_path / "text").write_text(TEXT * 250_000, encoding="utf-8")
     tracemalloc.start()  # sees Python's and NumPy's allocations
     try:
