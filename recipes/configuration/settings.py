@@ -17,7 +17,7 @@ GROUPS = ("data", "model", "optimizer", "schedule", "strategy", "trainer", "call
 IRRELEVANT = {
     *("data.seed", "data.cache", "data.text.cache", "data.download", "data.num_workers", "strategy.log_syncs"),
     *("trainer.enable_progress_bar", "trainer.enable_model_summary", "trainer.log_every_n_steps"),
-    "trainer.default_root_dir",
+    *("trainer.default_root_dir", "data.union"),
 }
 """Keys in these groups that do not affect the result."""
 

@@ -51,7 +51,7 @@ class Job:
         try:
             record = Record.read(self.folder)
         except ValueError as error:
-            sys.exit(f"{error} Remove it to repeat the run.")
+            sys.exit(str(error))
         had = record.settings or (settings(config) if (config := _saved_config(self.folder)) else None)
         if _is_trial(had) and differing(had or {}, settings_of(self.overrides)):
             return False

@@ -22,7 +22,7 @@ from recipes.configuration.settings import (  # noqa: F401  (re-exported)
     differing,
     settings,
 )
-from recipes.storage.lines import read_json
+from recipes.storage.run_files import read_json, reading
 
 FILE = "result.json"
 
@@ -104,9 +104,11 @@ class Record:
         inventory: the sizes of the data, see :mod:`recipes.configuration.inventory`; None in older records.
         parts: the run's earlier parts, oldest first; None in older records.
         device: the hardware that finished the run; None in older records.
-        data_paths: the values of ``data.root`` and ``data.path``, by these keys; None in older records.
+        data_paths: the paths among the data settings, by config key; None in older records.
         data_fingerprint: a hash of the data's content; None in older records, and for a custom data module without
             such a path.
+        data_files: signatures of the files at the data paths, see :mod:`recipes.storage.data_files`; None in older
+            records, and if the fingerprint of a built-in module covers everything.
     """
 
     experiment: str | None
@@ -141,6 +143,7 @@ class Record:
     device: str | None = None
     data_paths: dict[str, str] | None = None
     data_fingerprint: str | None = None
+    data_files: dict[str, list[str]] | None = None
 
     @property
     def first_seed(self) -> int:
@@ -162,12 +165,12 @@ class Record:
 
         Raises:
             FileNotFoundError: if the run has not finished.
-            ValueError: if the file is not a valid record.
+            recipes.storage.run_files.DamagedFile: if the file is not a valid record.
         """
         path = Path(folder) / FILE
         values = read_json(path)
         known = _type_hints(cls)
-        try:
+        with reading(path):
             for name in values.keys() & known:
                 check_value(name, values[name], known[name])
             if values.get("settings"):  # older versions recorded some of these
@@ -177,5 +180,3 @@ class Record:
             if values.get("parts"):
                 values["parts"] = [Part(**part) for part in values["parts"]]
             return cls(**{name: value for name, value in values.items() if name in known})
-        except (AttributeError, TypeError, ValueError) as error:
-            raise ValueError(f"{path} is not the record of a run: {error}.") from None

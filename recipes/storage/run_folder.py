@@ -13,8 +13,7 @@ A run in a used folder depends on the run that the folder holds:
   reports skip.
 
 A table refuses a folder whose run has other settings or data, unless that run is a trial with ``trainer.fast_dev_run``.
-Data under another path count as the same unless their content differs. An unfinished run of a custom DataModule then
-still resumes, with a warning.
+Data count as the same unless their content differs, under any path.
 """
 
 from __future__ import annotations
@@ -30,9 +29,11 @@ from typing import Any
 
 import yaml
 
+from recipes.configuration.config import check_value
 from recipes.configuration.settings import differing, settings
 from recipes.storage._other_data import other_data
 from recipes.storage.record import FILE, METRICS, SUPERSEDED
+from recipes.storage.run_files import read_yaml, reading
 
 CONFIG = "resolved_config.yaml"
 """The configuration that a run was trained with. Hydra overwrites ``.hydra/`` before the old one could be read."""
@@ -143,29 +144,34 @@ def has_checkpoint(folder: Path) -> bool:
     return any(any(folder.glob(pattern)) for pattern in patterns)
 
 
-class _Loader(yaml.SafeLoader):
-    """Also reads the ``hparams.yaml`` of versions that logged torch's version as a Python object."""
-
-
-_Loader.add_multi_constructor("tag:yaml.org,2002:python/", lambda *_: None)
-
-
 def saved_config(folder: Path) -> dict[str, Any] | None:
     """Return the resolved configuration of the run in a folder, or None if it has none.
 
     Raises:
-        ValueError: if the file is not valid YAML.
+        recipes.storage.run_files.DamagedFile: if the file is not a run's configuration.
     """
     for path in (folder / CONFIG, folder / HPARAMS):
         try:
-            config = yaml.load(path.read_text(encoding="utf-8"), Loader=_Loader)
+            config = read_yaml(path)
         except (FileNotFoundError, NotADirectoryError):
             continue
-        except (yaml.YAMLError, UnicodeDecodeError) as error:
-            raise ValueError(f"{path} is damaged; restore or remove it. {error}") from None
         if isinstance(config, dict) and "run" in config:
-            return config
+            with reading(path):
+                _check_shape(config)
+                return config
     return None
+
+
+def _check_shape(config: Mapping[str, Any]) -> None:
+    """Raise a KeyError or a ValueError unless a saved configuration has the parts that all its readers use."""
+    for name in ("run", "data", "model", "strategy", "trainer"):
+        if not isinstance(config[name], dict):
+            raise ValueError(f"{name} is not a mapping")
+    run = config["run"]
+    for name, value, hint in (("run.folder", run["folder"], str), ("run.overrides", run["overrides"], list[str])):
+        check_value(name, value, hint)
+    for word in run["overrides"]:
+        check_value("each override", word, str)
 
 
 def note_checkpoint(folder: Path, path: Path) -> None:

@@ -299,7 +299,7 @@ def test_a_record_is_read_as_it_was_written(tmp_path):
     assert Record.read(tmp_path / "new") == record
     assert json.loads((tmp_path / "new" / "result.json").read_text())["paper"] == {"value": 93.2}
     (tmp_path / "result.json").write_text('{"seed": 1}')
-    with pytest.raises(ValueError, match="is not the record of a run"):
+    with pytest.raises(ValueError, match="is damaged"):
         Record.read(tmp_path)
 
 

@@ -234,7 +234,7 @@ def test_a_damaged_record_is_named(tmp_path, capsys):
     done = tmp_path / "digits/digits_ddp/seed_1/result.json"
     done.parent.mkdir(parents=True)
     done.write_text("")
-    with pytest.raises(SystemExit, match=r"seed_1/result\.json is not valid JSON: .* Remove it to repeat the run"):
+    with pytest.raises(SystemExit, match=r"seed_1/result\.json is damaged, so restore or remove it"):
         commands(capsys, "digits", "--rows", "ddp", "--folder", str(tmp_path))
 
 
