@@ -12,3 +12,4 @@ std: [0.2470, 0.2435, 0.2616]
 seed: ${seed}
 held_out: 0  # number or fraction of training images held out for validation; 0: validate on the test set
 dirichlet: null  # concentration of a fixed non-IID split: 0.1 gives each worker few classes, 100 is nearly IID
+union: false  # whether to merge several train/ or test/ folders below root; folds and copies must not be merged

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-
-from lightning.fabric.utilities.rank_zero import rank_zero_warn
 
 from recipes.images.label_rows import Row, split, without_predictions, words_in
 from recipes.storage.cache import once_per_node
@@ -29,10 +27,10 @@ _IMAGE_NUMBER = re.compile(r"_\d+(?=\.[A-Za-z])")
 
 
 def classes_of_indices(path: Path, rows: Mapping[str, tuple[Row, str]], classes: Sequence[str]) -> dict[str, str]:
-    """Return the class of each image of a list whose labels are numbers. Warn if nothing confirms their order.
+    """Return the class of each image of a list whose labels are numbers.
 
     The order is that of the training list beside it, if there is one. Otherwise the numbers are those that name the
-    class folders, or else indices among the sorted folders.
+    class folders, or else indices among the sorted folders, which only ImageNet's known first images can confirm.
 
     Args:
         path: the list, such as ``val.txt``.
@@ -40,14 +38,13 @@ def classes_of_indices(path: Path, rows: Mapping[str, tuple[Row, str]], classes:
         classes: the sorted names of the training classes.
 
     Raises:
-        ValueError: if a label is no index, if the folders can be sorted in two ways, or if the order is wrong.
+        ValueError: if a label is no index, or if the order is wrong or nothing confirms it.
     """
     training_list = path.with_name(path.name.replace("val", "train", 1))
     fix = f"Write each class's folder name in place of its index, or put the matching {training_list.name} beside it."
     stated = _stated_order(training_list, classes)
-    known = set(classes)
-    are_names = all(label in known for _, label in rows.values())
-    if are_names and not stated and not _could_be_other_indices(rows, classes):
+    known, written = set(classes), {label for _, label in rows.values()}
+    if written <= known and not stated and not _could_be_other_indices(written, classes):
         return {image: label for image, (_, label) in rows.items()}
     for row, label in rows.values():
         if not label.isdecimal():
@@ -55,12 +52,16 @@ def classes_of_indices(path: Path, rows: Mapping[str, tuple[Row, str]], classes:
     indices = {image: int(label) for image, (_, label) in rows.items()}
     folder_numbers = {int(name): name for name in classes if name.isdecimal()}
     if stated:
-        order, reading = stated, f"the indices of {training_list.name}"
+        order, reading, is_certain = stated, f"the indices of {training_list.name}", True
     elif len(folder_numbers) == len(classes) and folder_numbers.keys() >= set(indices.values()):
         order, reading = folder_numbers, "the numbers that name the folders of train/"
+        is_certain = not _could_be_other_indices({*map(str, indices.values())}, [*map(str, folder_numbers)])
     else:
-        order, reading = dict(enumerate(classes)), "indices from 0 among the sorted folders of train/"
-        _check_one_sort_order(path, classes, fix)
+        order, reading, is_certain = (
+            dict(enumerate(classes)),
+            "indices from 0 among the sorted folders of train/",
+            False,
+        )
     for image, index in indices.items():
         if index not in order:
             raise rows[image][0].error(
@@ -75,19 +76,18 @@ def classes_of_indices(path: Path, rows: Mapping[str, tuple[Row, str]], classes:
             raise rows[image][0].error(
                 f"gives an image of {right} the class {labels[image]}, so the list's labels are not {reading}. {fix}"
             )
-    if not stated and not is_imagenet:
-        rank_zero_warn(
-            f"Nothing confirms the order of the classes in {path}. Its labels are read as {reading}; with another "
-            f"order, the validation accuracy is meaningless. {fix}"
+    if not is_certain and not is_imagenet:
+        raise ValueError(
+            f"Nothing confirms that the labels in {path} are {reading}, and with another order the validation "
+            f"accuracy would be meaningless. {fix}"
         )
     return labels
 
 
-def _could_be_other_indices(rows: Mapping[str, tuple[Row, str]], classes: Sequence[str]) -> bool:
+def _could_be_other_indices(labels: Collection[str], classes: Sequence[str]) -> bool:
     """Return whether labels that name folders could also count them from 0, as with the folders 1, 2 and 3."""
     indices = {str(index): name for index, name in enumerate(sorted(classes, key=_by_value))}
-    labels = {label for _, label in rows.values()}
-    return labels <= indices.keys() and any(indices[label] != label for label in labels)
+    return all(label in indices for label in labels) and any(indices[label] != label for label in labels)
 
 
 def _stated_order(path: Path, classes: Sequence[str]) -> dict[int, str]:
@@ -128,15 +128,6 @@ def _class_in(path: str, classes: Mapping[str, str]) -> str | None:
     *folders, file = path.split("/")
     name = next((classes[part] for part in (*reversed(folders), file.partition("_")[0]) if part in classes), None)
     return None if name is not None and name.isdecimal() and not folders else name
-
-
-def _check_one_sort_order(path: Path, classes: Sequence[str], fix: str) -> None:
-    for as_text, by_value in zip(classes, sorted(classes, key=_by_value), strict=True):
-        if as_text != by_value:
-            raise ValueError(
-                f"The indices in {path} are ambiguous: {as_text} comes before {by_value} if the folders of train/ are "
-                f"sorted as text, and after it if they are sorted by number. {fix}"
-            )
 
 
 def _by_value(name: str) -> list[str | int]:

@@ -268,7 +268,7 @@ class MNIST(InMemoryImages):
 class Cifar10(InMemoryImages):
     """60,000 photographs of 32 x 32 pixels in 10 classes: Krizhevsky, "Learning Multiple Layers of Features", 2009.
 
-    The arguments from ``batch_size`` on are described in :class:`InMemoryImages`.
+    The arguments from ``batch_size`` to ``dirichlet`` are described in :class:`InMemoryImages`.
 
     Args:
         root: the folder of torchvision's files, their archive, or a folder or archive with ``train/<class>/`` and
@@ -284,6 +284,8 @@ class Cifar10(InMemoryImages):
         seed: the seed for shuffling and augmentation.
         held_out: the number or fraction of training images that form the validation set.
         dirichlet: the concentration of a non-IID partition.
+        union: whether a split may consist of several folders below ``root``, which are then merged. Without it they are
+            refused, since they may be copies or the folds of a cross-validation.
     """
 
     def __init__(
@@ -300,8 +302,10 @@ class Cifar10(InMemoryImages):
         seed: int = 0,
         held_out: float = 0,
         dirichlet: float | None = None,
+        union: bool = False,
     ) -> None:
         super().__init__(batch_size, test_batch_size, crop, flip, mean, std, seed, held_out, dirichlet)
+        self.union = union
         self.root, self.download, self.cache = Path(root).expanduser(), download, Path(cache).expanduser()
 
     def prepare_data(self) -> None:
@@ -325,7 +329,7 @@ class Cifar10(InMemoryImages):
         if not self.root.exists():
             return files.read_cifar10(self.root)  # raises an error that says how to get the data
         source = files.source_of_cifar10(self.root)
-        return files.cached(source, self.cache, lambda: files.read_cifar10(self.root))
+        return files.cached(source, self.cache, lambda: files.read_cifar10(self.root, self.union), str(self.union))
 
     def _inventory(self) -> dict[str, int | str]:
         is_lossy = self.root.exists() and files.has_jpeg_files(files.source_of_cifar10(self.root))
@@ -365,6 +369,8 @@ class ImageNet(L.LightningDataModule):
         held_out: the number or fraction of training images that form the validation set, see :class:`InMemoryImages`.
         cache: a folder for the decoded images, if all are small and of one size, as in Tiny ImageNet. Whole batches
             are then cropped at once, without DataLoader workers. None decodes each image on access.
+        union: whether a split may consist of several folders below ``root``, which are then merged. Without it they are
+            refused, since they may be copies or the folds of a cross-validation.
 
     Raises:
         FileNotFoundError: from :meth:`prepare_data`, if a split is missing; the message says how to get the data.
@@ -387,8 +393,10 @@ class ImageNet(L.LightningDataModule):
         dirichlet: float | None = None,
         held_out: float = 0,
         cache: str | None = None,
+        union: bool = False,
     ) -> None:
         super().__init__()
+        self.union = union
         self.root, self.seed, self.dirichlet = Path(root).expanduser(), seed, dirichlet
         self.held_out, self._size, self._resize = held_out, size, resize
         self.cache = None if cache is None else Path(cache).expanduser()
@@ -420,7 +428,7 @@ class ImageNet(L.LightningDataModule):
     def found(self) -> dict[str, list[tuple[str, int]]]:
         """Return the paths and class indices of ``train`` and ``val``, and of ``test`` if that is a third split."""
         if not self._found:
-            self._found = find_images(self.root)
+            self._found = find_images(self.root, self.union)
         return self._found
 
     def _inventory(self) -> dict[str, int | str]:
@@ -440,9 +448,18 @@ class ImageNet(L.LightningDataModule):
 
     @cached_property
     def _white(self) -> float:
-        """The white level of high-depth images, from an evenly spaced sample that is the same on all ranks."""
-        rows = self.found()["train"]
-        return white_level(load(path, path) for path, _ in rows[:: math.ceil(len(rows) / WHITE_LEVEL_SAMPLES)])
+        """The white level of high-depth images, from an evenly spaced sample that is the same on all ranks.
+
+        Raises:
+            ValueError: if it would clip an evaluation image, which training might otherwise meet only at its end.
+        """
+        found = self.found()
+        sample = found["train"][:: math.ceil(len(found["train"]) / WHITE_LEVEL_SAMPLES)]
+        white = white_level(load(path, path) for path, _ in sample)
+        if white != WHITE_16_BIT:
+            for path, _ in (*found["val"], *found.get("test", ())):
+                decoded(path, path, white)
+        return white
 
     def train_dataloader(self) -> DataLoader:
         """Return shuffled batches of random crops."""

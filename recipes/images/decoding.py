@@ -54,16 +54,20 @@ def white_level(images: Iterable[Image.Image]) -> float:
 
 
 def to_rgb(name: str, image: Image.Image, white: float) -> Image.Image:
-    """Return a loaded image as 8-bit RGB. Warns if scaling clips a high-depth image or leaves it black."""
+    """Return a loaded image as 8-bit RGB. Warns if scaling leaves a high-depth image black.
+
+    Raises:
+        ValueError: if scaling would clip it.
+    """
     if not is_high_depth(image):
         return image
     pixels = _pixels(image)
     low, high = pixels.min(), pixels.max()
-    if low < 0 or high >= white * 256 / 255 or 0 < high < white / 255:
-        rank_zero_warn(
-            f"{name} has pixel values from {low:g} to {high:g}, but {white:g} is white in this data set, so the image "
-            "is clipped or black. Convert the images to 8 bits."
-        )
+    scale = f"{name} has pixel values from {low:g} to {high:g}, but this data set ranges from 0 to {white:g}"
+    if low <= -white / 255 or high >= white * 256 / 255:  # less than one of 255 levels is lost in rounding anyway
+        raise ValueError(f"{scale}, so the image would be clipped. Convert all images to 8 bits with one scale.")
+    if 0 < high < white / 255:
+        rank_zero_warn(f"{scale}, so the image is black. Convert all images to 8 bits with one scale.")
     return Image.fromarray((pixels.clip(0, white) * 255 / white).astype(np.uint8)).convert("RGB")
 
 
@@ -76,7 +80,7 @@ def decoded(name: str, file: IO[bytes] | str, white: float = WHITE_16_BIT) -> Im
         white: the pixel value of white in high-depth images, see :func:`white_level`.
 
     Raises:
-        ValueError: if the image cannot be decoded; the message names the file.
+        ValueError: if the image cannot be decoded or would be clipped; the message names the file.
     """
     return to_rgb(name, load(name, file), white)
 

@@ -26,7 +26,7 @@ from recipes.storage.archives import files_in, listed, names_in, reading_archive
 from recipes.storage.cache import atomic_write, cache_file, warn_unwritable
 from recipes.storage.sources import GET_CIFAR10_JPEG
 
-FORMAT = 3
+FORMAT = 4
 """Version of the cached tensors; raising it invalidates older cache files."""
 
 SPLITS = {
@@ -68,20 +68,23 @@ class Found(NamedTuple):
     name: str
 
 
-def images_among(files: Iterable[tuple[str, Content]], names: Iterable[str]) -> Iterator[tuple[Found, Content]]:
+def images_among(
+    files: Iterable[tuple[str, Content]], names: Iterable[str], union: bool = False
+) -> Iterator[tuple[Found, Content]]:
     """Yield the files that :func:`images_by_class` selects.
 
     Args:
         files: pairs of a file's path and any value, which is passed through.
         names: the paths of all files.
+        union: whether a split may consist of several folders.
     """
-    places = {name: place for place, images in images_by_class(names).items() for name in images}
+    places = {name: place for place, images in images_by_class(names, union).items() for name in images}
     for name, content in files:
         if name in places:
             yield Found(*places[name], name), content
 
 
-def images_by_class(names: Iterable[str]) -> dict[tuple[str, str], list[str]]:
+def images_by_class(names: Iterable[str], union: bool = False) -> dict[tuple[str, str], list[str]]:
     """Select the images in or below ``<split>/<class>/``, at any depth of the tree.
 
     A class may be named like a split: the split folders are the first that have another split as a sibling. Hidden
@@ -90,9 +93,13 @@ def images_by_class(names: Iterable[str]) -> dict[tuple[str, str], list[str]]:
 
     Args:
         names: the paths of all files.
+        union: whether a split may consist of several folders, such as ``site_a/train`` and ``site_b/train``.
 
     Returns:
         The images' paths, by the lower-case name of their split folder and their class.
+
+    Raises:
+        ValueError: if a split has several folders without ``union``.
     """
     folders: dict[str, list[str]] = defaultdict(list)
     for name in names:
@@ -105,7 +112,8 @@ def images_by_class(names: Iterable[str]) -> dict[tuple[str, str], list[str]]:
             if part.lower() in SPLITS:
                 siblings[parts[:depth]].add(SPLITS[part.lower()])
     found: dict[tuple[str, str], list[str]] = {}
-    not_images, unlabelled, parents, suffixes = [], [], set(), tuple(SUFFIXES)
+    parents: dict[str, set[PurePath]] = defaultdict(set)
+    not_images, unlabelled, suffixes = [], [], tuple(SUFFIXES)
     for folder, files in folders.items():
         parts = _parts(folder)
         depths = [depth for depth, part in enumerate(parts) if part.lower() in SPLITS]
@@ -121,17 +129,28 @@ def images_by_class(names: Iterable[str]) -> dict[tuple[str, str], list[str]]:
         if len(images) < len(files):
             not_images += sorted(set(files).difference(images))
         if images:
-            parents.add(PurePath(*parts[:depth]))
+            parents[SPLITS[parts[depth].lower()]].add(PurePath(*parts[:depth]))
             found.setdefault((parts[depth].lower(), parts[depth + 1]), []).extend(images)
     for skipped, kind in ((not_images, "files that are not images"), (unlabelled, "images without a class folder")):
         if skipped:
             rank_zero_warn(f"Skipping {len(skipped)} {kind}: {', '.join(skipped[:5])}")
-    if len(parents) > 1:  # such as an archive that was extracted twice
-        rank_zero_warn(
-            f"Merging the splits found in {', '.join(f'{parent}/' for parent in sorted(parents)[:5])}. If these are "
-            "copies or different data sets, keep only one below data.root."
-        )
+    if not union:
+        _check_one_data_set(parents)
     return found
+
+
+def _check_one_data_set(parents: Mapping[str, Collection[PurePath]]) -> None:
+    """Refuse a split in several places, and warn if the splits are not siblings, given the folders above each."""
+    every = {parent for of_split in parents.values() for parent in of_split}
+    places = some([f"{parent}/" for parent in sorted(every)])
+    if repeated := [split for split in parents if len(parents[split]) > 1]:
+        raise ValueError(
+            f"data.root has more than one {repeated[0]} split, in {places}. If these are folds or copies, their union "
+            "would repeat images or test on training images, so set data.root= to one of them. If they are parts of "
+            "one data set, set data.union=true."
+        )
+    if len(every) > 1:
+        rank_zero_warn(f"The splits are in different folders, {places}. Check that they belong to one data set.")
 
 
 def _parts(folder: str) -> tuple[str, ...]:
@@ -206,8 +225,8 @@ def has_jpeg_files(source: Path) -> bool:
     return False
 
 
-def read_cifar10(root: Path) -> Images:
-    """Read CIFAR-10 from torchvision's files, from their archive, or from an image tree.
+def read_cifar10(root: Path, union: bool = False) -> Images:
+    """Read CIFAR-10 from torchvision's files, from their archive, or from an image tree, see :func:`read_tree`.
 
     Raises:
         FileNotFoundError: if none exists; the message says how to get the data.
@@ -221,7 +240,7 @@ def read_cifar10(root: Path) -> Images:
             archive.extractall(folder, filter="data")
             return read_batches(Path(folder))
     if source.exists():
-        return read_tree(source, GET_CIFAR10)
+        return read_tree(source, GET_CIFAR10, union)
     raise FileNotFoundError(f"There is no {root}. {GET_CIFAR10}")
 
 
@@ -240,21 +259,23 @@ def read_batches(root: Path) -> Images:
     return images
 
 
-def read_tree(root: Path, advice: str = "") -> Images:
+def read_tree(root: Path, advice: str = "", union: bool = False) -> Images:
     """Read all images of a tree ``<split>/<class>/<image>``, ordered by class and path.
 
     Args:
         root: a folder or archive with a training split, and a validation split, a test split or both. A single
             evaluation split is returned as ``test``.
         advice: a sentence that is appended to the error if a split is missing.
+        union: whether a split may consist of several folders.
 
     Raises:
         FileNotFoundError: if the training split or both evaluation splits are missing.
-        ValueError: if the images differ in size, an image is damaged, or a class has no training images.
+        ValueError: if the images differ in size, an image is damaged or would be clipped, a class has no training
+            images, or a split has several folders without ``union``.
     """
     found: dict[str, list[Found]] = {}
     files = tqdm(files_in(root), desc=f"reading {root.name}", unit=" images", mininterval=1)
-    images = {image: load(f"{root}/{image.name}", file) for image, file in images_among(files, names_in(root))}
+    images = {image: load(f"{root}/{image.name}", file) for image, file in images_among(files, names_in(root), union)}
     for image in sorted(images):
         found.setdefault(image.split, []).append(image)
     folders = assign_splits(root, {folder: {image.label for image in found[folder]} for folder in found})

@@ -2,7 +2,7 @@
 
 Class indices come from ``train/``. With both ``val/`` (or ``valid/``, ``validation/``) and ``test/``, each is used for
 its purpose, and a single one serves for both. Greyscale images of more than 8 bits are scaled by the bit depth that the
-data use, which ``imagenet`` infers from 64 training images.
+data use, which ``imagenet`` infers from 64 training images. An image that this scale would clip is refused.
 """
 
 from __future__ import annotations
@@ -54,16 +54,18 @@ Rows = list[tuple[str, int]]
 """The path and the class index of each image."""
 
 
-def find_images(root: Path) -> dict[str, Rows]:
+def find_images(root: Path, union: bool = False) -> dict[str, Rows]:
     """Return the images of ``train`` and ``val``, and of ``test`` if that is a third split with labels.
 
     Args:
         root: a folder of splits with class folders, Kaggle's download, or Tiny ImageNet. The validation images may be
             in one folder, with a list of :data:`recipes.images.label_lists.READERS` in it or beside it.
+        union: whether a split may consist of several folders.
 
     Raises:
         FileNotFoundError: if a split is missing; the message says how to get or convert the data.
-        ValueError: if classes have not been extracted, or validation images have no training class.
+        ValueError: if classes have not been extracted, validation images have no training class, or a split has
+            several folders without ``union``.
     """
     root = _top_of_splits(root)
     listed = files.listed(root) if root.is_dir() else []
@@ -71,7 +73,7 @@ def find_images(root: Path) -> dict[str, Rows]:
     folders = _by_folder(names)
     _check_extracted(root, folders)
     flat = _take_flat_validation(root, folders)
-    images = files.images_by_class(name for of_folder in folders.values() for name in of_folder)
+    images = files.images_by_class((name for of_folder in folders.values() for name in of_folder), union)
     for place, of_class in flat.items():
         images.setdefault(place, []).extend(of_class)
     labels: dict[str, list[str]] = {}

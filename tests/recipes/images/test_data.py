@@ -102,14 +102,30 @@ def test_three_splits_are_trained_validated_and_tested_on(folders, held_out, exp
         ("test/unknown/0.png", "test/ has none of the training classes and is ignored; val/ is the test set", 2),
         ("test/0.png", "Skipping 1 images without a class folder: test/0.png", 2),
         ("validation/a/0.png", "validation/ is ignored, because val/ is the val split", 2),
-        ("copy/val/a/0.png", r"Merging the splits found in \./, copy/", 3),
     ],
 )
-def test_images_that_are_ignored_or_merged_cause_a_warning(extra, warning, size, tmp_path):
+def test_images_that_are_ignored_cause_a_warning(extra, warning, size, tmp_path):
     write_images(tmp_path / "data", [extra, *(f"{split}/{c}/0.png" for split in ("train", "val") for c in "ab")])
     for data in both_readers(tmp_path / "data"):
         with pytest.warns(UserWarning, match=warning):
             assert split_sizes(data) == (size, size)
+
+
+@pytest.mark.parametrize("places", [("fold0", "fold1"), (".", "copy")])
+def test_a_split_in_several_folders_is_refused_unless_their_union_is_wanted(places, tmp_path):
+    names = [f"{place}/{split}/{label}/0.png" for place in places for split in ("train", "val") for label in "ab"]
+    write_images(tmp_path / "data", names)
+    assert [split_sizes(data) for data in both_readers(tmp_path / "data", union=True)] == [(4, 4)] * 2
+    for data in both_readers(tmp_path / "data"):  # the union is in the cache by now
+        with pytest.raises(ValueError, match=rf"more than one train split, in {places[0]}/, {places[1]}/.*union=true"):
+            data.prepare_data()
+
+
+def test_splits_that_each_have_a_folder_of_their_own_are_read_with_a_warning(tmp_path):
+    write_images(tmp_path / "data", [f"of_{split}/{split}/{c}/0.png" for split in ("train", "val") for c in "ab"])
+    for data in both_readers(tmp_path / "data"):
+        with pytest.warns(UserWarning, match="different folders, of_train/, of_val/"):
+            assert split_sizes(data) == (2, 2)
 
 
 def test_images_are_kept_in_memory_if_the_cache_is_not_writable(tmp_path):
@@ -247,11 +263,22 @@ def test_high_depth_images_share_a_scale_that_follows_from_the_data(dtype, white
     assert list(data.val_dataloader().dataset) == [((255, 255, 255), 0), ((51, 51, 51), 1)]
 
 
-@pytest.mark.parametrize("value", [-1000, 3, 5000])
-def test_an_image_that_does_not_fit_the_scale_is_named(value, tmp_path):
+@pytest.mark.parametrize(
+    ("value", "outcome", "kind"),
+    [(-1000, pytest.raises, ValueError), (5000, pytest.raises, ValueError), (3, pytest.warns, UserWarning)],
+)
+def test_an_image_that_would_be_clipped_is_refused_and_a_black_one_is_named(value, outcome, kind, tmp_path):
     Image.fromarray(np.full((2, 2), value, np.int32)).save(tmp_path / "scan.tif")
-    with pytest.warns(UserWarning, match=f"scan.tif has pixel values from {value} .* clipped or black"):
+    with outcome(kind, match=f"scan.tif has pixel values from {value} .* 0 to 4095"):
         files.decoded("scan.tif", str(tmp_path / "scan.tif"), white=4095)
+
+
+def test_a_test_image_that_would_be_clipped_is_refused_before_training(tmp_path):
+    for split, value in {"train": 4000, "val": 4000, "test": 9000}.items():
+        (tmp_path / split / "a").mkdir(parents=True)
+        Image.fromarray(np.full((8, 8), value, np.uint16)).save(tmp_path / split / "a/0.tif")
+    with pytest.raises(ValueError, match=r"test/a/0\.tif .* would be clipped"):
+        ImageNet(str(tmp_path)).train_dataloader()
 
 
 def test_an_image_above_pils_pixel_limit_is_named(tmp_path, monkeypatch):

@@ -91,7 +91,6 @@ def test_kaggles_list_is_found_from_a_link_to_its_splits(tmp_path):
     assert_read(tmp_path / "imagenet")
 
 
-@pytest.mark.filterwarnings("ignore:Nothing confirms")
 @pytest.mark.parametrize(
     ("name", "form"),
     [
@@ -103,6 +102,7 @@ def test_kaggles_list_is_found_from_a_link_to_its_splits(tmp_path):
 def test_a_flat_validation_folder_is_labelled_by_its_list(name, form, tmp_path):
     write_flat(tmp_path)
     (tmp_path / name).write_text(lines(form))
+    (tmp_path / "val/train_map.txt").write_text("".join(f"{each}/1.JPEG {i}\n" for i, each in enumerate(CLASSES)))
     assert_read(tmp_path)
     (tmp_path / f"val/{CLASSES[2]}").mkdir()  # as after an interrupted sorting
     (tmp_path / "val/ILSVRC2012_val_00000001.JPEG").rename(tmp_path / f"val/{CLASSES[2]}/ILSVRC2012_val_00000001.JPEG")
@@ -125,12 +125,12 @@ def test_the_devkits_ids_are_not_taken_for_the_order_of_the_folders(tmp_path):
         assert_read(tmp_path)
 
 
-@pytest.mark.filterwarnings("ignore:Skipping", "ignore:Nothing confirms")
+@pytest.mark.filterwarnings("ignore:Skipping")
 @pytest.mark.parametrize(
     ("text", "message"),
     [
         (None, "all in one folder, so put the list .* LOC_val_solution.csv"),
-        ("ILSVRC2012_val_00000001.JPEG 2\n", "val.txt has no label for val/ILSVRC2012_val_00000002.JPEG"),
+        (f"ILSVRC2012_val_00000001.JPEG {CLASSES[2]}\n", "val.txt has no label for val/ILSVRC2012_val_00000002.JPEG"),
         (lines("{image}.JPEG 3"), "has the label 3, but the 3 training classes have the indices 0 to 2"),
     ],
 )

@@ -170,24 +170,23 @@ def test_a_training_list_that_gives_two_classes_one_index_is_refused(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("classes", "first", "reading"),
-    [
-        (["ant", "bee", "cat", "dog", "eel"], 0, "indices from 0"),
-        (["1", "2", "3", "4", "5"], 0, "indices from 0"),
-        (["01", "02", "03", "04", "05"], 1, "the numbers that name the folders"),
-    ],
+    "classes", [["ant", "bee", "cat", "dog", "eel"], ["1", "2", "3", "4", "5"], ["c_1", "c_2", "c_3", "c_10", "c_11"]]
 )
-def test_an_order_that_nothing_confirms_gets_a_warning(classes, first, reading, tmp_path):
-    with pytest.warns(UserWarning, match=rf"Nothing confirms .*val\.txt\. Its labels are read as {reading}"):
-        found = read(tmp_path, {"val.txt": listed("{image}.JPEG {index}", index=lambda i: i + first)}, classes)
-    assert found == right(classes)
+def test_an_order_that_nothing_confirms_is_refused(classes, tmp_path):
+    with pytest.raises(ValueError, match=r"Nothing confirms .*val\.txt are indices from 0.* matching train\.txt"):
+        read(tmp_path, {"val.txt": listed("{image}.JPEG {index}")}, classes)
+
+
+def test_numbers_that_could_name_the_folders_or_count_them_are_refused(tmp_path):
+    with pytest.raises(ValueError, match=r"Nothing confirms .* the numbers that name the folders"):
+        read(tmp_path, {"val.txt": listed("{image}.JPEG {index}", index=lambda i: i + 1)}, list("123456"))
+
+
+def test_numbers_name_folders_that_have_leading_zeros(tmp_path):
+    classes = ["01", "02", "03", "04", "05"]
+    assert read(tmp_path, {"val.txt": listed("{image}.JPEG {index}", index=lambda i: i + 1)}, classes) == right(classes)
 
 
 @pytest.mark.parametrize("classes", [["0", "1", "2", "3", "10"], ["1", "2", "3", "4", "5"]])
 def test_numbers_that_can_only_be_the_folders_names_need_no_confirmation(classes, tmp_path):
     assert read(tmp_path, {"val.txt": listed("{image}.JPEG {name}", classes)}, classes) == right(classes)
-
-
-def test_indices_of_folders_that_sort_in_two_ways_are_refused(tmp_path):
-    with pytest.raises(ValueError, match=r"val\.txt are ambiguous: c_10 comes before c_2"):
-        read(tmp_path, {"val.txt": listed("{image}.JPEG {index}")}, ["c_1", "c_2", "c_3", "c_10", "c_11"])
