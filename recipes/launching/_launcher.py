@@ -100,7 +100,9 @@ def _setup_for(hydra: HydraConf) -> list[str]:
 
 def refusals(plan: Plan) -> Iterator[str]:
     """Yield the reasons for which the jobs would run on the wrong machines, as copies, or be refused by SLURM."""
-    hydra, sections = launcher_for(plan).hydra, [job.hydra for job in plan.runnable]
+    sweep = launcher_for(plan)
+    hydra, sections = sweep.hydra, [job.hydra for job in plan.runnable]
+    yield from _line_breaks(sweep)
     for key, values in _disputes(plan).items():
         if key == LAUNCHER:
             is_wrong = not all(map(is_local, [hydra, *sections]))
@@ -127,6 +129,22 @@ def refusals(plan: Plan) -> Iterator[str]:
     key, size = array_of(hydra)
     if is_slurm(hydra) and size > 1 and size > (limit := _sbatch.largest_array() or size):
         yield f"This sweep is an array of {size:,} jobs, and the cluster allows {limit:,}. {split(key, limit)}"
+
+
+def _line_breaks(sweep: DictConfig) -> Iterator[str]:
+    """Yield an error for each setting of several lines, which submitit would write into a SLURM script as it is."""
+    if not is_slurm(sweep.hydra):
+        return
+    for key in _settings(sweep.hydra):
+        value = _resolved(sweep, key)
+        if key == "submitit_folder":
+            value = os.path.abspath(str(value))
+        # A list, such as setup, has commands and no options.
+        if _sbatch.has_line_break(key) or (isinstance(value, str) and _sbatch.has_line_break(value)):
+            yield (
+                f"{_shown(key, value)!r} has a line break, after which SLURM would run the rest as a command. Write it "
+                "on one line; in YAML, use `>-` in place of `|`."
+            )
 
 
 def remarks(plan: Plan) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""What sbatch accepts: one request for each resource, and job arrays up to the cluster's size."""
+"""What sbatch accepts: one request for each resource, options of one line, and job arrays up to the cluster's size."""
 
 from __future__ import annotations
 
@@ -26,6 +26,16 @@ TIMEOUT = 30
 def as_options(parameters: Mapping[str, object]) -> list[str]:
     """Return parameters of submitit, or variables without their prefix, as options of sbatch."""
     return [f"--{name.lower().replace('_', '-')}={value}" for name, value in parameters.items() if value is not None]
+
+
+def has_line_break(value: object) -> bool:
+    """Return whether a value would end the ``#SBATCH`` line that holds it, so that its rest became a command."""
+    return "\n" in str(value) or "\r" in str(value)
+
+
+def as_comment(text: str) -> str:
+    """Return a text as comment lines of a shell script, such as the output of a dry run."""
+    return "\n".join(f"# {line}" for line in text.splitlines())
 
 
 def requested_by_user(options: Iterable[str]) -> set[str]:

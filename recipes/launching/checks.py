@@ -13,6 +13,7 @@ from recipes.configuration.inventory import Inventory, check_inventory, report_l
 from recipes.configuration.node_data import ON_NODES, is_checked_in_job
 from recipes.configuration.paper import deviation_notice, workers_of
 from recipes.launching import preflight
+from recipes.launching._sbatch import as_comment
 from recipes.launching.jobs import Job, composed, settings_of, with_hydra_section
 
 
@@ -56,7 +57,7 @@ def check_data(configs: Mapping[Job, DictConfig], queued: bool = False) -> None:
         except preflight.ERRORS as error:
             sys.exit(f"{error} {ON_NODES}" if queued and isinstance(error, FileNotFoundError) else str(error))
     for line in dict.fromkeys(lines):
-        print(f"# {line}", flush=True)
+        print(as_comment(line), flush=True)
 
 
 def _checked_data(config: DictConfig, inventories: dict[str, Inventory | Exception]) -> list[str]:
@@ -86,4 +87,4 @@ def print_deviations(configs: Mapping[Job, DictConfig]) -> None:
         if not workers and config.paper and isinstance(config.trainer.devices, int):
             workers = workers_of(settings_of(job.overrides))
         if workers and (notice := deviation_notice(config, workers)):
-            print(f"# The row {job.folder.parent.name} {notice}", flush=True)
+            print(as_comment(f"The row {job.folder.parent.name} {notice}"), flush=True)

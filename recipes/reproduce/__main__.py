@@ -34,6 +34,7 @@ from recipes.configuration.overrides import quote_paths, repeatable
 from recipes.configuration.search_path import replacement_notice
 from recipes.configuration.settings import _is_trial, differing
 from recipes.configuration.tables import Row, Table, chosen, compose_train, rows, seed_list, table_named, tables
+from recipes.launching._sbatch import as_comment
 from recipes.launching.jobs import Job, legacy_overrides, settings_of
 from recipes.launching.preflight import ERRORS
 from recipes.reproduce import start
@@ -126,7 +127,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if missing:
         parser.error(f"{a.tuned} has no choice for {', '.join(missing)}. Tune them too, or exclude them with --rows.")
     if a.config_dir and (notice := replacement_notice(a.config_dir)):
-        print(f"# {notice}")
+        print(as_comment(notice))
     from recipes.report import __main__ as report  # imports torch, which --list and --help do not need
 
     metrics = report.check_options(table.report, a.table)
@@ -213,7 +214,7 @@ def jobs_of(row: Row, seeds: Sequence[int], folder: Path, overrides: Sequence[st
     except ERRORS as error:
         sys.exit(f"{row.name}: {error}")
     if kept:
-        print(f"# {row.name} keeps the settings of the older version that started it: {' '.join(kept)}")
+        print(as_comment(f"{row.name} keeps the settings of the older version that started it: {' '.join(kept)}"))
     jobs = []
     for seed in seeds:
         words = (*row.overrides, f"seed={seed}", *overrides, *kept)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from recipes.configuration.node_data import is_checked_in_job
 from recipes.launching import preflight
+from recipes.launching._sbatch import as_comment
 from recipes.launching.checks import check_data, checked_rows, print_deviations
 from recipes.launching.jobs import Job
 from recipes.reproduce.launchers import Launcher, Local, launch
@@ -84,7 +85,7 @@ def idle(jobs: Iterable[Job]) -> list[Job]:
         if state.startable or job.done:
             found.append(job)
         else:
-            print(f"# {job.name}: {state.text}", flush=True)
+            print(as_comment(f"{job.name}: {state.text}"), flush=True)
     return found
 
 
@@ -107,5 +108,5 @@ def _print_states(jobs: Iterable[Job]) -> list[Job]:
     """Print one line per run, and return the runs to start."""
     states = states_of(list(jobs))
     for job, state in states.items():
-        print(f"# {job.name}: {state.text}", flush=True)
+        print(as_comment(f"{job.name}: {state.text}"), flush=True)
     return [job for job, state in states.items() if state.startable]

@@ -96,6 +96,15 @@ def test_a_sweep_is_submitted_with_a_warning_unless_its_machines_are_wrong(words
     assert re.search(warning, outcome.warning), outcome.output
 
 
+@pytest.mark.parametrize(
+    "key", ["hydra.launcher.name", "+hydra.launcher.additional_parameters.mail-user", slow("hydra.sweep.dir")]
+)
+def test_a_value_of_two_lines_never_reaches_the_script(key):
+    outcome = start("--multirun", SLURM, f"{key}='first\ntouch second'")
+    assert re.search(r"hydra\.launcher\.\S+first\\ntouch second\S* has a line break", outcome.output), outcome.output
+    assert not outcome.script
+
+
 def test_a_users_setup_comes_between_the_lines_that_every_job_needs():
     script = start("--multirun", SLURM, "hydra.launcher.setup=['module load cuda']").script
     order = "export SRUN_CPUS_PER_TASK=.*export WANDB_RUN_GROUP=.*module load cuda.*export PYTHONPATH=.*EXPORT_ENV=ALL"

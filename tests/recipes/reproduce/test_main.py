@@ -343,6 +343,20 @@ def test_the_list_and_a_dry_run_have_the_cost_of_their_runs(capsys):
     assert re.search(expected, capsys.readouterr().out)
 
 
+def test_line_breaks_in_a_dry_run_for_slurm_stay_in_comments_and_quotes(tmp_path, capsys):
+    text = "first\ntouch second"
+    (tmp_path / text / "digits/digits_ddp/seed_1").mkdir(parents=True)
+    (tmp_path / text / "digits/digits_ddp/seed_1/train.log").touch()  # so that a comment names the folder
+    options = "--launch", "slurm", "--folder", str(tmp_path / text), f"--sbatch=--comment='{text}'"
+    main([*ONE_ROW, "--seeds", "1", *options, "--dry-run"])
+    printed = capsys.readouterr().out
+    words = shlex.split(printed, comments=True)
+    assert "see the logs in" in printed
+    assert words[0] == "sbatch"
+    assert f"--comment={text}" in words
+    assert "touch" not in shlex.split(words[words.index("--wrap") + 1])
+
+
 def test_one_wandb_id_for_several_runs_is_refused(capsys):
     with pytest.raises(SystemExit):
         main([*ONE_ROW, "logger=wandb", "+logger.wandb.id=mine", "--dry-run"])
