@@ -12,7 +12,9 @@ of Fabric's ``rank_zero_first()``. They run on a thread, and count as asynchrono
 In torch's ``Join``, a rank without inputs launches a blocking all-reduce for each asynchronous one of the others. It is
 made asynchronous too, so that no rank meets before it.
 
-Patches these methods and Fabric's function during training, if steps can be skipped or DDP's ``join()`` is used.
+``new_group()`` counts as a blocking collective, because all ranks must call it.
+
+Patches these methods and functions during training, if steps can be skipped or DDP's ``join()`` is used.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ from functools import partial
 from itertools import count
 from operator import attrgetter
 from threading import Thread, get_ident
+from traceback import walk_stack
 from types import FrameType
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary, WeakSet, ref
@@ -33,6 +36,8 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 import torch
 import torch.distributed as dist
 from lightning.fabric.utilities import distributed as fabric_distributed
+
+from lightning_slowmo.communication import process_groups
 
 METHODS = (
     *("allreduce", "allreduce_coalesced", "reduce", "broadcast", "barrier"),
@@ -57,6 +62,7 @@ JOIN_END = "the end of join()"
 TORCH_INTERNALS = (
     "_C._dynamo.eval_frame.get_eval_frame_callback",
     "_C._current_graph_task_id",
+    "distributed.distributed_c10d._new_group_with_tag",
     "distributed.distributed_c10d._world.pg_group_ranks",
 )
 """The private names of torch without which no listener is called."""
@@ -83,7 +89,7 @@ class Listener(Protocol):
 
 _listeners: list[tuple[Listener, int, ref[Any]]] = []  # with their threads and groups
 _before_wait: WeakKeyDictionary[Any, tuple[Listener, str, int]] = WeakKeyDictionary()  # by work
-_originals: dict[tuple[type, str], Any] = {}
+_originals: dict[tuple[Any, str], Any] = {}
 
 
 def is_listening() -> bool:
@@ -98,6 +104,7 @@ def listening(listener: Listener, group: Any) -> Iterator[None]:
         for name in vars(dist.ProcessGroup).keys() & METHODS:
             _wrap(dist.ProcessGroup, name, partial(_announced, name))
         _wrap(dist.Work, "wait", _watched)
+        _wrap(dist.distributed_c10d, "_new_group_with_tag", _announced_group)  # new_group(), however it was imported
         _wrap(dist.ProcessGroup, "monitored_barrier", partial(_threaded, "monitored_barrier"))
         if infinite_barrier := getattr(fabric_distributed, "_InfiniteBarrier", None):
             _wrap(infinite_barrier, "__enter__", partial(_threaded, "rank_zero_first"))
@@ -127,7 +134,7 @@ def _check_internals() -> bool:
     return True
 
 
-def _wrap(owner: type, name: str, wrapper: Callable[[Any], Any]) -> None:
+def _wrap(owner: Any, name: str, wrapper: Callable[[Any], Any]) -> None:
     _originals[owner, name] = vars(owner)[name]
     # A recursive one would hide that the caller is compiled.
     setattr(owner, name, torch.compiler.disable(wrapper(getattr(owner, name)), recursive=False))
@@ -152,6 +159,18 @@ def _announced(name: str, collective: Callable[..., Any]) -> Callable[..., Any]:
         if not blocks and not is_lazy and work is not None:
             _before_wait[work] = listener, JOIN if is_join else name, listener.launched
         return work
+
+    return announced
+
+
+def _announced_group(create: Callable[..., Any]) -> Callable[..., Any]:
+    def announced(ranks: Any = None, *args: Any, **kwargs: Any) -> Any:
+        by_all = not kwargs.get("use_local_synchronization") or ranks is None or len(ranks) == dist.get_world_size()
+        is_own = any(frame.f_globals is vars(process_groups) for frame, _ in walk_stack(sys._getframe()))
+        if by_all and not is_own and _is_eager() and (listener := _listener_of(dist.group.WORLD)):
+            listener.before_collective("new_group", None)
+            listener.launched += 1
+        return create(ranks, *args, **kwargs)
 
     return announced
 

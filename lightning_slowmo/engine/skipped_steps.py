@@ -23,14 +23,14 @@ In some programs, every rank must call ``step()``. A rank that leaves it out cau
 * an error in that step, if the algorithm exchanges gradients, as ``allreduce`` does.
 * an error after the timeout, if a collective runs in a compiled function or a backward pass, in a subgroup of the
   ranks, or through ``torch.distributed._functional_collectives``. The same holds for two nested ``local_steps``, which
-  warn at the start, and for ``new_group()``, unless a ``barrier()`` precedes it.
+  warn at the start.
 """
 
 from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, cast
 
@@ -63,6 +63,7 @@ class SkippedSteps:
         engine: the worker's engine.
         global_step: returns the loop's own count of steps, for the control messages to carry.
         before_giving_way: a collective for the case that some workers wait at such a step, and all others elsewhere.
+        fetched: returns how far the loop has fetched batches, if it may wait for the others between two batches.
         only_in_join: whether to leave all collectives alone but those of DDP's ``join()``. Any workers may use this.
 
     Attributes:
@@ -77,6 +78,7 @@ class SkippedSteps:
         global_step: Callable[[], int] = int,
         before_giving_way: Callable[[Gathered], Any] = bool,
         *,
+        fetched: Callable[[], Sequence[int]] = list,
         only_in_join: bool = False,
     ) -> None:
         self.engine, self.membership = engine, cast(FixedMembership, engine.membership)
@@ -92,7 +94,7 @@ class SkippedSteps:
         if workers.control is not None:
             resources.enter_context(listening(self, workers.control))
         if workers._monitor:
-            _set(resources, workers._monitor, "position", lambda: (self.membership.position, self.launched))
+            _set(resources, workers._monitor, "position", lambda: (self.membership.position, self.launched, *fetched()))
         self.close = resources.close
 
     @torch.compiler.disable
@@ -208,15 +210,26 @@ class SkippedSteps:
         if is_ignored:
             return
         looked_at = start
-        while (monitor := workers._monitor) and not work.is_completed():
+        while workers._monitor and not work.is_completed():
             if (now := time.monotonic()) - start > workers.timeout.total_seconds():
                 return
             if now - looked_at >= max(BLOCKED_SECONDS, (now - start) / 10):
-                others, looked_at = monitor.blocked_positions(), now
-                is_needed = any(at > self.membership.position and launched < number for at, launched in others)
-                if is_needed and not self.membership.meet_in_lockstep():
-                    self.answer(name)
+                looked_at = now
+                self.answer_if_needed(name, lambda launched, *_: launched < number)
             time.sleep(min(max(2e-5, (now - start) / 10), 1e-3))
+
+    def answer_if_needed(self, place: str, is_behind: Callable[..., bool]) -> None:
+        """Answer a worker that is blocked in an exchange which this one has not entered, if this one waits for it.
+
+        Args:
+            place: what this worker waits for.
+            is_behind: returns whether a worker has yet to provide that, given its ``launched`` and ``fetched``.
+        """
+        monitor = self.engine.workers._monitor
+        others = monitor.blocked_positions() if monitor else []
+        is_needed = any(at > self.membership.position and is_behind(*progress) for at, *progress in others)
+        if is_needed and not self.membership.meet_in_lockstep():
+            self.answer(place)
 
     @contextmanager
     def interrupting_batch(self, adopts: bool = True) -> Iterator[None]:

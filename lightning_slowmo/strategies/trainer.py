@@ -77,8 +77,7 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
             in CPU memory, and the local weights during a validation.
         log_syncs: whether to log the syncs' metrics every ``log_every_n_steps`` steps, and a line after the fit.
         local_metrics: whether metrics that are logged in training steps with ``sync_dist=True`` stay local,
-            which avoids a blocking all-reduce per step. They always do if workers may have different numbers of
-            batches.
+            which avoids a blocking all-reduce per step.
         elastic: configuration of fault-tolerant elastic training, see :class:`~lightning_slowmo.Elastic`. All processes
             of this Trainer form one elastic worker.
         accelerator: as for DDPStrategy.
@@ -98,7 +97,7 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
         track_skipped_steps: whether the ranks meet before each collective of a module that can skip an optimizer step.
             With False, nothing in ``torch.distributed`` is wrapped, and a step that one rank skips may deadlock.
         equal_streams: whether all ranks get equally many batches from a dataloader without a length, as DDP requires.
-            Only then are metrics all-reduced in its training steps. Unequal streams may then hang until the timeout.
+            The ranks then do not wait for each other at the end of an epoch, and unequal streams may hang.
         settings: other settings of the algorithm, such as ``outer_lr=1.0`` beside ``"lean"``, and options of
             DDPStrategy, such as ``broadcast_buffers=False``.
 
@@ -184,7 +183,7 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
     def __getstate__(self) -> dict[str, Any]:
         """Omit the state of a fit: process groups cannot be pickled."""
         omitted = "workers", "engines", "_patches", "_stopping", "_sync_log", "_failures", "_clocks", "_skipping"
-        return {k: v for k, v in super().__getstate__().items() if k not in (*omitted, "_direct_steps")}
+        return {k: v for k, v in super().__getstate__().items() if k not in (*omitted, "_padding", "_direct_steps")}
 
     @override
     def __setstate__(self, state: dict[str, Any]) -> None:

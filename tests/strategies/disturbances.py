@@ -110,8 +110,6 @@ class Disturbed(Regression):
         if self.has("all_reduce"):
             dist.all_reduce(torch.ones(1))
         elif self.has("new_group"):
-            if self.plan.skips:
-                dist.barrier()  # the ranks do not meet before new_group(): see engine/skipped_steps.py
             dist.barrier(dist.new_group(backend="gloo"))
 
 

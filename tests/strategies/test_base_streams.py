@@ -1,6 +1,5 @@
 """Dataloaders without a length, and those with a state, beside ``ddp``: resumed after every batch of an epoch."""
 
-import warnings
 from pathlib import Path
 
 import pytest
@@ -90,14 +89,12 @@ class Recording(Regression):
 
 
 def fit(rank, loader, strategy, folder, interval, ckpt_path=None):
-    """Return the events with the checkpoints' names, the values reduced in steps, and the warnings about these."""
+    """Return the events with the checkpoints' names, and the values reduced in steps."""
     module, saver = Recording(), ModelCheckpoint(folder, "{step}", save_top_k=-1, every_n_train_steps=1)
     fitting = trainer(2, strategy, callbacks=[saver], enable_checkpointing=True, val_check_interval=interval)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        fitting.fit(module, LOADERS[loader](list(data(rank, 4 * BATCHES))), data(9, 4), ckpt_path=ckpt_path)
+    fitting.fit(module, LOADERS[loader](list(data(rank, 4 * BATCHES))), data(9, 4), ckpt_path=ckpt_path)
     saved = sorted(path.name for path in folder.glob("*.ckpt"))
-    return [*module.events, saved], module.reduced, sum("equal_streams=True" in str(each.message) for each in caught)
+    return [*module.events, saved], module.reduced
 
 
 def fit_and_resume(rank, loader, preset, interval, folder):
@@ -124,13 +121,6 @@ def cases():
 
 @pytest.mark.parametrize(("loader", "preset", "interval"), list(cases()))
 def test_steps_validations_checkpoints_and_logged_values_are_those_of_ddp(loader, preset, interval, tmp_path):
-    for rank, results in enumerate(run_trainers(2, fit_and_resume, loader, preset, interval, tmp_path)):
+    for results in run_trainers(2, fit_and_resume, loader, preset, interval, tmp_path):
         for step, (ddp, default, equal) in enumerate(zip(*results.values(), strict=True)):
-            assert equal == ddp, f"resumed after step {step}"
-            if "with a length" in loader:
-                assert default == ddp
-            else:
-                events, reduced, warned = default
-                assert events == ddp[0], f"resumed after step {step}"
-                assert reduced[::2] == [total / 2 for total in ddp[1][::2]]
-                assert warned == (rank == 0 and bool(reduced))
+            assert default == equal == ddp, f"resumed after step {step}"

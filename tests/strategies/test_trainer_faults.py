@@ -192,7 +192,7 @@ DISTURBANCES = {
     "the same under gossip": Disturbance("noloco", straggler=1, ending="SIGTERM", victim=1),
     "skipped steps": Disturbance("sgp", skips=((7, 1),), collectives=((7, "sync_dist after the step"),)),
     "a call during new_group": Disturbance("noloco", clock=True, collectives=((12, "new_group"),)),
-    "a barrier before new_group after a skip": Disturbance("bmuf", skips=((2, 1),), collectives=((9, "new_group"),)),
+    "new_group after a skip": Disturbance("bmuf", skips=((2, 1),), collectives=((9, "new_group"),)),
     "a signal after a skip": Disturbance("slowmo", skips=((4, 1),), ending="SIGTERM"),
     "a peer diverges": Disturbance("noloco", straggler=1, batch=19, ending="diverges", victim=1),
     "rank 0 diverges": Disturbance("sgp", ending="diverges"),

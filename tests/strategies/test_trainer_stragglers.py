@@ -231,6 +231,5 @@ def first_lines(rank):
 
 def test_the_first_line_names_a_setting_for_which_every_round_waits_for_all_workers():
     peers, skip, stream = run_trainers(2, first_lines)[0]
-    assert peers == "its peers only"
+    assert peers == stream == "its peers only"
     assert skip.startswith("all workers, because on_nonfinite='skip'")
-    assert stream == "all workers, because the length of an epoch is unknown"

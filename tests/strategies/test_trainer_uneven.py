@@ -73,11 +73,6 @@ def fit_all(rank):
         fitting = trainer(2, SlowMoStrategy(LocalSGD(5), timeout=60), max_epochs=3, **options)
         fitting.fit(module, DataLoader(batches, batch_size=None), data(9))
         found[name] = fitting.global_step, module.validations, numbers(module)
-    for name, own in {"streams": batches, "an empty stream": batches * (1 - rank)}.items():
-        module = Validated()
-        fitting = trainer(2, SlowMoStrategy(LocalSGD(5), timeout=60), max_epochs=2)
-        fitting.fit(module, DataLoader(Stream(own), batch_size=None), data(9))
-        found[name] = fitting.global_step, module.validations, numbers(module)
     fitting = trainer(2, SlowMoStrategy(LocalSGD(5), timeout=60), max_epochs=2)
     fitting.fit(Scheduled(), DataLoader(batches, batch_size=None))
     found["scheduled"] = fitting.global_step, fitting.lr_scheduler_configs[0].scheduler.total_steps
@@ -107,7 +102,7 @@ class Reducing(Validated):
         self.lengths += (self.batches,)
 
 
-STREAMS = [(5, 20, 20), (6, 20, 20), (5, 6, 20), (6, 7, 20), (6, 8, 8), (7, 7, 7)]
+STREAMS = [(5, 20, 20), (20, 6, 7), (7, 7, 7)]
 
 
 def fit_streams(rank):
@@ -121,22 +116,19 @@ def fit_streams(rank):
 
 
 @pytest.mark.processes
-def test_with_streamed_syncs_an_epoch_ends_within_two_syncs_of_the_shortest_stream():
+def test_with_streamed_syncs_an_epoch_ends_with_the_longest_stream():
     for lengths, results in zip(STREAMS, zip(*run_trainers(3, fit_streams), strict=True), strict=True):
         epochs, models = zip(*results, strict=True)
         assert models[0] == models[1] == models[2]
-        assert epochs[0] == (lengths[0],) * 3
-        assert all(len(own) == 3 and lengths[0] <= min(own) <= max(own) <= lengths[0] + 3 for own in epochs), epochs
+        assert epochs == ((max(lengths),) * 3,) * 3
 
 
 @pytest.mark.processes
 def test_workers_with_uneven_data_take_equal_steps_and_stop_together():
     first, second = run_trainers(2, fit_all)
-    assert first.pop("streams")[1:] == second.pop("streams")[1:]  # the longer one may get some steps further
     assert first == second
-    assert first["accumulated"][:2] == (18, 3)
-    assert first["loaded anew"][:2] == (36, 3)
-    assert first["an empty stream"][:2] == (0, 0)
-    assert first["scheduled"] == (24, 24)
+    assert first["accumulated"][:2] == (27, 3)
+    assert first["loaded anew"][:2] == (51, 3)
+    assert first["scheduled"] == (34, 34)
     assert (first["all stop"], first["one stops"]) == ((7, 1), (10, 1))
     assert 10 < first["SIGTERM"] < 200

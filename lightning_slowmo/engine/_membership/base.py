@@ -77,7 +77,6 @@ class Agreement:
     peers_only: bool = False
 
 
-# compat/engine_aliases.py adds deprecated members.
 class Membership(ABC):
     """Decides when this worker syncs and with whom, and runs the agree and commit phases of a sync.
 

@@ -189,7 +189,7 @@ class Skipping:
         with engine.workers._waiting_as_long_as(group):
             gathered = self._workers[strategy.active_worker].meet(name, adopts)
         if gathered and "behind" in gathered.anywhere:
-            strategy._receive_requests()
+            strategy._stopping.receive_stop()
         if gathered is None or self._trainer.lightning_module.automatic_optimization:
             return
         in_batch = is_in_step(self._trainer)
@@ -199,14 +199,24 @@ class Skipping:
         elif not in_batch:
             self.show_highest_step()
 
+    def while_waiting_for_batch(self) -> None:
+        """Join a sync in which another rank waits before it can fetch the batch that this one waits to hear of."""
+        if self._workers:
+            own = self._fetched()
+            self._workers[0].answer_if_needed(places.NEXT_BATCH, lambda _, *fetched: [*fetched] <= own)
+
+    def _fetched(self) -> list[int]:
+        return padding.position if (padding := self._strategy._padding) else []
+
     def _save_at_step(self, saver: StepSaver, hook: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         if not self._counts_own_steps:
             hook(*args, **kwargs)
             return
         saver.hook, step = partial(hook, *args, **kwargs), self._trainer.global_step
+        if saver.has_stopped(step - self._count.before_batch):
+            self._note_missed_save()
         if self._has_missed_save:  # then all saves follow the batch's other hooks
             return
-        saver.warn_if_stopped(step - self._count.before_batch)
         if saver.is_due and step == self._resumed_at:  # only the ranks without a step since would save again
             return
         if not (saver.is_due and saver.needs_all_ranks):
@@ -325,9 +335,12 @@ class _WorkerSteps(SkippedSteps):
     """
 
     def __init__(self, engine: Engine, skipping: Skipping) -> None:
-        super().__init__(engine, skipping._manual_step, lambda gathered: self.at_step.stop_if_all_can(gathered))
+        super().__init__(engine, skipping._manual_step, self._stop_if_all_can, fetched=skipping._fetched)
         self._skipping, self.has_joined = skipping, False
         self.at_step: StepMeeting = StepMeeting(self, skipping._trainer, skipping._count, skipping._limit)
+
+    def _stop_if_all_can(self, gathered: Gathered) -> None:
+        self.at_step.stop_if_all_can(gathered)
 
     @override
     def answer(self, place: str, *flags: str, adopts: bool = True) -> Gathered | None:

@@ -5,13 +5,12 @@ Patches the callback's period and its flag for a deferred save, during a save th
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable
+from math import gcd
 from typing import Any
 
 from typing_extensions import override
 
-from lightning_slowmo.communication.connections import SKIP_IDIOM
 from lightning_slowmo.strategies._lightning.lightning_patches import Patches
 from lightning_slowmo.strategies._lightning.typed_bases import Trainer
 
@@ -35,7 +34,7 @@ class StepSaver:
         self._callback, self._trainer, self._period = callback, trainer, callback._every_n_train_steps
         self.hook: Callable[[], None] | None = None
         self.served = self._last_multiple = trainer.global_step
-        self._most_steps_per_batch, self._has_warned = 1, False
+        self._most_steps_per_batch = self._latest_steps = 1
 
     @property
     def is_due(self) -> bool:
@@ -82,19 +81,19 @@ class StepSaver:
         finally:
             patches.undo()
 
-    def warn_if_stopped(self, steps_in_batch: int) -> None:
-        """Warn once if ``global_step`` has passed over more multiples than any regular count of these steps would."""
+    def has_stopped(self, steps_in_batch: int) -> bool:
+        """Return whether ``global_step`` has passed over multiples that it would reach without a skipped step.
+
+        That is so if batches with these steps never end at a multiple again, or if it has passed over more multiples
+        than any regular count of steps does.
+        """
         step = self._trainer.global_step
+        is_steady, self._latest_steps = steps_in_batch == self._latest_steps, steps_in_batch
         self._most_steps_per_batch = max(self._most_steps_per_batch, steps_in_batch)
         self._last_multiple = step if self.is_due else max(self._last_multiple, self.served)
         passed = step // self._period - self._last_multiple // self._period
-        if passed > self._most_steps_per_batch and not self._has_warned:
-            self._has_warned = True
-            warnings.warn(
-                f"ModelCheckpoint(every_n_train_steps={self._period}) has missed {passed} saves up to global_step "
-                f"{step}, because no batch has ended at a multiple, as can happen after a skipped step. {SKIP_IDIOM}",
-                stacklevel=2,
-            )
+        never_again = is_steady and steps_in_batch > 0 and step % gcd(steps_in_batch, self._period) > 0
+        return passed > (0 if never_again else self._most_steps_per_batch)
 
 
 class _DividesAll(int):

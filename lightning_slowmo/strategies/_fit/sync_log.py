@@ -39,7 +39,7 @@ class SyncLog:
         self._engine: Engine = strategy.engine
         self._logged, self._warned = self._engine.total, False
         self.blocking_steps: set[int] = set()
-        self._has_new_gradients = self._warned_of_stream = False
+        self._has_new_gradients = False
         self._ddp_all_reduces = 0
 
     def after_backward(self) -> None:
@@ -50,17 +50,6 @@ class SyncLog:
         """Count that all-reduce, once for all optimizers that share a backward pass."""
         self._ddp_all_reduces += self._has_new_gradients
         self._has_new_gradients = False
-
-    def warn_of_local_reduction(self) -> None:
-        """Warn once that a reduction stays local, unless the user has asked for that."""
-        if self._warned_of_stream or self._strategy.local_metrics or self._trainer.world_size == 1:
-            return
-        self._warned_of_stream = True
-        rank_zero_warn(
-            "In training steps, self.log(..., sync_dist=True) and strategy.reduce() of floats return this rank's own "
-            "value: the dataloader has no length, and an all-reduce would hang once a rank runs out of batches. If "
-            f"all ranks get equally many batches, use {type(self._strategy).__name__}(equal_streams=True)."
-        )
 
     def warn_if_nothing_syncs(self) -> None:
         """Warn if there is only one worker, or the run is too short for a sync."""

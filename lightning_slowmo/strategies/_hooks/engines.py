@@ -16,6 +16,7 @@ from lightning_slowmo.presets import configuration
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.strategies._fit.checkpoint_tracker import KEPT, CheckpointTracker
 from lightning_slowmo.strategies._fit.clocks import Clocks
+from lightning_slowmo.strategies._fit.padding import Padding
 from lightning_slowmo.strategies._fit.skipping import Skipping
 from lightning_slowmo.strategies._fit.stopping import Stopping
 from lightning_slowmo.strategies._fit.sync_log import SyncLog
@@ -63,6 +64,7 @@ class HoldsEngines(StreamsCheckpoints, StartupHooks):
     _sync_log: SyncLog
     _clocks: Clocks  # until teardown
     _direct_steps: list[list[StepInParts]]  # by worker and optimizer; until teardown
+    _padding: Padding | None = None  # until teardown
     _skipping: Skipping | None = None  # until teardown, and only for fixed workers
     _equal_lengths = True  # False if a training dataloader has no length
     _first_batch: bool  # whether the next batch is the first of the run

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import time
-import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from copy import deepcopy
@@ -30,6 +29,9 @@ LIGHTNING_INTERNALS = {
         # Attribute path, purpose, and the consequence if it is missing. These are patched during a fit:
         ("fit_loop.run", "averages the models after the loop", "workers end with different models"),
         ("fit_loop.setup_data", "equalizes the numbers of batches", "uneven loaders deadlock"),
+        ("fit_loop.on_save_checkpoint", "adds each rank's loader state", "padded loaders resume at rank 0's position"),
+        ("fit_loop.on_load_checkpoint", "reads each rank's loader state", "padded loaders resume at rank 0's position"),
+        ("fit_loop.epoch_loop.run", "publishes the end of a stream", "uneven streams deadlock"),
         ("fit_loop.on_advance_end", "aligns should_stop after an epoch", "one rank may stop alone"),
         ("fit_loop.epoch_loop.on_advance_end", "aligns should_stop after a batch", "one rank may stop alone"),
         ("fit_loop.epoch_loop._broadcast_sigterm_tensor", "is disabled", "a renamed one would block each batch"),
@@ -51,7 +53,7 @@ LIGHTNING_INTERNALS = {
         ("lightning_module._param_requires_grad_state", "records toggle_optimizer()'s flags", "no worker steps"),
         ("fit_loop._combined_loader", "detects a reloaded dataloader", "no strategy starts"),
         ("fit_loop._should_reload_train_dl", "detects a reloaded dataloader", "no strategy starts"),
-        ("fit_loop._data_fetcher", "detects an empty stream", "no strategy starts"),
+        ("fit_loop._data_fetcher", "gets the padded loader", "no strategy starts"),
         ("fit_loop._should_accumulate", "detects gradient accumulation", "no worker steps"),
         ("fit_loop.epoch_loop._num_ready_batches_reached", "finds the last step of an epoch", "no worker steps"),
         ("fit_loop.epoch_loop._batches_that_stepped", "numbers metrics as Lightning does", "syncs are not logged"),
@@ -297,21 +299,6 @@ class Patches:
         while self._undo:
             undo = self._undo.pop()
             undo()
-
-
-def equalize_epochs(trainer: Trainer, lengths: list[float]) -> None:
-    """Give all workers the same number of batches per epoch and between validations, given each one's own number."""
-    fewest, streams = min(lengths), max(lengths) == float("inf")
-    if len(set(lengths)) > 1:
-        if trainer.local_rank == 0:  # on each node, whose copy of the data may be the wrong one
-            warnings.warn(
-                f"The workers have {', '.join(map(str, lengths))} training batches. To keep their step counts "
-                f"equal, each trains on {fewest} of them in an epoch.",
-                stacklevel=1,
-            )
-        trainer.fit_loop.max_batches = fewest
-    if isinstance(getattr(trainer, "val_check_interval", None), float) and trainer.val_check_batch is not None:
-        trainer.val_check_batch = float("inf") if streams else max(1, int(fewest * trainer.val_check_interval))
 
 
 @contextmanager

@@ -235,10 +235,23 @@ def test_a_skip_is_counted_before_every_kind_of_collective(workers):
         torch.inference_mode()(lambda: dist.reduce(x, 1)),
         lambda: dist.all_reduce(x, async_op=True).wait(),
         dist.monitored_barrier,
+        dist.new_group,
+        lambda: dist.new_group([0]),
         lambda: work.wait() if (work := dist.all_reduce(x, async_op=workers.rank == 1)) else None,
     ):
         assert loop_with(workers, skipping(workers, {0, 1}, collective), batches=4) == 4
     assert wrapped() == methods
+
+
+@on_workers(2)
+def test_no_meeting_precedes_a_group_that_only_its_members_create(workers):
+    def train_batch(_, loss, optimizer):
+        loss.backward()
+        optimizer.step()
+        if workers.rank == 0:
+            dist.destroy_process_group(dist.new_group([0], use_local_synchronization=True))
+
+    assert loop_with(workers, train_batch, batches=4) == 4
 
 
 @on_workers(2)

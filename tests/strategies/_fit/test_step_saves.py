@@ -1,4 +1,4 @@
-"""Checkpoints by step continue after a step that one rank skips, or a warning says that they have stopped."""
+"""Checkpoints by step continue after a step that one rank skips, or that all skip."""
 
 import pytest
 from lightning.pytorch.callbacks import ModelCheckpoint
@@ -52,11 +52,9 @@ def test_a_save_that_one_rank_defers_to_the_validation_is_made_by_all(fits):
     assert periods(fits["monitored"]) == [1, 2]
 
 
-def test_saves_that_stop_on_all_ranks_alike_stay_as_with_ddp_and_warn(fits):
-    assert fits["shared"].saved_steps == []
-    assert fits["shared"].warnings.count("ModelCheckpoint(every_n_train_steps=8) has missed 3 saves") == 1
+def test_saves_continue_although_the_counts_of_all_ranks_pass_over_all_multiples(fits):
+    assert fits["shared"].saved_steps == [9, 17, 25, 33]
 
 
-def test_without_a_skip_the_saves_are_at_the_multiples_and_nothing_warns(fits):
+def test_without_a_skip_the_saves_are_at_the_multiples(fits):
     assert fits["none"].saved_steps == [8, 16, 24, 32, 40]
-    assert "has missed" not in fits["none"].warnings
