@@ -298,6 +298,10 @@ def with_constant_period(algorithm: Any, first: bool = False) -> Any:
     return replace(algorithm, sync_every=every, **changes)
 
 
+MOST_FRAGMENTS = 2**16
+"""The limit on ``fragments``: an outer loop keeps a list of them."""
+
+
 def check_sync_every(value: Any, overlap: int = 0, fragments: int = 1) -> None:
     """Raise ValueError unless ``sync_every`` is a period or a schedule that supports ``overlap`` and ``fragments``."""
     if not isinstance(value, Schedule) and (isinstance(value, bool) or not isinstance(value, int) or value < 1):
@@ -307,6 +311,8 @@ def check_sync_every(value: Any, overlap: int = 0, fragments: int = 1) -> None:
         )
     check_integer("overlap", overlap, least=0)
     check_integer("fragments", fragments)
+    if fragments > MOST_FRAGMENTS:
+        raise ValueError(f"fragments must be at most {MOST_FRAGMENTS}, got {fragments}.")
     schedule = as_schedule(value)
     between = schedule.shortest
     if fragments > 1:
@@ -318,7 +324,8 @@ def check_sync_every(value: Any, overlap: int = 0, fragments: int = 1) -> None:
         between = most // fragments
         if most % fragments or any(length % between for length in lengths):
             shared = math.gcd(*lengths)
-            allowed = [number for number in range(2, most + 1) if most % number == 0 and shared % (most // number) == 0]
+            numbers = range(2, min(most, MOST_FRAGMENTS) + 1)
+            allowed = [number for number in numbers if most % number == 0 and shared % (most // number) == 0]
             raise ValueError(
                 f"fragments must divide sync_every, which is {most}"
                 f"{', and the quotient must divide every period' if len(lengths) > 1 else ''}. Valid are {allowed}, "

@@ -256,3 +256,9 @@ def test_stages_by_epoch_follow_the_epoch_that_is_set(workers):
             if run.engine.total.count > before:
                 ends.append(run.steps)
     assert ends == [1, 2, 3, 4, 6, 8, 10, 12, 16, 20, 24]
+
+
+@pytest.mark.parametrize("sync_every", [12, 10**9])
+def test_too_many_fragments_are_refused_at_once(sync_every):
+    with pytest.raises(ValueError, match="fragments must be at most 65536, got 1000000000"):
+        LocalSGD(sync_every, fragments=10**9)
