@@ -127,13 +127,13 @@ class StepHooks(HoldsEngines):
 
     def _after_step(self, index: int) -> None:
         """Count a step, sync if that is due, and pass requests to and from the engine."""
-        engine, loop = self.engine, self._trainer.fit_loop.epoch_loop
+        engine = self.engine
         self._sync_log.after_step()
         self._stopping.send_stop(engine.runtimes[index])
         self._clocks.send(engine)
         with untoggled(self.lightning_module):
-            report = engine.after_step(index, last=loop._num_ready_batches_reached())
-        self._receive_requests()
+            report = engine.after_step(index)
+        self._stopping.receive_stop()
         self._clocks.receive(engine)
         if report is not None:
             runtime = engine.runtimes[index]
@@ -143,7 +143,5 @@ class StepHooks(HoldsEngines):
             self._clocks.due = self._synced
 
     def _receive_requests(self) -> None:
-        """Tell the Trainer if the workers have agreed to end the epoch or the fit."""
-        if self.engine.membership.epoch_ended:  # one worker has no more batches: the epoch ends for all
-            self._trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
+        """Tell the Trainer if the workers have agreed to end the fit."""
         self._stopping.receive_stop()
