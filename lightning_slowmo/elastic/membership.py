@@ -120,7 +120,7 @@ class ElasticMembership(Membership):
         log.info("Waiting for the next sync. A new run needs min_workers=%d.", self.config.min_workers)
         return self.model
 
-    def after_step(self, index: int, last_batch: bool) -> Trigger | None:
+    def after_step(self, index: int) -> Trigger | None:
         """Sync when this worker's period is complete, or when the server announces that another worker's is."""
         runtimes, now = self.replica.runtimes, time.monotonic()
         self._steps[index] += 1

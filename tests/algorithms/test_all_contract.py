@@ -174,16 +174,12 @@ def test_a_step_starts_from_the_weights_as_they_are_at_the_step(workers, case):
 
 
 @taking_turns(2, 3, each=ALL)
-def test_an_epoch_ends_for_all_when_one_worker_has_no_more_batches(workers, case):
+def test_a_worker_without_batches_takes_part_in_the_syncs_of_the_others(workers, case):
     run = training(workers, case)
-    run.engine.membership.equal_lengths = False
-    fewest = 3 if run.engine.runtimes[0].uses_previous_control else 5  # the others learn of it one sync later
-    for _ in range(2):
-        run.engine.membership.epoch_ended, start = False, run.steps
-        while not run.engine.membership.epoch_ended:
-            run.step(last=run.steps - start + 1 == (12, fewest, 9)[workers.rank])
-        assert run.steps - start <= 12
-    assert run.steps < 24
+    if any(runtime.in_lockstep for runtime in run.engine.replica.all_runtimes()):
+        return  # they refuse: see test_fixed.py
+    for _ in range((12, 5, 9)[workers.rank]):
+        run.step()
     with run.engine.consensus():
         assert everywhere(workers, run.values())
     run.engine.finish()

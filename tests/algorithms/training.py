@@ -118,7 +118,7 @@ class Training:
         self.engine = Engine(algorithm, [self.optimizer], workers, **options)
         self.steps = 0
 
-    def step(self, last: bool = False) -> None:
+    def step(self) -> None:
         for group, rate in zip(self.optimizer.param_groups, self.problem.rates[self.steps], strict=True):
             group["lr"] = rate
         for index, parameter in enumerate(self.parameters):
@@ -127,7 +127,7 @@ class Training:
             parameter.grad = torch.as_tensor(gradient, dtype=parameter.dtype)
         self.engine.after_backward()
         self.optimizer.step()
-        self.engine.after_step(last=last)
+        self.engine.after_step()
         self.optimizer.zero_grad()
         self.steps += 1
 

@@ -35,7 +35,6 @@ class Trigger:
     Attributes:
         stepped: index of the optimizer that has just stepped; None outside a training step.
         due: whether that optimizer's period is complete.
-        last_batch: whether this worker has run out of batches in this epoch.
         non_blocking: whether to use the control messages of the previous sync, so that no rank waits for a straggler.
         barrier: whether this worker waits for all others to reach the same point.
         finished: whether this worker has ended training.
@@ -48,7 +47,6 @@ class Trigger:
 
     stepped: int | None = None
     due: bool = False
-    last_batch: bool = False
     non_blocking: bool = False
     barrier: bool = False
     finished: bool = False
@@ -86,8 +84,6 @@ class Membership(ABC):
     Attributes:
         requests: the :data:`REQUESTS` that this worker has made or received.
         agreed_requests: the requests that every rank has received, and on which it can therefore act.
-        equal_lengths: whether all workers are known to take the same number of steps per epoch.
-        epoch_ended: whether some worker has run out of batches in this epoch.
         all_at_barrier: whether all workers were waiting at a barrier in the last agreement.
         round: the number of agreements so far.
         worker_id: a number that differs between workers and is the same on all processes of one worker.
@@ -101,7 +97,7 @@ class Membership(ABC):
     def __init__(self, workers: Workers) -> None:
         self.workers, self.worker_id = workers, workers.rank
         self.requests, self.agreed_requests = set[str](), set[str]()
-        self.equal_lengths, self.epoch_ended, self.all_at_barrier, self.round = True, False, False, 0
+        self.all_at_barrier, self.round = False, 0
 
     def adapt(self, algorithm: Algorithm) -> Algorithm:
         """Return the algorithm with the settings that this kind of membership requires."""
@@ -120,7 +116,7 @@ class Membership(ABC):
         """
 
     @abstractmethod
-    def after_step(self, index: int, last_batch: bool) -> Trigger | None:
+    def after_step(self, index: int) -> Trigger | None:
         """Return the reason to sync after this step of optimizer ``index``, or None to continue training."""
 
     def prefetch(self, trigger: Trigger) -> None:

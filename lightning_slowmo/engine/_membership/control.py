@@ -17,7 +17,7 @@ from lightning_slowmo.engine._membership.places import AVERAGE, CHECKPOINT
 
 _MEETING_FLAGS = "meeting", "by_step", "start", "behind", "missed_save"
 
-FLAGS = (*REQUESTS, "last_batch", "non_blocking", "barrier", "nonfinite", "buffer_sync", *_MEETING_FLAGS)
+FLAGS = (*REQUESTS, "non_blocking", "barrier", "nonfinite", "buffer_sync", *_MEETING_FLAGS)
 """The booleans of a message. They share one number with the place of a wait and the Trainer's ``global_step``."""
 
 BITS = {name: 1 << index for index, name in enumerate(FLAGS)}

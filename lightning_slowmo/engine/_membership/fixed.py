@@ -2,13 +2,12 @@
 
 Every sync starts with a *control all-gather* of a few numbers per process. All ranks draw the same conclusions from it,
 so no rank launches a collective that the others do not. Algorithms that sync at every step or two draw them one sync
-late, and so need not wait for the all-gather. ``control_protocol.py`` decides who waits.
-A streamed sync is thus launched before a diverged worker is known. Its result is then discarded, and the next sync
-raises the error.
+late, and so need not wait for the all-gather. A streamed sync is thus launched before a diverged worker is known. Its
+result is then discarded, and the next sync raises the error.
 
 All workers sync and agree after the same step, because Lightning and the user run collectives of their own in between.
-A worker that needs the others between two syncs, to stop, to save, or because its data has run out, therefore closes
-the :mod:`~lightning_slowmo.engine._membership.lease`.
+A worker that needs the others between two syncs, to stop or to save, therefore closes the
+:mod:`~lightning_slowmo.engine._membership.lease`.
 """
 
 from __future__ import annotations
@@ -37,7 +36,6 @@ from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine._membership.agreement import agree_on_parameters, has_changed, mean_rates
 from lightning_slowmo.engine._membership.base import EQUAL_BATCHES, REQUESTS, Agreement, Membership, Trigger
 from lightning_slowmo.engine._membership.control import Gathered, launch_control
-from lightning_slowmo.engine._membership.control_protocol import ControlProtocol, EpochState
 from lightning_slowmo.engine._membership.lease import Lease
 from lightning_slowmo.engine._membership.places import describe_wait, mismatch_error
 from lightning_slowmo.engine._membership.recovery import recover
@@ -97,7 +95,6 @@ class FixedMembership(Membership):
     """
 
     def __init__(self, workers: Workers) -> None:
-        self._protocol = ControlProtocol()
         super().__init__(workers)
         self._in_flight: list[Callable[[], Gathered]] = []  # non-blocking control all-gathers
         self.global_step: Callable[[], int] = int
@@ -113,15 +110,6 @@ class FixedMembership(Membership):
         self._data_monitors = defaultdict[int, DataMonitor](DataMonitor)
         self._description: Callable[[], Description] | None = None  # of the buffers, for the next control message
         self._buffers_differed = self._compared_batches = self._warned_of_data = False
-
-    @property
-    def epoch_ended(self) -> bool:
-        """See :class:`Membership`."""
-        return self._protocol.epoch_ended
-
-    @epoch_ended.setter
-    def epoch_ended(self, ended: bool) -> None:
-        self._protocol.state = EpochState.ENDED if ended else EpochState.RUNNING
 
     def attach(self, replica: Replica, weight: float) -> AveragedModel:
         """Collective: take charge of a replica, and compute each worker's share in averages."""
@@ -149,21 +137,21 @@ class FixedMembership(Membership):
     def _is_first_process(self) -> bool:
         return self.workers.control is not None and self.workers.control.rank() == 0
 
-    def after_step(self, index: int, last_batch: bool) -> Trigger | None:
+    def after_step(self, index: int) -> Trigger | None:
         """Sync when the period is complete, or when a closed lease ends after this step."""
-        runtimes, last_batch = self.replica.runtimes, last_batch and not self.equal_lengths and not self.epoch_ended
-        due, every_step = runtimes[index].due(), runtimes[index].communicates_every_step
-        if due or (not every_step and self._agrees_early(last_batch)):
+        runtime = self.replica.runtimes[index]
+        due, every_step = runtime.due(), runtime.communicates_every_step
+        if due or (not every_step and self._agrees_early()):
             # To skip a diverged worker, the others must know about it before they use its messages.
-            frequent = runtimes[index].uses_previous_control or (every_step and self.equal_lengths)
-            return Trigger(index, due, last_batch, due and frequent and not last_batch and self.on_nonfinite == "raise")
+            frequent = runtime.uses_previous_control or every_step
+            return Trigger(index, due, non_blocking=due and frequent and self.on_nonfinite == "raise")
         return None
 
-    def _agrees_early(self, last_batch: bool) -> bool:
-        """Return whether a control all-gather follows this step. After its last batch, a worker cannot take another."""
-        if last_batch or self.requests != self.agreed_requests:
+    def _agrees_early(self) -> bool:
+        """Return whether a control all-gather follows this step."""
+        if self.requests != self.agreed_requests:
             self._lease.close(self.round)
-        return last_batch or self._lease.ends_after(sum(runtime.steps for runtime in self.replica.runtimes), self.round)
+        return self._lease.ends_after(sum(runtime.steps for runtime in self.replica.runtimes), self.round)
 
     def prefetch(self, trigger: Trigger) -> None:
         """Launch the copies for the control message."""
@@ -221,9 +209,6 @@ class FixedMembership(Membership):
 
     def agree(self, trigger: Trigger) -> Agreement | None:
         """Collective: run the control all-gather. An optimizer is synced if it is due on any worker."""
-        protocol = self._protocol
-        if protocol.must_join_next_sync:
-            trigger = Trigger()
         if trigger.barrier:
             self._announce_step(NO_STEP)
         elif trigger.stepped is not None:
@@ -234,15 +219,13 @@ class FixedMembership(Membership):
             divergence, self._divergence = self._divergence, None
             self._recover(divergence)
         for wait in earlier:
-            protocol.read_earlier(wait().anywhere)
             if not self._read(wait()):
                 return None
         late_changes = [runtime.reported_changes for runtime in self.replica.runtimes]
         gathered = None
         may_differ = self.workers._may_skip and len(self.replica.runtimes) > 1  # in the optimizer that is due
-        if protocol.waits(trigger.non_blocking and "clock" not in self.agreed_requests and not may_differ):
+        if not trigger.non_blocking or "clock" in self.agreed_requests or may_differ:
             gathered = self.latest = self._checked(current(), trigger)
-            protocol.read_current(gathered.anywhere)
             if self._sends_unchecked and {"nonfinite", "non_blocking"} <= gathered.anywhere:
                 self._divergence = self._divergence or gathered  # the others need this worker until their next sync
             if not self._read(gathered):
@@ -256,7 +239,7 @@ class FixedMembership(Membership):
             self._prepare_sync(self.replica.runtimes[index], late_changes[index], gathered)
         if due and not self._compared_batches:
             self._warn_of_equal_batches()
-        return Agreement(due, drifts=self._known_drifts(), provisional=protocol.must_join_next_sync)
+        return Agreement(due, drifts=self._known_drifts())
 
     def _checked(self, gathered: Gathered, trigger: Trigger) -> Gathered:
         """Collective: repeat a control all-gather if a meeting's message has stood in for a worker that joins the sync.
@@ -427,7 +410,7 @@ class FixedMembership(Membership):
         """Collective: launch the all-gather of this process's control message; without ``checked``, of no findings."""
         replica, runtimes = self.replica, self.replica.runtimes
         nonfinite = checked and not flags and self._has_nonfinite_parameters(trigger)
-        booleans = {name: getattr(trigger, name) for name in ("last_batch", "non_blocking", "barrier", "meeting")}
+        booleans = {name: getattr(trigger, name) for name in ("non_blocking", "barrier", "meeting")}
         booleans |= {"nonfinite": nonfinite, "missed_save": self.has_missed_save}
         flags += tuple(name for name, value in booleans.items() if value)
         # Two bits for each runtime: whether it is due, and whether its parameters have changed.

@@ -75,7 +75,7 @@ class GossipMembership(FixedMembership):
         self._in_round = False  # whether the current sync is a gossip round that could do without an agreement
         self._buffer_digest: int | None = None  # in the current sync, if that compares the buffers
         self._unsettled = False  # whether the last control all-gather has left a worker waiting, or a change pending
-        self._described = self._reported_buffers = False
+        self._reported_buffers = False
         self._rounds_among_peers = 0
         self._halted: Action | None = None  # the gate's answer to a meeting, with which this worker joins a sync
         self._has_met = False  # since the last control all-gather
@@ -85,6 +85,10 @@ class GossipMembership(FixedMembership):
         averaged_model = super().attach(replica, weight)
         if not self._reason_to_agree():
             self._opened_calls = self.workers._open_calls(self)
+        if self._is_first_process():
+            reason = self._reason_to_agree() or (None if self._calls else "they do not come from Workers.from_world")
+            waits = f"all workers, because {reason}" if reason else "its peers only"
+            rank_zero_info(f"{describe_run(replica, self.workers)}; a gossip round waits for {waits}")
         return averaged_model
 
     @property
@@ -112,39 +116,27 @@ class GossipMembership(FixedMembership):
             return "they may step their optimizers in different orders"
         if self.replica.constraints._adalora:
             return "they share AdaLoRA's rank pattern"
-        if not self.equal_lengths:
-            return "the length of an epoch is unknown"
         return None
 
     def _log_first_line(self) -> None:
-        """Wait with the line until the first batch, when it is known whether the epochs have a length."""
-
-    def sync_buffers(self) -> None:
-        """See :class:`Membership`."""
-        if not self._described and self._is_first_process():
-            reason = self._reason_to_agree() or (None if self._calls else "they do not come from Workers.from_world")
-            waits = f"all workers, because {reason}" if reason else "its peers only"
-            rank_zero_info(f"{describe_run(self.replica, self.workers)}; a gossip round waits for {waits}")
-        self._described = True
-        super().sync_buffers()
+        """Wait with the line until :meth:`attach` knows whether the workers answer calls."""
 
     # Whether this worker needs the others -----------------------------------------------------------------------------
 
-    def after_step(self, index: int, last_batch: bool) -> Trigger | None:
+    def after_step(self, index: int) -> Trigger | None:
         """Sync when a round is due, or when a call has set its limit before this step."""
         calls = self._calls
         if calls and not self.replica.runtimes[index].due():
             action = calls.ask(partial(calls.gate.after_step, self._has_request()))
             if action is Action.AGREE:
-                ends_epoch = last_batch and not self.equal_lengths and not self.epoch_ended
-                return Trigger(index, last_batch=ends_epoch, called=True)
-        return super().after_step(index, last_batch)
+                return Trigger(index, called=True)
+        return super().after_step(index)
 
-    def _agrees_early(self, last_batch: bool) -> bool:
+    def _agrees_early(self) -> bool:
         """Use the lease only while no call is possible, because every round has an agreement."""
         if self._calls and self._calls.gate.state is not GateState.AGREEING:
-            return last_batch
-        return super()._agrees_early(last_batch)
+            return False
+        return super()._agrees_early()
 
     def _has_request(self) -> bool:
         return self.requests != self.agreed_requests or self._reason_to_agree() is not None
@@ -212,8 +204,10 @@ class GossipMembership(FixedMembership):
         if not was_agreeing:
             volume = ANSWER_BYTES * (self.workers.processes - self.workers.processes // self.workers.size)
             self.workers._count(volume, volume, control=True)
-        self._unsettled, self._has_met = gossip is None or self._has_met, False  # the next meeting then needs no call
+        self._unsettled = gossip is None or self._has_met  # the next meeting then needs no call
         agreement = super().agree(replace(trigger, non_blocking=False) if gossip else trigger)
+        # A buffer sync is an agreement only for workers at a barrier, and all must forget a meeting in the same one.
+        self._has_met &= bool(self.latest and "buffer_sync" in self.latest.anywhere)
         self._diverged_in = inf  # it has been reset, or the agreement would have raised an error
         if agreement is None or self._must_keep_agreeing():
             with calls.lock:

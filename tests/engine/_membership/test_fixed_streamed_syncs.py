@@ -10,8 +10,8 @@ from tests.engine.small_loop import equal, train
 from tests.on_workers import on_workers, taking_turns, timeout
 
 
-@taking_turns(2, each=["a known length", "a stream"])
-def test_control_messages_are_read_one_sync_late(workers, case):
+@taking_turns(2)
+def test_control_messages_are_read_one_sync_late(workers):
     net, gather_numbers, gather_objects = nn.Linear(4, 4), workers.gather_numbers, workers.gather_objects
     step, ages, blocking, sizes = [0], [], [], []
 
@@ -26,8 +26,7 @@ def test_control_messages_are_read_one_sync_late(workers, case):
 
     workers.gather_numbers, workers.gather_objects = record_numbers, record_objects
 
-    def count(_, loop):
-        loop.engine.membership.equal_lengths = case == "a known length"
+    def count(*_):
         step[0] += 1
 
     train(workers, net, "lean", 30, count)

@@ -1,9 +1,9 @@
 """In any order of the workers, all launch the same collectives and finish, and act on a request after the same batch.
 
-A draw has uneven epochs or streams, or else collectives of Lightning and the user within and between any batches,
+A draw has uneven epochs, or else collectives of Lightning and the user within and between any batches,
 skipped steps and signals. All have stragglers, barriers, expired clocks and probes. The workers raise an error if their
 collectives differ, or if all of them wait.
-``python -m tests.engine._membership.test_control_protocol 1000`` plays more draws.
+``python -m tests.engine._membership.test_all_interleavings 1000`` plays more draws.
 """
 
 import sys
@@ -20,7 +20,6 @@ from torch import nn
 from lightning_slowmo import Engine, Gossip, Lean, LocalSGD, NoLoCo, SlowMo, SQuARM, Stages
 from lightning_slowmo.communication.calls import ThreadedCalls
 from lightning_slowmo.communication.gate import Gate, GateState
-from lightning_slowmo.engine._membership.control_protocol import ControlProtocol
 from lightning_slowmo.engine._membership.lease import Lease
 from lightning_slowmo.engine.skipped_steps import SkippedSteps
 from lightning_slowmo.strategies._fit.clocks import Clocks
@@ -46,7 +45,7 @@ class Plan:
     """What the workers do. A batch is given by its epoch and its index in that."""
 
     size: int
-    kind: str  # "even"; "streams", whose last batches are announced; or "uneven", where the others train on
+    kind: str  # "even", or "uneven", where the others train on
     lengths: list[list[int]]  # by epoch and worker
     barriers: set[tuple[int, int]]
     expiry: tuple[int, int]  # of a clock, which then stays overdue
@@ -59,7 +58,7 @@ class Plan:
     @classmethod
     def drawn(cls, seed):
         random = Random(seed)
-        size, kind = random.choice([3, 4]), ("even", "streams", "even", "uneven")[seed % 4]
+        size, kind = random.choice([3, 4]), ("even", "uneven")[seed % 2]
         batches = [(epoch, index) for epoch in range(EPOCHS) for index in range(LONGEST)]
 
         def on_single_workers(count):
@@ -96,19 +95,15 @@ class Loop:
         self.optimizer = torch.optim.SGD(self.net.parameters(), 0.01)
         self.generator = torch.Generator().manual_seed(workers.rank)
         self.engine = Engine(algorithm, [self.optimizer], workers, self.net, defer_outer_step=True)
-        self.engine.set_equal_lengths(plan.kind != "streams")
         self.timer = SimpleNamespace(time_remaining=lambda: 0 if self.batch >= plan.expiry else 1)
         self.clocks, self.steps = Clocks([self.timer], workers.rank == 0), SkippedSteps(self.engine)
 
     def run(self):
         for epoch, lengths in enumerate(self.plan.lengths):
-            self.engine.start_epoch()
             for index in range(lengths[self.workers.rank]):
-                self.batch, self.last = (epoch, index), index + 1 == lengths[self.workers.rank]
+                self.batch = epoch, index
                 self.train_batch()
                 self.end_batch()
-                if self.engine.membership.epoch_ended:
-                    break
                 if self.batch in self.plan.barriers:
                     self.engine.barrier()
             if self.plan.kind != "uneven":
@@ -148,7 +143,7 @@ class Loop:
 
     def count(self):
         self.clocks.send(self.engine)
-        self.engine.after_step(last=self.last)
+        self.engine.after_step()
         self.clocks.receive(self.engine)
 
     def end_batch(self):
@@ -208,7 +203,6 @@ def cut_a_straggler_short(lease, step, agreement):
 
 
 FAULTS = {
-    "leaves the epoch before the others know": ("streamed", ControlProtocol, "must_join_next_sync", False),
     "does not meet before a collective": ("blocking", SkippedSteps, "meet", lambda *_: None),
     "cuts a straggler short": ("blocking", Lease, "ends_after", cut_a_straggler_short),
     "serves an overdue clock again": ("pairs", Clocks, "_has_expired", lambda _, timer: not timer.time_remaining()),
