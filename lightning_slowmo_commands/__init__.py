@@ -22,7 +22,7 @@ FAIRSEQ_NEEDS_OLDER_PYTHON = "Translation needs fairseq, which does not import o
 
 def train() -> None:
     """Train one experiment, or a sweep."""
-    _run("recipes.train", "hydra", "torchvision", "sklearn")
+    _run("recipes.train", "hydra", "torchvision", "sklearn", trains=True)
 
 
 def evaluate() -> None:
@@ -37,12 +37,12 @@ def report() -> None:
 
 def reproduce() -> None:
     """Train all runs of a table."""
-    _run("recipes.reproduce", "hydra", "torchvision", "sklearn", "matplotlib")
+    _run("recipes.reproduce", "hydra", "torchvision", "sklearn", "matplotlib", trains=True)
 
 
 def tune() -> None:
     """Select the hyperparameters of a table's rows."""
-    _run("recipes.tune", "hydra", "torchvision", "sklearn")
+    _run("recipes.tune", "hydra", "torchvision", "sklearn", trains=True)
 
 
 def binarize() -> None:
@@ -117,7 +117,12 @@ def install_command(extra: str) -> str:
     return shlex.join(["pip", "install", *needed])
 
 
-def _run(module: str, *needs: str, extra: str = "recipes", options: str | None = None) -> None:
+def find_own_modules() -> None:
+    """Make the modules in the current folder importable, unless an installed package has the same name."""
+    sys.path.append(os.getcwd())
+
+
+def _run(module: str, *needs: str, extra: str = "recipes", options: str | None = None, trains: bool = False) -> None:
     """Run a module as ``python -m`` does, or exit if a package that it needs is missing.
 
     Args:
@@ -125,6 +130,8 @@ def _run(module: str, *needs: str, extra: str = "recipes", options: str | None =
         needs: the packages that it imports.
         extra: the extra that installs them.
         options: the module of ``recipes.configuration._command_lines`` with its help, if it imports torch at once.
+        trains: whether the command runs the user's modules. Otherwise the current folder stays out of the import path,
+            even out of its end, where it could supply a package that a library imports only if it exists.
     """
     missing = [name for name in needs if find_spec(name) is None]
     if missing:
@@ -133,7 +140,9 @@ def _run(module: str, *needs: str, extra: str = "recipes", options: str | None =
     top = Path(__file__).parents[1]
     bundled = top / "lightning_slowmo" / "bundled"
     folder = str(bundled if bundled.is_dir() else top)  # in a wheel, or in a clone
-    sys.path[:0] = [folder, os.getcwd()]
+    sys.path.insert(0, folder)
+    if trains:
+        find_own_modules()
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [folder, os.environ.get("PYTHONPATH")]))
     if options:
         _answer_help(f"recipes.configuration._command_lines.{options}")

@@ -225,10 +225,10 @@ def test_an_existing_project_is_swept_resumed_evaluated_and_reported(installed: 
     assert all(b"first_layer_norm" in file.read_bytes() for file in wandb_files[1:])
 
     value = json.loads((logs / "sweep/0/result.json").read_text())["value"]
-    scores = run(installed / "slowmo-evaluate", logs / "sweep/0", "--split", "val", folder=project).stdout
+    scores = run(installed / "slowmo-evaluate", logs / "sweep/0", "--split=val", "--trust-code", folder=project).stdout
     assert f"val/acc {value:.4g}\n" in scores
     report = run(installed / "slowmo-report", logs / "sweep", folder=project).stdout
-    assert re.findall(r"^\| (\w+) .* \| 32 \| 2 \| 1 \|$", report, re.MULTILINE) == ["ddp", "slowmo", "lean"]
+    assert re.findall(r"^\| (\w+) .* \| 32 \| 2 \| 1 \|$", re.sub(" +", " ", report), re.M) == ["ddp", "slowmo", "lean"]
     assert (logs / "sweep/report/over_mb.png").is_file()
 
 

@@ -21,8 +21,9 @@ from torch.optim.swa_utils import update_bn
 from benchmarks.result_rows import add_out_argument, append_row
 from benchmarks.stamp import stamp
 from benchmarks.step_time.report import as_markdown
-from recipes.evaluate import configuration, select_checkpoints
+from recipes.evaluation.configuration import configuration
 from recipes.storage.record import Record
+from recipes.storage.weights import select_checkpoints
 from recipes.training import job
 
 BATCHES = 500

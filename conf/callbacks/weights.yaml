@@ -1,5 +1,5 @@
-# As `default`, plus the averaged model's weights after every epoch: checkpoints/weights.ckpt. They can be evaluated but
-# not resumed from; callbacks=checkpoint allows both.
+# As `default`, but checkpoints/weights.ckpt is also written after every epoch, so that an interrupted run leaves it.
+# It can be evaluated but not resumed from; callbacks=checkpoint allows both.
 defaults:
   - default
 

@@ -8,17 +8,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import yaml
-
 from recipes.storage.record import Record
+from recipes.storage.run_files import read_yaml
 
 SEARCH_RESULTS = "optimization_results.yaml"
 """The file that Hydra's Optuna, Ax and Nevergrad sweepers write beside their trials when a search ends."""
 
 REFERENCE = re.compile(r"\$\{([\w.]+)\}")
 """An interpolation of another config key."""
-
-_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 
 @dataclass(frozen=True)
@@ -43,7 +40,7 @@ def origin_of(folder: Path, record: Record) -> Origin:
         is_trial = _at(hydra, "hydra.mode") == "MULTIRUN" and not str(sweeper).endswith(".BasicSweeper")
     else:
         is_trial = os.path.isfile(folder.parent / SEARCH_RESULTS)
-    cwd = str(_at(hydra, "hydra.runtime.cwd") or "")
+    cwd = _cwd(hydra)
     # Hydra overwrites its files for each command in the folder, also for one that skips the run or fails.
     literal = {word for word in _at(hydra, "hydra.overrides.task") or () if "${" not in word}
     if not record.data_paths or not literal.issubset(record.overrides):
@@ -51,6 +48,15 @@ def origin_of(folder: Path, record: Record) -> Origin:
     config = _read(folder / ".hydra" / "config.yaml")
     spelled = tuple((key, _spelled(config, f"${{{key}}}")) for key in record.data_paths) if config else ()
     return Origin(is_trial, spelled, cwd)
+
+
+def launch_folder(folder: Path) -> str:
+    """Return the folder in which a run's command was typed; an empty string if it is unknown."""
+    return _cwd(_read(folder / ".hydra" / "hydra.yaml"))
+
+
+def _cwd(hydra: Any) -> str:
+    return str(_at(hydra, "hydra.runtime.cwd") or "")
 
 
 def _spelled(config: Any, text: str, depth: int = 10) -> str:
@@ -64,10 +70,7 @@ def _spelled(config: Any, text: str, depth: int = 10) -> str:
 
 
 def _read(path: Path) -> Any:
-    try:
-        return yaml.load(path.read_bytes(), _LOADER)
-    except (OSError, yaml.YAMLError):
-        return None
+    return read_yaml(path) if path.exists() else None
 
 
 def _at(config: Any, key: str) -> Any:

@@ -13,7 +13,7 @@ from typing import Any
 
 from recipes.configuration.settings import PLACES
 from recipes.report._names import Setting, by_stem, stem
-from recipes.report.runs import Group, Problem
+from recipes.report.runs import Group, Problem, merit_of
 from recipes.storage.record import SWEPT
 
 MOST_ROWS = 30
@@ -33,9 +33,7 @@ def is_search(problem: Problem) -> bool:
 
 def merit(group: Group) -> float:
     """Return a group's score, where larger is better. A diverged group has the lowest."""
-    if not math.isfinite(mean := group.mean):
-        return -math.inf
-    return mean if group.record.mode == "max" else -mean
+    return merit_of(group.mean, group.record.mode)
 
 
 def ranked(groups: Iterable[Group]) -> list[Group]:

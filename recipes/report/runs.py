@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import re
 import statistics
@@ -60,6 +61,11 @@ class Run:
     record: Record
     history: dict[int, dict[str, float]]
     _origin: Origin = field(default_factory=Origin, compare=False)
+
+    @property
+    def merit(self) -> float:
+        """The final metric as a score, where larger is better."""
+        return merit_of(self.record.value, self.record.mode)
 
 
 @dataclass(frozen=True, eq=False)
@@ -211,6 +217,13 @@ class Problem:
     def edited(self, group: Group) -> dict[str, Any]:
         """Return the settings that distinguish a group from others with the same overrides, after a config edit."""
         return dict(self._names.edited[group])
+
+
+def merit_of(value: float, mode: str) -> float:
+    """Return a value of a metric as a score, where larger is better. That of a diverged run is the lowest."""
+    if not math.isfinite(value):
+        return -math.inf
+    return value if mode == "max" else -value
 
 
 def with_unit(metric: str, problem: Problem) -> str:

@@ -26,7 +26,7 @@ from lightning_slowmo.progress_bar import LIGHTNING_LOGGERS
 from recipes.configuration import _hydra_versions, arguments
 from recipes.configuration.config import instantiated
 from recipes.configuration.settings import differing, settings
-from recipes.storage import run_folder
+from recipes.storage import run_folder, weights
 from recipes.storage._appends import rewrite_if_refused
 from recipes.storage.lock import holding
 from recipes.storage.record import Record
@@ -45,7 +45,7 @@ from recipes.training.world_size import simulate_world_size
 
 
 def run(config: DictConfig) -> Record | None:
-    """Train or resume, test, and write ``result.json``. Collective: all ranks must call this.
+    """Train or resume, save the weights, test, and write ``result.json``. Collective: all ranks must call this.
 
     Args:
         config: the resolved configuration, see ``conf/train.yaml``.
@@ -89,6 +89,8 @@ def run(config: DictConfig) -> Record | None:
                 model, datamodule=data, ckpt_path=start.ckpt_path, weights_only=config.get("weights_only", True)
             )
             measured = measure(trainer) | found._recorded() | {"parts": changes.parts}
+            if config.trainer.get("enable_checkpointing") is not False:
+                weights.save_final(trainer, config.run.folder)  # after the costs have been read
             metrics = final_metrics(config.metric, trainer, model, data, watch.validated, config.get("test") is True)
             return _conclude(config, plain, trainer, model, measured, metrics) if trainer.is_global_zero else None
 

@@ -11,6 +11,7 @@ from omegaconf import OmegaConf
 import recipes.translation.quiet_fairseq  # noqa: F401  # isort: skip
 from fairseq.dataclass.configs import FairseqConfig
 
+from recipes.configuration.targets import check_targets
 from recipes.translation.data import TranslationData
 from recipes.translation.languages import language_code
 from recipes.translation.module import Translation, _codes_of, _loadable, dictionary_texts
@@ -62,10 +63,17 @@ def _codes_from(data: TranslationData | None, model: Translation) -> str | None:
     return _codes_of(data.task) if dictionary_texts(data.task) == dictionary_texts(model.task) else None
 
 
-def restored(checkpoint: dict[str, Any]) -> Translation:
-    """Return the model of a checkpoint, from its own hyperparameters and dictionaries."""
+def restored(checkpoint: dict[str, Any], trust_code: bool = False) -> Translation:
+    """Return the model of a checkpoint, from its own hyperparameters and dictionaries.
+
+    Raises:
+        recipes.configuration.targets.UntrustedError: if fairseq could run code that the hyperparameters name.
+    """
     names = "architecture", "settings", "label_smoothing", "generation"
-    model = Translation(optimizer=torch.optim.Adam, **{name: checkpoint["hyper_parameters"][name] for name in names})
+    arguments = {name: checkpoint["hyper_parameters"][name] for name in names}
+    if not trust_code:
+        check_targets({"model": arguments})
+    model = Translation(optimizer=torch.optim.Adam, **arguments)
     model.on_load_checkpoint(checkpoint)
     model.load_state_dict(checkpoint["state_dict"])
     return model

@@ -12,10 +12,36 @@ import recipes.translation.quiet_fairseq  # noqa: F401  # isort: skip
 from fairseq import hub_utils
 
 from recipes.configuration._command_lines.translate import make_parser
+from recipes.configuration.targets import UntrustedError, check_interpolations, check_targets
+from recipes.storage import checkpoints
 from recipes.storage.lines import read_standard_input
 
 BATCH_TOKENS = 4096
 """The most tokens in a batch, unless one line has more. Without a limit, all lines would be one batch."""
+
+_PARTS = {"task": ("translation",), "bpe": (None, "subword_nmt"), "tokenizer": (None, "moses")}
+"""The names in fairseq's registries that an export has, by their section of its configuration."""
+
+
+def check_export(folder: Path) -> None:
+    """Check that fairseq builds only what ``slowmo-evaluate --export`` writes for a plain transformer.
+
+    Raises:
+        recipes.configuration.targets.UntrustedError: with the first other setting.
+    """
+    saved = checkpoints.load(folder / "model.pt")
+    for key in saved.keys() - {"cfg", "model", "optimizer_history", "extra_state"}:
+        if saved[key] is not None:  # such as args, which would replace cfg
+            raise UntrustedError(key, "...")
+    config = saved["cfg"]
+    check_interpolations(config, allowed=())
+    for section, names in _PARTS.items():
+        if (name := config[section] and config[section]["_name"]) not in names:
+            raise UntrustedError(f"{section}._name", name)
+    if config["task"]["eval_bleu"]:  # it builds a further tokenizer
+        raise UntrustedError("task.eval_bleu", True)
+    for key in ("_name", "arch"):
+        check_targets({"model": {"architecture": config["model"][key], "settings": config["model"]}})
 
 
 def translate(folder: Path, lines: Sequence[str]) -> tuple[list[str], list[str]]:
@@ -51,18 +77,23 @@ def main(arguments: Sequence[str] | None = None) -> None:
         arguments: the command-line arguments.
 
     Raises:
-        SystemExit: if the input cannot be decoded, or after the translations if a line is too long.
+        SystemExit: if the model or the input is refused, or after the translations if a line is too long.
     """
     parser = make_parser()
-    folder = parser.parse_args(arguments).folder.expanduser()
+    args = parser.parse_args(arguments)
+    folder = args.folder.expanduser()
     if not (folder / "model.pt").is_file() or not any(folder.glob("dict.*.txt")):
         parser.error(
             f"{folder} is no exported translation model. Write one with `slowmo-evaluate RUN --export FOLDER`."
         )
     try:
+        if not args.trust_code:
+            check_export(folder)
         lines = read_standard_input()
     except ValueError as error:
         sys.exit(str(error))
+    except (KeyError, TypeError):
+        sys.exit(f"{folder / 'model.pt'} is not as slowmo-evaluate --export writes it. Export the model again.")
     translations, errors = translate(folder, lines)
     for translation in translations:
         print(translation)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import math
 import shutil
 import tarfile
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -15,7 +17,7 @@ from recipes.evaluate import main
 from recipes.report.runs import read_history
 from recipes.storage import checkpoints
 from recipes.storage.record import Record
-from tests.recipes.small_runs import command, finish, run_all, train_here
+from tests.recipes.small_runs import TINY, command, finish, run_all, train_here
 
 
 @pytest.fixture(scope="module")
@@ -110,9 +112,63 @@ def test_a_mistake_is_one_message(arguments, message, run):
         main([str(run), *arguments])
 
 
-def test_a_run_without_checkpoints_names_the_callbacks(tmp_path):
-    with pytest.raises(SystemExit, match=r"has no checkpoints\. Train with callbacks=weights"):
+def test_a_run_keeps_no_weights_only_if_checkpointing_is_off(tmp_path):
+    train_here(tmp_path, "trainer.max_epochs=1", "+trainer.enable_checkpointing=false")
+    with pytest.raises(SystemExit, match="has no checkpoints"):
         main([str(tmp_path)])
+
+
+@pytest.mark.parametrize("callbacks", ["default", "weights", "checkpoint", "average"])
+def test_the_kept_weights_are_those_of_the_last_step_and_not_of_the_last_validation(callbacks, evaluated, tmp_path):
+    words = ["trainer.max_epochs=1", "trainer.val_check_interval=3", "trainer.check_val_every_n_epoch=null"]
+    record = train_here(tmp_path / "run", *words, f"callbacks={callbacks}")
+    result = evaluated(tmp_path / "run")
+    assert result["steps"] == [4]
+    assert result["metrics"]["test/loss"] == pytest.approx(record.metrics["test/loss"])
+
+
+@pytest.mark.parametrize("strategy", ["slowmo", "osgp"])
+def test_saving_the_final_weights_changes_no_figure(strategy, tmp_path):
+    words = ["trainer.max_epochs=1", f"strategy={strategy}"]
+    saving = train_here(tmp_path / "saving", *words)
+    plain = train_here(tmp_path / "plain", *words, "+trainer.enable_checkpointing=false")
+    assert (saving.mb_sent, saving.metrics) == (plain.mb_sent, plain.metrics)
+
+
+def test_the_final_weights_do_not_replace_a_callbacks_best_weights(evaluated, tmp_path):
+    worst = ["callbacks=weights", "callbacks.weights.monitor=val/loss", "+callbacks.weights.mode=max"]
+    train_here(tmp_path / "run", *worst, "trainer.max_epochs=2")
+    assert evaluated(tmp_path / "run/checkpoints/weights.ckpt")["steps"] == [4]
+    assert evaluated(tmp_path / "run")["steps"] == [8]
+
+
+def test_a_sweep_is_evaluated_by_its_best_run(evaluated, tmp_path):
+    sweep, words = tmp_path / "sweep", ["trainer.max_epochs=1", "metric=test/loss", "mode=min"]
+    for name, rate in {"slow": 0.001, "good": 0.1, "diverged": "nan"}.items():
+        record = train_here(sweep / name, *words, f"optimizer.lr={0.01 if rate == 'nan' else rate}")
+        if rate == "nan":
+            replace(record, value=math.nan).write(sweep / name)
+    result = evaluated(sweep)
+    assert result["checkpoints"] == [str(sweep / "good/checkpoints/weights.ckpt")]
+    assert result["metrics"]["test/loss"] == pytest.approx(Record.read(sweep / "good").value)
+    replace(record, metric="test/accuracy", mode="max").write(sweep / "diverged")
+    with pytest.raises(SystemExit, match=r"different data or metrics.*diverged \(test/accuracy.*good \(test/loss"):
+        evaluated(sweep)
+
+
+def test_relative_data_paths_lead_to_the_same_data_from_any_folder(evaluated, tmp_path, monkeypatch):
+    (tmp_path / "project").mkdir()
+    shutil.copy(__file__, tmp_path / "project/input.txt")
+    words = ["experiment=text/slowmo", *TINY, "data.path=input.txt", "data.length=8", "trainer.max_epochs=1"]
+    code, output = finish(command("train", tmp_path / "project", *words, "hydra.run.dir=run", LOCAL_RANK="0"))
+    assert code == 0, output
+    (tmp_path / "input.txt").write_text("Another text of the same name. " * 100)
+    monkeypatch.chdir(tmp_path)
+    expected = pytest.approx(Record.read("project/run").metrics["test/loss"])
+    assert evaluated("project/run")["metrics"]["test/loss"] == expected
+    assert evaluated("project/run", "data.path=input.txt")["metrics"]["test/loss"] != expected
+    monkeypatch.chdir(shutil.move(tmp_path / "project", tmp_path / "moved"))
+    assert evaluated("run")["metrics"]["test/loss"] == expected
 
 
 @pytest.mark.parametrize("version", ["0.3", pytest.param("0.4", marks=pytest.mark.slow)])

@@ -4,11 +4,13 @@ import io
 import json
 import shutil
 import subprocess
+import textwrap
 from pathlib import Path
 
 import pytest
 import torch
 from hydra import compose, initialize
+from torchvision.datasets import ImageFolder
 
 import recipes.images.networks
 from lightning_slowmo.recipes.evaluate import load_model, main
@@ -66,15 +68,46 @@ def test_a_loaded_model_and_its_export_have_the_loss_that_the_run_recorded(tmp_p
     with initialize(version_base="1.3"):  # as in a script with a Hydra configuration of its own
         models = [load_model("run"), load_model("alone.ckpt", "model=mlp", "model.network.hidden=16")]
         assert compose(overrides=["+own=1"]) == {"own": 1}
-    exported = recipes.images.networks.mlp(hidden=16)
-    exported.load_state_dict(torch.load("exported/model.pt"))
+    network = recipes.images.networks.mlp(hidden=16)
+    network.load_state_dict(torch.load("exported/model.pt"))
     images = torch.randn(4, 1, 8, 8)
-    assert all(not model.training and torch.equal(model(images), exported(images)) for model in models)
+    assert all(not model.training and torch.equal(model(images), network(images)) for model in models)
     _, data = job.build(configuration(tmp_path, []))
     scores = trainer(1, "auto").test(models[0], datamodule=data, verbose=False)
     assert scores[0]["test/loss"] == pytest.approx(record.metrics["test/loss"])
     with pytest.raises(SystemExit, match="2"):  # argparse's code: the folder exists
         main(["run", "--export", "exported"])
+
+
+def exported(capsys):
+    """Export the run, and return the names that the printed code defines."""
+    capsys.readouterr()
+    main(["run", "--export", "exported"])
+    names = {}
+    exec(textwrap.dedent(capsys.readouterr().out.split("\n\n")[1]), names)
+    return names
+
+
+@pytest.mark.parametrize(
+    "data",
+    [["data=cifar10", "data.cache=cache"], ["data=imagenet", "data.size=32", "data.resize=40", "data.num_workers=0"]],
+)
+def test_the_printed_code_takes_an_image_file_to_the_logits_of_the_run(data, tmp_path, capsys):
+    write_tree(tmp_path / "images", train=2, held_out=1)
+    words = ["model=strided_cnn", "model.network.widths=[4,8]", *data, "data.root=images", "data.batch_size=2"]
+    record = train_here(tmp_path / "run", *words, "trainer.max_epochs=1")
+    names = exported(capsys)
+    images = ImageFolder("images/test", names["preprocess"])
+    logits = names["network"](torch.stack([image for image, _ in images]))
+    loss = torch.nn.functional.cross_entropy(logits, torch.tensor(images.targets))
+    assert loss.item() == pytest.approx(record.metrics["test/loss"], rel=1e-3)
+    assert json.loads(Path("exported/preprocessing.json").read_text())["std"] == names["preprocess"].transforms[-1].std
+
+
+def test_the_printed_code_builds_a_network_that_its_module_constructs(tmp_path, capsys):
+    train_here(tmp_path / "run", "experiment=text/slowmo", "model.layers=1", "data.length=8", "trainer.max_epochs=1")
+    tokens = torch.arange(8)[None]
+    assert torch.equal(exported(capsys)["network"](tokens), load_model("run").network(tokens))
 
 
 @pytest.mark.slow
@@ -154,3 +187,16 @@ def test_a_translation_checkpoint_alone_is_exported_and_translates_plain_text(tm
     with pytest.raises(SystemExit, match=r"^Line 2 was left blank: it has \d+ tokens, and the model takes 1024"):
         _translate.main(["exported"])
     assert capsys.readouterr().out == "\n\n".join(pairs.values()) + "\n"
+
+    call = "open('ran', 'w').close() or 1"
+    checkpoint, export = torch.load("alone.ckpt"), torch.load("exported/model.pt")
+    checkpoint["hyper_parameters"]["settings"]["adaptive_softmax_cutoff"] = call
+    torch.save(checkpoint, "edited.ckpt")
+    with pytest.raises(SystemExit, match=r"adaptive_softmax_cutoff=.*--trust-code"):
+        main(["edited.ckpt", "--export", "edited"])
+    for section, key, value in ("model", "adaptive_softmax_cutoff", call), ("task", "_name", "language_modeling"):
+        config = export["cfg"] | {section: export["cfg"][section] | {key: value}}
+        torch.save(export | {"cfg": config}, "exported/model.pt")
+        with pytest.raises(SystemExit, match=f"{key}=.*--trust-code"):
+            _translate.main(["exported"])
+    assert not Path("ran").exists()

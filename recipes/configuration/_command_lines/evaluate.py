@@ -1,6 +1,7 @@
 """Evaluates the saved weights of a run, or the average of its last checkpoints, on one device.
 
     slowmo-evaluate outputs/wmt16
+    slowmo-evaluate multirun/my_sweep
     slowmo-evaluate outputs/wmt16 --average 5 model.generation.beam=4 model.generation.lenpen=0.6
     slowmo-evaluate outputs/multi30k/checkpoints/last.ckpt data.text.test=test2017
     slowmo-evaluate weights.ckpt experiment=cifar10/sgp data.root=data/cifar10
@@ -11,7 +12,8 @@ data=NAME replaces the whole data set. A checkpoint outside its run's folder nee
 data=NAME. callbacks=average makes a training run keep the checkpoints for --average. weights_only=false loads a
 trusted checkpoint that contains Python objects. --export needs no data, and for translation only the checkpoint.
 
-The run's configuration names the functions to call, so evaluate only folders that you trust.
+Only the recipes' own classes are built from a run's folder. For any other, add --trust-code, or name it yourself: in an
+override, or in a file of --config-dir that you select with experiment=NAME, model=NAME or data=NAME.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="slowmo-evaluate", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("path", type=Path, help="a run's folder (its newest checkpoint is used), or a checkpoint")
+    parser.add_argument("path", type=Path, help="a run's folder, a sweep's folder for its best run, or a checkpoint")
     parser.add_argument("overrides", nargs="*", help="config overrides, such as model.generation.beam=4")
     parser.add_argument("--average", type=int, default=1, metavar="N", help="average the last N checkpoints")
     parser.add_argument("--split", choices=("test", "val"), default="test", help="data to evaluate on (default: test)")
@@ -43,4 +45,6 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--out", type=output_folder, metavar="FILE", help="write the metrics and their inputs to this JSON file"
     )
+    parser.add_argument("--trust-code", action="store_true", help="run any code that the run's configuration names")
+    parser.add_argument("--config-dir", metavar="FOLDER", help="your own config files, as for slowmo-train")
     return parser

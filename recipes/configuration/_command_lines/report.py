@@ -38,4 +38,5 @@ def make_parser() -> argparse.ArgumentParser:
     add("--latency", type=latency, default=2e-4, help="latency of a message (default: 0.2ms)")
     add("--step-ms", type=duration, help="step time of a single worker (default: as measured in simulated runs)")
     add("--skip-missing", action="store_true", help="leave out the metrics that no run has logged, instead of failing")
+    add("--config-dir", metavar="FOLDER", help="your own config files, if runs are to be compared with rows in them")
     return parser

@@ -19,4 +19,5 @@ def make_parser() -> argparse.ArgumentParser:
         prog="slowmo-translate", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("folder", type=Path, help="the exported model")
+    parser.add_argument("--trust-code", action="store_true", help="run any code that the model's configuration names")
     return parser

@@ -165,7 +165,7 @@ class NeedingTheRealTrainer(Classifier):
 
 def test_a_module_has_its_chosen_logger_in_the_check_in_training_and_in_evaluation(recwarn):
     run("logger=tensorboard", model=Drawing)
-    evaluate.main(["run", "--split", "val"])
+    evaluate.main(["run", "--trust-code", "--split", "val"])
     assert list(Path().rglob("drawn")) == [Path("run/tensorboard/drawn")]
     assert not [each for each in recwarn if "one-batch check" in str(each.message)]
 
@@ -201,7 +201,7 @@ def standalone():
 def test_a_module_of_pytorch_lightning_is_simulated_and_evaluated(standalone, capsys):
     record = run(*standalone)
     capsys.readouterr()
-    evaluate.main(["run", "--split", "val"])
+    evaluate.main(["run", "--trust-code", "--split", "val"])
     assert f"val/loss {record.value:.4g}" in capsys.readouterr().out
     with pytest.raises(ValueError, match=r"Standalone is of pytorch_lightning and Blobs is of lightning\.pytorch"):
         run()
@@ -241,7 +241,7 @@ def test_checkpoints_with_objects_as_hyperparameters_resume_and_evaluate_from_an
     interrupt(f"callbacks.best.dirpath={place}")
     assert run(f"callbacks.best.dirpath={place}").metrics["val/loss"] == expected
     assert "Resuming from" in capsys.readouterr().out
-    evaluate.main(["run", "--split", "val"])
+    evaluate.main(["run", "--trust-code", "--split", "val"])
     assert f"val/loss {expected:.4g}" in capsys.readouterr().out
     assert Classifier.load_from_checkpoint("whole/checkpoints/last.ckpt", weights_only=False).hparams.optimizer
 
@@ -264,7 +264,7 @@ def test_other_objects_are_announced_at_the_first_save_and_load_only_if_trusted(
     assert "Resuming from" in capsys.readouterr().out
     with pytest.raises(SystemExit, match=advice):
         evaluate.main(["run"])
-    evaluate.main(["run", "weights_only=false"])
+    evaluate.main(["run", "--trust-code", "weights_only=false"])
     assert "test/acc" in capsys.readouterr().out
 
 
