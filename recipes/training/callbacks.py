@@ -177,6 +177,8 @@ def _launched_payload(trainer: L.Trainer) -> float:
 class EpochLoss(L.Callback):
     """Logs the loss that ``training_step`` returns, averaged over the workers and over the epoch."""
 
+    _reads_weights = False  # so that the end of an epoch needs no averaged model
+
     def __init__(self) -> None:
         self._total: Any = 0.0  # stays on the device, so that no step waits for a GPU
         self._batches = 0
