@@ -150,7 +150,7 @@ def test_a_drawn_program_keeps_within_max_steps_and_keeps_a_sound_outcome_withou
     assert "warning" not in outcome, outcome
     if "updates" in outcome:
         assert not overruns(program, outcome), outcome
-    if program.lengths or not is_sound(program, before):  # where uneven streams end depends on the ranks' speeds
+    if program.lengths or not is_sound(program, before):  # 0.14 ended an epoch with the shortest stream
         return
     for key, value in before.items():
         assert outcome.get(key) == (pytest.approx(value, rel=1e-9) if key in ("weights", "resumed") else value), outcome
@@ -166,8 +166,7 @@ def test_a_program_with_the_trainers_features_ends_unless_the_limits_list_it(see
         assert ends_equal(outcome)
         assert not program.resumes or resumes_exactly(outcome)
     else:
-        calls_by_step = "step" in program.own_call and program.skips_alone
-        assert calls_by_step or (program.lengths and program.validates_every), outcome
+        assert "step" in program.own_call and program.skips_alone, outcome
         assert "wait for each other in different places" in outcome.get("error", ""), outcome
 
 
