@@ -166,7 +166,8 @@ def test_a_program_with_the_trainers_features_ends_unless_the_limits_list_it(see
         assert ends_equal(outcome)
         assert not program.resumes or resumes_exactly(outcome)
     else:
-        assert "step" in program.own_call and program.skips_alone, outcome
+        assert "step" in program.own_call, outcome
+        assert program.skips_alone, outcome
         assert "wait for each other in different places" in outcome.get("error", ""), outcome
 
 
