@@ -1,6 +1,6 @@
 """Count what the quantized hook asks of each GPU in a step, with the plain and with the Triton kernels, without a GPU.
 
-    python -m benchmarks.compute.hook_costs [--models gpt2] [--baseline COMMIT]
+    python -m benchmarks.compute.hook_costs [--models gpt2]
 
 Gradients are float32, in the buckets that DDP has from its second step on. Launches and memory traffic are counted on
 the emulated GPU: a kernel reads each input and writes each output once, and no cache helps. NCCL's kernels and DDP's
@@ -12,16 +12,12 @@ from __future__ import annotations
 
 import argparse
 import os
-import subprocess
-import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import product
 from math import prod
-from pathlib import Path
-from types import ModuleType
 from typing import Any
 from unittest.mock import patch
 
@@ -34,7 +30,8 @@ from benchmarks.compute.launches import MODELS, CountingGPU, kernels
 from benchmarks.emulated_gpu.device import CARD, OnCard, aten, leaves
 from benchmarks.printed_table import printed_table
 from benchmarks.result_rows import add_out_argument, append_row
-from lightning_slowmo.algorithms import quantized
+from lightning_slowmo import Quantized
+from lightning_slowmo.runtime._quantized_all_reduce import QuantizedAllReduce
 from lightning_slowmo.runtime.kernels import SWITCH
 from lightning_slowmo.runtime.kernels._piece import Span
 from lightning_slowmo.runtime.kernels._triton_piece import TritonPiece
@@ -105,20 +102,11 @@ class EchoingPeers:
         return rows.contiguous()
 
 
-def module_at(commit: str) -> ModuleType:
-    """Load ``algorithms/quantized.py`` of an earlier commit, over today's quantizer."""
-    command = ["git", "show", f"{commit}:lightning_slowmo/algorithms/quantized.py"]
-    module = sys.modules[f"quantized_at_{commit}"] = ModuleType(f"quantized_at_{commit}")
-    exec(subprocess.check_output(command, cwd=Path(__file__).parent, timeout=60), vars(module))
-    return module
-
-
 def all_reduce_with(kind: str, parameters: Sequence[Tensor]) -> Any:
-    """Return the all-reduce with one of the :data:`KINDS` of kernels, or as it was at a commit."""
-    module = quantized if kind in KINDS else module_at(kind)
-    config = quantized.Quantized(error_feedback=kind.endswith("error feedback"))
+    """Return the all-reduce with one of the :data:`KINDS` of kernels."""
+    config = Quantized(error_feedback=kind.endswith("error feedback"))
     with patch.dict(os.environ, {SWITCH: "plain"}):
-        all_reduce = module.QuantizedAllReduce(config, parameters)
+        all_reduce = QuantizedAllReduce(config, parameters)
     if kind.startswith("triton"):
         all_reduce._fused = {torch.float32: TritonPiece}
     return all_reduce
@@ -180,11 +168,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Print and store one row per model, layout and kind of kernels."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--models", nargs="+", choices=MODELS, default=MODELS)
-    parser.add_argument("--baseline", nargs=1, default=[], metavar="COMMIT", help="also measure this commit's hook")
     add_out_argument(parser, "hook_costs")
     given = parser.parse_args(arguments)
     torch.set_num_threads(1)
-    kinds = [*given.baseline, *KINDS]
+    kinds = [*KINDS]
     with printed_table(
         ["model", "GPUs", "kernels"], ["launches", "collectives", "bytes per parameter", "Python ms"]
     ) as print_row:

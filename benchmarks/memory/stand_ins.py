@@ -16,8 +16,9 @@ from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
 from benchmarks.compute.launches import SilentWorkers
-from lightning_slowmo.algorithms.quantized import Quantized, QuantizedAllReduce
+from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.communication.transfer import side_stream
+from lightning_slowmo.runtime._quantized_all_reduce import QuantizedAllReduce
 from lightning_slowmo.strategies._quantized.ddp_hook import cut, piece_numel
 from lightning_slowmo.strategies.base import EngineStrategy
 

@@ -2,34 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
-from typing import Protocol
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_slowmo.algorithms.all_reduce import AveragedGradients, dense_gradients
-from lightning_slowmo.checks import check, check_integer
 from lightning_slowmo.communication.buckets import local_tensor, wait_for
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.compression.base import seeded_generator
 from lightning_slowmo.cost_model import EXCHANGES, HIDDEN
-from lightning_slowmo.runtime._quantized_advice import is_matrix, warn_if_mostly_vectors, warn_of_optimizers
+from lightning_slowmo.runtime._quantized_advice import warn_if_mostly_vectors
+from lightning_slowmo.runtime._quantized_all_reduce import PASSES_PER_STEP, QuantizedAllReduce
+from lightning_slowmo.runtime._quantized_settings import QuantizedSettings
 from lightning_slowmo.runtime.base import Algorithm, Runtime
-from lightning_slowmo.runtime.kernels import kernels_for
-from lightning_slowmo.runtime.kernels._piece import Piece, Placement, Residuals, Span
-from lightning_slowmo.runtime.kernels._piece_check import checked_kernels
-from lightning_slowmo.runtime.kernels.groups import GROUP
-
-PASSES_PER_STEP = 2**20
-"""The backward passes of one optimizer step that get noise of their own. Step t starts at pass ``t * 2**20``."""
 
 
 @dataclass(frozen=True)
-class Quantized(Algorithm):
+class Quantized(QuantizedSettings, Algorithm):
     """Average the gradients at every step with a reduce-scatter and an all-gather of 4 or 8 bits.
 
     With the gradient ``g_i`` of each of n workers, all ranks get the same bits of ``Q(mean_i Q(g_i))``. ``Q`` rounds
@@ -58,15 +48,6 @@ class Quantized(Algorithm):
         error feedback in both phases.
     """
 
-    bits: int = 4
-    seed: int = 0
-    error_feedback: bool = False
-
-    def __post_init__(self) -> None:
-        check("bits", self.bits, isinstance(self.bits, int) and self.bits in (4, 8), "4 or 8")
-        check_integer("seed", self.seed, 0)
-        check("error_feedback", self.error_feedback, isinstance(self.error_feedback, bool), "True or False")
-
     def messages(self, workers: int) -> tuple[float, float]:
         """Return the sequential messages and the payloads of a two-shot all-reduce."""
         return EXCHANGES["two-shot"](workers)
@@ -88,173 +69,6 @@ class Quantized(Algorithm):
                 "QuantizedStrategy(), or register_quantized_hook(ddp_model) in plain PyTorch."
             )
         return _SimulatedHook(optimizer, workers, self)
-
-    def _warn_of(self, optimizers: Iterable[Optimizer]) -> bool:
-        """Warn once if some optimizers need error feedback or more bits, and return whether they do."""
-        return warn_of_optimizers(optimizers, self.bits, self.error_feedback)
-
-
-class Peers(Protocol):
-    """Processes that exchange messages."""
-
-    rank: int
-    size: int
-
-    def all_to_all(self, rows: Tensor) -> Tensor:
-        """Collective: send row i to peer i; row j of the result is from peer j."""
-
-    def _uneven_all_to_all(self, rows: Tensor, senders: int) -> Tensor:
-        """Collective: send rows to the first peers, and receive from the first ``senders``; for unequal nodes only."""
-
-
-class QuantizedAllReduce:
-    """The all-reduce of a model's gradients on one process.
-
-    A group's noise depends on its place in the model, and all sums are taken in float64. So the result does not depend
-    on how DDP fills its buckets, which it changes after the first step of each run, also of a resumed one.
-    Error-feedback residuals belong to a piece of a bucket, so the caller drops them when its buckets change.
-
-    Args:
-        config: the bits and the kind of rounding.
-        parameters: the trained parameters, in the same order on all ranks.
-    """
-
-    def __init__(self, config: Quantized, parameters: Sequence[Tensor]) -> None:
-        kernels = kernels_for(parameters)
-        self.seed, self.quantizer = config.seed, kernels.group_quantizer(config.bits)
-        self.groups, self.first_group = 0, dict[int, int]()
-        for p in parameters:
-            self.first_group[id(p)] = self.groups
-            self.groups += _groups_of(p)
-        self._worker_sizes: tuple[int, ...] = ()
-        self._fused = kernels._fused_pieces()
-        self._pieces: dict[Hashable, Piece] = {}
-        self._error_feedback, self._residuals = config.error_feedback, dict[Piece, Residuals]()
-
-    def _prepare(self, place: Placement, device: torch.device, dtypes: Iterable[torch.dtype]) -> None:
-        """Set the sizes of the workers, which otherwise count as equal, and compile and check a GPU's kernels."""
-        self._worker_sizes = place.worker_sizes
-        self._fused |= checked_kernels(device, dtypes, self.quantizer.bits, place, self._error_feedback)
-
-    def spans(self, parameters: Iterable[Tensor]) -> list[Span]:
-        """Return the spans of a bucket with these parameters' gradients: a matrix's whole groups, and the rest."""
-        spans, start = [], 0
-        for p in parameters:
-            length, quantized = local_tensor(p).numel(), GROUP * _groups_of(p)
-            spans += [
-                Span(start, quantized, self.first_group[id(p)]),
-                Span(start + quantized, length - quantized, None),
-            ]
-            start += length
-        return [span for span in spans if span.length]
-
-    def draw(self, backward_pass: int, worker: int, device: torch.device) -> Tensor:
-        """Return the words of :class:`Noise` for a pass: a row for this worker's gradient, and one for the mean.
-
-        With error feedback, which has no noise, the rows are empty.
-        """
-        if self._error_feedback:
-            return torch.empty(2, 0, dtype=torch.int32, device=device)
-        words = torch.empty(2, self.groups + GROUP, dtype=torch.int32, device=device)
-        for row, rank in zip(words, (worker, -1), strict=True):
-            _fill_with_words(row, seeded_generator(self.seed, rank, backward_pass, device))
-        words[:, self.groups :].bitwise_or_(1)
-        return words
-
-    def average(self, bucket: Tensor, spans: Sequence[Span], words: Tensor, node: Peers, workers: Peers) -> int:
-        """Collective: overwrite spans of a bucket with their mean over all processes.
-
-        1. The processes of a node reduce-scatter exactly. Each then stands for its node in one shard.
-           The smallest node sets the number of shards, and the further processes of a larger one skip steps 2 and 3.
-        2. Each worker quantizes its shard, and sends one part to each owner.
-        3. Each owner averages its part over the workers, and quantizes the mean.
-        4. The owners all-gather their means, and then the processes of a node all-gather their shards.
-        5. Each process decodes the same bytes, also those of its own part.
-
-        Args:
-            bucket: the gradients as one vector.
-            spans: the part of the bucket to average.
-            words: the result of :meth:`draw`.
-            node: the processes that form one worker, or this one alone.
-            workers: one process of each worker, all with the same rank in their node.
-
-        Returns:
-            The bytes that this worker has sent to the others, with all its processes.
-        """
-        return sum(self._job(bucket, spans, words)(node, workers))
-
-    def _job(self, bucket: Tensor, spans: Sequence[Span], words: Tensor) -> Callable[[Peers, Peers], Iterator[int]]:
-        """Return :meth:`_stages` as a function of the peers. A later drop of the residuals does not affect it."""
-        return partial(self._stages, bucket, spans, words, self._residuals)
-
-    def _stages(
-        self,
-        bucket: Tensor,
-        spans: Sequence[Span],
-        words: Tensor,
-        residuals: dict[Piece, Residuals],
-        node: Peers,
-        workers: Peers,
-    ) -> Iterator[int]:
-        """Collective: do as :meth:`average`, and yield the bytes sent before and after the exchanges between workers.
-
-        On a GPU those exchanges run on a stream of their own, so ``sent`` and ``means`` must live until the end.
-        """
-        piece = self._piece(spans, bucket.dtype, node, workers)
-        gradients = _scatter_shards(piece.split(bucket), node) if piece.hierarchical else bucket  # 1.
-        if self._error_feedback and node.rank < piece.shards and piece not in residuals:
-            residuals[piece] = piece.new_residuals(bucket.device)
-        rounding = residuals.get(piece, words)
-        sent = piece.encode(gradients, rounding) if node.rank < piece.shards else None  # 2.
-        del gradients
-        yield 0
-        if sent is not None:
-            mean = piece.average(workers.all_to_all(sent), rounding)  # 3.
-            means = workers.all_to_all(mean)  # 4. Unlike a ring, this takes one round trip.
-        else:
-            means = bucket.new_empty(piece.workers, piece.message_bytes, dtype=torch.uint8)
-        yield 2 * piece.shards * (piece.workers - 1) * piece.message_bytes
-        piece.decode(_gather_shards(means, node, piece.shards), bucket)  # 5.
-
-    def _piece(self, spans: Sequence[Span], dtype: torch.dtype, node: Peers, workers: Peers) -> Piece:
-        place = Placement(self._worker_sizes or (node.size,) * workers.size, node.size, node.rank, workers.rank)
-        key = tuple(spans), dtype, place
-        if key not in self._pieces:
-            self._pieces[key] = self._fused.get(dtype, Piece)(spans, dtype, place, self.quantizer)
-        return self._pieces[key]
-
-    def _drop_residuals(self) -> None:
-        """Free the error-feedback residuals. The next all-reduce of each piece starts from zeros."""
-        self._residuals = {}
-
-
-def _fill_with_words(row: Tensor, generator: torch.Generator) -> None:
-    """Draw uniform int32. For a range, a CPU divides 64 random bits by its size; their lower half is the same word."""
-    if row.is_cpu:
-        row.copy_(torch.empty_like(row, dtype=torch.int64).random_(-(2**63), None, generator=generator))
-        row.bitwise_xor_(-(2**31))
-    else:
-        row.random_(-(2**31), 2**31, generator=generator)
-
-
-def _groups_of(p: Tensor) -> int:
-    """Return the whole groups of a matrix, or 0 for a vector, whatever dimensions of size 1 it has."""
-    return local_tensor(p).numel() // GROUP if is_matrix(p) else 0
-
-
-def _scatter_shards(rows: Tensor, node: Peers) -> Tensor:
-    """Collective: return this process's shard from each process of the node, or no rows if it has no shard."""
-    if len(rows) < node.size:
-        return node._uneven_all_to_all(rows, node.size if node.rank < len(rows) else 0)
-    return node.all_to_all(rows) if node.size > 1 else rows
-
-
-def _gather_shards(means: Tensor, node: Peers, shards: int) -> Tensor:
-    """Collective: return the means of all shards. A process without a shard gives only the shape."""
-    if node.size == 1:
-        return means
-    copies = means.view(1, -1).expand(node.size if node.rank < shards else 0, -1)
-    return node._uneven_all_to_all(copies, shards) if shards < node.size else node.all_to_all(copies)
 
 
 class _SimulatedPeers:

@@ -8,7 +8,8 @@ from itertools import product
 import torch
 from torch import Tensor
 
-from lightning_slowmo.algorithms.quantized import Quantized, QuantizedAllReduce
+from lightning_slowmo.algorithms.quantized import Quantized
+from lightning_slowmo.runtime._quantized_all_reduce import QuantizedAllReduce
 from lightning_slowmo.runtime.kernels._piece import Piece, Placement, Rounding
 from lightning_slowmo.runtime.kernels._piece_check import require_equal, run_alone, sample_residuals
 from lightning_slowmo.runtime.kernels.groups import GROUP, GroupQuantizer

@@ -17,11 +17,12 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from typing_extensions import override
 
-from lightning_slowmo.algorithms.quantized import PASSES_PER_STEP, Quantized
+from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.communication.byte_counts import all_reduce_bytes
 from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.engine.report import SyncReport
 from lightning_slowmo.presets import _DDP_SUFFIXES, _NO_MPS, LAUNCHERS, fork_in_notebooks
+from lightning_slowmo.runtime._quantized_all_reduce import PASSES_PER_STEP
 from lightning_slowmo.strategies._fit.sync_log import _describe_link, describe_volume, gradient_bytes
 from lightning_slowmo.strategies._lightning import typed_bases
 from lightning_slowmo.strategies._lightning.lightning_patches import (

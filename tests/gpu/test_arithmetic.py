@@ -24,7 +24,7 @@ from lightning_slowmo.self_check.comparisons import ROUNDED, distance, limit_aga
 from tests.gpu.cases import CASES, noise_of_the_cpu, train
 
 BRANCHES = {
-    "algorithms/quantized.py": "test_quantized.py: it only draws the same noise faster on the CPU",
+    "runtime/_quantized_all_reduce.py": "test_quantized.py: it only draws the same noise faster on the CPU",
     "runtime/kernels/_piece_check.py": "test_triton_kernels.py",
     "runtime/kernels/__init__.py": "tests/runtime/kernels/test_fused.py: it only chooses the kernels",
     "runtime/kernels/addresses.py": "tests/runtime/kernels/test_fused.py: it keeps a GPU from the fused kernels",

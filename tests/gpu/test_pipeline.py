@@ -15,8 +15,8 @@ from torch.nn.parallel import DistributedDataParallel
 from benchmarks.emulated_gpu.device import CARD
 from benchmarks.emulated_gpu.streams import PretendWithStreams, Stream
 from lightning_slowmo import register_quantized_hook
-from lightning_slowmo.algorithms.quantized import QuantizedAllReduce
 from lightning_slowmo.communication import _pipeline, hook_transport
+from lightning_slowmo.runtime._quantized_all_reduce import QuantizedAllReduce
 from lightning_slowmo.strategies._quantized import bucket_all_reduce
 from tests.gpu.nccl import FutureOnStreams, PretendNCCL
 from tests.gpu.reducer import SHAPES, Reducer, draw_on_the_cpu, gradients_of, reference

@@ -16,8 +16,8 @@ from benchmarks.emulated_gpu.device import CARD
 from benchmarks.emulated_gpu.streams import PretendWithStreams
 from benchmarks.memory.stand_ins import SilentPeers
 from lightning_slowmo import Quantized, register_quantized_hook
-from lightning_slowmo.algorithms.quantized import QuantizedAllReduce
 from lightning_slowmo.communication import hook_transport
+from lightning_slowmo.runtime._quantized_all_reduce import QuantizedAllReduce
 from lightning_slowmo.runtime.kernels._piece import Piece, Placement, Span
 from lightning_slowmo.runtime.kernels.groups import GroupQuantizer
 from lightning_slowmo.strategies._quantized.ddp_hook import cut, piece_numel

@@ -71,7 +71,7 @@ FAULTS = {
         "tests/algorithms/lean/test_loop.py::test_lean_matches_the_numpy_reference",
     ),
     "quantized_workers_share_their_rounding_noise": Fault(
-        "lightning_slowmo/algorithms/quantized.py",
+        "lightning_slowmo/runtime/_quantized_all_reduce.py",
         "zip(words, (worker, -1), strict=True)",
         "zip(words, (0, -1), strict=True)",
         "tests/algorithms/test_quantized.py::test_every_worker_gets_the_bits_of_the_reference",

@@ -8,17 +8,6 @@ and so must not use fused multiply-adds or fast-math.
 Lean calls ``encode``, ``reduce`` and ``encode_steps`` on a background thread, and ``add_decoded`` and
 ``merge_progress`` on the training thread. The other compressed algorithms get a ``Codec``, which encodes a vector, with
 error feedback if asked, and adds a decoded message to the tensors that need it.
-
-In the quantized all-reduce, a *piece* of a bucket computes what lies between the collectives, with a quantizer of
-groups. Its three sets of kernels decode to the same bits, so ranks may differ in theirs:
-
-* Plain torch has the piece ``_piece.py``, which defines the messages, and the quantizer ``groups.py``.
-* numba has ``_fused_piece.py`` for float32, and otherwise the plain piece with ``fused_groups.py``. Both call
-  ``_group_loops.py``, which computes on the vectors of ``_vectors.py``.
-* Triton has ``_triton_piece.py`` and ``_triton_groups.py``. To run them on a CPU, slowly, set ``SLOWMO_KERNELS=triton``
-  and ``TRITON_INTERPRET=1``.
-
-``_piece_check.py`` compares the last two sets with the first at start-up.
 """
 
 from __future__ import annotations
@@ -30,6 +19,7 @@ from functools import cache
 from importlib import import_module
 from importlib.util import find_spec
 from textwrap import shorten
+from types import ModuleType
 
 import torch
 from torch import Tensor
@@ -51,7 +41,13 @@ def kernels_for_messages(optimizer: Optimizer, compressor: Compressor) -> Kernel
 
 
 def kernels_for(parameters: Sequence[Tensor]) -> Kernels:
-    """Return the fused kernels if numba is installed and some parameters sync in float32 on a CPU; else the plain ones.
+    """Return the fused kernels if they serve some of these parameters; else the plain ones."""
+    fused = compiled_module(f"{__name__}.fused", parameters)
+    return fused.FusedKernels() if fused else PLAIN
+
+
+def compiled_module(name: str, parameters: Sequence[Tensor]) -> ModuleType | None:
+    """Import a module of numba's loops; None unless numba works and some parameters sync in float32 on a CPU.
 
     Raises:
         ValueError: if :data:`SWITCH` has an unknown value.
@@ -60,25 +56,25 @@ def kernels_for(parameters: Sequence[Tensor]) -> Kernels:
     if choice not in ("", "plain", "triton"):
         raise ValueError(f"{SWITCH} must be 'plain' or unset, got {choice!r}.")
     if choice == "plain" or not any(p.is_cpu and precise(p.dtype) == torch.float32 for p in parameters):
-        return PLAIN
+        return None
     if any(p.requires_grad and type(local_tensor(p)) is not Tensor for p in parameters):
-        return PLAIN  # the slow state of a tensor subclass may keep its values anywhere
-    return _load_fused()
+        return None  # the slow state of a tensor subclass may keep its values anywhere
+    return _compile(name)
 
 
 @cache
-def _load_fused() -> Kernels:
+def _compile(name: str) -> ModuleType | None:
     """Import numba, and compile the kernels or read them from its cache. Whatever fails in that is one warning."""
     failed = "be imported"
     try:
         if find_spec("numba") is None:
-            return PLAIN
+            return None
         import_module("numba")
         failed = "compile the kernels"
         from lightning_slowmo.runtime.kernels.jit import announcing_compilation, cache_failures
 
         with announcing_compilation():
-            from lightning_slowmo.runtime.kernels.fused import FusedKernels
+            module = import_module(name)
     except Exception as error:
         cause = shorten(f"{type(error).__name__}: {error}", 300)  # the compiler's errors take pages
         warnings.warn(
@@ -86,11 +82,12 @@ def _load_fused() -> Kernels:
             f"numba, or set {SWITCH}=plain.",
             stacklevel=2,
         )
-        return PLAIN
+        return None
     if cache_failures:
         warnings.warn(
             f"numba's cache has failed ({cache_failures[0]}), so this process has compiled the kernels itself. If "
             "that recurs, set NUMBA_CACHE_DIR to a writable folder with free space.",
             stacklevel=2,
         )
-    return FusedKernels()
+        cache_failures.clear()
+    return module

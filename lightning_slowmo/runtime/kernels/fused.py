@@ -14,14 +14,9 @@ from lightning_slowmo.communication.buckets import Bucket
 from lightning_slowmo.compression import WIDTHS, Compressor
 from lightning_slowmo.compression.owner_messages import OwnerMessages, UniformMessages
 from lightning_slowmo.runtime.kernels import _lean_loops, codec_loops
-from lightning_slowmo.runtime.kernels._fused_piece import FusedPiece
-from lightning_slowmo.runtime.kernels._piece import Piece
-from lightning_slowmo.runtime.kernels._piece_check import passes_on_cpu
 from lightning_slowmo.runtime.kernels.addresses import addresses_of, are_plain_arrays, is_in_host_memory
 from lightning_slowmo.runtime.kernels.codec import Codec
 from lightning_slowmo.runtime.kernels.fused_codecs import fused_codec
-from lightning_slowmo.runtime.kernels.fused_groups import FusedGroupQuantizer
-from lightning_slowmo.runtime.kernels.groups import GroupQuantizer
 from lightning_slowmo.runtime.kernels.owned_blocks import OwnedBlocks
 from lightning_slowmo.runtime.kernels.plain import AdamSettings, Kernels, Reduction, RowRule
 from lightning_slowmo.runtime.orthogonalize import in_blocks, orthogonal_factor, orthogonalized
@@ -116,12 +111,6 @@ class FusedKernels(Kernels):
 
     def codec(self, compressor: Compressor, segments: Sequence[int], dtype: torch.dtype) -> Codec:
         return fused_codec(compressor, segments, dtype)
-
-    def group_quantizer(self, bits: int) -> GroupQuantizer:
-        return FusedGroupQuantizer(bits) if passes_on_cpu(FusedPiece, FusedGroupQuantizer) else GroupQuantizer(bits)
-
-    def _fused_pieces(self) -> dict[torch.dtype, type[Piece]]:
-        return {torch.float32: FusedPiece} if passes_on_cpu(FusedPiece, FusedGroupQuantizer) else {}
 
     def difference(self, a: Bucket, b: Bucket, out: Tensor) -> Tensor:
         if (addresses := addresses_of(a.sizes, out, a, b)) is None:

@@ -27,9 +27,6 @@ from lightning_slowmo.version import __version__
 TINY = np.finfo(float32).tiny
 WORD, EACH_BYTE = numba.int64, 0x0101010101010101
 
-_SHARED_SOURCES = [Path(__file__).with_name(name) for name in ("jit.py", "_vectors.py", "groups.py")]
-"""The files from which the loops import functions and constants, which are compiled into them."""
-
 Floats = Any  # a pointer, or an array
 
 cache_failures: list[str] = []
@@ -95,12 +92,13 @@ def entry(signature: str) -> Callable[[Any], Any]:
 
 
 def _fingerprint(function: Any) -> str:
-    """Return a hash of a loop's source files, the versions of this package and of numba, and the kind of CPU.
+    """Return a hash of this file and a loop's folder, the versions of this package and of numba, and the kind of CPU.
 
-    numba's own check covers only the loop's file. It tells CPUs apart, but numbers their files without a lock, so that
-    two which first start together can leave one's entry pointing to the other's machine code.
+    numba's own check covers only the loop's file, and not the functions and constants that are compiled into it. It
+    tells CPUs apart, but numbers their files without a lock, so that two which first start together can leave one's
+    entry pointing to the other's machine code.
     """
-    sources = [file.read_bytes() for file in (Path(getfile(function)), *_SHARED_SOURCES)]
+    sources = [file.read_bytes() for file in (Path(__file__), *sorted(Path(getfile(function)).parent.glob("*.py")))]
     target = cpu_target.target_context.codegen().magic_tuple()
     return sha256(b"".join([*sources, f"{__version__} {numba.__version__} {target}".encode()])).hexdigest()[:12]
 

@@ -15,9 +15,7 @@ from lightning_slowmo.communication.buckets import Bucket, repeated, segment_dot
 from lightning_slowmo.compression import Compressor
 from lightning_slowmo.compression.owner_messages import OwnerMessages
 from lightning_slowmo.compression.segments import joined
-from lightning_slowmo.runtime.kernels._piece import Piece
 from lightning_slowmo.runtime.kernels.codec import Codec
-from lightning_slowmo.runtime.kernels.groups import GroupQuantizer
 from lightning_slowmo.runtime.kernels.owned_blocks import Batch, OwnedBlocks
 from lightning_slowmo.runtime.orthogonalize import in_blocks, orthogonalized
 from lightning_slowmo.runtime.row_rules import embedding_step, match_norms
@@ -83,14 +81,6 @@ class Kernels:
     def codec(self, compressor: Compressor, segments: Sequence[int], dtype: torch.dtype) -> Codec:
         """Return the encoder and decoder for vectors of these segments."""
         return Codec(compressor, segments, dtype)
-
-    def group_quantizer(self, bits: int) -> GroupQuantizer:
-        """Return the stochastic quantizer of the quantized all-reduce."""
-        return GroupQuantizer(bits)
-
-    def _fused_pieces(self) -> dict[torch.dtype, type[Piece]]:
-        """Return the piece of the quantized all-reduce for each dtype that has a faster one than the plain piece."""
-        return {}
 
     def difference(self, a: Bucket, b: Bucket, out: Tensor) -> Tensor:
         """Overwrite a vector with ``a - b``, and return it."""

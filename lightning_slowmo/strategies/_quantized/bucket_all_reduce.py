@@ -15,12 +15,13 @@ from lightning_utilities.core.rank_zero import rank_zero_info
 from torch import Tensor
 from torch.futures import Future
 
-from lightning_slowmo.algorithms.quantized import Quantized, QuantizedAllReduce, Span
+from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.checksums import _digest
 from lightning_slowmo.communication.hook_transport import ThreadedTransport, Transport
 from lightning_slowmo.communication.process_groups import SyncError
-from lightning_slowmo.runtime.kernels._piece import Piece, Placement
+from lightning_slowmo.runtime._quantized_all_reduce import QuantizedAllReduce
+from lightning_slowmo.runtime.kernels._piece import Piece, Placement, Span
 from lightning_slowmo.runtime.kernels.groups import GROUP
 
 PIECES = 16

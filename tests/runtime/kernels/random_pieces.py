@@ -4,7 +4,8 @@ import random
 
 import torch
 
-from lightning_slowmo.algorithms.quantized import Quantized, QuantizedAllReduce
+from lightning_slowmo.algorithms.quantized import Quantized
+from lightning_slowmo.runtime._quantized_all_reduce import QuantizedAllReduce
 from lightning_slowmo.runtime.kernels._piece import Placement
 from lightning_slowmo.runtime.kernels.groups import GROUP
 

@@ -249,7 +249,7 @@ def test_parameters_of_a_tensor_subclass_sync_with_the_plain_kernels():
 @pytest.fixture
 def first_use(monkeypatch):
     """Let the next choice of the kernels be the first of this process."""
-    monkeypatch.setattr(kernels, "_load_fused", kernels._load_fused.__wrapped__)
+    monkeypatch.setattr(kernels, "_compile", kernels._compile.__wrapped__)
     monkeypatch.delenv(SWITCH, raising=False)
 
 

@@ -7,7 +7,8 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.memory.stand_ins import SilentPeers
-from lightning_slowmo.algorithms.quantized import Quantized, QuantizedAllReduce
+from lightning_slowmo.algorithms.quantized import Quantized
+from lightning_slowmo.runtime._quantized_all_reduce import QuantizedAllReduce
 from lightning_slowmo.runtime.kernels import SWITCH, _group_loops
 from lightning_slowmo.runtime.kernels._fused_piece import FusedPiece
 from lightning_slowmo.runtime.kernels._piece import Piece, Placement
@@ -83,7 +84,7 @@ def test_the_operators_of_an_all_reduce_do_not_grow_with_its_tensors(processes, 
 @pytest.mark.parametrize("loop", ["encode", "average", "decode"])
 def test_a_loop_that_gives_other_bytes_is_replaced_by_the_plain_kernels_before_training(loop, monkeypatch):
     monkeypatch.delenv(SWITCH, raising=False)
-    monkeypatch.setattr("lightning_slowmo.runtime.kernels.fused.passes_on_cpu", cache(passes_on_cpu.__wrapped__))
+    monkeypatch.setattr("lightning_slowmo.runtime.kernels._quantized.passes_on_cpu", cache(passes_on_cpu.__wrapped__))
     monkeypatch.setattr(_group_loops, loop, lambda *_: None)
     with pytest.warns(UserWarning, match=f"cannot be used on this CPU .*{loop} differs from the plain") as warned:
         all_reduce = QuantizedAllReduce(Quantized(), [torch.zeros(8, 64)])

@@ -36,7 +36,7 @@ class Package:
         monkeypatch.setattr(kernels, "__path__", [str(folder), *kernels.__path__])
         monkeypatch.setattr(kernels, "fused", fused)  # which an import replaces
         monkeypatch.setitem(sys.modules, fused.__name__, fused)
-        monkeypatch.setattr(kernels, "_load_fused", kernels._load_fused.__wrapped__)
+        monkeypatch.setattr(kernels, "_compile", kernels._compile.__wrapped__)
         monkeypatch.setattr(sys, "dont_write_bytecode", True)
         monkeypatch.delenv(SWITCH, raising=False)
 
@@ -127,13 +127,15 @@ def test_an_error_in_the_import_of_numba_selects_the_plain_kernels(package, tmp_
     assert f"cannot be imported ({error}: built for another numpy)" in warning
 
 
-@pytest.mark.parametrize("changed", ["version.py", "jit.py", "_vectors.py", "groups.py"])
+@pytest.mark.parametrize("changed", ["the version", "jit.py", "a file beside it"])
 def test_an_upgrade_that_leaves_the_file_of_a_loop_alone_compiles_it_again(package, tmp_path, monkeypatch, changed):
     package.start()
-    (upgraded := tmp_path / "upgraded.py").write_text("TINY = 3.0")
-    if changed == "version.py":
+    if changed == "the version":
         monkeypatch.setattr(jit, "__version__", "99.0")
-    monkeypatch.setattr(jit, "_SHARED_SOURCES", [upgraded if f.name == changed else f for f in jit._SHARED_SOURCES])
+    elif changed == "jit.py":
+        monkeypatch.setattr(jit, "__file__", __file__)
+    else:
+        (tmp_path / "constants.py").write_text("TINY = 3.0")
     monkeypatch.setattr(jit, "TINY", 3.0)
     assert package.start()[1] == []
     assert package.loop(2.0) == 6
