@@ -36,7 +36,6 @@ References:
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -256,7 +255,10 @@ def _adjacency(graph: Any) -> np.ndarray:
     """Return the boolean matrix whose entry [i, j] says whether worker j sends to worker i in a networkx graph."""
     import networkx as nx
 
-    if nx.is_weighted(graph):
-        warnings.warn("The weights of the graph's edges are not used: give a mixing matrix for that.", stacklevel=3)
+    if len({weight for *_, weight in graph.edges(data="weight", default=1)}) > 1:
+        raise ValueError(
+            "the graph's edges have different weights, but only its connections can be used: give a mixing matrix "
+            "instead, or the graph without weights"
+        )
     numbers = all(str(node).isdecimal() for node in graph)
     return nx.to_numpy_array(graph, sorted(graph, key=int) if numbers else list(graph), weight=None).T > 0

@@ -84,9 +84,11 @@ def test_topologies_compare_by_value():
     assert make(nx.star_graph(3)) == make(W) == make([W]) == make(W.tolist())
 
 
-def test_edge_weights_are_not_ignored_silently():
-    with pytest.warns(UserWarning, match="weights of the graph's edges are not used"):
-        assert make(nx.Graph([(0, 1, {"weight": 0.1})])).on(2).exchange(0).self_weight == 0.5
+def test_edge_weights_are_refused_unless_they_are_equal():
+    for weight in ({"weight": 0.3}, {}):
+        with pytest.raises(ValueError, match="edges have different weights"):
+            make(nx.Graph([(0, 1, {"weight": 0.1}), (1, 2, weight)]))
+    assert make(nx.Graph([(0, 1, {"weight": 0.1})])).on(2).exchange(0).self_weight == 0.5
 
 
 def test_a_data_frame_is_taken_as_a_mixing_matrix():

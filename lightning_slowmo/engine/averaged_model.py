@@ -1,10 +1,11 @@
-"""The averaged model, which replaces a worker's local values during validation, checkpoints and after training."""
+"""The averaged model, which replaces a worker's local values wherever the user's code can take the model out of a loop.
+
+The loops decide when that is. :class:`AveragedModel` decides what is swapped, and what becomes of edits to it.
+"""
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import compress
 from typing import Any
 
 import torch
@@ -13,12 +14,11 @@ from torch.nn import Parameter
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
-from lightning_slowmo.communication.buckets import local_tensor, wait_for
+from lightning_slowmo.communication.buckets import bucket_numel, buckets, local_tensor, wait_for
 from lightning_slowmo.communication.checksums import checksums
 from lightning_slowmo.communication.layout import local_shard
 from lightning_slowmo.communication.workers import SyncError, Workers
 from lightning_slowmo.engine._tensors.frozen import FrozenWeights
-from lightning_slowmo.engine._tensors.names import listed
 from lightning_slowmo.engine._tensors.state import (
     average_weight_copies,
     averaged_tensors,
@@ -28,7 +28,10 @@ from lightning_slowmo.engine._tensors.state import (
     train_mode_holders,
     weight_copies,
 )
+from lightning_slowmo.engine.merged_adapters import MergedAdapters
+from lightning_slowmo.engine.moving_averages import FRAMEWORKS, moving_averages
 from lightning_slowmo.engine.replica import Replica
+from lightning_slowmo.engine.single_writer import save_replicas_from_lowest_rank
 from lightning_slowmo.runtime._packed_state import copied
 from lightning_slowmo.runtime.base import average
 from lightning_slowmo.runtime.optimizer_probes import weight_copy_keys
@@ -57,7 +60,16 @@ def require_equal(workers: Workers, what: str, settings: Mapping[str, str], advi
             )
 
 
-# compat/engine_aliases.py adds deprecated members.
+def has_users_hook(workers: Workers, owners: Iterable[Any], name: str) -> bool:
+    """Collective: return whether any rank has a hook of this name that is no framework's, and so may read the model.
+
+    An owner with ``_reads_weights = False`` does not count.
+    """
+    hooks = (getattr(owner, name, None) for owner in owners if getattr(owner, "_reads_weights", True))
+    packages = {str(getattr(hook, "__module__", None)).partition(".")[0] for hook in hooks if hook}
+    return any(workers.gather_objects(bool(packages - FRAMEWORKS)))
+
+
 class AveragedModel:
     """Swaps the average of the workers into the module, and the local values back in.
 
@@ -66,6 +78,8 @@ class AveragedModel:
 
     Attributes:
         local_values: each swapped tensor with its local values; None while the module holds the local values.
+        owners: the objects, such as callbacks, whose moving averages of the weights are averaged with the model.
+        adapters: the layers that merge an adapter into their frozen weights.
     """
 
     def __init__(self, replica: Replica) -> None:
@@ -75,8 +89,11 @@ class AveragedModel:
         self._optimizer_managed = set[Tensor]()  # tensors that an optimizer's eval() may change
         self._train_modes: list[tuple[dict[str, Any], Any]] = []
         self._frozen: FrozenWeights | None = None  # sampled once the average was loaded
-        self._warned_of_frozen = False
+        self.owners: Sequence[Any] = ()
+        self.adapters = MergedAdapters(replica.module)
         self._sharded: list[Any] = [part for part in replica.module.modules() if hasattr(part, "reshard")]
+        if self.workers.size > 1:
+            save_replicas_from_lowest_rank()
 
     def reshard(self) -> None:
         """Let FSDP2 free its all-gathered parameters, which become stale when the shards change."""
@@ -91,12 +108,13 @@ class AveragedModel:
             exact: for each optimizer, whether to average without compression.
         """
         self.reshard()
-        hidden = self.replica.constraints.hide_infinite()
-        with self.workers.overhead(), self.replica.advising_offload():
-            self._load_average(exact)
-        self.replica.constraints.restore(hidden, self.local_values or ())
-        self._checksums = checksums(t for t, _ in self.local_values or ())
-        self._frozen = None if self._warned_of_frozen else FrozenWeights(self.replica.module)
+        with self.adapters.unmerged():
+            hidden = self.replica.constraints.hide_infinite()
+            with self.workers.overhead(), self.replica.advising_offload():
+                self._load_average(exact)
+            self.replica.constraints.restore(hidden, self.local_values or ())
+            self._checksums = checksums(t for t, _ in self.local_values or ())
+            self._frozen = FrozenWeights(self.replica.module)
 
     def _save_local_values(self, tensors: Iterable[Tensor]) -> None:
         offload = self.replica.offload
@@ -130,6 +148,23 @@ class AveragedModel:
         averaged = averaged_tensors(module)
         average(self.workers, [[t for t in changed if t in averaged]])
         broadcast_if_different(self.workers, [t for t in changed if t not in averaged])
+        if self.owners:
+            self.average_copies(self.owners)
+
+    @torch.no_grad()
+    def average_copies(self, owners: Iterable[Any]) -> None:
+        """Collective: average the copies of the weights that these objects keep on all ranks. They stay averaged."""
+        copies = moving_averages(self.replica, owners)
+        rows = self.workers.gather_objects({path: [[*t.shape] for t in copy] for path, copy in copies.items()})
+        paths = [path for path, shapes in rows[0].items() if all(row.get(path) == shapes for row in rows)]
+        if not paths:
+            return
+        groups = [self._differing([*dict.fromkeys(t for path in paths for t in copies[path])])]
+        device = local_tensor(self.replica.parameters()[0]).device  # a copy may be kept on the CPU
+        with self.workers.overhead():
+            for bucket in buckets(groups, bucket_numel(groups)):
+                values = bucket.read()
+                bucket.write(wait_for(self.workers.mean(values.to(device))).to(values.device))
 
     def _differing(self, tensors: Sequence[Tensor]) -> list[Tensor]:
         """Collective: return the tensors that differ between processes. A shard is compared with its peers alone."""
@@ -147,37 +182,45 @@ class AveragedModel:
                     group |= {"train_mode": mode} if live is holder else {}
         return tree_map_only(Tensor, lambda t: local.get(id(t), t), state)
 
+    def values_after_leaving(self) -> dict[Tensor, Tensor]:
+        """Return for each swapped tensor the values with which training continues; itself if it keeps its own."""
+        kept = None if self._has_changed_frozen_weights() else self._edited()
+        return {t: t if kept is None or t in kept else saved for t, saved in self.local_values or ()}
+
+    def _edited(self) -> set[Tensor]:
+        """Return the swapped tensors that were overwritten since :meth:`enter`."""
+        tensors = [t for t, _ in self.local_values or ()]
+        same = (checksums(tensors) == self._checksums).tolist() if tensors else []
+        return {t for t, equal in zip(tensors, same, strict=True) if not equal} - self._optimizer_managed
+
+    def _has_changed_frozen_weights(self) -> bool:
+        return bool(self._frozen and self._frozen.changed())
+
     def leave(self) -> None:
-        """Restore the local values, except in tensors that were overwritten since :meth:`enter`."""
+        """Restore the local values, except in tensors that were overwritten since :meth:`enter`.
+
+        If frozen weights have changed, all of the average stays: they may contain it, as after merging an adapter.
+        """
         self.reshard()
         if self.local_values is None:
             return
-        same = (checksums(t for t, _ in self.local_values) == self._checksums).tolist()
-        edited = {t for (t, _), equal in zip(self.local_values, same, strict=True) if not equal}
-        edited -= self._optimizer_managed
-        changed = self._frozen.changed() if self._frozen else []
-        for holder, mode in self._train_modes:
-            holder["train_mode"] = mode
-        for t, saved in self.local_values:
-            if t not in edited:
-                local_tensor(t).copy_(local_tensor(saved))
-        self.replica.overwrites.overwritten |= {t for t in edited if isinstance(t, Parameter)}
-        if changed:
-            self._warn_of_frozen_weights(changed, edited)
+        with self.adapters.unmerged():
+            edited = self._edited()
+            self.replica.overwrites.overwritten |= {t for t in edited if isinstance(t, Parameter)}
+            if self._has_changed_frozen_weights():
+                self.adopt()
+                return
+            for holder, mode in self._train_modes:
+                holder["train_mode"] = mode
+            for t, saved in self.local_values:
+                if t not in edited:
+                    local_tensor(t).copy_(local_tensor(saved))
         self.keep()
 
-    def _warn_of_frozen_weights(self, changed: Sequence[str], edited: set[Tensor]) -> None:
-        """Warn once if frozen weights keep a change while trained weights have returned to other, local values."""
-        tensors = [t for t, _ in self.local_values or ()]
-        restored = compress(tensors, (checksums(tensors) != self._checksums).tolist())
-        if any(t.requires_grad and t not in edited for t in restored):
-            self._warned_of_frozen = True
-            warnings.warn(
-                f"Frozen weights changed while the averaged model was loaded: {listed(changed)}. If an adapter was "
-                "merged into them, unmerging it now would subtract this worker's local adapter and corrupt them. Merge "
-                "and unmerge inside the same consensus(), for example by calling train() before it ends.",
-                stacklevel=2,
-            )
+    def adopt(self) -> None:
+        """Let training continue from the average. Like a sync, and unlike an edit, that keeps the slow state."""
+        self.keep()
+        self.replica.overwrites.after_update()
 
     def keep(self) -> None:
         """Discard the saved local values, so that the module keeps its current ones."""

@@ -9,7 +9,8 @@ sync while this worker waits in the collective. The rule is:
 A meeting therefore changes nothing unless the program would deadlock. Workers may launch an asynchronous collective at
 different points, so they do not meet before it. One that has long waited for it looks up whether the others need it.
 
-A rank that waits in DDP's ``join()`` skips all further steps, and so joins the others' syncs in the same way.
+A rank that waits in DDP's ``join()`` skips all further steps, and so joins the others' syncs in the same way. At its
+end, all ranks continue from the average.
 
 A sync of ``lean`` usually does not wait for the other ranks. With several optimizers, as in a GAN, it waits for one
 round trip, because after a skip the ranks might be about to sync different optimizers.
@@ -105,20 +106,9 @@ class SkippedSteps:
             return
         with self.engine.workers._waiting_as_long_as(group):
             gathered = self.meet(name)
-        if gathered and ends_join:
-            self._align_outer_steps()
-
-    def _align_outer_steps(self) -> None:
-        """Collective: apply the outer steps that another worker has applied, before ``join()`` copies its weights.
-
-        The deferred outer step of a blocking sync reads the average from the weights.
-        """
-        engine = self.engine
-        with engine.workers.counted_as(0):
-            rows = engine.workers.gather_objects([runtime.result_due for runtime in engine.runtimes])
-        for runtime, *due in zip(engine.runtimes, *rows, strict=True):
-            if runtime.blocking_sync and runtime.result_due and not all(due):
-                engine.replica.apply_outer_step(runtime)
+        if gathered and ends_join:  # DDP is about to copy one rank's weights to all
+            self.engine.enter_consensus(exact=True)
+            self.engine.averaged_model.adopt()
 
     @torch.compiler.disable
     def before_join_round(self, rounds: int) -> None:

@@ -39,6 +39,7 @@ from lightning_slowmo.strategies._lightning.small_messages import SmallMessages,
 from lightning_slowmo.strategies._torch.ddp_options import check_ddp_options, syncs_buffers
 from lightning_slowmo.strategies._torch.ddp_wrappers import wrappers_in
 from lightning_slowmo.strategies.base import as_timeout
+from lightning_slowmo.strategies.fabric_evaluation import Evaluations
 from lightning_slowmo.strategies.plain_loop import LocalSteps
 
 
@@ -46,7 +47,8 @@ from lightning_slowmo.strategies.plain_loop import LocalSteps
 class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStrategy):
     """Local steps in a loop with Fabric.
 
-    ``fabric.save`` writes the averaged model, which stays loaded until the next training step.
+    ``fabric.save`` writes the averaged model, which stays loaded until the next training step. So does an evaluation
+    that all ranks begin outside ``consensus()``.
 
     Args:
         algorithm: a configuration, or the name of a preset.
@@ -75,6 +77,7 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
 
     _processes: ControlPlane | None = None  # not the workers', whose control messages may be in flight at a barrier
     _watch: RemovableHandle | None = None  # of the hook on all optimizers, until one is set up
+    _evaluations: Evaluations | None = None  # with the engine
     _has_warned = False
     _tracks_skipped_steps = True
 
@@ -109,7 +112,7 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
 
     def __getstate__(self) -> dict[str, Any]:
         """Omit the state of training: Fabric's wrapper refers to its strategy, and so do its pickles and copies."""
-        connections = dict.fromkeys(("engine", "_workers", "_processes", "_watch"))
+        connections = dict.fromkeys(("engine", "_workers", "_processes", "_watch", "_evaluations"))
         return vars(self) | vars(LocalSteps()) | connections | {"_models": [], "_optimizers": []}
 
     @override
@@ -190,7 +193,15 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
             self._track_skipped_steps()
         self._watch_for_join(wrappers_in(self._models))
         self._take_over_scaling(False)
+        self._evaluations = Evaluations(self.engine, self._evaluations)
         return optimizer
+
+    @override
+    @torch.compiler.disable
+    def _before_forward(self, model: Module, inputs: Any) -> None:
+        if self._evaluations:
+            self._evaluations.before_forward(model.module if isinstance(model, DistributedDataParallel) else model)
+        super()._before_forward(model, inputs)
 
     @override
     def optimizer_step(self, optimizer: Any, **kwargs: Any) -> Any:
@@ -210,6 +221,8 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
     def save_checkpoint(self, path: Any, state: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         """Write the averaged model and, if the state has an optimizer, the per-worker state."""
         self.load_averaged_model()
+        if self.engine:
+            self.engine.averaged_model.average_copies([state])
         resumable = self.engine and any(isinstance(entry, Optimizer) for entry in state.values())
         if resumable:
             state = dict(state)

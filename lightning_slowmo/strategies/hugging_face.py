@@ -4,6 +4,7 @@ Patches these during training:
 
 * ``average_tokens_across_devices`` and the handler of SIGTERM, since workers would wait at each step, and one would
   save alone;
+* the methods that evaluate, save and send events, so that the order of the callbacks does not matter;
 * the methods that the Trainer's loop calls, to remove our hooks after an exception, for which it has no event.
 
 It also removes Accelerate's mark from a model that was prepared for an evaluation, so that a later ``train()`` still
@@ -21,7 +22,7 @@ import signal
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from traceback import walk_stack
 from typing import Any
@@ -36,6 +37,7 @@ from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine._checkpoints import checkpoint as checkpoints
 from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamingCheckpointIO
 from lightning_slowmo.engine._checkpoints.worker_files import SUFFIX, with_earlier_suffix
+from lightning_slowmo.engine.averaged_model import has_users_hook
 from lightning_slowmo.engine.engine import SyncReport, check_options
 from lightning_slowmo.presets import configuration
 from lightning_slowmo.runtime.base import Algorithm
@@ -68,13 +70,15 @@ _SENT_BY_THE_LOOP = (
 )
 """The events in which the Trainer's loop runs the callbacks."""
 
+_READ_THE_MODEL = "_evaluate", "evaluation_loop", "_save_checkpoint"
+"""The methods in which all ranks evaluate or save, whoever has asked for it."""
+
 
 class SlowMoCallback(LocalSteps):
     """The quantized all-reduce or local steps in the Trainer of transformers and its subclasses, such as trl's.
 
-    Start the script with torchrun. Evaluation, checkpoints and the model after training use the averaged model, and
-    ``resume_from_checkpoint`` resumes exactly from a folder of any name. List callbacks that request an
-    evaluation or a checkpoint before this one.
+    Start the script with torchrun. Evaluation, checkpoints, ``on_epoch_end`` and the model after training use the
+    averaged model, and ``resume_from_checkpoint`` resumes exactly from a folder of any name.
 
     With ``"quantized"``, the callback only gives the hook to the Trainer's model, which is wrapped in DDP or
     hybrid-sharded by FSDP2. Checkpoints stay the Trainer's own, and resume from any folder: exactly, unless
@@ -95,6 +99,8 @@ class SlowMoCallback(LocalSteps):
     _hooked: HookedSteps | None = None  # takes the place of the engine under "quantized"
     _node: Any = None
     _allow_divergence = False
+    _shows_epoch_end = False  # whether any rank has a callback of the user's there
+    _is_exhausted = False  # whether this rank's epoch had no batch
 
     def __init__(self, algorithm: Algorithm | str = "slowmo", **options: Any) -> None:
         super().__init__()
@@ -136,7 +142,10 @@ class SlowMoCallback(LocalSteps):
             self._remove_hooks()
             raise
         with suppress(RuntimeError):  # a loop of the user's sends the events
-            self._remove_hooks_after_exception(_calling_trainer(state))
+            trainer = _calling_trainer(state)
+            if not self._hooked:
+                self._show_average(trainer)
+            self._remove_hooks_after_exception(trainer)
 
     def _register_hook(self, config: Quantized, state: Any, optimizer: Any) -> None:
         check_known("SlowMoCallback", self.options, ["node"])  # the constructor may precede the process group
@@ -162,17 +171,46 @@ class SlowMoCallback(LocalSteps):
         if hasattr(handler, "is_checkpoint_requested"):  # otherwise this rank would save and stop alone
             self._patches.set(handler, "_enable_checkpoint", lambda: self.engine.request("save", "stop"))
 
+    def _show_average(self, trainer: Any) -> None:
+        """Collective: load the averaged model wherever the Trainer or a callback takes the model out of the loop."""
+        handler = trainer.callback_handler
+        self.engine.averaged_model.owners = handler.callbacks
+        self._shows_epoch_end = has_users_hook(self.engine.workers, handler.callbacks, "on_epoch_end")
+        for name in _READ_THE_MODEL:
+            self._wrap(trainer, name, partial(_preceded_by, self.load_averaged_model))
+        self._wrap(trainer, "_load_best_model", partial(_preceded_by, self._expose_final_average))
+        self._wrap(handler, "call_event", lambda call_event: partial(self._around_callbacks, call_event))
+
+    def _around_callbacks(self, call_event: Callable[..., Any], event: str, *args: Any, **more: Any) -> Any:
+        """Send an event. Load the average before all callbacks, and read their requests after all of them."""
+        arguments, state, *_ = args
+        if event == "on_train_end":
+            self._expose_final_average()
+        elif event == "on_epoch_end" and self._shows_epoch_end:
+            has_length = state.num_train_epochs < sys.maxsize  # streams may end after different steps
+            if has_length or self.engine.workers.timed_barrier(f"epoch {state.global_step}", seconds=5):
+                self.load_averaged_model()
+        control = call_event(event, *args, **more)
+        if event in ("on_step_end", "on_epoch_end", "on_evaluate"):
+            getattr(self, event)(arguments, state, control)
+        return control
+
+    def _expose_final_average(self) -> None:
+        """Collective: load the exact average once, for the code that saves or replaces the final weights."""
+        if self.engine.final_checksums is None:
+            self.engine.expose_final_average()
+
     def _remove_hooks_after_exception(self, trainer: Any) -> None:
         """Wrap the methods that the Trainer's loop calls, because no event follows an exception."""
         methods = [(trainer, name) for name in _CALLED_BY_THE_LOOP]
         methods += [(trainer.callback_handler, name) for name in _SENT_BY_THE_LOOP]
         for owner, name in methods:
             if hasattr(owner, name):
-                self._wrap_with_clean_up(owner, name)
+                self._wrap(owner, name, partial(_with_clean_up, clean_up=self._remove_hooks))
 
-    def _wrap_with_clean_up(self, owner: Any, name: str) -> None:
+    def _wrap(self, owner: Any, name: str, wrap: Callable[[Any], Callable[..., Any]]) -> None:
         """Wrap a method until the hooks are removed. If a user's code replaces or deletes the wrapper, that lasts."""
-        patch, wrapper = Patches(), _with_clean_up(getattr(owner, name), self._remove_hooks)
+        patch, wrapper = Patches(), wrap(getattr(owner, name))
         patch.set(owner, name, wrapper)
 
         def unwrap() -> None:
@@ -206,27 +244,28 @@ class SlowMoCallback(LocalSteps):
                 self._hooked.compare_replicas()
             return
         self.set_epoch(int(state.epoch or 0))  # over a stream, it is the new epoch's only after its first step
-        if control.should_training_stop and state.global_step < state.max_steps:
-            self.engine.request("stop")
+        if control.should_training_stop and state.global_step < state.max_steps and not self._is_exhausted:
+            if not self.engine.stop:  # unless all ranks ask now, they stop at the next sync
+                unanimous = self.engine.workers.timed_barrier(f"stop {state.global_step}", seconds=5)
+                self.engine.request("stop", unanimous=unanimous)
             control.should_training_stop = False
         control.should_training_stop |= self.engine.has_agreed("stop")
         if self.engine.has_agreed("save"):
             control.should_save = True
             self.engine.clear_request("save")
-        if control.should_training_stop and self.engine.final_checksums is None:
-            self.engine.expose_final_average()  # for callbacks that save or replace the final weights
+        if control.should_training_stop:
+            self._expose_final_average()
         if control.should_evaluate or control.should_save:
             self.load_averaged_model()
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Set the epoch, and remember the step count, to recognize an epoch without batches."""
         self.set_epoch(int(state.epoch or 0))
-        self._epoch_start = state.global_step
+        self._epoch_start, self._is_exhausted = state.global_step, False
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Act as after a step. An exhausted stream ends training at once: no sync would follow to agree on it."""
-        if not self._hooked and control.should_training_stop and state.global_step == self._epoch_start:
-            self.engine.request("stop", unanimous=True)
+        self._is_exhausted = control.should_training_stop and state.global_step == self._epoch_start
         self.on_step_end(args, state, control)
 
     def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:
@@ -251,8 +290,9 @@ class SlowMoCallback(LocalSteps):
 
     def on_evaluate(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Stop all workers if any of them is about to stop."""
-        if self.engine:  # there is none in an evaluate() before train()
-            control.should_training_stop = any(self.engine.workers.gather_objects(control.should_training_stop))
+        if self.engine and any(self.engine.workers.gather_objects(control.should_training_stop)):  # none before train()
+            control.should_training_stop = True
+            self.engine.request("stop", unanimous=True)
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Add the replicated and the per-worker state to the checkpoint's folder."""
@@ -277,6 +317,17 @@ class SlowMoCallback(LocalSteps):
 
     def _file(self, args: Any, state: Any) -> str:
         return f"{args.output_dir}/checkpoint-{state.global_step}/slowmo{SUFFIX}"
+
+
+def _preceded_by(first: Callable[[], None], method: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a method, so that a function runs before it."""
+
+    @wraps(method)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        first()
+        return method(*args, **kwargs)
+
+    return wrapper
 
 
 def _with_clean_up(method: Callable[..., Any], clean_up: Callable[[], None]) -> Callable[..., Any]:

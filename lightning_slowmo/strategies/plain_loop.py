@@ -163,9 +163,8 @@ class LocalSteps:
         if self._epoch is not None:
             self.engine.set_epoch(self._epoch)
         elif self._needs_epoch:
-            self._needs_epoch = False
-            rank_zero_warn(
-                'Stages(by="epoch") stays in its first stage, because this loop does not know the epoch. Call '
+            raise RuntimeError(
+                'Stages(by="epoch") would stay in its first stage, because this loop does not know the epoch. Call '
                 'steps.set_epoch(epoch) or fabric.strategy.set_epoch(epoch) before each epoch, or use by="step".'
             )
 

@@ -48,6 +48,7 @@ from lightning_slowmo.strategies._fsdp.worker_mesh import WorkerMesh
 from lightning_slowmo.strategies._lightning import typed_bases
 from lightning_slowmo.strategies._lightning.command_line import naming_settings
 from lightning_slowmo.strategies._lightning.lightning_patches import Patches, require_internals
+from lightning_slowmo.strategies._torch.ddp_options import refuse_sync_batchnorm
 from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
 from lightning_slowmo.strategies.qsdp import QSDP
 
@@ -237,6 +238,8 @@ class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy
         require_internals(trainer, feature="FSDP")
         self._check_destinations(trainer)
         module = trainer.lightning_module
+        if getattr(self, "_layer_sync", None):
+            refuse_sync_batchnorm(module, "convert the layers within a worker in configure_model")
         shards = next((p.device for p in module.parameters()), self.root_device)  # the CPU with CPUOffloadPolicy
         backend = self.process_group_backend if shards.type == self.root_device.type else None
         self._find_workers(device=shards, backend=backend, per_node=self.device_mesh.size())

@@ -14,7 +14,6 @@ from typing import Any, ClassVar, Literal, cast
 import lightning.pytorch
 import torch
 from lightning.pytorch import Trainer, strategies
-from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 from typing_extensions import override
@@ -39,6 +38,7 @@ from lightning_slowmo.strategies._torch.ddp_options import (
     DDP_OPTIONS,
     check_ddp_options,
     initial_tensors,
+    refuse_sync_batchnorm,
     syncs_buffers,
 )
 from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
@@ -228,8 +228,8 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
         layers, self._layer_sync = getattr(self, "_layer_sync", None), None
         if layers and self.workers.node:
             self.model = torch.nn.SyncBatchNorm.convert_sync_batchnorm(self.model, process_group=self.workers.node)
-        elif layers:
-            rank_zero_warn("sync_batchnorm=True is ignored: workers keep local statistics, which are averaged.")
+        elif layers and (self.workers.size > 1 or self.elastic):
+            refuse_sync_batchnorm(self.lightning_module, "use the strategy 'quantized'")
         super().setup(trainer)
         self._layer_sync = layers if self.workers.node else None  # Lightning reverts the layers at teardown
         self.make_engine(trainer, self.workers, broadcast_buffers=syncs_buffers(self._ddp_kwargs), shard_syncs=True)

@@ -103,7 +103,7 @@ def _checked(config: DictConfig) -> tuple[L.LightningModule, L.LightningDataModu
         factories = make_factories(config)
         model, data = build(config, factories)
         if workers := config.strategy.get("workers"):
-            simulate_world_size(model, data, workers, partial(instantiated, config.data))
+            simulate_world_size(data, workers, partial(instantiated, config.data))
         return model, data, factories
 
     model, data, factories = seeded()

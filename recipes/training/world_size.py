@@ -9,10 +9,7 @@ Patches the DataModule's ``setup`` and ``trainer``.
 
 from __future__ import annotations
 
-import inspect
-import warnings
 from collections.abc import Callable
-from contextlib import suppress
 from functools import cache, partial
 from typing import Any
 
@@ -39,22 +36,14 @@ class _TrainerView:
         setattr(self._trainer, name, value)
 
 
-def simulate_world_size(model: Any, data: Any, workers: int, make_data: Callable[[], Any]) -> None:
-    """Make a custom DataModule size its batches as on processes, and warn if the module reads the world size.
+def simulate_world_size(data: Any, workers: int, make_data: Callable[[], Any]) -> None:
+    """Make a custom DataModule size its batches as on processes.
 
     Args:
-        model: the LightningModule.
         data: the DataModule.
         workers: the number of simulated workers.
         make_data: a function that builds another instance of the DataModule.
     """
-    with suppress(OSError, TypeError):  # a class without a source file
-        if not type(model).__module__.startswith("recipes.") and ".world_size" in inspect.getsource(type(model)):
-            warnings.warn(
-                f"{type(model).__name__} reads world_size, which is 1 for {workers} simulated workers. If it scales a "
-                "hyperparameter, use trainer.strategy.num_workers there, or train on processes.",
-                stacklevel=1,
-            )
     if type(data).__module__.startswith("recipes."):
         return
     setup, size_for = data.setup, cache(partial(_world_size, make_data, workers))

@@ -227,7 +227,9 @@ def train_others(rank):
             assert module.seen
         if kind is Freezes:
             told["drawn"] = module.first, module.last
-    told["sync_batchnorm"] = fit(rank, Normalized(), sync_batchnorm=True)[1]
+    with pytest.raises(ValueError, match="sync_batchnorm=True cannot take effect"):
+        fit(rank, Normalized(), sync_batchnorm=True)
+    fit(rank, Regression(), sync_batchnorm=True)  # it has no such layer
     told["equal batches"] = fit(rank, Regression(), LocalSGD(4), seed=0)[1]
     told["other batches"] = fit(rank, Regression(), LocalSGD(4))[1]
     return told
@@ -260,7 +262,6 @@ def test_workers_start_from_the_same_weights_and_agree_on_those_that_are_frozen(
 
 def test_settings_that_cost_accuracy_give_a_warning(others):
     for told in others[:1]:
-        assert "sync_batchnorm=True is ignored" in told["sync_batchnorm"]
         assert "they train on the same batches" in told["equal batches"]
         assert "they train on the same batches" not in told["other batches"]
 

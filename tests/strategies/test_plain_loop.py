@@ -375,7 +375,7 @@ BY_EPOCH, SYNCS_BY_EPOCH = Stages({0: 1, 1: 4}, by="epoch"), 8 + 2
 """A schedule, and its syncs in two epochs of eight steps."""
 
 
-def test_stages_by_epoch_follow_set_epoch_and_warn_without_it():
+def test_stages_by_epoch_follow_set_epoch_and_are_refused_without_it():
     def train(workers, sets_epoch):
         model, optimizer = prepare()
         with local_steps(model, optimizer, LocalSGD(BY_EPOCH), workers) as steps:
@@ -387,10 +387,8 @@ def test_stages_by_epoch_follow_set_epoch_and_warn_without_it():
                     optimizer.step()
         return steps.report.count
 
-    with warnings.catch_warnings():
-        warnings.filterwarnings("error", ".*does not know the epoch")
-        assert simulate(2, partial(train, sets_epoch=True)) == [SYNCS_BY_EPOCH] * 2
-    with pytest.warns(UserWarning, match=r"does not know the epoch. Call steps.set_epoch\(epoch\)"):
+    assert simulate(2, partial(train, sets_epoch=True)) == [SYNCS_BY_EPOCH] * 2
+    with pytest.raises(RuntimeError, match=r"does not know the epoch. Call steps.set_epoch\(epoch\)"):
         simulate(2, partial(train, sets_epoch=False))
 
 

@@ -11,6 +11,7 @@ import torch
 from lightning.fabric import Fabric
 from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
+from torch.nn.utils import parameters_to_vector
 
 from lightning_slowmo import Gossip, Lean, SlowMo, SlowMoFabricStrategy, Stages, SyncError, Workers, local_steps
 from tests.harness import run, run_trainers
@@ -78,18 +79,19 @@ def test_a_rank_applies_its_outer_step_before_join_overwrites_its_weights(worker
 
 
 @on_workers(2, each=[True, False])
-def test_with_even_inputs_join_only_copies_the_last_ranks_model(workers, tracks):
-    results = []
-    for joins in (True, False):
-        model, optimizer = prepare()
-        with local_steps(model, optimizer, SLOWMO, workers, track_skipped_steps=tracks):
-            for _ in range(2):
-                run_epochs(model, optimizer, workers.rank, (5, 5), model.join if joins else nullcontext, epochs=1)
-                if not joins:
-                    for tensor in model.state_dict().values():
-                        torch.distributed.broadcast(tensor, src=1)
-        results.append([p.tolist() for p in model.parameters()])
-    assert results[0] == results[1]
+def test_join_ends_with_the_average_and_keeps_the_slow_momentum(workers, tracks):
+    model, optimizer = prepare()
+    with local_steps(model, optimizer, SLOWMO, workers, track_skipped_steps=tracks) as steps:
+        run_epochs(model, optimizer, workers.rank, (6, 6), nullcontext)
+        with model.join():
+            run_epochs(model, optimizer, workers.rank, (1, 2), nullcontext, epochs=1)
+            local = parameters_to_vector(model.parameters()).detach()
+        first, second = workers.gather_objects(local)
+        assert not torch.allclose(first, second)
+        torch.testing.assert_close(parameters_to_vector(model.parameters()), (first + second) / 2)
+        steps.engine.before_update()
+        steps.engine.replica.check_overwrites()
+        assert not steps.engine.runtimes[0].overwritten
 
 
 @on_workers(2, each=[*product(["slowmo", "allreduce"], [True, False])])

@@ -139,7 +139,7 @@ def _worker_state(engine: Engine) -> dict[str, Any]:
     """Return this process's local state, and the fingerprints of the averaged model that the main file has."""
     names = {t: name for name, t in shared_tensors(engine.module).items()}
     shown = fingerprints({name: local_tensor(t) for t, name in names.items()})
-    local_values = dict(engine.averaged_model.local_values or ()) | {p: p for p in engine._edited_in_average()}
+    local_values = engine.averaged_model.values_after_leaving() | {p: p for p in engine._edited_in_average()}
     swapped = {names[t]: local_tensor(kept) for t, kept in local_values.items() if t in names}
     prints = fingerprints(swapped)
     # Lightning loads the main file's float64 weights through float32.

@@ -1,21 +1,47 @@
-"""The hooks that show the averaged model to validations and callbacks."""
+"""The hooks that show the averaged model to validations and callbacks.
+
+Patches the fit loop's ``on_advance_end`` during a fit, if the user has a hook at the end of an epoch.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from typing_extensions import override
 
 from lightning_slowmo.engine._membership import places
 from lightning_slowmo.engine._tensors.state import differing_tensors, shared_tensors
+from lightning_slowmo.engine.averaged_model import has_users_hook
 from lightning_slowmo.runtime.base import average
 from lightning_slowmo.strategies._hooks.engines import HoldsEngines
 
 
 class AveragedModelHooks(HoldsEngines):
     """Loads the averaged model where the user's code can see it, and restores the local one afterwards."""
+
+    _shows_epoch_end = False  # whether any rank has a hook of the user's there
+
+    def _watch_users_hooks(self) -> None:
+        """Collective: find out where the user's code can see the weights. Call this before any hook is patched."""
+        owners, loop = [self.lightning_module, *self._trainer.callbacks], self._trainer.fit_loop
+        if len(self.engines) == 1:  # simulated workers share these objects
+            self.engine.averaged_model.owners = owners
+        self._shows_epoch_end = has_users_hook(self.workers, owners, "on_train_epoch_end")
+        if self._shows_epoch_end:
+            self._patches.set(loop, "on_advance_end", partial(self._end_epoch, loop.on_advance_end))
+
+    def _end_epoch(self, run_hooks: Callable[[], None]) -> None:
+        """Run the hooks at the end of an epoch with the averaged model, which a validation may have left loaded."""
+        self._load_average()
+        if self._skipping:
+            self._skipping.show_highest_step()
+        try:
+            run_hooks()
+        finally:
+            self._restore_local_values()
 
     @contextmanager
     def consensus(self) -> Iterator[None]:
@@ -27,16 +53,19 @@ class AveragedModelHooks(HoldsEngines):
             yield
         finally:
             if not already_loaded:
-                self.for_each_worker(lambda: self.engine.leave_consensus())
+                self._restore_local_values()
 
     def _load_average(self) -> None:
-        """Load the averaged model, and all-reduce the models that WeightAveraging callbacks keep."""
+        """Load the averaged model, unless it is loaded."""
         if not self.engine.holds_average:
-            self.for_each_worker(lambda: self.engine.enter_consensus())
-            averaging = self.package.callbacks.WeightAveraging  # it swaps its average into the module
-            models = [c._average_model for c in self._trainer.callbacks if isinstance(c, averaging)]
-            tensors = [t for model in models if model is not None for t in (*model.parameters(), *model.buffers())]
-            average(self.workers, [differing_tensors(self.workers, [t for t in tensors if t.is_floating_point()])])
+            self._swap(lambda: self.engine.enter_consensus())
+
+    def _restore_local_values(self) -> None:
+        self._swap(lambda: self.engine.leave_consensus())
+
+    def _swap(self, swap: Callable[[], None]) -> None:
+        """Swap the weights of each worker in this process."""
+        self.for_each_worker(swap)
 
     def _in_consensus(self, change: Callable[..., None], *arguments: Any) -> None:
         """Call a function that changes the model while the averaged model is loaded."""
@@ -58,17 +87,7 @@ class AveragedModelHooks(HoldsEngines):
             self._load_average()
         if self._skipping:
             self._skipping.start_validation()
-        if not (self._equal_lengths or self.elastic) and self._trainer.world_size > 1:
-            self._show_epoch_of_rank_zero()
         self._stopping.before_validation()
-
-    def _show_epoch_of_rank_zero(self) -> None:
-        """Collective: show one epoch during a validation, so that the ranks decide on and name checkpoints alike.
-
-        A rank whose stream has ended may be in its next epoch, while the others still wait for this validation.
-        """
-        first, *_ = self.workers.gather_objects(self._trainer.current_epoch)
-        self._validation_patches.set(self._trainer.fit_loop.epoch_progress.current, "completed", first)
 
     def _end_validation(self, *_: Any) -> None:
         """Defer SLURM's signal again, because callbacks may be about to save."""
@@ -93,15 +112,17 @@ class AveragedModelHooks(HoldsEngines):
 
     @override
     def on_validation_end(self) -> None:
-        """Restore the worker's local weights; runs after the hooks of all callbacks."""
+        """Restore the worker's local weights, unless the end of the epoch needs the average; runs after all hooks."""
         super().on_validation_end()
-        self._validation_patches.undo()
         if self.engine and self.engine.holds_average:
-            self.for_each_worker(lambda: self.engine.leave_consensus())
+            ends_epoch = self._trainer.is_last_batch and not self._trainer.sanity_checking
+            is_shown = self._shows_epoch_end and self._trainer.state.fn == "fit"
+            if not (is_shown and all(self.workers.gather_objects(ends_epoch))):
+                self._restore_local_values()
             self.for_each_worker(lambda: self.engine.clear_request("validate"))
 
     def _end_training(self, *_: Any) -> None:
         """Load the exact average for the hooks that follow."""
-        self.for_each_worker(lambda: self.engine.expose_final_average())
+        self._swap(lambda: self.engine.expose_final_average())
         if self._skipping:
             self._skipping.end_training()

@@ -51,7 +51,6 @@ class HoldsEngines(StreamsCheckpoints, StartupHooks):
     engines: list[Engine]  # one for each worker in this process; none before a fit
     active_worker: int  # an index into them
     _patches: Patches  # undone at teardown
-    _validation_patches: Patches  # undone when a validation ends
     _stepping: set[int]  # the workers that are stepping through the strategy
     _tracker: CheckpointTracker
     _averaged_for_checkpoint: bool  # whether the average was loaded only for a checkpoint
@@ -66,7 +65,6 @@ class HoldsEngines(StreamsCheckpoints, StartupHooks):
     _direct_steps: list[list[StepInParts]]  # by worker and optimizer; until teardown
     _padding: Padding | None = None  # until teardown
     _skipping: Skipping | None = None  # until teardown, and only for fixed workers
-    _equal_lengths = True  # False if a training dataloader has no length
     _first_batch: bool  # whether the next batch is the first of the run
     _batch_begun = False  # whether the strategy's callback has begun this batch
     _synced: bool  # whether this step had a sync; if syncs are streamed, the last of a period
@@ -84,7 +82,7 @@ class HoldsEngines(StreamsCheckpoints, StartupHooks):
 
     def _reset(self) -> None:
         self.workers, self.engines, self.active_worker = Workers(), [], 0
-        self._patches, self._validation_patches = Patches(), Patches()
+        self._patches = Patches()
         self._stepping = set()
         self._averaged_for_checkpoint, self._checkpoint_path = False, None
         self._tracker = CheckpointTracker(self._vanished_kept)

@@ -82,7 +82,6 @@ LIGHTNING_INTERNALS = {
         ("_train_time_interval", "detects timed checkpoints", "workers wait at each batch"),
         ("_last_time_checked", "finds when a timed checkpoint is due", "none may be saved"),
     ),
-    "WeightAveraging": (("_average_model", "averages it over the workers", "each validates its local average"),),
     "AsyncCheckpointIO": (
         ("_executor", "orders removals after pending writes", "files are removed while workers write"),
         ("_ensure_setup", "starts the thread that writes per-worker files", "no checkpoint is saved"),

@@ -12,7 +12,8 @@ from typing import Any
 
 import torch.distributed as dist
 from torch import Tensor
-from torch.nn import Module, Parameter
+from torch.nn import Module, Parameter, SyncBatchNorm
+from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.parallel import DistributedDataParallel
 
 from lightning_slowmo.engine._tensors.state import shared_buffers, shared_tensors
@@ -43,6 +44,15 @@ def check_ddp_options(options: Mapping[str, Any], hierarchical: bool) -> None:
     for names, advice in (REFUSED if hierarchical else REFUSED | WITHIN_A_WORKER).items():
         if name := next((name for name in names.split() if options.get(name) is not None), None):
             raise ValueError(f"DDP's option {name} is not supported between workers that take local steps. {advice}.")
+
+
+def refuse_sync_batchnorm(module: Module, advice: str) -> None:
+    """Raise ValueError if ``sync_batchnorm=True``, which cannot take effect, would convert a layer of this module."""
+    if any(isinstance(part, _BatchNorm) and not isinstance(part, SyncBatchNorm) for part in module.modules()):
+        raise ValueError(
+            "sync_batchnorm=True cannot take effect between workers that take local steps. Remove it, so that each "
+            f"worker normalizes its own batches, or {advice}."
+        )
 
 
 def options_of(wrapper: DistributedDataParallel, all_processes: bool) -> dict[str, Any]:

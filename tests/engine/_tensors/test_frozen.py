@@ -1,6 +1,4 @@
-"""Frozen tensors of any type are neither widened nor sent, and a change to them inside consensus() is reported."""
-
-import warnings
+"""Frozen tensors of any type are neither widened nor sent, and a change to them inside consensus() is consistent."""
 
 import numpy as np
 import pytest
@@ -65,7 +63,6 @@ def test_a_frozen_base_is_broadcast_once_and_never_copied(kind, preset):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float8_e4m3fn])
-@pytest.mark.filterwarnings("error:Frozen weights changed")
 def test_a_teacher_that_changes_is_averaged(dtype):
     def train(workers):
         model = nn.Linear(4, 1)
@@ -82,22 +79,24 @@ def test_a_teacher_that_changes_is_averaged(dtype):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-@pytest.mark.parametrize(("inside", "reported"), [([1], True), ([-1], True), ([1, -1], False), ([], False)])
-def test_an_adapter_that_is_merged_across_the_end_of_consensus_is_reported_once(inside, reported, dtype):
+@pytest.mark.parametrize(("inside", "stays"), [([1], True), ([-1], True), ([1, -1], False), ([], False)])
+def test_an_adapter_that_is_merged_across_the_end_of_consensus_stays_averaged(inside, stays, dtype):
     def train(workers):
         model = nn.Linear(32, 32, bias=False, dtype=dtype)
         model.base = nn.Parameter(torch.randn(32, 32, dtype=dtype), requires_grad=False)
         optimizer = torch.optim.SGD([model.weight], 0.1)
         with local_steps(model, optimizer, "slowmo", workers) as steps:
-            for x in torch.randn(3, 32, dtype=dtype):
-                model(x).mean().backward()
-                optimizer.step()
-                with steps.consensus():
-                    for sign in inside:
-                        model.base.data += sign * model.weight.data
+            model(torch.full((32,), 1.0 + workers.rank, dtype=dtype)).mean().backward()
+            optimizer.step()
+            local = model.weight.clone()
+            with steps.consensus():
+                average = model.weight.clone()
+                for sign in inside:
+                    model.base.data += sign * model.weight.data
+                resumed = steps.engine.averaged_model.values_after_leaving()[model.weight].clone()
+            assert not torch.equal(local, average)
+            assert torch.equal(model.weight, average if stays else local)
+            assert torch.equal(model.weight, resumed)
 
     torch.manual_seed(0)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        simulate(2, train)
-    assert sum("was loaded: base." in str(w.message) for w in caught) == 2 * reported
+    simulate(2, train)

@@ -296,18 +296,11 @@ class DividingAndSharding(Sharding):
         return super().train_dataloader(self.per_device)
 
 
-class Scaling(Classifier):
-    def configure_optimizers(self):
-        return torch.optim.SGD(self.parameters(), 0.01 * self.trainer.world_size)
-
-
 @pytest.mark.parametrize("data", [Blobs, Sharding])
 def test_simulated_workers_take_the_steps_of_as_many_processes(data):
     assert run("trainer.workers=4", data=data).steps == 2 * 256 // 32
 
 
-def test_other_uses_of_the_world_size_are_refused_or_named():
+def test_other_uses_of_the_world_size_are_refused():
     with pytest.raises(ValueError, match=r"divides its batch size by trainer\.world_size and reads its rank"):
         run(data=DividingAndSharding)
-    with pytest.warns(UserWarning, match="Scaling reads world_size, which is 1"):
-        run(model=Scaling)

@@ -17,7 +17,7 @@ import pytest
 import torch
 from lightning.fabric.strategies import DDPStrategy as FabricDDPStrategy
 from lightning.fabric.strategies import ModelParallelStrategy as FabricModelParallelStrategy
-from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint, WeightAveraging
+from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 from lightning.pytorch.core.optimizer import LightningOptimizer
 from lightning.pytorch.loops import _TrainingEpochLoop
 from lightning.pytorch.plugins import AsyncCheckpointIO
@@ -41,7 +41,6 @@ from tests.strategies.models import Regression, data, numbers, trainer
 KINDS = {
     "StrategyRegistry": lambda: StrategyRegistry,
     "ModelCheckpoint": ModelCheckpoint,
-    "WeightAveraging": WeightAveraging,
     "AsyncCheckpointIO": AsyncCheckpointIO,
     "LightningOptimizer": lambda: LightningOptimizer(torch.optim.SGD(Regression().parameters())),
     "Strategy": DDPStrategy,

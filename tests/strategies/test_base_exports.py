@@ -1,0 +1,114 @@
+"""What the user's hooks take out of a fit is the average, on processes and on simulated workers."""
+
+import pytest
+import torch
+from lightning.pytorch.callbacks import Callback, LambdaCallback, ModelCheckpoint
+
+from lightning_slowmo import SimulatedStrategy, SlowMo, SlowMoStrategy
+from tests.engine.merging import Merging
+from tests.harness import run_trainers
+from tests.strategies.models import Regression, data, distance, numbers, trainer
+
+SLOWMO = SlowMo(sync_every=5)  # an epoch has 8 steps
+
+
+class Exporting(Regression):
+    def on_train_epoch_end(self):
+        self.exported = numbers(self)
+
+
+class Adapted(Regression):
+    def __init__(self):
+        super().__init__()
+        self.net[0] = Merging()
+
+    def on_train_batch_start(self, *_):
+        self.train()
+
+    def on_train_epoch_end(self):
+        self.exported = numbers(self)
+
+
+class EMA(Callback):
+    def __init__(self):
+        self.weights = {}
+
+    def on_train_start(self, trainer, module):
+        self.weights = self.weights or {name: p.detach().clone() for name, p in module.named_parameters()}
+
+    def on_train_batch_end(self, trainer, module, *_):
+        self.weights = {name: self.weights[name].lerp(p.detach(), 0.3) for name, p in module.named_parameters()}
+
+    def state_dict(self):
+        return self.weights
+
+    def load_state_dict(self, state):
+        self.weights = state
+
+
+def listed(tensors):
+    return [t.double().flatten().tolist() for t in tensors.values()]
+
+
+def fit(rank, module, *callbacks, validates=False, resume=None):
+    """Train on two processes, or without a rank on two simulated workers with the same batches."""
+    simulated = rank is None
+    strategy = SimulatedStrategy(SLOWMO, workers=2) if simulated else SlowMoStrategy(SLOWMO)
+    batches = [each for pair in zip(data(0), data(1), strict=True) for each in pair] if simulated else [*data(rank)]
+    saves = any(isinstance(each, ModelCheckpoint) for each in callbacks)
+    options = {"callbacks": [*callbacks], "enable_checkpointing": saves, "max_epochs": 3}
+    loader = torch.utils.data.DataLoader(batches, batch_size=None)
+    trainer(2 - simulated, strategy, **options).fit(module, loader, data(9) if validates else None, ckpt_path=resume)
+    return numbers(module), strategy.report.bytes_sent
+
+
+def export(rank, folder):
+    found, seen = {}, []
+    found["plain"], found["validated"] = fit(rank, Regression()), fit(rank, Regression(), validates=True)
+    found["module"] = fit(rank, module := Exporting(), validates=True)
+    found["by module"] = module.exported
+    alone = [] if rank else [LambdaCallback(on_train_epoch_end=lambda _, module: seen.append(numbers(module)))]
+    found["callback"], found["by callback"] = fit(rank, Regression(), *alone), seen
+    found["ema"] = fit(rank, Regression(), ema := EMA(), ModelCheckpoint(folder, "{epoch}", save_top_k=-1))
+    fit(rank, Regression(), resumed := EMA(), ModelCheckpoint(f"{folder}/b"), resume=f"{folder}/epoch=0.ckpt")
+    found["emas"] = listed(ema.weights), listed(resumed.weights)
+    fit(rank, module := Adapted(), validates=True)
+    found["damage"] = module.net[0].damage()
+    found["saved"] = [torch.load(f"{folder}/epoch={epoch}.ckpt") for epoch in range(3)]
+    found["saved"] = [(listed(each["state_dict"]), listed(each["callbacks"]["EMA"])) for each in found["saved"]]
+    return found
+
+
+@pytest.fixture(scope="module", params=[pytest.param("processes", marks=pytest.mark.processes), "simulated"])
+def found(request, tmp_path_factory):
+    folder = str(tmp_path_factory.mktemp("exports"))
+    return export(None, folder) if request.param == "simulated" else run_trainers(2, export, folder)[0]
+
+
+def test_hooks_at_the_end_of_an_epoch_see_the_checkpoints_weights_even_if_only_rank_zero_has_them(found):
+    assert found["by callback"] == [weights for weights, _ in found["saved"]]
+    assert found["by module"] == found["by callback"][-1]
+
+
+def test_exports_do_not_change_training(found):
+    assert found["plain"][0] == found["module"][0] == found["callback"][0] == found["ema"][0]
+
+
+def test_only_a_hook_of_the_users_costs_an_average_and_it_shares_a_validations(found):
+    assert found["plain"][1] < found["callback"][1]
+    assert found["module"][1] == pytest.approx(found["validated"][1], rel=0.02)
+
+
+def test_a_callbacks_moving_average_is_that_of_the_averaged_model_and_resumes_exactly(found):
+    class Averaged(EMA):
+        def on_train_batch_end(self, trainer, module, *_):
+            with trainer.strategy.consensus():
+                super().on_train_batch_end(trainer, module)
+
+    fit(None, Regression(), expected := Averaged())
+    assert distance(found["saved"][-1][1], listed(expected.weights)) < 1e-6
+    assert found["emas"][0] == found["emas"][1]
+
+
+def test_validating_a_layer_that_merges_its_adapter_keeps_its_frozen_weights(found):
+    assert found["damage"] < 1e-5
