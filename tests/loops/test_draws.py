@@ -48,6 +48,9 @@ LOST = {
     210: "a rank skips alone, and returns before a collective that the others run",
 }
 
+MORE_SAVES = 137, 225, 520
+"""Draws in which the counts of all ranks pass over saves by step. DDP and 0.14 do not make up for them."""
+
 
 @cache
 def outcomes(part):
@@ -97,6 +100,14 @@ def misses_saves(program, outcome):
     saved, last = saved_periods(outcome), outcome["global_step"][0] // SAVE_EVERY
     first = min(saved, default=last) if "monitored" in program.saves else 1
     return not saved.issuperset(range(first, last + 1))
+
+
+def as_recorded(seed, outcome, before):
+    """Return an outcome without the checkpoints that make up for missed saves. It must have all earlier ones."""
+    if seed not in MORE_SAVES:
+        return outcome
+    assert set(outcome["checkpoints"][0].split()) > set(before["checkpoints"][0].split()), outcome
+    return outcome | {key: before[key] for key in ("checkpoints", "bytes") if key in before}
 
 
 def is_sound(program, outcome):
@@ -152,6 +163,7 @@ def test_a_drawn_program_keeps_within_max_steps_and_keeps_a_sound_outcome_withou
         assert not overruns(program, outcome), outcome
     if program.lengths or not is_sound(program, before):  # 0.14 ended an epoch with the shortest stream
         return
+    outcome = as_recorded(seed, outcome, before)
     for key, value in before.items():
         assert outcome.get(key) == (pytest.approx(value, rel=1e-9) if key in ("weights", "resumed") else value), outcome
 
@@ -161,7 +173,7 @@ def test_a_program_with_the_trainers_features_ends_unless_the_limits_list_it(see
     program, outcome = Program.drawn(seed), outcomes(part)[seed]
     if (with_ddp := recorded("ddp").get(seed, {})).get("end") == "ends":
         for key in ("steps", "global_step", "schedulers", "checkpoints"):
-            assert outcome.get(key) == with_ddp[key], outcome
+            assert as_recorded(seed, outcome, with_ddp).get(key) == with_ddp[key], outcome
     if outcome["end"] == "ends":
         assert ends_equal(outcome)
         assert not program.resumes or resumes_exactly(outcome)
