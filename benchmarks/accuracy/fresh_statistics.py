@@ -40,7 +40,7 @@ class FreshStatistics(L.Callback):
 
 def with_fresh_statistics(folder: Path) -> float:
     """Return the test accuracy of a run's last weights, with statistics that belong to them."""
-    model, data = job.build(configuration(folder, []))
+    model, data = job.build(configuration(folder, [], trust_code=True))
     quiet: dict[str, Any] = {"logger": False, "enable_progress_bar": False}
     trainer = L.Trainer(devices=1, callbacks=[FreshStatistics()], use_distributed_sampler=False, **quiet)
     (weights,) = select_checkpoints(folder, 1)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
+from pathlib import Path
 from typing import Any
 
 import yaml
@@ -14,7 +16,7 @@ from recipes.compat.earlier import EARLIER_WARM_UP
 from recipes.configuration.composition import settings_of
 from recipes.configuration.inventory import Inventory, differences
 from recipes.configuration.replaced import DDP
-from recipes.configuration.search_path import CONF
+from recipes.configuration.search_path import CONF, config_options
 from recipes.configuration.settings import default_of, settings
 from recipes.configuration.tables import compose_train
 
@@ -51,15 +53,16 @@ def departures(
         experiment: file of ``conf/experiment``.
         settings: the run's settings, see :func:`recipes.configuration.settings.settings`.
         workers: the run's number of workers.
-        options: Hydra's own command-line options, such as ``--config-dir=mine``.
+        options: Hydra's own command-line options, such as ``--config-dir=mine``. Composing runs the code that the files
+            name, so these must be the user's, and not a record's.
         inventories: the data that the run, or each of its seeds, has found.
         paper: the run's ``paper``; None for the experiment's.
     """
     if experiment is None:
         return []
     try:
-        row = _built_in_row(paper or _paper_of(experiment, *options)) or experiment
-        theirs, stated = settings_of([*options, f"experiment={row}"]), _paper_of(row, *options)
+        row = built_in_row(paper or _paper_of(experiment, *options)) or experiment
+        stated, theirs = _paper_of(row, *options), settings_of([*options, f"experiment={row}"])
     except MissingConfigException:  # a custom experiment whose file is not on this machine
         return []
     settings, theirs = _with_algorithm(settings), _with_algorithm(theirs)
@@ -122,10 +125,20 @@ def _tuned(experiment: str | None, settings: Mapping[str, Any], options: Sequenc
 
 @cache
 def _paper_of(experiment: str, *options: str) -> Mapping[str, Any]:
+    if not has_experiment(experiment, options):
+        raise MissingConfigException(f"There is no experiment {experiment}.")
     return compose_train([*options, f"experiment={experiment}"]).get("paper") or {}
 
 
-def _built_in_row(paper: Mapping[str, Any]) -> str | None:
+def has_experiment(name: str | None, options: Sequence[str] = ()) -> bool:
+    """Return whether a name is that of a file in ``conf/experiment``, or in that folder of a ``--config-dir``."""
+    if name is None or os.path.isabs(name) or ".." in Path(name).parts:
+        return False
+    folders = filter(None, (CONF, config_options(options)[0]))
+    return any(os.path.isfile(Path(folder, "experiment", f"{name}.yaml")) for folder in folders)
+
+
+def built_in_row(paper: Mapping[str, Any]) -> str | None:
     """Return the built-in experiment of a paper's row. An experiment that extends it inherits the paper's figure."""
     namesakes = (experiment for experiment, row in _rows().items() if row == paper.get("row"))
     return next((each for each in namesakes if _paper_of(each).get("title") == paper.get("title")), None)
@@ -161,7 +174,7 @@ def _with_algorithm(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 def workers_of(settings: Mapping[str, Any]) -> int:
     """Return an experiment's number of workers on the paper's cluster."""
-    return settings["trainer.num_nodes"] * settings["trainer.devices"] // _processes_per_worker(settings)
+    return settings.get("trainer.num_nodes", 1) * settings["trainer.devices"] // _processes_per_worker(settings)
 
 
 def global_batch_size(settings: Mapping[str, Any], workers: int) -> int:
@@ -173,4 +186,5 @@ def global_batch_size(settings: Mapping[str, Any], workers: int) -> int:
 def _processes_per_worker(settings: Mapping[str, Any]) -> int:
     """Return the number of processes per worker."""
     number = settings.get("strategy.processes_per_worker", 1)
-    return settings["trainer.devices"] if number == "all" else number
+    devices = settings.get("trainer.devices") if number == "all" else number
+    return devices if isinstance(devices, int) and devices > 0 else 1

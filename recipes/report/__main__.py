@@ -54,7 +54,7 @@ def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> 
     link = Network(a.bandwidth or 1e8, a.latency, a.step_ms)
     network = link if a.bandwidth else None
     try:
-        runs, unread = find(a.folders)
+        runs, unread = find(a.folders, a.config_dir)
         paper = paper_figures(a.paper) if a.paper else {}
     except (FileNotFoundError, ValueError) as error:
         sys.exit(str(error))
@@ -179,6 +179,8 @@ def write(
         excerpts += _excerpt(problem, network, target) if _search.is_search(problem) else section
     lines = [*([made_by, ""] if made_by else []), *(c for problem, _ in drawn for c in summary.commands(problem))]
     extra = [
+        "## Folders",
+        *(summary.as_markdown(summary.folder_table(problem)) for problem, _ in drawn),
         *_named("Rows of the papers", [line for problem, _ in drawn for line in summary.paper_lines(problem)]),
         "## Commands\n\n```bash\n" + "\n".join(lines) + "\n```",
         *_named("Versions", summary.versions([problem for problem, _ in drawn])),

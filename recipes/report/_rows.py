@@ -16,7 +16,6 @@ from recipes.configuration import paper
 from recipes.configuration.composition import settings_of
 from recipes.configuration.inventory import described
 from recipes.configuration.overrides import repeatable, shorten_path
-from recipes.configuration.search_path import CONF
 from recipes.configuration.simulated import INERT
 from recipes.configuration.tables import composed
 from recipes.report import parts
@@ -42,7 +41,7 @@ CHOICES = ("data", "model", "strategy", "metric")
 
 def is_built_in(record: Record) -> bool:
     """Return whether a run is of one of the experiments in ``conf/``."""
-    return record.experiment is not None and (CONF / "experiment" / f"{record.experiment}.yaml").is_file()
+    return paper.has_experiment(record.experiment)
 
 
 def as_lines(records: Iterable[Record]) -> str:
@@ -53,7 +52,7 @@ def as_lines(records: Iterable[Record]) -> str:
 def row_of(record: Record) -> dict[str, Any]:
     """Return what a run has trained, its final metrics, and the code, the device and the time of its training."""
     table, _, strategy = str(record.experiment).rpartition("/")
-    tuned = paper._tuned(record.experiment, record.settings or {}, record.options) if record.paper else {}
+    tuned = paper._tuned(record.experiment, record.settings or {}) if record.paper else {}
     deviations = Group((Run(Path(), record, {}),)).departures
     of_paper = {} if deviations else record.paper or {}
     finished = datetime.fromtimestamp(record.finished, timezone.utc) if record.finished else None

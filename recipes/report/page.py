@@ -7,7 +7,7 @@ from html import escape
 from itertools import zip_longest
 
 from recipes.report import _search, summary
-from recipes.report.plots import Picture
+from recipes.report.plots import FEWEST_FOR_BAND, Picture
 from recipes.report.predicted import Network
 from recipes.report.runs import Group, Problem
 from recipes.report.target import Target
@@ -74,12 +74,13 @@ def page(
         about = [summary._parameters(problem)]
         about += [f"all {phrase}" for phrase in problem.shared_phrases()]
         if summary._has_intervals(problem):
-            about += [summary.NOTE, "bands around curves are 95 % intervals too"]
+            about += [summary.NOTE, *_around_curves(problem)]
         else:
             about.append("no row has an interval, which needs several seeds")
         parts.append(_note(f"{'; '.join(about)}."))
         results = _search_results if _search.is_search(problem) else _results
         parts += results(problem, pictures, network, target)
+        parts.append(_folded("Folders", _table(summary.folder_table(problem))))
         stands_for = summary.paper_lines(problem)
         parts.append(_folded("Rows of the papers", _list(stands_for)) if stands_for else "")
         lines = escape("\n".join([*([made_by, ""] if made_by else []), *summary.commands(problem)]))
@@ -94,6 +95,13 @@ def page(
     return f"{top}\n<style>{_STYLE}</style>\n</head>\n<body>\n{body}\n</body>\n</html>\n"
 
 
+def _around_curves(problem: Problem) -> list[str]:
+    """Return what the plots show around a row's mean."""
+    seeds = {len(group.runs) for group in problem.groups}
+    thin = ["thin curves are single seeds"] if seeds.intersection(range(2, FEWEST_FOR_BAND)) else []
+    return thin + (["bands around curves are 95 % intervals"] if max(seeds) >= FEWEST_FOR_BAND else [])
+
+
 def _results(
     problem: Problem, pictures: Sequence[Picture], network: Network | None, target: Target | None
 ) -> list[str]:
@@ -102,7 +110,7 @@ def _results(
     if by_base := summary.slowmo_table(problem):
         parts.append(_table(by_base))
     lines_below = *summary.optimizer_lines(problem), *summary.order_lines(problem)
-    parts.append(_list([*lines_below, *summary._validation_lines(problem)]))
+    parts.append(_list([*summary._best_folders(problem), *lines_below, *summary._validation_lines(problem)]))
     pairs = summary.slowmo_lines(problem)
     parts.append(_list(pairs) if len(pairs) <= MOST_LINES else _folded("With and without SlowMo", _list(pairs)))
     if target is not None:

@@ -13,6 +13,7 @@ from recipes.configuration import paper
 from recipes.configuration.overrides import override, repeatable, rounded
 from recipes.storage import run_folder
 from recipes.storage.record import Part, Record
+from recipes.storage.run_files import MAX_BYTES
 from recipes.tracking.logs import LOG
 
 SAVER = "callbacks.end_of_part"
@@ -25,7 +26,10 @@ def with_origin(record: Record, folder: Path) -> Record:
     if record.parts is not None or not given or given[-1] == "null":
         return record
     where = (run_folder.saved_config(folder) or {"run": {"folder": folder}})["run"]
-    log = (folder / LOG).read_bytes() if (folder / LOG).is_file() else b""
+    log = b""
+    if (folder / LOG).is_file():
+        with (folder / LOG).open("rb") as file:
+            log = file.read(MAX_BYTES)
     if run_folder.origin({"ckpt_path": given[-1], "run": where}) or b"Changed since the checkpoint" in log:
         return replace(record, parts=[Part(checkpoint=given[-1])])
     return record
@@ -83,8 +87,8 @@ def _differences(part: Part, record: Record) -> list[str]:
     return found
 
 
-def departures(record: Record) -> list[str]:
-    """Return how the earlier parts of a run deviate from its paper's row."""
+def departures(record: Record, options: Sequence[str]) -> list[str]:
+    """Return how the earlier parts of a run deviate from its paper's row, given the user's options for Hydra."""
     found = []
     for part in record.parts or ():
         if part.settings is None:
@@ -92,10 +96,8 @@ def departures(record: Record) -> list[str]:
             continue
         workers = part.settings.get("strategy.workers")
         if workers is None:
-            workers = paper.workers_of(part.settings) if isinstance(part.settings["trainer.devices"], int) else 0
-        other = paper.departures(
-            record.experiment, part.settings, workers or record.workers, record.options, (), record.paper
-        )
+            workers = paper.workers_of(part.settings) if isinstance(part.settings.get("trainer.devices"), int) else 0
+        other = paper.departures(record.experiment, part.settings, workers or record.workers, options, (), record.paper)
         found += [f"{phrase} until step {part.step}" for phrase in other]
     return found
 

@@ -39,6 +39,9 @@ PALETTE = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#7
 MOST_LINES = 8
 """Maximum number of curves in a plot. With more groups, only the best group of each of the best strategies is drawn."""
 
+FEWEST_FOR_BAND = 5
+"""Number of seeds from which a mean curve has a 95 % band. With fewer it would fill the plot, so each seed is drawn."""
+
 _BEST_CURVES = 5
 """Number of curves up to which the next best groups are added, if a setting has been searched."""
 
@@ -75,6 +78,10 @@ _INKED: dict[Any, Any] = STYLE | {
     "svg.fonttype": "path",
     "pdf.fonttype": 42,  # TrueType, which publishers require
 }
+
+
+Point = tuple[float, float, list[float]]
+"""A point of a mean curve: the mean x, the mean y, and each seed's y."""
 
 
 @dataclass(frozen=True)
@@ -145,7 +152,7 @@ def _curves(problem: Problem, metric: str, network: Network | None, fewest: int)
     if network is not None:
         elapsed = {group: [network.elapsed(group, run) for run in group.runs] for group in shown}
         predicted = {
-            group: [(fmean(run[round(x) - 1] for run in runs), y, band) for x, y, band in points]
+            group: [(fmean(run[round(x) - 1] for run in runs), y, seeds) for x, y, seeds in points]
             for group, runs in elapsed.items()
             if all(runs) and (points := curve(group, metric, "steps"))
         }
@@ -194,8 +201,8 @@ def _training_loss(groups: Sequence[Group]) -> str:
     return "train/epoch_loss" if has_epochs else "train/loss"
 
 
-def curve(group: Group, metric: str, axis: str) -> list[tuple[float, float, float]]:
-    """Return a group's mean curve with its confidence band.
+def curve(group: Group, metric: str, axis: str) -> list[Point]:
+    """Return a group's mean curve, with the values of its seeds.
 
     Args:
         group: the runs to average.
@@ -203,28 +210,27 @@ def curve(group: Group, metric: str, axis: str) -> list[tuple[float, float, floa
         axis: the horizontal axis: ``"steps"``, ``"mb"``, ``"payload"`` or ``"seconds"``.
 
     Returns:
-        Points (mean x, mean y, half-width of y's 95 % interval) at the steps that all seeds logged. For runs without
-        logs, only the final value against megabytes.
+        The points at the steps that all seeds logged. For runs without logs, only the final value against megabytes.
     """
     if metric == group.record.metric and not any(run.history for run in group.runs):
-        return [(group.average("mb_sent"), group.mean, group.half or 0.0)] if axis == "mb" else []
+        return [(group.average("mb_sent"), group.mean, [*group.values.values()])] if axis == "mb" else []
     runs = []
     for run in group.runs:
         points = {}
         for step, row in run.history.items():
             x = row.get(_SOURCES[axis]) if axis in _SOURCES else step + 1.0  # loggers count from 0
-            if x is not None and isfinite(row.get(metric, float("nan"))):
+            if x is not None and isfinite(x) and isfinite(row.get(metric, float("nan"))):
                 points[step] = (x, row[metric])
         runs.append(points)
     shared = sorted(set(runs[0]).intersection(*runs))
     return [
-        (fmean(run[step][0] for run in runs), fmean(ys), half_interval(ys) or 0.0)
+        (fmean(run[step][0] for run in runs), fmean(ys), ys)
         for step in shared
         for ys in [[run[step][1] for run in runs]]
     ]
 
 
-def learning_rates(group: Group) -> list[tuple[float, float, float]]:
+def learning_rates(group: Group) -> list[Point]:
     """Return the :func:`curve` of the first parameter group's logged learning rate; empty if none was logged."""
     names = sorted({name for row in group.runs[0].history.values() for name in row if RATE.fullmatch(name)})
     return curve(group, names[0], "steps") if names else []
@@ -289,22 +295,17 @@ def _curve_plot(
     problem: Problem, lines: dict[Group, list], looks: dict[Group, Look], metric: str, label: str, log: bool
 ) -> Callable[[Axes], None]:
     def plot(axes: Axes) -> None:
+        seen: list[float] = []
         for group, points in lines.items():
-            xs, ys, bands = zip(*points, strict=True)
+            xs, ys, _ = zip(*points, strict=True)
             look = looks[group]
             # The baseline is thicker, so that it stays visible under a line that coincides with it.
             axes.plot(xs, ys, color=look.colour, linestyle=look.dashes, label=literal(problem._label(group)),
                       linewidth=3.2 if group.record.label in EVERY_STEP else 1.8,
                       marker=look.marker if len(xs) <= 30 else "", markersize=3.5 if len(xs) > 1 else 7,
                       fillstyle="full" if look.dashes == "-" else "none")  # fmt: skip
-            if len(xs) == 1 and bands[0]:  # a band would have no width; a single seed has no interval
-                axes.errorbar(xs, ys, bands, fmt="none", ecolor=look.colour, alpha=0.5, capsize=4)
-            low, high = ([y + sign * band for y, band in zip(ys, bands, strict=True)] for sign in (-1, 1))
-            axes.fill_between(xs, low, high, color=look.colour, alpha=0.12, linewidth=0)
-        # Fit the axis to the curves, as bands of two seeds can be far wider. Error bars of single points fit in full.
-        seen = [y + sign * (band if len(points) == 1 else 0) for points in lines.values() for _, y, band in points
-                for sign in (-1, 1)]  # fmt: skip
-        margin = 0.15 * (max(seen) - min(seen)) or abs(max(seen)) * 0.01 or 1.0
+            seen += [*ys, *_draw_spread(axes, points, look)]
+        margin = 0.05 * (max(seen) - min(seen)) or abs(max(seen)) * 0.01 or 1.0
         axes.set_ylim(min(seen) - margin, max(seen) + margin)
         ends = [points[-1][0] for points in lines.values()]
         firsts = [points[0][0] for points in lines.values()]
@@ -319,6 +320,25 @@ def _curve_plot(
         axes.set_ylabel(literal(with_unit(metric, problem)))
 
     return plot
+
+
+def _draw_spread(axes: Axes, points: Sequence[Point], look: Look) -> list[float]:
+    """Draw how the seeds differ around a mean curve, and return the heights that this reaches."""
+    xs, means, values = zip(*points, strict=True)
+    seeds = list(zip(*values, strict=True))
+    if len(seeds) == 1:
+        return []
+    if len(seeds) < FEWEST_FOR_BAND:
+        for ys in seeds:
+            axes.plot(xs, ys, color=look.colour, linewidth=0.7, alpha=0.45, marker="_" * (len(xs) == 1), zorder=1.9)
+        return [y for ys in seeds for y in ys if isfinite(y)]
+    halves = [half_interval(ys) or 0.0 for ys in values]
+    low, high = ([mean + sign * half for mean, half in zip(means, halves, strict=True)] for sign in (-1, 1))
+    if len(xs) == 1:  # a band would have no width
+        axes.errorbar(xs, means, halves, fmt="none", ecolor=look.colour, alpha=0.5, capsize=4)
+    else:
+        axes.fill_between(xs, low, high, color=look.colour, alpha=0.12, linewidth=0)
+    return [*low, *high]
 
 
 def _rate_plot(problem: Problem, lines: dict[Group, list], looks: dict[Group, Look]) -> Callable[[Axes], None]:

@@ -41,7 +41,7 @@ class Network:
         record, step = group.record, self.step
         if step is None and is_simulated(record):
             step = group.average("ms_per_step") / 1e3 / record.workers
-        if step is None or record.label not in TRAFFIC:
+        if step is None or record.label not in TRAFFIC or not (record.steps and record.parameters):
             return None
         if megabytes is None:
             megabytes = (group.average("mb_sent") if group.payload_mb is None else group.payload_mb) / record.steps
@@ -76,4 +76,4 @@ def is_simulated(record: Record) -> bool:
     """Return whether all workers ran in one process, so that the step time is the sum over the workers."""
     if record.settings is None:
         return "trainer=simulated" in record.overrides
-    return record.settings["strategy._target_"] == "lightning_slowmo.SimulatedStrategy"
+    return record.settings.get("strategy._target_") == "lightning_slowmo.SimulatedStrategy"

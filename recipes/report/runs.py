@@ -16,13 +16,16 @@ from typing import Any
 from lightning_slowmo import PRESETS
 from recipes.compat.units import with_current_units
 from recipes.configuration.overrides import shorten_path
-from recipes.configuration.paper import departures
+from recipes.configuration.paper import built_in_row, departures
+from recipes.configuration.tables import CONFIG_DIR
 from recipes.report import _data, parts
 from recipes.report._names import RowNames
 from recipes.report._origin import Origin, origin_of
 from recipes.report.intervals import half_interval
+from recipes.report.soundness import LARGEST, check_record
 from recipes.storage.lines import read_numbers
 from recipes.storage.record import FILE, METRICS, SUPERSEDED, SWEPT, Record
+from recipes.storage.run_files import reading
 
 NAMED = 3
 """Number of unfinished runs that are listed by name."""
@@ -44,6 +47,7 @@ _UNCOUNTED_GROUPS = ("logger", "callbacks", "hydra")
 # These keys describe a paper's row, and do not identify it.
 _DESCRIPTIONS = ("unstated", "differences", "tunable", "data", "norm_batch", "metric")
 _NUMBERS = {f"strategy.algorithm.{name}" for name in SWEPT}
+_CONFIG_NAME = re.compile(r"--config-name=[\w-]+(\.yaml)?")
 _ORDER = (*EVERY_STEP, *PRESETS)
 
 
@@ -55,12 +59,14 @@ class Run:
         folder: the run's output folder.
         record: the run's result.
         history: the logged metrics, by step and name.
+        options: Hydra's options for the user's own config files, if the run had some and the user has named them.
     """
 
     folder: Path
     record: Record
     history: dict[int, dict[str, float]]
     _origin: Origin = field(default_factory=Origin, compare=False)
+    options: tuple[str, ...] = ()
 
     @property
     def merit(self) -> float:
@@ -87,14 +93,15 @@ class Group:
     @cached_property
     def departures(self) -> list[str]:
         """The deviations of these runs from the paper's row that their experiment reproduces."""
-        record = self.record
+        record, options = self.record, self.runs[0].options
         if not record.paper:
             return []
-        if record.settings is None:  # older records store only the overrides
+        lacks_files = record.options and not options and not built_in_row(record.paper)
+        if record.settings is None or lacks_files:  # older records store only the overrides
             return [*self.changed, *parts.phrases(record)]
         inventories = [run.record.inventory or {} for run in self.runs]
-        own = departures(record.experiment, record.settings, record.workers, record.options, inventories, record.paper)
-        return own + parts.departures(record)
+        own = departures(record.experiment, record.settings, record.workers, options, inventories, record.paper)
+        return own + parts.departures(record, options)
 
     @cached_property
     def changed(self) -> tuple[str, ...]:
@@ -232,11 +239,12 @@ def with_unit(metric: str, problem: Problem) -> str:
     return f"{metric}, %" if own and metric.endswith("accuracy") else metric
 
 
-def find(folders: Iterable[Path]) -> tuple[list[Run], list[str]]:
+def find(folders: Iterable[Path], config_dir: str | None = None) -> tuple[list[Run], list[str]]:
     """Read all finished runs in and below some folders.
 
     Args:
         folders: run folders, or folders that contain them.
+        config_dir: the user's own config files. The folder that a record names is never read.
 
     Returns:
         The runs, and remarks: one that counts the unfinished runs, and one for each unreadable run.
@@ -246,8 +254,7 @@ def find(folders: Iterable[Path]) -> tuple[list[Run], list[str]]:
     unfinished: list[str] = []
     for folder in sorted({found.resolve() for top in folders for found in _candidates(top)}):
         try:
-            record = parts.with_origin(Record.read(folder), folder)
-            runs.append(Run(folder, *with_current_units(record, read_history(folder)), origin_of(folder, record)))
+            runs.append(_read(folder, config_dir))
         except FileNotFoundError:
             unfinished.append(_tail(folder))
         except (OSError, ValueError) as error:
@@ -256,6 +263,19 @@ def find(folders: Iterable[Path]) -> tuple[list[Run], list[str]]:
         named = ", ".join(unfinished[:NAMED]) + (", ..." if len(unfinished) > NAMED else "")
         remarks.insert(0, f"Not finished, or failed: {len(unfinished)} ({named}).")
     return runs, remarks
+
+
+def _read(folder: Path, config_dir: str | None) -> Run:
+    record = Record.read(folder)
+    with reading(folder / FILE):
+        check_record(record)
+    with reading(folder):
+        record = parts.with_origin(record, folder)
+        origin = origin_of(folder, record)
+    options = []
+    if config_dir and record.options:
+        options = [f"{CONFIG_DIR}{config_dir}", *filter(_CONFIG_NAME.fullmatch, record.options)]
+    return Run(folder, *with_current_units(record, read_history(folder)), origin, tuple(options))
 
 
 def read_history(folder: Path) -> dict[int, dict[str, float]]:
@@ -271,7 +291,7 @@ def read_history(folder: Path) -> dict[int, dict[str, float]]:
         try:
             for row in read_numbers(path, key="step"):
                 step = row.pop("step", None)
-                if step is None or not step.is_integer():
+                if step is None or not step.is_integer() or not 0 <= step <= LARGEST:
                     raise ValueError(f"a row's step is {step}")
                 history.setdefault(int(step), {}).update(row)
         except ValueError as error:

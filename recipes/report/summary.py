@@ -13,6 +13,8 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+from tabulate import tabulate
+
 from recipes.configuration.inventory import _validates_on_test_set
 from recipes.configuration.overrides import override
 from recipes.configuration.paper import _tuned
@@ -20,7 +22,7 @@ from recipes.configuration.settings import PLACES as DATA_PATHS
 from recipes.report import _data, _search, escapes, parts
 from recipes.report.intervals import Difference, difference, half_interval, spread
 from recipes.report.predicted import Network, is_simulated
-from recipes.report.runs import EVERY_STEP, Group, Problem, _tail, with_unit
+from recipes.report.runs import EVERY_STEP, Group, Problem, Run, _tail, with_unit
 from recipes.report.target import Target
 
 MISSING = "–"
@@ -38,6 +40,8 @@ LATEX = str.maketrans(
     | {"±": r"$\pm$", "β": r"$\beta$", "τ": r"$\tau$", "–": "--"}
 )
 """Escapes for LaTeX."""
+
+_RULE = r"\hline"
 
 NOTE = "± is a 95 % confidence interval over seeds (Student's t); differences are paired by seed"
 """The note below each table that has an interval."""
@@ -99,14 +103,28 @@ def _ranking_note(problem: Problem) -> str:
 
 
 def _best_folders(problem: Problem) -> list[str]:
-    """Return a sentence with the folders of a search's best row, unless all rows have diverged."""
-    best = max(problem.groups, key=_search.merit)
-    if not _search.is_search(problem) or not math.isfinite(best.mean):
-        return []
-    here = Path.cwd()
-    folders = [run.folder for run in best.runs]
-    names = [each.relative_to(here).as_posix() if here in each.parents else _tail(each) for each in folders]
-    return [f"The best trial is in {', '.join(names)}."]
+    """Return a sentence with the folder of the best of several runs, or with those of a search's best row."""
+    runs = [run for group in problem.groups for run in group.runs]
+    if _search.is_search(problem):
+        trial = max(problem.groups, key=_search.merit)
+        return [f"The best trial is in {_folders(trial.runs)}."] if math.isfinite(trial.mean) else []
+    best = max(runs, key=lambda run: run.merit)
+    return [f"The best run is in {_folders([best])}."] if len(runs) > 1 and math.isfinite(best.merit) else []
+
+
+def folder_table(problem: Problem) -> list[list[str]]:
+    """Return the header and one row for each run, with its folder."""
+    lines = [["run", "seed", with_unit(problem.record.metric, problem), "folder"]]
+    for group in problem.groups:
+        name = problem.name(group)
+        lines += [[name, str(run.record.first_seed), number(run.record.value), _folders([run])] for run in group.runs]
+    return lines
+
+
+def _folders(runs: Iterable[Run]) -> str:
+    """Return the runs' folders as seen from the current one. Of a folder outside it, only the end is shown."""
+    here, folders = Path.cwd(), [run.folder for run in runs]
+    return ", ".join(each.relative_to(here).as_posix() if here in each.parents else _tail(each) for each in folders)
 
 
 def _has_intervals(problem: Problem) -> bool:
@@ -150,9 +168,13 @@ def markdown(problem: Problem, network: Network | None = None) -> str:
 
 def as_markdown(table: Sequence[Sequence[str]]) -> str:
     """Return a header and rows as Markdown."""
-    first, *rest = table
-    marks = ["---", *["---:"] * (len(first) - 1)]
-    return "\n".join(f"| {' | '.join(map(escapes.markdown, line))} |" for line in [first, marks, *rest])
+    return _tabulated([[*map(escapes.markdown, line)] for line in table], "pipe")
+
+
+def _tabulated(table: Sequence[Sequence[str]], style: str) -> str:
+    """Return a header and rows of escaped cells as a table whose first column is aligned left, and the others right."""
+    head, *lines = table
+    return tabulate(lines, head, style, disable_numparse=True, colalign=["left", *["right"] * (len(head) - 1)])
 
 
 def latex(problem: Problem, network: Network | None = None) -> str:
@@ -164,16 +186,16 @@ def latex(problem: Problem, network: Network | None = None) -> str:
     shared = [f"{names[place]}: {lines[0][place]}" for place in alike]
     note = [NOTE] if _has_intervals(problem) else []
     caption = ". ".join([f"{record.model} on {record.data}, {_parameters(problem)}", *shared, *note]) + "."
-    cells = [" & ".join(line[place].translate(LATEX) for place in kept) + r" \\" for line in (names, *lines)]
+    cells = [[line[place].translate(LATEX) for place in kept] for line in (names, *lines)]
+    tabular = _tabulated(cells, "latex_raw").splitlines()
+    rules = iter([r"\toprule", r"\midrule", r"\bottomrule"])  # the style latex_booktabs would escape the cells again
     return "\n".join(
         [
             r"\begin{table}",
             rf"  \caption{{{caption.translate(LATEX)}}}",
             rf"  \label{{tab:{escapes.file_name(record.data)}-{escapes.file_name(record.model)}}}",
             r"  \centering",
-            rf"  \begin{{tabular}}{{l{'r' * (len(kept) - 1)}}}",
-            *(f"    {line}" for line in (r"\toprule", cells[0], r"\midrule", *cells[1:], r"\bottomrule")),
-            r"  \end{tabular}",
+            *(f"  {next(rules) if line == _RULE else line}" for line in tabular),
             r"\end{table}",
         ]
     )
@@ -187,6 +209,7 @@ def as_csv(problems: Sequence[Problem], targets: Sequence[Target | None] = ()) -
         *("mb_sent", "ms_per_step", "steps", "workers", "seeds", "values", "payload_mb"),
         *dict.fromkeys(name for problem in problems for name in problem.also),
         *("target", "seeds_at_target", "steps_to_target", "payload_mb_to_target", "seconds_to_target"),
+        "folders",
     ]
     file = io.StringIO()
     writer = csv.DictWriter(file, names, lineterminator="\n")
@@ -198,6 +221,7 @@ def as_csv(problems: Sequence[Problem], targets: Sequence[Target | None] = ()) -
             row |= {name: getattr(r, name) for name in ("sync_every", "slow_momentum", "workers")}
             row |= {name: group.average(name) for name in ("mb_sent", "ms_per_step", "steps")}
             row |= {"run": problem.name(group), "strategy": r.label, "settings": " ".join(group.changed)}
+            row["folders"] = _folders(group.runs)
             row = {name: escapes.spreadsheet(cell) for name, cell in row.items()}
             row |= {"mean": group.mean, "spread": spread(list(group.values.values())), "half_interval": group.half}
             if group is not problem.groups[0] and (versus := difference(group.values, problem.groups[0].values)):
@@ -386,7 +410,7 @@ def paper_lines(problem: Problem) -> list[str]:
         figure = "its figure is unknown" if paper_value(group) is None else known
         if own := group.values_of(paper.get("metric", "")):
             figure += f"; compare it with {paper['metric']}, which is {_mean([*own.values()])}"
-        if tuned := _tuned(group.record.experiment, group.record.settings or {}, group.record.options):
+        if tuned := _tuned(group.record.experiment, group.record.settings or {}, group.runs[0].options):
             place += f", tuned to {', '.join(f'{key}={value}' for key, value in tuned.items())}"
         papers.setdefault(about, []).append(f"{problem.name(group)} corresponds to {place}: {figure}.")
     return [line for about, rows in papers.items() for line in (about, *rows)]

@@ -20,15 +20,17 @@ from matplotlib.figure import Figure
 from omegaconf import OmegaConf
 
 from lightning_slowmo.colours import COLOURS
+from recipes.configuration._hydra_versions import register_resolver
+from recipes.configuration.composition import settings_of
 from recipes.configuration.tables import compose_train
 from recipes.report import plots, summary
 from recipes.report.__main__ import main
-from recipes.report.intervals import difference, half_interval
+from recipes.report.intervals import difference
 from recipes.report.plots import INK, curve, sweeps
 from recipes.report.runs import Group, Problem, Run, find, group
 from recipes.storage.record import Record
 from tests.recipes.outputs import record
-from tests.recipes.small_runs import run_all, train_here
+from tests.recipes.small_runs import CONF, run_all, train_here
 
 COMMON = ["trainer.max_epochs=2", "trainer.limit_train_batches=12"]
 FIXED = {"ddp": [1, 2], "local_sgd": [1, 2], "sgp": [1, 2], "slowmo_sgp": [1, 2]}
@@ -101,7 +103,7 @@ def test_the_table_says_what_the_records_say(outputs, tmp_path, capsys):
     text = (tmp_path / "table.md").read_text()
     assert text.startswith(printed.partition("\n\nWritten to")[0])
     ddp, sgp = ([Record.read(outputs / f"{name}_{seed}") for seed in (1, 2)] for name in ("ddp", "sgp"))
-    cells = [cell.strip() for cell in re.search(r"^\| sgp \|(.*)\|$", text, re.MULTILINE)[1].split("|")]
+    cells = [cell.strip() for cell in re.search(r"^\| sgp +\|(.*)\|$", text, re.MULTILINE)[1].split("|")]
     values = [each.value for each in sgp]
     above = [one.value - other.value for one, other in zip(sgp, ddp, strict=True)]
     assert cells[0] == f"{statistics.mean(values):.2f} ± {12.7062 * statistics.stdev(values) / 2**0.5:.2f}"
@@ -198,10 +200,10 @@ def test_the_plots_are_pictures_and_their_points_are_logged_numbers(outputs, pro
         with (outputs / f"slowmo_6_0.6_{seed}" / "csv" / "metrics.csv").open(newline="") as file:
             logged.append([(float(row["progress/mb_sent"]), float(row["val/accuracy"]))
                            for row in csv.DictReader(file) if row["val/accuracy"]])  # fmt: skip
-    for point, (_, mean, band), runs in zip(by_mb, by_step, zip(*logged, strict=True), strict=True):
+    for point, (_, mean, seeds), runs in zip(by_mb, by_step, zip(*logged, strict=True), strict=True):
         assert point[0] == pytest.approx(statistics.mean(mb for mb, _ in runs))
         assert point[1] == mean == pytest.approx(statistics.mean(value for _, value in runs))
-        assert band == pytest.approx(half_interval([value for _, value in runs]))
+        assert seeds == pytest.approx([value for _, value in runs])
 
 
 @pytest.mark.processes
@@ -270,7 +272,7 @@ def test_unfinished_and_broken_runs_are_named_and_left_out(outputs, tmp_path, ca
         assert sum(f"mixed/{name}" in line for line in lines) == 1, name
     assert "value must be float, got None" in said.err
     assert re.fullmatch(r"Not finished, or failed: 1 \(.*mixed/stopped\)\.", lines[0])
-    assert re.search(r"\| ddp \| [\d.]+ \|.*\| 1 \|", said.out)
+    assert re.search(r"\| ddp +\| +[\d.]+ \|.*\| +1 \|", said.out)
 
 
 @pytest.mark.processes
@@ -411,10 +413,7 @@ def test_the_report_is_utf8_in_any_locale(tmp_path):
     runs(tmp_path, **{f"run_{seed}": record(seed=seed, value=seed) for seed in (1, 2)})
     ascii_locale = os.environ | {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0", "PYTHONIOENCODING": ""}
     command = [sys.executable, "-m", "recipes.report", str(tmp_path)]
-    assert (
-        b"| slowmo | 1.50 ? 6.35 |"
-        in subprocess.run(command, env=ascii_locale, stdout=subprocess.PIPE, check=True).stdout
-    )
+    assert b" 1.50 ? 6.35 |" in subprocess.run(command, env=ascii_locale, stdout=subprocess.PIPE, check=True).stdout
     for name in ("table.md", "index.html"):
         assert "1.50 ± 6.35" in (tmp_path / "report" / name).read_text(encoding="utf-8")
 
@@ -527,15 +526,15 @@ def test_a_strategy_with_a_colour_of_its_own_is_plotted_in_it(strategy, tmp_path
     assert line.get_color() == COLOURS[strategy]
 
 
-@pytest.mark.parametrize(("seeds", "bars"), [([1], 0), ([1, 2], 2)])
+@pytest.mark.parametrize(("seeds", "bars"), [([1], 0), ([1, 2], 2), (range(5), 2)])
 def test_only_several_seeds_get_error_bars(seeds, bars, tmp_path, monkeypatch):
     def row(every):
         return Group(tuple(Run(tmp_path, record(seed=seed, value=seed, sync_every=every), {}) for seed in seeds))
 
     axes = drawn_axes(Problem((row(6), row(12))), monkeypatch)
-    for name in ("over_mb", "sync_every"):
+    for name, count in ("over_mb", bars * (len(seeds) >= 5)), ("sync_every", bars):
         caps = [y for each in axes[name].containers for cap in each.lines[1][:1] for y in cap.get_ydata()]
-        assert numpy.isfinite(numpy.array(caps, dtype=float)).sum() == bars
+        assert numpy.isfinite(numpy.array(caps, dtype=float)).sum() == count
 
 
 @pytest.mark.filterwarnings("ignore:This fit has")
@@ -569,3 +568,63 @@ def test_a_report_names_the_differences_from_the_authors_code(experiment, differ
     assert len(problem.groups) == 1  # a run of an earlier version is another seed of the same row
     about = summary.paper_lines(problem)[0].partition("Differences from the authors' released code: ")[2]
     assert all(each in about for each in differences)
+
+
+@pytest.mark.usefixtures("without_rendering")
+def test_each_run_is_named_with_its_folder(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    for name, seed, value in ("first", 1, 3.0), ("second", 2, 5.0):
+        record(seed=seed, value=value).write(Path("sweep", name))
+    main(["sweep"])
+    assert "The best run is in sweep/second." in capsys.readouterr().out
+    for file in ("table.md", "table.csv", "index.html"):
+        assert "sweep/first" in Path("sweep/report", file).read_text()
+
+
+@pytest.mark.usefixtures("without_rendering")
+@pytest.mark.parametrize(
+    ("file", "content"),
+    [
+        ("result.json", {"overrides": [1]}),
+        ("result.json", {"metrics": {"val/loss": "low"}}),
+        ("result.json", {"workers": 0}),
+        ("result.json", {"value": 10**400}),
+        ("result.json", {"paper": {"title": ["two", "titles"]}}),
+        ("result.json", {"parts": [{"settings": [1]}]}),
+        (".hydra/hydra.yaml", "[" * 1000 + "]" * 1000),
+        (".hydra/hydra.yaml", "hydra: {overrides: {task: 3}}"),
+        ("csv/metrics.csv", "step,val/accuracy\n-1,3\n"),
+    ],
+)
+def test_a_damaged_run_is_listed_and_the_others_are_reported(file, content, tmp_path, capsys):
+    for seed, name in enumerate(["sound", "damaged"]):
+        record(seed=seed).write(tmp_path / name)
+    (path := tmp_path / "damaged" / file).parent.mkdir(exist_ok=True)
+    path.write_text(content if isinstance(content, str) else json.dumps(json.loads(path.read_text()) | content))
+    main([str(tmp_path), "--bandwidth", "1gbit"])
+    assert "damaged cannot be read" in capsys.readouterr().err
+    (row,) = csv.DictReader((tmp_path / "report/table.csv").read_text().splitlines())
+    assert row["seeds"] == "0"
+
+
+@pytest.mark.parametrize("by_path", [False, True])
+def test_config_files_are_read_only_from_the_folder_that_the_user_names(by_path, tmp_path):
+    calls = []
+    register_resolver("noted", lambda: calls.append(1) or 0.1, replace=True)
+    (tmp_path / "conf/experiment").mkdir(parents=True)
+    file = "# @package _global_\noptimizer:\n  lr: ${noted:}\npaper: {title: Mine, row: mine, value: 90.0}\n"
+    (tmp_path / "conf/experiment/mine.yaml").write_text(file)
+    options, overrides = [f"--config-dir={tmp_path}/conf"], ["experiment=mine", "trainer.max_epochs=1"]
+    own = settings_of([*options, *overrides])
+    name = os.path.relpath(tmp_path / "conf/experiment/mine", CONF / "experiment") if by_path else "mine"
+    paper = {"title": "Mine", "row": "mine", "value": 90.0}
+    record(experiment=name, options=options * (not by_path), overrides=overrides, settings=own, paper=paper).write(
+        tmp_path / "run"
+    )
+    calls.clear()
+    main([str(tmp_path / "run")])
+    assert not calls
+    if not by_path:
+        assert "deviates from mine: trainer.max_epochs=1." in (tmp_path / "run/report/table.md").read_text()
+        main([str(tmp_path / "run"), "--config-dir", str(tmp_path / "conf")])
+        assert "trainer.max_epochs=1 instead of" in (tmp_path / "run/report/table.md").read_text()

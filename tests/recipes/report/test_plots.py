@@ -161,3 +161,13 @@ def test_a_long_name_or_title_stays_inside_the_figure():
     assert (
         max(text.get_window_extent().x1 for text in figure.findobj(Text) if len(text.get_text()) > 9) <= figure.bbox.x1
     )
+
+
+@pytest.mark.parametrize(("seeds", "curves", "bands"), [(1, 0, 0), (2, 2, 0), (4, 4, 0), (5, 0, 1)])
+def test_a_mean_has_the_curves_of_few_seeds_and_a_band_for_many(seeds, curves, bands):
+    group = row({}, seeds=range(1, seeds + 1))
+    axes = axes_of([group])["over_steps"]
+    _, *thin = axes.lines
+    logged = [[values["val/accuracy"] for values in run.history.values()] for run in group.runs]
+    assert [[*line.get_ydata()] for line in thin] == logged[:curves]
+    assert len(axes.collections) == bands

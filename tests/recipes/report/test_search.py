@@ -42,10 +42,10 @@ def test_the_page_and_the_printed_table_start_with_the_best_and_the_files_keep_e
     printed = write(tmp_path, "Search", [(problem, [])])
     results = [f"{mean:.2f}" for mean in sorted((group.mean for group in problem.groups[1:]), reverse=mode == "max")]
     visible, _, collapsed = (tmp_path / "index.html").read_text().partition("<details>")
-    in_html, in_markdown = r"<tr><td>slowmo[^<]*</td><td>([^<]*)", r"\| slowmo[^|]*\| (\S+)"
+    in_html, in_markdown = r"<tr><td>slowmo[^<]*</td><td>([^<]*)", r"\| slowmo[^|]*\| +(\S+)"
     assert re.findall(in_html, visible) == re.findall(in_markdown, printed) == results[:15]
     assert not re.search(r"<td>[^<]*\d{9}", collapsed)  # a sweeper's numbers are rounded
-    assert re.findall(in_html, collapsed) == [*results, "nan"]
+    assert re.findall(in_html, collapsed.partition("<summary>Folders")[0]) == [*results, "nan"]
     assert len(re.findall(in_markdown, (tmp_path / "table.md").read_text())) == 40
     with (tmp_path / "table.csv").open(newline="") as file:
         assert [line["mean"] for line in csv.DictReader(file)] == [str(group.mean) for group in problem.groups]
@@ -124,8 +124,8 @@ def test_a_small_search_is_ranked_and_names_the_folder_of_its_best_trial(tmp_pat
     best = min(losses, key=losses.get)
     main(["runs"])
     printed = capsys.readouterr().out
-    assert re.findall(r"\| slowmo[^|]*\| (\S+)", printed)[:4] == [*map(summary.number, sorted(losses.values()))]
+    assert re.findall(r"\| slowmo[^|]*\| +(\S+)", printed)[:4] == [*map(summary.number, sorted(losses.values()))]
     for text in (printed, Path("runs/report/index.html").read_text(), Path("runs/report/table.md").read_text()):
         assert f"The best trial is in {best}." in text
     main([best])
-    assert "| run | val/loss | MB sent per worker |" in capsys.readouterr().out
+    assert "| run | val/loss | MB sent per worker |" in " ".join(capsys.readouterr().out.split())
