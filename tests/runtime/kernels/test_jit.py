@@ -142,15 +142,14 @@ def test_an_upgrade_that_leaves_the_file_of_a_loop_alone_compiles_it_again(packa
 
 
 def test_the_fingerprint_covers_every_module_from_which_a_loop_imports():
-    loops = [file for file in Path(jit.__file__).parent.glob("*.py") if "@entry(" in file.read_text()]
-    imported = set()
-    for file in [*loops, Path(jit.__file__).with_name("_vectors.py")]:
-        for node in ast.walk(ast.parse(file.read_text())):
-            if isinstance(node, ast.ImportFrom) and node.module == kernels.__name__:
-                imported |= {f"{node.module}.{alias.name}" for alias in node.names}
-            elif isinstance(node, ast.ImportFrom) and node.module.startswith("lightning_slowmo"):
-                imported.add(node.module)
-    assert imported == {f"{kernels.__name__}.{file.stem}" for file in jit._SHARED_SOURCES}
+    sources = {file: file.read_text() for file in Path(jit.__file__).parents[1].rglob("*.py")}
+    loops = [file for file, text in sources.items() if "@entry(" in text or "@intrinsic" in text]
+    assert len(loops) > 3
+    for file in set(loops) - {Path(jit.__file__)}:
+        for node in ast.walk(ast.parse(sources[file])):
+            if isinstance(node, ast.ImportFrom) and node.module.startswith("lightning_slowmo"):
+                imported = Path(importlib.import_module(node.module).__file__)
+                assert imported == Path(jit.__file__) or imported.parent == file.parent
 
 
 def test_two_kinds_of_cpu_write_no_file_in_common(package, monkeypatch):
