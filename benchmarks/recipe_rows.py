@@ -18,7 +18,7 @@ from packaging.version import Version
 
 from benchmarks.result_rows import Row, add_out_argument, append_row, machine, read_rows
 from recipes.configuration.config import check_value
-from recipes.report._rows import FAST_SIMULATION, row_of  # noqa: F401  (FAST_SIMULATION is re-exported)
+from recipes.report._rows import row_of
 from recipes.report.runs import find
 
 COLUMNS = {

@@ -11,12 +11,35 @@ Saved configurations and pickles name the package ``recipes``, so importing this
 from __future__ import annotations
 
 import sys
-from importlib.machinery import PathFinder
-from importlib.util import module_from_spec
+from importlib import import_module
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import find_spec, module_from_spec
 from pathlib import Path
+from types import CodeType, ModuleType
 from typing import Any
 
 __path__: list[str] = []  # a package, all of whose modules are aliases
+
+
+class _Finder(MetaPathFinder, Loader):
+    """Finds each module of the package ``recipes`` below this module's name, and loads it only once."""
+
+    def find_spec(self, fullname: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        spec = find_spec(_own_name(fullname)) if fullname.startswith(f"{__name__}.") else None
+        return spec and ModuleSpec(fullname, self, origin=spec.origin)
+
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[module.__name__] = import_module(_own_name(module.__name__))
+
+    def get_code(self, fullname: str) -> CodeType:
+        """Return the program that ``python -m`` runs."""
+        spec: Any = find_spec(_own_name(fullname))
+        return spec.loader.get_code(spec.name)
+
+
+def _own_name(alias: str) -> str:
+    return "recipes" + alias.removeprefix(__name__)
 
 
 def _install() -> None:
@@ -30,14 +53,12 @@ def _install() -> None:
     if "recipes" not in sys.modules:
         sys.modules["recipes"] = module_from_spec(spec)
         spec.loader.exec_module(sys.modules["recipes"])
-    elif "recipes.compat.aliases" not in sys.modules:
+    elif not getattr(sys.modules["recipes"], "OF_LIGHTNING_SLOWMO", False):
         raise ImportError(
             f"{__name__} needs the module name 'recipes', which {sys.modules['recipes']!r} has taken. Rename that "
             "module, or load the weights that slowmo-evaluate --export writes."
         )
-    from recipes.compat.aliases import _PackageAlias
-
-    _PackageAlias(__name__, "recipes").install()
+    sys.meta_path.insert(0, _Finder())  # Python's own finders would load a subpackage's modules a second time
 
 
 _install()

@@ -1,3 +1,4 @@
 """The papers' experiments: what ``conf/`` configures and ``slowmo-train`` runs."""
 
-import recipes.compat.modules  # noqa: F401
+OF_LIGHTNING_SLOWMO = True
+"""Tells this package from a project's own module of the same name."""

@@ -23,7 +23,6 @@ import sys
 from argparse import ArgumentParser
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from unittest.mock import patch
 
 import hydra
@@ -33,26 +32,26 @@ from hydra.errors import CompactHydraException
 from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-from recipes.compat.earlier import ignoring_removed_options
 from recipes.configuration import config as configuration
 from recipes.configuration._folders import check_not_url
 from recipes.configuration._hydra_versions import VERSION_BASE
 from recipes.configuration._launch_paths import anchor_paths
 from recipes.configuration._swept_files import allowing_keys_of_swept_files
 from recipes.configuration.arguments import check_read
+from recipes.configuration.environment import redacted
 from recipes.configuration.inventory import check_inventory
 from recipes.configuration.overrides import _with_absolute_interpolations, options, quote_paths
 from recipes.configuration.paper import deviation_notice
 from recipes.configuration.search_path import project_first, replacement_notice
 from recipes.configuration.simulated import is_simulated, resolved
 from recipes.launching._ending import ending_without_traceback
-from recipes.launching.jobs import with_legacy_settings
+from recipes.launching._search import check_choice, is_search
+from recipes.launching.kept_settings import with_kept_settings
 from recipes.launching.preflight import _check_strategy, take_inventory
 from recipes.launching.processes import processes_of, start_workers
-from recipes.launching.sweeps import check_choice, is_search
 from recipes.storage import run_folder
 from recipes.storage.lock import holding
-from recipes.storage.record import FILE, Record
+from recipes.storage.record import Record
 from recipes.tracking.logs import in_table, logged, note
 from recipes.training._first_line import print_first_line
 from recipes.training.ranks import is_first_process, name_launch, started_outside
@@ -70,7 +69,6 @@ def unchecked_help() -> Iterator[None]:
         yield
 
 
-@ignoring_removed_options
 @unchecked_help()
 @hydra.main(config_path="../conf", config_name="train", **VERSION_BASE)
 def main(config: DictConfig) -> float | None:
@@ -95,11 +93,13 @@ def main(config: DictConfig) -> float | None:
         print_notices(config, context)
         with open_dict(config):
             config.run.options = options(context)
-        if context.mode == RunMode.MULTIRUN or not Path(config.run.folder, FILE).exists():
-            config = with_legacy_settings(config)
         anchor_paths(config, context)
         hierarchical = OmegaConf.select(config, "strategy.processes_per_worker")
-        config = resolved(config)
+        skips_finished = context.mode == RunMode.MULTIRUN or in_table() or slurm.is_requeued()
+        config, kept = with_kept_settings(resolved(config), skips_finished)
+        if kept and is_first_process():
+            with logged(config.run.folder):
+                note(f"This run {kept}", config.run.folder)
         config.run.swept = list(OmegaConf.select(context.callbacks, "sweep.swept", default=[]))  # type: ignore[arg-type]
         configuration.check(config)
         check_read(config)
@@ -123,7 +123,7 @@ def main(config: DictConfig) -> float | None:
     if with_report and "LOCAL_RANK" not in os.environ:
         from recipes.report.__main__ import main as report
 
-        report([config.run.folder])
+        report([config.run.folder, *(each for each in config.run.options if each.startswith("--config-dir="))])
     if record is not None and is_search(context) and not math.isfinite(record.value):
         raise CompactHydraException(f"The trial diverged: {record.metric} is {record.value}.")
     return record.value if record is not None else None
@@ -136,9 +136,6 @@ def print_notices(config: DictConfig, context: HydraConf) -> None:
     lines = [replacement_notice(each.path) for each in context.runtime.config_sources if each.provider == "project"]
     if keys := configuration.script_keys(config):
         lines.append(f"The recipes do not read these keys of {context.job.config_name}.yaml: {', '.join(keys)}.")
-    folder = OmegaConf.to_yaml(context.run)
-    if slurm.in_job() and context.mode == RunMode.RUN and "${now:" in folder and slurm.FOLDER_NAME not in folder:
-        lines.append("hydra.run.dir contains the time, so a requeued job would start at step 0. Set a fixed folder.")
     with logged(config.run.folder):
         for line in filter(None, lines):
             note(line, config.run.folder)
@@ -162,7 +159,7 @@ def without_traceback() -> Iterator[None]:
     try:
         yield
     except (ValueError, ImportError, OSError, RuntimeError) as error:
-        raise CompactHydraException(str(error)) from error
+        raise CompactHydraException(redacted(str(error))) from error
 
 
 if __name__ == "__main__":

@@ -30,10 +30,11 @@ from hydra.errors import HydraException
 from omegaconf import OmegaConf
 
 from recipes.configuration._folders import output_folder
+from recipes.configuration.composition import settings_of
 from recipes.configuration.overrides import quote_paths, repeatable
 from recipes.configuration.tables import Row, chosen, compose_train, seed_list, table_named
 from recipes.launching.checks import check_data, checked_rows
-from recipes.launching.jobs import Job, composed, settings_of
+from recipes.launching.jobs import Job, composed
 from recipes.launching.preflight import ERRORS
 from recipes.reproduce.launchers import Simulated, fitted
 from recipes.reproduce.options import check_overrides, value_of

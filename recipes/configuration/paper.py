@@ -12,12 +12,11 @@ import yaml
 from hydra.errors import MissingConfigException
 from omegaconf import DictConfig, OmegaConf
 
-from recipes.compat.earlier import EARLIER_WARM_UP
 from recipes.configuration.composition import settings_of
 from recipes.configuration.inventory import Inventory, differences
 from recipes.configuration.replaced import DDP
 from recipes.configuration.search_path import CONF, config_options
-from recipes.configuration.settings import default_of, settings
+from recipes.configuration.settings import EARLIER_WARM_UP, default_of, settings
 from recipes.configuration.tables import compose_train
 
 EXECUTION_KEYS = {

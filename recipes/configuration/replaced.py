@@ -12,6 +12,7 @@ from typing import Any
 from omegaconf import DictConfig, open_dict
 
 from recipes.configuration.config import check
+from recipes.configuration.environment import with_expressions
 from recipes.configuration.tables import compose_train
 
 DDP = "lightning.pytorch.strategies.DDPStrategy"
@@ -42,7 +43,8 @@ def with_replaced_strategy(config: DictConfig) -> DictConfig:
     replaced = compose_train([*options, f"experiment={run.experiment}"]).hydra.runtime.choices.strategy
     if replaced == run.strategy:
         return config
-    own = [word for word in run.overrides if word.lstrip("+~").rpartition("=")[0].split("@")[-1].startswith("strategy")]
+    words = with_expressions(run.overrides)
+    own = [word for word in words if word.lstrip("+~").rpartition("=")[0].split("@")[-1].startswith("strategy")]
     strategy = compose_train([*options, *own]).strategy
     config = deepcopy(config)
     with open_dict(config):

@@ -9,7 +9,10 @@ from inspect import signature
 from pathlib import Path
 from typing import Any
 
-from recipes.compat.earlier import EARLIER_WARM_UP, with_current_names, with_earlier_warm_up
+from recipes.configuration import environment
+
+EARLIER_WARM_UP = "callbacks.earlier_warm_up._target_"
+"""The setting that keeps the warm-up of 0.10 and earlier: a class of :mod:`recipes.training.earlier_warm_ups`."""
 
 GROUPS = ("data", "model", "optimizer", "schedule", "strategy", "trainer", "callbacks")
 """Config groups that affect a run's result."""
@@ -35,11 +38,12 @@ def settings(config: Mapping[str, Any]) -> dict[str, Any]:
         config: a resolved configuration.
 
     Returns:
-        Values by dotted key, such as ``optimizer.lr``. Nulls are omitted, because new options default to null.
+        Values by dotted key, such as ``optimizer.lr``. Nulls are omitted, because new options default to null. Text
+        from the environment is its expression, followed by a hash of its value.
     """
-    folder = config["run"]["folder"]
-    found = with_current_names(dict(entry for group in GROUPS for entry in _settings(group, config[group])))
-    found = with_earlier_warm_up(found, config.get("versions", {}))
+    folder, digests = config["run"]["folder"], config["run"].get("digests", {})
+    found = dict(entry for group in GROUPS for entry in _settings(group, config.get(group)))
+    found |= {key: environment.as_setting(found[key], digests[key]) for key in found if key in digests}
     return {key: value.replace(folder, ".") if isinstance(value, str) else value for key, value in found.items()}
 
 
@@ -59,7 +63,8 @@ def differing(had: Mapping[str, Any], wanted: Mapping[str, Any]) -> list[str]:
     keeps its version's warm-up by itself when it resumes, so that is no difference.
     """
     had = {key: default_of(wanted, key) for key in wanted if key not in had} | {**had}
-    return [key for key in {**wanted, **had} if had.get(key, ...) != wanted.get(key, ...) and key != EARLIER_WARM_UP]
+    keys = (key for key in {**wanted, **had} if key != EARLIER_WARM_UP)
+    return [key for key in keys if not environment.are_same(key, had.get(key, ...), wanted.get(key, ...))]
 
 
 def _is_trial(settings: Mapping[str, Any] | None) -> bool:

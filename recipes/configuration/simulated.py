@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from copy import deepcopy
-from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
+from recipes.configuration import environment
 from recipes.configuration.arguments import set_by_user, unread
 from recipes.configuration.machines import number_of, share_out
 from recipes.configuration.project import normalize
@@ -42,7 +42,7 @@ def simulated(config: DictConfig) -> DictConfig:
     """
     if not is_simulated(config):
         return config
-    plain: Any = OmegaConf.to_container(config, resolve=True)
+    plain = environment.with_expressions(config)
     trainer, strategy = plain["trainer"], plain["strategy"]
     machines = plain.get("machines") or trainer
     workers = trainer.pop("workers")
@@ -56,11 +56,10 @@ def simulated(config: DictConfig) -> DictConfig:
     if strategy["_target_"] == QUANTIZED:
         settings = {name: strategy.pop(name) for name in ("bits", "seed", "error_feedback") if name in strategy}
         strategy["algorithm"] = {"_target_": "lightning_slowmo.Quantized", **settings}
-        is_ours = False  # as with DDP, processes would synchronize batch norm
     lost = [
         f"strategy.{key}" for key, value in strategy.items() if value is not None and key not in (*SUPPORTED, *INERT)
     ]
-    if trainer.get("sync_batchnorm") and not is_ours:
+    if trainer.get("sync_batchnorm"):
         lost.append("trainer.sync_batchnorm")
     if lost:
         raise ValueError(f"Simulated workers cannot honour {lost[0]}. Remove it with '~{lost[0]}', or use processes.")
@@ -75,11 +74,14 @@ def simulated(config: DictConfig) -> DictConfig:
 def resolved(config: DictConfig) -> DictConfig:
     """Return the configuration that a run trains with: interpolations, per-process batch size and simulation resolved.
 
+    Text from the environment stays an expression, see :mod:`recipes.configuration.environment`.
+
     Args:
         config: the configuration as Hydra composes it.
 
     Raises:
-        ValueError: as :func:`simulated` and :func:`recipes.configuration.machines.share_out`.
+        ValueError: as :func:`simulated` and :func:`recipes.configuration.machines.share_out`, or if the run's folder
+            is named after a credential.
     """
     config = with_replaced_strategy(config)
     if unnamed := [
@@ -89,9 +91,15 @@ def resolved(config: DictConfig) -> DictConfig:
         config.run.update(
             {group: OmegaConf.select(config, f"{group}._target_", default="").rpartition(".")[2] for group in unnamed}
         )
-    plain: Any = OmegaConf.to_container(config, resolve=True)
+    plain = environment.with_expressions(config)
     plain["run"]["unread"] = unread(config)
     normalize(plain, list(set_by_user(config.run)))
     share_out(plain)
     use_ddp_for_baseline(plain)
-    return simulated(DictConfig(plain))
+    config = simulated(DictConfig(plain))
+    environment.remember(config)
+    if (folder := environment.redacted(config.run.folder, only_credentials=True)) != config.run.folder:
+        raise ValueError(f"The name of the run's folder would hold a credential: {folder}. Set that key in a file.")
+    if digests := environment.digests(config):
+        config.run.digests = digests
+    return config

@@ -20,6 +20,7 @@ from hydra.core.global_hydra import GlobalHydra
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.core.override_parser.types import Override, ValueType
 from hydra.errors import HydraException
+from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 from yaml import YAMLError
 
@@ -256,6 +257,15 @@ def compose_train(overrides: Sequence[str]) -> DictConfig:
     words = [word for word in overrides if word not in options]
     with _initialized(options):
         return compose(config_options(options)[1], words, return_hydra_config=True)
+
+
+def selected_files(overrides: Sequence[str]) -> list[tuple[str, str]]:
+    """Return the name of each config file that :func:`compose_train` would read, and the key that it is put under."""
+    words = [word for word in overrides if not word.startswith("--")]
+    with _initialized(overrides):
+        loader = GlobalHydra.instance().config_loader()
+        files = loader.compute_defaults_list(config_options(overrides)[1], words, RunMode.RUN).defaults
+    return [(str(file.config_path), file.package or "") for file in files]
 
 
 @contextmanager

@@ -20,6 +20,7 @@ from recipes.configuration.simulated import resolved
 from recipes.configuration.tables import CONFIG_DIR, _without_running_hydra
 from recipes.configuration.targets import check_interpolations, check_targets, leaves
 from recipes.report._origin import launch_folder
+from recipes.storage import migrations
 from recipes.storage.run_files import read_yaml, reading
 from recipes.storage.run_folder import saved_config
 from recipes.storage.weights import run_of
@@ -80,6 +81,7 @@ def _saved(folder: Path, trust_code: bool) -> dict[str, Any] | None:
     unresolved = read_yaml(path)
     with reading(path):
         unresolved["run"] = {"folder": str(folder)}
+        unresolved = migrations.configuration(unresolved)
         for section in (unresolved["data"], unresolved["data"].get("text") or {}):
             if "${oc.env:XDG_CACHE_HOME" in str(section.get("cache")):
                 del section["cache"]

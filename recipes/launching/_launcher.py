@@ -12,9 +12,10 @@ from copy import deepcopy
 from typing import Any
 
 from hydra.conf import HydraConf
-from omegaconf import DictConfig, OmegaConf, read_write
+from omegaconf import DictConfig, ListConfig, OmegaConf, read_write
 from omegaconf.errors import OmegaConfBaseException
 
+from recipes.configuration.environment import with_expressions
 from recipes.configuration.hydra_context import _as_current
 from recipes.configuration.machines import resources
 from recipes.configuration.search_path import CONF
@@ -42,6 +43,8 @@ LARGEST = ("mem_gb", "cpus_per_task")
 
 LABELS = re.compile(r"\b(name|comment|submitit_folder)$")
 """The settings that describe a sweep as a whole, whatever each job would make of their interpolations."""
+
+VARIABLE = re.compile(r"\$\{oc\.env:(\w+)\}")
 
 
 def launcher_for(plan: Plan) -> DictConfig:
@@ -89,6 +92,8 @@ def settings_for(plan: Plan, hydra: HydraConf) -> dict[str, Any]:
 def _setup_for(hydra: HydraConf) -> list[str]:
     """Return the lines of a SLURM job's script before srun: the user's, and those without which it may not start."""
     own: Any = OmegaConf.to_container(hydra.launcher.setup) if hydra.launcher.setup else []
+    with _as_current(hydra._get_parent()), suppress(OmegaConfBaseException):  # type: ignore[attr-defined]
+        own = _with_shell_variables(hydra.launcher.setup, own) if own else []
     defaults: Any = OmegaConf.load(CONF / "hydra/launcher/slurm.yaml")
     before = [] if hydra.runtime.choices[LAUNCHER] == "submitit_slurm" else list(defaults.setup)
     # With SBATCH_EXPORT=NONE the script has none of this shell's variables, and srun would pass on none of its own.
@@ -96,6 +101,19 @@ def _setup_for(hydra: HydraConf) -> list[str]:
     before += [f"export {name}={shlex.quote(os.environ[name])}" for name in names]
     path = f'export PYTHONPATH={shlex.quote(str(CONF.parent))}:"$(printenv PYTHONPATH)"'
     return [*(line for line in before if line not in own), *own, path, "export SLURM_EXPORT_ENV=ALL"]
+
+
+def _with_shell_variables(setup: ListConfig, lines: list[Any]) -> list[Any]:
+    """Return a script's lines, of which those with ``${oc.env:NAME}`` read the variable when the script runs."""
+
+    def in_shell(found: re.Match[str]) -> str:
+        value = f"$(printenv {found[1]})"
+        return f"'\"{value}\"'" if found.string.count("'", 0, found.start()) % 2 else value
+
+    kept = map(str, with_expressions(setup))
+    return [
+        VARIABLE.sub(in_shell, own) if VARIABLE.search(own) else line for own, line in zip(kept, lines, strict=True)
+    ]
 
 
 def refusals(plan: Plan) -> Iterator[str]:
@@ -266,7 +284,8 @@ def _resolved(config: DictConfig, key: str) -> Any:
     try:
         with _as_current(config):
             value = OmegaConf.select(config.hydra.launcher, key)
-            return OmegaConf.to_container(value, resolve=True) if OmegaConf.is_config(value) else value
+            plain: Any = OmegaConf.to_container(value, resolve=True) if OmegaConf.is_config(value) else value
+            return _with_shell_variables(value, plain) if key == "setup" and plain else plain
     except OmegaConfBaseException:
         return ...
 

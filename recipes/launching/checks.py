@@ -8,13 +8,14 @@ from contextlib import nullcontext
 
 from omegaconf import DictConfig, OmegaConf
 
+from recipes.configuration.composition import settings_of
 from recipes.configuration.hydra_context import hydra_job
 from recipes.configuration.inventory import Inventory, check_inventory, report_lines
 from recipes.configuration.node_data import ON_NODES, is_checked_in_job
 from recipes.configuration.paper import deviation_notice, workers_of
 from recipes.launching import preflight
 from recipes.launching._sbatch import as_comment
-from recipes.launching.jobs import Job, composed, settings_of, with_hydra_section
+from recipes.launching.jobs import Job, composed, with_hydra_section
 
 
 def checked_rows(jobs: Iterable[Job], metrics: Sequence[str] = ()) -> dict[Job, DictConfig]:

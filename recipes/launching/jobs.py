@@ -8,15 +8,17 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from omegaconf import DictConfig
+from omegaconf import DictConfig, OmegaConf
 
-from recipes.compat.earlier import EARLIER_WARM_UP, ENDLESS_WARM_UP
-from recipes.configuration.composition import HYDRA_KEY, compose_run, compose_with_hydra, settings_of  # noqa: F401
+from recipes.configuration.composition import compose_run, compose_with_hydra, settings_of
 from recipes.configuration.overrides import override
-from recipes.configuration.settings import IRRELEVANT, PLACES, _is_trial, default_of, differing, settings
+from recipes.configuration.settings import EARLIER_WARM_UP, _is_trial, differing, settings
+from recipes.configuration.simulated import resolved
+from recipes.launching.kept_settings import earlier_runs, with_kept_settings
 from recipes.storage._other_data import other_data_of_command
+from recipes.storage.migrations import ENDLESS_WARM_UP
 from recipes.storage.record import FILE, Record
-from recipes.storage.run_folder import CHECKPOINTS, has_checkpoint, saved_config, started_by
+from recipes.storage.run_folder import CHECKPOINTS, has_checkpoint, saved_config
 
 MAX_LISTED = 5
 """Maximum number of differing settings that an error lists."""
@@ -33,11 +35,13 @@ class Job:
         name: name made of the table, the row and the seed.
         folder: the run's output folder.
         overrides: config overrides for ``slowmo-train``.
+        keeps_settings: whether its row may keep earlier defaults. The trials of a search must all have the same.
     """
 
     name: str
     folder: Path
     overrides: tuple[str, ...]
+    keeps_settings: bool = False
 
     @property
     def done(self) -> bool:
@@ -58,7 +62,7 @@ class Job:
         if had is None:  # an old run without a logger recorded only its overrides
             self._require_equal(_by_key(record.overrides), _by_key(self.overrides))
         else:
-            self._require_equal(had, settings_of(self.overrides))
+            self._require_equal(had, self._wanted(had))
         return True
 
     @property
@@ -80,10 +84,25 @@ class Job:
             return self
         if config := _saved_config(self.folder):
             if not _is_trial(settings(config)):
-                self._require_equal(settings(config), settings_of(self.overrides))
+                self._require_equal(settings(config), self._wanted(settings(config)))
         elif last.exists():
             return replace(self, overrides=(*self.overrides, override("ckpt_path", last)))
         return self
+
+    @property
+    def kept(self) -> str:
+        """The end of a sentence that lists the earlier defaults which the run keeps; empty if there are none."""
+        if not any(earlier_runs(self.folder, None, keeps_finished=True)):
+            return ""
+        return with_kept_settings(resolved(composed(self)), keeps_finished=True)[1]
+
+    def _wanted(self, had: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the settings that the run would train with, in a folder whose run had some settings."""
+        wanted = settings_of(self.overrides)
+        if not self.keeps_settings or had == wanted:
+            return wanted
+        kept: Any = OmegaConf.to_container(with_kept_settings(resolved(composed(self)), keeps_finished=True)[0])
+        return settings(kept)
 
     def _require_equal(self, had: Mapping[str, Any], wanted: Mapping[str, Any]) -> None:
         if had.get(EARLIER_WARM_UP) == ENDLESS_WARM_UP and EARLIER_WARM_UP not in wanted:  # as in a search
@@ -103,79 +122,6 @@ class Job:
         """Return the Python arguments that train this run."""
         folder = override("hydra.run.dir", self.folder)
         return ["-m", "lightning_slowmo_commands.slowmo_train", *self.overrides, *more, folder]
-
-
-def legacy_overrides(folder: Path, overrides: Iterable[str]) -> tuple[str, ...]:
-    """Return the overrides that keep the settings of a row that an older version started.
-
-    Options that the older version lacked keep the value that it implied. Options that the command line does not set
-    keep their old value, even if ``conf/`` has changed.
-
-    Args:
-        folder: the row's folder, with one subfolder per seed.
-        overrides: config overrides of the row's runs.
-    """
-    configs = [saved for run in sorted(folder.glob("seed_*")) if (saved := _saved_config(run))]
-    configs = [config for config in configs if not _is_trial(settings(config))]
-    if not configs:
-        return ()
-    return _keeping(next(filter(_is_older, configs), configs[0]), tuple(overrides))
-
-
-def with_legacy_settings(config: DictConfig) -> DictConfig:
-    """Return a composed configuration with the settings of the run that an older version started in its folder.
-
-    This applies only to the same command with built-in files: a change in a custom file is the user's own.
-    """
-    saved, overrides = saved_config(Path(config.run.folder)), list(config.run.overrides)
-    if saved is None or config.run.options or saved["run"]["overrides"] != overrides or not _is_older(saved):
-        return config
-    if not (kept := _keeping(saved, tuple(overrides))):
-        return config
-    print(f"This run keeps the settings of the older version that started it: {' '.join(kept)}")
-    legacy = composed(Job("", Path(config.run.folder), (*overrides, *kept)))
-    legacy.run.overrides = overrides
-    return legacy
-
-
-def _is_older(config: dict[str, Any]) -> bool:
-    """Return whether an older version started the run of a saved configuration."""
-    from lightning_slowmo import __version__  # imports torch
-
-    return started_by(config)["version"] != __version__
-
-
-def _keeping(config: dict[str, Any], overrides: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the overrides that keep the settings of a saved configuration."""
-    overrides = (*overrides, f"seed={config['seed']}")
-    had, wanted, given = settings(config), settings_of(overrides), _by_key(overrides)
-    older = _is_older(config) and _comparable(started_by(config)["overrides"]) == _comparable(overrides)
-    kept = []
-    if "strategy.algorithm._target_" in had and "strategy.algorithm._target_" not in wanted and "strategy" not in given:
-        kept.append("++strategy.use_ddp=false")  # an all-reduce baseline of 0.7 or earlier
-        wanted = settings_of((*overrides, *kept))
-    if warm_up := had.pop(EARLIER_WARM_UP, None):
-        kept.append(f"++{EARLIER_WARM_UP}={warm_up}")
-    for key in {**wanted, **had}:
-        was = had[key] if key in had else default_of(wanted, key)
-        if was is not None and was != wanted.get(key) and key not in given and (older or key not in had):
-            kept.append(override(key, was))
-        elif older and key not in had and key not in given and _is_null(config, key):
-            kept.append(f"{key}=null")
-    return tuple(kept)
-
-
-def _is_null(config: Any, key: str) -> bool:
-    """Return whether a saved configuration has a dotted key, with the value null."""
-    for name in key.split("."):
-        config = config.get(name, ...) if isinstance(config, dict) else ...
-    return config is None
-
-
-def _comparable(overrides: Iterable[str]) -> dict[str, str]:
-    """Return overrides by key, without those that depend on the seed or the machine."""
-    given = {key: value for key, value in _by_key(overrides).items() if key != "seed" and key not in IRRELEVANT}
-    return {key: Path(value.strip("'\"")).name if key in PLACES else value for key, value in given.items()}
 
 
 def _saved_config(folder: Path) -> dict[str, Any] | None:

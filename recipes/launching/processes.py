@@ -22,7 +22,6 @@ from omegaconf import DictConfig, OmegaConf
 from recipes.configuration.hydra_context import hydra_job, with_current_hydra
 from recipes.storage import _trials  # noqa: F401  (the workers need its resolver to read a trial's hydra section)
 from recipes.tracking.logs import LOG
-from recipes.training.ranks import is_first_process, started_outside  # noqa: F401  (re-exported)
 from recipes.training.slurm import Requeued
 
 if TYPE_CHECKING:

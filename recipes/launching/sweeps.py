@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import atexit
 import os
+import re
 import shutil
 import sys
 from collections.abc import Mapping, Sequence
@@ -27,14 +28,18 @@ from recipes.configuration._hydra_versions import IS_1_3
 from recipes.configuration.hydra_context import _as_current
 from recipes.configuration.overrides import _as_typed, override, quoted
 from recipes.launching import _ending, _findings, _launcher, _search
-from recipes.launching._ending import FAILED, print_failures, print_report_command  # noqa: F401  (re-exported)
+from recipes.launching._ending import FAILED
 from recipes.launching._plan import Plan, plan_of, swept_keys
-from recipes.launching._search import DIRECTIONS, check_choice, is_search  # noqa: F401  (re-exported)
 from recipes.launching.preflight import ERRORS
 from recipes.storage import _trials
 from recipes.storage._appends import refuses_appends
+from recipes.storage.migrations import flattened
 from recipes.tracking.logs import LOG, append
+from recipes.training import slurm
 from recipes.training.ranks import is_first_process
+
+TIME = re.compile(r"\$\{now:[^}]*\}([-_./T ]*\$\{now:[^}]*\})*")
+"""The date and the time in the name of a folder."""
 
 
 class Sweep(Callback):
@@ -57,6 +62,7 @@ class Sweep(Callback):
         """
         try:
             with _as_current(config):
+                _name_after_job(config, "run")
                 _apply(config, _folder_settings(config, "run"))
         except OmegaConfBaseException:  # Hydra reports it when it resolves the folder itself
             return
@@ -70,6 +76,7 @@ class Sweep(Callback):
             SystemExit: if the sweep is refused. Hydra would turn any other exception into a warning.
         """
         try:
+            _name_after_job(config, "sweep")
             settings = _folder_settings(config, "sweep")
             plan = plan_of(config)
             if refusals := _findings.refusals(plan):
@@ -122,6 +129,28 @@ def _announce(plan: Plan) -> None:
         print(f"# {line}", flush=True)
     if remarks := _findings.remarks(plan):
         print("Warning: " + "\n".join(remarks), file=sys.stderr, flush=True)
+
+
+def _name_after_job(config: DictConfig, section: str) -> None:
+    """In a SLURM job, replace the time in a project's ``hydra.run.dir`` or ``hydra.sweep.dir`` by the job's name.
+
+    A requeued job would otherwise start at step 0 in a new folder. The built-in folders have that name already.
+    """
+    if not slurm.in_job() or slurm.FOLDER_NAME not in os.environ:
+        return
+    folder = _spelled_out(OmegaConf.to_container(config), f"hydra.{section}.dir")
+    if TIME.search(folder) and slurm.FOLDER_NAME not in folder:
+        _apply(config, {f"{section}.dir": TIME.sub(os.environ[slurm.FOLDER_NAME], folder)})
+
+
+def _spelled_out(written: Any, key: str, depth: int = 8) -> str:
+    """Return a key's value as it is written, with the keys that it refers to filled in if they lead to the time."""
+
+    def filled_in(reference: re.Match[str]) -> str:
+        value = _spelled_out(written, reference[1], depth - 1) if depth else ""
+        return value if TIME.search(value) else reference[0]
+
+    return re.sub(r"\$\{([\w.]+)\}", filled_in, str(dict(flattened(written)).get(key)))
 
 
 def _folder_settings(config: DictConfig, section: str) -> dict[str, Any]:
@@ -184,9 +213,3 @@ def _joined_study(hydra: HydraConf, folders: Sequence[Path]) -> Any:
         if OmegaConf.select(hydra.sweeper, "sampler.seed") is not None:
             print("# With the hydra.sweeper.sampler.seed of an earlier command, it may draw the same trials again.")
     return study
-
-
-def check_launcher(hydra: HydraConf) -> None:
-    """Raise a ValueError for several tasks per job under ``submitit_local``, which would train copies of each run."""
-    if error := _launcher.copies_error(hydra):
-        raise ValueError(error)

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 from lightning_slowmo import PRESETS
-from recipes.compat.units import with_current_units
 from recipes.configuration.overrides import shorten_path
 from recipes.configuration.paper import built_in_row, departures
 from recipes.configuration.tables import CONFIG_DIR
@@ -23,6 +22,7 @@ from recipes.report._names import RowNames
 from recipes.report._origin import Origin, origin_of
 from recipes.report.intervals import half_interval
 from recipes.report.soundness import LARGEST, check_record
+from recipes.storage import migrations
 from recipes.storage.lines import read_numbers
 from recipes.storage.record import FILE, METRICS, SUPERSEDED, SWEPT, Record
 from recipes.storage.run_files import reading
@@ -275,7 +275,11 @@ def _read(folder: Path, config_dir: str | None) -> Run:
     options = []
     if config_dir and record.options:
         options = [f"{CONFIG_DIR}{config_dir}", *filter(_CONFIG_NAME.fullmatch, record.options)]
-    return Run(folder, *with_current_units(record, read_history(folder)), origin, tuple(options))
+    return Run(folder, record, _in_current_units(read_history(folder), record), origin, tuple(options))
+
+
+def _in_current_units(history: dict[int, dict[str, float]], record: Record) -> dict[int, dict[str, float]]:
+    return {step: migrations.metrics(logged, vars(record)) for step, logged in history.items()}
 
 
 def read_history(folder: Path) -> dict[int, dict[str, float]]:

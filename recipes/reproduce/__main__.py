@@ -30,12 +30,13 @@ from pathlib import Path
 from hydra.errors import HydraException
 
 from recipes.configuration._folders import output_folder
+from recipes.configuration.composition import settings_of
 from recipes.configuration.overrides import quote_paths, repeatable
 from recipes.configuration.search_path import replacement_notice
 from recipes.configuration.settings import _is_trial, differing
 from recipes.configuration.tables import Row, Table, chosen, compose_train, rows, seed_list, table_named, tables
 from recipes.launching._sbatch import as_comment
-from recipes.launching.jobs import Job, legacy_overrides, settings_of
+from recipes.launching.jobs import Job
 from recipes.launching.preflight import ERRORS
 from recipes.reproduce import start
 from recipes.reproduce.launchers import Launcher, Local, Simulated, Slurm, Torchrun, fitted
@@ -164,6 +165,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             sys.exit(f"Failed: {', '.join(failed)}. See train.log in their folders; the same command retries them.")
     if all(job.done for job in jobs):
         options = [f"--title={table.title}", "--skip-missing", *shlex.split(table.report)]
+        options += [f"--config-dir={table.config_dir}"] if table.config_dir else []
         if a.launch == "torchrun":  # every node reaches this point, and one report is enough
             print(f"All have finished: slowmo-report {shlex.join([str(folder), *options])}")
         else:
@@ -210,15 +212,14 @@ def jobs_of(row: Row, seeds: Sequence[int], folder: Path, overrides: Sequence[st
     try:
         overrides = (*overrides, *fitted(launcher.overrides, (*row.overrides, *overrides), folder / row.name))
         settings_of((*row.overrides, *overrides))
-        kept = legacy_overrides(folder / row.name, (*row.overrides, *overrides))
+        jobs = []
+        for seed in seeds:
+            words, run = (*row.overrides, f"seed={seed}", *overrides), folder / row.name / f"seed_{seed}"
+            jobs.append(Job(f"{row.name}_seed_{seed}", run, words, keeps_settings=True).resuming())
+        if kept := jobs[0].kept:
+            print(f"# {row.name} {kept}")
     except ERRORS as error:
         sys.exit(f"{row.name}: {error}")
-    if kept:
-        print(as_comment(f"{row.name} keeps the settings of the older version that started it: {' '.join(kept)}"))
-    jobs = []
-    for seed in seeds:
-        words = (*row.overrides, f"seed={seed}", *overrides, *kept)
-        jobs.append(Job(f"{row.name}_seed_{seed}", folder / row.name / f"seed_{seed}", words).resuming())
     return jobs
 
 

@@ -11,17 +11,9 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Literal, get_type_hints
 
-from recipes.compat.earlier import with_current_names, with_earlier_warm_up
 from recipes.configuration.config import check_value
-from recipes.configuration.settings import (  # noqa: F401  (re-exported)
-    GROUPS,
-    IRRELEVANT,
-    PASSIVE_CALLBACKS,
-    PLACES,
-    default_of,
-    differing,
-    settings,
-)
+from recipes.configuration.settings import IRRELEVANT
+from recipes.storage import migrations
 from recipes.storage.run_files import read_json, reading
 
 FILE = "result.json"
@@ -173,10 +165,9 @@ class Record:
         with reading(path):
             for name in values.keys() & known:
                 check_value(name, values[name], known[name])
+            values = migrations.record(values)
             if values.get("settings"):  # older versions recorded some of these
                 values["settings"] = {key: value for key, value in values["settings"].items() if key not in IRRELEVANT}
-                values["settings"] = with_current_names(values["settings"])
-                values["settings"] = with_earlier_warm_up(values["settings"], values.get("versions", {}))
             if values.get("parts"):
                 values["parts"] = [Part(**part) for part in values["parts"]]
             return cls(**{name: value for name, value in values.items() if name in known})

@@ -13,16 +13,19 @@ A run in a used folder depends on the run that the folder holds:
   reports skip.
 
 A table refuses a folder whose run has other settings or data, unless that run is a trial with ``trainer.fast_dev_run``.
-Data count as the same unless their content differs, under any path.
+Data count as the same unless their content differs, under any path. A changed default is no other setting, see
+:mod:`recipes.launching.kept_settings`.
 """
 
 from __future__ import annotations
 
+import hashlib
 import os
 import shutil
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cache
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -30,7 +33,9 @@ from typing import Any
 import yaml
 
 from recipes.configuration.config import check_value
+from recipes.configuration.search_path import CONF
 from recipes.configuration.settings import differing, settings
+from recipes.storage import migrations
 from recipes.storage._other_data import other_data
 from recipes.storage.record import FILE, METRICS, SUPERSEDED
 from recipes.storage.run_files import read_yaml, reading
@@ -112,6 +117,8 @@ def prepare(config: Mapping[str, Any], start: Plan) -> None:
     saved = saved_config(folder)
     if saved and not differing(settings(saved), settings(config)):
         config = {**config, "started_by": started_by(saved)}
+    elif "started_by" not in config:
+        config = {**config, "started_by": started_by(config) | {"defaults": defaults_digest()}}
     old = [path for pattern in ((FILE,) if start.continues else OUTPUTS) for path in folder.glob(pattern)]
     if old:
         target = next(path for number in count(1) if not (path := folder / SUPERSEDED / str(number)).exists())
@@ -128,9 +135,14 @@ def prepare(config: Mapping[str, Any], start: Plan) -> None:
 
 
 def started_by(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the ``version`` and the ``overrides`` that first started the run of a saved configuration."""
-    version = config.get("versions", {}).get("lightning_slowmo")
-    return config.get("started_by") or {"version": version, "overrides": config["run"]["overrides"]}
+    """Return the ``version`` that chose the settings of a saved run, and a hash of its ``defaults`` if it has one."""
+    return config.get("started_by") or {"version": (config.get("versions") or {}).get("lightning_slowmo")}
+
+
+@cache
+def defaults_digest() -> str:
+    """Return a hash of the files in ``conf/``."""
+    return hashlib.sha256(b"".join(path.read_bytes() for path in sorted(CONF.rglob("*.yaml")))).hexdigest()[:12]
 
 
 def remove_job_checkpoint(folder: Path) -> None:
@@ -145,7 +157,7 @@ def has_checkpoint(folder: Path) -> bool:
 
 
 def saved_config(folder: Path) -> dict[str, Any] | None:
-    """Return the resolved configuration of the run in a folder, or None if it has none.
+    """Return the resolved configuration of the run in a folder in today's terms, or None if it has none.
 
     Raises:
         recipes.storage.run_files.DamagedFile: if the file is not a run's configuration.
@@ -158,8 +170,14 @@ def saved_config(folder: Path) -> dict[str, Any] | None:
         if isinstance(config, dict) and "run" in config:
             with reading(path):
                 _check_shape(config)
-                return config
+                return migrations.configuration(config)
     return None
+
+
+def config_beside(checkpoint: str | None) -> dict[str, Any] | None:
+    """Return the configuration of the run whose folder has a checkpoint; None if there is none."""
+    folders = Path(checkpoint).resolve().parents[:3] if checkpoint and os.path.exists(checkpoint) else ()
+    return next(filter(None, map(saved_config, folders)), None)
 
 
 def _check_shape(config: Mapping[str, Any]) -> None:
@@ -168,6 +186,8 @@ def _check_shape(config: Mapping[str, Any]) -> None:
         if not isinstance(config[name], dict):
             raise ValueError(f"{name} is not a mapping")
     run = config["run"]
+    if not isinstance(run.get("digests", {}), dict) or not isinstance(config.get("started_by", {}), dict):
+        raise ValueError("run.digests or started_by is not a mapping")
     for name, value, hint in (("run.folder", run["folder"], str), ("run.overrides", run["overrides"], list[str])):
         check_value(name, value, hint)
     for word in run["overrides"]:

@@ -13,6 +13,7 @@ from pathlib import Path
 from secrets import token_hex
 from typing import Any, TextIO
 
+from recipes.configuration.environment import redacted
 from recipes.storage._appends import REFUSED
 
 LOG = "train.log"
@@ -31,6 +32,8 @@ _own_logs: dict[tuple[Path, int], TextIO] = {}  # by the shared log and the proc
 class Tee:
     """A stream that also appends complete lines to a file, without colours and without redrawn progress bars.
 
+    The file gets no value from ``${oc.env:...}``, and the console, which SLURM and W&B record, no credential.
+
     Args:
         stream: the console stream.
         path: the log file.
@@ -48,7 +51,8 @@ class Tee:
             *lines, self._line = (line.rpartition("\r")[2] for line in (self._line + text).split("\n"))
             if kept := [plain for line in lines if (plain := _ANSI.sub("", line)).strip()]:
                 append(self.path, "\n".join(kept))
-        return self.stream.write(text)
+        self.stream.write(redacted(text, only_credentials=True))
+        return len(text)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.stream, name)
@@ -59,7 +63,7 @@ def append(path: Path, text: str) -> None:
 
     On a mount that cannot append, each process keeps a file of its own open instead, such as ``train.1a2b3c4d.log``.
     """
-    lines, key = text.rstrip("\n") + "\n", (path, os.getpid())
+    lines, key = redacted(text).rstrip("\n") + "\n", (path, os.getpid())
     with suppress(OSError):
         if key not in _own_logs and not _appended(path, lines):
             _own_logs[key] = _open_beside(path)
@@ -96,6 +100,17 @@ class _FileHandler(logging.FileHandler):
             return _open_beside(Path(self.baseFilename))
 
 
+class _Redacting(logging.Formatter):
+    """Formats as another formatter does, without values from the environment."""
+
+    def __init__(self, formatter: logging.Formatter | None) -> None:
+        super().__init__()
+        self._formatter = formatter or logging.Formatter()
+
+    def format(self, record: logging.LogRecord) -> str:
+        return redacted(self._formatter.format(record))
+
+
 def in_table() -> bool:
     """Return whether this run is one of a table's."""
     return IN_TABLE in os.environ
@@ -125,6 +140,9 @@ def logged(folder: str | Path) -> Iterator[None]:
     }
     for handler, stream in handlers.items():
         handler.setStream(tees[stream])
+    formatters = {handler: handler.formatter for handler in logging.root.handlers}
+    for of_root, formatter in formatters.items():
+        of_root.setFormatter(_Redacting(formatter))
     try:
         with redirect_stdout(tees[sys.stdout]), redirect_stderr(tees[sys.stderr]):
             yield
@@ -134,6 +152,8 @@ def logged(folder: str | Path) -> Iterator[None]:
     finally:
         for handler, stream in handlers.items():
             handler.setStream(stream)
+        for of_root, formatter in formatters.items():
+            of_root.setFormatter(formatter)
         if own := _own_logs.pop((path, os.getpid()), None):
             with suppress(OSError):
                 own.close()  # a bucket stores a file only now

@@ -6,13 +6,14 @@ import hashlib
 import os
 import signal
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 from omegaconf import DictConfig
 
-from recipes.configuration.overrides import repeatable, rounded
+from recipes.configuration.overrides import _as_typed, repeatable, rounded
 from recipes.storage.record import Record
 from recipes.tracking import wandb_outages
 from recipes.tracking.logs import in_table
@@ -25,6 +26,13 @@ VARIABLES = {"name": "WANDB_NAME", "id": "WANDB_RUN_ID"}
 
 SUMMARY = ("ms_per_step", "seconds", "steps", "epochs", "workers", "parameters", "mb_sent", "payload_mb")
 """The fields of a record that a run's summary has, besides the final metrics."""
+
+
+def capture_console(config: DictConfig) -> None:
+    """Import W&B if a run uses it. It captures the streams of that moment, which must lie behind the run's own log."""
+    if any(node._target_.endswith(".WandbLogger") for node in (config.logger or {}).values()):
+        with suppress(ImportError):  # the logger says what to install
+            import_module("wandb")
 
 
 def logger_arguments(config: DictConfig, continues: bool, given: DictConfig | None = None) -> dict[str, Any]:
@@ -59,7 +67,7 @@ def logger_arguments(config: DictConfig, continues: bool, given: DictConfig | No
 
 def _digest(config: DictConfig) -> str:
     """Return a text that differs between the runs of a sweep or a table, and stays when their command is repeated."""
-    words = [Path(config.run.folder).name, *repeatable(config.run.overrides)]
+    words = [Path(config.run.folder).name, *repeatable(_as_typed(config.run.overrides))]
     return hashlib.sha256(repr(words).encode()).hexdigest()[:8]
 
 
@@ -69,13 +77,13 @@ def run_name(config: DictConfig) -> str:
     swept = set(run.get("swept", ()))
     row = run.experiment or run.strategy
     parts = [row.replace("/", "_") if "experiment" in swept else row.rpartition("/")[2]]
-    for override in run.overrides:
+    for override in _as_typed(run.overrides):
         key, _, value = override.lstrip("+~").partition("=")
         if key == "strategy":
             parts += [value] if run.experiment else []
         elif key not in ("experiment", "seed") and (key in swept or key.startswith("strategy.algorithm.")):
             parts += [key.rpartition(".")[2], rounded(value).strip("'\"")]
-    return "_".join([*parts, f"seed_{config.seed}"])
+    return "_".join([*parts, f"seed_{config.seed}"]).replace("${", "{")  # Hydra would resolve it for the logger
 
 
 def _of_wandb(loggers: Sequence[Any]) -> list[Any]:

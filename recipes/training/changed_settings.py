@@ -13,7 +13,7 @@ a scheduler other than ``LambdaLR``, or a callback's saved value.
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -24,10 +24,11 @@ from omegaconf import DictConfig, OmegaConf
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR
 
-from recipes.compat.earlier import EARLIER_WARM_UP, with_earlier_warm_up
-from recipes.configuration.settings import differing, settings
-from recipes.storage import checkpoints, run_folder
+import lightning_slowmo
+from recipes.configuration.settings import EARLIER_WARM_UP, differing, settings
+from recipes.storage import checkpoints, migrations, run_folder
 from recipes.storage.record import Part
+from recipes.training.hyperparameters import concealed
 
 KEY = "run_settings"
 """Checkpoint key of the run's settings, command and earlier parts, and of its optimizers' first hyperparameters."""
@@ -51,12 +52,6 @@ def peek(path: str | None, config: Mapping[str, Any]) -> dict[str, Any] | None:
     return checkpoints.load(Path(path), False, config.get("weights_only", True))
 
 
-def _config_beside(path: str | None) -> dict[str, Any] | None:
-    """Return the configuration of the run whose folder has a checkpoint."""
-    folders = Path(path).resolve().parents[:3] if path and os.path.exists(path) else ()
-    return next(filter(None, map(run_folder.saved_config, folders)), None)
-
-
 def _command_of(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields of a :class:`~recipes.storage.record.Part` that say how a run was started."""
     run = config["run"]
@@ -76,13 +71,13 @@ def trained_with(path: str | None, config: Mapping[str, Any]) -> dict[str, Any] 
     if not path or (checkpoint := peek(path, config)) is None:
         return None
     if KEY in checkpoint:
-        return checkpoint[KEY]["settings"]
-    if saved := _config_beside(path):
+        return migrations.history_of_run(checkpoint[KEY])["settings"]
+    if saved := run_folder.config_beside(path):
         return with_seed(saved)
     guessed = with_seed(config)
     guessed |= {key: value for key, value in _optimizer_settings(checkpoint).items() if key in guessed}
     is_of_recipes = "progress" in checkpoint
-    return with_earlier_warm_up(guessed, {"lightning_slowmo": "0.10"}) if is_of_recipes else guessed
+    return migrations.settings(guessed, "0.10") if is_of_recipes else guessed
 
 
 def _optimizer_settings(checkpoint: Mapping[str, Any]) -> dict[str, Any]:
@@ -104,7 +99,7 @@ def keep_earlier_warm_up(config: DictConfig, had: Mapping[str, Any] | None) -> N
     """
     if not had or EARLIER_WARM_UP not in had:
         return
-    plain: Any = OmegaConf.to_container(config, resolve=True)
+    plain: Any = OmegaConf.to_container(config)
     if any(key == "optimizer.lr" or key.startswith("schedule.") for key in differing(had, settings(plain))):
         return
     OmegaConf.update(config, EARLIER_WARM_UP, had[EARLIER_WARM_UP], force_add=True)
@@ -117,14 +112,21 @@ class ApplyChangedSettings(L.Callback):
         config: the resolved configuration.
         had: the result of :func:`trained_with`.
         path: the checkpoint to resume from, if any. Its folder must still have the configuration that saved it.
+        has_other_data: whether the checkpoint was trained on other data, once it has been loaded.
 
     Attributes:
         parts: the earlier parts of the run, once the checkpoint has been loaded.
     """
 
-    def __init__(self, config: Mapping[str, Any], had: Mapping[str, Any] | None, path: str | None = None) -> None:
-        self._wanted, self._had = with_seed(config), had
-        self._command, self._path, self._beside = _command_of(config), path, _config_beside(path)
+    def __init__(
+        self,
+        config: Mapping[str, Any],
+        had: Mapping[str, Any] | None,
+        path: str | None = None,
+        has_other_data: Callable[[], bool] = bool,
+    ) -> None:
+        self._wanted, self._had, self._has_other_data = with_seed(config), had, has_other_data
+        self._command, self._path, self._beside = _command_of(config), path, run_folder.config_beside(path)
         self.parts: list[Part] = []
         self._changed: list[str] = []
         self._configured: list[list[dict[str, Any]]] = []
@@ -137,7 +139,8 @@ class ApplyChangedSettings(L.Callback):
 
     def on_save_checkpoint(self, trainer: L.Trainer, pl_module: L.LightningModule, checkpoint: dict[str, Any]) -> None:
         """Add the settings and the run's history."""
-        checkpoint[KEY] = {"settings": self._wanted, "param_groups": self._configured}
+        checkpoint[KEY] = {"version": lightning_slowmo.__version__, "settings": self._wanted}
+        checkpoint[KEY] |= {"param_groups": self._configured}
         checkpoint[KEY] |= {"command": self._command, "parts": [asdict(part) for part in self.parts]}
 
     def on_load_checkpoint(self, trainer: L.Trainer, pl_module: L.LightningModule, checkpoint: dict[str, Any]) -> None:
@@ -148,11 +151,11 @@ class ApplyChangedSettings(L.Callback):
         """
         if trainer.state.fn != "fit":
             return
-        saved = checkpoint.get(KEY, {})
+        saved = migrations.history_of_run(checkpoint.get(KEY, {}))
         self._had, self._configured_before = saved.get("settings", self._had), saved.get("param_groups")
         self._changed = differing(self._had, self._wanted) if self._had else []
         self._first_step = checkpoint["global_step"]
-        self.parts = self._history(saved)
+        self.parts = [Part(**concealed(asdict(part))) for part in self._history(saved)]  # 0.17 wrote variables out
         replaced = [key for key in self._changed if key in ("optimizer._target_", *INITIALIZATION)]
         replaced += [key for key in self._changed if key.rpartition(".")[2] in self._saved_state(key, checkpoint)]
         if replaced:
@@ -164,12 +167,12 @@ class ApplyChangedSettings(L.Callback):
             return [Part(self._first_step, checkpoint=self._path)]
         if "parts" in saved:
             parts, command = [Part(**part) for part in saved["parts"]], saved["command"]
-        elif self._beside and not differing(with_seed(self._beside), self._had):  # of 0.11 or earlier
+        elif self._beside and _is_same(with_seed(self._beside), self._had):  # of 0.11 or earlier
             origin = run_folder.origin(self._beside)
             parts, command = [Part(checkpoint=origin)] if origin else [], _command_of(self._beside)
         else:
             parts, command = [], {"checkpoint": self._path}
-        if self._changed:
+        if self._changed or self._has_other_data():
             own = {key: value for key, value in self._had.items() if key != "seed"}
             parts.append(Part(self._first_step, own, self._had["seed"], **command))
         return parts
@@ -251,6 +254,11 @@ class ApplyChangedSettings(L.Callback):
             f"{self._described(keys)} cannot take effect with this ckpt_path, because {reason}. Keep the checkpoint's "
             "value, or start a new run without ckpt_path."
         )
+
+
+def _is_same(saved: Mapping[str, Any], had: Mapping[str, Any]) -> bool:
+    """Compare two stored sets of settings. ``differing`` would import the classes that one of them names."""
+    return all(saved.get(key) == had.get(key) for key in {*saved, *had} - {EARLIER_WARM_UP})
 
 
 def _hyperparameters(group: Mapping[str, Any]) -> dict[str, Any]:

@@ -10,15 +10,13 @@ from hydra.utils import instantiate
 from omegaconf import OmegaConf
 from torchvision import datasets
 
-from lightning_slowmo import PRESETS, __version__
+from lightning_slowmo import PRESETS
 from recipes.configuration import config as configuration
+from recipes.configuration.composition import settings_of
 from recipes.configuration.paper import departures
-from recipes.configuration.simulated import resolved
 from recipes.configuration.tables import CONF, TABLES, Table, read_table, rows
 from recipes.images import MNIST
-from recipes.launching.jobs import Job, composed, legacy_overrides, settings_of, with_legacy_settings
 from recipes.reproduce.__main__ import main
-from recipes.storage.run_folder import Plan, prepare
 from tests.recipes.data import write_mnist
 from tests.recipes.outputs import commands
 from tests.recipes.small_runs import configuration as configured
@@ -159,30 +157,6 @@ def test_choco_has_the_settings_of_its_authors_code(tmp_path):
     assert network(torch.zeros(2, 3, 32, 32)).shape == (2, 10)
 
 
-def test_a_choco_row_that_0_6_started_keeps_its_settings(tmp_path):
-    row = ("experiment=choco/qsgd_4bit",)
-    old = ["optimizer.lr=0.8", "schedule.warmup_from=0.125", "strategy.algorithm.compressor.levels=null"]
-    saved = OmegaConf.to_container(configured(tmp_path / "seed_1", [*row, *old]))
-    del saved["model"]["network"]["projection"]
-    saved["trainer"]["use_distributed_sampler"], saved["run"]["overrides"] = False, list(row)
-    prepare(saved | {"versions": {"lightning_slowmo": "0.5.9"}}, Plan(None))
-    assert set(legacy_overrides(tmp_path, row)) == {*old, "model.network.projection=False"}
-
-
-@pytest.mark.parametrize(
-    ("row", "old"),
-    [
-        ("cifar10_long/squarm_sgd", ["strategy.algorithm.sync_every=5", "strategy.algorithm.compressor.fraction=0.01"]),
-        ("choco/top_1", ["optimizer.lr=1.6", "schedule.warmup_from=0.0625", "strategy.algorithm.consensus_step=null"]),
-    ],
-)
-def test_a_gossip_row_that_0_11_started_keeps_its_settings(row, old, tmp_path):
-    saved = OmegaConf.to_container(configured(tmp_path / "seed_1", [f"experiment={row}", *old]))
-    saved["run"]["overrides"] = [f"experiment={row}"]
-    prepare(saved | {"versions": {"lightning_slowmo": "0.11.0"}}, Plan(None))
-    assert set(legacy_overrides(tmp_path, [f"experiment={row}"])) == set(old)
-
-
 def test_mnist_is_downloaded_once_and_the_training_set_is_tested_too(tmp_path, monkeypatch):
     downloads = []
 
@@ -222,18 +196,6 @@ def test_an_all_reduce_row_without_ddp_is_still_the_papers(choice):
 def test_wmt16_has_fairseqs_large_batch_settings():
     settings = settings_of(["experiment=wmt16/ar_adam"])
     assert (settings["data.max_tokens"], settings["optimizer.lr"]) == (3584, 1e-3)
-
-
-def test_a_wmt16_run_of_an_older_version_keeps_its_settings_at_every_restart(tmp_path):
-    row, run = ("experiment=wmt16/ar_adam",), tmp_path / "seed_1"
-    old = ("++strategy.use_ddp=false", "data.max_tokens=3125", "optimizer.lr=0.0005")
-    saved = OmegaConf.to_container(configured(run, [*row, *old]))
-    saved["run"]["overrides"] = list(row)
-    for version in ("0.6.0", __version__):
-        prepare(saved | {"versions": {"lightning_slowmo": version}}, Plan(None, continues=True))
-        assert legacy_overrides(tmp_path, row) == old
-        config = resolved(with_legacy_settings(composed(Job("", run, row))))
-        assert (config.optimizer.lr, config.data.max_tokens, config.run.strategy) == (5e-4, 3125, "allreduce")
 
 
 @pytest.mark.parametrize("table", ["cifar10", "cifar10_scaled", "cifar10_gossip", "cifar10_fit", "imagenet"])

@@ -8,17 +8,13 @@ import numpy as np
 import pytest
 import torch
 from hydra.utils import instantiate
-from omegaconf import OmegaConf
 from PIL import Image
 from scipy.io import savemat
 from torchvision import models
 from torchvision.transforms import v2
 
-from recipes.configuration.settings import differing, settings
 from recipes.images import ImageNet
 from recipes.images.networks import imagenet_resnet50
-from recipes.launching.jobs import legacy_overrides, settings_of
-from recipes.storage.run_folder import Plan, prepare
 from tests.recipes.small_runs import configuration
 
 CLASSES = ("n01440764", "n01443537", "n01484850")
@@ -192,15 +188,6 @@ def test_the_last_layer_starts_as_in_the_authors_code_unless_it_is_pretrained(tm
     assert not network.layer1[0].bn3.weight.any()
     monkeypatch.setattr(models.ResNet50_Weights, "get_state_dict", lambda *_, **__: network.state_dict())
     assert torch.equal(imagenet_resnet50(weights="IMAGENET1K_V1").fc.weight, network.fc.weight)
-
-
-def test_a_row_that_an_older_version_started_keeps_its_schedule_and_first_weights(tmp_path):
-    row = ("experiment=imagenet/sgp",)
-    old = ("model.network._target_=torchvision.models.resnet50", "schedule.drops=[0.333334,0.666667,0.888889]")
-    saved = OmegaConf.to_container(configuration(tmp_path / "seed_1", [*row, *old]))
-    saved["run"]["overrides"] = list(row)
-    prepare(saved | {"versions": {"lightning_slowmo": "0.8.0"}}, Plan(None))
-    assert not differing(settings(saved), settings_of([*row, *legacy_overrides(tmp_path, row)]))
 
 
 @pytest.mark.parametrize(("shape", "size", "resize"), [((64, 64), 32, 36), ((375, 500), 224, 256), ((90, 5), 8, 8)])

@@ -11,9 +11,7 @@ import torch
 from recipes.configuration.tables import CONF, TABLES, chosen, compose_train
 from recipes.launching import _sweep_grid, sweeps
 from recipes.launching._sbatch import requested_by_user, too_few_gpus
-from recipes.launching.jobs import Job, composed
-from recipes.launching.slurm_sweeps import check_slurm_sweep
-from recipes.launching.sweep_jobs import checked_jobs
+from recipes.launching.jobs import Job
 from recipes.reproduce import pool
 from recipes.reproduce.__main__ import main
 from recipes.storage.lock import FolderInUse, holding
@@ -154,16 +152,6 @@ def test_a_sweep_requests_the_resources_of_its_jobs(overrides, expected, submitt
 def test_a_sweep_is_refused_if_its_jobs_differ_in_size_or_would_all_fail(overrides, message, submitted):
     with pytest.raises(SystemExit, match=message):
         slurm_request(*overrides)
-
-
-def test_a_program_gets_the_checked_jobs_and_the_request_of_a_sweep(submitted):
-    hydra = compose_train(["hydra/launcher=slurm", "trainer.devices=2"]).hydra
-    hydra.overrides.task += ["strategy=sgp,slowmo"]
-    assert [composed(job).run.strategy for job in checked_jobs(hydra)] == ["sgp", "slowmo"]
-    assert check_slurm_sweep(hydra) == {"nodes": 1, "tasks_per_node": 2, "gpus_per_node": None, "cpus_per_task": 4}
-    hydra.overrides.task += ["trainer.max_stepz=1"]
-    with pytest.raises(ValueError, match="max_stepz"):
-        checked_jobs(hydra)
 
 
 @pytest.mark.parametrize(

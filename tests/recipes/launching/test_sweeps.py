@@ -25,9 +25,9 @@ from recipes.configuration.hydra_context import _as_current, hydra_job, with_cur
 from recipes.configuration.tables import compose_train
 from recipes.images import Digits
 from recipes.launching import processes, sweeps
-from recipes.launching.processes import started_outside
 from recipes.storage.lines import read_numbers
 from recipes.storage.record import Record
+from recipes.training.ranks import started_outside
 from tests.recipes import fake_slurm
 from tests.recipes.data import write_tree
 from tests.recipes.launching.starts import EXPERIMENTS, start

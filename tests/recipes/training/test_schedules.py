@@ -12,10 +12,11 @@ import torch
 from omegaconf import OmegaConf
 from torch.utils.data import DataLoader, IterableDataset
 
-from recipes.compat.earlier import EARLIER_WARM_UP
+from recipes.configuration.settings import EARLIER_WARM_UP
 from recipes.configuration.simulated import resolved
 from recipes.images import ImageClassifier
-from recipes.launching.jobs import Job, composed, legacy_overrides, with_legacy_settings
+from recipes.launching.jobs import Job, composed
+from recipes.launching.kept_settings import with_kept_settings
 from recipes.report.runs import find, group
 from recipes.storage.record import Record
 from recipes.storage.run_folder import saved_config
@@ -111,8 +112,12 @@ def overrides_of(folder: Path) -> tuple[str, ...]:
     return tuple(saved_config(folder)["run"]["overrides"])
 
 
+def configuration(folder: Path, *overrides: str):
+    return with_kept_settings(resolved(composed(Job("", folder, overrides))), keeps_finished=True)[0]
+
+
 def train(folder: Path, *overrides: str) -> Record:
-    return job.run(resolved(composed(Job("", folder, overrides))))
+    return job.run(configuration(folder, *overrides))
 
 
 @pytest.mark.parametrize("row", ["steps", "accumulation"])
@@ -144,7 +149,7 @@ def test_a_copied_checkpoint_of_0_10_keeps_its_rates_unless_the_run_sets_others(
 def test_further_seeds_of_a_row_that_0_10_started_have_its_rates_and_join_it_in_the_report(runs_of_0_10):
     row = runs_of_0_10 / "steps"
     words = [word for word in overrides_of(row / "seed_1") if not word.startswith("seed=")]
-    train(row / "seed_3", *words, "seed=3", *legacy_overrides(row, words))
+    train(row / "seed_3", *words, "seed=3")
     assert logged_rates(row / "seed_3") == logged_rates(row / "seed_1")
     train(runs_of_0_10 / "new", *words, "seed=4")
     (problem,), _ = group(find([row, runs_of_0_10 / "new"])[0])
@@ -154,14 +159,14 @@ def test_further_seeds_of_a_row_that_0_10_started_have_its_rates_and_join_it_in_
 def test_a_finished_run_without_its_warm_up_does_not_count_as_a_trial_with_one(runs_of_0_10):
     run = runs_of_0_10 / "steps/seed_1"
     words = overrides_of(run)
-    assert Job("", run, (*words, *legacy_overrides(run.parent, words))).done
+    assert Job("", run, words, keeps_settings=True).done
     with pytest.raises(SystemExit, match="whose warm-up never ended"):
         assert Job("", run, words).done
 
 
 def test_a_row_of_a_scaled_table_that_0_10_started_keeps_its_rate_and_its_osgp(runs_of_0_10):
     run = runs_of_0_10 / "cifar10_scaled_osgp/seed_1"
-    config = OmegaConf.to_container(with_legacy_settings(composed(Job("", run, overrides_of(run)))))
+    config = OmegaConf.to_container(configuration(run, *overrides_of(run)))
     assert config["optimizer"]["lr"] == 0.32
-    assert config["callbacks"]["earlier_warm_up"] == {"_target_": "recipes.compat.schedules.EndlessWarmUp"}
+    assert config["callbacks"]["earlier_warm_up"] == {"_target_": "recipes.training.earlier_warm_ups.EndlessWarmUp"}
     assert config["strategy"]["algorithm"] == saved_config(run)["strategy"]["algorithm"]

@@ -1,1 +1,0 @@
-"""Keeps the config keys and module paths of earlier versions working."""
