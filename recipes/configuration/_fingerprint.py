@@ -10,7 +10,8 @@ A fingerprint covers:
   first 10,000 names and sizes, and up to 550 files, among them the rarest kinds, such as labels.
 
 Content above 256 MiB is sampled, and reading ends after a minute. A copy of sampled data must keep the last component
-of its path, and an edit outside the sample that keeps a file's size goes unnoticed.
+of its path. :mod:`recipes.storage.data_files` finds the edits outside the sample, and those at a custom module's other
+paths. Runs store their fingerprints, so what is hashed must not change.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from recipes.configuration.settings import PLACES
 
@@ -53,8 +54,10 @@ OF_FOLDER = "folder:"
 DETAILS = "+"
 """Separates the hash of a sample from that of the other files, which 0.16 and slow file systems leave out."""
 
+Item = TypeVar("Item")
 
-class _OutOfTimeError(Exception):
+
+class OutOfTimeError(Exception):
     """Ends a hash after ``MOST_SECONDS``."""
 
 
@@ -87,14 +90,14 @@ class Digest:
 
     def add_files(self, paths: Sequence[str | Path]) -> None:
         """Add the content of some files. One that cannot be read is left out: training fails if it needs that file."""
-        sample = _spaced(paths, MOST_FILES)
+        sample = spaced(paths, MOST_FILES)
         if len(sample) < len(paths):
             self.is_partial = True
             self._sampled.append(paths)
         for path in sample:
             self._check_time()
             try:
-                self._add_file(path, MOST_BYTES // len(sample))
+                self.add_file(path, MOST_BYTES // len(sample))
             except OSError:
                 self.is_partial = True
 
@@ -120,7 +123,7 @@ class Digest:
         details._deadline = self._deadline
         details.add_files(self._rare)
         for paths in self._sampled:
-            for path in _spaced(paths, MOST_ENTRIES):
+            for path in spaced(paths, MOST_ENTRIES):
                 self._check_time()
                 with suppress(OSError):
                     details.add_text(str(os.stat(path).st_size))
@@ -128,9 +131,10 @@ class Digest:
 
     def _check_time(self) -> None:
         if time.monotonic() > self._deadline:
-            raise _OutOfTimeError
+            raise OutOfTimeError
 
-    def _add_file(self, path: str | Path, most: int) -> None:
+    def add_file(self, path: str | Path, most: int) -> None:
+        """Add the content of a file, or evenly spaced blocks if it has more than ``most`` bytes."""
         with open(path, "rb") as file:
 
             def block(start: int) -> bytes:
@@ -172,8 +176,9 @@ class Digest:
             yield from self._entries(subfolder)
 
 
-def _spaced(paths: Sequence[str | Path], most: int) -> Sequence[str | Path]:
-    return paths[:: math.ceil(len(paths) / most) or 1]
+def spaced(items: Sequence[Item], most: int) -> Sequence[Item]:
+    """Return an evenly spaced sample of at most ``most`` items."""
+    return items[:: math.ceil(len(items) / most) or 1]
 
 
 def _rarest(files: Sequence[str]) -> list[str]:
@@ -189,7 +194,12 @@ def paths_of(settings: Mapping[str, Any]) -> dict[str, str]:
     return {key: str(path) for key, path in given.items() if isinstance(path, (str, Path))}
 
 
-def data_identity(settings: Mapping[str, Any], module: Any) -> dict[str, Any]:
+def is_built_in(settings: Mapping[str, Any]) -> bool:
+    """Return whether a configuration's ``data`` section names a data module of the recipes."""
+    return str(settings.get("_target_")).startswith("recipes.")
+
+
+def data_identity(settings: Mapping[str, Any], module: Any, digest: Digest | None = None) -> dict[str, Any]:
     """Return the fields ``data_paths`` and ``data_fingerprint`` of a run's record.
 
     The last components of the paths count too, unless all that the module reads has been hashed. What is hashed never
@@ -198,13 +208,14 @@ def data_identity(settings: Mapping[str, Any], module: Any) -> dict[str, Any]:
     Args:
         settings: the ``data`` section of the resolved configuration.
         module: the data module. Of a custom one, only the files at its paths are read.
+        digest: an empty digest to use, from which the caller learns whether the data were only sampled.
     """
-    paths, digest, fingerprint = paths_of(settings), Digest(), None
+    paths, digest, fingerprint = paths_of(settings), digest or Digest(), None
     try:
         fingerprint = _fingerprint(digest, list(paths.values()), module)
         if details := digest.details():
             fingerprint = f"{fingerprint}{DETAILS}{details}"
-    except _OutOfTimeError:
+    except OutOfTimeError:
         outcome = "they have no fingerprint" if fingerprint is None else "their fingerprint covers only a sample"
         warnings.warn(
             f"Reading {' and '.join(paths.values()) or 'the data'} took more than {MOST_SECONDS} s, so {outcome}. "
@@ -217,9 +228,9 @@ def data_identity(settings: Mapping[str, Any], module: Any) -> dict[str, Any]:
 def _fingerprint(digest: Digest, paths: Sequence[str], module: Any) -> str | None:
     """Add the data to a digest, and return the fingerprint without its details; None if there is nothing to hash."""
     # A user's subclass may read other files, or draw its data from the seed.
-    is_built_in = type(module).__module__.startswith("recipes.") and hasattr(module, "_add_content")
+    is_ours = type(module).__module__.startswith("recipes.") and hasattr(module, "_add_content")
     prefix = ""
-    if is_built_in:
+    if is_ours:
         module._add_content(digest)
     elif paths:
         for path in paths:
@@ -227,7 +238,7 @@ def _fingerprint(digest: Digest, paths: Sequence[str], module: Any) -> str | Non
         prefix = OF_FOLDER if any(os.path.isdir(os.path.expanduser(path)) for path in paths) else ""
     else:
         return None
-    if digest.is_partial or not is_built_in:
+    if digest.is_partial or not is_ours:
         digest.add_text(" ".join(Path(path).name for path in paths))
     return f"{prefix}{digest}"
 

@@ -21,7 +21,7 @@ from torch import Tensor
 from torchvision.transforms.v2.functional import pil_to_tensor
 from tqdm import tqdm
 
-from recipes.images.decoding import decoded, load, to_rgb, white_level  # noqa: F401  (decoded is re-exported)
+from recipes.images.decoding import load, to_rgb, white_level
 from recipes.storage.archives import files_in, listed, names_in, reading_archive
 from recipes.storage.cache import atomic_write, cache_file, warn_unwritable
 from recipes.storage.sources import GET_CIFAR10_JPEG

@@ -19,6 +19,7 @@ from recipes.configuration.inventory import Inventory, inventory_of
 from recipes.configuration.replaced import DDP
 from recipes.configuration.settings import PLACES
 from recipes.configuration.simulated import resolved
+from recipes.storage.data_files import Writes
 
 ERRORS = (ValueError, ImportError, OSError, HydraException, OmegaConfBaseException)
 """The exceptions with which a mistake in a configuration is reported."""
@@ -98,13 +99,14 @@ def prepare_data(configs: Iterable[DictConfig]) -> None:
 
 def take_inventory(config: DictConfig) -> Inventory:
     """Prepare a run's data, and return what its data module has found."""
-    module = instantiated(config.data)
-    try:
-        module.prepare_data()
-    except AttributeError as error:
-        if error.obj is not None:  # else it needs self.trainer, with which Lightning calls it again
-            raise
-        return {}
+    with Writes(config.data):
+        module = instantiated(config.data)
+        try:
+            module.prepare_data()
+        except AttributeError as error:
+            if error.obj is not None:  # else it needs self.trainer, with which Lightning calls it again
+                raise
+            return {}
     return inventory_of(module)
 
 

@@ -1,8 +1,8 @@
 """Decides which runs have trained on the same data, and names the data sets whose paths end alike.
 
-If a built-in module's file was replaced in its place, the rows are named by their fingerprints. A custom DataModule may
-rewrite its files, or have a folder for each job. So runs that spell its path alike, such as ``${oc.env:TMPDIR}/data``,
-count as runs on the same data, with a remark if their fingerprints differ.
+Data that were edited in their place are named by a hash. What a custom DataModule writes is no edit, and it may have a
+folder for each job. So runs that spell its path alike, such as ``${oc.env:TMPDIR}/data``, count as runs on the same
+data unless their :mod:`~recipes.storage.data_files` differ, with a remark if only their fingerprints do.
 
 Runs of 0.15 and earlier have no fingerprint. Their data count as the same if the last component of the path and the
 recorded sizes agree, with a remark if the paths differ.
@@ -25,6 +25,7 @@ from recipes.configuration._fingerprint import DETAILS, OF_FOLDER
 from recipes.configuration.inventory import differences
 from recipes.configuration.settings import PLACES
 from recipes.report._origin import Origin
+from recipes.storage.data_files import are_edited
 from recipes.storage.record import Record
 
 MARK = "data.fingerprint"
@@ -93,7 +94,8 @@ def identify(records: Sequence[Record], origins: Sequence[Origin]) -> tuple[list
 
     Records of 0.15 and earlier have no fingerprint. Their data count as the same if the last components of their
     paths and their inventories agree. The fingerprint of a custom data module is only a guess, since the module may
-    rewrite its files or have a folder for each job. So its runs that were given the same path have the same data too.
+    rewrite its files or have a folder for each job. So its runs that were given the same path have the same data too,
+    unless the signatures of their files show an edit.
 
     Args:
         records: the runs of one problem, oldest first.
@@ -111,8 +113,51 @@ def identify(records: Sequence[Record], origins: Sequence[Origin]) -> tuple[list
     for alike in namesakes.values():
         for data_set, name in zip(alike, _names([each.first for each in alike]), strict=True):
             names |= dict.fromkeys(data_set.sources, name)
-    remarks = dict.fromkeys(remark for data_set in data_sets for remark in _doubts(data_set))
-    return [names.get(source) for source in sources], list(remarks)
+    named = [names.get(source) for source in sources]
+    edits = _edits(records, sources, named)
+    edited = {sources[index] for index in edits}
+    doubts = (_doubts(data_set) for data_set in data_sets if edited.isdisjoint(data_set.sources))
+    remarks = dict.fromkeys(remark for of_data_set in doubts for remark in of_data_set)
+    return [edits.get(index, name) for index, name in enumerate(named)], list(remarks)
+
+
+def _edits(
+    records: Sequence[Record], sources: Sequence[_Source | None], names: Sequence[DataName | None]
+) -> dict[int, DataName]:
+    """Return by index a further name for the runs whose data have one name, but files in several versions."""
+    keys = sorted({kind.partition(" ")[0] for record in records for kind in record.data_files or ()} - {*PLACES})
+    alike: dict[str, list[tuple[int, DataName]]] = defaultdict(list)
+    for index, (record, source, name) in enumerate(zip(records, sources, names, strict=True)):
+        if source and name:
+            paths = [(record.settings or {}).get(key) for key in keys]
+            alike[repr((source.preparation, name, paths))].append((index, name))
+    found = {}
+    for runs in alike.values():
+        versions = _versions([records[index] for index, _ in runs if records[index].data_files])
+        for index, name in runs if len(versions) > 1 else ():
+            mark = {MARK: _version_of(records[index], versions)}
+            found[index] = DataName({**name.settings, **mark}, is_shown=True)
+    return found
+
+
+def _versions(records: Sequence[Record]) -> list[list[Record]]:
+    """Partition runs so that no two in a part have trained on files that differ by an edit."""
+    versions: list[list[Record]] = []
+    for record in records:
+        fitting = (each for each in versions if not any(are_edited(record.data_files, r.data_files) for r in each))
+        if (version := next(fitting, None)) is None:
+            versions.append(version := [])
+        version.append(record)
+    return versions
+
+
+def _version_of(record: Record, versions: Sequence[Sequence[Record]]) -> str:
+    """Return a hash of a run's version of the files. Without signatures, only its fingerprint can show that."""
+    fitting = [each for each in versions if any(other is record for other in each)]
+    if not fitting and record.data_fingerprint:
+        fitting = [each for each in versions if any(r.data_fingerprint == record.data_fingerprint for r in each)]
+    stated = fitting[0][0].data_files if len(fitting) == 1 else record.data_fingerprint
+    return hashlib.sha256(repr(stated).encode()).hexdigest()[:8]
 
 
 def with_name(settings: dict[str, Any], name: DataName | None) -> dict[str, Any]:

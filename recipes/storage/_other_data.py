@@ -1,14 +1,15 @@
 """Finds out whether the run in a folder has trained on other data than a command names.
 
-Settings keep only the last component of a path, so that a moved copy stays the same data. Where the whole paths differ,
-the content decides. Data that cannot be read here count as the same.
+Settings keep only the last component of ``data.root`` and ``data.path``, so that a moved copy stays the same data. The
+content decides, under the same path as under another. Data that cannot be read here count as the same.
 """
 
 from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping, Sequence
+import warnings
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -16,54 +17,131 @@ from typing import Any
 from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 
-from recipes.configuration._fingerprint import are_different, data_identity, paths_of
+from recipes.configuration._fingerprint import are_different, data_identity, is_built_in, paths_of
 from recipes.configuration.composition import compose_run
 from recipes.configuration.config import instantiated
 from recipes.configuration.simulated import resolved
 from recipes.configuration.tables import CONFIG_DIR
-from recipes.storage.record import Record
+from recipes.storage.data_files import WHOLE_FILES, Listing, are_edited, listing_of, local_paths, signatures_of
+from recipes.storage.record import FILE, Record
+
+IDENTITY = "data_identity"
+"""Checkpoint key of the fields of a run's record that identify its data."""
+
+Lister = Callable[[Mapping[str, Any]], Listing | None]
+
+_long_listings: dict[str, Listing | None] = {}
 
 
-def other_data(folder: Path, saved: Mapping[str, Any], config: Mapping[str, Any]) -> str | None:
+def other_data(
+    folder: Path, saved: Mapping[str, Any], config: Mapping[str, Any], listed: Lister = listing_of
+) -> str | None:
     """Return how the data of a folder's run differ from those of a configuration; None if they count as the same.
-
-    The fingerprint of a custom data module is only a guess, since the module may write into its folder. So it never
-    keeps an interrupted run from resuming, and is ignored if the same command had a scratch folder that is gone.
 
     Args:
         folder: the run's folder.
         saved: the resolved configuration that is saved there.
         config: a resolved configuration with the same settings.
+        listed: the function that lists the files of a ``data`` section.
     """
-    if _places(saved) == _places(config):
-        return None
     data = config["data"]
-    had, wanted = paths_of(saved["data"]), paths_of(data)
-    try:
-        record = Record.read(folder)
-    except (OSError, ValueError):
-        record = None
-    recorded = record.data_fingerprint if record else None
-    if _is_built_in(data):
-        known = [recorded or _fingerprint_at(had, data)]
-    elif record is None or (_typed(saved) == _typed(config) and not _exist(had)):
+    paths = [path for _, path in local_paths(data)]
+    if not paths:
         return None
-    else:
-        known = [recorded, _fingerprint_at(had, data)]  # the files may have been rewritten before they were copied
-    known = [each for each in known if each]
-    if not known or not all(are_different(each, _fingerprint_at(wanted, data)) for each in known):
+    had = _trained_on(folder, config.get("weights_only", True))
+    if not _has_other_files(had, saved, config, listed) and not _has_other_fingerprint(
+        folder, had, saved, config, listed
+    ):
         return None
-    has, wants = (", ".join(f"{key}={path}" for key, path in paths.items()) for paths in (had, wanted))
+    if _places(saved) == _places(config):
+        return f"{folder} has a run on other data: the content of {' or '.join(paths[:3])} has changed since."
+    has, wants = (
+        ", ".join(f"{key}={path}" for key, path in paths_of(each["data"]).items()) for each in (saved, config)
+    )
     return f"{folder} has a run with {has}; this command has {wants}, whose content differs."
+
+
+def _trained_on(folder: Path, weights_only: bool) -> Mapping[str, Any]:
+    """Return what a run's record, or else its newest checkpoint, states about its data; nothing if neither can."""
+    from recipes.storage.run_folder import newest_resumable  # which imports this module
+
+    try:
+        if (folder / FILE).is_file():
+            return vars(Record.read(folder))
+        if newest := newest_resumable(folder, weights_only):
+            from recipes.storage import checkpoints  # imports torch
+
+            return checkpoints.load(newest, False, weights_only).get(IDENTITY) or {}
+    except (OSError, ValueError):  # whoever needs the damaged file reports it
+        pass
+    return {}
+
+
+def _has_other_files(
+    had: Mapping[str, Any], saved: Mapping[str, Any], config: Mapping[str, Any], listed: Lister
+) -> bool:
+    """Return whether the signatures of the files prove other data."""
+    if not (recorded := had.get("data_files")) or not are_edited(
+        recorded, now := signatures_of(listed(config["data"]))
+    ):
+        return False
+    # What a module has written is only known at the path where it did, so a copy is also compared with its original.
+    original = signatures_of(listed(saved["data"])) if _places(saved) != _places(config) else None
+    return not original or are_edited(recorded, original) or are_edited(original, now)
+
+
+def _has_other_fingerprint(
+    folder: Path, had: Mapping[str, Any], saved: Mapping[str, Any], config: Mapping[str, Any], listed: Lister
+) -> bool:
+    """Return whether the fingerprints prove other data.
+
+    That of a custom data module includes what the module writes. So it only counts for a finished run and another
+    path, unless that is the same command's new scratch folder.
+    """
+    data, recorded = config["data"], had.get("data_fingerprint")
+
+    def at(section: Mapping[str, Any]) -> str | None:
+        return _fingerprint_at(paths_of(section), data, listed)
+
+    has_moved = _places(saved) != _places(config)
+    if is_built_in(data):
+        known = recorded or (at(saved["data"]) if has_moved else None)
+        return bool(known) and are_different(known, at(data))
+    if not (folder / FILE).is_file():
+        return False
+    if not has_moved:
+        if recorded and not had.get("data_files") and are_different(recorded, at(data)):
+            warnings.warn(
+                f"The files in {' and '.join(paths_of(data).values())} have changed since some finished runs, which "
+                "have not recorded whether the data module writes there. If you have edited the data, use another "
+                "output folder.",
+                stacklevel=1,
+            )
+        return False
+    if _typed(saved) == _typed(config) and not _exist(paths_of(saved["data"])):
+        return False
+    versions = [each for each in (recorded, at(saved["data"])) if each]  # it may have been rewritten before the copy
+    return bool(versions) and all(are_different(each, at(data)) for each in versions)
 
 
 def other_data_of_command(folder: Path, saved: Mapping[str, Any] | None, overrides: Sequence[str]) -> str | None:
     """Return :func:`other_data` for the overrides of a run that has not started."""
-    if not saved or not paths_of(saved.get("data") or {}):
+    if not saved or not (paths_of(saved["data"]) or any(local_paths(saved["data"]))):
         return None
     may_use_seed = any(word.startswith(CONFIG_DIR) or "${" in word for word in overrides)
     kept = tuple(word for word in overrides if may_use_seed or not word.startswith("seed="))
-    return other_data(folder, saved, _composed(kept))
+    return other_data(folder, saved, _composed(kept), _listed_once_if_long)
+
+
+def _listed_once_if_long(data: Mapping[str, Any]) -> Listing | None:
+    """Return the files of a ``data`` section. A table asks many times for each run, so a long listing is kept."""
+    key = repr(list(local_paths(data)))
+    if key in _long_listings:
+        return _long_listings[key]
+    listing = listing_of(data)
+    if listing is None or sum(map(len, listing.values())) > WHOLE_FILES:
+        _long_listings[key] = listing
+    return listing
 
 
 @cache
@@ -83,10 +161,6 @@ def _typed(config: Mapping[str, Any]) -> list[str]:
     return [word for word in config["run"]["overrides"] if not word.startswith(("seed=", "hydra."))]
 
 
-def _is_built_in(data: Mapping[str, Any]) -> bool:
-    return str(data.get("_target_")).startswith("recipes.")
-
-
 def _exist(paths: Mapping[str, str]) -> bool:
     """Return whether there are data at all paths. An empty folder is yet to be filled."""
     places = [Path(os.path.expanduser(path)) for path in paths.values()]
@@ -96,14 +170,14 @@ def _exist(paths: Mapping[str, str]) -> bool:
         return False
 
 
-def _fingerprint_at(paths: Mapping[str, str], data: Mapping[str, Any]) -> str | None:
+def _fingerprint_at(paths: Mapping[str, str], data: Mapping[str, Any], listed: Lister) -> str | None:
     """Return the fingerprint of a ``data`` section with these paths; None if the data cannot be read."""
     if not _exist(paths):
         return None
     section = {key: False if key == "download" else value for key, value in data.items() if key != "seed"}
     section |= {key.removeprefix("data."): path for key, path in paths.items()}
-    files = [os.stat(os.path.expanduser(path)) for path in paths.values()]
-    return _read(json.dumps(section, default=str), tuple((file.st_ino, file.st_mtime_ns) for file in files))
+    version = hash(tuple(map(tuple, (listed(section) or {}).values())))
+    return _read(json.dumps(section, default=str), version)
 
 
 @cache
@@ -111,7 +185,7 @@ def _read(section: str, version: object) -> str | None:
     """Hash data once for all runs of a table or a sweep, and again if they have another version."""
     data = json.loads(section)
     try:
-        module = instantiated(DictConfig(data)) if _is_built_in(data) else None  # a user's code is not run
+        module = instantiated(DictConfig(data)) if is_built_in(data) else None  # a user's code is not run
         return data_identity(data, module)["data_fingerprint"]
     except (OSError, ValueError, ImportError, HydraException):
         return None

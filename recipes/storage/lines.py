@@ -21,9 +21,6 @@ INVISIBLE = {"\ufeff": "", "\u200b": "", "\u00ad": "", "\u00a0": " "}
 BLOCK_CHARACTERS = 2**20
 """Number of characters that are decoded at a time."""
 
-MAX_JSON_BYTES, MAX_JSON_DEPTH = 2**24, 32
-"""Limits of a JSON file's size, and of the nesting of its lists and objects."""
-
 MAX_CSV_BYTES, MAX_CSV_ROWS, MAX_CSV_CELLS = 2**28, 2_000_000, 50_000_000
 """Limits of a CSV file. Empty cells count, and the ``csv`` module limits a cell to 131,072 characters."""
 
@@ -125,36 +122,16 @@ def read_standard_input() -> list[str]:
     return text.removesuffix(end).split(end) if text else []
 
 
-def _read_at_most(path: Path, limit: int) -> str:
-    """Return :func:`read_text` of a file, or raise a ValueError if it has more bytes than a limit."""
-    if path.exists() and not path.is_file():  # a pipe or a device may never end
-        raise ValueError(f"{path} is not a regular file.")
-    if path.stat().st_size > limit:
-        raise ValueError(f"{path} is larger than the limit of {limit // 2**20} MiB.")
-    return read_text(path)
-
-
 def read_json(path: Path) -> Any:
     """Parse a JSON file, decoded by :func:`read_text`.
 
     Raises:
-        ValueError: if the file is not valid JSON, or beyond the limits above; the message names the file.
+        ValueError: if the file is not valid JSON; the message names the file and the line.
     """
-    text = _read_at_most(path, MAX_JSON_BYTES)
-    too_deep = f"{path} is nested deeper than the limit of {MAX_JSON_DEPTH} levels."
     try:
-        content = json.loads(text)
-    except RecursionError:
-        raise ValueError(too_deep) from None
-    except ValueError as error:
+        return json.loads(read_text(path))
+    except (json.JSONDecodeError, RecursionError) as error:
         raise ValueError(f"{path} is not valid JSON: {error}.") from None
-    level = [content]
-    for _ in range(MAX_JSON_DEPTH + 1):
-        containers = [each for each in level if isinstance(each, (list, dict))]
-        if not containers:
-            return content
-        level = [inner for each in containers for inner in (each.values() if isinstance(each, dict) else each)]
-    raise ValueError(too_deep)
 
 
 def read_numbers(path: Path, key: str | None = None) -> list[dict[str, float]]:
@@ -167,7 +144,9 @@ def read_numbers(path: Path, key: str | None = None) -> list[dict[str, float]]:
     Raises:
         ValueError: if the file is damaged, or beyond the limits above.
     """
-    text = _read_at_most(path, MAX_CSV_BYTES)
+    if path.stat().st_size > MAX_CSV_BYTES or not path.is_file():  # a pipe or a device may never end
+        raise ValueError(f"it is not a regular file of at most {MAX_CSV_BYTES // 2**20} MiB")
+    text = read_text(path)
     lines, columns = text.count("\n"), text.partition("\n")[0].count(",") + 1
     if lines > MAX_CSV_ROWS or max(lines * columns, text.count(",")) > MAX_CSV_CELLS:
         raise ValueError(f"it is beyond the limit of {MAX_CSV_ROWS:,} rows and {MAX_CSV_CELLS:,} cells")

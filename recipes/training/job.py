@@ -36,7 +36,7 @@ from recipes.training import _hardware, probe, slurm
 from recipes.training._commit import commit
 from recipes.training.callbacks import EPOCH_LOSS, Progress, Watch, from_all_ranks
 from recipes.training.changed_settings import ApplyChangedSettings, keep_earlier_warm_up, peek, trained_with, with_seed
-from recipes.training.data_check import CheckData
+from recipes.training.data_check import CheckData, writes_of
 from recipes.training.pace import KeepPace
 from recipes.training.packages import check_same_package, package_of
 from recipes.training.ranks import is_first_process
@@ -60,7 +60,7 @@ def run(config: DictConfig) -> Record | None:
     """
     silence_libraries()
     lock = holding(config.run.folder) if is_first_process() else nullcontext()
-    with lock, logged(config.run.folder):
+    with lock, logged(config.run.folder), writes_of(config) as writes:
         plain: Any = OmegaConf.to_container(config, resolve=True)
         start = run_folder.plan(plain)
         if start.finished and (in_table() or slurm.is_requeued()):
@@ -71,7 +71,7 @@ def run(config: DictConfig) -> Record | None:
         plain["versions"] = versions()  # now, as the code may be edited while this run trains
         model, data, factories = _checked(config)
         watch = Watch(lambda: arguments.check_read(config, [name for name, each in factories.items() if each.called]))
-        found = CheckData(config)
+        found = CheckData(config, writes, bool(start.ckpt_path))
         wanted = with_seed(plain)
         pace = KeepPace(peek(start.ckpt_path, plain), had, differing(had, wanted) if had else [], wanted)
         changes = ApplyChangedSettings(plain, had, start.ckpt_path)  # after the pace, which reads the restored rate

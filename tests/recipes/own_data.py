@@ -1,4 +1,4 @@
-"""A user's data module that writes into the place that it is given."""
+"""A user's data modules that write into the place that they are given."""
 
 from pathlib import Path
 from secrets import token_hex
@@ -19,3 +19,18 @@ class Writing(Digits):
     def prepare_data(self):
         self.file.parent.mkdir(parents=True, exist_ok=True)
         self.file.write_text(self.content)
+
+
+CACHING = f"data._target_={__name__}.Caching"
+
+
+class Caching(Digits):
+    """Has its own key for its folder, and adds a file for its seed there unless that exists."""
+
+    def __init__(self, corpus, **settings):
+        super().__init__(**settings)
+        self.file = Path(corpus, f"split_{self.seed}.txt")
+
+    def prepare_data(self):
+        if not self.file.exists():
+            self.file.write_text(token_hex())

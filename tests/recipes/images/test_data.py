@@ -20,6 +20,7 @@ from torch import nn
 from lightning_slowmo import SimulatedStrategy
 from recipes.images import Cifar10, Digits, ImageClassifier, ImageNet, files
 from recipes.images.batches import Batches, CropAndFlip, skewed
+from recipes.images.decoding import decoded
 from recipes.images.module import views
 from recipes.images.networks import CifarResNet, cifar_resnet18, mlp, small_cnn
 from recipes.training.schedules import constant
@@ -241,11 +242,11 @@ def test_links_in_a_tar_are_followed(tmp_path):
 
 def test_sixteen_bit_images_are_not_clipped_and_exif_rotation_is_applied(tmp_path):
     Image.fromarray(np.full((2, 3), 30_000, np.uint16)).save(tmp_path / "grey.png")
-    assert files.decoded("grey", str(tmp_path / "grey.png")).getpixel((0, 0)) == (116, 116, 116)
+    assert decoded("grey", str(tmp_path / "grey.png")).getpixel((0, 0)) == (116, 116, 116)
     turned = Image.Exif()
     turned[0x0112] = 6
     Image.new("RGB", (2, 3)).save(tmp_path / "turned.jpg", exif=turned)
-    assert files.decoded("turned", str(tmp_path / "turned.jpg")).size == (3, 2)
+    assert decoded("turned", str(tmp_path / "turned.jpg")).size == (3, 2)
 
 
 @pytest.mark.parametrize(
@@ -270,7 +271,7 @@ def test_high_depth_images_share_a_scale_that_follows_from_the_data(dtype, white
 def test_an_image_that_would_be_clipped_is_refused_and_a_black_one_is_named(value, outcome, kind, tmp_path):
     Image.fromarray(np.full((2, 2), value, np.int32)).save(tmp_path / "scan.tif")
     with outcome(kind, match=f"scan.tif has pixel values from {value} .* 0 to 4095"):
-        files.decoded("scan.tif", str(tmp_path / "scan.tif"), white=4095)
+        decoded("scan.tif", str(tmp_path / "scan.tif"), white=4095)
 
 
 def test_a_test_image_that_would_be_clipped_is_refused_before_training(tmp_path):
@@ -285,7 +286,7 @@ def test_an_image_above_pils_pixel_limit_is_named(tmp_path, monkeypatch):
     write_images(tmp_path, ["scan.png"])
     monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", 10)
     with pytest.raises(ValueError, match=r"scan\.png is too large: .* Scale it down"):
-        files.decoded("scan.png", str(tmp_path / "scan.png"))
+        decoded("scan.png", str(tmp_path / "scan.png"))
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning:PIL")
@@ -296,7 +297,7 @@ def test_a_truncated_image_of_any_format_is_named(suffix, tmp_path):
     content = path.read_bytes()
     for size in range(0, len(content) * 3 // 4, 23):
         with pytest.raises(ValueError, match=f"{path.name} cannot be read as an image"):
-            files.decoded(path.name, io.BytesIO(content[:size]))
+            decoded(path.name, io.BytesIO(content[:size]))
 
 
 @pytest.mark.parametrize("content", [b"", b"<html>404</html>", None], ids=["empty", "page", "half"])
@@ -657,7 +658,7 @@ def test_an_image_with_damaged_exif_data_is_read(tmp_path):
     Image.new("RGB", (5, 3)).save(tmp_path / "a.jpg", dpi=(96, 96), exif=b"Exif\0\0not a TIFF header")
     with pytest.raises(SyntaxError):
         Image.open(tmp_path / "a.jpg").getexif()
-    assert files.decoded("a.jpg", str(tmp_path / "a.jpg")).size == (5, 3)
+    assert decoded("a.jpg", str(tmp_path / "a.jpg")).size == (5, 3)
 
 
 def test_listing_images_takes_fewer_function_calls_than_image_folder(tmp_path):

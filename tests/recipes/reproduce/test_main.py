@@ -347,7 +347,7 @@ def test_line_breaks_in_a_dry_run_for_slurm_stay_in_comments_and_quotes(tmp_path
     text = "first\ntouch second"
     (tmp_path / text / "digits/digits_ddp/seed_1").mkdir(parents=True)
     (tmp_path / text / "digits/digits_ddp/seed_1/train.log").touch()  # so that a comment names the folder
-    options = "--launch", "slurm", "--folder", str(tmp_path / text), f"--sbatch=--comment='{text}'"
+    options = "--launch", "slurm", "--folder", str(tmp_path / text), f"--sbatch=--comment={text}"
     main([*ONE_ROW, "--seeds", "1", *options, "--dry-run"])
     printed = capsys.readouterr().out
     words = shlex.split(printed, comments=True)

@@ -14,7 +14,6 @@ from recipes.storage import lines
 from recipes.storage.lines import (
     iterate_lines,
     read_chunks,
-    read_json,
     read_lines,
     read_numbers,
     read_pairs,
@@ -164,20 +163,8 @@ def test_a_damaged_or_oversized_log_is_a_value_error(message, tmp_path):
         numbers(tmp_path, DAMAGED[message])
 
 
-@pytest.mark.parametrize("read", [read_json, read_numbers])
-def test_a_file_above_the_limit_is_refused_unread(read, tmp_path):
-    with (tmp_path / "large").open("wb") as file:
+def test_a_log_above_the_limit_is_refused_unread(tmp_path):
+    with (tmp_path / "metrics.csv").open("wb") as file:
         file.truncate(lines.MAX_CSV_BYTES + 1)
-    with pytest.raises(ValueError, match=r"large is larger than the limit of \d+ MiB"):
-        read(tmp_path / "large")
-
-
-def test_json_may_nest_up_to_the_limit(tmp_path):
-    def nested(depth):
-        (tmp_path / "result.json").write_text("[" * depth + "]" * depth)
-        return read_json(tmp_path / "result.json")
-
-    assert nested(lines.MAX_JSON_DEPTH)
-    for depth in (lines.MAX_JSON_DEPTH + 1, 100_000):
-        with pytest.raises(ValueError, match=r"result\.json is nested deeper than the limit of 32"):
-            nested(depth)
+    with pytest.raises(ValueError, match="at most 256 MiB"):
+        read_numbers(tmp_path / "metrics.csv")
