@@ -104,7 +104,7 @@ def _ranking_note(problem: Problem) -> str:
 
 def _best_folders(problem: Problem) -> list[str]:
     """Return a sentence with the folder of the best of several runs, or with those of a search's best row."""
-    runs = [run for group in problem.groups for run in group.runs]
+    runs = sorted((run for group in problem.groups for run in group.runs), key=lambda run: run.folder)  # for ties
     if _search.is_search(problem):
         trial = max(problem.groups, key=_search.merit)
         return [f"The best trial is in {_folders(trial.runs)}."] if math.isfinite(trial.mean) else []
