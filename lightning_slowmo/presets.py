@@ -37,19 +37,11 @@ from lightning_slowmo.algorithms.squarm import SQuARM, Threshold
 from lightning_slowmo.checks import argument_for, foreign_advice, nearest
 from lightning_slowmo.compression import QSGD, SignTopK
 from lightning_slowmo.runtime.base import Algorithm
+from lightning_slowmo.runtime.settings import as_preset, overridden
 
 _DPSGD = Gossip("ring", push_sum=False, order="combine_while_adapt")
 
-_OF_PRESET = "_of_preset"
-"""The attribute that tells a preset's setting from an equal one of the user's. A run keeps its version's presets."""
-
-
-def _marked(setting: Any) -> Any:
-    object.__setattr__(setting, _OF_PRESET, True)
-    return setting
-
-
-_CHOCO = SQuARM(sync_every=1, compressor=_marked(SignTopK(1.0)))
+_CHOCO = SQuARM(sync_every=1, compressor=SignTopK(1.0))
 
 PRESETS: dict[str, Algorithm] = {
     "allreduce": AllReduce(),
@@ -75,8 +67,8 @@ PRESETS: dict[str, Algorithm] = {
     "qprsgd": QPRSGD(),
     "qprsgd_gossip": QPRSGD(transport="gossip"),
     "choco_sgd": _CHOCO,
-    "sparq_sgd": replace(_CHOCO, sync_every=2, trigger=_marked(Threshold(initial=2.0, growth=1.0, every=100))),
-    "squarm_sgd": replace(_CHOCO, sync_every=2, trigger=_marked(Threshold(initial=2.5, growth=1.5, every=100))),
+    "sparq_sgd": replace(_CHOCO, sync_every=2, trigger=Threshold(initial=2.0, growth=1.0, every=100)),
+    "squarm_sgd": replace(_CHOCO, sync_every=2, trigger=Threshold(initial=2.5, growth=1.5, every=100)),
     "apmsqueeze": APMSqueeze(),
     "sketched_sgd": SketchedSGD(),
     "sensed_sgd": SensedSGD(),
@@ -107,24 +99,24 @@ def fork_in_notebooks(strategy: Any) -> None:
 
 
 def configuration(algorithm: Algorithm | str) -> Algorithm:
-    """Resolve a preset name to its configuration; a configuration is returned unchanged.
+    """Resolve a preset name to its configuration. Any other than those of :data:`PRESETS` is returned unchanged.
 
     Raises:
         ValueError: if the argument is neither a known name nor a configuration.
     """
+    known = SIMULATED | PRESETS  # a user may have added a preset
     if isinstance(algorithm, Algorithm):
-        return algorithm
+        return next((as_preset(preset, name) for name, preset in known.items() if preset is algorithm), algorithm)
     if isinstance(algorithm, type) and issubclass(algorithm, Algorithm):
         raise ValueError(f"algorithm must be a configuration, not a class: write {algorithm.__name__}().")
     name = algorithm.lower() if isinstance(algorithm, str) else algorithm  # Trainer ignores case, too
-    known = SIMULATED | PRESETS  # a user may have added a preset
     if not isinstance(name, str) or name not in known:
         hint = f" Did you mean {nearest(name, known)!r}?" if nearest(name, known) else ""
         raise ValueError(
             f"Unknown algorithm {algorithm!r}.{hint} Give a configuration such as SlowMo(), or one of these names: "
             f"{', '.join(known)}."
         )
-    return known[name]
+    return as_preset(known[name], name)
 
 
 def with_settings(caller: str, algorithm: Algorithm | str, given: dict[str, Any], *consumers: Any) -> Algorithm:
@@ -149,7 +141,7 @@ def with_settings(caller: str, algorithm: Algorithm | str, given: dict[str, Any]
         if name not in known:
             suggestion = advice(chosen, hyperparameters, known, name, value)
             raise TypeError(f"{caller} got an unexpected argument {name}={value!r}. {suggestion}")
-    return replace(chosen, **settings) if settings else chosen
+    return overridden(chosen, settings)
 
 
 def advice(chosen: Algorithm, hyperparameters: list[str], known: list[str], name: str, value: Any) -> str:

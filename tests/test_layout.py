@@ -87,7 +87,7 @@ def test_each_layer_imports_only_from_earlier_ones(package):
 PARTS = {
     "strategies": ["_torch", "_lightning", "_fsdp", "_quantized", "_fit", "_hooks", ENTRY_POINTS],
     "engine": [
-        *("_tensors", "replica averaged_model report", "_monitors", "_membership"),
+        *("_tensors", "migrations", "replica averaged_model report", "_monitors", "_membership"),
         *("engine", "_checkpoints", "skipped_steps"),
     ],
 }
@@ -123,7 +123,7 @@ def test_each_test_file_is_named_after_a_module_of_the_folder_that_it_mirrors():
     """The name may go on with a topic. ``test_all_`` starts the name of a file that covers its whole folder."""
     root, unmatched = Path(__file__).parents[1], []
     sources = [*(root / "lightning_slowmo").glob("*/__init__.py"), root / "recipes/__init__.py"]
-    for package in {source.parent for source in sources} - {root / "lightning_slowmo/compat"}:
+    for package in {source.parent for source in sources}:
         for file in (root / "tests" / package.name).rglob("test_*.py"):
             mirrored = package / file.parent.relative_to(root / "tests" / package.name)
             names = ["all", *(module.stem.strip("_") for module in mirrored.glob("*.py"))]

@@ -28,7 +28,6 @@ from torch.optim import Optimizer
 
 from lightning_slowmo.checks import check, check_choice, check_integer
 from lightning_slowmo.communication.buckets import (
-    LARGEST,
     Bucket,
     bucket_numel,
     buckets,
@@ -307,7 +306,7 @@ class PushSum(GossipRuntime):
         """Return the checkpoint state. Without the per-worker part, any number of workers resumes at w = 1."""
         saved = super().state_dict(names, replicated)
         if not replicated:
-            saved |= {"w": self.w.tolist(), "messages_are_means": True, "on_their_way": []}
+            saved |= {"w": self.w.tolist(), "on_their_way": []}
             for w_increment, messages in self.in_flight:  # copies, because later rounds reuse the memory
                 means = [([names[p] for p in members], wait().clone()) for members, wait in messages.items()]
                 saved["on_their_way"].append((w_increment.tolist(), means))
@@ -316,14 +315,11 @@ class PushSum(GossipRuntime):
     def load_state_dict(self, names: Mapping[Tensor, str], saved: Mapping[str, Any]) -> None:
         """Load the result of :meth:`state_dict`."""
         self.restart()
-        self.bucket_numel = LARGEST  # the value of checkpoints that do not store it
         super().load_state_dict(names, saved)
         self.w = np.array(saved.get("w", self.w))
         parameters = {name: p for p, name in names.items()}
         for w_increment, messages in saved.get("on_their_way", ()):
-            # Checkpoints without the flag have sum_j p_ij x_j.
-            weight = 1.0 if saved.get("messages_are_means") else w_increment[self.workers.rank] or 1.0
-            arrived = {tuple(parameters[name] for name in members): x / weight for members, x in messages}
+            arrived = {tuple(parameters[name] for name in members): x for members, x in messages}
             delayed: Messages = {
                 members: x.to(local_tensor(members[0]).device, precise(members[0].dtype)).detach
                 for members, x in arrived.items()

@@ -103,18 +103,15 @@ class RunningSensedSGD(SparseSGD):
     def exchange(self, large: Bucket, g: Tensor) -> Tensor:
         """Return g~."""
         config, n, length = self.config, self.workers.size, len(g)
-        height = min(config.block, 1 << (length - 1).bit_length())
-        blocks = n * ceil(length / height / n)  # as many for each worker
-        phi = Sensing(height, ceil(config.measurements * height), seeded_generator(config.seed), g)
-
-        def to_blocks(x: Tensor) -> Tensor:
-            return torch.nn.functional.pad(x, (0, height * blocks - length)).view(height, blocks)
-
-        y = wait_for(self.workers.all_to_all(torch.stack(phi.measure(to_blocks(g)).chunk(n, dim=1)))).mean(0)  # (1)
+        phi = sensing_for(config, g)
+        columns = to_blocks(g, phi.height, n)
+        height, blocks = columns.shape
+        y = wait_for(self.workers.all_to_all(torch.stack(phi.measure(columns).chunk(n, dim=1)))).mean(0)  # (1)
         old_u, old_v = self.vector(large, "momentum", y), self.vector(large, "error", y)
         u = config.momentum * old_u + y  # (2)
         v = old_v + u  # (3)
-        k, valid = ceil(config.sparsity * height), to_blocks(torch.ones_like(g)).chunk(n, dim=1)[self.workers.rank]
+        k = ceil(config.sparsity * height)
+        valid = to_blocks(torch.ones_like(g), height, n).chunk(n, dim=1)[self.workers.rank]
         recovered = phi.recover(v, k, config.iterations, valid)  # (4)
         v = v - phi.measure(recovered)  # (5)
         self.staged += [(Bucket([], tensors=[old]), new.view(-1)) for old, new in ((old_u, u), (old_v, v))]
@@ -122,6 +119,18 @@ class RunningSensedSGD(SparseSGD):
         messages = wait_for(self.workers.all_gather(code.compress(recovered.view(-1))))
         gathered = [code.decompress(message, [recovered.numel()], g.dtype).view_as(recovered) for message in messages]
         return torch.cat(gathered, dim=1).view(-1)[:length]
+
+
+def sensing_for(config: SensedSGD, x: Tensor) -> Sensing:
+    """Return the sensing matrix of a vector's blocks."""
+    height = min(config.block, 1 << (len(x) - 1).bit_length())
+    return Sensing(height, ceil(config.measurements * height), seeded_generator(config.seed), x)
+
+
+def to_blocks(x: Tensor, height: int, workers: int) -> Tensor:
+    """Return a vector with a column for each block, and as many blocks for each worker."""
+    blocks = workers * ceil(len(x) / height / workers)
+    return torch.nn.functional.pad(x, (0, height * blocks - len(x))).view(height, blocks)
 
 
 class Sensing:

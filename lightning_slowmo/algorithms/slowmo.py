@@ -42,10 +42,7 @@ from lightning_slowmo.runtime.schedules import (
     momentum_warmup,
     split_ramp,
 )
-
-_DEFAULT_BASE = "made"
-"""The attribute that marks a base that SlowMo has filled in, so that it follows ``replace(sync_every=...)``.
-Pickles store this name."""
+from lightning_slowmo.runtime.settings import DERIVED
 
 
 class SlowMomentum(Optimizer):
@@ -171,9 +168,9 @@ class SlowMo(Algorithm):
         check_momentum("slow_momentum", 0 if self.slow_momentum is None else self.slow_momentum)
         check_rate("slow_lr", self.slow_lr)
         check_buffers(self.inner_buffers)
-        if self.base is None or hasattr(self.base, _DEFAULT_BASE):
+        if self.base is None or hasattr(self.base, DERIVED):
             object.__setattr__(self, "base", LocalSGD(self.sync_every))
-            object.__setattr__(self.base, _DEFAULT_BASE, True)
+            object.__setattr__(self.base, DERIVED, True)
         if isinstance(self.base, int):
             raise ValueError(
                 f"base must be an algorithm, got {self.base}. For the steps between syncs, write sync_every=."

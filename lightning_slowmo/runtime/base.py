@@ -52,6 +52,8 @@ class Algorithm(ABC):
     """Whether the algorithm treats each element independently, and so works on FSDP shards. Norms and top-k do not."""
 
     _works_on_shards = False  # whether it may treat each shard as a tensor of its own, although it is not elementwise
+    _preset: str | None = None  # the name by which the user has asked for it
+    _keywords: tuple[str, ...] = ()  # the settings that were passed beside that name
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
         """Name the right argument if a paper's symbol is given, as in ``SlowMo(tau=12)``, or another library's name."""

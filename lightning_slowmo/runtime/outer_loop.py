@@ -21,7 +21,6 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_slowmo.communication.buckets import (
-    LARGEST,
     Bucket,
     bucket_numel,
     buckets,
@@ -440,8 +439,6 @@ class OuterLoop(EnclosingRuntime):
         self._discard_pending_syncs()
         self._drop_residuals()
         self._release()
-        self.bucket_numel = LARGEST  # these two are the values of checkpoints that do not store them
-        self.fragments = self.fragments if self.outer_schedule.shortest == self.outer_schedule.longest else 1
         super().load_state_dict(names, saved)
         self.shards.load_state_dict(names, saved.get("shards", {}))
         self.shards.assign(p for p in names if self.state.get(p))

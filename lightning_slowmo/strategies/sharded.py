@@ -104,10 +104,8 @@ class ShardedEngine(Engine):
     @override
     def load_local_state(self, state: Mapping[str, Any]) -> None:
         """Restore the state that :meth:`local_state` returned."""
-        if "common" in state:  # up to 0.8, each process's file also had its shards of the shared state
-            self.load_state(state["common"])
         self.load_state(state["own"])
-        self.noise.set_state(state["noise"])
+        self.noise.set_state(state.get("noise", self.noise.get_state()))
 
 
 def clip_by_norm(parameters: Iterable[Tensor], max_norm: float) -> None:
@@ -377,14 +375,19 @@ class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
         """Read this process's shards of the optimizers and the slow state, whichever device mesh has saved them."""
         checkpoints.prepare(self.engine, checkpoint)
-        checkpoint = self._sharded_checkpoint().load(checkpoint, self._folder)
+        files = self.own_rank, self._checkpoint_path, self.checkpoint_io, self._load_options
+        joined = checkpoints.files_of(self.engine, checkpoint, *files).with_whole_shards()
+        if all(self.workers.gather_objects(joined is not None)) and joined:
+            checkpoint = self._sharded_checkpoint().load(joined, None)
+        else:
+            checkpoint = self._sharded_checkpoint().load(checkpoint, self._folder)
         for optimizer, state in zip(self.optimizers, checkpoint["optimizer_states"], strict=False):
             optimizer.load_state_dict(state)
         super().load_optimizer_state_dict(checkpoint)
         if checkpoints.KEY in checkpoint and not checkpoint["optimizer_states"] and not self.engine.replica.steps:
             rank_zero_warn(
-                "The optimizer state and the slow momentum are reset: a sharded checkpoint of 0.8 or earlier has them "
-                "only for its own device mesh. To keep them, resume on that mesh and save again."
+                "The optimizer state and the slow momentum are reset: this checkpoint has them only in its per-worker "
+                "files. To keep them, copy the first worker's files to all machines."
             )
 
 

@@ -35,7 +35,16 @@ SAVED_AT, STEPS = 6, 13
 
 
 def preset(name, **options):
-    return lambda: replace(PRESETS[name], **options)
+    return lambda: (name, options)
+
+
+def strategy(kind, algorithm, **options):
+    """Return a strategy with a configuration, or with a preset's name and the settings that are passed beside it."""
+    if isinstance(algorithm, tuple) and Version(ls.__version__).release >= (0, 18):
+        return kind(algorithm[0], **algorithm[1], **options)
+    return kind(
+        replace(PRESETS[algorithm[0]], **algorithm[1]) if isinstance(algorithm, tuple) else algorithm, **options
+    )
 
 
 def slowmo(**options):
@@ -186,7 +195,7 @@ def fit(case, save=None, resume=None, workers=2, callbacks=(), rendezvous="127.0
     sharded = case in (SHARDS, LEAN_SHARDS)
     module = (Sharded if sharded else WithTable if "a table" in case else Overflowing if case == SCALED else Net)(kind)
     if sharded:
-        place = {"devices": 4, "strategy": ls.SlowMoModelParallelStrategy(make(), workers=2)}
+        place = {"devices": 4, "strategy": strategy(ls.SlowMoModelParallelStrategy, make(), workers=workers)}
     elif case == ELASTIC:
         lean = ls.Lean(sync_every=3, outer_lr=0.9)
         place = {"devices": 1, "strategy": ls.SlowMoStrategy(lean, elastic=ls.Elastic(rendezvous))}
@@ -194,15 +203,15 @@ def fit(case, save=None, resume=None, workers=2, callbacks=(), rendezvous="127.0
         place = {"devices": 2, "strategy": ls.QuantizedStrategy()}
     elif case == SCALED:
         scaling = MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", init_scale=8.0))
-        place = {"devices": 2, "strategy": ls.SlowMoStrategy(make()), "plugins": scaling}
+        place = {"devices": 2, "strategy": strategy(ls.SlowMoStrategy, make()), "plugins": scaling}
     elif case in HIERARCHICAL:
         renamed = "processes_per_worker" in inspect.signature(ls.SlowMoStrategy).parameters
         option = "processes_per_worker" if renamed else "workers_per_node"
-        place = {"devices": 4, "strategy": ls.SlowMoStrategy(make(), **{option: 2})}
+        place = {"devices": 4, "strategy": strategy(ls.SlowMoStrategy, make(), **{option: 2})}
     elif (save and case in OPTIONS) or not hasattr(ls, "SimulatedStrategy"):
-        place = {"devices": 2, "strategy": ls.SlowMoStrategy(make(), **OPTIONS.get(case, {}))}
+        place = {"devices": 2, "strategy": strategy(ls.SlowMoStrategy, make(), **OPTIONS.get(case, {}))}
     else:
-        place = {"devices": 1, "strategy": ls.SimulatedStrategy(make(), workers=workers)}
+        place = {"devices": 1, "strategy": strategy(ls.SimulatedStrategy, make(), workers=workers)}
     quiet = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
     trainer = L.Trainer(accelerator="cpu", max_steps=STEPS, callbacks=[Save(save), *callbacks], **place, **quiet)
     # Sample i is for worker i % 2, and says so. An elastic worker shuffles its samples, so they are all the same.

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import warnings
 from contextlib import nullcontext
 from pathlib import Path
@@ -12,11 +13,14 @@ import pytest
 import torch
 from packaging.version import Version
 from torch.distributed.checkpoint import FileSystemReader
+from torch.distributed.tensor import DTensor
+from torch.utils._pytree import tree_map_only
 
-from lightning_slowmo.algorithms.lean.all_reduce import BlockMean
+from lightning_slowmo.algorithms.sensed_sgd import SensedSGD, sensing_for, to_blocks
 from lightning_slowmo.algorithms.slowmo import SlowMoLoop
-from lightning_slowmo.compat.lean import LeanMean
-from lightning_slowmo.engine._checkpoints.checkpoint import FORMAT
+from lightning_slowmo.engine.migrations.files import FORMAT
+from lightning_slowmo.engine.migrations.measurements import shortest_vector
+from lightning_slowmo.engine.migrations.shards import joined_states
 from lightning_slowmo.runtime.base import Runtime
 from tests.compat import runs
 from tests.compat.archives import VERSIONS, archive
@@ -28,6 +32,9 @@ OTHER_NUMBERS = {"qprsgd": 8, "qprsgd_gossip": 8, "sketched_sgd": 7, "sensed_sgd
 
 OTHER_LEVELS = {"divided means": 8}
 """Cases whose messages have other levels than in 0.4, with the first step after one."""
+
+WITH_OTHER_RULES = "0.6", "0.7"
+"""The versions whose runs of lean continue under today's rules, which show from the second step on."""
 
 FALLBACK = r"(?i)resum\w+ from (the averaged model|its weights|the edited weights)"
 """Matches the warnings that a checkpoint cannot be resumed exactly."""
@@ -97,7 +104,9 @@ def assert_continues(folder, version, case, goes):
     went = json.loads((folder / f"{case}.json").read_text())
     equal = {name: loss for name, loss in went["losses"].items() if int(name[2:]) >= runs.SAVED_AT}
     assert goes["losses"].keys() == equal.keys()
-    if case in OTHER_LEVELS and Version(version) < Version("0.5"):
+    if "lean" in case and version in WITH_OTHER_RULES and case != runs.ELASTIC:
+        equal = {name: loss for name, loss in equal.items() if int(name[2:]) == runs.SAVED_AT}
+    elif case in OTHER_LEVELS and Version(version) < Version("0.5"):
         equal = {name: loss for name, loss in equal.items() if int(name[2:]) < OTHER_LEVELS[case]}
     elif version not in ("0.1", "0.2"):  # before, a fit ended after the outer step
         for name, values in went["end"].items():
@@ -111,6 +120,49 @@ def assert_continues(folder, version, case, goes):
 @pytest.mark.parametrize(("version", "case"), [*some_in_ci(runs.CASES)])
 def test_training_continues_as_in_the_version_that_saved_it(folders, version, case):
     assert_continues(folders[version], version, case, resume(folders[version], version, case))
+
+
+@pytest.mark.parametrize("version", WITH_OTHER_RULES)
+@pytest.mark.parametrize("part", ["error", "error of means", "mean in flight"])
+def test_lean_uses_each_tensor_of_a_version_with_other_rules(folders, version, part, tmp_path):
+    case = "lean with a table in flight"
+    for saved in folders[version].glob(f"{case}.ckpt*"):
+        (shutil.copytree if saved.is_dir() else shutil.copy)(saved, tmp_path / saved.name)
+    ends = [resume(tmp_path, version, case)["end"]]
+    for name in ("net.0.table.weight",) if part == "mean in flight" else ("net.0.table.weight", "net.1.weight"):
+        for file in (tmp_path / f"{case}.ckpt.slowmo").iterdir():
+            content = torch.load(file, weights_only=True)
+            (unit,) = content["state"]["units"]
+            in_flight = unit["on_their_way"] if version == "0.6" else unit["pending_syncs"][0]["in_flight"]
+            tensors = in_flight[0][-1] if part == "mean in flight" else unit["state"][name].get(part)
+            tree_map_only(torch.Tensor, lambda x: x.add_(0.01), tensors)
+            torch.save(content, file)
+        ends.append(resume(tmp_path, version, case)["end"])
+        assert ends[-1][name] != ends[-2][name]
+
+
+class Measurements(L.Callback):
+    """The momentum and the residual of SensedSGD with which training goes on, with the columns of all workers."""
+
+    def on_train_start(self, trainer, module):
+        states = [engine.runtimes[0].state[module.net[0].weight] for engine in trainer.strategy.engines]
+        self.found = [torch.cat([state[key] for state in states], dim=1) for key in ("momentum", "error")]
+
+
+@pytest.mark.parametrize("version", ["0.1", "0.2"])
+def test_sensed_sgd_measures_its_saved_momentum_and_residual_anew(folders, version):
+    resume(folders[version], version, "sensed_sgd", callbacks=[measurements := Measurements()])
+    (file,) = (folders[version] / "sensed_sgd.ckpt.slowmo").glob("*/shared.pt")
+    (saved,) = torch.load(file, weights_only=True)["shared"]["units"]
+    for key, found in zip(("momentum", "residual"), measurements.found, strict=True):
+        x = shortest_vector(saved[key][0], saved["sensing"][0])
+        torch.testing.assert_close(found, sensing_for(SensedSGD(0.5, block=8), x).measure(to_blocks(x, 8, 2)))
+
+
+def test_the_sensing_matrix_of_0_2_is_known():
+    table = torch.tensor([[-5.0], [-7.0], [7.0], [-3.0]]) / 2**0.5  # what 0.2 has measured of 0, 1, ..., 7
+    x = shortest_vector(table, {"block": 8, "seed": 12035550249420947055, "length": 8})
+    torch.testing.assert_close(x @ torch.arange(8.0), table.square().sum())  # x is that vector's projection
 
 
 def resume_hierarchical(rank, folders):
@@ -130,24 +182,15 @@ def test_workers_of_two_processes_continue_as_in_the_version_that_saved_them(fol
         assert_continues(folders[version], version, case, results[version, case])
 
 
-class KindOfAllReduce(L.Callback):
-    """Records the all-reduce with which training ends. With a single worker, the losses do not show it."""
-
-    def on_train_end(self, trainer, module):
-        self.found = type(trainer.strategy.engine.runtimes[0].average)
-
-
 def resume_elastic(rank, folder, version):
-    kind = KindOfAllReduce()
     with rendezvous() as (host, port):
-        return resume(folder, version, runs.ELASTIC, callbacks=[kind], rendezvous=f"{host}:{port}"), kind.found
+        return resume(folder, version, runs.ELASTIC, rendezvous=f"{host}:{port}")
 
 
 @pytest.mark.processes
 @pytest.mark.parametrize("version", VERSIONS[VERSIONS.index("0.7") :])
 def test_an_elastic_worker_continues_as_in_the_version_that_saved_it(folders, version):
-    resumed, kind = run_trainers(1, resume_elastic, folders[version], version)[0]
-    assert kind is (LeanMean if version == "0.7" else BlockMean)
+    resumed = run_trainers(1, resume_elastic, folders[version], version)[0]
     assert_continues(folders[version], version, runs.ELASTIC, resumed)
 
 
@@ -195,20 +238,62 @@ SAVED_SHARDS = [
 """Each has processes of its own, because a device mesh keeps its threads and sockets after the fit."""
 
 
-@pytest.mark.processes
-@pytest.mark.parametrize(("case", "version"), SAVED_SHARDS)
-def test_shards_continue_as_in_the_version_that_saved_them(folders, case, version):
-    checkpoint = folders[version] / f"{case}.ckpt"
+def readable_shards(folder, case):
+    """Return the path of a sharded checkpoint, or skip the test if this version of torch cannot read it."""
+    checkpoint = folder / f"{case}.ckpt"
     try:
         FileSystemReader(checkpoint).read_metadata()
     except ValueError as error:  # TensorProperties has gained a field, strides
         if torch.__version__ >= SHARDS_TORCH or "too many values to unpack (expected 5" not in str(error):
             raise
         pytest.skip(f"torch {torch.__version__} cannot read the distributed checkpoints of torch {SHARDS_TORCH}")
+    return checkpoint
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("case", "version"), SAVED_SHARDS)
+def test_shards_continue_as_in_the_version_that_saved_them(folders, case, version):
+    checkpoint = readable_shards(folders[version], case)
     losses = run_trainers(4, resume_shards, case, version, str(checkpoint))[0]
     before = json.loads(checkpoint.with_suffix(".json").read_text())["losses"]
     assert losses
     assert losses == pytest.approx({name: before[name] for name in losses}, rel=1e-9)
+
+
+class WholeMomenta(L.Callback):
+    """The inner and the slow momentum with which training goes on, as whole tensors."""
+
+    def on_train_start(self, trainer, module):
+        (runtime,) = trainer.strategy.engine.runtimes
+        self.found = [runtime.steps]
+        for p in module.parameters():
+            layout = {"shape": p.shape, "stride": p.stride()}
+            slow = DTensor.from_local(runtime.state[p]["outer"]["momentum"], p.device_mesh, p.placements, **layout)
+            self.found += [x.full_tensor().tolist() for x in (runtime.optimizer.state[p]["momentum_buffer"], slow)]
+
+
+def resume_on_two_meshes(rank, path):
+    momenta = {workers: WholeMomenta() for workers in (2, 1)}
+    for workers, callback in momenta.items():
+        runs.fit(runs.SHARDS, resume=path, workers=workers, callbacks=[callback])
+    return [callback.found for callback in momenta.values()]
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("version", ["0.2", "0.3", "0.8"])
+def test_shards_keep_the_optimizer_and_the_slow_momentum_on_another_mesh(folders, version):
+    same_mesh, other_mesh = run_trainers(4, resume_on_two_meshes, readable_shards(folders[version], runs.SHARDS))[0]
+    assert same_mesh[0] == runs.SAVED_AT
+    assert other_mesh == same_mesh
+
+
+@pytest.mark.parametrize("dim", [0, 1])
+@pytest.mark.parametrize("fsdp", [False, True])
+@pytest.mark.parametrize("whole", [torch.arange(30.0).view(5, 6), torch.zeros(5, 6)], ids=["different", "equal"])
+def test_tensor_parallel_shards_are_joined(whole, dim, fsdp):
+    shards = [part.chunk(2)[row] if fsdp else part for row in range(2) for part in whole.chunk(2, dim)]
+    joined = joined_states([{"w": {"momentum": x, "step": 3}} for x in shards], {"w": whole}, columns=2)
+    torch.testing.assert_close(joined, {"w": {"momentum": whole, "step": 3}})
 
 
 @pytest.mark.parametrize("version", WITH_THE_LAST_RATE)
@@ -216,15 +301,6 @@ def test_the_mean_rate_changes_resumed_slowmo_runs_only_slightly(folders, versio
     before = json.loads((folders[version] / "slowmo.json").read_text())["losses"]
     now = runs.fit("slowmo", resume=f"{folders[version]}/slowmo.ckpt")["losses"]
     assert now == pytest.approx({name: before[name] for name in now}, rel=0.02)
-
-
-@pytest.mark.parametrize(("version", "moment"), [("0.5", "after"), ("0.6", "after"), ("0.6", "during")])
-def test_a_model_that_was_pickled_with_hooks_loads_and_computes_the_same(folders, version, moment):
-    loaded, fresh = torch.load(folders[version] / f"pickled {moment} training.pt", weights_only=False), runs.Net("").net
-    x = torch.randn(4, 6, dtype=torch.float64)
-    assert loaded[0]._load_state_dict_pre_hooks
-    torch.testing.assert_close(loaded(x), fresh(x))
-    assert not loaded.load_state_dict(fresh.state_dict()).missing_keys
 
 
 class Momentum(L.Callback):
@@ -249,7 +325,7 @@ def test_a_missing_file_and_a_later_format_are_named(folders, tmp_path):
     path = folders["0.2"] / "slowmo.ckpt"
     checkpoint = torch.load(path, weights_only=True)
     torch.save(checkpoint, tmp_path / "alone.ckpt")
-    with pytest.warns(UserWarning, match=r"slow state cannot be read \(shared.pt: .*without slow state"):
+    with pytest.warns(UserWarning, match=r"slow state cannot be read \(.*shared.pt.*without slow state"):
         runs.fit("slowmo", resume=str(tmp_path / "alone.ckpt"))
     torch.save(checkpoint | {"slowmo": {"format": FORMAT + 1}}, tmp_path / "later.ckpt")
     with pytest.raises(ValueError, match=f"has format {FORMAT + 1}, and this version .* reads formats up to {FORMAT}"):

@@ -1,4 +1,4 @@
-"""A run of ``lean`` that 0.8 has started keeps that version's blocks for stacked experts.
+"""A run of ``lean`` that 0.8 has started continues in today's blocks, in which each expert is a matrix.
 
 This command has saved the state, with the parameters at which 0.8 itself ends::
 
@@ -36,13 +36,18 @@ def run(steps, saved=(None, None)):
     return together(Workers.simulated(2), lambda workers: train(workers, steps, saved[workers.rank]))
 
 
-def test_a_run_of_0_8_keeps_its_blocks_through_two_resumes_and_a_new_run_has_others(monkeypatch):
+def test_a_run_of_0_8_uses_its_residuals_in_the_new_blocks(monkeypatch):
     monkeypatch.setattr(blocks, "STACKED_COLUMNS", 2)  # so that the file is small
     monkeypatch.setattr(blocks, "STACKED_ELEMENTS", 2)
-    saved, expected = torch.load(FILE)
-    resumed = run(range(20, STEPS), run(range(SAVED_AT, 20), saved))
-    torch.testing.assert_close(resumed[0][0], expected)
-    assert (run(range(STEPS))[0][0] - expected).abs().max() > 0.01
+    saved, _ = torch.load(FILE)
+    ((end, _, own), _) = run(range(SAVED_AT, STEPS), saved)
+    (entries,) = own["units"][0]["state"].values()
+    assert {len(x) for x in entries["error of means"].values()} == {SHAPE[1] * SHAPE[2]}
+    for key in ("error", "error of means"):
+        without, _ = torch.load(FILE)
+        for _, _, state in without:
+            tree_map_only(torch.Tensor, torch.zero_, [each.get(key) for each in state["units"][0]["state"].values()])
+        assert not run(range(SAVED_AT, STEPS), without)[0][0].equal(end)
 
 
 if __name__ == "__main__":

@@ -427,7 +427,7 @@ FAULTS = {
         "tests/compression/test_all_compressors.py::test_random_k_keeps_every_element_equally_often",
     ),
     "a_migration_loses_the_loss_scaler": Fault(
-        "lightning_slowmo/compat/checkpoints.py",
+        "lightning_slowmo/engine/migrations/files.py",
         '{"precision": scaler[0]} if scaler else {}',
         "{}",
         "tests/compat/test_checkpoints.py::"
@@ -469,9 +469,9 @@ FAULTS = {
         "test_all_workers_continue_from_the_average_of_those_that_have_not_diverged[3]",
     ),
     "a_resume_accepts_a_newer_format": Fault(
-        "lightning_slowmo/engine/_checkpoints/checkpoint.py",
-        '.get("format", FORMAT)) > FORMAT:',
-        '.get("format", FORMAT)) > FORMAT + 1:',
+        "lightning_slowmo/engine/migrations/files.py",
+        '.get("format", 3)) > FORMAT:',
+        '.get("format", 3)) > FORMAT + 1:',
         "tests/compat/test_checkpoints.py::test_a_missing_file_and_a_later_format_are_named",
     ),
     "machines_resume_from_different_checkpoints": Fault(

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
+from lightning_slowmo.algorithms.lean.blocks import BLOCKS
 from lightning_slowmo.algorithms.lean.embeddings import undo_elementwise_scaling
 from lightning_slowmo.algorithms.lean.plan import BucketPlan, ExchangePlan, Owners, plan_exchanges
 from lightning_slowmo.algorithms.lean.progress import ProgressState
@@ -93,11 +94,11 @@ class BlockMean(FragmentMean["LeanLoop"]):
     def _plan(self, loop: LeanLoop, slices: Slices) -> list[ExchangePlan]:
         """Return the exchanges of some rows, after assigning the blocks to owners if anything has changed."""
         workers, groups = loop.workers, loop.trained_groups()
-        owners_key = workers.rank, workers.size, loop.blocks, loop.bucket_numel, [[*map(id, g)] for g in groups]
+        owners_key = workers.rank, workers.size, loop.bucket_numel, [[*map(id, g)] for g in groups]
         if owners_key != self._owners_key:
             self._owners, self._owners_key, self._plans = {}, owners_key, {}
             for alike in by_sharding(p for group in groups for p in group if p not in loop.tables):
-                self._owners |= loop.blocks.owners(alike, workers.size)
+                self._owners |= BLOCKS.owners(alike, workers.size)
         key = _key_of(slices)
         if key not in self._plans:
             buckets = [BucketPlan(loop, bucket, self._owners, self.compressor) for bucket in loop._buckets(slices)]

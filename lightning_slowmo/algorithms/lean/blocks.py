@@ -83,14 +83,12 @@ def assign_owners(sizes: tuple[int, ...], workers: int) -> tuple[int, ...]:
 class Blocks:
     """The division of parameters into blocks."""
 
-    largest = LARGEST_BLOCK
-
     def shape(self, p: Tensor) -> BlockShape:
         """Return the matrices of a parameter: usually one, and for a tensor like [experts, out, in] one per expert."""
         rows, width = matrix_shape(p)
-        if _is_stack(p) and 0 < (columns := local_shard(p).shape[-1]) <= self.largest:
+        if _is_stack(p) and 0 < (columns := local_shard(p).shape[-1]) <= LARGEST_BLOCK:
             return BlockShape(rows, width // columns, columns)
-        if width > self.largest:  # each row is cut like a vector
+        if width > LARGEST_BLOCK:  # each row is cut like a vector
             return BlockShape(rows, width, 1)
         return BlockShape(1, rows, width)
 
@@ -99,7 +97,7 @@ class Blocks:
         if not local_numel(p):
             return ()
         matrices, height, width = self.shape(p)
-        blocks = block_rows(height, width, self.largest)
+        blocks = block_rows(height, width, LARGEST_BLOCK)
         if matrices > 1:
             offsets = range(0, matrices * height, height)[rows]
             return [range(offset + block.start, offset + block.stop) for offset in offsets for block in blocks]

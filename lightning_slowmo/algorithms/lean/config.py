@@ -65,8 +65,7 @@ class Lean(DiLoCo):
             momentum it is 0.5 from two workers on. With more than eight workers it is 1/√n down to 1/8, and the outer
             step is longer, unless ``match_progress`` or the outer optimizer's settings are changed.
         damp_momentum: whether the momentum buffer of such an optimizer is reduced when an overlapped result moves the
-            parameters against it, unless the worker is descending steadily. None is False, except in a run that 0.7
-            or an earlier version has started.
+            parameters against it, unless the worker is descending steadily. None is False.
         match_progress: whether a block's outer step is lengthened, up to DDP's progress, while its successive mean
             pseudo-gradients point the same way, as they do at small learning rates. It does not apply with an outer
             momentum or ``outer_optimizer``.

@@ -10,7 +10,7 @@ strategies defer it to the next batch and wait for the optimizer's kernels, afte
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import cached_property
 from itertools import chain
 from typing import TYPE_CHECKING, Any
@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 
 from lightning_slowmo.algorithms.lean._advice import warn_of_muon
 from lightning_slowmo.algorithms.lean.all_reduce import BlockMean, OuterStep
-from lightning_slowmo.algorithms.lean.blocks import BLOCKS, Blocks
+from lightning_slowmo.algorithms.lean.blocks import BLOCKS
 from lightning_slowmo.algorithms.lean.damping import dense_momenta, prepare_damping
 from lightning_slowmo.algorithms.lean.embeddings import embedding_tables, undo_elementwise_scaling
 from lightning_slowmo.algorithms.lean.plan import Views
@@ -30,9 +30,8 @@ from lightning_slowmo.algorithms.lean.schedule import Stage
 from lightning_slowmo.communication.buckets import Bucket, buckets, cut_rows, local_tensor, precise, rows_of
 from lightning_slowmo.communication.layout import Slices
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.compression import Compressor, Identity, Uniform
+from lightning_slowmo.compression import Identity, Uniform
 from lightning_slowmo.runtime._packed_state import editing
-from lightning_slowmo.runtime.all_reduce.base import FragmentMean
 from lightning_slowmo.runtime.all_reduce.residuals import first_residual
 from lightning_slowmo.runtime.base import learning_rates
 from lightning_slowmo.runtime.kernels import PLAIN, Kernels, kernels_for
@@ -54,7 +53,6 @@ def _is_half_precision(p: Tensor) -> bool:
     return p.dtype.to_real() != precise(p.dtype)
 
 
-# compat/lean.py adds two counters, by which a run that 0.8 has started keeps its rules.
 class LeanLoop(OuterLoop):
     """The runtime of Lean.
 
@@ -66,8 +64,6 @@ class LeanLoop(OuterLoop):
     Attributes:
         last_rate: the largest learning rate of the last step.
         rising_until: the step at which the learning rate will not have risen for a period.
-        blocks: the division of the parameters into blocks.
-        few_workers: the number of workers up to which SGD keeps at least half of its learning rate.
     """
 
     counters = (*OuterLoop.counters, "overlap", "last_rate", "rising_until")
@@ -77,14 +73,11 @@ class LeanLoop(OuterLoop):
     _kernels: Kernels
     _has_advised = False
 
-    blocks: Blocks = BLOCKS
-    few_workers: float = FEW_WORKERS
-
     def __init__(self, config: Lean, optimizer: Optimizer, workers: Workers) -> None:
         loop = config.outer_loop()
         held = [p for group in optimizer.param_groups for p in group["params"]]
         self._kernels = kernels_for(held) if type(loop.compressor) is Uniform else PLAIN  # a subclass may differ
-        average = self._create_all_reduce(loop.compressor or Identity(), config.match_row_norms)
+        average = BlockMean(loop.compressor or Identity(), config.match_row_norms, self._kernels)
         arguments: dict[str, Any] = loop.loop_arguments() | {"average": average}
         super().__init__(optimizer, workers, **arguments)
         self.config, self.schedule, self.blocking_sync = config, config.schedule(), False
@@ -97,13 +90,10 @@ class LeanLoop(OuterLoop):
         self.last_rate, self.rising_until = 0.0, 0
         self._own_all_reduce = average  # an elastic worker that is alone syncs with another
 
-    def _create_all_reduce(self, compressor: Compressor, match_row_norms: bool) -> FragmentMean[Any]:
-        return BlockMean(compressor, match_row_norms, self._kernels)
-
     def _shortens_steps(self) -> bool:
         """Return whether SGD takes less than half of its rate, for which the progress rule has to make up."""
         automatic = self.config.sgd_lr_scale == "auto" and self.config.match_progress and self._plain_outer_step
-        return automatic and self.workers.size > self.few_workers
+        return automatic and self.workers.size > FEW_WORKERS
 
     def _lr_scale(self) -> float:
         return self._automatic_lr_scale() if self.config.sgd_lr_scale == "auto" else self.config.sgd_lr_scale
@@ -114,10 +104,6 @@ class LeanLoop(OuterLoop):
         if self.workers.size > 1 and has_sgd_momentum(self.optimizer):
             return 0.5
         return max(0.5, self.workers.size**-0.5)
-
-    def _automatic_keep_local(self) -> float:
-        """Return 1 over SGD's momentum, with which progress that arrives a period late would resonate."""
-        return 1.0 if has_sgd_momentum(self.optimizer) else 0.5
 
     def after_step(self) -> None:
         """Count an optimizer step, and note whether the learning rate has risen."""
@@ -190,7 +176,7 @@ class LeanLoop(OuterLoop):
         self._own_all_reduce.release()
 
     def _divide_rows(self, parameters: Sequence[Tensor], count: int) -> list[Slices]:
-        return [self.blocks.snap(fragment, self.tables) for fragment in super()._divide_rows(parameters, count)]
+        return [BLOCKS.snap(fragment, self.tables) for fragment in super()._divide_rows(parameters, count)]
 
     def _average(self, slices: Slices, restarted: Slices, uncompressed: bool) -> PendingSync:
         if restarted:  # they leave gaps in a fragment, whose plans would pile up
@@ -217,16 +203,13 @@ class LeanLoop(OuterLoop):
         groups, most, regroup = self.trained_groups(), self.bucket_limit(), self._may_regroup()
         of_blocks = [[p for p in group if p not in self.tables] for group in groups]
         if regroup:  # a GPU reduces neighbours of one width together
-            of_blocks = [sorted(chain(*of_blocks), key=lambda p: self.blocks.shape(p).width)]
+            of_blocks = [sorted(chain(*of_blocks), key=lambda p: BLOCKS.shape(p).width)]
         for bucket in buckets(of_blocks, most, slices):
             cut = self.row_fragments and (regroup or not _is_half_precision(bucket.parameters[0]))
-            yield from self._cut(bucket, most) if cut else [bucket]
+            yield from BLOCKS.cut(bucket, most) if cut else [bucket]
         for bucket in buckets([[p for p in group if p in self.tables] for group in groups], 1, slices):
             cut = self.row_fragments and not _is_half_precision(bucket.parameters[0])
             yield from cut_rows(bucket, self.bucket_numel) if cut else [bucket]
-
-    def _cut(self, bucket: Bucket, most: int) -> Iterable[Bucket]:
-        return self.blocks.cut(bucket, most)
 
     def _takes_outer_step(self, sync: PendingSync) -> bool:
         """Return False if the result simply becomes the global parameters; in half precision those have more digits."""
@@ -272,13 +255,14 @@ class LeanLoop(OuterLoop):
                 self._restore_progress(x, sent, steps)
             else:
                 self._kernels.merge_progress(x, sent, anchor, self._kept_fraction(steps), residual, self.workers.share)
-        if isinstance(self._own_all_reduce, BlockMean):
-            self._own_all_reduce.recycle(sync.in_flight)
+        self._own_all_reduce.recycle(sync.in_flight)
 
     def _kept_fraction(self, steps: int) -> float:
         """Return the fraction of the progress of some steps during an overlap that stays in the parameters."""
         keep = self.config.keep_local if steps else 1.0
-        return self._automatic_keep_local() if keep == "auto" else keep
+        if keep == "auto":  # over SGD's momentum, progress that arrives a period late would resonate
+            return 1.0 if has_sgd_momentum(self.optimizer) else 0.5
+        return keep
 
     def _restore_progress(self, bucket: Bucket, minus_progress: Tensor, steps: int) -> None:
         """Keep a part of the progress made during the overlap, and add the rest to the next pseudo-gradient."""

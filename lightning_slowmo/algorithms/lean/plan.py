@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from torch import Tensor
 
+from lightning_slowmo.algorithms.lean.blocks import BLOCKS
 from lightning_slowmo.communication.buckets import Bucket, precise
 from lightning_slowmo.communication.layout import WHOLE, local_shard
 from lightning_slowmo.compression import Compressor, Uniform
@@ -74,8 +75,8 @@ class BucketPlan:
             if self.is_table:
                 width, blocks = x.shape[1], _equal_shares(rows.start or 0, len(x), workers.size)
             else:
-                width = loop.blocks.shape(p).width * (2 if p.is_complex() else 1)
-                blocks = [(block, owners[p][block.start]) for block in loop.blocks.of(p, rows)]
+                width = BLOCKS.shape(p).width * (2 if p.is_complex() else 1)
+                blocks = [(block, owners[p][block.start]) for block in BLOCKS.of(p, rows)]
             lengths += [len(block) * width for block, _ in blocks]
             ranks += [owner for _, owner in blocks]
             owned = {block.start * width: len(block) * width for block, owner in blocks if owner == workers.rank}

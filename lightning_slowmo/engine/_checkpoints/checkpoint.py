@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import os
+from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from functools import cache, partial
-from math import gcd, isclose
+from math import isclose
 from typing import Any
 
 import torch
@@ -15,8 +16,8 @@ from torch import Tensor
 from torch.nn import Parameter
 from torch.optim import Optimizer
 
-from lightning_slowmo.communication.buckets import local_tensor, precise
-from lightning_slowmo.communication.checksums import checksums, norms
+from lightning_slowmo.communication.buckets import local_tensor
+from lightning_slowmo.communication.checksums import norms
 from lightning_slowmo.communication.sharding import is_sharded
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine._checkpoints import worker_files
@@ -26,18 +27,11 @@ from lightning_slowmo.engine._checkpoints.node_files import omit_duplicates, res
 from lightning_slowmo.engine._checkpoints.optimizer_state import has_packed_state, load_optimizer, without_main_file
 from lightning_slowmo.engine._checkpoints.worker_files import worker_file, worker_file_to_write
 from lightning_slowmo.engine._tensors.edits import changed, fingerprints, whole_fingerprint
-from lightning_slowmo.engine._tensors.names import by_name, without_wrappers
+from lightning_slowmo.engine._tensors.names import without_wrappers
 from lightning_slowmo.engine._tensors.state import parameter_order, reorder_parameters, shared_tensors
 from lightning_slowmo.engine.engine import Engine
-
-KEY = "slowmo"
-"""Key of the shared state in Lightning's file."""
-
-FORMAT = 7
-"""The format number that checkpoints store."""
-
-FORMAT_MIGRATIONS: list[Callable[..., tuple[Any, Any]]] = []
-"""Functions that convert a checkpoint and its file reader from an older format. The compatibility layer adds them."""
+from lightning_slowmo.engine.migrations.files import FORMAT, Reader, SavedFiles, norm_as_saved, saved_files
+from lightning_slowmo.engine.migrations.files import KEY as KEY
 
 
 def gather_objects(workers: Workers, local: Any) -> list[Any]:
@@ -86,7 +80,7 @@ def add_shared_state(engine: Engine, checkpoint: dict[str, Any], rank: int | str
     """Run the first half of :func:`save`. It is a collective in the node, and none once the workers are closed."""
     norm = float(norms(shared_tensors(engine.module).values()).sum())
     name = make_name([runtime.steps for runtime in engine.runtimes], path, norm)
-    algorithm = type(engine.algorithm).__name__
+    algorithm = type(engine.replica.given).__name__
     # Simulated workers share this content, and the file has the optimizers of the first. No process has all shards.
     prints, shared = checkpoint.get(KEY, {}).get("optimizers"), engine.shared_state(whole=rank == 0)
     if not prints and isinstance(rank, int):
@@ -156,12 +150,20 @@ def _worker_state(engine: Engine) -> dict[str, Any]:
 def matches_weights(engine: Engine, checkpoint: Mapping[str, Any]) -> bool:
     """Return whether the model holds the weights with which the shared state was saved."""
     _, _, norm = checkpoint[KEY]["name"].rpartition(" ")
-    tensors = shared_tensors(engine.module).values()
-    if checkpoint[KEY].get("format", 0) < 6:  # a CPU summed half precision with the rounding errors of float32
-        now = sum(float(norms([t.to(precise(t.dtype)) if t.is_floating_point() else t])) for t in tensors)
-    else:
-        now = float(norms(tensors).sum())
+    now = norm_as_saved(checkpoint[KEY], shared_tensors(engine.module).values())
     return isclose(now, float.fromhex(norm), rel_tol=1e-5)
+
+
+def files_of(
+    engine: Engine, checkpoint: Mapping[str, Any], rank: int | str, path: Any, io: Any, options: Mapping[str, Any]
+) -> SavedFiles:
+    """Return the files of a checkpoint as this process reads them. The arguments are those of :func:`load`."""
+    workers, run = engine.workers, engine.replica.as_run(engine.replica.given)
+    has_ddp = engine.replica.workers is not workers and workers.node is not None
+    first_rank = dist.get_global_rank(workers.node, 0) if has_ddp else None
+    path = os.path.realpath(path) if is_local(str(path)) else str(path)
+    read = partial(worker_files.read, io, **options)
+    return saved_files(checkpoint, Reader(run, engine.module, rank, workers.processes, first_rank, path, read))
 
 
 def load(
@@ -187,16 +189,11 @@ def load(
     Returns:
         The ``extra`` that was given to :func:`save`; empty if training resumes from the averaged model.
     """
-    if (version := checkpoint.get(KEY, {}).get("format", FORMAT)) > FORMAT:
-        raise ValueError(
-            f"The checkpoint has format {version}, and this version of lightning-slowmo reads formats up to {FORMAT}. "
-            "Install a newer one."
-        )
-    for migrate in FORMAT_MIGRATIONS:
-        checkpoint, io = migrate(engine, checkpoint, worker_file(path, rank, beside=True), rank, io, options)
-    shared = {"name": "", "algorithm": "another strategy"} | without_wrappers(checkpoint.get(KEY, {}))
+    files = files_of(engine, checkpoint, rank, path, io, options)
+    shared = {"name": "", "algorithm": "another strategy", **files.shared()}
     gathered = engine.workers.gather_objects((shared["algorithm"], shared["name"]))
-    saved_by = next((algorithm for algorithm, _ in gathered if algorithm != type(engine.algorithm).__name__), None)
+    own = type(engine.replica.given).__name__
+    saved_by = next((algorithm for algorithm, _ in gathered if algorithm != own), None)
     if saved_by or len(set(gathered)) > 1:
         one = len(set(gathered)) == 1
         what = f"The checkpoint was saved by {saved_by}" if one else "The checkpoint is not the same on all machines"
@@ -207,14 +204,14 @@ def load(
     local = None
     if change := _change_of_workers(engine, shared):
         rank_zero_warn(f"The checkpoint was {change}: resuming from the averaged model.")
-    elif not shared.get("worker_files", True):
+    elif not shared["worker_files"]:
         rank_zero_info("Resuming from the averaged model: the checkpoint was saved with save_worker_state=False.")
     else:
-        local = _read_worker_state(engine, shared, rank, path, io, options)
+        local = _read_worker_state(engine, shared, files, path, io)
     extra = {}
     if _load_weights(engine, shared, local or {}) and local:
         for index, optimizer in enumerate(optimizers[: len(local["optimizers"])]):
-            saved_prints = shared["optimizers"][index] if shared.get("optimizers") else None
+            saved_prints = shared["optimizers"][index] if shared["optimizers"] else None
             load_optimizer(optimizer, local["optimizers"][index], saved_prints)
         engine.load_local_state(local["state"])
         extra = deepcopy(local["extra"])
@@ -223,39 +220,42 @@ def load(
             "The optimizer's low-bit state resumes in full precision, which takes more memory. To keep its format, "
             "resume on the same device mesh, with the per-worker files."
         )
-    overwritten = {p for name, p in _trained_weights(engine).items() if name in shared.get("overwritten", ())}
+    overwritten = {p for name, p in _trained_weights(engine).items() if name in shared["overwritten"]}
     for runtime in engine.runtimes:
         runtime.mark_overwritten(overwritten.intersection(engine.replica.watched_parameters()))
     return extra
 
 
 def _read_worker_state(
-    engine: Engine, shared: Mapping[str, Any], rank: int | str, path: Any, io: Any, options: Mapping[str, Any]
+    engine: Engine, shared: Mapping[str, Any], files: SavedFiles, path: Any, io: Any
 ) -> dict[str, Any] | None:
     """Collective: return this process's state; None on all ranks, with a warning, if one cannot use its file."""
 
     @cache
     def file_of(rank: int | str) -> str:
-        file = worker_file(path, rank, beside=shared.get("format", 0) < 7)
-        if shared.get("format", 0) >= 7 and is_local(file):
-            return find_worker_file(file, shared["name"], path)
-        return worker_files.with_earlier_suffix(file) if shared.get("format", 0) < 6 else file
+        if moved := files.moved_file(rank):
+            return moved
+        file = worker_file(path, rank)
+        return find_worker_file(file, shared["name"], path) if is_local(file) else file
+
+    def read(rank: int | str) -> dict[str, Any]:
+        return files.worker_state(files.reader.read(file_of(rank)))
 
     def map_file_of(rank: int) -> Any:
         if not worker_files.can_map(io, file_of(rank)):
             return {}
-        content = without_wrappers(worker_files.read(io, file_of(rank), **options))
+        content = read(rank)
         return content if content["name"] == shared["name"] else {}
 
     try:
-        local = without_wrappers(worker_files.read(io, file_of(rank), **options))
+        local = read(files.reader.rank)
         problem = "" if local["name"] == shared["name"] else "belongs to another checkpoint"
     except Exception as error:  # whatever is wrong with a file, all ranks must reach the all-gather below
         problem = f"cannot be read ({error})"
     if engine.replica.unmatched_names(shared["state"]):
         problem = problem or "has other parameter names"
-    if not _same_nodes(engine, {} if problem else local):
-        problem = problem or "was saved with another processes_per_worker"
+    if not problem and local["worker"] != engine.workers.rank:
+        problem = "was saved with another processes_per_worker"
     problems = [f"rank {r} {text}" for r, text in enumerate(engine.workers.gather_objects(problem)) if text]
     if problems:
         rank_zero_warn(f"Resuming from the averaged model: the per-worker state of {', of '.join(problems)}.")
@@ -274,7 +274,7 @@ def _load_weights(engine: Engine, shared: Mapping[str, Any], local: Mapping[str,
     now = fingerprints({name: local_tensor(t) for name, t in tensors.items() if name in shown})
     same = {name: t for name, t in tensors.items() if name not in shown or not changed(now[name], shown[name])}
     edited = {name for name, t in tensors.items() if name not in same and isinstance(t, Parameter)}
-    whole = shared.get("weights", {})  # up to 0.9, only the per-worker files had fingerprints
+    whole = shared["weights"]
     edited |= {name for name, t in tensors.items() if name in whole and changed(whole_fingerprint(t), whole[name])}
     if edited := edited.union(*engine.workers.gather_objects(edited)):
         rank_zero_warn("The weights were edited after saving: all workers resume from the edited weights.")
@@ -288,31 +288,12 @@ def _load_weights(engine: Engine, shared: Mapping[str, Any], local: Mapping[str,
 
 def _change_of_workers(engine: Engine, shared: Mapping[str, Any]) -> str:
     """Describe how the workers differ from those that saved a checkpoint; return "" if they do not."""
-    size_now = engine.processes_per_worker
-    # Format 4 has the size of a node only with an outer loop, and older formats lack it.
-    sizes = [unit["shards"]["size"] for unit in shared["state"]["units"] if "shards" in unit]
-    guess = max(sizes, default=gcd(size_now, shared["workers"]))
-    size = shared.get("processes_per_worker", size_now if shared["workers"] == engine.workers.processes else guess)
+    size, size_now = shared["processes_per_worker"], engine.processes_per_worker
     workers, workers_now = shared["workers"] // size, engine.workers.size
     change = f"saved by {workers} worker{'s' * (workers != 1)} and is resumed by {workers_now}"
     if size != size_now:
         return f"{change}, and was saved with another processes_per_worker ({size}, now {size_now})"
     return change if workers != workers_now else ""
-
-
-def _same_nodes(engine: Engine, local: Mapping[str, Any]) -> bool:
-    """Collective: return whether the processes form the same workers as when they saved their files.
-
-    Files that do not name their worker tell by their parameters, which are equal within a node.
-    """
-    workers, tensors = engine.workers, local.get("tensors", {})
-    compared = engine.replica.workers is not workers and "worker" not in local
-    sums = checksums(
-        tensors[name] for name in by_name(engine.module.named_parameters()) if compared and name in tensors
-    )
-    own = workers.rank, sums.tolist()
-    equal = all(other == own for other in workers.gather_objects(own) if other[0] == workers.rank)
-    return equal and local.get("worker", workers.rank) == workers.rank
 
 
 @torch.no_grad()

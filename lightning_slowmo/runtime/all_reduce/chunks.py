@@ -30,7 +30,6 @@ class Chunks:
         dtype: dtype of the vector.
         generator: source of the compressor's randomness.
         rows: row length of each tensor; a chunk never ends inside a row. Default: 1.
-        units: for each tensor, a multiple of its row length that a chunk does not split. Default: ``rows``.
         kernels: the implementation of the compressor.
 
     Attributes:
@@ -45,7 +44,6 @@ class Chunks:
         dtype: torch.dtype,
         generator: torch.Generator,
         rows: Sequence[int] = (),
-        units: Sequence[int] = (),
         kernels: Kernels = PLAIN,
     ) -> None:
         self.workers, self.compressor, self.dtype, self.generator = workers, compressor, dtype, generator
@@ -53,7 +51,7 @@ class Chunks:
         ends = []
         for end in (starts[-1] * rank // workers.size for rank in range(workers.size)):
             tensor = bisect(starts, end) - 1
-            ends.append(end - (end - starts[tensor]) % (units or rows)[tensor])
+            ends.append(end - (end - starts[tensor]) % rows[tensor])
         ends.append(starts[-1])
         self.segments = [slice_segments(segments, *bounds) for bounds in pairwise(ends)]
         self.codecs = [kernels.codec(compressor, own, dtype) for own in self.segments]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Literal
@@ -75,13 +75,13 @@ class CompressedMean(BucketMean):
             mean = runtime.workers.launch_two_phases(phases, device)
         return lambda: x.add_to(mean()) if x else mean()
 
-    def chunks(self, runtime: Runtime, bucket: Bucket, y: Tensor, units: Sequence[int] = ()) -> Chunks:
+    def chunks(self, runtime: Runtime, bucket: Bucket, y: Tensor) -> Chunks:
         """Return the chunk layout and message format for ``y``, the vector that is sent for a bucket."""
         generator = bucket_generator(self.seed, runtime, bucket)
         batched = isinstance(self.compressor, Uniform) and self.compressor.bucket % 8 == 0
         kind = BatchedChunks if batched and self.transport == "two_shot" else Chunks
         rows, kernels = self.rows(bucket), runtime._kernels or PLAIN
-        return kind(runtime.senders, self.compressor, bucket.sizes, y.dtype, generator, rows, units, kernels)
+        return kind(runtime.senders, self.compressor, bucket.sizes, y.dtype, generator, rows, kernels)
 
     def bytes_sent(self, runtime: Runtime, bucket: Bucket) -> int:
         """Return the bytes that a worker sends for a bucket, which follow from its layout."""

@@ -10,9 +10,9 @@ from torch import nn
 
 from benchmarks.links.sizes import MODELS
 from lightning_slowmo import Engine, Lean, Stages, Workers
-from lightning_slowmo.algorithms.lean.blocks import BLOCKS, LARGEST_BLOCK
+from lightning_slowmo.algorithms.lean.blocks import BLOCKS, LARGEST_BLOCK, block_rows
 from lightning_slowmo.communication.buckets import ON_GPU
-from lightning_slowmo.compat.lean import BlocksOf08
+from lightning_slowmo.communication.layout import matrix_shape
 from lightning_slowmo.runtime.fragments import equal_slices
 from tests.algorithms.training import Problem, Training, assert_resumes_bit_exactly, differ, normal, same, train
 from tests.on_workers import simulate, taking_turns
@@ -171,7 +171,7 @@ def test_blocks_cover_a_tensor_with_long_rows_and_have_a_bounded_size(shape):
 )
 def test_convolutions_and_ordinary_matrices_are_not_cut_further(shape):
     p = torch.empty(shape, device="meta")
-    assert BLOCKS.of(p) == BlocksOf08().of(p)
+    assert BLOCKS.of(p) == block_rows(*matrix_shape(p), 2**62)
 
 
 @taking_turns(3)

@@ -9,12 +9,11 @@ import pytest
 import torch
 from torch import nn
 
-from lightning_slowmo import Engine, Identity, IsoLoCo, Lean, Stages, Uniform
+from lightning_slowmo import Engine, Identity, Lean, Stages, Uniform
 from lightning_slowmo.algorithms.lean import blocks as lean_blocks
 from lightning_slowmo.algorithms.lean.embeddings import embedding_tables
 from lightning_slowmo.communication import buckets
-from lightning_slowmo.compat.lean import LeanOf07
-from tests.algorithms.training import CHANGING, MOMENTUM, Training, assert_resumes_bit_exactly, differ, same, train
+from tests.algorithms.training import CHANGING, MOMENTUM, Training, assert_resumes_bit_exactly, same, train
 from tests.on_workers import on_workers, simulate, taking_turns
 
 pytestmark = pytest.mark.core
@@ -163,15 +162,6 @@ def test_residuals_survive_a_change_of_the_layout(workers, case):
         optimizer.step()
         engine.after_step()
     torch.testing.assert_close(second.detach(), -0.1 * 20 * 2 * gradient)
-
-
-@taking_turns(3)
-def test_the_lean_of_0_7_without_its_newer_rules_equals_the_lean_of_0_5(workers):
-    old = IsoLoCo(4, 1.0, 0.0, compressor=Uniform(3), overlap=2, as_far=True, sgd_share="auto")
-    expected = train(workers, old, MATRICES, MOMENTUM)
-    plain = LeanOf07(4, compressor=Uniform(3), overlap=2, fragments=1, keep_local=1.0, damp_momentum=False)
-    same(train(workers, plain, MATRICES, MOMENTUM), expected, 0)
-    differ(train(workers, Lean(4, overlap=2), MATRICES, MOMENTUM), expected)
 
 
 @taking_turns(2)

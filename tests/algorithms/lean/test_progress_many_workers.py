@@ -7,7 +7,6 @@ import pytest
 import torch
 
 from lightning_slowmo import Engine, Lean
-from tests.compat.archives import archive
 from tests.on_workers import simulate
 
 PERIOD = 6
@@ -74,20 +73,3 @@ def test_a_quadratic_converges_on_which_a_constant_outer_rate_diverges():
 
     assert error(Lean()) < 0.5
     assert error(Lean(sgd_lr_scale=0.25, outer_lr=2**0.5)) > 2
-
-
-def test_a_run_keeps_the_rule_with_which_it_started_through_two_resumes(tmp_path):
-    with archive("0.8") as files:
-        files.extractall(tmp_path, filter="data")
-    old = torch.load(tmp_path / "lean.ckpt", weights_only=True)["slowmo"]["state"]
-
-    def rule_after_resumes(workers, state):
-        for _ in range(2):
-            engine = Engine("lean", [torch.optim.SGD([torch.nn.Parameter(torch.zeros(2))])], workers)
-            engine.load_state(state or engine.shared_state())
-            state = engine.shared_state()
-        rule = engine.runtimes[0].progress_rule()
-        return rule.lr_scale, rule.max_base_gain
-
-    assert simulate(16, lambda workers: rule_after_resumes(workers, old))[0] == (0.5, 1)
-    assert simulate(16, lambda workers: rule_after_resumes(workers, None))[0] == (0.25, 2**0.5)

@@ -1,1 +1,0 @@
-"""Backward compatibility: deprecated names and arguments, and the migration of older checkpoints."""
