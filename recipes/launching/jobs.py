@@ -14,8 +14,8 @@ from recipes.configuration.composition import compose_run, compose_with_hydra, s
 from recipes.configuration.overrides import override
 from recipes.configuration.settings import EARLIER_WARM_UP, _is_trial, differing, settings
 from recipes.configuration.simulated import resolved
+from recipes.launching.data_of_command import other_data_of_command
 from recipes.launching.kept_settings import earlier_runs, with_kept_settings
-from recipes.storage._other_data import other_data_of_command
 from recipes.storage.migrations import ENDLESS_WARM_UP
 from recipes.storage.record import FILE, Record
 from recipes.storage.run_folder import CHECKPOINTS, has_checkpoint, saved_config

@@ -36,6 +36,7 @@ from recipes.configuration.search_path import replacement_notice
 from recipes.configuration.settings import _is_trial, differing
 from recipes.configuration.tables import Row, Table, chosen, compose_train, rows, seed_list, table_named, tables
 from recipes.launching._sbatch import as_comment
+from recipes.launching.data_of_command import other_data_of_command
 from recipes.launching.jobs import Job
 from recipes.launching.preflight import ERRORS
 from recipes.reproduce import start
@@ -50,7 +51,6 @@ from recipes.reproduce.options import (
     value_of,
 )
 from recipes.reproduce.pool import train_all
-from recipes.storage._other_data import other_data_of_command
 from recipes.storage.lines import read_json
 from recipes.storage.record import FILE, Record
 from recipes.storage.run_folder import saved_config

@@ -9,20 +9,18 @@ from __future__ import annotations
 import json
 import os
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Any
 
 from hydra.errors import HydraException
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig
 
 from recipes.configuration._fingerprint import are_different, data_identity, is_built_in, paths_of
-from recipes.configuration.composition import compose_run
 from recipes.configuration.config import instantiated
-from recipes.configuration.simulated import resolved
-from recipes.configuration.tables import CONFIG_DIR
-from recipes.storage.data_files import WHOLE_FILES, Listing, are_edited, listing_of, local_paths, signatures_of
+from recipes.storage.data_files import Listing, Signatures, are_edited, listing_of, local_paths, signatures_of
 from recipes.storage.record import FILE, Record
 
 IDENTITY = "data_identity"
@@ -30,11 +28,11 @@ IDENTITY = "data_identity"
 
 Lister = Callable[[Mapping[str, Any]], Listing | None]
 
-_long_listings: dict[str, Listing | None] = {}
+Finder = Callable[[Path, bool], Path | None]
 
 
 def other_data(
-    folder: Path, saved: Mapping[str, Any], config: Mapping[str, Any], listed: Lister = listing_of
+    folder: Path, saved: Mapping[str, Any], config: Mapping[str, Any], newest: Finder, listed: Lister = listing_of
 ) -> str | None:
     """Return how the data of a folder's run differ from those of a configuration; None if they count as the same.
 
@@ -42,48 +40,41 @@ def other_data(
         folder: the run's folder.
         saved: the resolved configuration that is saved there.
         config: a resolved configuration with the same settings.
+        newest: :func:`recipes.storage.run_folder.newest_resumable`.
         listed: the function that lists the files of a ``data`` section.
     """
-    data = config["data"]
-    paths = [path for _, path in local_paths(data)]
+    paths = [path for _, path in local_paths(config["data"])]
     if not paths:
         return None
-    had = _trained_on(folder, config.get("weights_only", True))
-    if not _has_other_files(had, saved, config, listed) and not _has_other_fingerprint(
-        folder, had, saved, config, listed
-    ):
+    had = _trained_on(folder, newest, config.get("weights_only", True))
+    is_edited = _has_other_files(had.get("data_files"), saved, config, listed)
+    if not is_edited and not _has_other_fingerprint(folder, had, saved, config, listed):
         return None
     if _places(saved) == _places(config):
         return f"{folder} has a run on other data: the content of {' or '.join(paths[:3])} has changed since."
-    has, wants = (
-        ", ".join(f"{key}={path}" for key, path in paths_of(each["data"]).items()) for each in (saved, config)
-    )
+    given = paths_of(saved["data"]), paths_of(config["data"])
+    has, wants = (", ".join(f"{key}={path}" for key, path in each.items()) for each in given)
     return f"{folder} has a run with {has}; this command has {wants}, whose content differs."
 
 
-def _trained_on(folder: Path, weights_only: bool) -> Mapping[str, Any]:
+def _trained_on(folder: Path, newest: Finder, weights_only: bool) -> Mapping[str, Any]:
     """Return what a run's record, or else its newest checkpoint, states about its data; nothing if neither can."""
-    from recipes.storage.run_folder import newest_resumable  # which imports this module
-
-    try:
+    with suppress(OSError, ValueError):  # whoever needs the damaged file reports it
         if (folder / FILE).is_file():
             return vars(Record.read(folder))
-        if newest := newest_resumable(folder, weights_only):
+        if path := newest(folder, weights_only):
             from recipes.storage import checkpoints  # imports torch
 
-            return checkpoints.load(newest, False, weights_only).get(IDENTITY) or {}
-    except (OSError, ValueError):  # whoever needs the damaged file reports it
-        pass
+            return checkpoints.load(path, False, weights_only).get(IDENTITY) or {}
     return {}
 
 
 def _has_other_files(
-    had: Mapping[str, Any], saved: Mapping[str, Any], config: Mapping[str, Any], listed: Lister
+    recorded: Signatures | None, saved: Mapping[str, Any], config: Mapping[str, Any], listed: Lister
 ) -> bool:
     """Return whether the signatures of the files prove other data."""
-    if not (recorded := had.get("data_files")) or not are_edited(
-        recorded, now := signatures_of(listed(config["data"]))
-    ):
+    now = signatures_of(listed(config["data"])) if recorded else None
+    if not are_edited(recorded, now):
         return False
     # What a module has written is only known at the path where it did, so a copy is also compared with its original.
     original = signatures_of(listed(saved["data"])) if _places(saved) != _places(config) else None
@@ -122,31 +113,6 @@ def _has_other_fingerprint(
         return False
     versions = [each for each in (recorded, at(saved["data"])) if each]  # it may have been rewritten before the copy
     return bool(versions) and all(are_different(each, at(data)) for each in versions)
-
-
-def other_data_of_command(folder: Path, saved: Mapping[str, Any] | None, overrides: Sequence[str]) -> str | None:
-    """Return :func:`other_data` for the overrides of a run that has not started."""
-    if not saved or not (paths_of(saved["data"]) or any(local_paths(saved["data"]))):
-        return None
-    may_use_seed = any(word.startswith(CONFIG_DIR) or "${" in word for word in overrides)
-    kept = tuple(word for word in overrides if may_use_seed or not word.startswith("seed="))
-    return other_data(folder, saved, _composed(kept), _listed_once_if_long)
-
-
-def _listed_once_if_long(data: Mapping[str, Any]) -> Listing | None:
-    """Return the files of a ``data`` section. A table asks many times for each run, so a long listing is kept."""
-    key = repr(list(local_paths(data)))
-    if key in _long_listings:
-        return _long_listings[key]
-    listing = listing_of(data)
-    if listing is None or sum(map(len, listing.values())) > WHOLE_FILES:
-        _long_listings[key] = listing
-    return listing
-
-
-@cache
-def _composed(overrides: tuple[str, ...]) -> Any:
-    return OmegaConf.to_container(resolved(compose_run(overrides, Path("any_run_folder"))))
 
 
 def _places(config: Mapping[str, Any]) -> dict[str, str]:

@@ -95,7 +95,9 @@ def plan(config: Mapping[str, Any]) -> Plan:
     if _is_inside(given, folder):
         return Plan(given, continues=True)
     finished, saved = (folder / FILE).is_file(), saved_config(folder)
-    if saved is None or differing(_identity(saved), _identity(config)) or other_data(folder, saved, config):
+    if saved is None or differing(_identity(saved), _identity(config)):
+        return Plan(given)
+    if other_data(folder, saved, config, newest_resumable):
         return Plan(given)
     if finished:
         return Plan(given, finished=True)

@@ -23,7 +23,7 @@ from omegaconf import DictConfig, OmegaConf
 
 import lightning_slowmo
 from lightning_slowmo.progress_bar import LIGHTNING_LOGGERS
-from recipes.configuration import _hydra_versions, arguments
+from recipes.configuration import _hydra_versions, arguments, environment
 from recipes.configuration.config import instantiated
 from recipes.configuration.settings import differing, settings
 from recipes.storage import run_folder, weights
@@ -37,6 +37,7 @@ from recipes.training._commit import commit
 from recipes.training.callbacks import EPOCH_LOSS, Progress, Watch, from_all_ranks
 from recipes.training.changed_settings import ApplyChangedSettings, keep_earlier_warm_up, peek, trained_with, with_seed
 from recipes.training.data_check import CheckData, writes_of
+from recipes.training.hyperparameters import conceal_hyperparameters
 from recipes.training.pace import KeepPace
 from recipes.training.packages import check_same_package, package_of
 from recipes.training.ranks import is_first_process
@@ -59,23 +60,27 @@ def run(config: DictConfig) -> Record | None:
         recipes.storage.lock.FolderInUse: on rank 0, if another run is training in the folder.
     """
     silence_libraries()
+    environment.remember(config)
+    wandb_runs.capture_console(config)
     lock = holding(config.run.folder) if is_first_process() else nullcontext()
     with lock, logged(config.run.folder), writes_of(config) as writes:
-        plain: Any = OmegaConf.to_container(config, resolve=True)
+        plain: Any = OmegaConf.to_container(config)  # not resolved: it is written, and has no text from the environment
         start = run_folder.plan(plain)
         if start.finished and (in_table() or slurm.is_requeued()):
             return Record.read(config.run.folder) if is_first_process() else None
         had = trained_with(start.ckpt_path, plain)
         keep_earlier_warm_up(config, had)
-        plain = OmegaConf.to_container(config, resolve=True)
+        plain = OmegaConf.to_container(config)
         plain["versions"] = versions()  # now, as the code may be edited while this run trains
         model, data, factories = _checked(config)
         watch = Watch(lambda: arguments.check_read(config, [name for name, each in factories.items() if each.called]))
         found = CheckData(config, writes, bool(start.ckpt_path))
         wanted = with_seed(plain)
         pace = KeepPace(peek(start.ckpt_path, plain), had, differing(had, wanted) if had else [], wanted)
-        changes = ApplyChangedSettings(plain, had, start.ckpt_path)  # after the pace, which reads the restored rate
+        # This callback comes after the pace, which reads the restored rate, and after the check of the data.
+        changes = ApplyChangedSettings(plain, had, start.ckpt_path, lambda: found.is_other)
         trainer = make_trainer(config, start, watch, found, pace, changes, package=package_of(model))
+        conceal_hyperparameters(trainer, model, data)
         if trainer.is_global_zero:
             run_folder.prepare(plain, start)
         with wandb_runs.closing(trainer.loggers):
@@ -85,9 +90,8 @@ def run(config: DictConfig) -> Record | None:
                 if trainer.is_global_zero and isinstance(logger, package_of(model).loggers.CSVLogger):
                     rewrite_if_refused(logger.experiment)
                 logger.log_hyperparams({k: v for k, v in plain.items() if k in factories or k not in arguments.GROUPS})
-            trainer.fit(
-                model, datamodule=data, ckpt_path=start.ckpt_path, weights_only=config.get("weights_only", True)
-            )
+            path = config.ckpt_path if "${" in (start.ckpt_path or "") else start.ckpt_path  # a URL with a variable
+            trainer.fit(model, datamodule=data, ckpt_path=path, weights_only=config.get("weights_only", True))
             measured = measure(trainer) | found._recorded() | {"parts": changes.parts}
             if config.trainer.get("enable_checkpointing") is not False:
                 weights.save_final(trainer, config.run.folder)  # after the costs have been read
@@ -210,7 +214,7 @@ def _conclude(
         algorithm=repr(algorithm) if algorithm is not None else type(trainer.strategy).__name__,
         data=about.data,
         model=about.model,
-        overrides=list(about.overrides),
+        overrides=plain["run"]["overrides"],
         seed=config.seed,
         metric=config.metric,
         mode=config.mode,

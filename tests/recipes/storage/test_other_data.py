@@ -113,7 +113,8 @@ def test_an_interrupted_run_does_not_resume_on_edited_data(words):
     edit()
     assert not start(*words).ckpt_path
     with pytest.warns(UserWarning, match="whose content differs"):
-        train(*words, "trainer.max_epochs=2", "ckpt_path=run/checkpoints/last.ckpt")
+        train(*words, "ckpt_path=run/checkpoints/last.ckpt")
+    assert len(Record.read("run").parts) == 1  # so it shares no row with runs that had one data set throughout
 
 
 def test_an_edit_outside_the_sample_of_a_built_in_module_is_found(monkeypatch):
