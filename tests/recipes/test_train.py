@@ -57,8 +57,13 @@ def test_a_strategys_file_is_its_preset_spelled_out(name):
     configuration_check.check(config, groups=["strategy"])
     assert instantiate(config.strategy, _convert_="all").algorithm == PRESETS[name]
     written = OmegaConf.to_container(config.strategy.algorithm)
-    arguments = set(written).difference(getattr(PRESETS[name], "deprecated_arguments", ()))
-    assert {"_target_", *vars(PRESETS[name])} == arguments, "all arguments are there to be overridden"
+    assert {"_target_", *vars(PRESETS[name])} == set(written), "all arguments are there to be overridden, and stored"
+
+
+def test_the_files_without_a_preset_of_their_own_have_the_defaults_of_the_library():
+    quantized = composed("strategy=quantized").strategy
+    assert {name: quantized[name] for name in vars(SIMULATED["quantized"])} == vars(SIMULATED["quantized"])
+    assert composed("strategy=slowmo_fsdp").strategy.algorithm == composed("strategy=slowmo").strategy.algorithm
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in (CONF / "compressor").glob("*.yaml")))

@@ -154,27 +154,6 @@ def test_tables_of_older_versions_resume(version, tmp_path, here, capsys):
     assert (second.steps, second.epochs) == (88, 2)
 
 
-def test_a_row_keeps_the_settings_of_the_version_that_started_it(tmp_path, capsys, monkeypatch):
-    """0.4 did not know that the last norm of a residual block can begin at 0, and its ``lean`` had other settings."""
-    monkeypatch.setattr("lightning_slowmo.__version__", "0.5.0")
-    with tarfile.open(Path(__file__).parent.with_name("table_of_0.4.tar.xz")) as archive:
-        archive.extractall(tmp_path, filter="data")
-    overrides = ["data.batch_size=2", "trainer.max_epochs=1", "trainer.limit_train_batches=1", "data.root=/data/cifar"]
-    table = ("cifar10", "--rows", "10_local", "--launch", "simulated", "--workers", "2", *overrides)
-    (words,) = commands(capsys, *table, "--seeds", "1,2", "--folder", str(tmp_path))
-    assert {"seed=2", "model.network.zero_init_residual=False"} <= set(words)
-    assert "model.network.zero_init_residual=False" not in commands(capsys, *table, "--seeds", "2")[0]
-    table = ("cifar10_small", "--rows", "lean", "--launch", "simulated", "--workers", "2", *overrides)
-    (words,) = commands(capsys, *table, "--seeds", "1,2", "--folder", str(tmp_path))
-    lean = {"outer_lr=1.4", "outer_momentum=0.5", "overlap=1", "fragments=1", "sgd_lr_scale=1.0"}
-    lean |= {"match_row_norms=False", "keep_local=1.0", "embedding_step=False", "damp_momentum=False"}
-    lean |= {"compressor.fit_range=False"}
-    assert {f"strategy.algorithm.{each}" for each in lean} | {"seed=2"} <= set(words)
-    monkeypatch.setattr("lightning_slowmo.__version__", "0.4.0")  # the same version, so a config file was edited
-    with pytest.raises(SystemExit, match=r"seed_1 has a run with .*outer_lr=1\.4"):
-        main([*table, "--seeds", "1", "--folder", str(tmp_path), "--dry-run"])
-
-
 @pytest.mark.parametrize(
     ("overrides", "workers", "expected"),
     [

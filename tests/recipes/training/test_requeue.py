@@ -19,7 +19,7 @@ from tests.harness import run_trainers
 from tests.recipes import fake_slurm
 from tests.recipes.data import TINY_TRANSFORMER, write_sentences, write_tree
 from tests.recipes.outputs import read_wandb
-from tests.recipes.small_runs import composed, train, train_here
+from tests.recipes.small_runs import TINY, command, composed, finish, train, train_here
 
 RUN = ("trainer.max_epochs=2", "trainer.log_every_n_steps=1", f"+callbacks.signal._target_={__name__}.Signal")
 DROPOUT = f"model.network._target_={__name__}.with_dropout"
@@ -253,3 +253,14 @@ def test_the_training_time_leaves_out_validations_and_checkpoint_writes(tmp_path
     assert clock.now > 100
     logged = {step: row["progress/seconds"] for step, row in read_history(tmp_path).items() if "val/loss" in row}
     assert logged == {3: 4, 7: 8}
+
+
+@pytest.mark.processes
+def test_a_requeued_job_finds_a_folder_that_its_project_names_after_the_time(tmp_path):
+    job = {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0", "SLURM_NTASKS": "1", "SLURM_PROCID": "0"}
+    words = [*TINY, "trainer.max_epochs=1", "sweep_name=${now:%S_%f}", "hydra.run.dir=logs/${now:%Y}/${sweep_name}"]
+    for restarts in "01":
+        code, output = finish(command("train", tmp_path, *words, **job, SLURM_RESTART_COUNT=restarts))
+        assert code == 0, output
+    (result,) = tmp_path.rglob("result.json")  # the second start has found the first one's result
+    assert result.relative_to(tmp_path).parts[:2] == ("logs", "slurm_7")
