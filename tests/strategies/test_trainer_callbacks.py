@@ -205,24 +205,25 @@ def test_stochastic_weight_averaging_ends_with_the_mean_of_the_workers_averages(
         # For BatchNorm's statistics there is one epoch more, at whose end Lightning counts a step, the 33rd.
         assert ours["syncs"] == theirs["syncs"] == {"plain": 10, "BatchNorm": 11}[name]
         assert ours["end"] == theirs["end"]
-        assert distance(ours["averages"], theirs["averages"]) > 1e-4  # no forward pass has synced the statistics
+        # The callback's model is averaged, and no forward pass has synced the module's statistics.
+        assert (distance(ours["averages"], theirs["averages"]) > 1e-4) == (name == "BatchNorm")
         assert distance(ours["end"], mean(ours["averages"], theirs["averages"])) < 1e-6
 
 
 class OwnAverage(Callback):
-    """Keeps a moving average outside the module, and copies it into the module for validations, if ``swaps``."""
+    """Keeps a flattened moving average, and copies it into the module for validations, if ``swaps``."""
 
     def __init__(self, swaps):
         self.swaps, self.average, self.local = swaps, None, None
 
     def on_train_batch_end(self, trainer, module, *_):
-        self.strategy, weights = trainer.strategy, [p.detach() for p in module.parameters()]
+        self.strategy, weights = trainer.strategy, [p.detach().flatten() for p in module.parameters()]
         self.average = [old.lerp(new, 0.3) for old, new in zip(self.average or weights, weights, strict=True)]
 
     def on_validation_start(self, trainer, module):
         self.local, self.kept = [x.flatten().tolist() for x in self.average], deepcopy(module.state_dict())
         for p, average in zip(module.parameters(), self.average if self.swaps else (), strict=False):
-            p.data.copy_(average)
+            p.data.copy_(average.view_as(p))
 
     def on_validation_batch_start(self, trainer, module, *_):
         self.validated = numbers(module)
