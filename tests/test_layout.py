@@ -69,7 +69,7 @@ ENTRY_POINTS = "base trainer simulated qsdp sharded quantized quantized_fsdp pla
 
 LAYERS = {
     "lightning_slowmo": "communication compression runtime algorithms engine elastic strategies",
-    "recipes": "compat configuration storage tracking training launching images text translation report reproduce "
+    "recipes": "configuration storage tracking training launching images text translation report reproduce "
     "tune evaluation evaluate train",
 }
 

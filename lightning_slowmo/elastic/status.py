@@ -36,7 +36,7 @@ def signature(replica: Replica) -> dict[str, Any]:
         optimizers += [type(optimizer).__name__, *numbers]
     return {
         "model": crc32(repr([list(p.shape) for p in named_parameters(replica).values()]).encode()),
-        "algorithm": re.sub(r" at 0x\w+", "", repr(replica.algorithm)),
+        "algorithm": re.sub(r" at 0x\w+", "", repr(replica.adapt(replica.given))),
         "number of processes": replica.workers.processes,
         "number of optimizers": len(replica.runtimes),
         "optimizer": " | ".join(optimizers),

@@ -39,8 +39,10 @@ from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamingCheckpoi
 from lightning_slowmo.engine._checkpoints.worker_files import SUFFIX, with_earlier_suffix
 from lightning_slowmo.engine.averaged_model import has_users_hook
 from lightning_slowmo.engine.engine import SyncReport, check_options
+from lightning_slowmo.engine.migrations.presets import QUANTIZED_KEY, quantized_settings
 from lightning_slowmo.presets import configuration
 from lightning_slowmo.runtime.base import Algorithm
+from lightning_slowmo.runtime.settings import resumed, stored
 from lightning_slowmo.strategies._fsdp.model_mesh import is_sharded
 from lightning_slowmo.strategies._lightning.lightning_patches import Patches
 from lightning_slowmo.strategies._quantized.fsdp_hook import check_allow_divergence
@@ -81,8 +83,8 @@ class SlowMoCallback(LocalSteps):
     averaged model, and ``resume_from_checkpoint`` resumes exactly from a folder of any name.
 
     With ``"quantized"``, the callback only gives the hook to the Trainer's model, which is wrapped in DDP or
-    hybrid-sharded by FSDP2. Checkpoints stay the Trainer's own, and resume from any folder: exactly, unless
-    ``error_feedback`` is set.
+    hybrid-sharded by FSDP2. Checkpoints only get a small file with the settings, and resume from any folder: exactly,
+    unless ``error_feedback`` is set.
 
     Args:
         algorithm: a configuration, or the name of a preset.
@@ -135,7 +137,7 @@ class SlowMoCallback(LocalSteps):
         self._remove_hooks()  # an exception that this callback cannot see may have ended the previous train()
         try:
             if runs_as_hook(self.algorithm):
-                self._register_hook(self.algorithm, state, optimizer)
+                self._register_hook(self.algorithm, args, state, optimizer)
             else:
                 self._start_local_steps(args, state, model, optimizer, more.get("train_dataloader"))
         except BaseException:
@@ -147,8 +149,13 @@ class SlowMoCallback(LocalSteps):
                 self._show_average(trainer)
             self._remove_hooks_after_exception(trainer)
 
-    def _register_hook(self, config: Quantized, state: Any, optimizer: Any) -> None:
+    def _register_hook(self, config: Quantized, args: Any, state: Any, optimizer: Any) -> None:
         check_known("SlowMoCallback", self.options, ["node"])  # the constructor may precede the process group
+        if state.global_step:  # resumed. Each machine may have its own folder, and that of rank 0 decides.
+            file = _file_to_resume(self._file(args, state))
+            saved = [StreamingCheckpointIO().load_checkpoint(file) if _belongs_to(file, state) else {}]
+            dist.broadcast_object_list(saved)
+            self.algorithm = config = resumed(config, quantized_settings(saved[0], config))
         wrapped = _calling_trainer(state).model_wrapped
         self._hooked = HookedSteps([wrapped], config, self._node, self._allow_divergence, [optimizer])
 
@@ -295,13 +302,12 @@ class SlowMoCallback(LocalSteps):
             self.engine.request("stop", unanimous=True)
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Add the replicated and the per-worker state to the checkpoint's folder."""
-        if self._hooked:
-            return
+        """Add the replicated and the per-worker state, or the hook's settings, to the checkpoint's folder."""
         if not (args.save_only_model or state.is_hyper_param_search):  # trials save to other folders
             file, io = self._file(args, state), StreamingCheckpointIO()
-            shared: dict[str, Any] = {}
-            checkpoints.save(self.engine, shared, file, args.process_index, io, {})
+            shared: dict[str, Any] = {QUANTIZED_KEY: stored(self.algorithm)} if self._hooked else {}
+            if not self._hooked:
+                checkpoints.save(self.engine, shared, file, args.process_index, io, {})
             if args.should_save:  # on each machine, with save_on_each_node
                 io.save_checkpoint(shared, file)
 

@@ -20,9 +20,11 @@ from typing_extensions import override
 from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.communication.byte_counts import all_reduce_bytes
 from lightning_slowmo.communication.interfaces import name_interface
+from lightning_slowmo.engine.migrations.presets import QUANTIZED_KEY, quantized_settings
 from lightning_slowmo.engine.report import SyncReport
 from lightning_slowmo.presets import _DDP_SUFFIXES, _NO_MPS, LAUNCHERS, fork_in_notebooks
 from lightning_slowmo.runtime._quantized_all_reduce import PASSES_PER_STEP
+from lightning_slowmo.runtime.settings import resumed, stored
 from lightning_slowmo.strategies._fit.sync_log import _describe_link, describe_volume, gradient_bytes
 from lightning_slowmo.strategies._lightning import typed_bases
 from lightning_slowmo.strategies._lightning.lightning_patches import (
@@ -38,12 +40,10 @@ from lightning_slowmo.strategies._quantized.ddp_hook import (
     register_quantized_hook,
 )
 from lightning_slowmo.strategies._quantized.loop import EqualModels, EqualModelsInALoop
-from lightning_slowmo.strategies._quantized.options import OWN_HOOK_OPTIONS as OWN_HOOK_OPTIONS
 from lightning_slowmo.strategies._quantized.options import check_node, check_strategy_options, settings_of
+from lightning_slowmo.strategies._quantized.saved_state import quantized_with
 from lightning_slowmo.strategies.base import as_timeout
 from lightning_slowmo.strategies.trainer import return_report
-
-DDP_SUFFIXES = _DDP_SUFFIXES
 
 PASSES_KEY = "quantized_passes"
 """The entry of Fabric's checkpoints with each model's number of backward passes. The Trainer has its global step."""
@@ -63,6 +63,8 @@ class _Hook(Protocol):
     @property
     def _rounds(self) -> bool: ...
 
+    def _use(self, config: Quantized) -> None: ...
+
     def _close(self) -> None: ...
 
 
@@ -73,13 +75,11 @@ class _HookedDDP:
     _ddp_kwargs: dict[str, Any]
     _node: str | int | None = None
 
-    def _configure(
-        self, bits: int, seed: int, node: str | int | None, options: dict[str, Any], error_feedback: bool = False
-    ) -> None:
+    def _configure(self, config: Quantized, node: str | int | None, options: dict[str, Any]) -> None:
         """Check the constructor's arguments, and convert a timeout in seconds among the options."""
         check_strategy_options(type(self), options)
         check_node(node)
-        self.algorithm, self._node = Quantized(bits, seed, error_feedback), node
+        self.algorithm, self._node = config, node
         if isinstance(options.get("timeout"), int | float):
             options["timeout"] = as_timeout("timeout", options["timeout"])
 
@@ -163,6 +163,27 @@ class _QuantizedFit(EqualModels, typed_bases.Strategy):
         return getattr(self._trainer.fit_loop.epoch_loop, "_batches_that_stepped", self._trainer.global_step)
 
     @override
+    def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
+        """Save a checkpoint; unless it has only weights, with the settings of the all-reduce."""
+        super().save_checkpoint(self._with_settings(checkpoint), filepath, storage_options)
+
+    def _with_settings(self, checkpoint: dict[str, Any]) -> dict[str, Any]:
+        return checkpoint | {QUANTIZED_KEY: stored(self.algorithm)} if "optimizer_states" in checkpoint else checkpoint
+
+    @override
+    def load_checkpoint(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
+        """Read a checkpoint. A fit resumes with its settings, except those that the user has passed."""
+        checkpoint = super().load_checkpoint(*args, **kwargs)
+        self._resume_settings(checkpoint)
+        return checkpoint
+
+    def _resume_settings(self, checkpoint: dict[str, Any]) -> None:
+        if self._trainer.state.fn == "fit":
+            self.algorithm = resumed(self.algorithm, quantized_settings(checkpoint, self.algorithm))
+            if self._hook:  # a sharded model is set up first
+                self._hook._use(self.algorithm)
+
+    @override
     def on_train_start(self) -> None:
         """Warn if an optimizer needs error feedback or more bits."""
         super().on_train_start()
@@ -223,10 +244,11 @@ class QuantizedMixin(_HookedDDP, _QuantizedFit, typed_bases.DDPStrategy):
     """DDP with an all-reduce of 4 or 8 bits, which overlaps with the backward pass; see :class:`Quantized`.
 
     On several nodes, the processes of each node first reduce exactly among themselves. Everything but the all-reduce is
-    DDP's, also the checkpoints.
+    DDP's. So are the checkpoints, which also store the settings.
 
     Args:
-        bits: the bits per element, 4 or 8.
+        bits: the bits per element, 4 or 8. None, here and for ``seed`` and ``error_feedback``, is the default of
+            :class:`Quantized`, and in a resumed run the saved value.
         seed: the seed of the rounding.
         node: a name or number that the processes behind one slow link share: a site's, or the machine's if each GPU has
             a pod of its own. By default it is Lightning's node rank.
@@ -246,15 +268,15 @@ class QuantizedMixin(_HookedDDP, _QuantizedFit, typed_bases.DDPStrategy):
 
     def __init__(
         self,
-        bits: int = 4,
-        seed: int = 0,
+        bits: int | None = None,
+        seed: int | None = None,
         *,
         log_syncs: bool = True,
         node: str | int | None = None,
-        error_feedback: bool = False,
+        error_feedback: bool | None = None,
         **options: Any,
     ) -> None:
-        self._configure(bits, seed, node, options, error_feedback)
+        self._configure(quantized_with(bits, seed, error_feedback), node, options)
         super().__init__(**options)
         self.log_syncs = log_syncs
 
@@ -303,7 +325,7 @@ class QuantizedStrategy(QuantizedMixin, strategies.DDPStrategy):  # noqa: D101
 
 
 class _SavedPasses(EqualModelsInALoop, lightning.fabric.strategies.Strategy):
-    """Keeps the hooks of a Fabric strategy, and their numbers of backward passes in its checkpoints."""
+    """Keeps the hooks of a Fabric strategy, and their settings and numbers of backward passes in its checkpoints."""
 
     algorithm: Quantized
     _has_warned = False
@@ -346,17 +368,23 @@ class _SavedPasses(EqualModelsInALoop, lightning.fabric.strategies.Strategy):
 
     @override
     def save_checkpoint(self, path: Any, state: dict[str, Any], *args: Any, **kwargs: Any) -> None:
-        """Save a state; if it has an optimizer, with the hooks' numbers of backward passes."""
+        """Save a state; if it has an optimizer, with the hooks' settings and numbers of backward passes."""
         if any(isinstance(entry, Optimizer) for entry in state.values()):
-            state = state | {PASSES_KEY: [hook.passes for hook in self.hooks]}
+            state = state | {PASSES_KEY: [hook.passes for hook in self.hooks], QUANTIZED_KEY: stored(self.algorithm)}
             if named := self._hooks_by_name(state):
                 state[_NAMED_PASSES_KEY] = {name: hook.passes for name, hook in named.items()}
         super().save_checkpoint(path, state, *args, **kwargs)
 
     @override
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> dict[str, Any]:
-        """Load a state, and the hooks' numbers of backward passes if the checkpoint has them."""
+        """Load a state, and the hooks' settings and numbers of backward passes if the checkpoint has them."""
         remainder = super().load_checkpoint(path, state, *args, **kwargs)
+        entries = state.values() if isinstance(state, dict) else [state]
+        if PASSES_KEY in remainder and any(entry is None or isinstance(entry, Optimizer) for entry in entries):
+            self.algorithm = resumed(self.algorithm, quantized_settings(remainder, self.algorithm))
+            for hook in self.hooks:
+                hook._use(self.algorithm)
+        remainder.pop(QUANTIZED_KEY, None)
         passes, named = remainder.pop(PASSES_KEY, []), remainder.pop(_NAMED_PASSES_KEY, {})
         for hook, count in zip(self.hooks, passes, strict=False):
             hook.passes = count
@@ -369,11 +397,12 @@ class _SavedPasses(EqualModelsInALoop, lightning.fabric.strategies.Strategy):
 class QuantizedFabricStrategy(_HookedDDP, _SavedPasses, lightning.fabric.strategies.DDPStrategy):
     """Fabric's DDP with an all-reduce of 4 or 8 bits, as :class:`QuantizedStrategy` is for the Trainer.
 
-    ``fabric.save`` adds each model's number of backward passes to a state with an optimizer, so that a resume rounds as
-    the uninterrupted run does.
+    ``fabric.save`` adds the settings and each model's number of backward passes to a state with an optimizer, so that a
+    resume rounds as the uninterrupted run does.
 
     Args:
-        bits: the bits per element, 4 or 8.
+        bits: the bits per element, 4 or 8. None, here and for ``seed`` and ``error_feedback``, is the default of
+            :class:`Quantized`, and in a resumed run the saved value.
         seed: the seed of the rounding.
         node: a name or number that the processes behind one slow link share: a site's, or the machine's if each GPU has
             a pod of its own. By default it is Lightning's node rank.
@@ -389,14 +418,14 @@ class QuantizedFabricStrategy(_HookedDDP, _SavedPasses, lightning.fabric.strateg
 
     def __init__(
         self,
-        bits: int = 4,
-        seed: int = 0,
+        bits: int | None = None,
+        seed: int | None = None,
         *,
         node: str | int | None = None,
-        error_feedback: bool = False,
+        error_feedback: bool | None = None,
         **options: Any,
     ) -> None:
-        self._configure(bits, seed, node, options, error_feedback)
+        self._configure(quantized_with(bits, seed, error_feedback), node, options)
         super().__init__(**options)
 
     @override
@@ -418,8 +447,8 @@ class QuantizedFabricStrategy(_HookedDDP, _SavedPasses, lightning.fabric.strateg
 
 def register_quantized(registry: Any, strategy: type) -> None:
     """Register ``quantized`` with the prefix and the suffixes of the presets, and with those of ``ddp``."""
-    for prefix, launcher, suffix in product(("", "ddp_"), LAUNCHERS, DDP_SUFFIXES):
-        options: dict[str, Any] = {"start_method": LAUNCHERS[launcher], **DDP_SUFFIXES[suffix]}
+    for prefix, launcher, suffix in product(("", "ddp_"), LAUNCHERS, _DDP_SUFFIXES):
+        options: dict[str, Any] = {"start_method": LAUNCHERS[launcher], **_DDP_SUFFIXES[suffix]}
         registry.register(f"{prefix}quantized{launcher}{suffix}", strategy, repr(Quantized()), override=True, **options)
 
 

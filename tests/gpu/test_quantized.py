@@ -20,7 +20,7 @@ from lightning_slowmo.communication import hook_transport
 from lightning_slowmo.runtime._quantized_all_reduce import QuantizedAllReduce
 from lightning_slowmo.runtime.kernels._piece import Piece, Placement, Span
 from lightning_slowmo.runtime.kernels.groups import GroupQuantizer
-from lightning_slowmo.strategies._quantized.ddp_hook import cut, piece_numel
+from lightning_slowmo.strategies._quantized.bucket_all_reduce import cut, piece_numel
 from tests.gpu.nccl import FutureOnStreams, PretendNCCL
 from tests.gpu.reducer import SHAPES, Reducer, draw_on_the_cpu, gradients_of, reference
 from tests.harness import run

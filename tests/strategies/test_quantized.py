@@ -194,7 +194,7 @@ def test_a_resume_is_exact_and_checkpoints_move_to_and_from_ddp():
     for found in three_ranks():
         (history, keys), (from_ddp, ddp_keys), (to_ddp, _) = found["resumed"], found["from ddp"], found["to ddp"]
         assert history == found["history"][4:]
-        assert keys == ddp_keys
+        assert {*keys} == {*ddp_keys, "quantized_settings"}
         assert len({*history, *from_ddp, *to_ddp}) == 12
         assert (from_ddp, to_ddp) == (three_ranks()[0]["from ddp"][0], three_ranks()[0]["to ddp"][0])
 

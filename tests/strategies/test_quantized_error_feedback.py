@@ -179,7 +179,7 @@ def test_all_ranks_have_the_bits_of_the_reference_after_every_step(case):
 def test_checkpoints_stay_ddps_and_a_resume_starts_without_residuals():
     for found in three_ranks():
         (of_ddp, ours), (history, of_new_residuals) = found["resumed"]
-        assert ours == of_ddp
+        assert {*ours} == {*of_ddp, "quantized_settings"}
         assert history == of_new_residuals
 
 

@@ -6,6 +6,7 @@ the value with which it behaves as it did in 0.17.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 from lightning_slowmo.presets import SIMULATED
@@ -13,6 +14,9 @@ from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.settings import stored
 
 Release = tuple[int, int]
+
+QUANTIZED_KEY = "quantized_settings"
+"""The entry of a checkpoint of DDP or FSDP2 with the settings of the quantized all-reduce."""
 
 
 def _of(kind: str, **values: Any) -> dict[str, Any]:
@@ -122,3 +126,8 @@ def settings_of(release: Release, given: Algorithm) -> dict[str, Any] | None:
     values, today = stored(given)["values"], stored(SIMULATED[name])["values"]
     then = {key: value for key, value in preset_of(release, name).items() if values.get(key) == today.get(key)}
     return {"preset": None, "values": values | then, "defaults_of": "{}.{}".format(*release)}
+
+
+def quantized_settings(checkpoint: Mapping[str, Any], given: Algorithm) -> dict[str, Any] | None:
+    """Return the settings of the quantized all-reduce in a checkpoint of DDP or FSDP2; up to 0.17 it had none."""
+    return checkpoint.get(QUANTIZED_KEY) or settings_of((0, 17), given)

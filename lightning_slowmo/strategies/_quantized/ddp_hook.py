@@ -23,16 +23,15 @@ from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.engine.report import SyncReport
 from lightning_slowmo.runtime._quantized_advice import warn_if_mostly_vectors
 from lightning_slowmo.strategies._quantized.accumulation import AccumulationWatch
-from lightning_slowmo.strategies._quantized.bucket_all_reduce import (  # noqa: F401  # some only for earlier imports
-    PIECE_LIMITS,
+from lightning_slowmo.strategies._quantized.bucket_all_reduce import (
     PIECES,
     BucketAllReduce,
     _device_of,
-    cut,
     log_first_line,
     piece_numel,
 )
 from lightning_slowmo.strategies._quantized.options import check_mode
+from lightning_slowmo.strategies._quantized.saved_state import ResumableHook, quantized_with
 from lightning_slowmo.strategies._torch.ddp_wrappers import wrappers_in
 
 SMALLEST_BUCKET = {"cpu": 2**15, "cuda": 2**20}
@@ -46,7 +45,12 @@ _DEFAULT_BUCKET_BYTES = 25 * 2**20  # of DDP
 
 
 def register_quantized_hook(
-    model: Module, bits: int = 4, seed: int = 0, *, node: Hashable = None, error_feedback: bool = False
+    model: Module,
+    bits: int | None = None,
+    seed: int | None = None,
+    *,
+    node: Hashable = None,
+    error_feedback: bool | None = None,
 ) -> QuantizedHook:
     """Collective: let DDP all-reduce its gradients in 4 or 8 bits, and return the hook's state.
 
@@ -57,7 +61,8 @@ def register_quantized_hook(
         model: the DDP model, on a CPU or a CUDA GPU, or a wrapper of it from ``torch.compile``, Accelerate, Fabric or
             Ray Train. Small buckets let more of the all-reduce overlap with the backward pass: give DDP a
             ``bucket_cap_mb`` of about a thirtieth of the gradients, between 0.5 and 16.
-        bits: the bits per element, 4 or 8.
+        bits: the bits per element, 4 or 8. None, here and for ``seed`` and ``error_feedback``, is the default of
+            :class:`Quantized`, and in a resumed run the saved value.
         seed: the seed of the rounding.
         node: a name or number that the processes behind one slow link share, such as a site's. By default it is the
             hostname, together with the node's rank if torchrun or ``NODE_RANK`` gives one.
@@ -74,7 +79,7 @@ def register_quantized_hook(
         model = DistributedDataParallel(model)
         lightning_slowmo.register_quantized_hook(model)
     """
-    ddp, config = _ddp_in(model), Quantized(bits, seed, error_feedback)
+    ddp, config = _ddp_in(model), quantized_with(bits, seed, error_feedback)
     check_mode(ddp)
     hook = _hook_in(ddp)
     if hook is not None and hook._closed:  # DDP can neither remove nor replace a hook
@@ -120,12 +125,11 @@ def quantized_all_reduce(hook, bucket):  # type: ignore[no-untyped-def]  # DDP r
     return hook._launch(bucket)
 
 
-class QuantizedHook:
+class QuantizedHook(ResumableHook):
     """The state of the hook, which :func:`register_quantized_hook` creates.
 
     Attributes:
-        passes: the number of backward passes with an all-reduce, which seeds the next one's rounding. For a bit-exact
-            resume in plain PyTorch, save and restore it.
+        passes: the number of backward passes with an all-reduce, which seeds the next one's rounding.
     """
 
     _closed = False
@@ -138,6 +142,7 @@ class QuantizedHook:
     def _open(self, model: DistributedDataParallel, config: Quantized, node: Hashable) -> None:
         """Collective: connect the workers, and count from zero. The hook closes when its model is discarded."""
         parameters = reduced_parameters(model.module)
+        self._config, self._node = config, node
         self._all_reduce = BucketAllReduce(config, parameters, self._group, node)
         if self._rounds:
             warn_if_mostly_vectors(parameters)
@@ -153,6 +158,11 @@ class QuantizedHook:
             self._closed = True
             self._all_reduce.close()
             self._accumulation.release()
+
+    def _rebuild(self) -> None:
+        if not self._closed and (model := self._model()) is not None:
+            self._close()
+            self._open(model, self._config, self._node)
 
     def __getstate__(self) -> dict[str, Any]:
         """Keep only the count: DDP copies and pickles the state of its hook, and does not register it again."""

@@ -40,6 +40,7 @@ from lightning_slowmo.strategies._quantized.bucket_all_reduce import log_first_l
 from lightning_slowmo.strategies._quantized.fsdp_buckets import Bucket, Usage, make_buckets, parameters_by_unit
 from lightning_slowmo.strategies._quantized.fsdp_guard import ReplicaGuard
 from lightning_slowmo.strategies._quantized.fsdp_replicas import Replicas
+from lightning_slowmo.strategies._quantized.saved_state import ResumableHook, quantized_with
 
 _hooks: WeakKeyDictionary[Module, QuantizedFSDPHook] = WeakKeyDictionary()
 """The hook of each module that has parameters of its own. A hook lives for as long as one of its modules does."""
@@ -48,11 +49,11 @@ _hooks: WeakKeyDictionary[Module, QuantizedFSDPHook] = WeakKeyDictionary()
 def register_quantized_fsdp_hook(
     model: Module,
     mesh: DeviceMesh | None = None,
-    bits: int = 4,
-    seed: int = 0,
+    bits: int | None = None,
+    seed: int | None = None,
     *,
     allow_divergence: bool = False,
-    error_feedback: bool = False,
+    error_feedback: bool | None = None,
 ) -> QuantizedFSDPHook:
     """Collective: all-reduce the gradients of an FSDP2 model between its replicas in 4 or 8 bits, during ``backward``.
 
@@ -66,7 +67,8 @@ def register_quantized_fsdp_hook(
         model: a model on a CPU or a CUDA GPU, sharded over a (workers, shards) mesh, or within each worker.
         mesh: needed only if the model is sharded within each worker: the mesh that hybrid sharding would use. A third
             dimension is for tensor parallelism, whose ranks get the same data.
-        bits: the bits per element, 4 or 8.
+        bits: the bits per element, 4 or 8. None, here and for ``seed`` and ``error_feedback``, is the default of
+            :class:`Quantized`, and in a resumed run the saved value.
         seed: the seed of the rounding.
         allow_divergence: whether replicas may differ. They then keep weights that are set after this call, and a
             divergence is a warning.
@@ -84,7 +86,7 @@ def register_quantized_fsdp_hook(
     """
     if hooks_of(model):
         raise ValueError(f"{type(model).__name__} has a quantized all-reduce already: register only one.")
-    return QuantizedFSDPHook(model, mesh, Quantized(bits, seed, error_feedback), allow_divergence=allow_divergence)
+    return QuantizedFSDPHook(model, mesh, quantized_with(bits, seed, error_feedback), allow_divergence=allow_divergence)
 
 
 def check_allow_divergence(value: Any) -> None:
@@ -107,12 +109,11 @@ class _Status(IntEnum):
     REMOVED = 4  # its gradient has arrived, and is gone
 
 
-class QuantizedFSDPHook:
+class QuantizedFSDPHook(ResumableHook):
     """The state of the all-reduce, which :func:`register_quantized_fsdp_hook` creates.
 
     Attributes:
-        passes: the number of backward passes with an all-reduce, which seeds the next one's rounding. For a bit-exact
-            resume in plain PyTorch, save and restore it.
+        passes: the number of backward passes with an all-reduce, which seeds the next one's rounding.
     """
 
     def __init__(
@@ -187,6 +188,12 @@ class QuantizedFSDPHook:
         self._trained, self._buckets = trained, make_buckets(units, self._replicas, self._config)
         self._all_reduces = {bucket.all_reduce for bucket in self._buckets if bucket.all_reduce}
         self._counted_bytes = 0
+
+    def _rebuild(self) -> None:
+        for all_reduce in self._all_reduces:
+            all_reduce.close()
+        if self._handles:  # not closed
+            self._plan(self._trained)
 
     def _attach(self, model: Module) -> dict[Tensor, int | None]:
         """Hook the parameters, also the frozen ones, which may be unfrozen later, and return the ids of the hooks."""

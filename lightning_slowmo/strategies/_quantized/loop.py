@@ -76,6 +76,8 @@ class HookedSteps(EqualModelsInALoop):
             register_quantized_fsdp_hook(model, allow_divergence=allow_divergence, **settings) for model in unwrapped
         ]
         self.hooks += [register_quantized_hook(each, node=node, **settings) for each in wrappers]
+        for hook in self.hooks:
+            hook._use(config)  # which knows the settings that the user has passed
         if any(hook._rounds for hook in self.hooks):
             config._warn_of(optimizers)
         self._final_report: SyncReport | None = None

@@ -50,7 +50,7 @@ def with_transformers(folder):
         callback, checkpoint = SlowMoCallback("quantized", bits=bits), f"{folder}/{bits}/checkpoint-3"
         found[bits] = update(make_trainer(f"{folder}/{bits}", callback))
         found[bits, "report"] = callback.report
-        resuming = make_trainer(f"{folder}/elsewhere", SlowMoCallback("quantized", bits=bits), ddp_bucket_cap_mb=1)
+        resuming = make_trainer(f"{folder}/elsewhere", SlowMoCallback("quantized"), ddp_bucket_cap_mb=1)
         found[bits, "resumed"] = update(resuming, checkpoint)
     twice = make_trainer(f"{folder}/twice", callback)
     with torch.random.fork_rng(devices=[]):
@@ -113,10 +113,10 @@ def test_the_trainers_update_differs_from_ddps_by_the_rounding_alone():
 
 
 @pytest.mark.parametrize("bits", [4, 8])
-def test_the_trainer_resumes_exactly_from_its_own_files_in_any_folder(bits):
+def test_the_trainer_resumes_exactly_with_the_saved_bits_from_any_folder(bits):
     for found in two_ranks():
         assert torch.equal(found[bits, "resumed"], two_ranks()[0][bits])
-        assert found["files"][0] == found["files"][1]
+        assert sorted([*found["files"][0], "slowmo.state"]) == found["files"][1]
 
 
 def test_an_evaluation_before_training_does_not_change_the_update():
