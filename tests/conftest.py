@@ -53,8 +53,7 @@ def ordinary_python(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def unknown_mounts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep what a test's imitated bucket teaches the package from other tests, whose folders are on the same device."""
-    for name in ("_without_rename", "_reported"):
-        monkeypatch.setattr(f"lightning_slowmo.engine._checkpoints.mounts.{name}", set())
+    monkeypatch.setattr("lightning_slowmo.engine._checkpoints.mounts._without_rename", set())
 
 
 @pytest.fixture(autouse=True)

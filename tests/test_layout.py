@@ -65,7 +65,10 @@ def test_strategies_change_an_engine_only_through_its_methods():
     assert not changed
 
 
-ENTRY_POINTS = "base trainer simulated qsdp sharded quantized quantized_fsdp plain_loop fabric hugging_face"
+ENTRY_POINTS = (
+    "base trainer simulated qsdp sharded quantized quantized_fsdp plain_loop fabric hugging_face "
+    "hugging_face_checkpoints"
+)
 
 LAYERS = {
     "lightning_slowmo": "communication compression runtime algorithms engine elastic strategies",

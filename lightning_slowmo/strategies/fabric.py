@@ -223,16 +223,21 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
         self.load_averaged_model()
         if self.engine:
             self.engine.averaged_model.average_copies([state])
-        resumable = self.engine and any(isinstance(entry, Optimizer) for entry in state.values())
-        if resumable:
-            state = dict(state)
-            self._tracker.clean_up(path, self.checkpoint_io, self.engine.workers, self.global_rank, self.world_size)
-            checkpoints.save(self.engine, state, path, self.global_rank, self.checkpoint_io, {})
-        if resumable and self.is_global_zero:
-            self._tracker.add_list(state, path)
-        super().save_checkpoint(path, state, *args, **kwargs)
-        if resumable and self.is_global_zero:
-            self._tracker.after_save(path, self.checkpoint_io, state[checkpoints.KEY]["name"])
+        write = super().save_checkpoint
+        if not (self.engine and any(isinstance(entry, Optimizer) for entry in state.values())):
+            write(path, state, *args, **kwargs)
+            return
+        state, io = dict(state), self.checkpoint_io
+
+        def write_main() -> None:
+            if self.is_global_zero:
+                self._tracker.add_list(state, path)
+            write(path, state, *args, **kwargs)
+
+        of_first = self._tracker.clean_up(path, io, self.engine.workers, self.global_rank, self.world_size)
+        checkpoints.save(self.engine, state, of_first, self.global_rank, io, write_main)
+        if self.is_global_zero:
+            self._tracker.after_save(path, io, state[checkpoints.KEY]["name"])
 
     @override
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> dict[str, Any]:

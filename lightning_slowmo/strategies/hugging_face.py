@@ -36,13 +36,14 @@ from lightning_slowmo.algorithms.quantized import PASSES_PER_STEP, Quantized
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine._checkpoints import checkpoint as checkpoints
 from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamingCheckpointIO
-from lightning_slowmo.engine._checkpoints.worker_files import SUFFIX, with_earlier_suffix
+from lightning_slowmo.engine._checkpoints.worker_files import with_earlier_suffix
 from lightning_slowmo.engine.averaged_model import has_users_hook
 from lightning_slowmo.engine.engine import SyncReport, check_options
 from lightning_slowmo.engine.migrations.presets import QUANTIZED_KEY, quantized_settings
 from lightning_slowmo.presets import configuration
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.settings import resumed, stored
+from lightning_slowmo.strategies import hugging_face_checkpoints
 from lightning_slowmo.strategies._fsdp.model_mesh import is_sharded
 from lightning_slowmo.strategies._lightning.lightning_patches import Patches
 from lightning_slowmo.strategies._quantized.fsdp_hook import check_allow_divergence
@@ -101,6 +102,7 @@ class SlowMoCallback(LocalSteps):
     _hooked: HookedSteps | None = None  # takes the place of the engine under "quantized"
     _node: Any = None
     _allow_divergence = False
+    _has_saved = False  # whether the checkpoint that the next on_save reports has our files already
     _shows_epoch_end = False  # whether any rank has a callback of the user's there
     _is_exhausted = False  # whether this rank's epoch had no batch
 
@@ -145,6 +147,7 @@ class SlowMoCallback(LocalSteps):
             raise
         with suppress(RuntimeError):  # a loop of the user's sends the events
             trainer = _calling_trainer(state)
+            self._wrap(trainer, "_save_checkpoint", partial(self._with_our_files, trainer))
             if not self._hooked:
                 self._show_average(trainer)
             self._remove_hooks_after_exception(trainer)
@@ -152,7 +155,7 @@ class SlowMoCallback(LocalSteps):
     def _register_hook(self, config: Quantized, args: Any, state: Any, optimizer: Any) -> None:
         check_known("SlowMoCallback", self.options, ["node"])  # the constructor may precede the process group
         if state.global_step:  # resumed. Each machine may have its own folder, and that of rank 0 decides.
-            file = _file_to_resume(self._file(args, state))
+            file = _file_to_resume(hugging_face_checkpoints.main_file(args, state))
             saved = [StreamingCheckpointIO().load_checkpoint(file) if _belongs_to(file, state) else {}]
             dist.broadcast_object_list(saved)
             self.algorithm = config = resumed(config, quantized_settings(saved[0], config))
@@ -170,7 +173,7 @@ class SlowMoCallback(LocalSteps):
         options = {"broadcast_buffers": args.ddp_broadcast_buffers is not False} | self.options
         self.attach([model], [optimizer.optimizer], self.algorithm, workers, **options)
         if state.global_step:  # resumed
-            file, io = _file_to_resume(self._file(args, state)), StreamingCheckpointIO()
+            file, io = _file_to_resume(hugging_face_checkpoints.main_file(args, state)), StreamingCheckpointIO()
             shared = io.load_checkpoint(file) if _belongs_to(file, state) else {}
             shared = shared if shared and checkpoints.matches_weights(self.engine, shared) else {}
             checkpoints.load(self.engine, shared, args.process_index, file, io, [optimizer.optimizer])
@@ -187,6 +190,21 @@ class SlowMoCallback(LocalSteps):
             self._wrap(trainer, name, partial(_preceded_by, self.load_averaged_model))
         self._wrap(trainer, "_load_best_model", partial(_preceded_by, self._expose_final_average))
         self._wrap(handler, "call_event", lambda call_event: partial(self._around_callbacks, call_event))
+
+    def _with_our_files(self, trainer: Any, method: Callable[..., None]) -> Callable[..., None]:
+        """Wrap the Trainer's save, so that its folder has our files once it is whole, and before older ones go."""
+
+        @wraps(method)
+        def save(*args: Any, **kwargs: Any) -> None:
+            if not hugging_face_checkpoints.is_resumable(trainer.args, trainer.state):
+                method(*args, **kwargs)
+                return
+            with hugging_face_checkpoints.keeping_previous(trainer):
+                self._write_files(trainer.args, trainer.state)
+                method(*args, **kwargs)
+            self._has_saved = True
+
+        return save
 
     def _around_callbacks(self, call_event: Callable[..., Any], event: str, *args: Any, **more: Any) -> Any:
         """Send an event. Load the average before all callbacks, and read their requests after all of them."""
@@ -302,14 +320,18 @@ class SlowMoCallback(LocalSteps):
             self.engine.request("stop", unanimous=True)
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Add the replicated and the per-worker state, or the hook's settings, to the checkpoint's folder."""
-        if not (args.save_only_model or state.is_hyper_param_search):  # trials save to other folders
-            file, io = self._file(args, state), StreamingCheckpointIO()
-            shared: dict[str, Any] = {QUANTIZED_KEY: stored(self.algorithm)} if self._hooked else {}
-            if not self._hooked:
-                checkpoints.save(self.engine, shared, file, args.process_index, io, {})
-            if args.should_save:  # on each machine, with save_on_each_node
-                io.save_checkpoint(shared, file)
+        """Add our files to a folder that a loop of the user's has written."""
+        if not self._has_saved and hugging_face_checkpoints.is_resumable(args, state):
+            self._write_files(args, state)
+        self._has_saved = False
+
+    def _write_files(self, args: Any, state: Any) -> None:
+        """Collective: add the slow state and the per-worker state, or the hook's settings, to a checkpoint's folder."""
+        if not self._hooked:
+            hugging_face_checkpoints.save(self.engine, args, state)
+        elif args.should_save:  # on each machine, with save_on_each_node
+            file = hugging_face_checkpoints.main_file(args, state)
+            StreamingCheckpointIO().save_checkpoint({QUANTIZED_KEY: stored(self.algorithm)}, file)
 
     def on_train_end(self, *_: Any, **__: Any) -> None:
         """Leave the averaged model on all workers."""
@@ -320,9 +342,6 @@ class SlowMoCallback(LocalSteps):
         self._patches.undo()
         self.finish()
         self.engine.workers.close()
-
-    def _file(self, args: Any, state: Any) -> str:
-        return f"{args.output_dir}/checkpoint-{state.global_step}/slowmo{SUFFIX}"
 
 
 def _preceded_by(first: Callable[[], None], method: Callable[..., Any]) -> Callable[..., Any]:

@@ -20,6 +20,7 @@ from typing_extensions import override
 from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.communication.byte_counts import all_reduce_bytes
 from lightning_slowmo.communication.interfaces import name_interface
+from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamsCheckpoints
 from lightning_slowmo.engine.migrations.presets import QUANTIZED_KEY, quantized_settings
 from lightning_slowmo.engine.report import SyncReport
 from lightning_slowmo.presets import _DDP_SUFFIXES, _NO_MPS, LAUNCHERS, fork_in_notebooks
@@ -68,7 +69,7 @@ class _Hook(Protocol):
     def _close(self) -> None: ...
 
 
-class _HookedDDP:
+class _HookedDDP(StreamsCheckpoints):
     """What the strategies of the Trainer and of Fabric share. Each has its own DDPStrategy as a further base."""
 
     algorithm: Quantized

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import timedelta
 from functools import partial
+from pathlib import Path
 from typing import Any, ClassVar
 from weakref import finalize
 
@@ -23,9 +24,12 @@ from lightning_slowmo.checks import check, check_integer
 from lightning_slowmo.communication.byte_counts import all_reduce_bytes
 from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.communication.process_groups import TIMEOUT
+from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamsCheckpoints
+from lightning_slowmo.engine._checkpoints.spares import is_whole, whole_version
 from lightning_slowmo.strategies._fit.sync_log import _describe_link
 from lightning_slowmo.strategies._fsdp.arguments import refusing_fsdp1_arguments
-from lightning_slowmo.strategies._fsdp.sharded_folder import moving_metadata
+from lightning_slowmo.strategies._fsdp.sharded_folder import finish_save, making_room, staged
+from lightning_slowmo.strategies._fsdp.sharded_reader import reading_folders, requested_weights_only
 from lightning_slowmo.strategies._fsdp.worker_mesh import WorkerMesh
 from lightning_slowmo.strategies._lightning import typed_bases
 from lightning_slowmo.strategies._lightning.lightning_patches import Patches, require_internals
@@ -37,6 +41,7 @@ from lightning_slowmo.strategies._quantized.fsdp_hook import (
     register_quantized_fsdp_hook,
 )
 from lightning_slowmo.strategies._quantized.options import settings_of
+from lightning_slowmo.strategies._quantized.saved_state import quantized_with
 from lightning_slowmo.strategies.base import as_timeout
 from lightning_slowmo.strategies.quantized import _QuantizedFit, _SavedPasses
 from lightning_slowmo.strategies.sharded import _clip_across_meshes
@@ -75,14 +80,17 @@ class _HookedShards(WorkerMesh):
         )
 
 
-class QuantizedShardedMixin(_HookedShards, _QuantizedFit, StartupHooks, typed_bases.ModelParallelStrategy):
+class QuantizedShardedMixin(
+    _HookedShards, _QuantizedFit, StreamsCheckpoints, StartupHooks, typed_bases.ModelParallelStrategy
+):
     """Hybrid sharding with an all-reduce of 4 or 8 bits between the workers, which overlaps with the backward pass.
 
     Write the LightningModule as for Lightning's ``ModelParallelStrategy``: its ``configure_model`` shards it over
     ``self.device_mesh``, which has the processes of this worker alone. The checkpoints are that strategy's, too.
 
     Args:
-        bits: the bits per element, 4 or 8.
+        bits: the bits per element, 4 or 8. None, here and for ``seed`` and ``error_feedback``, is the default of
+            :class:`Quantized`, and in a resumed run the saved value.
         seed: the seed of the rounding.
         workers: the number of replicas; None for one on each machine. Each has consecutive ranks.
         tensor_parallel_size: the processes that share each tensor-parallel layer. FSDP2 gets the rest of a worker.
@@ -110,8 +118,8 @@ class QuantizedShardedMixin(_HookedShards, _QuantizedFit, StartupHooks, typed_ba
     @refusing_fsdp1_arguments
     def __init__(
         self,
-        bits: int = 4,
-        seed: int = 0,
+        bits: int | None = None,
+        seed: int | None = None,
         *,
         workers: int | None = None,
         tensor_parallel_size: int = 1,
@@ -120,11 +128,11 @@ class QuantizedShardedMixin(_HookedShards, _QuantizedFit, StartupHooks, typed_ba
         process_group_backend: str | None = None,
         timeout: timedelta | float = TIMEOUT,
         allow_divergence: bool = False,
-        error_feedback: bool = False,
+        error_feedback: bool | None = None,
     ) -> None:
         limit = as_timeout("timeout", timeout)
         super().__init__("auto", tensor_parallel_size, save_distributed_checkpoint, process_group_backend, limit)
-        self._configure(Quantized(bits, seed, error_feedback), workers, tensor_parallel_size, allow_divergence)
+        self._configure(quantized_with(bits, seed, error_feedback), workers, tensor_parallel_size, allow_divergence)
         self.log_syncs, self._patches = log_syncs, Patches()
 
     @override
@@ -152,7 +160,7 @@ class QuantizedShardedMixin(_HookedShards, _QuantizedFit, StartupHooks, typed_ba
 
     @override
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
-        """Pass the first batch to the hook, which then expects all ranks, and warns if another worker has it, too."""
+        """Pass the first batch to the hook, which then expects all ranks, and compares the workers' batches."""
         super().on_train_batch_start(batch, batch_idx)
         if self._hook:
             self._hook._guard.record_batch(batch)
@@ -162,8 +170,20 @@ class QuantizedShardedMixin(_HookedShards, _QuantizedFit, StartupHooks, typed_ba
         """Compare the replicas, unless an exception has stopped the fit, and save as ModelParallelStrategy does."""
         if self._hook and not self._trainer.interrupted:
             self._hook.compare_replicas()
-        with moving_metadata():
-            super().save_checkpoint(checkpoint, filepath, storage_options)
+        path = Path(self.broadcast(filepath))
+        if self._save_distributed_checkpoint:
+            with staged(path) as staging:
+                super().save_checkpoint(checkpoint, staging, storage_options)
+        elif self.is_global_zero:
+            with making_room(path, self.checkpoint_io):
+                self.checkpoint_io.save_checkpoint(self._with_settings(checkpoint), path, storage_options)
+
+    @override
+    def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> dict[str, Any]:
+        """Load as ModelParallelStrategy does, with ``weights_only`` for all parts of a folder."""
+        weights_only = requested_weights_only(self._trainer, weights_only)
+        with reading_folders(weights_only):
+            return super().load_checkpoint(finish_save(Path(self.broadcast(checkpoint_path))), weights_only)
 
     @override
     @contextmanager
@@ -199,7 +219,8 @@ class QuantizedModelParallelFabricStrategy(
     Args:
         parallelize_fn: a function that gets a model and this worker's device mesh, and returns the sharded model.
             Without one, shard the model over ``fabric.strategy.device_mesh`` before ``fabric.setup``.
-        bits: the bits per element, 4 or 8.
+        bits: the bits per element, 4 or 8. None, here and for ``seed`` and ``error_feedback``, is the default of
+            :class:`Quantized`, and in a resumed run the saved value.
         seed: the seed of the rounding.
         workers: as for :class:`QuantizedModelParallelStrategy`.
         tensor_parallel_size: as for :class:`QuantizedModelParallelStrategy`.
@@ -218,20 +239,20 @@ class QuantizedModelParallelFabricStrategy(
         self,
         parallelize_fn: Callable[[Any, DeviceMesh], Any] | None = None,
         *,
-        bits: int = 4,
-        seed: int = 0,
+        bits: int | None = None,
+        seed: int | None = None,
         workers: int | None = None,
         tensor_parallel_size: int = 1,
         save_distributed_checkpoint: bool = True,
         process_group_backend: str | None = None,
         timeout: timedelta | float = TIMEOUT,
         allow_divergence: bool = False,
-        error_feedback: bool = False,
+        error_feedback: bool | None = None,
     ) -> None:
         check("parallelize_fn", parallelize_fn, parallelize_fn is None or callable(parallelize_fn), "a function")
         options = save_distributed_checkpoint, process_group_backend, as_timeout("timeout", timeout)
         super().__init__(parallelize_fn or (lambda model, _: model), "auto", tensor_parallel_size, *options)
-        self._configure(Quantized(bits, seed, error_feedback), workers, tensor_parallel_size, allow_divergence)
+        self._configure(quantized_with(bits, seed, error_feedback), workers, tensor_parallel_size, allow_divergence)
         require_internals(self)
         self._backward_sync_control: Any = _NoSync()
 
@@ -260,8 +281,19 @@ class QuantizedModelParallelFabricStrategy(
         for entry in state.values():
             if isinstance(entry, Module) and (hook := self._hook_of(entry)):
                 hook.compare_replicas()
-        with moving_metadata():
-            super().save_checkpoint(path, state, *args, **kwargs)
+        path = Path(self.broadcast(path))
+        if not self._save_distributed_checkpoint and path.is_dir() and not is_whole(whole_version(path)):
+            raise IsADirectoryError(f"The checkpoint's path {path} is a folder with other content: choose another.")
+        with staged(path) as staging:
+            super().save_checkpoint(staging, state, *args, **kwargs)
+
+    @override
+    def load_checkpoint(
+        self, path: Any, state: Any = None, strict: bool = True, weights_only: bool | None = None
+    ) -> dict[str, Any]:
+        """Load as ModelParallelStrategy does, with ``weights_only`` for all parts of a folder."""
+        with reading_folders(weights_only):
+            return super().load_checkpoint(finish_save(Path(self.broadcast(path))), state, strict, weights_only)
 
     @property
     @override

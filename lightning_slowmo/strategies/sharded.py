@@ -5,7 +5,7 @@ therefore sharded like the parameters.
 
 Patches the precision plugin's ``clip_grad_by_norm`` during a fit, since torch refuses to clip shards of several meshes.
 On import it allows ``torch.load`` to read torch's ``_StridedShard``, which the per-worker files of tensor parallelism
-contain.
+contain up to format 7.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings, new_group
 from lightning_slowmo.elastic.configuration import Elastic
 from lightning_slowmo.engine._checkpoints import checkpoint as checkpoints
+from lightning_slowmo.engine._checkpoints.checkpoint_io import inner_plugin
 from lightning_slowmo.engine._tensors.state import broadcast_if_different, shared_tensors
 from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.presets import PRESETS, configuration, with_settings
@@ -41,9 +42,10 @@ from lightning_slowmo.runtime.saved_arguments import reading_retired_keys
 from lightning_slowmo.strategies._fit.checkpoint_tracker import KEPT
 from lightning_slowmo.strategies._fit.unsharded_layers import UnshardedLayers
 from lightning_slowmo.strategies._fsdp.arguments import refusing_fsdp1_arguments
-from lightning_slowmo.strategies._fsdp.repeated_data import batch_digest, warn_if_repeated
+from lightning_slowmo.strategies._fsdp.repeated_data import batch_digest, check_first_batches
 from lightning_slowmo.strategies._fsdp.sharded_checkpoint import ShardedCheckpoint, load_whole_weights
-from lightning_slowmo.strategies._fsdp.sharded_folder import finish_save, folder_path, local_path, remove_folder
+from lightning_slowmo.strategies._fsdp.sharded_folder import finish_save, folder_path, local_path, making_room
+from lightning_slowmo.strategies._fsdp.sharded_reader import reading_folders, requested_weights_only
 from lightning_slowmo.strategies._fsdp.worker_mesh import WorkerMesh
 from lightning_slowmo.strategies._lightning import typed_bases
 from lightning_slowmo.strategies._lightning.command_line import naming_settings
@@ -253,14 +255,14 @@ class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy
 
     @override
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
-        """At the first batch, equalize unsharded layers that hooks have set, and warn if workers share the batch."""
+        """At the first batch, equalize unsharded layers that hooks have set, and compare the workers' batches."""
         if not self._has_had_batch:
             self._has_had_batch = True
             self._unsharded.equalize()
             if self.workers.size > 1:
                 digests: list[Any] = [None] * self.world_size
                 dist.all_gather_object(digests, (self.workers.rank, batch_digest(batch)))
-                warn_if_repeated(digests)
+                check_first_batches(digests)
         super().on_train_batch_start(batch, batch_idx)
 
     @override
@@ -284,6 +286,12 @@ class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy
     def own_rank(self) -> str:  # type: ignore[override]
         """The rank followed by the sizes of the device mesh, which determine its shards."""
         return "-".join(map(str, (self.global_rank, *self.device_mesh.shape)))
+
+    @property
+    @override
+    def _worker_io(self) -> Any:
+        """The plugin of the per-worker files. A folder is never written in the background, so neither are these."""
+        return self.checkpoint_io if self._single_file else inner_plugin(self.checkpoint_io)
 
     def _sharded_checkpoint(self) -> ShardedCheckpoint:
         optimizers = self.engine.replica.optimizers if self.engine else self.optimizers
@@ -332,13 +340,17 @@ class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy
         if self._single_file:
             self._sharded_checkpoint().gather_slow_state(checkpoint)
             if self.is_global_zero:  # ModelParallelStrategy would take a URL for a local path, and follow a link
-                if path := local_path(filepath):
-                    remove_folder(path)
-                self.checkpoint_io.save_checkpoint(checkpoint, filepath, storage_options=storage_options)
+                with making_room(local_path(filepath), self.checkpoint_io):
+                    self.checkpoint_io.save_checkpoint(checkpoint, filepath, storage_options=storage_options)
         elif storage_options is not None:
             raise TypeError("A sharded checkpoint does not use the CheckpointIO plugin: remove storage_options.")
         else:
             self._sharded_checkpoint().save_folder(checkpoint, folder_path(self.broadcast(filepath)))
+
+    @override
+    def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> dict[str, Any]:
+        """Read a checkpoint, with ``weights_only`` for all parts of a folder and for the per-worker files."""
+        return super().load_checkpoint(checkpoint_path, requested_weights_only(self._trainer, weights_only))
 
     @override
     def _read_checkpoint(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
@@ -350,7 +362,8 @@ class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy
         if self._folder:
             finish_save(self._folder)
             optimizers, self.optimizers = self.optimizers, []
-            checkpoint = super()._read_checkpoint(*args, **kwargs)
+            with reading_folders(self._load_options.get("weights_only")):
+                checkpoint = super()._read_checkpoint(*args, **kwargs)
             self.optimizers = optimizers
         else:
             checkpoint = self._read_file(self._checkpoint_path)
@@ -380,7 +393,7 @@ class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy
         if all(self.workers.gather_objects(joined is not None)) and joined:
             checkpoint = self._sharded_checkpoint().load(joined, None)
         else:
-            checkpoint = self._sharded_checkpoint().load(checkpoint, self._folder)
+            checkpoint = self._sharded_checkpoint().load(checkpoint, self._folder, **self._load_options)
         for optimizer, state in zip(self.optimizers, checkpoint["optimizer_states"], strict=False):
             optimizer.load_state_dict(state)
         super().load_optimizer_state_dict(checkpoint)

@@ -16,6 +16,7 @@ import lightning as L
 from lightning.fabric.plugins import TorchCheckpointIO
 
 from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamingCheckpointIO
+from lightning_slowmo.engine._checkpoints.spares import whole_version
 from recipes.storage import checkpoints, run_folder
 from recipes.storage.safe_loading import load_safely
 
@@ -25,6 +26,7 @@ class AtomicCheckpointIO(StreamingCheckpointIO):
 
     def load_checkpoint(self, path: Any, map_location: Any = "cpu", weights_only: bool | None = None) -> dict[str, Any]:
         """Read a checkpoint, without the hyperparameters that ``weights_only`` forbids."""
+        path = whole_version(path)
         if weights_only is False or not os.path.isfile(path):
             return super().load_checkpoint(path, map_location, weights_only)
         return load_safely(Path(path), map_location=map_location)

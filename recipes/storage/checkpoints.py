@@ -45,15 +45,15 @@ def load(path: Path, tensors: bool = True, weights_only: bool = True) -> dict[st
         FileNotFoundError: if the path does not exist.
         ValueError: if the checkpoint is damaged.
     """
+    path = finish_save(path)
     if not path.exists():
         raise FileNotFoundError(f"The checkpoint {path} does not exist.")
+    read: Any = load_safely if weights_only else partial(torch.load, weights_only=False)
     try:
         if not path.is_dir():
-            read: Any = load_safely if weights_only else partial(torch.load, weights_only=False)
             return _mapped_if_possible(partial(read, path, map_location="cpu"))
-        finish_save(path)
-        rest = torch.load(path / "meta.pt", map_location="cpu", weights_only=weights_only)
-        return rest | read_folder(path, ["state_dict"]) if tensors else rest
+        rest = read(path / "meta.pt", map_location="cpu")
+        return rest | read_folder(path, ["state_dict"], weights_only=weights_only) if tensors else rest
     except pickle.UnpicklingError as error:
         raise ValueError(
             f"{path} cannot be loaded with weights_only=True: {error}. If you trust the file, add weights_only=false "

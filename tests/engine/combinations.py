@@ -294,7 +294,7 @@ def train(workers: Workers, case: Draw, files: Files, resume: bool, mesh=None) -
             with engine.consensus():
                 checkpoint = {"model": on_cpu(model.state_dict()), "trained": [p.requires_grad for p in parameters]}
                 checkpoint["optimizers"] = [optimizer.state_dict() for optimizer in optimizers]
-                checkpoints.save(engine, checkpoint, "memory://", rank, files, {})
+                checkpoints.save(engine, checkpoint, "memory://", rank, files, lambda: None)
                 files.save_checkpoint(checkpoint, "elsewhere" if workers.rank and not mesh else "main")
         engine.before_batch()
         history.parameters[step] = on_cpu(model.named_parameters())

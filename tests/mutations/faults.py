@@ -476,8 +476,8 @@ FAULTS = {
     ),
     "machines_resume_from_different_checkpoints": Fault(
         "lightning_slowmo/engine/_checkpoints/checkpoint.py",
-        "if saved_by or len(set(gathered)) > 1:",
-        "if saved_by:",
+        "if found != gathered[0]]:",
+        "if found[0] != gathered[0][0]]:",
         "tests/engine/_tensors/test_state.py::test_a_checkpoint_in_an_optimizers_evaluation_mode_resumes_exactly[name]",
     ),
     "ranks_with_their_files_resume_without_the_others": Fault(
@@ -495,25 +495,30 @@ FAULTS = {
         "test_a_rename_that_fails_with_a_disk_error_leaves_the_previous_checkpoint",
     ),
     "a_partial_per_worker_file_stays_on_a_full_disk": Fault(
-        "lightning_slowmo/engine/_checkpoints/worker_files.py",
-        "io.remove_checkpoint(file)  # a partial file would keep the disk full",
+        "lightning_slowmo/engine/_checkpoints/saving.py",
+        "self._io.remove_checkpoint(file)  # a partial file would keep the disk full",
         "pass",
-        "tests/engine/_checkpoints/test_worker_files.py::"
-        "test_a_per_worker_file_that_does_not_fit_on_the_disk_is_removed_with_a_warning",
+        "tests/engine/_checkpoints/test_saving.py::"
+        "test_a_per_worker_file_that_cannot_be_written_stops_the_run_and_changes_no_file",
     ),
     "an_asynchronous_save_writes_live_tensors": Fault(
-        "lightning_slowmo/engine/_checkpoints/worker_files.py",
+        "lightning_slowmo/engine/_checkpoints/saving.py",
         'copied(t, "cpu")',
         't.detach().to("cpu")',
-        "tests/engine/_checkpoints/test_worker_files.py::"
-        "test_an_asynchronous_plugin_writes_the_state_as_it_was_at_the_save",
+        "tests/engine/_checkpoints/test_saving.py::test_an_asynchronous_plugin_writes_the_state_as_it_was_at_the_save",
     ),
     "a_save_writes_into_a_linked_folder": Fault(
         "lightning_slowmo/engine/_checkpoints/worker_files.py",
-        "    _remove_link(os.path.dirname(file))\n",
-        "",
-        "tests/engine/_checkpoints/test_worker_files.py::"
+        "_remove_link(folder := worker_folder(path))",
+        "folder = worker_folder(path)",
+        "tests/engine/_checkpoints/test_saving.py::"
         "test_a_save_replaces_a_link_to_the_folder_of_another_checkpoint_and_leaves_its_files",
+    ),
+    "a_save_overwrites_the_previous_per_worker_files": Fault(
+        "lightning_slowmo/engine/_checkpoints/saving.py",
+        "worker_files.unused_file(",
+        "worker_files.worker_file_to_write(",
+        "tests/engine/_checkpoints/test_saving.py::test_every_state_of_an_overwritten_checkpoint_resumes_exactly[disk]",
     ),
     "a_cleanup_removes_the_files_of_a_later_save": Fault(
         "lightning_slowmo/strategies/_fit/checkpoint_cleanup.py",

@@ -16,7 +16,7 @@ from tests.harness import busy
 from tests.preloaded import python
 from tests.recipes.small_runs import CONF, TINY, train_here
 
-pytestmark = [pytest.mark.usefixtures("unknown_mounts"), pytest.mark.filterwarnings("ignore:.*(atomic|be locked)")]
+pytestmark = [pytest.mark.usefixtures("unknown_mounts"), pytest.mark.filterwarnings("ignore:.*be locked")]
 
 ON_A_BUCKET = """
 import os, runpy
@@ -55,7 +55,7 @@ def test_the_command_starts_on_a_bucket_that_has_an_earlier_log(place, tmp_path)
     variables = os.environ | {"PYTHONPATH": str(CONF.parent), "LOCAL_RANK": "0"}  # it starts no other process
     done = subprocess.run(words, cwd=tmp_path, env=variables, capture_output=True, text=True, timeout=200 * busy())
     assert done.returncode == 0, done.stderr
-    assert (done.stderr.count("not atomic"), done.stderr.count("cannot be locked ([")) == (1, 1)
+    assert done.stderr.count("cannot be locked ([") == 1
     assert Record.read(tmp_path / "0").steps == 4
     assert (tmp_path / "0/train.log").read_text() == "earlier\n"
 

@@ -49,7 +49,9 @@ def train(workers, algorithm, optimizers_of=lambda parameters: [parameters], fil
     for step in range(11 * resume, 20):
         if step == 11 and files is not None and not resume:
             with engine.consensus():
-                checkpoints.save(engine, checkpoint := {"model": model.state_dict()}, "memory://", 0, files, {})
+                checkpoints.save(
+                    engine, checkpoint := {"model": model.state_dict()}, "memory://", 0, files, lambda: None
+                )
                 files.save_checkpoint(checkpoint, "main")
         for p in model:
             p.grad = p.detach() + normal(*p.shape, seed=100 * step + workers.rank)

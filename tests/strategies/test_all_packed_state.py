@@ -6,7 +6,6 @@ from importlib.util import find_spec
 import pytest
 import torch
 from lightning.fabric import Fabric
-from lightning.fabric.plugins import TorchCheckpointIO
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import DataLoader
 
@@ -46,15 +45,8 @@ def in_bfloat16_with_offloading(rank, name, folder, resume):
     return fit(rank, 2, strategy, Wide(name), folder, resume, precision="bf16-true")
 
 
-class ToTheCPU(TorchCheckpointIO):
-    """The plugin that ``ddp`` needs as well: Lightning's own ``map_location`` cannot load a tensor subclass."""
-
-    def load_checkpoint(self, path, map_location="cpu", weights_only=None):
-        return super().load_checkpoint(path, map_location, weights_only)
-
-
 def under_the_quantized_hook(rank, name, folder, resume):
-    return fit(rank, 2, "quantized", Wide(name), folder, resume, plugins=ToTheCPU())
+    return fit(rank, 2, "quantized", Wide(name), folder, resume)
 
 
 def in_shards(rank, name, folder, resume, rows=2 * WIDTH, workers=1, **options):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from functools import cache, partial
 from math import isclose
@@ -18,29 +18,21 @@ from torch.optim import Optimizer
 
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.checksums import norms
-from lightning_slowmo.communication.sharding import is_sharded
+from lightning_slowmo.communication.sharding import is_sharded, with_plain_shards
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine._checkpoints import worker_files
 from lightning_slowmo.engine._checkpoints.checkpoint_io import is_local
 from lightning_slowmo.engine._checkpoints.file_names import find_worker_file, make_name
 from lightning_slowmo.engine._checkpoints.node_files import omit_duplicates, restore_duplicates
 from lightning_slowmo.engine._checkpoints.optimizer_state import has_packed_state, load_optimizer, without_main_file
-from lightning_slowmo.engine._checkpoints.worker_files import worker_file, worker_file_to_write
+from lightning_slowmo.engine._checkpoints.saving import Save, gather_objects
+from lightning_slowmo.engine._checkpoints.worker_files import worker_file
 from lightning_slowmo.engine._tensors.edits import changed, fingerprints, whole_fingerprint
 from lightning_slowmo.engine._tensors.names import without_wrappers
 from lightning_slowmo.engine._tensors.state import parameter_order, reorder_parameters, shared_tensors
 from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.engine.migrations.files import FORMAT, Reader, SavedFiles, norm_as_saved, saved_files
 from lightning_slowmo.engine.migrations.files import KEY as KEY
-
-
-def gather_objects(workers: Workers, local: Any) -> list[Any]:
-    """Collective: return each rank's object. After ``fit`` the control group is closed, so the default one is used."""
-    if workers.control is not None or not dist.is_initialized():
-        return workers.gather_objects(local)
-    objects = [local] * dist.get_world_size()
-    dist.all_gather_object(objects, local)
-    return objects
 
 
 def broadcast_object(workers: Workers, local: Any) -> Any:
@@ -58,9 +50,9 @@ def prepare(engine: Engine, checkpoint: Mapping[str, Any]) -> None:
 
 
 def save(
-    engine: Engine, checkpoint: dict[str, Any], path: Any, rank: int | str, io: Any, extra: Mapping[str, Any]
+    engine: Engine, checkpoint: dict[str, Any], path: Any, rank: int, io: Any, write_main: Callable[[], None]
 ) -> None:
-    """Collective: add the shared state to a checkpoint, and write this rank's per-worker file.
+    """Collective: add the shared state to a checkpoint, and write it with the per-worker files.
 
     Args:
         engine: the engine to save. Its module must hold the averaged model.
@@ -68,18 +60,20 @@ def save(
         path: path of Lightning's file.
         rank: global rank of this process.
         io: Lightning's checkpoint I/O plugin.
-        extra: additional per-worker state.
+        write_main: writes Lightning's file, or does nothing on a rank that has none to write.
     """
     add_shared_state(engine, checkpoint, rank, path)
     if rank == 0 and engine._save_worker_state:
         worker_files.make_hidden_folder(path, io)
-    save_worker_file(engine, checkpoint, path, rank, io, extra)
+    files = Save(engine.workers, path, io, rank)
+    add_worker_file(engine, checkpoint, files, rank, {})
+    files.commit(write_main)
 
 
 def add_shared_state(engine: Engine, checkpoint: dict[str, Any], rank: int | str, path: Any = "") -> None:
-    """Run the first half of :func:`save`. It is a collective in the node, and none once the workers are closed."""
+    """Add the shared state to a checkpoint. This is a collective in the node, and none once the workers are closed."""
     norm = float(norms(shared_tensors(engine.module).values()).sum())
-    name = make_name([runtime.steps for runtime in engine.runtimes], path, norm)
+    name = make_name([runtime.steps for runtime in engine.runtimes], path, engine.total.count, norm)
     algorithm = type(engine.replica.given).__name__
     # Simulated workers share this content, and the file has the optimizers of the first. No process has all shards.
     prints, shared = checkpoint.get(KEY, {}).get("optimizers"), engine.shared_state(whole=rank == 0)
@@ -107,13 +101,11 @@ def _trained_weights(engine: Engine) -> dict[str, Tensor]:
     return {name: t for name, t in shared_tensors(engine.module).items() if t in held}
 
 
-def save_worker_file(
-    engine: Engine, checkpoint: dict[str, Any], path: Any, rank: int | str, io: Any, extra: Mapping[str, Any]
+def add_worker_file(
+    engine: Engine, checkpoint: dict[str, Any], files: Save, rank: int | str, extra: Mapping[str, Any]
 ) -> None:
-    """Collective: run the second half of :func:`save`."""
-    # Rank 0's are used, because shards differ between ranks, and so may a path that contains a metric.
-    name, path = broadcast_object(engine.workers, (checkpoint[KEY]["name"], str(path)))
-    checkpoint[KEY]["name"] = name
+    """Collective: add this rank's state, and any ``extra``, to the save of a checkpoint that has the shared state."""
+    name = checkpoint[KEY]["name"] = broadcast_object(engine.workers, checkpoint[KEY]["name"])  # shards differ
     if not engine._save_worker_state:
         return
     local = {"name": name, "extra": dict(extra), **_worker_state(engine)}
@@ -126,7 +118,8 @@ def save_worker_file(
         )
     if engine.replica.workers is not engine.workers and engine.processes_per_worker > 1:  # under DDP, not FSDP
         local = omit_duplicates(local, engine.workers, gather)
-    worker_files.write(io, local, worker_file_to_write(path, rank))
+    local["optimizers"] = [*map(with_plain_shards, local["optimizers"], engine.replica.optimizers)]
+    files.add(rank, local)
 
 
 def _worker_state(engine: Engine) -> dict[str, Any]:
@@ -187,17 +180,23 @@ def load(
         options: keyword arguments for ``io.load_checkpoint``.
 
     Returns:
-        The ``extra`` that was given to :func:`save`; empty if training resumes from the averaged model.
+        The ``extra`` that was given to :func:`add_worker_file`; empty if training resumes from the averaged model.
+
+    Raises:
+        ValueError: on all ranks, if they have read different checkpoints.
     """
     files = files_of(engine, checkpoint, rank, path, io, options)
     shared = {"name": "", "algorithm": "another strategy", **files.shared()}
     gathered = engine.workers.gather_objects((shared["algorithm"], shared["name"]))
-    own = type(engine.replica.given).__name__
-    saved_by = next((algorithm for algorithm, _ in gathered if algorithm != own), None)
-    if saved_by or len(set(gathered)) > 1:
-        one = len(set(gathered)) == 1
-        what = f"The checkpoint was saved by {saved_by}" if one else "The checkpoint is not the same on all machines"
-        rank_zero_warn(f"{what}: resuming from its weights, without slow state.")
+    if others := [other for other, found in enumerate(gathered) if found != gathered[0]]:
+        raise ValueError(
+            f"The checkpoint is not the same on all machines: rank {others[0]} has read another one than rank 0. Copy "
+            "rank 0's to the other machines, or resume from one that all of them have."
+        )
+    saved_by, own = shared["algorithm"], type(engine.replica.given).__name__
+    if saved_by != own:
+        if shared["name"] or own != "Quantized":  # several processes save DDP's own checkpoints under that algorithm
+            rank_zero_warn(f"The checkpoint was saved by {saved_by}: resuming from its weights, without slow state.")
         return {}
     prepare(engine, checkpoint)
     engine.load_shared_state(shared["state"])
@@ -239,7 +238,7 @@ def _read_worker_state(
         return find_worker_file(file, shared["name"], path) if is_local(file) else file
 
     def read(rank: int | str) -> dict[str, Any]:
-        return files.worker_state(files.reader.read(file_of(rank)))
+        return files.worker_state(worker_files.read_named(files.reader.read, file_of(rank), shared["name"]))
 
     def map_file_of(rank: int) -> Any:
         if not worker_files.can_map(io, file_of(rank)):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import IO, Any
 
@@ -10,6 +11,7 @@ from fsspec.core import url_to_fs
 from lightning.fabric.plugins import TorchCheckpointIO
 
 from lightning_slowmo.engine._checkpoints.mounts import replacing
+from lightning_slowmo.engine._checkpoints.spares import whole_version
 
 
 def is_local(path: Any) -> bool:
@@ -17,11 +19,29 @@ def is_local(path: Any) -> bool:
     return "://" not in str(path)
 
 
+def writes_async(io: Any) -> bool:
+    """Return whether a checkpoint plugin writes in a background thread."""
+    return hasattr(io, "_executor")
+
+
+def inner_plugin(io: Any) -> Any:
+    """Return the plugin through which an asynchronous one writes; any other as it is."""
+    return io.checkpoint_io if writes_async(io) else io
+
+
+def after_pending_writes(io: Any, work: Callable[[], None]) -> None:
+    """Run a file operation, after any checkpoint writes that are queued in the background."""
+    if background := getattr(io, "_executor", None):
+        background.submit(work)
+    else:
+        work()
+
+
 class StreamingCheckpointIO(TorchCheckpointIO):
     """Writes tensor by tensor beside the destination, and renames the file, so a kill leaves the previous one intact.
 
     Lightning's plugin first serializes the whole checkpoint in memory. URLs are left to it. On a mount that cannot
-    rename, the file is copied into place, as Lightning does there.
+    rename, the file is copied into place while a spare exists.
     """
 
     def save_checkpoint(self, checkpoint: dict[str, Any], path: Any, storage_options: Any = None) -> None:
@@ -39,7 +59,7 @@ class StreamingCheckpointIO(TorchCheckpointIO):
 
     def load_checkpoint(self, path: Any, map_location: Any = "cpu", weights_only: bool | None = None) -> dict[str, Any]:
         """Read a checkpoint into CPU memory. With Lightning's default ``map_location``, tensor subclasses fail."""
-        return super().load_checkpoint(path, map_location, weights_only)
+        return super().load_checkpoint(whole_version(path), map_location, weights_only)
 
 
 def _write(checkpoint: dict[str, Any], file: IO[bytes]) -> None:

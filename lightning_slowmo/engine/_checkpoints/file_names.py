@@ -18,15 +18,16 @@ _MOST_LINKS = 40  # as in Linux
 _NAME = re.compile(rb"\[[\d, ]*\] (?:[0-9a-f]{8} )?(?:0x[0-9a-f.]+p[+-]\d+|inf|nan)")
 
 
-def make_name(steps: Sequence[int], path: Any, norm: float) -> str:
+def make_name(steps: Sequence[int], path: Any, syncs: int, norm: float) -> str:
     """Return the name of a new checkpoint.
 
     Args:
         steps: the step count of each optimizer.
-        path: path of the main file. Its checksum separates two saves of one step, as before and after the last sync.
+        path: path of the main file. Its checksum separates two saves of one step.
+        syncs: the number of syncs so far, which separates such saves to one path, as before and after the last sync.
         norm: the norm of the averaged model.
     """
-    return f"{list(steps)} {zlib.crc32(os.fsencode(Path(str(path)).name)):08x} {norm.hex()}"
+    return f"{list(steps)} {zlib.crc32(os.fsencode(Path(str(path)).name), syncs):08x} {norm.hex()}"
 
 
 def name_in(path: Path) -> str | None:
@@ -57,15 +58,19 @@ def find_worker_file(expected: str, name: str, path: Any) -> str:
         path: the path from which the main file was read.
     """
     file = Path(expected)
-    if name_in(file) == name:
-        return expected
+    versions = f"{file.stem}.*"  # also those of an interrupted save or move
+    if own := next((other for other in sorted(file.parent.glob(versions)) if name_in(other) == name), None):
+        return str(own)
     links = _chain_of_links(Path(str(path).removeprefix("file://")).expanduser().absolute())
     folders = [folder for link in links for folder in (link.parent, link.parent.resolve())]
     for folder in dict.fromkeys([*folders, *(above for each in folders for above in each.parents)]):
+        found: dict[Path, Path] = {}  # by their folders
         with suppress(OSError):
-            found = {other.resolve() for other in folder.glob(f"{HIDDEN}/*/{file.name}") if name_in(other) == name}
+            for other in sorted(folder.glob(f"{HIDDEN}/*/{versions}")):
+                if name_in(other) == name:
+                    found.setdefault(other.resolve().parent, other)
             if len(found) == 1:
-                return str(found.pop())
+                return str(*found.values())
     return expected
 
 

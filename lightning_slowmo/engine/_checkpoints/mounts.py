@@ -1,13 +1,13 @@
-"""Replaces files atomically by renaming them, and by copying on a mount that cannot rename, such as a bucket.
+"""Replaces files by renaming them, and by copying on a mount that cannot rename, such as a bucket.
 
 On such a mount:
 
+* A checkpoint that replaces another is written twice: first as its spare, which a resume reads after a kill.
 * Without the permission to delete and overwrite, the first save leaves a ``.part`` file behind, and no checkpoint can
   be replaced.
 * With ``save_last="link"``, Lightning copies the file with its permissions, which a bucket may refuse under any
   strategy.
-* Rank 0 copies all shards of a sharded folder of local steps into place, which is slow for a large model. A folder
-  without ``meta.pt`` is incomplete. Under ``quantized_fsdp``, each rank writes its shards in place.
+* Rank 0 copies all shards of a sharded folder into place, which is slow for a large model.
 * A recipe cannot lock its folder, and warns that a second run in it goes unnoticed. Each of its processes writes a log
   of its own beside ``train.log``, and ``metrics.csv`` is rewritten as it grows.
 """
@@ -24,7 +24,7 @@ from secrets import token_hex
 from tempfile import gettempdir
 from typing import IO
 
-from lightning.fabric.utilities.rank_zero import rank_zero_warn
+from lightning_slowmo.engine._checkpoints.spares import is_whole, spare_of
 
 UNSUPPORTED = {errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP}
 """The errors with which a file system says that it lacks an operation."""
@@ -35,7 +35,6 @@ REFUSED = UNSUPPORTED | {errno.EXDEV, errno.EPERM, errno.EACCES, errno.EBUSY, er
 COPY_BYTES = 2**20
 
 _without_rename: set[int] = set()  # the devices that rename no file
-_reported: set[int] = set()  # the devices that have had their warning
 
 
 @contextmanager
@@ -54,28 +53,25 @@ def replacing(path: Path) -> Iterator[IO[bytes]]:
             yield file
             _flush(file)
         if not rename(partial, path):
-            _copy(partial, path)
+            if is_whole(path):  # otherwise a spare may be all that an earlier kill has left
+                copy(partial, spare_of(path))
+            copy(partial, path)
+            with suppress(OSError):
+                spare_of(path).unlink()
     finally:
         with suppress(OSError):  # it has been renamed, or the mount forbids deletions
             partial.unlink()
 
 
 def rename(source: Path, target: Path) -> bool:
-    """Rename a file or a folder, and return whether its mount allows that. The first refusal is a warning."""
+    """Rename a file or a folder, and return whether its mount allows that."""
     try:
         os.replace(source, target)
     except OSError as error:
         if error.errno not in REFUSED:
             raise
-        device = target.parent.stat().st_dev
         if error.errno in UNSUPPORTED and source.is_file():  # some mounts rename files, but no folders
-            _without_rename.add(device)
-        if device not in _reported:
-            _reported.add(device)
-            rank_zero_warn(
-                f"The file system of {target.parent} refuses to rename ({error.strerror}), so saves there are not "
-                "atomic: a kill during a save can damage that checkpoint. Keep more than one checkpoint."
-            )
+            _without_rename.add(target.parent.stat().st_dev)
         return False
     return True
 
@@ -91,11 +87,11 @@ def move(source: Path, target: Path) -> None:
         with suppress(FileNotFoundError):  # a bucket's folder vanishes with its last file
             source.rmdir()
     else:
-        _copy(source, target)
+        copy(source, target)
         source.unlink()
 
 
-def _copy(source: Path, target: Path) -> None:
+def copy(source: Path, target: Path) -> None:
     """Copy a file's content in one pass, which is the only way of writing that all mounts support."""
     with source.open("rb") as reader:
         with suppress(OSError):  # a mount may allow only overwriting; that would change memory maps of the old file

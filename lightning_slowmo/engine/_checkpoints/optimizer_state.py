@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
-from lightning_slowmo.communication.sharding import bind_to_live_meshes
+from lightning_slowmo.communication.sharding import bind_to_live_meshes, from_plain_shards
 from lightning_slowmo.engine._checkpoints.node_files import identities, is_plain_tensor, leaves_by_path, with_leaves
 from lightning_slowmo.engine._tensors.edits import fingerprints, with_edits
 from lightning_slowmo.runtime._packed_state import copied, is_packed
@@ -47,7 +47,8 @@ def load_optimizer(optimizer: Optimizer, local: Any, saved_prints: Any) -> None:
         local: its state in the per-worker file, whose tensors are copied.
         saved_prints: the fingerprints of the main file's state when it was saved; None if it has none.
     """
-    bind_to_live_meshes(local, optimizer)
+    bind_to_live_meshes(local, optimizer)  # up to format 7, the files have pickled meshes
+    local = from_plain_shards(local, optimizer)
     given = optimizer.state_dict()
     if saved_prints is not None:
         local = with_edits(local, given, fingerprints(given), saved_prints)

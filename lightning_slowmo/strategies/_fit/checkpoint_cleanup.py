@@ -60,7 +60,10 @@ class Cleanup:
                         moved.append(aside)
         for file in moved:
             with _warning_of_errors():
-                move(file, file.with_suffix(SUFFIX))
+                rank_name = file.name.partition(".")[0]
+                for replaced in file.parent.glob(f"{rank_name}.*{SUFFIX}"):
+                    replaced.unlink()
+                move(file, file.with_name(rank_name + SUFFIX))
         in_use = {self.saving, *(change.new for change in self.changes)}  # other ranks may be about to write there
         for path in {change.old for change in self.changes} - in_use:
             _remove_if_empty([Path(worker_folder(path))])

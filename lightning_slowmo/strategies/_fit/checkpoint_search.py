@@ -14,6 +14,7 @@ from typing import Any
 
 from lightning_slowmo.engine._checkpoints.checkpoint_io import is_local
 from lightning_slowmo.engine._checkpoints.file_names import name_in
+from lightning_slowmo.engine._checkpoints.spares import PARTIAL, is_spare
 from lightning_slowmo.engine._checkpoints.worker_files import EXTENSION, HIDDEN, SUFFIX, worker_folder
 from lightning_slowmo.strategies._fit.checkpoint_exports import lacks_optimizers
 
@@ -56,7 +57,7 @@ def find_copies(folder: Path, excluded: Collection[Path]) -> Copies:
             if searched > MOST_ENTRIES:
                 found.is_complete = False
                 return found
-            if entry.name.endswith((".part", ".partial", EXTENSION)):
+            if entry.name.endswith((".part", PARTIAL, EXTENSION)) or is_spare(entry.name):
                 continue
             if not (name := cached_name_in(entry.path)):
                 if _is_subfolder(entry) and current / entry.name not in excluded:
@@ -89,8 +90,10 @@ def _is_subfolder(entry: os.DirEntry[str]) -> bool:
 
 
 def name_of_worker_files(path: Path) -> str | None:
-    """Return the name in the per-worker folder of a path."""
-    return next(filter(None, map(cached_name_in, worker_files_of(path))), None)
+    """Return the name in the per-worker folder of a path. If a kill has left two, the main file's counts."""
+    names = [*dict.fromkeys(filter(None, map(cached_name_in, worker_files_of(path))))]
+    own = cached_name_in(path) if len(names) > 1 else None
+    return own if own in names else next(iter(names), None)
 
 
 def names_of_worker_files(folder: Path) -> dict[Path, str]:

@@ -38,6 +38,7 @@ from lightning_slowmo.checks import check_integer
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine._checkpoints import worker_files
 from lightning_slowmo.engine._checkpoints.checkpoint import KEY, broadcast_object
+from lightning_slowmo.engine._checkpoints.checkpoint_io import after_pending_writes, writes_async
 from lightning_slowmo.engine._checkpoints.file_names import name_in
 from lightning_slowmo.engine._checkpoints.worker_files import worker_folder
 from lightning_slowmo.strategies._fit.checkpoint_cleanup import Change, Cleanup, describe_leftovers
@@ -52,7 +53,6 @@ from lightning_slowmo.strategies._fit.checkpoint_search import (
     names_of_worker_files,
     on_disk,
 )
-from lightning_slowmo.strategies._lightning.lightning_patches import after_pending_writes, writes_async
 
 KEPT = 3
 """The default of ``keep_vanished_checkpoints``."""
@@ -129,7 +129,7 @@ class CheckpointTracker:
 
     def clean_up(
         self, saving: Any, io: Any, workers: Workers, rank: int, processes: int, own_ranks: Sequence[int | str] = ()
-    ) -> None:
+    ) -> str:
         """Collective: apply the removals, renames and deletions since the last call, before any file is written.
 
         Args:
@@ -139,13 +139,17 @@ class CheckpointTracker:
             rank: global rank of this process.
             processes: number of processes.
             own_ranks: the ranks in the names of the files that this process writes.
+
+        Returns:
+            Rank 0's path, which holds for all: a path that contains a metric may differ between the ranks.
         """
         cleanup, leftovers = None, list[Path]()
         if rank == 0 and saving is not None and (file := on_disk(saving)):
             cleanup, leftovers = self._plan(file)
-        removed, cleanup = broadcast_object(workers, (self._removed, cleanup or None))  # None is a short message
+        message = None if rank else (str(saving), self._removed, cleanup or None)  # None keeps it short
+        saving, removed, cleanup = broadcast_object(workers, message)
         self._removed = []
-        for path in {*removed} - {str(saving)}:
+        for path in {*removed} - {saving}:
             after_pending_writes(io, partial(worker_files.remove, path, io, rank, processes))
             for own_rank in own_ranks:
                 after_pending_writes(io, partial(worker_files.remove_unlisted, path, io, own_rank))
@@ -154,6 +158,7 @@ class CheckpointTracker:
             leftovers += cleanup.abandoned
         if leftovers:
             after_pending_writes(io, partial(self._warn_once, leftovers, rank))
+        return saving
 
     def after_save(self, path: Any, io: Any, name: str) -> None:
         """Look for a main file as soon as it is written: a script may delete it before the next save. Rank 0 only."""

@@ -1,4 +1,4 @@
-"""Warns if several workers of a sharded model have the same first batch.
+"""Detects that several workers of a sharded model have the same first batch.
 
 ``device_mesh["data_parallel"]`` has all data-parallel ranks under Lightning's own strategy, but only one worker's here.
 A loader that splits its data by that mesh therefore repeats them on every node.
@@ -17,12 +17,18 @@ from torch import Tensor
 
 from lightning_slowmo.communication.checksums import _digest, checksums
 
+REMEDY = (
+    'device_mesh["data_parallel"] has the ranks of one node only. Split the data over all nodes: '
+    "DistributedSampler(dataset, **strategy.distributed_sampler_kwargs) in Lightning, and DistributedSampler(dataset) "
+    "in plain PyTorch. A stream needs the same rank and num_replicas."
+)
+
 
 def batch_digest(batch: Any) -> int | None:
     """Return a hash of a batch; None if it has no tensor, array or text, or has an object that cannot be read."""
     try:
         return _read_digest(batch)
-    except Exception:  # a batch may hold any tensor or container, and the hash serves only a warning
+    except Exception:  # a batch may hold any tensor or container, and such a batch is not checked
         return None
 
 
@@ -53,15 +59,23 @@ def _leaves(batch: Any) -> Iterator[Any]:
         yield batch
 
 
-def warn_if_repeated(digests: Sequence[tuple[int, int | None]]) -> None:
-    """Warn if two workers share a batch, given each process's worker and :func:`batch_digest`."""
+def check_first_batches(digests: Sequence[tuple[int, int | None]]) -> None:
+    """Warn if two workers share a batch, which may be a constant, given each process's worker and :func:`batch_digest`.
+
+    Raises:
+        ValueError: if the data are split within the workers, and all workers have the same parts.
+    """
+    by_worker: dict[int, list[int | None]] = {}
+    for worker, digest in digests:
+        by_worker.setdefault(worker, []).append(digest)
+    first, *others = by_worker.values()
+    if others and len({*first} - {None}) > 1 and all(other == first for other in others):
+        raise ValueError(f"All workers have the same first batches, so the nodes repeat each other's data. {REMEDY}")
     readers: dict[int, int] = {}
     for worker, digest in digests:
         if digest is not None and readers.setdefault(digest, worker) != worker:
             rank_zero_warn(
                 f"Workers {readers[digest]} and {worker} have the same first batch, so the nodes seem to repeat each "
-                'other\'s data. device_mesh["data_parallel"] has the ranks of one node only. Split the data over all '
-                "nodes: DistributedSampler(dataset, **strategy.distributed_sampler_kwargs) in Lightning, and "
-                "DistributedSampler(dataset) in plain PyTorch. A stream needs the same rank and num_replicas."
+                f"other's data. {REMEDY}"
             )
             return

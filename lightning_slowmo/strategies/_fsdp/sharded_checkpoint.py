@@ -4,8 +4,7 @@ As with whole models, the checkpoint has the optimizers of worker 0, and the slo
 workers. The optimizers have the format of Lightning's ``ModelParallelStrategy``, so each resumes the other's runs.
 
 With another number of workers or shards, or from ``SlowMoStrategy``, training resumes from the averaged model with that
-state, and error-feedback residuals start at zero. A kill during a save to the previous checkpoint's path may have
-replaced its per-process files already, and training then resumes in the same way.
+state, and error-feedback residuals start at zero.
 """
 
 from __future__ import annotations
@@ -116,17 +115,20 @@ class ShardedCheckpoint:
 
     # Loading ----------------------------------------------------------------------------------------------------------
 
-    def load(self, checkpoint: Mapping[str, Any], folder: Path | None) -> dict[str, Any]:
+    def load(
+        self, checkpoint: Mapping[str, Any], folder: Path | None, weights_only: bool | None = None
+    ) -> dict[str, Any]:
         """Return a checkpoint with this process's shards of the optimizers' state and of the slow state.
 
         Args:
             checkpoint: what Lightning has read: a single file, or a folder's ``meta.pt``.
             folder: the folder; None for a single file.
+            weights_only: as for ``torch.load``.
         """
         loaded = dict(checkpoint)
         if folder:
             keys = [f"optimizer_{index}" for index in range(len(self.optimizers))]
-            loaded |= read_folder(folder, [*keys, SLOW_STATE], self._allocate)
+            loaded |= read_folder(folder, [*keys, SLOW_STATE], self._allocate, weights_only)
             loaded["optimizer_states"] = [loaded.pop(key) for key in keys if key in loaded]
         runtimes = [*_runtime_states(loaded)]
         for index, runtime in enumerate(runtimes):

@@ -4,10 +4,10 @@ A kill during a save never damages a checkpoint. A new folder is written under a
 replace an existing folder, so its new files are written to a subfolder, committed by renaming that, and then moved up.
 The next save or load finishes moves that were interrupted. A link is replaced, as it is by a file, and never followed.
 
-On a mount that cannot rename folders, the files are moved one by one. A kill then leaves a folder without ``meta.pt``.
+On a mount that cannot rename folders, the files are copied one by one, and the written folder stays as the spare.
 
-Patches ``rename`` of the file system in ``torch.distributed.checkpoint`` during a save of ``quantized_fsdp``, since a
-mounted bucket cannot rename a folder's metadata.
+Patches ``rename`` of the file system in ``torch.distributed.checkpoint`` during a save, since a mounted bucket cannot
+rename a folder's metadata.
 """
 
 from __future__ import annotations
@@ -25,12 +25,14 @@ import torch.distributed.checkpoint as dcp
 from fsspec.core import split_protocol, url_to_fs
 from torch import Tensor
 from torch.distributed.checkpoint.filesystem import FileSystem
-from typing_extensions import override
 
 from lightning_slowmo.engine._checkpoints import mounts
+from lightning_slowmo.engine._checkpoints.checkpoint_io import after_pending_writes
+from lightning_slowmo.engine._checkpoints.spares import PARTIAL, is_whole, partial_of, whole_version
+from lightning_slowmo.strategies._fsdp.sharded_reader import FolderReader
 
-PARTIAL, COMMITTED = ".partial", ".committed"
-"""The names of a folder that is being written, and of a complete one whose files have yet to be moved."""
+COMMITTED = ".committed"
+"""The name of a complete folder whose files have yet to be moved."""
 
 
 def nested_dicts() -> Any:
@@ -83,80 +85,106 @@ def write_folder(path: Path, sharded: dict[str, Any], rest: Mapping[str, Any], w
         rest: everything else, which rank 0 saves.
         writers: the process group that writes, which includes rank 0.
     """
-    is_first, staging = dist.get_rank() == 0, [path]
-    with _failing_together(path):
-        if is_first:
-            finish_save(path)
-            staging = [path / PARTIAL if is_folder(path) else path.with_name(path.name + PARTIAL)]
-            shutil.rmtree(staging[0], ignore_errors=True)
-    dist.broadcast_object_list(staging)
-    with _failing_together(path):
+    with staged(path) as staging:
         if dist.get_rank(writers) >= 0:
-            writer = dcp.FileSystemWriter(staging[0])
-            writer.fs = _MovingFileSystem()
-            dcp.save(sharded, storage_writer=writer, process_group=writers)
-        if is_first:
-            torch.save(rest, staging[0] / "meta.pt")
-            _commit(staging[0], path)
-
-
-class _MovingFileSystem(FileSystem):
-    """Lets torch put a folder's metadata into place also on a mount that cannot rename."""
-
-    @override
-    def rename(self, path: Any, new_path: Any) -> None:
-        mounts.move(Path(path), Path(new_path))
+            dcp.save(sharded, storage_writer=dcp.FileSystemWriter(staging), process_group=writers)
+        if dist.get_rank() == 0:
+            torch.save(rest, staging / "meta.pt")
 
 
 @contextmanager
-def moving_metadata() -> Iterator[None]:
-    """Give all of torch's writers :class:`_MovingFileSystem`'s rename, for a save whose writer Lightning creates."""
+def staged(path: Path) -> Iterator[Path]:
+    """Collective: yield the path at which to write a folder, or rank 0 a file, that then replaces a checkpoint."""
+    is_first, staging = dist.get_rank() == 0, [path]
+    with _failing_together(path):
+        if is_first:
+            with suppress(FileExistsError):
+                path.parent.mkdir(parents=True)
+            if (spare := finish_save(path)) in (path / PARTIAL, partial_of(path)):  # it is about to be removed
+                _commit(spare, path)
+            _remove(partial_of(path))
+            staging = [path / PARTIAL if is_folder(path) else partial_of(path)]
+            _remove(staging[0])
+    dist.broadcast_object_list(staging)
+    with _failing_together(path):
+        with _moving_metadata():
+            yield staging[0]
+        if is_first:
+            _commit(staging[0], path)
+
+
+@contextmanager
+def _moving_metadata() -> Iterator[None]:
+    """Let torch put a folder's metadata into place also on a mount that cannot rename."""
     original = FileSystem.rename
-    FileSystem.rename = _MovingFileSystem.rename  # type: ignore[method-assign, assignment]
+    FileSystem.rename = lambda _, path, new_path: mounts.move(Path(path), Path(new_path))  # type: ignore[method-assign, assignment]
     try:
         yield
     finally:
         FileSystem.rename = original  # type: ignore[method-assign]
 
 
-def remove_folder(path: Path) -> None:
-    """Make room for a single file, if a sharded checkpoint has its path. Any other folder stays."""
-    if is_folder(path) and (path / "meta.pt").is_file():
-        shutil.rmtree(path)
+@contextmanager
+def making_room(path: Path | None, io: Any) -> Iterator[None]:
+    """Make a sharded checkpoint the spare of the single file that a plugin writes to its path in this context."""
+    is_in_the_way = path is not None and is_folder(path) and (path / "meta.pt").is_file()
+    if path and is_in_the_way:
+        _remove(partial_of(path))
+        mounts.move(finish_save(path), partial_of(path))
+    yield
+    if path and is_in_the_way:
+        after_pending_writes(io, lambda: _remove(partial_of(path)) if is_whole(path) else None)
 
 
 def _commit(staging: Path, path: Path) -> None:
-    """Make a complete folder the checkpoint at a path."""
+    """Make a complete folder or file the checkpoint at a path."""
+    if staging.is_file():
+        if staging.parent == path:
+            mounts.move(staging, staging := partial_of(path))
+        if is_folder(path):
+            _remove(path)
+        mounts.move(staging, path)
+        return
     if not is_folder(path):
         path.unlink(missing_ok=True)  # a single-file checkpoint, or a link
         if not mounts.rename(staging, path):
-            _move_files(staging, path)
+            _copy_files(staging, path)
         return
     of_larger_mesh = [file for file in path.glob("*.distcp") if not (staging / file.name).exists()]
     if mounts.rename(staging, path / COMMITTED):
         finish_save(path)
     else:
-        _move_files(staging, path)
+        _copy_files(staging, path)
     for file in of_larger_mesh:
         file.unlink()
 
 
-def _move_files(staging: Path, path: Path) -> None:
-    """Move a checkpoint file by file. ``meta.pt`` is missing meanwhile, so a mixture of two saves cannot be loaded."""
+def _copy_files(staging: Path, path: Path) -> None:
+    """Copy a checkpoint file by file. ``meta.pt`` is missing meanwhile, so a resume reads the spare."""
     (path / "meta.pt").unlink(missing_ok=True)
     path.mkdir(exist_ok=True)
     for file in sorted(staging.iterdir(), key=lambda file: file.name == "meta.pt"):
-        mounts.move(file, path / file.name)
-    shutil.rmtree(staging, ignore_errors=True)
+        mounts.copy(file, path / file.name)
+    _remove(staging)
 
 
-def finish_save(path: Path) -> None:
-    """Move the committed files of a checkpoint into place, if there are any. Several processes may do so at once."""
+def _remove(path: Path) -> None:
+    """Remove a file or a folder, if there is one. A folder loses ``meta.pt`` first, and is never taken for whole."""
+    if is_folder(path):
+        (path / "meta.pt").unlink(missing_ok=True)
+        shutil.rmtree(path, ignore_errors=True)
+    else:
+        path.unlink(missing_ok=True)
+
+
+def finish_save(path: Path) -> Path:
+    """Move a checkpoint's committed files into place, and return the path to read. Processes may do so at once."""
     for file in sorted((path / COMMITTED).glob("*")):
         with suppress(FileNotFoundError):
             file.replace(path / file.name)
     with suppress(OSError):
         (path / COMMITTED).rmdir()
+    return whole_version(path)
 
 
 @contextmanager
@@ -180,7 +208,10 @@ def allocate_whole(keys: tuple[Any, ...], saved: Tensor) -> Tensor:
 
 
 def read_folder(
-    path: Path, entries: Container[str], allocate: Callable[[tuple[Any, ...], Tensor], Tensor] = allocate_whole
+    path: Path,
+    entries: Container[str],
+    allocate: Callable[[tuple[Any, ...], Tensor], Tensor] = allocate_whole,
+    weights_only: bool | None = None,
 ) -> dict[str, Any]:
     """Read a part of what :func:`write_folder` was given as ``sharded``, without communication.
 
@@ -189,8 +220,10 @@ def read_folder(
         entries: the top-level keys to read, if they exist.
         allocate: returns the tensor to read into, given the keys that lead to a saved tensor, and a meta tensor with
             its shape and dtype. Of a ``DTensor`` only the local shard is read.
+        weights_only: as for ``torch.load``.
     """
-    metadata, flat = dcp.FileSystemReader(path).read_metadata(), dict[str, Any]()
+    reader = FolderReader(path, weights_only)
+    metadata, flat = reader.metadata, dict[str, Any]()
     for name, entry in metadata.state_dict_metadata.items():
         keys = metadata.planner_data[name]
         if keys[0] not in entries:
@@ -201,5 +234,5 @@ def read_folder(
             flat[name] = None
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "torch.distributed is disabled")  # each process reads by itself
-        dcp.load(flat, checkpoint_id=path, no_dist=True)
+        reader.load(flat, no_dist=True)
     return nested_dicts().unflatten_state_dict(flat, metadata.planner_data)

@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
+import torch.distributed as dist
 from lightning_utilities.core.rank_zero import rank_zero_warn
 from typing_extensions import override
 
+from lightning_slowmo.communication._store import BoundedStore
+from lightning_slowmo.communication.sharding import is_sharded
 from lightning_slowmo.engine._checkpoints import checkpoint as checkpoints
 from lightning_slowmo.engine._checkpoints import worker_files
+from lightning_slowmo.engine._checkpoints.saving import Save
 from lightning_slowmo.engine._membership import places
 from lightning_slowmo.runtime._packed_state import deep_copied
 from lightning_slowmo.strategies._hooks.averaged_model import AveragedModelHooks
+
+LONE_SAVE_SECONDS = 10.0
+"""How long rank 0 waits for the other ranks at a save after the fit, before it writes the main file by itself."""
 
 
 class CheckpointHooks(AveragedModelHooks):
@@ -36,24 +45,12 @@ class CheckpointHooks(AveragedModelHooks):
                 "infinite. The last complete checkpoint stays."
             )
             return
-        resumable = self._collectives_usable and "optimizer_states" in checkpoint
-        # Scripts often save on rank 0 alone after the fit. As with DDP, the file is then written before any collective.
-        after_fit = self.workers.control is None and self.workers.processes > 1
-        if resumable:
-            self.for_each_worker(lambda: checkpoints.add_shared_state(self.engine, checkpoint, self.own_rank, filepath))
-        elif self.engine and not self._collectives_usable:
-            checkpoint[checkpoints.KEY] = {"algorithm": "a single worker after an exception"}
-        if resumable and self.is_global_zero and self.engine._save_worker_state:
-            worker_files.make_hidden_folder(filepath, self.checkpoint_io)
-        if resumable and not after_fit:
-            self._save_worker_files(checkpoint, filepath)
-        if resumable and self.is_global_zero:
-            self._tracker.add_list(checkpoint, filepath)
-        self._write_checkpoint(checkpoint, filepath, storage_options)
-        if resumable and after_fit:
-            self._save_worker_files(checkpoint, filepath)
-        if resumable and self.is_global_zero:
-            self._tracker.after_save(filepath, self.checkpoint_io, checkpoint[checkpoints.KEY]["name"])
+        if self._collectives_usable and "optimizer_states" in checkpoint:
+            self._save_with_worker_files(checkpoint, filepath, storage_options)
+        else:
+            if self.engine and not self._collectives_usable:
+                checkpoint[checkpoints.KEY] = {"algorithm": "a single worker after an exception"}
+            self._write_checkpoint(checkpoint, filepath, storage_options)
         if self._collectives_usable and self._averaged_for_checkpoint:
             self.for_each_worker(lambda: self.engine.leave_consensus())
 
@@ -71,14 +68,42 @@ class CheckpointHooks(AveragedModelHooks):
         """Write Lightning's checkpoint, without the per-worker files."""
         super().save_checkpoint(checkpoint, filepath, storage_options)
 
-    def _save_worker_files(self, checkpoint: dict[str, Any], path: Any) -> None:
-        """Collective: write the per-worker files of a checkpoint, and remove those of removed checkpoints."""
-        self._remove_worker_files(keep=path)
-        extra, io = {"precision": self.precision_plugin.state_dict()}, self.checkpoint_io
+    @property
+    def _worker_io(self) -> Any:
+        """The plugin that writes and removes the per-worker files."""
+        return self.checkpoint_io
+
+    def _save_with_worker_files(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any) -> None:
+        """Collective: write a checkpoint with the per-worker files, and remove those of removed checkpoints."""
+        io, extra = self._worker_io, {"precision": self.precision_plugin.state_dict()}
         extra |= self._skipping.state_dict() if self._skipping else {}
-        self.for_each_worker(
-            lambda: checkpoints.save_worker_file(self.engine, checkpoint, path, self.own_rank, io, extra)
-        )
+        write_main = partial(self._write_checkpoint, checkpoint, filepath, storage_options)
+        self.for_each_worker(lambda: checkpoints.add_shared_state(self.engine, checkpoint, self.own_rank, filepath))
+        if self.is_global_zero and self.engine._save_worker_state:
+            worker_files.make_hidden_folder(filepath, io)
+        if self._saves_alone():
+            write_main()  # as under DDP, the file exists before a collective can fail
+        save = Save(self.workers, self._remove_worker_files(keep=filepath), io, self.global_rank)
+        self.for_each_worker(lambda: checkpoints.add_worker_file(self.engine, checkpoint, save, self.own_rank, extra))
+        if self.is_global_zero:
+            self._tracker.add_list(checkpoint, filepath)
+        save.commit(write_main)
+        if self.is_global_zero:
+            self._tracker.after_save(filepath, io, checkpoint[checkpoints.KEY]["name"])
+
+    def _saves_alone(self) -> bool:
+        """Return whether this is rank 0 after the fit, and the others have not joined its save, as in many scripts."""
+        after_fit = self.workers.control is None and self.workers.processes > 1 and dist.is_initialized()
+        if not after_fit or is_sharded(self.engine.module.parameters()):
+            return False
+        store = BoundedStore(dist.distributed_c10d._get_default_store(), "slowmo/saves", self.workers.timeout)
+        arrivals, deadline = store.add("arrivals", 1), time.monotonic() + LONE_SAVE_SECONDS
+        while self.is_global_zero and arrivals % self.workers.processes:
+            if time.monotonic() > deadline:
+                return True
+            time.sleep(0.01)
+            arrivals = store.add("arrivals", 0)
+        return False
 
     @override
     def load_checkpoint(self, checkpoint_path: Any, *args: Any, **kwargs: Any) -> dict[str, Any]:
@@ -117,12 +142,13 @@ class CheckpointHooks(AveragedModelHooks):
     def remove_checkpoint(self, filepath: Any) -> None:
         """Remove a checkpoint, and its per-worker files unless a copy needs them; on other disks at the next save."""
         if self.is_global_zero:
-            self._tracker.remove(filepath, self.checkpoint_io, super().remove_checkpoint, self._trainer.world_size)
+            self._tracker.remove(filepath, self._worker_io, super().remove_checkpoint, self._trainer.world_size)
 
-    def _remove_worker_files(self, keep: Any = None) -> None:
+    def _remove_worker_files(self, keep: Any = None) -> str:
         """Collective: remove this rank's files of removed checkpoints, except the path about to be rewritten.
 
-        Before a save, the same broadcast carries the checkpoints that the script has renamed or deleted by itself.
+        Before a save, the same broadcast carries the checkpoints that the script has renamed or deleted by itself,
+        and rank 0's path, which is returned.
         """
         ranks = self.global_rank, self._trainer.world_size, self._own_ranks
-        self._tracker.clean_up(keep, self.checkpoint_io, self.workers, *ranks)
+        return self._tracker.clean_up(keep, self._worker_io, self.workers, *ranks)

@@ -35,7 +35,7 @@ from typing_extensions import override
 from lightning_slowmo.communication.process_groups import SyncError
 from lightning_slowmo.engine._monitors.guard import DivergenceWarning
 from lightning_slowmo.strategies._fsdp.model_mesh import fsdp_groups
-from lightning_slowmo.strategies._fsdp.repeated_data import batch_digest, warn_if_repeated
+from lightning_slowmo.strategies._fsdp.repeated_data import batch_digest, check_first_batches
 from lightning_slowmo.strategies._quantized.fsdp_drift import Drift, Sample, Samples, Verdict, read_samples
 from lightning_slowmo.strategies._quantized.fsdp_replicas import Replicas
 
@@ -60,8 +60,8 @@ WAITING = (
 )
 
 COPIED_LATE = (
-    "Worker 0's weights were copied only after the first backward pass, whose gradients therefore stem from different "
-    "weights: not all ranks had arrived at the first forward pass with gradients. Call hook.compare_replicas() on all "
+    "The gradients of the first backward pass stem from different weights on the workers, because not all ranks had "
+    "arrived at the first forward pass with gradients, where they copy worker 0's. Call hook.compare_replicas() on all "
     "ranks after you have set the weights."
 )
 
@@ -204,23 +204,25 @@ class ReplicaGuard:
             self._batch, self._batch_handle = batch_digest(batch), None
 
     def _compare_batches(self) -> None:
-        """Collective: warn if workers have had the same first batch."""
+        """Collective: check whether workers have had the same first batch."""
         self._awaits_batch = False
         if self._batch_handle:
             self._batch_handle.remove()
             self._batch_handle = None
-        warn_if_repeated(self._replicas.gather((self._replicas.across.rank(), self._batch)))
+        check_first_batches(self._replicas.gather((self._replicas.across.rank(), self._batch)))
 
     # Comparisons ------------------------------------------------------------------------------------------------------
 
     def after_pass(self) -> None:
-        """Collective: count a backward pass with an all-reduce, and compare the replicas if that is due."""
+        """Collective: count a backward pass with an all-reduce, and compare the replicas if that is due.
+
+        Raises:
+            SyncError: on all ranks, if the first pass has run on different weights, or the replicas have diverged.
+        """
         if not self._active:
             return
-        if self._awaits_start:  # no forward hook has run, as in a compiled model, or not on all ranks
-            differed = self._start()
-            if differed and self._has_missed_start:
-                rank_zero_warn(COPIED_LATE)
+        if self._awaits_start and self._start():  # no forward hook has run, as in a compiled model, or not on all ranks
+            raise SyncError(COPIED_LATE)
         if self._awaits_batch:
             self._compare_batches()
         self._steps.clear()

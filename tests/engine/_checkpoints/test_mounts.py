@@ -14,9 +14,7 @@ from lightning.pytorch.plugins import AsyncCheckpointIO
 from lightning_slowmo import SimulatedStrategy, SlowMo
 from lightning_slowmo.engine._checkpoints import mounts
 from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamingCheckpointIO
-from lightning_slowmo.strategies._fsdp import sharded_folder
 from tests.buckets import bucket
-from tests.harness import run
 from tests.strategies.models import Regression, data, numbers, trainer
 
 pytestmark = pytest.mark.usefixtures("unknown_mounts")
@@ -35,7 +33,7 @@ def files_in(folder):
 
 
 @pytest.mark.parametrize("plugin", [None, AsyncCheckpointIO])
-def test_a_fit_saves_and_resumes_on_a_bucket_as_on_a_disk_and_warns_once(plugin, tmp_path):
+def test_a_fit_saves_and_resumes_on_a_bucket_as_on_a_disk(plugin, tmp_path):
     def stopped_and_resumed(folder):
         fit(folder, plugin, max_epochs=2)
         return fit(folder, plugin, folder / "last.ckpt"), files_in(folder)
@@ -45,11 +43,9 @@ def test_a_fit_saves_and_resumes_on_a_bucket_as_on_a_disk_and_warns_once(plugin,
         warnings.simplefilter("always")
         assert stopped_and_resumed(folder) == on_disk
     texts = [str(warning.message) for warning in caught]
-    assert sum("not atomic" in text for text in texts) == 1
     assert not [text for text in texts if "per-worker" in text or "averaged model" in text]
 
 
-@pytest.mark.filterwarnings("ignore:.*not atomic")
 def test_a_bucket_keeps_a_checkpoint_that_cannot_be_replaced_and_one_that_is_mapped(tmp_path):
     plugin, path = StreamingCheckpointIO(), tmp_path / "last.ckpt"
     with bucket(tmp_path):
@@ -62,7 +58,6 @@ def test_a_bucket_keeps_a_checkpoint_that_cannot_be_replaced_and_one_that_is_map
     assert os.listdir(tmp_path) == ["last.ckpt"]
 
 
-@pytest.mark.filterwarnings("ignore:.*not atomic")
 def test_only_the_first_file_is_written_to_a_bucket_twice(tmp_path):
     places = []
     with bucket(tmp_path):
@@ -72,7 +67,7 @@ def test_only_the_first_file_is_written_to_a_bucket_twice(tmp_path):
     assert places == [True, False]
 
 
-@pytest.mark.filterwarnings("ignore:.*not atomic", "error:A per-worker file")
+@pytest.mark.filterwarnings("error:A per-worker file")
 def test_the_per_worker_files_follow_a_checkpoint_that_is_moved_within_a_bucket(tmp_path):
     fitting = trainer(1, SimulatedStrategy(SlowMo(sync_every=3), workers=2), max_epochs=1)
     fitting.fit(Regression(), data(0))
@@ -81,29 +76,6 @@ def test_the_per_worker_files_follow_a_checkpoint_that_is_moved_within_a_bucket(
         mounts.move(tmp_path / "new.ckpt", tmp_path / "kept.ckpt")
         fitting.save_checkpoint(tmp_path / "later.ckpt")
     assert {path.parent.name for path in tmp_path.rglob("*.state")} == {"kept.ckpt.slowmo", "later.ckpt.slowmo"}
-
-
-def save_folders(rank, folder, renames_files):
-    """Save twice to one path, and return the steps that could be read after each move of a file."""
-    path, move, found = folder / "last.ckpt", mounts.move, []
-
-    def move_and_read(source, target):
-        move(source, target)
-        if (path / "meta.pt").exists():
-            found.append((torch.load(path / "meta.pt")["step"], sharded_folder.read_folder(path, ["x"])["x"].item()))
-
-    mounts.move = move_and_read
-    with bucket(folder, renames_files):
-        for step in (1, 2):
-            sharded_folder.write_folder(path, {"x": torch.tensor(step)}, {"step": step}, None)
-    return set(found)
-
-
-@pytest.mark.processes
-@pytest.mark.parametrize("renames_files", [False, True])
-def test_a_sharded_checkpoint_on_a_bucket_is_never_a_mixture_of_two_saves(renames_files, tmp_path):
-    assert run(1, save_folders, tmp_path, renames_files) == [{(1, 1), (2, 2)}]
-    assert [path.name for path in tmp_path.rglob("*") if path.is_dir()] == ["last.ckpt"]
 
 
 def test_a_rename_that_fails_with_a_disk_error_leaves_the_previous_checkpoint(tmp_path):

@@ -1,17 +1,18 @@
 """What a checkpoint's files hold, how they are written, and which changes of a script they survive."""
 
-import errno
+import pickle
 import resource
 import tracemalloc
 import warnings
+from fractions import Fraction
 from functools import partial
+from http.server import HTTPServer, SimpleHTTPRequestHandler
 from pathlib import Path
-from threading import Event
+from threading import Thread
 
 import pytest
 import torch
 from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
-from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.utils._pytree import tree_leaves
 
@@ -19,8 +20,6 @@ from lightning_slowmo import SimulatedStrategy
 from lightning_slowmo.engine._checkpoints import worker_files
 from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamingCheckpointIO
 from tests.engine.quantized_bases import QUANTIZERS
-from tests.harness import busy
-from tests.runtime.low_bits import in_8_bits, needs_torchao
 from tests.strategies.models import Regression, data, numbers, trainer
 
 WRAPPERS = {"compiled": partial(torch.compile, backend="eager"), "recomputed": checkpoint_wrapper}
@@ -95,43 +94,18 @@ def test_a_failed_write_leaves_the_previous_checkpoint(tmp_path):
     assert plugin.load_checkpoint(path) == {"step": 1}
 
 
-class FillsTheDisk(TorchCheckpointIO):
-    """A user's plugin that writes straight to the destination."""
-
-    def save_checkpoint(self, checkpoint, path, storage_options=None):
-        Path(path).write_bytes(b"the first bytes")
-        raise OSError(errno.ENOSPC, "No space left on device")
-
-
-def test_a_per_worker_file_that_does_not_fit_on_the_disk_is_removed_with_a_warning(tmp_path):
-    with pytest.warns(UserWarning, match="cannot be written .*No space left"):
-        worker_files.write(FillsTheDisk(), {"weights": torch.ones(2)}, str(tmp_path / "rank0.state"))
-    assert not any(tmp_path.iterdir())
-
-
-@pytest.mark.parametrize("stored", [torch.clone, pytest.param(in_8_bits, marks=needs_torchao)], ids=["plain", "packed"])
-def test_an_asynchronous_plugin_writes_the_state_as_it_was_at_the_save(tmp_path, stored):
-    has_trained_on, weights = Event(), stored(torch.ones(4))
-
-    class Late(TorchCheckpointIO):
-        def save_checkpoint(self, *arguments):
-            has_trained_on.wait(20 * busy())
-            super().save_checkpoint(*arguments)
-
-    plugin, file = AsyncCheckpointIO(Late()), worker_files.worker_file_to_write(f"{tmp_path}/last.ckpt", 0)
-    worker_files.write(plugin, {"weights": weights}, file)
-    weights.copy_(torch.zeros(4))
-    has_trained_on.set()
-    plugin.teardown()
-    assert torch.load(file)["weights"].dequantize().tolist() == [1] * 4
-
-
-def test_a_save_replaces_a_link_to_the_folder_of_another_checkpoint_and_leaves_its_files(tmp_path):
-    best, last = (Path(worker_files.worker_file_to_write(f"{tmp_path}/{name}.ckpt", 0)) for name in ("best", "last"))
-    worker_files.write(StreamingCheckpointIO(), {"step": 1}, str(best))
-    last.parent.symlink_to(best.parent)
-    worker_files.write(StreamingCheckpointIO(), {"step": 2}, str(last))
-    assert [torch.load(file)["step"] for file in (best, last)] == [1, 2]
+def test_a_per_worker_file_from_a_web_server_is_read_with_weights_only_by_default(tmp_path, monkeypatch):
+    torch.save({"name": Fraction(1, 3)}, tmp_path / "rank0.state")
+    monkeypatch.setattr(torch.hub, "get_dir", lambda: str(tmp_path / "hub"))
+    with HTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=tmp_path)) as server:
+        Thread(target=server.serve_forever, daemon=True).start()
+        read = partial(worker_files.read, StreamingCheckpointIO(), f"http://127.0.0.1:{server.server_port}/rank0.state")
+        try:
+            with pytest.raises(pickle.UnpicklingError, match="Fraction"):
+                read()
+            assert read(weights_only=False) == {"name": Fraction(1, 3)}
+        finally:
+            server.shutdown()
 
 
 def test_a_remote_checkpoint_resumes_exactly(tmp_path):

@@ -5,6 +5,7 @@ import gc
 import math
 import warnings
 import weakref
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -168,19 +169,15 @@ def test_a_checkpoint_in_an_optimizers_evaluation_mode_resumes_exactly(tmp_path,
                     with steps.consensus():
                         optimizer.eval()
                         common = {"model": net.state_dict(), "optimizer": optimizer.state_dict()}
-                        save(steps.engine, common, file, workers.rank, io, {})
+                        save(steps.engine, common, file, workers.rank, io, lambda: None)
                         if workers.rank == 0:
                             io.save_checkpoint(common, file)
                     optimizer.train()
         return net.weight.tolist()
 
     whole = simulate(2, lambda workers: train(workers, False))
-    with warnings.catch_warnings(record=True) as told:
-        warnings.simplefilter("always")
-        resumed = simulate(2, lambda workers: train(workers, True))
-    assert resumed[0] == resumed[1]
-    assert (resumed == whole) == (missing is None)
-    assert any("is not the same on all machines" in str(warning.message) for warning in told) == bool(missing)
+    with pytest.raises(ValueError, match="is not the same on all machines") if missing else nullcontext():
+        assert simulate(2, lambda workers: train(workers, True)) == whole
 
 
 @taking_turns(2)

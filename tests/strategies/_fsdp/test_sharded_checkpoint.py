@@ -1,23 +1,29 @@
 """Sharded checkpoints keep their state on another device mesh, and survive a kill while they are saved."""
 
 import os
-import shutil
+from contextlib import nullcontext
 from functools import cache, partial
-from pathlib import Path
 from unittest.mock import patch
 
 import fsspec
 import pytest
 import torch
 from fsspec.implementations.local import LocalFileSystem
+from lightning.fabric import Fabric
 from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 from lightning.pytorch.strategies import ModelParallelStrategy
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.fsdp import fully_shard
 
-from lightning_slowmo import Lean, SlowMo, SlowMoStrategy
-from lightning_slowmo.engine._checkpoints import mounts
+from lightning_slowmo import Lean, QuantizedModelParallelStrategy, SlowMo, SlowMoStrategy
+from lightning_slowmo.engine._checkpoints import checkpoint
+from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamingCheckpointIO
 from lightning_slowmo.engine._checkpoints.worker_files import worker_folder
 from lightning_slowmo.strategies._fsdp import sharded_folder
+from recipes.storage import checkpoints
+from tests.buckets import bucket
 from tests.harness import run, run_trainers
+from tests.kills import killed_at_any_moment
 from tests.strategies.models import trainer
 from tests.strategies.sharded_fits import BATCHES, LanguageModel, assert_equal, fit, sharded
 
@@ -94,49 +100,93 @@ def test_another_mesh_or_strategy_resumes_with_the_saved_state(changed, name):
         assert_state_carries_over(ranks[0][name][0], results[name][1])
 
 
-def save_and_copy_at_each_change(rank, folder):
-    """Save twice to one path, and return the steps in copies of what a kill would have left at each moment."""
-    live, copies = folder / "live", []
-    live.mkdir()
-
-    def copying_first(function):
-        def call(*arguments, **options):
-            copies.append(shutil.copytree(live, folder / str(len(copies))) / "last.ckpt")
-            return function(*arguments, **options)
-
-        return call
-
-    def write(path, step):
+def write(path, step, kind):
+    if kind == "folder":
         sharded_folder.write_folder(path, {"step": torch.full([step], step)}, {"step": step}, None)
+        return
+    with sharded_folder.making_room(path, plugin := StreamingCheckpointIO()):
+        plugin.save_checkpoint({"step": step}, path)
 
-    def read(path):
-        sharded_folder.finish_save(path)
-        state = sharded_folder.read_folder(path, ["step"])
-        return torch.load(path / "meta.pt")["step"], state["step"].tolist()
 
-    renames = {name: copying_first(getattr(Path, name)) for name in ("rename", "replace", "rmdir")}
+def read(path):
+    path = sharded_folder.finish_save(path)
+    if path.is_file():
+        return torch.load(path)["step"]
+    step = torch.load(path / "meta.pt")["step"]
+    assert sharded_folder.read_folder(path, ["step"])["step"].tolist() == [step] * step
+    return step
+
+
+def overwrite_and_kill(rank, folder):
+    mounts = {"disk": nullcontext, "bucket": bucket, "files are renamed": partial(bucket, renames_files=True)}
+    changes = [(name, "folder", "folder") for name in mounts] + [("disk", "file", "folder"), ("disk", "folder", "file")]
+    for number, (name, old, new) in enumerate(changes):
+        live = folder / f"live{number}"
+        write(live / "last.ckpt", 1, old)
+        if old == new:
+            (live / "last.ckpt/notes.txt").touch()
+        with mounts[name](live), killed_at_any_moment(live, folder / f"kills{number}") as left:
+            write(live / "last.ckpt", 2, new)
+        assert (live / "last.ckpt/notes.txt").exists() == (old == new)
+        steps = [read(copy / "last.ckpt") for copy in left]
+        assert (steps, set(steps)) == (sorted(steps), {1, 2}), (name, old, new)
+        for copy, step in zip(left, steps, strict=True):
+            with mounts[name](copy), killed_at_any_moment(copy, f"{copy} again") as again:
+                write(copy / "last.ckpt", 3, "folder")
+            assert min(read(each / "last.ckpt") for each in again) >= step
+            assert [each.name for each in copy.rglob("*") if each.is_dir()] == ["last.ckpt"]
+            assert read(copy / "last.ckpt") == 3
+
+
+def test_one_or_two_kills_during_saves_leave_the_previous_or_the_new_checkpoint(tmp_path):
+    run(1, overwrite_and_kill, tmp_path)
+
+
+def overwrite_with_quantized_fsdp(rank, folder):
+    fabric = Fabric(accelerator="cpu", devices=1, strategy="quantized_fsdp")
+    fabric.launch()
+    model = fabric.setup(fully_shard(torch.nn.Linear(2, 2), mesh=fabric.strategy.device_mesh["data_parallel"]))
+    fitting = trainer(1, QuantizedModelParallelStrategy(), max_epochs=1)
+    fitting.fit(LanguageModel(), torch.utils.data.DataLoader(torch.arange(6).view(2, 3), batch_size=None))
+    saves = {
+        "fabric": (model, lambda path: fabric.save(path, {"state_dict": model})),
+        "trainer": (fitting.lightning_module, fitting.save_checkpoint),
+    }
+    for name, (module, save_to) in saves.items():
+        for step in (1, 2):
+            for p in module.parameters():
+                p.detach().fill_(step)
+            with killed_at_any_moment(folder / name, folder / f"{name}{step}") as left:
+                save_to(folder / name / "last.ckpt")
+        states = [checkpoints.load(copy / "last.ckpt")["state_dict"] for copy in left]
+        values = [torch.cat([t.flatten() for t in state.values()]).unique().item() for state in states]
+        assert (values, set(values)) == (sorted(values), {1, 2})
+
+
+def test_a_kill_during_a_save_of_quantized_fsdp_leaves_the_previous_or_the_new_checkpoint(tmp_path):
+    run_trainers(1, overwrite_with_quantized_fsdp, tmp_path)
+
+
+def resume_with_other_meshes(rank, folder):
+    def without_comparable_attributes(mesh):
+        return {key: value for key, value in pickled(mesh).items() if key != "_preserve_rank_order"}
+
+    pickled = getattr(DeviceMesh, "__getstate__", vars)
     with (
-        patch.multiple(Path, **renames),
-        patch.object(mounts, "rename", copying_first(mounts.rename)),
-        patch.object(torch, "save", copying_first(torch.save)),
+        patch.object(checkpoint, "with_plain_shards", lambda state, _: state),
+        patch.object(DeviceMesh, "__getstate__", without_comparable_attributes, create=True),
     ):
-        write(live / "last.ckpt", 1)
-        (live / "last.ckpt/notes.txt").touch()
-        write(live / "last.ckpt", 2)
-    assert (live / "last.ckpt/notes.txt").exists()
-    found = [read(path) if path.exists() else (0, []) for path in copies]
-    for path in copies:
-        write(path, 3)
-        assert read(path) == (3, [3, 3, 3])
-        assert [each for each in path.parent.rglob("*") if each.is_dir()] == [path]
-    return found
+        save(rank, 2, partial(sharded, SLOWMO), folder / "pickled")
+    whole = fit(rank, 2, sharded(SLOWMO), save=folder / "plain")
+    for name in ("pickled", "plain"):
+        assert_equal(resume(rank, 2, partial(sharded, SLOWMO), folder / name)["end"], whole["end"])
 
 
-def test_a_kill_during_a_save_leaves_the_previous_or_the_new_checkpoint(tmp_path):
-    (found,) = run(1, save_and_copy_at_each_change, tmp_path)
-    assert found == sorted(found)
-    assert {step for step, _ in found} == {0, 1, 2}
-    assert all(tensor == [step] * step for step, tensor in found)
+def test_per_worker_files_have_no_mesh_and_those_with_another_torchs_resume_exactly(tmp_path):
+    run_trainers(2, resume_with_other_meshes, tmp_path)
+    for name in ("pickled", "plain"):
+        has_mesh = {b"torch.distributed" in content for content in contents(tmp_path / name / ".slowmo").values()}
+        assert has_mesh == {name == "pickled"}
 
 
 def trained(strategy, *callbacks, path=None):

@@ -180,8 +180,8 @@ def disturb_second_node(module):
         local_shard(module.out.weight).detach().mul_(2)
 
 
-def error_of(function):
-    with pytest.raises(SyncError) as caught:
+def error_of(function, kind=SyncError):
+    with pytest.raises(kind) as caught:
         function()
     return str(caught.value)
 
@@ -212,6 +212,10 @@ def fit_blocks(rank, strategy, steps, data_seed=None, **options):
     with recorded() as texts:
         on_two_nodes(strategy, max_steps=steps, use_distributed_sampler=False, **options).fit(module, data)
     return module, [text for text in texts if "same first batch" in text]
+
+
+def fit_on_the_same_parts(rank, strategy):
+    return error_of(lambda: fit_blocks(rank, strategy, 1, data_seed=rank % 2), ValueError)
 
 
 def with_local_steps(rank):
@@ -268,11 +272,7 @@ def loop_after_a_lone_forward_pass(rank, draws=False):
     dist.barrier()
     if draws:
         loop.model[3].weight.detach().fill_(rank / 10)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        for _ in range(PERIOD):
-            loop.step()
-    return [str(each.message) for each in caught if "orker" in str(each.message)], loop.model[3].weight.detach()
+    return loop.outcome(steps=PERIOD), loop.model[3].weight.detach()
 
 
 def with_a_slow_first_node(rank):
@@ -341,7 +341,9 @@ QUICK = {
     "no hooks": lambda rank: Loop(rank).outcome(remove_all_hooks, 2),
     "late": with_weights_set_late,
     "frozen": with_a_frozen_layer_of_its_own,
-    "same data": lambda rank: Loop(rank % 2).outcome(steps=2),
+    "same data": lambda _: Loop(0).outcome(steps=2),
+    "split by the mesh": lambda rank: error_of(Loop(rank % 2).step, ValueError),
+    "local steps, split by the mesh": lambda rank: fit_on_the_same_parts(rank, "lean_fsdp"),
     "checkpoint": lambda _: error_of_save(fit_disturbed),
     "local steps": with_local_steps,
     "rank 0 before the fit": lambda rank: fit_after_a_forward_pass(rank, [0], draws=False),
@@ -363,7 +365,7 @@ SLOW = {
     "end": lambda _: error_of_save(lambda _: fit_disturbed()),
     "fabric": lambda rank: error_of_save(lambda path: save_disturbed_in_fabric(rank, path)),
     "allowed fit": allowed_fit,
-    "repeated batches": lambda rank: fit_blocks(rank, "quantized_fsdp", 1, data_seed=rank % 2)[1],
+    "repeated batches": lambda rank: fit_on_the_same_parts(rank, "quantized_fsdp"),
     "quantized_fsdp": lambda rank: fit_blocks(rank, "quantized_fsdp", 1)[1],
     "lean_fsdp": lambda rank: fit_blocks(rank, "lean_fsdp", 1)[1],
     "unsharded gradients": unsharded_gradients_beside_fsdp,
@@ -431,11 +433,13 @@ class TestOnTwoNodes:
         outputs = [found for found, _ in ranks_of("all before the fit")]
         assert_equal(outputs, outputs[:1] * 4)
 
-    @cases("one node before the loop", "one node, and late weights")
-    def test_a_loop_trains_one_model_after_a_pass_of_one_node_and_warns_if_the_copy_was_late(self, case):
-        texts, weights = zip(*ranks_of(case), strict=True)
+    def test_a_loop_trains_one_model_after_a_pass_of_one_node(self):
+        outcomes, weights = zip(*ranks_of("one node before the loop"), strict=True)
         assert_equal(weights, weights[:1] * 4)
-        assert texts[0] == [fsdp_guard.COPIED_LATE] * ("late" in case)
+        assert outcomes == ((None, []),) * 4
+
+    def test_gradients_of_different_weights_are_an_error_before_the_first_step(self):
+        assert [outcome for outcome, _ in ranks_of("one node, and late weights")] == [(1, fsdp_guard.COPIED_LATE)] * 4
 
     def test_ranks_wait_for_a_slow_nodes_new_weights_with_a_warning_that_names_no_grad(self):
         outputs, texts = zip(*ranks_of("slow node"), strict=True)
@@ -468,10 +472,15 @@ class TestOnTwoNodes:
         (text,) = ranks_of("allowed fit")[0]
         assert text.startswith(f"net.out.weight {DIFFERS}")
 
-    @cases("same data", "local steps", "repeated batches")
+    @cases("split by the mesh", "local steps, split by the mesh", "repeated batches")
+    def test_data_that_are_split_only_within_the_nodes_are_an_error_on_all_ranks(self, case):
+        for message in ranks_of(case):
+            assert message.startswith("All workers have the same first batches")
+            assert "distributed_sampler_kwargs" in message
+
+    @cases("same data", "local steps")
     def test_nodes_with_the_same_first_batch_get_one_warning_with_the_fix(self, case):
-        found = ranks_of(case)[0]
-        (text,) = found if case == "repeated batches" else found[-1]
+        (text,) = ranks_of(case)[0][-1]
         assert text.startswith("Workers 0 and 1 have the same first batch")
         assert "distributed_sampler_kwargs" in text
 

@@ -1,0 +1,121 @@
+"""The one reader of sharded folders, for which ``weights_only`` means what it means for ``torch.load``.
+
+torch's own reader unpickles a folder's ``.metadata``, and its values that are not tensors, without restriction.
+
+Patches ``torch.distributed.checkpoint.load`` while Lightning reads a folder, since Lightning takes no reader.
+"""
+
+from __future__ import annotations
+
+import inspect
+import pickle
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import is_dataclass
+from enum import EnumMeta
+from functools import partial
+from io import BytesIO
+from pathlib import Path, PurePath
+from traceback import walk_stack
+from typing import Any
+
+import torch
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint import filesystem, load, metadata
+from torch.distributed.checkpoint._traverse import set_element
+from typing_extensions import override
+
+_METADATA_GLOBALS = {
+    **{("torch", name): value for name, value in vars(torch).items() if isinstance(value, torch.dtype)},
+    **{
+        (module.__name__, name): value
+        for module, names in ((metadata, [*vars(metadata)]), (filesystem, ["_StorageInfo"]))
+        for name in names
+        if is_dataclass(value := getattr(module, name)) or isinstance(value, EnumMeta)
+    },
+    **{(module, name): PurePath for module in ("pathlib", "pathlib._local") for name in ("PosixPath", "WindowsPath")},
+    ("torch", "Size"): torch.Size,
+    ("torch.serialization", "_get_layout"): torch.serialization._get_layout,
+}
+"""What ``.metadata`` may name: classes that only hold data. torch's restricted unpickler lacks its pickle protocol."""
+
+
+class _MetadataUnpickler(pickle.Unpickler):
+    @override
+    def find_class(self, module: str, name: str) -> Any:
+        if (module, name) not in _METADATA_GLOBALS:
+            raise pickle.UnpicklingError(
+                f"The checkpoint's .metadata contains {module}.{name}, which could run code. If you trust the "
+                "checkpoint, load it with weights_only=False."
+            )
+        return _METADATA_GLOBALS[module, name]
+
+
+class FolderReader(dcp.FileSystemReader):
+    """Reads a folder's ``.metadata`` at once, and then any of its entries.
+
+    Args:
+        path: the folder.
+        weights_only: as for ``torch.load``, whose default is True.
+
+    Raises:
+        pickle.UnpicklingError: if the metadata contains an object that ``weights_only`` forbids.
+    """
+
+    def __init__(self, path: Path, weights_only: bool | None) -> None:
+        super().__init__(path)
+        self._weights_only = weights_only
+        with Path(path, ".metadata").open("rb") as file:
+            self.metadata = pickle.load(file) if weights_only is False else _MetadataUnpickler(file).load()
+
+    @override
+    def read_metadata(self, *_: Any, **__: Any) -> dcp.Metadata:
+        """Return the metadata that the constructor has read."""
+        return self.metadata
+
+    def load(self, state: dict[str, Any], **options: Any) -> None:
+        """Read the entries of a state in place, as ``torch.distributed.checkpoint.load`` does with these options.
+
+        Raises:
+            pickle.UnpicklingError: if one of them contains an object that ``weights_only`` forbids.
+        """
+        try:
+            load(state, storage_reader=self, planner=_Planner(self._weights_only), **options)
+        except dcp.CheckpointException as failure:  # it is no Exception, and hides its cause
+            errors = (error for error, _ in failure.failures.values())
+            raise next((error for error in errors if isinstance(error, pickle.UnpicklingError)), failure) from None
+
+
+class _Planner(dcp.DefaultLoadPlanner):
+    def __init__(self, weights_only: bool | None) -> None:
+        super().__init__()
+        self._weights_only = weights_only
+
+    @override
+    def load_bytes(self, read_item: dcp.ReadItem, value: BytesIO) -> None:
+        loaded = torch.load(value, weights_only=self._weights_only)
+        set_element(self.original_state_dict, self.mappings[read_item.dest_index.fqn], loaded)
+
+
+@contextmanager
+def reading_folders(weights_only: bool | None) -> Iterator[None]:
+    """In this context, let Lightning read sharded folders with :class:`FolderReader`."""
+    original, dcp.load = dcp.load, partial(_load_for_lightning, weights_only)  # type: ignore[assignment]
+    try:
+        yield
+    finally:
+        dcp.load = original
+
+
+def _load_for_lightning(weights_only: bool | None, state: dict[str, Any], checkpoint_id: Path) -> None:
+    FolderReader(checkpoint_id, weights_only).load(state)
+
+
+def requested_weights_only(trainer: Any, given: bool | None) -> bool | None:
+    """Return the ``weights_only`` of the call that loads a checkpoint.
+
+    The Trainer does not pass it to a strategy that loads after its set-up, so it is then read from the call stack.
+    """
+    frames = (frame for frame, _ in walk_stack(inspect.currentframe()) if frame.f_code.co_name == "_run")
+    calls = (frame.f_locals for frame in frames if frame.f_locals.get("self") is trainer)
+    return next(calls, {}).get("weights_only") if given is None else given

@@ -1,0 +1,63 @@
+"""Adds the slow state and the per-worker state to the checkpoint folders of transformers' Trainer."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from lightning_slowmo.engine._checkpoints import checkpoint as checkpoints
+from lightning_slowmo.engine._checkpoints import mounts
+from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamingCheckpointIO
+from lightning_slowmo.engine._checkpoints.saving import gather_objects
+from lightning_slowmo.engine._checkpoints.worker_files import SUFFIX
+from lightning_slowmo.engine.engine import Engine
+
+TRAINER_STATE = "trainer_state.json"
+"""The file that transformers writes last, and without which it refuses to resume."""
+
+
+def main_file(args: Any, state: Any) -> str:
+    """Return the path of the shared state in this step's checkpoint, below this process's ``output_dir``."""
+    return f"{args.output_dir}/checkpoint-{state.global_step}/slowmo{SUFFIX}"
+
+
+def is_resumable(args: Any, state: Any) -> bool:
+    """Return whether the Trainer can resume from the checkpoints that it saves, which then get our files."""
+    return not (args.save_only_model or state.is_hyper_param_search)  # trials save to other folders
+
+
+def save(engine: Engine, args: Any, state: Any) -> None:
+    """Collective: write our files where the Trainer writes its own: on rank 0, or on each node's first rank."""
+    files = gather_objects(engine.workers, main_file(args, state) if args.should_save else None)
+    file = next(filter(None, reversed(files[: args.process_index + 1])))
+    shared, io = dict[str, Any](), StreamingCheckpointIO()
+    write_main = partial(io.save_checkpoint, shared, file) if args.should_save else lambda: None
+    checkpoints.save(engine, shared, file, args.process_index, io, write_main)
+
+
+@contextmanager
+def keeping_previous(trainer: Any) -> Iterator[None]:
+    """Collective: keep a folder that the Trainer overwrites in place as ``previous-checkpoint-N`` in this context."""
+    writes, folder = trainer.args.should_save, Path(main_file(trainer.args, trainer.state)).parent
+    previous = folder.with_name(f"previous-{folder.name}")
+    if writes and (folder / TRAINER_STATE).exists():
+        _copy_folder(folder, previous)
+    trainer.accelerator.wait_for_everyone()
+    if writes:
+        (folder / TRAINER_STATE).unlink(missing_ok=True)
+    yield
+    trainer.accelerator.wait_for_everyone()
+    if writes:
+        shutil.rmtree(previous, ignore_errors=True)
+
+
+def _copy_folder(source: Path, target: Path) -> None:
+    (target / TRAINER_STATE).unlink(missing_ok=True)
+    for file in sorted(filter(Path.is_file, source.rglob("*")), key=lambda file: file.name == TRAINER_STATE):
+        copy = target / file.relative_to(source)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        mounts.copy(file, copy)
