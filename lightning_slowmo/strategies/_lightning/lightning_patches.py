@@ -84,6 +84,7 @@ LIGHTNING_INTERNALS = {
     ),
     "AsyncCheckpointIO": (
         ("_executor", "orders removals after pending writes", "files are removed while workers write"),
+        ("_error", "tells whether a write in the background has failed", "no checkpoint is saved"),
         ("_ensure_setup", "starts the thread that writes per-worker files", "no checkpoint is saved"),
         ("_base_checkpoint_io_configured", "detects that it needs the default plugin", "no checkpoint is saved"),
     ),
@@ -330,20 +331,6 @@ def before_batch_is_completed(trainer: Trainer) -> Iterator[None]:
         yield
     finally:
         progress.increment_completed()
-
-
-def writes_async(io: Any) -> bool:
-    """Return whether a CheckpointIO writes in a background thread."""
-    return hasattr(io, "_executor")
-
-
-def after_pending_writes(io: Any, work: Callable[[], None]) -> None:
-    """Run a file operation, after any checkpoint writes that are queued in the background."""
-    background = getattr(io, "_executor", None)
-    if background:
-        background.submit(work)
-    else:
-        work()
 
 
 @contextmanager
