@@ -30,15 +30,14 @@ class CheckData(L.Callback):
     Args:
         config: the resolved configuration.
         writes: the result of :func:`writes_of`, from before the data module was built.
-        resumes: whether this rank has decided to resume from a checkpoint.
 
     Attributes:
         inventory: what the data module has found.
         is_other: on rank 0, whether the run continues a checkpoint that was trained on other data.
     """
 
-    def __init__(self, config: DictConfig, writes: Writes, resumes: bool) -> None:
-        self.config, self._writes, self._resumes = config, writes, resumes
+    def __init__(self, config: DictConfig, writes: Writes) -> None:
+        self.config, self._writes = config, writes
         self.inventory: Inventory = {}
         self.is_other = False
         self._identity: dict[str, Any] = {}
@@ -53,14 +52,9 @@ class CheckData(L.Callback):
         if stage != "fit":
             return
         self.inventory = inventory_of(trainer.datamodule)
-        (first, resumes), *others = from_all_ranks((self.inventory, self._resumes))
-        self._writes.note()
-        for rank, (other, also_resumes) in enumerate(others, 1):
-            if also_resumes != resumes:
-                raise ValueError(
-                    f"Only one of the ranks 0 and {rank} has found a checkpoint that was trained on its data. Give "
-                    "every node the same data and the same run folder."
-                )
+        first, *others = from_all_ranks(self.inventory)
+        self._writes.note()  # all ranks have set up their data by now
+        for rank, other in enumerate(others, 1):
             if other != first:
                 raise ValueError(
                     f"Rank 0 found {described(first)}, but rank {rank} found {described(other)}. Copy the same data "

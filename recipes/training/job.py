@@ -74,7 +74,7 @@ def run(config: DictConfig) -> Record | None:
         plain["versions"] = versions()  # now, as the code may be edited while this run trains
         model, data, factories = _checked(config)
         watch = Watch(lambda: arguments.check_read(config, [name for name, each in factories.items() if each.called]))
-        found = CheckData(config, writes, bool(start.ckpt_path))
+        found = CheckData(config, writes)
         wanted = with_seed(plain)
         pace = KeepPace(peek(start.ckpt_path, plain), had, differing(had, wanted) if had else [], wanted)
         # This callback comes after the pace, which reads the restored rate, and after the check of the data.
