@@ -114,10 +114,10 @@ def _best_folders(problem: Problem) -> list[str]:
 
 def folder_table(problem: Problem) -> list[list[str]]:
     """Return the header and one row for each run, with its folder."""
-    lines = [["run", "seed", with_unit(problem.record.metric, problem), "folder"]]
+    lines = [["folder", "run", "seed", with_unit(problem.record.metric, problem)]]
     for group in problem.groups:
         name = problem.name(group)
-        lines += [[name, str(run.record.first_seed), number(run.record.value), _folders([run])] for run in group.runs]
+        lines += [[_folders([run]), name, str(run.record.first_seed), number(run.record.value)] for run in group.runs]
     return lines
 
 
