@@ -24,6 +24,7 @@ from recipes.evaluation.configuration import configuration
 from recipes.evaluation.export import export, export_translation
 from recipes.report import runs
 from recipes.storage import checkpoints
+from recipes.storage.data_files import Writes
 from recipes.storage.weights import is_checkpoint, run_of, select_checkpoints
 from recipes.training import job
 from recipes.training.loggers import scratch_loggers
@@ -93,9 +94,10 @@ def evaluate(config: DictConfig, weights: Path, split: str, weights_only: bool =
     """Return the metrics of a weights-only checkpoint on the ``"test"`` or ``"val"`` data."""
     job.silence_libraries()
     L.seed_everything(config.seed, workers=True, verbose=False)
+    writes = Writes(config.data)  # so that a data module's own files do not count as edits of its data
     model, data = job.build(config)
     package = package_of(model)
-    with scratch_loggers(config, package) as logging:
+    with writes, scratch_loggers(config, package) as logging:
         trainer = package.Trainer(
             **config.trainer,
             **logging,

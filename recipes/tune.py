@@ -55,7 +55,7 @@ _HELD_OUT = 0.1
 """The fraction of the training samples that trials hold out, if the experiment itself holds out none."""
 
 SAVING = ("weights", "checkpoint", "average")
-"""The files of ``conf/callbacks`` that only add checkpoints, which trials do not need."""
+"""The files of ``conf/callbacks`` that only add a checkpoint for each epoch, which trials do not need."""
 
 
 def beyond(scores: Mapping[float, float]) -> float | None:

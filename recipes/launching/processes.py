@@ -20,6 +20,7 @@ from hydra.core.hydra_config import HydraConfig
 from omegaconf import DictConfig, OmegaConf
 
 from recipes.configuration.hydra_context import hydra_job, with_current_hydra
+from recipes.configuration.search_path import CONF
 from recipes.storage import _trials  # noqa: F401  (the workers need its resolver to read a trial's hydra section)
 from recipes.tracking.logs import LOG
 from recipes.training.slurm import Requeued
@@ -60,7 +61,7 @@ def processes_of(trainer: DictConfig) -> int:
 def start_workers(config: DictConfig, processes: int) -> Record:
     """Run :func:`recipes.training.job.run` in new processes and wait for them.
 
-    The processes are forked from a server that has imported their modules, so later runs of a sweep start quickly.
+    The processes are forked from a server that has imported the recipes, so later runs of a sweep start quickly.
 
     Returns:
         The record of rank 0.
@@ -80,7 +81,8 @@ def start_workers(config: DictConfig, processes: int) -> Record:
         multiprocessing.set_start_method("forkserver", force=True)  # the children would not know joblib's "loky"
     hydra = with_current_hydra(config)
     _renew_server(dict(HydraConfig.get().job.env_set) if hydra is not None else {})
-    modules = {config[group]._target_.rpartition(".")[0] for group in ("data", "model")}
+    targets = (config[group]._target_ for group in ("data", "model"))
+    modules = {each.rpartition(".")[0] for each in targets if each.startswith("recipes.")}  # others may need the folder
     multiprocessing.get_context("forkserver").set_forkserver_preload([job.__name__, *sorted(modules)])
     if os.environ.get("HYDRA_FULL_ERROR") != "1":  # the agent would print the traceback that is in the run's log
         logging.getLogger("torch.distributed.elastic.multiprocessing.api").setLevel(logging.CRITICAL)
@@ -118,14 +120,21 @@ def _stop_server() -> None:
 
 
 def _start_server() -> None:
-    """Start the fork server with SIGINT blocked. Ctrl-C would otherwise end its imports with a traceback."""
+    """Start the fork server with SIGINT blocked. Ctrl-C would otherwise end its imports with a traceback.
+
+    It starts beside the recipes, because Python puts its folder before the installed packages. The workers get this
+    process's folder and import path.
+    """
     from multiprocessing import forkserver, resource_tracker
 
-    resource_tracker.ensure_running()  # its start unblocks the signal
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
+    here, before = os.getcwd(), signal.pthread_sigmask(signal.SIG_BLOCK, [])
     try:
+        os.chdir(CONF.parent)
+        resource_tracker.ensure_running()  # its start unblocks the signal
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
         forkserver.ensure_running()
     finally:
+        os.chdir(here)
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 

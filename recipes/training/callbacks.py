@@ -290,5 +290,6 @@ class CheckResume(L.Callback):
         if len(set(decisions)) > 1:
             raise RuntimeError(
                 f"Rank {decisions.index(True)} found a checkpoint to resume from in {self.folder}, but rank "
-                f"{decisions.index(False)} did not. Use a folder that all nodes share, or copy it to every node."
+                f"{decisions.index(False)} did not. Use a folder that all nodes share, or copy it to every node, "
+                "and give every node the same data."
             )

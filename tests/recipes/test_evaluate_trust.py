@@ -1,5 +1,6 @@
 """Opening a run's folder calls only the recipes' own code, unless the user asks for more."""
 
+import os
 import shutil
 import subprocess
 import sys
@@ -130,3 +131,15 @@ def test_the_current_folder_shadows_no_package_and_only_training_imports_from_it
     words = [python(), tmp_path / "command.py"]
     done = subprocess.run(words, cwd=work, capture_output=True, text=True, check=True, timeout=120 * busy())
     assert [str(work) in line for line in done.stdout.splitlines()] == [False, finds_own]
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_workers_import_the_users_modules_but_no_namesake_of_a_package(tmp_path):
+    (tmp_path / "torchvision.py").write_text("open(__file__ + '.ran', 'w').close()")
+    (tmp_path / "own_module.py").write_text("from recipes.images.networks import mlp")
+    words = [sys.executable, "-m", "lightning_slowmo_commands.slowmo_train", "model.network._target_=own_module.mlp"]
+    words += ["trainer.devices=1", "trainer.max_epochs=1", "trainer.limit_train_batches=2"]
+    environment = os.environ | {"PYTHONPATH": str(CONF.parent)}
+    subprocess.run(words, cwd=tmp_path, env=environment, check=True, timeout=300 * busy())
+    assert not (tmp_path / "torchvision.py.ran").exists()
