@@ -245,13 +245,12 @@ def test_a_skip_is_counted_before_every_kind_of_collective(workers):
 
 @on_workers(2)
 def test_no_meeting_precedes_a_group_that_only_its_members_create(workers):
-    def train_batch(_, loss, optimizer):
-        loss.backward()
-        optimizer.step()
-        if workers.rank == 0:
-            dist.destroy_process_group(dist.new_group([0], use_local_synchronization=True))
+    def create_own_group():
+        dist.new_group([workers.rank], use_local_synchronization=True)
 
-    assert loop_with(workers, train_batch, batches=4) == 4
+    assert loop_with(workers, skipping(workers, (), bool if workers.rank else create_own_group), batches=1) == 1
+    if workers.rank:  # torch names later groups by a count that must be equal on all ranks
+        create_own_group()
 
 
 @on_workers(2)
