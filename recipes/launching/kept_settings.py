@@ -112,7 +112,7 @@ def _changed_by_user(saved: Mapping[str, Any], today: Mapping[str, Any]) -> set[
     before, now, options = saved["run"]["overrides"], today["run"]["overrides"], today["run"].get("options", [])
     if saved["run"].get("experiment") != today["run"].get("experiment"):
         return {*GROUPS, *TOP_LEVEL}
-    keys = {_key(word) for word in {*before, *now} if "${" in word or (word in before) != (word in now)}
+    keys = {_key(word) for word in {*before, *now} if "$" in word or (word in before) != (word in now)}
     if any(key.partition(".")[0] in (*GROUPS, "machines") or options for key in keys):
         keys |= _derived(before, today)
     keys |= _of_own_files(saved, today) | {key for key, value in _values(today) if "${" in str(value)}
@@ -129,7 +129,7 @@ def _key(word: str) -> str:
 
 def _derived(before: Sequence[str], today: Mapping[str, Any]) -> set[str]:
     """Return the keys in which the earlier overrides lead to other settings than today's, with today's files."""
-    words = [word for word in before if not re.search(r"\$\{|_target_|^\W*hydra|^-", word)]  # they may be a stranger's
+    words = [word for word in before if not re.search(r"\$|_target_|^\W*hydra|^-", word)]  # they may be a stranger's
     try:
         earlier: Any = OmegaConf.to_container(
             resolved(compose_run([*today["run"].get("options", ()), *words], Path(today["run"]["folder"])))
