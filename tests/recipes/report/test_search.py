@@ -46,7 +46,7 @@ def test_the_page_and_the_printed_table_start_with_the_best_and_the_files_keep_e
     assert re.findall(in_html, visible) == re.findall(in_markdown, printed) == results[:15]
     assert not re.search(r"<td>[^<]*\d{9}", collapsed)  # a sweeper's numbers are rounded
     assert re.findall(in_html, collapsed) == [*results, "nan"]
-    assert len(re.findall(in_markdown, (tmp_path / "table.md").read_text())) == 40
+    assert len(re.findall(in_markdown, (tmp_path / "table.md").read_text().partition("## Folders")[0])) == 40
     with (tmp_path / "table.csv").open(newline="") as file:
         assert [line["mean"] for line in csv.DictReader(file)] == [str(group.mean) for group in problem.groups]
 
