@@ -133,7 +133,7 @@ def has_experiment(name: str | None, options: Sequence[str] = ()) -> bool:
     """Return whether a name is that of a file in ``conf/experiment``, or in that folder of a ``--config-dir``."""
     if name is None or os.path.isabs(name) or ".." in Path(name).parts:
         return False
-    folders = filter(None, (CONF, config_options(options)[0]))
+    folders = filter(None, [str(CONF), config_options(options)[0]])
     return any(os.path.isfile(Path(folder, "experiment", f"{name}.yaml")) for folder in folders)
 
 

@@ -40,8 +40,8 @@ def check_record(record: Record) -> None:
     Raises:
         ValueError: with the first wrong value.
     """
-    parts = record.parts or []
-    for each in (record, *parts):
+    stages: list[Record | Part] = [record, *(record.parts or ())]
+    for each in stages:
         _check_all(vars(each), _type_hints(type(each)))
         _check_all(each.settings or {}, _SETTINGS | (_BATCH_SIZES if record.paper else {}))
     _check_all(record.paper or {}, _PAPER)
