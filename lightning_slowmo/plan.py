@@ -32,7 +32,6 @@ from lightning_slowmo.cost_model import (
     _hook_cost,
     _slowdown_of_8_bits,
     costs_on,
-    hook_buckets,  # noqa: F401  # for earlier imports
     plan,
     seconds,
 )
@@ -176,11 +175,6 @@ def plan_of(
         "sent": sent,
         "kept": kept,
     }
-
-
-def cost_of(algorithm: Any, device: Literal["cpu", "gpu"]) -> Cost:
-    """Return the cost of any configuration: that of the preset which is most like it."""
-    return costs_on(device)[_most_like(algorithm)]
 
 
 def _most_like(algorithm: Any) -> str:

@@ -36,7 +36,7 @@ from lightning_slowmo.cost_model import (
     hook_buckets,
     plan,
 )
-from lightning_slowmo.plan import advise, cost_of, find_costs, main, parse, plan_of, written
+from lightning_slowmo.plan import _most_like, advise, find_costs, main, parse, plan_of, written
 from lightning_slowmo.presets import SIMULATED
 from lightning_slowmo.runtime.schedules import fragment_count
 from lightning_slowmo.strategies._quantized.ddp_hook import bucket_cap_mb
@@ -125,7 +125,7 @@ def test_a_configuration_is_planned_as_its_preset(name):
     link = {"params": 2**18, "step": 0.1, "workers": 4, "bandwidth": 1e9, "latency": 0}
     kept = []
     for at_first in (False, True):
-        own = plan_of(SIMULATED[name], **link, at_first=at_first, cost=cost_of(SIMULATED[name], "cpu"))
+        own = plan_of(SIMULATED[name], **link, at_first=at_first, cost=costs_on("cpu")[name])
         table = plan(**link, at_first=at_first, costs=costs_on("cpu"))[name]
         assert own["step"] == pytest.approx(table["step"], rel=0.02)
         assert own["sent"] == pytest.approx(table["sent"], rel=0.1, abs=600)
@@ -205,7 +205,7 @@ def test_the_table_has_the_passes_of_the_plain_kernels(name):
     ],
 )
 def test_a_configuration_costs_as_much_as_the_preset_that_is_most_like_it(text, preset):
-    assert cost_of(written(text), "cpu") == costs_on("cpu")[preset]
+    assert costs_on("cpu")[_most_like(written(text))] == costs_on("cpu")[preset]
 
 
 def test_a_cost_is_split_into_what_every_sync_and_every_parameter_takes(monkeypatch):

@@ -17,12 +17,9 @@ from torch.multiprocessing import ProcessExitedException
 from lightning_slowmo.communication.process_groups import ranks_by_worker
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.self_check._kernels import check_kernels
-from lightning_slowmo.self_check._options import (  # noqa: F401  (re-exported)
-    DEFAULT_PRESETS,
+from lightning_slowmo.self_check._options import (
     UNCONFIRMED,
     make_parser,
-    preset,
-    processes,
 )
 from lightning_slowmo.self_check.collectives import check_collectives, connect
 from lightning_slowmo.self_check.fits import check_fits

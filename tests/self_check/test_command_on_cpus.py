@@ -13,6 +13,7 @@ from lightning_slowmo import Engine, Workers
 from lightning_slowmo.communication.hook_transport import CollectivePeers
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.self_check import command, teams
+from lightning_slowmo.self_check._options import DEFAULT_PRESETS
 from lightning_slowmo.self_check.fits import Fits
 from lightning_slowmo.strategies._quantized.bucket_all_reduce import BucketAllReduce
 from tests.harness import busy, free_port
@@ -53,7 +54,7 @@ def test_the_command_passes_alone_and_under_torchrun(launched, ranks):
     torchrun = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(launched)]
     output = output_of(start_command(launcher=torchrun if launched else []))
     assert output.count("gloo uses") == ranks
-    assert output.count("the resume is exact") == len(command.DEFAULT_PRESETS)
+    assert output.count("the resume is exact") == len(DEFAULT_PRESETS)
     assert output.endswith("All checks passed.\n")
 
 

@@ -9,15 +9,14 @@ import pytest
 from lightning_slowmo.communication import transfer
 from lightning_slowmo.runtime import orthogonalize
 from lightning_slowmo.self_check import command
+from lightning_slowmo.self_check._options import DEFAULT_PRESETS
 from tests.self_check.launching import FAILED, PASSED, gpu_with_uuid, run_check
 
 pytestmark = pytest.mark.processes
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("processes_per_worker", "presets"), [("all", ["lean", "quantized"]), ("1", command.DEFAULT_PRESETS)]
-)
+@pytest.mark.parametrize(("processes_per_worker", "presets"), [("all", ["lean", "quantized"]), ("1", DEFAULT_PRESETS)])
 def test_two_nodes_of_two_gpus_pass(processes_per_worker, presets, tmp_path):
     endings, outputs = run_check(tmp_path, *presets, "--processes-per-worker", processes_per_worker, size=4, gpus=True)
     assert endings == [PASSED] * 4, outputs

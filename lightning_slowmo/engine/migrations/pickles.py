@@ -16,10 +16,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import torch
-from torch.nn import Module
-from torch.utils._pytree import tree_leaves
-
 PACKAGE = Path(import_module("lightning_slowmo").__path__[0])
 
 RETIRED_HOOKS = "BeforeLoading", "LoadHook", "ForwardHook"
@@ -56,6 +52,9 @@ class Unpickler(pickle.Unpickler):
 
 
 def _remove_retired_hooks(content: Any) -> None:
+    from torch.nn import Module
+    from torch.utils._pytree import tree_leaves
+
     modules = (module for leaf in tree_leaves(content) if isinstance(leaf, Module) for module in leaf.modules())
     for hooks in (value for module in modules for name, value in vars(module).items() if name.endswith("_hooks")):
         for key, hook in [*hooks.items()] if isinstance(hooks, dict) else ():
@@ -69,6 +68,8 @@ def rewrite(file: Path) -> Path:
     Raises:
         FileExistsError: if that path is taken.
     """
+    import torch  # not for --help
+
     original, partial = (file.with_name(file.name + suffix) for suffix in (".original", ".partial"))
     if original.exists():
         raise FileExistsError(f"{original} exists, so {file} has been rewritten already.")

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
+from lightning_slowmo.communication.layout import local_shard
 from lightning_slowmo.runtime._packed_state import unpacked
 
 PART = "local part of a sharded tensor"
@@ -37,9 +38,11 @@ def _joined(values: Sequence[Any], p: Tensor, columns: int) -> Any:
         entries = {key: _joined([(value or {}).get(key) for value in values], p, columns) for key in keys}
         return entries.get(PART, entries)
     if not isinstance(first, Tensor) or first.dim() < max(p.dim(), 1):
-        return first._local_tensor if isinstance(first, DTensor) else first
+        return local_shard(first) if isinstance(first, Tensor) else first
     shape = first.shape if isinstance(first, DTensor) else p.shape + first.shape[p.dim() :]
-    by_column = [[unpacked(x) for x in values[column::columns] if x is not None] for column in range(columns)]
+    by_column = [
+        [local_shard(unpacked(x)) for x in values[column::columns] if x is not None] for column in range(columns)
+    ]
     by_column = [shards for shards in by_column if shards]
     layouts = [[torch.cat(shards) for shards in by_column], [shards[0] for shards in by_column]]  # with FSDP2 or not
     if all(x.equal(shards[0]) for shards in by_column for x in shards):

@@ -19,6 +19,7 @@ from tests.strategies.quantized_fits import Module, Network, digest, images, loa
 pytestmark = pytest.mark.processes
 
 QUIET = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
+QUIET["use_distributed_sampler"] = False
 
 
 def with_other_defaults():
