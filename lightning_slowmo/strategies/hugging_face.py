@@ -105,6 +105,7 @@ class SlowMoCallback(LocalSteps):
     _has_saved = False  # whether the checkpoint that the next on_save reports has our files already
     _shows_epoch_end = False  # whether any rank has a callback of the user's there
     _is_exhausted = False  # whether this rank's epoch had no batch
+    _agreed_save = ""  # the latest checkpoint that all ranks are known to write
 
     def __init__(self, algorithm: Algorithm | str = "slowmo", **options: Any) -> None:
         super().__init__()
@@ -262,8 +263,8 @@ class SlowMoCallback(LocalSteps):
             self.engine._set_steps_left(state.max_steps - state.global_step)
         self._collectives = _count_collectives()
 
-    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Stop only when all workers do, and load the averaged model for an evaluation or checkpoint that is due."""
+    def on_step_end(self, args: Any, state: Any, control: Any, ends_epoch: bool = False, **_: Any) -> None:
+        """Stop and save only when all workers do, and load the averaged model if it is about to be read."""
         if self._hooked:
             if control.should_save or control.should_evaluate:  # an evaluation may lead to a checkpoint
                 self._hooked.compare_replicas()
@@ -275,23 +276,33 @@ class SlowMoCallback(LocalSteps):
                 self.engine.request("stop", unanimous=unanimous)
             control.should_training_stop = False
         control.should_training_stop |= self.engine.has_agreed("stop")
-        if self.engine.has_agreed("save"):
-            control.should_save = True
-            self.engine.clear_request("save")
+        self._agree_on_save(args, state, control, ends_epoch)
         if control.should_training_stop:
             self._expose_final_average()
         if control.should_evaluate or control.should_save:
             self.load_averaged_model()
 
+    def _agree_on_save(self, args: Any, state: Any, control: Any, ends_epoch: bool) -> None:
+        """Postpone a checkpoint that a callback asks for on some ranks only, until all have received the request."""
+        step, name = state.global_step, f"save {state.global_step} {ends_epoch}"
+        by_step = args.save_strategy == "steps" and (step >= state.max_steps or step % (state.save_steps or 1) == 0)
+        is_scheduled = args.save_strategy == "epoch" if ends_epoch else by_step
+        if control.should_save and not (is_scheduled or self._agreed_save == name or self.engine.has_agreed("save")):
+            self.engine.request("save", unanimous=self.engine.workers.timed_barrier(name, seconds=5))
+            control.should_save = False
+        if self.engine.has_agreed("save"):
+            control.should_save, self._agreed_save = True, name
+            self.engine.clear_request("save")
+
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Set the epoch, and remember the step count, to recognize an epoch without batches."""
         self.set_epoch(int(state.epoch or 0))
-        self._epoch_start, self._is_exhausted = state.global_step, False
+        self._epoch_start, self._is_exhausted, self._agreed_save = state.global_step, False, ""
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Act as after a step. An exhausted stream ends training at once: no sync would follow to agree on it."""
         self._is_exhausted = control.should_training_stop and state.global_step == self._epoch_start
-        self.on_step_end(args, state, control)
+        self.on_step_end(args, state, control, ends_epoch=True)
 
     def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:
         """Warn once if a whole period of steps has run collectives, which make workers wait for one another."""

@@ -1,5 +1,7 @@
 """What leaves the Trainer of transformers is the average, in any order of the callbacks."""
 
+from pathlib import Path
+
 import pytest
 import torch
 
@@ -39,6 +41,10 @@ def train(rank, folder):
 
         on_train_end = on_epoch_end
 
+    class Alone(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            control.should_save |= (state.global_step, rank) == (2, 0)
+
     def stop_early(folder, order, strategy):
         scores = iter([1.0, 2.0, 0.0, 0.0, 0.0, 0.0])
         callbacks = [transformers.EarlyStoppingCallback(1), SlowMoCallback("lean", sync_every=5)][::order]
@@ -57,6 +63,9 @@ def train(rank, folder):
         steps = trainer_of(Network(), own, *callbacks, max_steps=12, logging_steps=3).train().global_step
         stops = [stop_early(f"{own}/{strategy}", order, strategy) for strategy in ("steps", "epoch")]
         found.append({"steps": steps, "seen": seen, "saved": [saved(own, 2), saved(own, 3)], "stops": stops})
+    trainer_of(Network(), f"{folder}/alone", SlowMoCallback(sync_every=5), Alone(), max_steps=8).train()
+    (written,) = Path(folder).glob("alone/checkpoint-*")
+    assert written.name in ("checkpoint-3", "checkpoint-4", "checkpoint-5")  # by the next sync
     model = Network()
     model.layer = Merging(64, 64)
     trainer_of(model, folder, SlowMoCallback(sync_every=4), max_steps=9, eval_strategy="steps", eval_steps=2).train()
