@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.jit._script import script
 from torch.optim.swa_utils import AveragedModel
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 from tests.strategies.models import traces
 
@@ -74,6 +74,7 @@ def draw(seed: int) -> Draw:
         "momentum": True,
         "schedule": True,
         "uneven": rng.randrange(2),
+        "stream": True,
         "accumulation": 2,
         "validation": True,
         "resume": True,
@@ -99,6 +100,14 @@ def moving_average(average: Tensor, current: Tensor, _: Any) -> Tensor:
     return average.lerp(current, 0.2)
 
 
+class Stream(IterableDataset):
+    def __init__(self, batches: Tensor) -> None:
+        self.batches = batches
+
+    def __iter__(self) -> Any:
+        return iter(self.batches)
+
+
 class Model(L.LightningModule):
     """A small float64 network with the features of a draw.
 
@@ -106,7 +115,7 @@ class Model(L.LightningModule):
         features: the draw.
         rank: rank of this process.
         steps: optimizer steps per epoch.
-        even: whether to ignore the feature "uneven", on which DDP would hang.
+        even: whether the rank that "uneven" names repeats its batches itself, because DDP would hang.
         idle_from: the step from which gradients are zero and buffers constant; None for never.
     """
 
@@ -114,7 +123,9 @@ class Model(L.LightningModule):
         super().__init__()
         self.features, self.rank, self.steps, self.idle_from = features, rank, steps, idle_from
         self.accumulation = features.get("accumulation", 1)
-        self.batches = self.accumulation * (steps + 2 * (features.get("uneven") == rank and not even))
+        self.batches = self.accumulation * steps
+        own = max(1, self.batches * 2 // 3) if features.get("uneven") == rank else self.batches
+        self.order = [index % own for index in range(self.batches if even else own)]
         self.index, self.real, self.reinitialized, self.latest = 0, None, False, {}
         torch.manual_seed(rank)  # all ranks must start from rank 0's weights
         self.stem, self.body, self.head = (nn.Linear(WIDTH, WIDTH) for _ in range(3))
@@ -167,7 +178,8 @@ class Model(L.LightningModule):
     def train_dataloader(self) -> DataLoader:
         generator = torch.Generator().manual_seed(self.rank)
         samples = torch.randn(64, 5, WIDTH, generator=generator, dtype=torch.float64)
-        return DataLoader(samples[: self.batches] + self.rank, batch_size=None)
+        batches = samples[self.order] + self.rank
+        return DataLoader(Stream(batches) if "stream" in self.features else batches, batch_size=None)
 
     def val_dataloader(self) -> DataLoader:
         return DataLoader(torch.eye(WIDTH, dtype=torch.float64)[None], batch_size=None)
@@ -273,7 +285,7 @@ class Model(L.LightningModule):
             if self.step == first or (place[0] == "on_train_epoch_end" and self.step - self.steps < first <= self.step):
                 self.head.weight.data.copy_(3 * torch.eye(WIDTH))
                 self.reinitialized = True
-        ends_epoch = place[0] == "on_train_batch_end" and self.trainer.num_training_batches == self.index + 1
+        ends_epoch = place[0] == "on_train_batch_end" and self.batches == self.index + 1
         if features.get("swap") == place and not ends_epoch:
             self.real = self.body.weight.detach().clone()
             self.body.weight.data.copy_(0.3 * self.real.sign())

@@ -46,7 +46,7 @@ INTENDED_DIFFERENCES = {
         "are broadcast at each sync, but by Lightning's DDP only once; drawn without updates from the batch"
     ),
     "buffers with broadcast_buffers=False after a resume": "are each worker's own, where DDP loads rank 0's; not drawn",
-    "uneven loaders": "are truncated to the shortest, where DDP hangs; DDP gets the truncated ones",
+    "uneven loaders and streams": "are repeated up to the longest, where DDP hangs; DDP gets the repeated ones",
 }
 """Every way in which ``LocalSGD(sync_every=1)`` over SGD is meant to differ from DDP, and how the test treats it."""
 
