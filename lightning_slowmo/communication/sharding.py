@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 _SHARD = "local shard"
+_PLACEMENTS = "Shard", "_StridedShard", "Replicate", "Partial"
 _PLACEMENT_FIELDS = "dim", "split_factor", "reduce_op"
 
 
@@ -84,6 +85,8 @@ def with_plain_shards(state: Any, optimizer: Optimizer) -> Any:
             (type(each).__name__, {name: getattr(each, name) for name in _PLACEMENT_FIELDS if hasattr(each, name)})
             for each in t.placements
         ]
+        if any(name not in _PLACEMENTS for name, _ in placements):
+            return t
         layout = {"mesh": described[t.device_mesh], "placements": placements, "shape": [*t.shape], "stride": t.stride()}
         return {_SHARD: t.to_local().detach(), "layout": json.dumps(layout)}
 
@@ -104,7 +107,7 @@ def from_plain_shards(state: Any, optimizer: Optimizer) -> Any:
         if not is_shard(value):
             return value
         layout, shard = json.loads(value["layout"]), value[_SHARD]
-        kinds = {name: getattr(placement_types, name) for name in ("Shard", "_StridedShard", "Replicate", "Partial")}
+        kinds = {name: getattr(placement_types, name) for name in _PLACEMENTS}
         placements = [kinds[name](**fields) for name, fields in layout["placements"]]
         shape, stride = torch.Size(layout["shape"]), tuple(layout["stride"])
         x = DTensor.from_local(shard, meshes[layout["mesh"]], placements, shape=shape, stride=stride)

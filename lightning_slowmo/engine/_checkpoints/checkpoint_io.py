@@ -29,7 +29,7 @@ def inner_plugin(io: Any) -> Any:
     return io.checkpoint_io if writes_async(io) else io
 
 
-def after_pending_writes(io: Any, work: Callable[[], None]) -> None:
+def after_pending_writes(io: Any, work: Callable[[], object]) -> None:
     """Run a file operation, after any checkpoint writes that are queued in the background."""
     if background := getattr(io, "_executor", None):
         background.submit(work)

@@ -162,6 +162,21 @@ def test_ddp_opens_our_checkpoints_and_we_open_those_of_ddp(saved):
     assert loaded == weights(folder / "ours" / "step=8.ckpt")
 
 
+@pytest.mark.processes
+def test_one_process_resumes_a_checkpoint_of_the_quantized_all_reduce_without_a_warning(tmp_path):
+    run_trainers(2, save_quantized, tmp_path)
+    assert run_trainers(1, resume_quantized, tmp_path) == [(16, [])]
+
+
+def save_quantized(rank, folder):
+    fit(rank, 2, "quantized", callbacks=saving(folder), max_epochs=1)
+
+
+def resume_quantized(rank, folder):
+    _, texts, fitting = fit(rank, 1, "quantized", folder / "step=8.ckpt")
+    return fitting.global_step, [text for text in texts if "slow state" in text]
+
+
 # Damage ---------------------------------------------------------------------------------------------------------------
 
 
