@@ -133,7 +133,7 @@ class QuantizedShardedMixin(
         limit = as_timeout("timeout", timeout)
         super().__init__("auto", tensor_parallel_size, save_distributed_checkpoint, process_group_backend, limit)
         self._configure(quantized_with(bits, seed, error_feedback), workers, tensor_parallel_size, allow_divergence)
-        self.log_syncs, self._patches = log_syncs, Patches()
+        self.log_syncs, self._patches, self._single_file = log_syncs, Patches(), not save_distributed_checkpoint
 
     @override
     def setup_environment(self) -> None:
@@ -171,7 +171,7 @@ class QuantizedShardedMixin(
         if self._hook and not self._trainer.interrupted:
             self._hook.compare_replicas()
         path = Path(self.broadcast(filepath))
-        if self._save_distributed_checkpoint:
+        if not self._single_file:
             with staged(path) as staging:
                 super().save_checkpoint(checkpoint, staging, storage_options)
         elif self.is_global_zero:
@@ -253,6 +253,7 @@ class QuantizedModelParallelFabricStrategy(
         options = save_distributed_checkpoint, process_group_backend, as_timeout("timeout", timeout)
         super().__init__(parallelize_fn or (lambda model, _: model), "auto", tensor_parallel_size, *options)
         self._configure(quantized_with(bits, seed, error_feedback), workers, tensor_parallel_size, allow_divergence)
+        self._single_file = not save_distributed_checkpoint
         require_internals(self)
         self._backward_sync_control: Any = _NoSync()
 
@@ -282,7 +283,7 @@ class QuantizedModelParallelFabricStrategy(
             if isinstance(entry, Module) and (hook := self._hook_of(entry)):
                 hook.compare_replicas()
         path = Path(self.broadcast(path))
-        if not self._save_distributed_checkpoint and path.is_dir() and not is_whole(whole_version(path)):
+        if self._single_file and path.is_dir() and not is_whole(whole_version(path)):
             raise IsADirectoryError(f"The checkpoint's path {path} is a folder with other content: choose another.")
         with staged(path) as staging:
             super().save_checkpoint(staging, state, *args, **kwargs)
