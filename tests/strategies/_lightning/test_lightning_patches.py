@@ -297,9 +297,9 @@ def taken_from_other_objects():
 
 NAMESAKES = {
     *("_step", "_start", "_records", "_handles", "_optimizers"),
-    *("_version", "_spec", "_ddp_params_and_buffers_to_ignore"),
+    *("_version", "_spec", "_save_checkpoint", "_ddp_params_and_buffers_to_ignore"),
 }
-"""Attributes of this package's or of torch's objects. Some object of Lightning has one of the same name."""
+"""Attributes of this package's, torch's or transformers' objects. An object of Lightning has one of the same name."""
 
 
 def test_the_table_lists_every_private_attribute_that_is_used():
@@ -310,4 +310,4 @@ def test_the_table_lists_every_private_attribute_that_is_used():
     assert {"_backward_sync_control", "_checkpoint_io", "_ddp_kwargs"} <= inherited
     assert {"_on_before_step", "_base_checkpoint_io_configured", "_after_closure"} <= others
     assert inherited - listed == set()
-    assert others - listed - NAMESAKES == {"_sync_ddp"}  # a function that is only recognized on the call stack
+    assert others - listed - NAMESAKES == {"_sync_ddp", "_run"}  # functions that are only recognized on the call stack
