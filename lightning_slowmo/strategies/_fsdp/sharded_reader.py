@@ -34,6 +34,7 @@ _METADATA_GLOBALS = {
         if is_dataclass(value := getattr(module, name)) or isinstance(value, EnumMeta)
     },
     **{(module, name): PurePath for module in ("pathlib", "pathlib._local") for name in ("PosixPath", "WindowsPath")},
+    ("builtins", "getattr"): EnumMeta.__getitem__,  # some versions of Python pickle an enum's member by its name
     ("torch", "Size"): torch.Size,
     ("torch.serialization", "_get_layout"): torch.serialization._get_layout,
 }
