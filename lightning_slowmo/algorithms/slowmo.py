@@ -96,6 +96,7 @@ class SlowMoLoop(OuterLoop):
     """
 
     counters = (*OuterLoop.counters, "rate_means", "rate_count")
+    _inner_settings = (*OuterLoop._inner_settings, "outer", "momentum")
     rate_means: Sequence[Sequence[float]] = ()
     rate_count = 0
 

@@ -114,8 +114,13 @@ def precise(dtype: torch.dtype) -> torch.dtype:
     return torch.float64 if dtype.to_real() is torch.float64 else torch.float32
 
 
+def is_local(tensor: Tensor) -> bool:
+    """Return whether a tensor stays local to each worker, as :mod:`lightning_slowmo.engine.ownership` decides."""
+    return hasattr(tensor, "_ddp_ignored")
+
+
 def trainable(optimizer: Optimizer, excluded: Collection[int] = ()) -> list[list[Tensor]]:
-    """Return the parameters that an optimizer currently trains, by group, except those that DDP is set to ignore.
+    """Return the parameters that an optimizer currently trains, by group, except those that stay local.
 
     Args:
         optimizer: the inner optimizer.
@@ -123,7 +128,7 @@ def trainable(optimizer: Optimizer, excluded: Collection[int] = ()) -> list[list
     """
     seen, groups = set(excluded), []  # hashing a tensor takes several times as long as hashing its id
     for group in optimizer.param_groups:
-        new = [p for p in group["params"] if p.requires_grad and id(p) not in seen and not hasattr(p, "_ddp_ignored")]
+        new = [p for p in group["params"] if p.requires_grad and id(p) not in seen and not is_local(p)]
         seen.update(map(id, new))
         groups.append(new)
     return groups

@@ -12,10 +12,17 @@ Slices = dict[Tensor, slice]
 WHOLE = slice(None)
 """The range of a parameter that is not cut."""
 
+STAND_INS: dict[int, dict[int, Tensor]] = {}
+"""More precise values on which the algorithms currently work in place of some weights, by ``id()`` and address.
+
+Simulated workers share their parameters, and each has its own memory for them.
+"""
+
 
 def local_shard(tensor: Tensor) -> Tensor:
     """Return the part of a ``DTensor`` that this process holds; any other tensor is returned as it is."""
-    return getattr(tensor, "_local_tensor", tensor)
+    x = getattr(tensor, "_local_tensor", tensor)
+    return STAND_INS[id(tensor)].get(x.data_ptr(), x) if STAND_INS and id(tensor) in STAND_INS else x
 
 
 def matrix_shape(p: Tensor) -> tuple[int, int]:

@@ -179,17 +179,17 @@ def restore(model: LastAverage, objects: Sequence[Any], state: State) -> dict[st
         local_tensor(named[name]).copy_(local_tensor(value))
     model.latest = {named[name]: value.clone() for name, value in content["latest"].items()}
     orders = parameter_order(replica.module, replica.optimizers)
-    for index, runtime in enumerate(replica.runtimes):
-        bind_to_live_meshes(content["optimizers"][index], runtime.optimizer)
+    for index, (runtime, optimizer) in enumerate(zip(replica.runtimes, replica.optimizers, strict=True)):
+        bind_to_live_meshes(content["optimizers"][index], optimizer)
         saved = tree_map_only(Tensor, copied, content["optimizers"][index])  # equal tensors arrive as one
         if content["order"][index] != orders[index]:  # the peer has added parameter groups, or this worker has
-            local, groups = runtime.optimizer.state_dict()["param_groups"], saved["param_groups"]
+            local, groups = optimizer.state_dict()["param_groups"], saved["param_groups"]
             pairs: Any = zip_longest(local, groups[: len(local)], fillvalue={})
             saved["param_groups"] = [group | theirs | {"params": group["params"]} for group, theirs in pairs]
             peer_names, names = (sum(order, []) for order in (content["order"][index], orders[index]))  # noqa: RUF017
             by_name = {name: saved["state"].get(position) for position, name in enumerate(peer_names)}
             saved["state"] = {position: by_name[name] for position, name in enumerate(names) if by_name.get(name)}
-        runtime.optimizer.load_state_dict(saved)
+        optimizer.load_state_dict(saved)
         runtime.set_synced(runtime.trained_parameters())
         del runtime.rates[len(runtime.optimizer.param_groups) :]
     return content

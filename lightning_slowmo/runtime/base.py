@@ -209,6 +209,7 @@ class Runtime(ABC):
     sgd_share = 1.0
     """The learning-rate multiplier of local steps, if the inner optimizer's step is proportional to the gradient."""
 
+    _inner_settings: tuple[str, ...] = ("sgd_share",)  # attributes that depend on the kind of inner optimizer
     _last_step: float = inf  # the value of ``steps`` at the end of the run, if the training loop knows it
     _aliases: Mapping[Tensor, Tensor] = {}  # parameters that are not synced, each with the one that has its memory
     _replaces_step = False  # whether a sync undoes the inner optimizer's step, and takes its own
@@ -337,14 +338,17 @@ class Runtime(ABC):
     def after_step(self) -> None:
         """Count an optimizer step."""
         self._note_gradients()  # of a closure; other optimizers may have cleared them by now
-        if self._unscaled_rates is not None:
-            for group, rate in zip(self.optimizer.param_groups, self._unscaled_rates, strict=False):
-                group["lr"] = rate
-            self._unscaled_rates = None
+        self._restore_rates()
         if self.steps_since_sync == 0:  # also for a constant period: training may have resumed with another sync_every
             self.period = self.next_period()
         self.steps += 1
         self.steps_since_sync += 1
+
+    def _restore_rates(self) -> None:
+        if self._unscaled_rates is not None:
+            for group, rate in zip(self.optimizer.param_groups, self._unscaled_rates, strict=False):
+                group["lr"] = rate
+            self._unscaled_rates = None
 
     def next_period(self) -> int:
         """Return the length of the period that starts with this step."""

@@ -54,7 +54,9 @@ def _aliases_of(runtime: Runtime, parameters: Collection[Tensor]) -> list[Tensor
     return [alias for alias, base in runtime._aliases.items() if base in bases and alias in held]
 
 
-def average_state(workers: Workers, optimizer: Optimizer, groups: Sequence[Sequence[Tensor]], *names: str) -> None:
+def average_state(
+    workers: Workers, optimizer: Optimizer, groups: Sequence[Sequence[Tensor]], *names: str, required: bool = True
+) -> None:
     """Collective: average optimizer state such as ``exp_avg``, for the parameters that have it on every worker.
 
     Args:
@@ -62,6 +64,10 @@ def average_state(workers: Workers, optimizer: Optimizer, groups: Sequence[Seque
         optimizer: the inner optimizer.
         groups: the parameters, by parameter group.
         names: the keys of the state to average; by default every tensor with its parameter's shape.
+        required: whether state that cannot be averaged is an error. Otherwise it stays local, with a warning.
+
+    Raises:
+        TypeError: if it is required, and some state is of a tensor class that cannot be read or written.
     """
     for group in groups:
         keys = {name for p in group for name, t in optimizer.state[p].items() if is_per_element_state(t, p)}
@@ -73,21 +79,23 @@ def average_state(workers: Workers, optimizer: Optimizer, groups: Sequence[Seque
             holders = [p for p, shared in zip(group, everywhere, strict=True) if shared]
             tensors = [optimizer.state[p][name] for p in holders]
             if any(map(is_packed, tensors)):
-                _average_packed(workers, tensors)
+                _average_packed(workers, tensors, required)
             else:
                 average(workers, [tensors])
 
 
-def _average_packed(workers: Workers, tensors: Sequence[Tensor]) -> None:
+def _average_packed(workers: Workers, tensors: Sequence[Tensor], required: bool) -> None:
     """Collective: average tensors of which some are packed. Only one bucket of them is unpacked at a time."""
     examples = {type(local_shard(t)): t for t in tensors}
     refused = [kind for kind, t in examples.items() if not is_editable(t)]
     for kind in refused:
-        warnings.warn(
-            f"The optimizer's state of type {kind.__name__} is not averaged, and stays different on each worker. To "
-            "have it averaged, let that class implement copy_() to and from plain tensors.",
-            stacklevel=2,
+        message = (
+            f"The optimizer's state of type {kind.__name__} cannot be averaged. Use an optimizer with plain state, or "
+            "let that class implement copy_() to and from plain tensors."
         )
+        if required:
+            raise TypeError(message)
+        warnings.warn(f"{message} It matters only if training continues with DDP.", stacklevel=2)
     groups = [[t for t in tensors if type(local_shard(t)) not in refused]]
     for bucket in buckets(groups, bucket_numel(groups)):
         with editing(bucket.parameters) as values:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import copy
 from inspect import signature, unwrap
 from threading import RLock
@@ -90,6 +90,37 @@ def _find_copies(optimizer: Any, parameters: list[Parameter]) -> tuple[str, ...]
         if is_per_element_state(value, p) and torch.allclose(unpacked(value).to(p.dtype), p, rtol=0.1)
     ]
     return tuple(dict.fromkeys(found))
+
+
+_compensations: WeakKeyDictionary[Any, str | None] = WeakKeyDictionary()
+
+
+def compensation_key(optimizer: Optimizer) -> str | None:
+    """Return the state key of the buffer for Kahan summation, if the optimizer has one for half-precision weights.
+
+    The probe sets each state tensor in turn. A step with a learning rate of 0 moves only that buffer into the weight.
+    """
+    if optimizer not in _compensations:
+        _compensations[optimizer] = None
+        if any(p.itemsize < 4 for group in optimizer.param_groups for p in group["params"]):
+            with suppress(Exception), _probing(), torch.inference_mode(False):  # as in weight_copy_keys()
+                _compensations[optimizer] = _find_compensation(*_fresh_probe(optimizer, lr=0.0, weight_decay=0.0))
+    return _compensations[optimizer]
+
+
+def _find_compensation(optimizer: Any, parameters: list[Parameter]) -> str | None:
+    for p in parameters:
+        p.grad = torch.zeros_like(p)
+    optimizer.step(lambda: torch.zeros(()))
+    p = min(parameters, key=lambda each: each.itemsize)
+    for name, value in [*optimizer.state[p].items()]:
+        if is_per_element_state(value, p):
+            expected = p.detach() + optimizer.state[p][name].fill_(0.5)
+            p.grad = torch.zeros_like(p)  # some optimizers use it as scratch space
+            optimizer.step(lambda: torch.zeros(()))
+            if torch.equal(p, expected) and not optimizer.state[p][name].any():
+                return name
+    return None
 
 
 _proportional: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()

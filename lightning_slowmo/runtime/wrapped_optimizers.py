@@ -2,10 +2,30 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from types import FrameType
 from typing import Any
 
 from torch.optim import Optimizer
+
+HOOKED_STEP = Optimizer.profile_hook_step(print).__code__
+"""The code of the function with which torch wraps every ``step``, and which runs the hooks."""
+
+
+def running_steps(skipped: int = 0) -> list[Optimizer]:
+    """Return the optimizers within whose ``step`` or step hooks the caller runs, but for the ``skipped`` innermost.
+
+    The stack is read, because no hook follows a step that raises an exception, and so none could keep a count. Call
+    this with ``torch.compile`` disabled.
+    """
+    running = []
+    frame: FrameType | None = sys._getframe(1)
+    while frame:
+        if frame.f_code is HOOKED_STEP:
+            running.append(frame)
+        frame = frame.f_back
+    return [each.f_locals["self"] for each in running[skipped:]]
 
 
 def members(owner: Any) -> Iterator[Optimizer]:

@@ -38,6 +38,7 @@ from lightning_slowmo.strategies._lightning.lightning_patches import require_int
 from lightning_slowmo.strategies._lightning.small_messages import SmallMessages, place_of
 from lightning_slowmo.strategies._torch.ddp_options import check_ddp_options, syncs_buffers
 from lightning_slowmo.strategies._torch.ddp_wrappers import wrappers_in
+from lightning_slowmo.strategies._torch.optimizer_steps import held_by
 from lightning_slowmo.strategies.base import as_timeout
 from lightning_slowmo.strategies.fabric_evaluation import Evaluations
 from lightning_slowmo.strategies.plain_loop import LocalSteps
@@ -163,7 +164,7 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
     @torch.compiler.disable
     def _warn_of_missing_optimizer(self, optimizer: Optimizer, *_: Any) -> None:
         """Warn once if any optimizer trains a model before one has been set up."""
-        trained = {p for group in optimizer.param_groups for p in group["params"]}
+        trained = held_by(optimizer)
         if self._has_warned or all(trained.isdisjoint(model.parameters()) for model in self._models):
             return
         self._has_warned = True
@@ -174,15 +175,30 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
 
     @override
     def setup_optimizer(self, optimizer: Optimizer) -> Optimizer:
-        """Add an optimizer to the algorithm. If training has begun, finish it first and drop other models'."""
+        """Add an optimizer to the algorithm.
+
+        Once training has begun, it takes the place of one with the same parameters. Otherwise that training is finished
+        first, and the optimizers of other models and of its own parameters are dropped.
+        """
         if self._watch is not None:
             self._watch.remove()
         if self.engine and any(runtime.steps for runtime in self.engine.runtimes):
+            if self._hooks and (index := self.engine.replica.ownership.replaced_by(optimizer)) is not None:
+                self._replace(index, optimizer)
+                self._optimizers[index] = optimizer
+                self._take_over_scaling(False)
+                return optimizer
             self.finish()
-            trained = {p for group in optimizer.param_groups for p in group["params"]}
+            trained = held_by(optimizer)
             of_model = {p for model in self._models if trained & set(model.parameters()) for p in model.parameters()}
-            self._optimizers = [o for o in self._optimizers if of_model.issuperset(o.param_groups[0]["params"])]
+            others = of_model - trained
+            self._optimizers = [o for o in self._optimizers if others.issuperset(o.param_groups[0]["params"])]
         self._optimizers.append(optimizer)
+        self._attach()
+        return optimizer
+
+    def _attach(self) -> None:
+        """Collective: start the algorithm on all models and optimizers that have been set up."""
         options: dict[str, Any] = {
             "on_nonfinite": self.on_nonfinite,
             "broadcast_buffers": syncs_buffers(self._ddp_kwargs),
@@ -194,7 +210,6 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
         self._watch_for_join(wrappers_in(self._models))
         self._take_over_scaling(False)
         self._evaluations = Evaluations(self.engine, self._evaluations)
-        return optimizer
 
     @override
     @torch.compiler.disable
@@ -214,8 +229,8 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
 
     def _take_over_scaling(self, enabled: bool) -> None:
         """Unscale in the optimizers' hooks. Only during a step: Fabric refuses to clip for such an optimizer."""
-        for scaled_steps in self._scaled_steps:
-            scaled_steps.enable(enabled)
+        for hooked in self._given:
+            hooked.scaled_steps.enable(enabled)
 
     @override
     def save_checkpoint(self, path: Any, state: dict[str, Any], *args: Any, **kwargs: Any) -> None:
@@ -245,6 +260,10 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
         path = worker_files.checkpoint_at(path)
         remainder = super().load_checkpoint(path, state, *args, **kwargs)
         if self.engine and isinstance(state, dict) and any(isinstance(entry, Optimizer) for entry in state.values()):
+            loaded = [each for each in self._optimizers if any(each is entry for entry in state.values())]
+            if len(loaded) == len(remainder.get(checkpoints.KEY, {}).get("order", ())) < len(self._optimizers):
+                self._optimizers = loaded  # they had replaced the others, which this script has set up again
+                self._attach()
             files, weights_only = (path, self.checkpoint_io), kwargs.get("weights_only")
             options = {} if weights_only is None else {"weights_only": weights_only}
             checkpoints.load(self.engine, remainder, self.global_rank, *files, self._optimizers, **options)

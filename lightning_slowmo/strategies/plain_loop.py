@@ -45,8 +45,8 @@ from lightning_slowmo.strategies._lightning.lightning_patches import Patches
 from lightning_slowmo.strategies._quantized.loop import HookedSteps, algorithm_and_node, runs_as_hook
 from lightning_slowmo.strategies._torch.ddp_options import check_ddp_options, initial_tensors, options_of, syncs_buffers
 from lightning_slowmo.strategies._torch.ddp_wrappers import as_models, called_modules, other_wrappers, wrappers_in
-from lightning_slowmo.strategies._torch.loss_scaling import ScaledSteps
-from lightning_slowmo.strategies._torch.optimizer_steps import StepInParts, enclosing_steps, hooks_of, with_wrapped
+from lightning_slowmo.strategies._torch.hooked_optimizer import HookedOptimizer
+from lightning_slowmo.strategies._torch.optimizer_steps import StepListener, enclosing_steps, hooks_of, with_wrapped
 from lightning_slowmo.strategies.sharded import for_shards
 
 FIRST_BACKWARD_DONE = "_static_graph_delay_allreduce_enqueued"
@@ -60,6 +60,11 @@ def hook_forward(model: Module, hook: Callable[[Module, Any], None]) -> ExitStac
     vars(hooks)["__reduce_ex__"] = lambda _: (type(hooks), ([item for item in hooks.items() if item[1] is not hook],))
     removal.callback(vars(hooks).clear)
     return removal
+
+
+def _unhook(hooks: list[Any]) -> None:
+    while hooks:
+        hooks.pop().remove()
 
 
 def counts_epochs(setting: Any) -> bool:
@@ -77,9 +82,8 @@ class LocalSteps:
 
     def __init__(self) -> None:
         self._hooks: list[Any] = []
-        self._scaled_steps: list[ScaledSteps] = []  # of each optimizer
-        self._steps_in_parts: list[StepInParts] = []
-        self._registries: list[set[int]] = []  # of each optimizer: ``id()`` of the registries that have its hooks
+        self._given: list[HookedOptimizer] = []
+        self._latest: list[HookedOptimizer] = []  # the last other optimizer that has stepped; earlier ones may be freed
         self._forward_hooks: dict[Module, ExitStack] = {}
         self._gradient_hooks: list[Any] = []  # until a forward pass is seen
         self._wrappers: dict[DistributedDataParallel, Any] = {}  # each with its original FIRST_BACKWARD_DONE
@@ -122,21 +126,32 @@ class LocalSteps:
         self._hook_forward(model for model in called_modules(models) if not isinstance(model, ScriptModule))
         self._exchanges_gradients = any(runtime.in_lockstep for runtime in self.engine.replica.all_runtimes())
         self._needs_epoch = counts_epochs(chosen)
-        self._scaled_steps = [ScaledSteps(optimizer, self._exchanges_gradients) for optimizer in optimizers]
-        self._hooks += self._scaled_steps
-        self._steps_in_parts = [StepInParts(optimizer) for optimizer in optimizers]
-        self._registries = [self._hook_steps(index) for index in range(len(optimizers))]
+        self._given = [*map(self._hook_steps, optimizers)]
+        self._hooks.append(StepListener(self._notice))
         self._hook_gradients()
 
-    def _hook_steps(self, index: int) -> set[int]:
-        """Hook an optimizer and those that it wraps, and return ``id()`` of their registries of hooks."""
-        runtime, hooked = self.engine.runtimes[index], set[int]()
-        for optimizer in with_wrapped(runtime.optimizer, runtime.excluded):
-            if (registry := hooks_of(optimizer)) is not None and id(registry) not in hooked:
-                hooked.add(id(registry))
-                self._hooks.append(optimizer.register_step_pre_hook(partial(self._before_step, index)))
-                self._hooks.append(optimizer.register_step_post_hook(partial(self._after_step, index)))
-        return hooked
+    def _hook_steps(self, optimizer: Optimizer) -> HookedOptimizer:
+        return HookedOptimizer(optimizer, self._exchanges_gradients, self._before_step, self._after_step)
+
+    def _notice(self, optimizer: Optimizer) -> None:
+        """Hook an optimizer that is about to step the model, unless it is a part of a hooked one, or wraps one."""
+        if self._is_hooked(optimizer) or not self.engine.replica.ownership.concerns(optimizer):
+            return
+        is_aside = self.engine.holds_average or torch._C._current_graph_task_id() >= 0
+        if not is_aside and not any(map(self._is_hooked, (*with_wrapped(optimizer), *enclosing_steps()))):
+            _unhook(self._latest)
+            self._latest.append(self._hook_steps(optimizer))
+
+    def _is_hooked(self, optimizer: Optimizer) -> bool:
+        registry = id(hooks_of(optimizer))
+        return any(registry in hooked.registries for hooked in self._given + self._latest)
+
+    def _replace(self, index: int, optimizer: Optimizer) -> None:
+        """Let an optimizer take the place of a given one, and keep the algorithm's state."""
+        self.engine.replica.ownership.replace(index, optimizer)
+        _unhook(self._latest)
+        self._given[index].remove()
+        self._given[index] = self._hook_steps(optimizer)
 
     def _hook_gradients(self) -> None:
         """Let the engine see backward passes, in case the loop calls neither the model itself nor an optimizer."""
@@ -144,10 +159,6 @@ class LocalSteps:
         note_pass = self.engine._note_pass
         for p in {*parameters[:1], *parameters[-1:]}:
             self._gradient_hooks.append(p.register_post_accumulate_grad_hook(lambda _: note_pass()))
-
-    def _unhook_gradients(self) -> None:
-        while self._gradient_hooks:
-            self._gradient_hooks.pop().remove()
 
     def _track_skipped_steps(self) -> None:
         """Meet the other workers before each of the loop's collectives, until :meth:`detach`."""
@@ -186,7 +197,7 @@ class LocalSteps:
             if is_training:  # a zeroth-order method needs no gradients
                 self.engine._note_pass()
             return
-        self._unhook_gradients()
+        _unhook(self._gradient_hooks)
         self.disable_ddp_sync(wrapper)
         if wrapper is not None and wrapper._join_config.enable:
             self._follow_join()
@@ -223,22 +234,9 @@ class LocalSteps:
             if wrapper.static_graph:  # or its first backward pass would wait for an exchange
                 setattr(wrapper, FIRST_BACKWARD_DONE, True)
 
-    def _is_part_of_a_step(self, index: int, optimizer: Optimizer) -> bool:
-        """Return whether a hooked step runs within another for the same optimizer, or is a wrapped one's in a backward.
-
-        A wrapper that updates each parameter as soon as it has its gradient ends the step with its own ``step()``.
-        """
-        if not self._is_given(index, optimizer) and torch._C._current_graph_task_id() >= 0:
-            return True
-        return any(id(hooks_of(outer)) in self._registries[index] for outer in enclosing_steps())
-
-    def _is_given(self, index: int, optimizer: Optimizer) -> bool:
-        """Return whether a hook was called for the optimizer that the loop has given, and not for one inside it."""
-        return hooks_of(optimizer) is hooks_of(self._scaled_steps[index].optimizer)
-
     @torch.compiler.disable
-    def _before_step(self, index: int, optimizer: Any, arguments: Any, options: Any) -> Any:
-        if self._is_part_of_a_step(index, optimizer) or not self._steps_in_parts[index].begins(optimizer):
+    def _before_step(self, hooked: HookedOptimizer, optimizer: Any, arguments: Any, options: Any) -> Any:
+        if hooked.is_within_a_step(optimizer) or not hooked.parts.begins(optimizer):
             return None
         if self._steps and self._steps.lags_within_worker:
             raise SyncError(JOIN_WITHIN_A_WORKER)
@@ -246,12 +244,12 @@ class LocalSteps:
         self.engine.before_batch(sync_buffers=not self._sees_forward)
         closure = next((value for value in (*arguments[1:], *options.values()) if callable(value)), None)
         if closure is None or not self._exchanges_gradients:
-            return self._after_backward(index, optimizer)
+            return self._after_backward(hooked, optimizer)
         self.engine.before_update()  # the optimizer may move the weights before it calls the closure
 
         def exchanging() -> Any:
             loss = closure()
-            self._after_backward(index, optimizer)
+            self._after_backward(hooked, optimizer)
             return loss
 
         def instead(value: Any) -> Any:
@@ -259,31 +257,30 @@ class LocalSteps:
 
         return tuple(map(instead, arguments)), {name: instead(value) for name, value in options.items()}
 
-    def _after_backward(self, index: int, optimizer: Optimizer) -> None:
+    def _after_backward(self, hooked: HookedOptimizer, optimizer: Optimizer) -> None:
         try:
-            self.engine.after_backward(index=index)
+            self.engine.after_backward(index=hooked.optimizer)
         except SyncError as error:
             if self._has_seen_join and self._exchanges_gradients:
                 raise SyncError(f"{error} {JOIN_IN_LOCKSTEP}") from error
             raise
-        if self._is_given(index, optimizer):  # a GradScaler skips any other by itself
-            self._scaled_steps[index].skip_if_overflowed()
+        if hooked.is_outermost(optimizer):  # a GradScaler skips any other by itself
+            hooked.scaled_steps.skip_if_overflowed()
 
     @torch.compiler.disable
-    def _after_step(self, index: int, optimizer: Optimizer, *_: Any) -> None:
-        if not self._is_part_of_a_step(index, optimizer) and self._steps_in_parts[index].ends(optimizer):
-            self.engine.after_step(index)
+    def _after_step(self, hooked: HookedOptimizer, optimizer: Optimizer, *_: Any) -> None:
+        if not hooked.is_within_a_step(optimizer) and hooked.parts.ends(optimizer):
+            self.engine.after_step(hooked.optimizer)
 
     def detach(self) -> None:
         """Remove the hooks, and enable DDP's gradient all-reduce again."""
         self._hook_forward(())
-        self._unhook_gradients()
         self._join_patches.undo()
         if self._steps:
             self._steps.close()
-        self._steps, self._scaled_steps = None, []
-        while self._hooks:
-            self._hooks.pop().remove()
+        self._steps = None
+        for hooks in (self._gradient_hooks, self._hooks, self._latest, self._given):
+            _unhook(hooks)
         while self._wrappers:
             wrapper, done = self._wrappers.popitem()
             wrapper.require_backward_grad_sync = True
@@ -360,7 +357,7 @@ def local_steps(
 
     Args:
         model: one model or a list of several, each of which may be wrapped in DDP.
-        optimizer: one optimizer or several.
+        optimizer: one optimizer or several. The steps of any other optimizer on the models count, too.
         algorithm: a configuration, or the name of a preset. ``"quantized"`` needs the models wrapped in DDP, and takes
             ``node``.
         workers: the workers that train together; None makes every process a worker.
@@ -423,8 +420,8 @@ def local_steps(
         with _reporting_other_wrappers(models, participants):
             yield steps
         steps.finish()
-        for each in optimizers:  # so that workers stay equal if the loop continues with DDP
-            average_state(participants, each, trainable(each))
+        for each in dict.fromkeys([*optimizers, *(runtime.optimizer for runtime in steps.engine.runtimes)]):
+            average_state(participants, each, trainable(each), required=False)  # the loop may continue with DDP
     except BaseException as error:
         if participants is not workers:
             participants.abort(error)

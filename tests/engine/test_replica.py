@@ -85,5 +85,5 @@ def test_a_parameter_that_two_optimizers_hold_trains_as_with_averaged_gradients(
 
 @taking_turns(2)
 def test_an_algorithm_that_replaces_the_step_refuses_a_parameter_with_two_optimizers(workers):
-    with pytest.raises(ValueError, match=r"needs one optimizer, and 0\.0\.weight has two"):
+    with pytest.raises(ValueError, match=r"needs one optimizer from the start, which 0\.0\.weight"):
         two_tasks(workers, "apmsqueeze", torch.optim.Adam, {"lr": 0.003})

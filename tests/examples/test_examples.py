@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from benchmarks.hosts.network import Network, Unavailable, check
-from tests.loops.outcomes import UNCOUNTED_STEPS
 from tests.preloaded import python, search_path
 
 pytestmark = pytest.mark.examples
@@ -32,7 +31,6 @@ def run(folder: Path, *arguments: str, launcher: tuple[str, ...] = ()) -> str:
     done = subprocess.run(command, cwd=folder, env=environment, timeout=LIMIT, text=True, capture_output=True)
     assert done.returncode == 0, f"{done.stdout[-4000:]}\n{done.stderr[-4000:]}"
     assert "DivergenceWarning" not in done.stderr, done.stderr[-4000:]
-    assert UNCOUNTED_STEPS not in done.stdout + done.stderr, done.stderr[-4000:]
     assert "without no_sync" not in done.stderr, done.stderr[-4000:]
     return done.stdout
 
@@ -109,7 +107,6 @@ def test_two_machines_train_together(tmp_path: Path):
     assert numbers(first.splitlines()[-1])[0] > 85  # 25 by guessing
     assert "accuracy" not in second
     assert "DivergenceWarning" not in warned
-    assert UNCOUNTED_STEPS not in warned
 
 
 @pytest.mark.parametrize("name", ["quantized", "slowmo", "lean"])
@@ -200,7 +197,6 @@ def test_a_plain_script_becomes_a_sweep_with_wandb_and_a_report(tmp_path: Path):
             command.split(), cwd=folder, env=environment, timeout=LIMIT, text=True, capture_output=True
         )
         assert done.returncode == 0, f"{done.stdout[-4000:]}\n{done.stderr[-4000:]}"
-        assert UNCOUNTED_STEPS not in done.stdout + done.stderr
     records = [json.loads(file.read_text()) for file in folder.glob("multirun/*/*/*/result.json")]
     assert [record["steps"] for record in records] == [5 * 1408 // (2 * 16)] * 4
     assert len({record["settings"]["model.lr"] for record in records}) == 4

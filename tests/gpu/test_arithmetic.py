@@ -252,15 +252,15 @@ def test_blocks_and_tables_take_the_lengthened_outer_steps_of_the_cpu(table):
 
 
 @pytest.mark.parametrize("captures", [False, True])
-def test_updates_by_hand_get_a_warning_unless_a_cuda_graph_is_captured(captures, recwarn):
+def test_updates_by_hand_are_synced_unless_a_cuda_graph_is_captured(captures):
     def update_by_hand(workers):
         model = nn.Linear(8, 8).to(CARD)
-        with local_steps(model, torch.optim.SGD(model.parameters()), "local_sgd", workers):
+        with local_steps(model, torch.optim.SGD(model.parameters()), "local_sgd", workers) as steps:
             for _ in range(40):
                 model(torch.ones(8).to(CARD))
                 for p in model.parameters():
                     p.detach().add_(0.01)
+        assert bool(steps.report.count) != captures
 
     with gpu("float32"), patch.object(torch.cuda, "is_current_stream_capturing", lambda: captures):
         together(Workers.simulated(2), update_by_hand)
-    assert sum("The weights keep changing" in str(each.message) for each in recwarn) == (0 if captures else 1)

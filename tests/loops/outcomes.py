@@ -7,7 +7,7 @@ import signal
 import tempfile
 import warnings
 from contextlib import suppress
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 
 import torch
@@ -19,9 +19,6 @@ from tests.loops.programs import run_on_rank
 DRAWS = 600
 LONGEST_SERIES = 25
 RELEASES = "0.11", "0.12", "0.13", "0.14"
-
-UNCOUNTED_STEPS = "The weights keep changing, but no step"
-"""The start of a warning that is false in every draw, because all train by ``optimizer.step()``."""
 
 STALL, TICK = 7.0, 0.2
 """The seconds of sleep after which a program hangs, and the interval at which its processes are looked at.
@@ -42,7 +39,7 @@ def recorded(name):
 
 
 def outcomes_of(programs, context, with_ddp=False, stall=STALL):
-    """Return by seed the "end" of each program, with its "error" or else each rank's results, and any "warning".
+    """Return by seed the "end" of each program, with its "error" or else each rank's results.
 
     Programs with equally many ranks share their processes, until one of them fails.
     """
@@ -73,8 +70,7 @@ def _run_series(series, context, folder, with_ddp, stall):
 
 
 def _read(program, folder, have_ended):
-    warned = [file.read_text() for file in folder.glob(f"{program.seed}_*.warning")]
-    return _read_end(program, folder, have_ended) | ({"warning": warned[0]} if warned else {})
+    return _read_end(program, folder, have_ended)
 
 
 def _read_end(program, folder, have_ended):
@@ -115,19 +111,13 @@ def _run(rank, series, folder, batches, with_ddp):
     os.environ["SLOWMO_KERNELS"] = "plain"  # or each release would compile its own
     os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # gloo prints why it aborts
     warnings.simplefilter("ignore")
-    warnings.filterwarnings("always", UNCOUNTED_STEPS)
     logging.disable()
 
     def on_batch():
         batches.value += 1
         signal.alarm(900)  # should the parent die
 
-    def write_warning(seed, message, *_):
-        if str(message).startswith(UNCOUNTED_STEPS):
-            (folder / f"{seed}_{rank}.warning").write_text(str(message))
-
     for program, port in series:
-        warnings.showwarning = partial(write_warning, program.seed)
         os.environ["MASTER_PORT"] = str(port)
         try:
             result = run_on_rank(program, rank, folder / str(program.seed), on_batch, with_ddp)

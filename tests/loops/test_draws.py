@@ -5,7 +5,6 @@
 3. Any other program ends too, or raises an error that names the step and the idiom.
 4. No rank takes more than ``max_steps`` allows, and a program that was sound under 0.14 keeps its whole outcome.
 
-None is warned that its steps go uncounted.
 """
 
 import multiprocessing
@@ -158,7 +157,6 @@ def test_a_scheduler_that_cannot_follow_an_adopted_step_resumes_at_its_own_ranks
 @draws(range(DRAWS))
 def test_a_drawn_program_keeps_within_max_steps_and_keeps_a_sound_outcome_without_a_warning(seed, part):
     program, outcome, before = Program.drawn(seed), outcomes(part)[seed], recorded("0.14")[seed]
-    assert "warning" not in outcome, outcome
     if "updates" in outcome:
         assert not overruns(program, outcome), outcome
     if program.lengths or not is_sound(program, before):  # 0.14 ended an epoch with the shortest stream

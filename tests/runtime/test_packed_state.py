@@ -143,13 +143,15 @@ class Sealed(torch.Tensor):
         return NotImplemented
 
 
-def test_state_whose_values_cannot_be_read_stays_local_with_a_warning():
+def test_state_whose_values_cannot_be_read_is_an_error_if_the_algorithm_has_to_average_it():
     def seal(step, loop, model, optimizer):
         optimizer.state[model.layer.weight]["sealed"] = Sealed(torch.ones_like(model.layer.weight))
 
-    with pytest.warns(UserWarning, match="state of type Sealed is not averaged"):
+    with pytest.warns(UserWarning, match="state of type Sealed cannot be averaged"):
         models = simulate(2, lambda workers: train(workers, "AdamW8bit", LocalSGD(3), 4, seal)[0])
     assert torch.equal(*(model.layer.weight for model in models))
+    with pytest.raises(TypeError, match="state of type Sealed cannot be averaged"):
+        simulate(2, lambda workers: train(workers, "AdamW8bit", SlowMo(sync_every=3, inner_buffers="average"), 4, seal))
 
 
 def test_lean_reads_the_packed_second_moments_of_an_embedding_table():

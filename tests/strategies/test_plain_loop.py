@@ -432,8 +432,7 @@ def test_fabric_names_an_optimizer_that_it_has_not_been_given(tmp_path):
     none, one, both = run_trainers(2, train_with_optimizers, str(tmp_path))[0]
     assert [is_equal for _, is_equal in (none, one, both)] == [True, False, False]
     assert ["has not set up the optimizer SGD" in text for text in none[0]] == [True]
-    assert ["is never averaged" in text for text in one[0]] == [True]
-    assert not both[0]
+    assert not one[0] + both[0]
 
 
 def train_on_two_levels(rank):

@@ -8,7 +8,7 @@ from statistics import fmean
 
 from torch import Tensor
 
-from lightning_slowmo.engine._tensors.state import parameter_names
+from lightning_slowmo.communication.buckets import is_local
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.runtime.base import Runtime, average
 
@@ -27,11 +27,12 @@ def agree_on_parameters(replica: Replica, runtime: Runtime) -> None:
     A parameter that is no longer synced is averaged for the last time. One that some worker has not added to its
     optimizer yet stays local until all have.
     """
-    names, held = parameter_names(replica.module, replica.optimizers), runtime.held_parameters()
+    replica.ownership.keep_differing_local()
+    names, held = replica.ownership.names(), runtime.held_parameters()
     overwritten = runtime.overwritten or (runtime.synced if runtime.externally_modified else ())
     local: list[Iterable[Tensor]] = [held, overwritten, (p for p in held if id(p) in runtime.stepped)]
     excluded = {*runtime.excluded, *map(id, runtime._aliases)}
-    local.append(p for p in held if p.requires_grad and id(p) not in excluded and not hasattr(p, "_ddp_ignored"))
+    local.append(p for p in held if p.requires_grad and id(p) not in excluded and not is_local(p))
     rows = replica.workers.gather_objects([{names[p] for p in parameters if p in names} for parameters in local])
     everywhere = set.intersection(*(row[0] for row in rows))
     _, overwritten, stepped, trained = (

@@ -1,9 +1,9 @@
-"""A run-time check that the tensors that DDP would keep equal are equal here, too, or are covered by a rule."""
+"""A run-time check that the tensors that DDP would keep equal are equal here, too. It repairs those that are not."""
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from math import isclose
@@ -12,43 +12,14 @@ from torch import Tensor
 
 from lightning_slowmo.communication.checksums import norms
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.engine._tensors.master_copies import with_master_copies
 from lightning_slowmo.engine._tensors.state import shared_buffers, shared_tensors
 from lightning_slowmo.engine.replica import Replica
-from lightning_slowmo.runtime.base import Runtime
+from lightning_slowmo.runtime.base import Runtime, average
 
 MANY_RESTARTS = 4
 """The number of restarts of one tensor that cause a warning, if they come in every other period or more often."""
 
 KEEP_LOCAL = "list it in the module's _ddp_params_and_buffers_to_ignore"
-
-MESSAGES = {
-    "unsynced": (
-        "is never averaged, because no optimizer of the strategy holds it, so each worker trains it alone. Return its "
-        "optimizer from configure_optimizers, or pass it to local_steps. If gradients do not train it, set "
-        "requires_grad=False."
-    ),
-    "replicated": (
-        "differs between workers where the algorithm assumes that it is equal. Make changes outside the optimizer "
-        f"the same on all ranks, or {KEEP_LOCAL}."
-    ),
-    "global": (
-        "has different global parameters on different workers, which no sync corrects. Resume from a checkpoint, which "
-        "makes them equal, and report this as a bug unless the workers' hardware differs."
-    ),
-    "restarted": (
-        "keeps being overwritten outside the optimizer, and each time takes a blocking, uncompressed all-reduce and "
-        f"loses its outer momentum. Change it in smaller steps or less often, or {KEEP_LOCAL}."
-    ),
-    "buffer": (
-        f"differs between workers and cannot be synced. Give it the same shape and dtype on all ranks, or {KEEP_LOCAL}."
-    ),
-    "reverted": (
-        "was reset to its values from before an outer step, which is thereby lost. If you swap weights for a forward "
-        "pass, swap them in on_train_batch_start or later, and restore them before the optimizer steps."
-    ),
-}
-"""For each kind of finding, the rest of a sentence that starts with a tensor's name."""
 
 
 class DivergenceWarning(UserWarning):
@@ -56,48 +27,60 @@ class DivergenceWarning(UserWarning):
 
 
 class Guard:
-    """Compares the norms of tensors across workers, and warns once about each tensor that differs.
+    """Compares the norms of tensors across workers.
 
     Args:
         replica: this worker's state.
     """
 
     def __init__(self, replica: Replica) -> None:
-        self.replica, self._reported = replica, set[str]()
+        self.replica, self._reported = replica, set[Tensor]()
         self._restarts: dict[Tensor, list[int]] = {}  # for each tensor, the periods in which it was last restarted
-        self._with_master_copies = with_master_copies(replica.module, replica.optimizers)
 
     def check(self, workers: Workers, runtimes: Sequence[Runtime]) -> None:
         """Collective: compare everything that should be equal now; of buffers, only the shapes.
 
+        Weights that the algorithm takes to be equal are averaged. Those whose global parameters differ restart from
+        their average at the next sync.
+
         Args:
             workers: the workers to compare with.
             runtimes: the runtimes whose replicated state is expected to be equal.
+
+        Raises:
+            ValueError: if a persistent buffer has another shape or dtype on another worker.
         """
         if workers.size == 1:
             return
         module, expected = self.replica.module, dict[tuple[str, str], Tensor]()
         tensors = shared_tensors(module)
-        held = {p for optimizer in self.replica.optimizers for group in optimizer.param_groups for p in group["params"]}
-        for name, t in tensors.items():
-            if t not in held:
-                if t.requires_grad and t.is_leaf and t not in self._with_master_copies:
-                    expected["unsynced", name] = t
-                continue
-            for runtime in runtimes:
+        for runtime in runtimes:
+            held = set(runtime.held_parameters())
+            for name, t in tensors.items():
                 anchor = runtime.state.get(t, {}).get("anchor")
-                if runtime.in_lockstep:
-                    expected["replicated", name] = t
+                if runtime.in_lockstep and t in held:
+                    expected["weight", name] = t
                 elif "anchor" in runtime.replicated_keys and anchor is not None and anchor.numel():
-                    expected["global", name] = anchor
-        buffers = shared_buffers(module) if self.replica.syncs_buffers else {}
-        local = {key: ("", norm) for key, norm in zip(expected, norms(expected.values(), 2).tolist(), strict=True)}
-        local |= {("buffer", name): (f"{list(t.shape)} {t.dtype}", 0.0) for name, t in buffers.items()}
-        rows = workers.gather_from_peers(local)
+                    expected["anchor", name] = anchor
         # Non-persistent buffers are often caches, which each worker resizes as it needs.
-        differing = [key for key in local if _differs(rows, key, may_be_resized=key[1] not in tensors)]
-        for kind in MESSAGES:
-            self._warn(kind, [name for other, name in differing if other == kind])
+        buffers = shared_buffers(module).keys() & tensors.keys() if self.replica.syncs_buffers else ()
+        local = {key: ("", norm) for key, norm in zip(expected, norms(expected.values(), 2).tolist(), strict=True)}
+        local |= {("buffer", name): (f"{list(tensors[name].shape)} {tensors[name].dtype}", 0.0) for name in buffers}
+        rows = workers.gather_from_peers(local)
+        differing = {key for key in local if _differs(rows, key)}
+        if workers.processes > workers.size:  # each process of a worker has compared its own shards
+            with workers.counted_as(0):
+                differing = differing.union(*workers.gather_objects(differing))
+        if names := sorted(name for kind, name in differing if kind == "buffer"):
+            raise ValueError(
+                f"{names[0]} differs between workers and cannot be synced. Give it the same shape and dtype on all "
+                f"ranks, or {KEEP_LOCAL}."
+            )
+        if weights := [t for name, t in tensors.items() if ("weight", name) in differing]:
+            with workers.overhead():
+                average(workers, [weights])
+        for runtime in runtimes:
+            runtime.mark_overwritten(tensors[name] for kind, name in differing if kind == "anchor")
 
     @contextmanager
     def checking_sync(self, runtime: Runtime) -> Iterator[None]:
@@ -119,26 +102,18 @@ class Guard:
         period = runtime.syncs // getattr(runtime, "fragments", 1)
         for p in runtime.overwritten:
             periods = self._restarts[p] = [*self._restarts.get(p, ()), period][-MANY_RESTARTS:]
-            if len(periods) == MANY_RESTARTS and period - periods[0] < 2 * MANY_RESTARTS:
-                self.report("restarted", [p])
-
-    def report(self, kind: str, parameters: Iterable[Tensor]) -> None:
-        """Warn about parameters that this worker has found by itself; ``kind`` is a key of :data:`MESSAGES`."""
-        if found := set(parameters):
-            self._warn(kind, [name for name, p in shared_tensors(self.replica.module).items() if p in found])
-
-    def _warn(self, kind: str, names: Sequence[str]) -> None:
-        if new := [name for name in names if name not in self._reported]:
-            self._reported.update(new)
-            others = f" The same holds for {', '.join(new[1:4])}{', ...' if new[4:] else '.'}" if new[1:] else ""
-            warnings.warn(f"{new[0]} {MESSAGES[kind]}{others}", DivergenceWarning, stacklevel=2)
+            if len(periods) == MANY_RESTARTS and period - periods[0] < 2 * MANY_RESTARTS and p not in self._reported:
+                self._reported.add(p)
+                warnings.warn(
+                    f"{self.replica.ownership.names().get(p)} keeps being overwritten outside the optimizer, and each "
+                    "time takes a blocking, uncompressed all-reduce and loses its outer momentum. Change it in smaller "
+                    f"steps or less often, or {KEEP_LOCAL}.",
+                    DivergenceWarning,
+                    stacklevel=2,
+                )
 
 
-def _differs(
-    rows: Sequence[Mapping[tuple[str, str], tuple[str, float]]], key: tuple[str, str], may_be_resized: bool
-) -> bool:
+def _differs(rows: Sequence[Mapping[tuple[str, str], tuple[str, float]]], key: tuple[str, str]) -> bool:
     """Return whether the workers that have a tensor disagree on it. The tolerance allows for different hardware."""
     shapes, values = zip(*(row[key] for row in rows if key in row), strict=True)
-    if len(set(shapes)) > 1:
-        return not may_be_resized
-    return not isclose(min(values), max(values), rel_tol=1e-6)
+    return len(set(shapes)) > 1 or not isclose(min(values), max(values), rel_tol=1e-6)

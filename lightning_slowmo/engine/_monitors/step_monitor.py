@@ -1,13 +1,15 @@
-"""Warns if the weights keep changing while no optimizer step is counted, so that the workers never sync.
+"""Finds the updates of a loop that changes the weights without an optimizer's step, so that they count as steps.
 
 The loop's hooks report *passes*. From the fourth pass without a step, the weights are sampled: first in every pass, to
 recognize a loop that perturbs and restores them, and then at growing gaps. Each number of passes is sampled once in a
 run, so gradient accumulation is sampled only before its first step.
+
+Once the samples show training, every pass that finds other weights follows an update, until an optimizer steps again.
+A false alarm only costs syncs.
 """
 
 from __future__ import annotations
 
-import warnings
 from dataclasses import dataclass, field
 
 import torch
@@ -15,11 +17,11 @@ from torch import Tensor
 from torch.nn.parameter import is_lazy
 
 from lightning_slowmo.communication.buckets import local_tensor
-from lightning_slowmo.engine._monitors.guard import DivergenceWarning
 from lightning_slowmo.engine._tensors.drift_sample import _view
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.runtime._packed_state import is_packed
 from lightning_slowmo.runtime.base import Runtime
+from lightning_slowmo.runtime.wrapped_optimizers import running_steps
 
 FIRST_PASS, FIRST_SAMPLES = 4, 12
 """The first pass that is sampled, and the number of samples that follow each other directly. These are kept."""
@@ -36,13 +38,6 @@ ROUNDING = 1e-5
 MOST_TENSORS = 32
 """The number of parameters that are sampled."""
 
-UNCOUNTED_STEPS = (
-    "The weights keep changing, but no step of {optimizer} has been counted, so the workers do not sync and each "
-    "trains alone. Pass the optimizer whose step() changes them to local_steps or fabric.setup, or return it from "
-    "configure_optimizers. After an update by hand, call optimizer.zero_grad() and then optimizer.step(). A loop "
-    "that drives an Engine must call its after_step()."
-)
-
 Sample = dict[Tensor, Tensor]
 """Some elements of each of some parameters."""
 
@@ -56,16 +51,18 @@ class Pause:
         passes: the number of passes so far.
         next_sample: the number of passes at which the next sample is taken. A step does not reset it.
         samples: the first samples, and the latest ones.
+        by_hand: the sample after the last update that was counted; None unless the loop is known to train by hand.
     """
 
     position: tuple[int, int] = (0, 0)
     passes: int = 0
     next_sample: int = FIRST_PASS
     samples: list[Sample] = field(default_factory=list)
+    by_hand: Sample | None = None
 
 
 class StepMonitor:
-    """Watches the parameters of each optimizer of one worker, and warns at most once.
+    """Watches the parameters of each optimizer of one worker.
 
     Args:
         replica: this worker's state.
@@ -74,43 +71,63 @@ class StepMonitor:
     def __init__(self, replica: Replica) -> None:
         self._replica, self._pauses = replica, [Pause() for _ in replica.runtimes]
 
-    def observe(self) -> None:
-        """Count a pass, and look at the parameters of any optimizer that has taken no step for unusually many."""
-        for runtime, pause in zip(self._replica.runtimes, self._pauses, strict=False):
+    def observe(self, starts_step: bool = False) -> list[int]:
+        """Count a pass, and return the indices of the runtimes whose parameters were updated by hand before it.
+
+        Args:
+            starts_step: whether the pass is reported from the hook that precedes an optimizer's step.
+        """
+        updated = []
+        for index, (runtime, pause) in enumerate(zip(self._replica.runtimes, self._pauses, strict=True)):
             if (position := (runtime.steps, runtime.syncs)) != pause.position:
                 pause.position, pause.passes, pause.samples = position, 0, []
             pause.passes += 1
-            if pause.passes < pause.next_sample:
+            if pause.by_hand is None and pause.passes < pause.next_sample:
                 continue
-            pause.next_sample += 1 if pause.passes < FIRST_PASS + FIRST_SAMPLES - 1 else 3 + pause.passes // 8
-            if self._trains_alone(runtime, pause.samples):
-                self._pauses = []
-                message = UNCOUNTED_STEPS.format(optimizer=type(runtime.optimizer).__name__)
-                warnings.warn(message, DivergenceWarning, stacklevel=2)
-                return
+            if running_steps(skipped=starts_step):  # LBFGS moves the weights between the passes of its closure
+                pause.passes -= 1
+            elif self._was_updated(runtime, pause):
+                updated.append(index)
+        return updated
+
+    def after_update(self, index: int) -> None:
+        """Note that an update by hand has been counted, and that the engine has changed the weights as it needs to."""
+        self._pauses[index].by_hand = self._sample(self._replica.runtimes[index])
+
+    def after_step(self, index: int) -> None:
+        """Note that an optimizer has stepped."""
+        self._pauses[index].by_hand = None
 
     def release(self) -> None:
         """Drop the samples, which are on the parameters' device."""
         for pause in self._pauses:
-            pause.samples = []
+            pause.samples, pause.by_hand = [], None
 
-    @torch.no_grad()
-    def _trains_alone(self, runtime: Runtime, samples: list[Sample]) -> bool:
-        """Add a sample, and return whether the samples show training. Only the latter waits for a GPU."""
+    def _was_updated(self, runtime: Runtime, pause: Pause) -> bool:
+        """Take a sample, and return whether it shows an update. The first samples do not wait for a GPU."""
+        sample, before = self._sample(runtime), pause.by_hand
+        if before is not None:
+            return any(p in before and not torch.equal(x, before[p]) for p, x in sample.items())
+        pause.next_sample += 1 if pause.passes < FIRST_PASS + FIRST_SAMPLES - 1 else 3 + pause.passes // 8
+        if not sample:
+            return False
+        pause.samples.append(sample)
+        del pause.samples[FIRST_SAMPLES : -MOVES - 1]
+        return len(pause.samples) > FIRST_SAMPLES and _shows_training(pause.samples)
+
+    def _sample(self, runtime: Runtime) -> Sample:
+        """Return a sample of a runtime's parameters; an empty one while a CUDA graph is captured."""
         parameters = self._sampled_parameters(runtime)
         if any(p.is_cuda for p in parameters) and torch.cuda.is_current_stream_capturing():
-            return False
-        samples.append({p: _view(local_tensor(p)).clone() for p in parameters})
-        del samples[FIRST_SAMPLES : -MOVES - 1]
-        return len(samples) > FIRST_SAMPLES and _shows_training(samples)
+            return {}
+        return {p: _view(local_tensor(p)).clone() for p in parameters}
 
     def _sampled_parameters(self, runtime: Runtime) -> list[Tensor]:
         """Return some of a runtime's parameters, or of the module's if no optimizer has any."""
         replica = self._replica
         parameters = runtime.trained_parameters()
         if not any(each.held_parameters() for each in replica.runtimes):
-            local = set(replica.local_tensors().values())
-            parameters = [p for p in replica.module.parameters() if p.requires_grad and p not in local]
+            parameters = [*replica.ownership.unowned().values()]
         changed_by_forward = replica.overwrites._renormalized
         parameters = [p for p in parameters if not is_lazy(p) and p not in changed_by_forward]
         parameters = [p for p in parameters if _is_plain(local_tensor(p))]

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 from torch.nn import Module, Parameter
 
+from lightning_slowmo.communication.buckets import is_local
 from lightning_slowmo.communication.layout import local_shard
 from lightning_slowmo.engine._tensors.state import parameter_names
 from lightning_slowmo.runtime.base import Runtime
@@ -122,7 +123,7 @@ class Aliases:
         addresses = {id(p): _address(p) for p in trained}
         if addresses == self._addresses:
             return
-        self._trained = {p for p in trained if not hasattr(p, "_ddp_ignored")}
+        self._trained = {p for p in trained if not is_local(p)}
         self.bases = self._choose_bases([*overlapping(self._trained)])
         self._addresses, self._buffer_addresses = addresses, {}
         for part in self._syncing_weights:

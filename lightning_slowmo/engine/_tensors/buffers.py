@@ -1,6 +1,7 @@
 """Buffers at a sync: batch-norm statistics are averaged, and every other buffer takes worker 0's values, as with DDP.
 
 Workers first compare short descriptions of their buffers, so a constant buffer is never sent, however large it is.
+The parameters that no runtime syncs are described with them, and are averaged if they differ.
 """
 
 from __future__ import annotations
@@ -11,11 +12,12 @@ from zlib import crc32
 
 import torch
 from torch import Tensor
-from torch.nn import Module
+from torch.nn import Module, Parameter
 
 from lightning_slowmo.communication.buckets import Bucket, buckets, local_tensor, wait_for
 from lightning_slowmo.communication.checksums import launch_checksums, launch_numbers
 from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.engine._tensors.names import by_name
 from lightning_slowmo.engine._tensors.state import batch_norm_statistics, shared_buffers
 
 Description = Mapping[str, Sequence[Any]]
@@ -25,19 +27,10 @@ Updates = Mapping[str, Sequence[Tensor]]
 """For each synced buffer's name, flat tensors: its average and the local values that were sent, on top of which later
 changes are kept; or worker 0's values; or none on worker 0 itself, which may have newer values by then."""
 
-Selection = Callable[[Mapping[str, Tensor]], Mapping[str, Tensor]]
-"""Takes buffers by name, and returns those that are synced."""
 
-
-def describe_buffers(module: Module, select: Selection = dict) -> Description:
-    """Return the description of this worker's buffers."""
-    wait = launch_description(module, select)
-    return wait()
-
-
-def launch_description(module: Module, select: Selection = dict) -> Callable[[], Description]:
-    """Launch the computation of :func:`describe_buffers`, and return a function that waits for it."""
-    if not (buffers := select(shared_buffers(module))):
+def launch_description(module: Module, buffers: Mapping[str, Tensor]) -> Callable[[], Description]:
+    """Launch the description of some of a module's tensors, and return a function that waits for it."""
+    if not buffers:
         return dict
     statistics = batch_norm_statistics(module)
     scalars = {name: local_tensor(t) for name, t in buffers.items() if not local_tensor(t).dim()}  # mostly counters
@@ -83,6 +76,9 @@ def launch_buffer_sync(
         if set(shapes) == {shape} and (average_statistics if checksum is None else len(set(sums)) > 1):
             (statistics if checksum is None else differing).append(name)
     buffers = shared_buffers(module) if statistics or differing else {}
+    if unowned := [name for name in differing if name not in buffers]:
+        buffers |= by_name(module.named_parameters())
+        statistics, differing = statistics + unowned, [name for name in differing if name not in unowned]
     name_of, updates, waits = {t: name for name, t in buffers.items()}, dict[str, list[Tensor]](), []
 
     def expect(bucket: Bucket, *vectors: Tensor) -> None:
@@ -111,6 +107,8 @@ def launch_buffer_sync(
 def write_buffers(module: Module, updates: Updates) -> list[Tensor]:
     """Write the results of a buffer sync, possibly some steps after its launch, and return the buffers concerned."""
     buffers = shared_buffers(module) if updates else {}  # a forward pass may have assigned other tensors meanwhile
+    if updates.keys() - buffers.keys():
+        buffers |= by_name(module.named_parameters())
     # .data leaves the version counter alone: another optimizer's backward pass may still need the buffer.
     live = {name: local_tensor(buffers[name].data) for name, vectors in updates.items() if name in buffers and vectors}
     names = {x: name for name, x in live.items() if x.numel() == len(updates[name][0])}
@@ -122,5 +120,7 @@ def write_buffers(module: Module, updates: Updates) -> list[Tensor]:
             now, columns = bucket.read(), zip(*(updates[names[x]] for x in bucket.parameters), strict=True)
             mean, sent = (torch.cat(column).to(now.device) for column in columns)
             result = mean + (now - sent)  # an outlier in ``sent`` may have decayed since: keep a variance positive
+            if any(isinstance(buffers[names[x]], Parameter) for x in bucket.parameters):
+                result = result.where(now.isfinite(), now)  # some weights are infinite by design
             bucket.write(result.maximum(mean.minimum(now) / 2) if variances else result)
     return [buffers[name] for name in updates if name in buffers]

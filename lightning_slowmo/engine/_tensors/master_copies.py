@@ -17,26 +17,26 @@ CLOSE = 0.25
 """The largest relative distance of a parameter from its master copy. That of independent weights is about 1.4."""
 
 
-def with_master_copies(module: Module, optimizers: Iterable[Optimizer]) -> set[Tensor]:
-    """Return the module's parameters that no optimizer holds, but whose values one holds outside the module.
+def master_copies(module: Module, optimizers: Iterable[Optimizer]) -> dict[Tensor, Tensor]:
+    """Return the module's parameters that no optimizer holds, each with a copy that one holds outside the module.
 
     A master copy has the values of one parameter, or of several in a row.
     """
     held = dict.fromkeys(p for optimizer in optimizers for group in optimizer.param_groups for p in group["params"])
     own = dict.fromkeys(module.parameters())
-    candidates: dict[Tensor, Tensor] = {p: local_tensor(p) for p in own if p not in held and _is_comparable(p)}
-    found = set[Tensor]()
+    candidates: dict[Tensor, Tensor] = {p: local_tensor(p) for p in own if p not in held and is_plain_trained(p)}
+    found = {}
     for master in held:
-        if master in own or not candidates or not _is_comparable(master):
+        if master in own or not candidates or not is_plain_trained(master):
             continue
         rest = local_tensor(master).flatten()
         while (p := _copied_first(rest, candidates)) is not None:
-            found.add(p)
+            found[p] = master
             rest = rest[candidates.pop(p).numel() :]
     return found
 
 
-def _is_comparable(p: Tensor) -> bool:
+def is_plain_trained(p: Tensor) -> bool:
     """Return whether a parameter is trained, and has plain values in this process."""
     if not p.requires_grad or is_lazy(p) or is_packed(p):
         return False

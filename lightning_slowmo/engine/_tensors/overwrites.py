@@ -47,7 +47,8 @@ class WeightOverwriteDetector:
 
     Attributes:
         overwritten: the parameters that are known to be overwritten.
-        reverted: the parameters among them of which an edit has undone an outer step.
+        reverted: the parameters among them of which an edit has undone an outer step. Once there is one, the engine
+            applies outer steps before the user's hooks can copy the weights.
         _compares_early: whether samples are compared before each update, for three more launches. Unless there was an
             edit, :meth:`evaluate` then waits for that comparison, and not for the update that is queued behind it.
     """
@@ -187,13 +188,15 @@ class WeightOverwriteDetector:
             return {}
         self._accumulate()
         watched = [names[p] for p in self._parameters]
-        return {"watched": watched, "paths": [self._path, self._previous_path()], "quiet": self._quiet_periods}
+        state = {"watched": watched, "paths": [self._path, self._previous_path()], "quiet": self._quiet_periods}
+        return state | {"reverted": sorted(names[p] for p in self.reverted)} if self.reverted else state
 
     def load_state_dict(self, names: Mapping[Tensor, str], saved: Mapping[str, Any]) -> None:
         """Restore the result of :meth:`state_dict`, if the same parameters exist."""
         parameters = {name: p for p, name in names.items()}
         if saved and parameters.keys() >= set(saved["watched"]):
             self._watch([parameters[name] for name in saved["watched"]])
+            self.reverted = {parameters[name] for name in saved.get("reverted", ())}
             if len(saved["paths"][0]) == len(self._path):  # the sample of a convolution depends on its memory format
                 self._path, previous = (path.to(self._path.device, copy=True) for path in saved["paths"])
                 self._previous_period, self._quiet_periods = (previous, [self._after]), saved["quiet"]

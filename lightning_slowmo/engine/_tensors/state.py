@@ -5,7 +5,9 @@ state                          at a sync                                    in t
 =============================  ===========================================  ========================
 trained parameters             as the algorithm prescribes                  average
 tensors in their memory        follow them                                  follow them
-other parameters               stay local                                   average
+Kahan buffers                  part of their weights                        stay local
+unowned parameters             averaged if they differ                      average
+frozen parameters              stay local                                   average
 batch-norm statistics          averaged once per period of an outer loop    average
 other buffers                  worker 0's, as with DDP                      worker 0's
 weight copies in an            shifted with the weights; averaged if the    average
@@ -40,13 +42,20 @@ from lightning_slowmo.runtime.optimizer_probes import is_per_element_state, weig
 # The model ------------------------------------------------------------------------------------------------------------
 
 
+def ignored_names(module: Module) -> set[str]:
+    """Return the full names of the tensors that the module, or any module inside it, sets DDP to ignore."""
+    attribute = "_ddp_params_and_buffers_to_ignore"
+    lists = ((prefix, getattr(part, attribute, ())) for prefix, part in module.named_modules())
+    return {f"{prefix}.{name}" if prefix else name for prefix, names in lists for name in names}
+
+
 def shared_tensors(module: Module) -> dict[str, Tensor]:
     """Return the parameters and persistent buffers of a module by name, except those that DDP is set to ignore.
 
     Raises:
         ValueError: if a layer such as ``LazyLinear`` is not initialized yet.
     """
-    ignored = set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
+    ignored = ignored_names(module)
     for prefix, owner in module.named_modules():
         ignored |= {f"{prefix}.{name}".lstrip(".") for name in getattr(owner, "_non_persistent_buffers_set", ())}
     tensors = (*module.named_parameters(), *module.named_buffers())
@@ -57,7 +66,7 @@ def shared_tensors(module: Module) -> dict[str, Tensor]:
 
 def shared_buffers(module: Module) -> dict[str, Tensor]:
     """Return the buffers that DDP would broadcast, by name. These include the non-persistent ones."""
-    ignored = getattr(module, "_ddp_params_and_buffers_to_ignore", ())
+    ignored = ignored_names(module)
     named = ((name, t) for name, t in module.named_buffers() if name not in ignored and not is_lazy(t))
     dense = ((name, t) for name, t in named if t.numel() and t.layout is torch.strided and not t.is_meta)
     return as_stored(by_name(dense))
@@ -71,9 +80,8 @@ def batch_norm_statistics(module: Module) -> set[Tensor]:
 
 def ddp_ignored_tensors(module: Module) -> dict[str, Tensor]:
     """Return the tensors that DDP is set to ignore, by name. They stay local to each worker."""
-    named = {**dict(module.named_parameters()), **dict(module.named_buffers())}
-    ignored = getattr(module, "_ddp_params_and_buffers_to_ignore", ())
-    return as_stored(by_name((name, named[name]) for name in ignored if name in named))
+    ignored, named = ignored_names(module), (*module.named_parameters(), *module.named_buffers())
+    return as_stored(by_name((name, t) for name, t in named if name in ignored))
 
 
 def averaged_tensors(module: Module) -> set[Tensor]:
@@ -82,6 +90,14 @@ def averaged_tensors(module: Module) -> set[Tensor]:
     Other buffers cannot: an average of unit vectors is not a unit vector, and an average of codebooks is no codebook.
     """
     return {p for p in module.parameters() if p.is_floating_point() or p.is_complex()} | batch_norm_statistics(module)
+
+
+@contextmanager
+def keeping_versions(module: Module) -> Iterator[None]:
+    """Let a sync run between a forward and a backward pass, which then combines new weights with old activations."""
+    tensors = [t for t in (*module.parameters(), *module.buffers()) if not is_lazy(t) and not t.is_inference()]
+    with torch.inference_mode(False), torch.autograd._unsafe_preserve_version_counter(tuple(tensors)):
+        yield
 
 
 def same_shape_tensors(workers: Workers, module: Module, exclude: Container[Tensor]) -> list[Tensor]:

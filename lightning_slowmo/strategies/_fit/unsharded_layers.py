@@ -14,7 +14,7 @@ from torch.distributed.tensor import DTensor
 
 from lightning_slowmo.communication.buckets import on_device
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.engine._tensors.state import broadcast_if_different
+from lightning_slowmo.engine._tensors.state import broadcast_if_different, ignored_names
 from lightning_slowmo.strategies._fsdp.model_mesh import fsdp_parameters
 from lightning_slowmo.strategies._quantized.fsdp_buckets import Bucket
 
@@ -29,7 +29,7 @@ class UnshardedLayers:
 
     def __init__(self, model: nn.Module, mesh: DeviceMesh) -> None:
         others = set(mesh.mesh.tolist()) - {dist.get_rank()}
-        ignored = getattr(model, "_ddp_params_and_buffers_to_ignore", ())
+        ignored = ignored_names(model)
         of_fsdp = fsdp_parameters(model.modules())
         candidates = (p for name, p in model.named_parameters() if name not in ignored and p not in of_fsdp)
         self._parameters = [p for p in candidates if others and p.numel() and others.isdisjoint(_ranks_of(p))]

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from itertools import chain
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.nn import Parameter
 from torch.optim import Optimizer
 from typing_extensions import override
 
-from lightning_slowmo.communication.buckets import trainable
 from lightning_slowmo.strategies._hooks.engines import HoldsEngines
 from lightning_slowmo.strategies._lightning.lightning_patches import (
     untoggled,
 )
-from lightning_slowmo.strategies._torch.optimizer_steps import enclosing_steps, held_by, members
+from lightning_slowmo.strategies._torch.optimizer_steps import (
+    StepInParts,
+    enclosing_steps,
+    given_index,
+    held_by,
+    members,
+)
 
 
 class StepHooks(HoldsEngines):
@@ -68,13 +71,13 @@ class StepHooks(HoldsEngines):
         """Step the optimizer, then sync if a sync is due."""
         if self.engine is None:  # in a test, validation or prediction without a fit
             return super().optimizer_step(optimizer, closure, model, **kwargs)
-        index = next(index for index, other in enumerate(self.optimizers) if other is optimizer)
         with untoggled(self.lightning_module):
-            self.engine.before_step(index, optimizer)
+            self._adopt_optimizers()
+            self.engine.before_step(optimizer)
 
         def training_step() -> Any:  # hooks inside the closure see the user's learning rate
             output = closure()
-            self.engine.prepare_step(index)
+            self.engine.prepare_step(optimizer)
             return output
 
         self._stepping.add(self.active_worker)
@@ -82,8 +85,21 @@ class StepHooks(HoldsEngines):
             output = super().optimizer_step(optimizer, training_step, model, **kwargs)
         finally:
             self._stepping.discard(self.active_worker)
-        self._after_step(index)
+        self._after_step(optimizer)
         return output
+
+    @override
+    def lightning_module_state_dict(self) -> dict[str, Any]:
+        """Let a checkpoint's per-worker files have the same optimizers as its main file, even before those step."""
+        if self.engine and self._trainer.state.fn == "fit":
+            self.for_each_worker(self._adopt_optimizers)
+        return super().lightning_module_state_dict()
+
+    def _adopt_optimizers(self) -> None:
+        """Tell the engine of the optimizers that have replaced Lightning's earlier ones."""
+        ownership = self.engine.replica.ownership
+        for index, optimizer in enumerate(self.optimizers[: len(ownership.optimizers)]):
+            ownership.replace(index, optimizer)
 
     def _before_update(self, after_closure: Callable[..., None], *args: Any) -> None:
         """Run the last hooks before an optimizer changes the weights, then look for weights that were overwritten."""
@@ -92,51 +108,53 @@ class StepHooks(HoldsEngines):
             self._skipping.before_update()
         self.engine.before_update()
 
-    def _index_of_direct_step(self, optimizer: Optimizer) -> int | None:
-        """Return the index of an optimizer that is stepped without the strategy, such as SAM's base; else None."""
-        if self.active_worker in self._stepping or not self._trainer.training:
+    def _directly_stepped(self, optimizer: Optimizer) -> Optimizer | None:
+        """Return the optimizer for which a step outside the strategy counts, such as SAM for its base, or None."""
+        ownership = self.engine.replica.ownership
+        if self.active_worker in self._stepping or not self._trainer.training or not ownership.concerns(optimizer):
             return None
-        stepped = held_by(optimizer)
-        trained = (chain(*trainable(runtime.optimizer, runtime.excluded)) for runtime in self.engine.runtimes)
-        return next((index for index, parameters in enumerate(trained) if not stepped.isdisjoint(parameters)), None)
+        index = given_index(optimizer, ownership.optimizers)
+        return optimizer if index is None else ownership.optimizers[index]
 
     @torch.compiler.disable
-    def _is_nested(self, index: int) -> bool:
-        """Return whether a direct step runs within another for the same optimizer, and so is a part of it."""
-        return index in map(self._index_of_direct_step, enclosing_steps())
+    def _counted_step(self, optimizer: Optimizer) -> tuple[Optimizer, StepInParts] | None:
+        """Return that optimizer and the parts of its step, unless this step runs within another that counts."""
+        stepped, given = self._directly_stepped(optimizer), self.engine.replica.optimizers
+        if stepped is None:
+            return None
+        if any(held_by(outer) & held_by(stepped) for outer in map(self._directly_stepped, enclosing_steps()) if outer):
+            return None
+        parts = self._direct_steps[self.active_worker]
+        return stepped, parts[given.index(stepped)] if stepped in given else StepInParts(stepped)
 
     def _before_direct_step(self, optimizer: Optimizer, *_: Any) -> None:
-        if (index := self._index_of_direct_step(optimizer)) is not None:
-            if self._is_nested(index) or not self._direct_steps[self.active_worker][index].begins(optimizer):
-                return
+        if (step := self._counted_step(optimizer)) and step[1].begins(optimizer):
             if self._skipping:
                 self._skipping.before_update()
-            self.engine.prepare_step(index)
+            with untoggled(self.lightning_module):
+                self.engine.before_step(step[0])
+            self.engine.prepare_step(step[0])
             self.engine.before_update()
-        elif self.engine.workers.size > 1 and optimizer not in (synced := self.engine.replica.optimizers):
-            stepped = {p for p in held_by(optimizer) if isinstance(p, Parameter)}
-            self.engine.guard.report("unsynced", stepped.difference(*map(held_by, synced)))
 
     def _after_direct_step(self, optimizer: Optimizer, *_: Any) -> None:
         """Count an optimizer step that bypassed the strategy."""
-        index = self._index_of_direct_step(optimizer)
-        if index is None or self._is_nested(index):
-            return
-        if self._direct_steps[self.active_worker][index].ends(optimizer):
-            self._after_step(index)
+        if (step := self._counted_step(optimizer)) and step[1].ends(optimizer):
+            self._after_step(step[0])
 
-    def _after_step(self, index: int) -> None:
+    def _after_step(self, optimizer: Optimizer) -> None:
         """Count a step, sync if that is due, and pass requests to and from the engine."""
         engine = self.engine
+        indices = engine.replica.ownership.route(optimizer)
         self._sync_log.after_step()
-        self._stopping.send_stop(engine.runtimes[index])
+        for index in indices:
+            self._stopping.send_stop(engine.runtimes[index])
         self._clocks.send(engine)
         with untoggled(self.lightning_module):
-            report = engine.after_step(index)
+            report = engine.after_step(optimizer)
         self._stopping.receive_stop()
         self._clocks.receive(engine)
         if report is not None:
-            runtime = engine.runtimes[index]
+            runtime = engine.runtimes[indices[-1]]
             self._synced |= not (runtime.uses_previous_control and runtime.fragment_index)
             self._sync_log.warn_of_blocking_steps(runtime)
         if self.elastic:  # each elastic worker follows its own clock

@@ -6,19 +6,18 @@ each. SAM's ``second_step`` calls only the inner one, and a container may have o
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Collection
-from types import FrameType
+from collections.abc import Callable, Collection, Sequence
+from threading import Lock
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.utils.hooks import RemovableHandle
 
 from lightning_slowmo.communication.buckets import trainable
-from lightning_slowmo.runtime.wrapped_optimizers import members, with_members
-
-HOOKED_STEP = Optimizer.profile_hook_step(print).__code__
-"""The code of the function with which torch wraps every ``step``, and which runs the hooks."""
+from lightning_slowmo.runtime.wrapped_optimizers import members, running_steps, with_members
 
 
 def held_by(optimizer: Optimizer) -> set[Tensor]:
@@ -38,18 +37,47 @@ def hooks_of(optimizer: Optimizer) -> Any:
 
 
 def enclosing_steps() -> list[Optimizer]:
-    """From a step hook, return the optimizers within whose ``step`` the hooked one runs.
+    """From a step hook, return the optimizers within whose ``step`` the hooked one runs."""
+    return running_steps(skipped=1)
 
-    The stack is read, because no hook follows a step that raises an exception, and so none could keep a count. Call
-    this with ``torch.compile`` disabled.
+
+def given_index(optimizer: Optimizer, given: Sequence[Optimizer]) -> int | None:
+    """Return the index of the given optimizer that another one is, wraps, or is wrapped by; None if there is none."""
+    if optimizer in given:
+        return given.index(optimizer)
+    inside = with_wrapped(optimizer)
+    return next((index for index, each in enumerate(given) if each in inside or optimizer in with_wrapped(each)), None)
+
+
+class StepListener:
+    """Calls a function before the step of every optimizer in this process, until :meth:`remove`.
+
+    All listeners share one hook, because torch's registry must not change while another thread steps.
     """
-    running = []
-    frame: FrameType | None = sys._getframe(1)
-    while frame:
-        if frame.f_code is HOOKED_STEP:
-            running.append(frame)
-        frame = frame.f_back
-    return [each.f_locals["self"] for each in running[1:]]
+
+    _lock = Lock()
+    _all: tuple[StepListener, ...] = ()
+    _hook: RemovableHandle
+
+    def __init__(self, function: Callable[[Optimizer], None]) -> None:
+        self._function = function
+        with self._lock:
+            if not StepListener._all:
+                StepListener._hook = register_optimizer_step_pre_hook(self._notify_all)
+            StepListener._all += (self,)
+
+    def remove(self) -> None:
+        """Stop listening."""
+        with self._lock:
+            StepListener._all = tuple(each for each in StepListener._all if each is not self)
+            if not StepListener._all:
+                self._hook.remove()
+
+    @staticmethod
+    @torch.compiler.disable
+    def _notify_all(optimizer: Optimizer, *_: Any) -> None:
+        for listener in StepListener._all:
+            listener._function(optimizer)
 
 
 class StepInParts:

@@ -1,4 +1,4 @@
-"""Buffers, weights that change outside the optimizer, and the guard that names what no rule covers."""
+"""Buffers, weights that change outside the optimizer, and the guard that repairs what differs."""
 
 import copy
 import warnings
@@ -294,55 +294,50 @@ def test_the_guard_is_silent_with_every_algorithm(name):
 
 
 @pytest.mark.core
-def test_the_guard_names_a_parameter_that_another_optimizer_trains():
-    def run(workers):
-        net = Net()
-        known, other = (torch.optim.SGD([p], 0.05) for p in net.parameters())
-        train(workers, net, LocalSGD(2), 6, lambda *_: other.step(), known)
+@taking_turns(2)
+def test_a_parameter_without_an_optimizer_is_averaged_at_each_sync_once_it_differs(workers):
+    net, found = Net(), []
 
-    assert [text[:28] for text in guard_messages(run)] == ["layer.bias is never averaged"] * 2  # once on each worker
+    def hook(step, loop):
+        net.layer.bias.data += workers.rank * (step > 2)
+        loop.engine.before_batch()
+        found.append(equal(workers, net.layer.bias))
+
+    train(workers, net, LocalSGD(2), 6, hook, torch.optim.SGD([net.layer.weight], 0.05))
+    assert found == [True, True, False, True, False, True]
 
 
 @pytest.mark.core
-def test_the_guard_names_a_buffer_that_cannot_be_synced():
-    def run(workers):
-        net = Net()
+@taking_turns(2)
+def test_a_buffer_that_cannot_be_synced_is_an_error(workers):
+    net = Net()
+    with pytest.raises(ValueError, match="constant differs between workers and cannot be synced"):
         train(workers, net, "slowmo", 12, lambda *_: net.register_buffer("constant", torch.ones(1 + workers.rank)))
 
-    assert [text[:16] for text in guard_messages(run)] == ["constant differs"] * 2
+
+@pytest.mark.core
+@taking_turns(2, each=[14, 24])
+def test_global_parameters_that_differ_between_workers_are_repaired(workers, case):
+    net = Net()
+
+    def corrupt(step, loop):
+        anchor = loop.engine.runtimes[0].state[net.layer.bias]["anchor"]
+        anchor.add_(0.01 * workers.rank * (step == 11))
+        if step == case == 14:
+            with loop.consensus():
+                assert equal(workers, net.layer.bias)
+        elif step == case:
+            assert equal(workers, anchor)
+
+    train(workers, net, Lean(), case, corrupt)
 
 
 @pytest.mark.core
-@pytest.mark.parametrize("steps", [14, 20], ids=["at the end", "during training"])
-def test_the_guard_names_global_parameters_that_differ_between_workers(steps):
-    def run(workers):
-        net = Net()
-
-        def corrupt(step, loop):
-            loop.engine.runtimes[0].state[net.layer.bias]["anchor"].add_(0.01 * workers.rank * (step == 11))
-            if step == 19:
-                loop.engine.guard.check = lambda *_: None
-
-        train(workers, net, Lean(), steps, corrupt)
-
-    assert [text[:42] for text in guard_messages(run)] == ["layer.bias has different global parameters"] * 2
-
-
-@pytest.mark.core
-def test_the_guard_names_a_parameter_if_overwrites_are_not_detected(monkeypatch):
-    def run(workers):
-        net = Net()
-        train(
-            workers,
-            net,
-            SlowMo(sync_every=2),
-            4,
-            lambda step, _: net.layer.bias.data.add_(9 * workers.rank * (step == 2)),
-        )
-
-    assert guard_messages(run) == []
-    monkeypatch.setattr(WeightOverwriteDetector, "evaluate", lambda _: None)
-    assert {text[:10] for text in guard_messages(run)} == {"layer.bias"}
+@taking_turns(2)
+def test_weights_that_an_exchange_of_gradients_takes_to_be_equal_are_averaged(workers):
+    net = Net()
+    train(workers, net, AllReduce(), 6, lambda step, _: net.layer.bias.data.add_(workers.rank * (step == 5)))
+    assert equal(workers, net.layer.bias)
 
 
 def test_a_projection_that_undoes_the_outer_step_of_an_idle_parameter_is_not_reported():
@@ -361,21 +356,20 @@ def test_a_projection_that_undoes_the_outer_step_of_an_idle_parameter_is_not_rep
     assert guard_messages(run) == []
 
 
-def test_weights_that_are_restored_over_an_outer_step_are_named_and_still_averaged():
-    def run(workers):
-        net, real, in_sync = Net(), [], []
-        weight = net.layer.weight
+@taking_turns(2, each=[LocalSGD(3, overlap=1), SlowMo(sync_every=3)])
+def test_outer_steps_precede_a_hook_that_has_restored_weights_over_one(workers, case):
+    net, real, restarted = Net(), [], []
+    weight = net.layer.weight
 
-        def swap(*_):
-            in_sync.append(equal(workers, weight))
-            real[:] = [weight.detach().clone()]
-            weight.data.add_(1e-5)
+    def swap(_, loop):
+        restarted.append(bool(loop.engine.runtimes[0].overwritten or loop.engine.guard._restarts.pop(weight, None)))
+        real[:] = [weight.detach().clone()]
+        weight.data.add_(1e-5)
 
-        def restore(_):
-            weight.data.copy_(real[0] if real else weight.data)
+    def restore(_):
+        weight.data.copy_(real[0] if real else weight.data)
 
-        weight.register_post_accumulate_grad_hook(restore)
-        train(workers, net, LocalSGD(3, overlap=1), 7, swap)
-        assert in_sync[5]
-
-    assert [text[:22] for text in guard_messages(run)] == ["layer.weight was reset"] * 2
+    weight.register_post_accumulate_grad_hook(restore)
+    train(workers, net, case, 18, swap)
+    assert any(restarted[:9])
+    assert not any(restarted[9:])

@@ -1,7 +1,7 @@
-"""Every kind of loop is warned once if it changes the weights without a counted step, and no other loop is."""
+"""Every kind of loop syncs if it trains without an optimizer's step, and no other loop does."""
 
-import warnings
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -9,23 +9,15 @@ import torch
 from lightning.fabric import Fabric
 from torch import nn
 
-from lightning_slowmo import Engine, SimulatedStrategy, SlowMo, SlowMoCallback, local_steps
+from lightning_slowmo import AllReduce, Engine, SimulatedStrategy, SlowMo, SlowMoCallback, local_steps
 from lightning_slowmo.engine._monitors.step_monitor import StepMonitor
+from tests.engine.small_loop import equal
 from tests.harness import run_trainers
-from tests.loops.outcomes import UNCOUNTED_STEPS
-from tests.on_workers import simulate
+from tests.on_workers import on_workers, simulate
 from tests.strategies.hugging_face_fits import Network, needs_transformers, trainer_of
 from tests.strategies.models import Regression, data, trainer
 
 BATCHES, ALGORITHM = 48, SlowMo(sync_every=4)
-
-
-@contextmanager
-def collecting(messages, start=UNCOUNTED_STEPS):
-    with warnings.catch_warnings():
-        warnings.simplefilter("always")
-        warnings.showwarning = lambda message, *_: messages.extend([str(message)] * str(message).startswith(start))
-        yield messages
 
 
 def batches(rank, count=BATCHES):
@@ -43,22 +35,20 @@ def update_by_hand(model):
     model.zero_grad()
 
 
-def warnings_of(loop, build=lambda: Regression().net, size=2, start=UNCOUNTED_STEPS):
-    """Run ``loop(model, optimizer, rank)`` with local steps, and return the warnings from before its end."""
-    messages = []
+def syncs_of(loop, build=lambda: Regression().net, size=2):
+    """Run ``loop(model, optimizer, rank)`` with local steps, and return the number of syncs before its end."""
 
     def train(workers):
         model = build()
         optimizer = torch.optim.SGD(model.parameters(), 0.02)
-        with local_steps(model, optimizer, ALGORITHM, workers):
+        with local_steps(model, optimizer, ALGORITHM, workers) as steps:
             loop(model, optimizer, workers.rank)
-            return [*messages]
+            return steps.report.count
 
-    with collecting(messages, start):
-        return simulate(size, train)[0]
+    return simulate(size, train)[0]
 
 
-# Loops that train alone -----------------------------------------------------------------------------------------------
+# Loops that train by hand ---------------------------------------------------------------------------------------------
 
 
 def by_hand(model, optimizer, rank):
@@ -73,14 +63,6 @@ def in_evaluation_mode(model, optimizer, rank):
 
 def without_calling_the_model(model, optimizer, rank):
     by_hand(nn.Sequential(*model), optimizer, rank)
-
-
-def with_a_later_optimizer(model, optimizer, rank):
-    for each in (optimizer, torch.optim.Adam(model.parameters())):
-        for batch in batches(rank):
-            loss_of(model, batch).backward()
-            each.step()
-            each.zero_grad()
 
 
 def with_accumulation(model, optimizer, rank):
@@ -104,49 +86,78 @@ def without_gradients(model, optimizer, rank):
     [
         by_hand,
         in_evaluation_mode,
-        without_calling_the_model,
-        with_a_later_optimizer,
         with_accumulation,
         without_gradients,
     ],
 )
-def test_a_plain_loop_that_trains_alone_is_warned_once_during_training(loop):
-    (message,) = warnings_of(loop)
-    assert "no step of SGD has been counted" in message
+def test_a_plain_loop_that_trains_by_hand_syncs(loop):
+    assert syncs_of(loop) >= 2
 
 
-def test_the_remedy_for_updates_by_hand_lets_the_workers_sync_without_any_warning():
-    def remedied(model, optimizer, rank):
+@on_workers(2)
+def test_a_loop_that_never_calls_the_model_syncs_in_its_backward_passes(workers):
+    model = Regression().net
+    with local_steps(model, torch.optim.SGD(model.parameters()), ALGORITHM, workers) as steps:
+        without_calling_the_model(model, None, workers.rank)
+        assert steps.report.count >= 6
+
+
+def test_simulated_workers_refuse_such_a_loop():
+    with pytest.raises(RuntimeError, match="simulated workers cannot sync within a backward pass"):
+        syncs_of(without_calling_the_model)
+
+
+def test_each_update_counts_once_however_many_passes_it_has():
+    def accumulating_four(updates, model, optimizer, rank):
+        for index, batch in enumerate(batches(rank, 4 * updates), 1):
+            (loss_of(model, batch) / 4).backward()
+            if index % 4 == 0:
+                update_by_hand(model)
+
+    short, long = (syncs_of(partial(accumulating_four, updates)) for updates in (32, 44))
+    assert long - short == 3
+
+
+def test_an_algorithm_that_has_missed_the_gradients_averages_the_weights():
+    def train(workers):
+        model = Regression().net
+        with local_steps(model, torch.optim.SGD(model.parameters()), AllReduce(), workers) as steps:
+            by_hand(model, None, workers.rank)
+            steps.engine.before_batch()
+            assert equal(workers, model[0].weight)
+
+    simulate(2, train)
+
+
+def test_updates_by_hand_that_an_empty_step_follows_count_once():
+    def with_empty_steps(model, optimizer, rank):
         for batch in batches(rank):
             loss_of(model, batch).backward()
             update_by_hand(model)
-            optimizer.zero_grad()
             optimizer.step()
-        weights.append(model[0].weight.tolist())
 
-    weights = []
-    assert not warnings_of(remedied, start="")
-    assert weights[0] == weights[1]
+    assert syncs_of(with_empty_steps) == BATCHES // 4
 
 
-def test_one_uncounted_optimizer_of_two_is_named():
+def test_the_parameters_of_one_idle_optimizer_of_two_are_synced():
     def train(workers):
         model = Regression().net
         optimizers = torch.optim.SGD(model[0].parameters(), 0.02), torch.optim.Adam(model[2].parameters())
-        with local_steps(model, optimizers, ALGORITHM, workers):
+        with local_steps(model, optimizers, ALGORITHM, workers) as steps:
             for batch in batches(workers.rank):
                 loss_of(model, batch).backward()
                 update_by_hand(model[2])
                 optimizers[0].step()
                 model.zero_grad()
+        return [runtime.syncs for runtime in steps.engine.runtimes]
 
-    with collecting([]) as messages:
-        simulate(2, train)
-    assert ["no step of Adam" in message for message in messages] == [True]
+    stepped, idle = simulate(2, train)[0]
+    assert stepped == BATCHES // 4
+    assert idle >= 6
 
 
 @pytest.mark.parametrize("calls_after_backward", [False, True])
-def test_a_loop_that_omits_the_engines_after_step_is_warned(calls_after_backward):
+def test_a_loop_that_omits_the_engines_after_step_syncs(calls_after_backward):
     def train(workers):
         model = Regression().net
         optimizer = torch.optim.SGD(model.parameters(), 0.02)
@@ -159,10 +170,9 @@ def test_a_loop_that_omits_the_engines_after_step_is_warned(calls_after_backward
             else:
                 optimizer.step()
                 optimizer.zero_grad()
+        return engine.total.count
 
-    with collecting([]) as messages:
-        simulate(2, train)
-    assert len(messages) == 1
+    assert simulate(2, train)[0] >= 6
 
 
 class ByHand(Regression):
@@ -179,42 +189,39 @@ class WithoutOptimizer(ByHand):
 
 
 @pytest.mark.parametrize("kind", [ByHand, WithoutOptimizer])
-def test_the_trainer_warns_once(kind):
-    with collecting([]) as messages:
-        trainer(1, SimulatedStrategy(ALGORITHM, 2)).fit(kind(), batches(0))
-    assert len(messages) == 1
+def test_the_trainer_syncs(kind):
+    trainer(1, strategy := SimulatedStrategy(ALGORITHM, 2)).fit(kind(), batches(0))
+    assert strategy.report.count >= 6
 
 
 def train_by_hand_with_fabric(rank):
     fabric = Fabric(accelerator="cpu", devices=2, strategy="slowmo")
     fabric.launch()
     model, _ = fabric.setup(net := Regression().net, torch.optim.SGD(net.parameters()))
-    with collecting([]) as messages:
-        for batch in batches(rank):
-            fabric.backward(loss_of(model, batch))
-            update_by_hand(model)
+    for batch in batches(rank):
+        fabric.backward(loss_of(model, batch))
+        update_by_hand(model)
     fabric.strategy.finish()
-    return len(messages)
+    return fabric.strategy.report.count
 
 
 @pytest.mark.processes
-def test_fabric_warns_once():
-    assert run_trainers(2, train_by_hand_with_fabric) == [1, 0]
+def test_fabric_syncs():
+    assert run_trainers(2, train_by_hand_with_fabric) == [2, 2]
 
 
 def train_by_hand_with_transformers(rank, folder):
-    fitting = trainer_of(model := Network(), folder, SlowMoCallback(ALGORITHM), max_steps=BATCHES)
+    fitting = trainer_of(model := Network(), folder, callback := SlowMoCallback(ALGORITHM), max_steps=BATCHES)
     fitting.create_optimizer()
     fitting.optimizer.step = (lambda *_: update_by_hand(model)).__get__(fitting.optimizer)  # as a fused update does
-    with collecting([]) as messages:
-        fitting.train()
-    return len(messages)
+    fitting.train()
+    return callback.report.count
 
 
 @pytest.mark.processes
 @needs_transformers
-def test_the_trainer_of_transformers_warns_once(tmp_path):
-    assert run_trainers(2, train_by_hand_with_transformers, tmp_path) == [1, 0]
+def test_the_trainer_of_transformers_syncs(tmp_path):
+    assert min(run_trainers(2, train_by_hand_with_transformers, tmp_path)) >= 6
 
 
 # Loops that change the weights between steps, and do not train by it --------------------------------------------------
@@ -300,21 +307,38 @@ def evaluating_a_line_of_models(model, optimizer, rank):
         evaluating_a_line_of_models,
     ],
 )
-def test_a_long_wait_for_the_first_step_is_no_reason_to_warn(loop):
+def test_a_long_wait_for_the_first_step_is_no_reason_to_sync(loop):
     torch.manual_seed(0)
-    assert not warnings_of(loop)
+    assert not syncs_of(loop)
 
 
-def test_a_table_that_renormalizes_its_rows_is_no_reason_to_warn():
+def test_a_table_that_renormalizes_its_rows_is_no_reason_to_sync():
     def look_up(model, optimizer, rank):
         for rows in torch.arange(4 * MANY).split(4):
             model(rows).sum().backward()
 
-    assert not warnings_of(look_up, lambda: nn.Embedding(4 * MANY, 8, max_norm=1.0))
+    assert not syncs_of(look_up, lambda: nn.Embedding(4 * MANY, 8, max_norm=1.0))
 
 
-def test_a_single_worker_is_not_warned():
-    assert not warnings_of(by_hand, size=1)
+def test_the_passes_within_a_step_of_lbfgs_are_no_updates_by_hand():
+    def train(workers):
+        model, batch = Regression().net, next(iter(batches(workers.rank)))
+        optimizer = torch.optim.LBFGS(model.parameters(), lr=0.01, max_iter=40)
+
+        def closure():
+            optimizer.zero_grad()
+            (loss := loss_of(model, batch)).backward()
+            return loss
+
+        with local_steps(model, optimizer, ALGORITHM, workers) as steps:
+            optimizer.step(closure)
+        return steps.engine.replica.steps
+
+    assert simulate(2, train) == [1, 1]
+
+
+def test_a_single_worker_does_not_sync():
+    assert not syncs_of(by_hand, size=1)
 
 
 def test_the_weights_are_sampled_only_before_the_first_step_and_backward_passes_lose_their_hook():
@@ -327,6 +351,6 @@ def test_the_weights_are_sampled_only_before_the_first_step_and_backward_passes_
                 counts.append(looks.call_count)
 
     counts = []
-    with patch.object(StepMonitor, "_trains_alone", autospec=True, side_effect=StepMonitor._trains_alone) as looks:
-        warnings_of(train)
-    assert set(counts) == {10}  # from the fourth of twelve passes to the step
+    with patch.object(StepMonitor, "_was_updated", autospec=True, side_effect=StepMonitor._was_updated) as looks:
+        syncs_of(train)
+    assert set(counts[2:]) == {18}  # on each worker, from the fourth of twelve passes to the step

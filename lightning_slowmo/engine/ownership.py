@@ -1,0 +1,265 @@
+"""Decides which parameters are synced and which steps count: what DDP would keep equal, and nothing else.
+
+* A parameter that optimizers hold is synced by one runtime, because two outer optimizers would overshoot. A step of any
+  optimizer counts for every runtime with which it shares a parameter.
+* A runtime *follows* the optimizer that has last stepped all of its parameters. It takes the parameter groups, the
+  learning rates and the inner state from that one.
+* A trainable parameter of the model that no runtime has is *unowned*. It is averaged with the buffers if it differs.
+* A tensor stays *local* if a module's ignore list names it, or if it is a parameter outside the model that differs
+  between the ranks before its first step.
+
+Patches the local tensors with DDP's own marker ``_ddp_ignored``, for good.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from torch import Tensor
+from torch.nn import Module
+from torch.optim import Optimizer
+
+from lightning_slowmo.algorithms.all_reduce import AveragedGradients, average_gradients, bind
+from lightning_slowmo.algorithms.slowmo import SlowMoLoop
+from lightning_slowmo.communication.buckets import is_local, trainable
+from lightning_slowmo.communication.checksums import checksums
+from lightning_slowmo.communication.sharding import shard_index
+from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.engine._tensors.master_copies import is_plain_trained, master_copies
+from lightning_slowmo.engine._tensors.names import by_name
+from lightning_slowmo.engine._tensors.state import ddp_ignored_tensors, parameter_names
+from lightning_slowmo.runtime.base import Algorithm, Runtime
+from lightning_slowmo.runtime.optimizer_probes import has_sgd_momentum, runs_collectives
+
+
+@dataclass
+class Phase:
+    """The time for which a runtime has followed optimizers of one kind: that kind, and the step at which it began."""
+
+    kind: str
+    start: int
+
+
+class Ownership:
+    """Assigns the parameters to runtimes, and the optimizers' steps with them. Constructing it is a collective.
+
+    Args:
+        module: the model.
+        optimizers: the optimizers that the loop has given.
+        workers: the workers that train together.
+
+    Attributes:
+        optimizers: the given optimizers, which checkpoints have.
+        runtimes: one for each of them, once they are bound. The list is updated in place.
+    """
+
+    _algorithm: Algorithm
+    _senders: Workers
+
+    def __init__(self, module: Module, optimizers: Sequence[Optimizer], workers: Workers) -> None:
+        self.module, self.optimizers, self.runtimes = module, [*optimizers], list[Runtime]()
+        self._workers, self._phases = workers, dict[int, Phase]()
+        self._routes = WeakKeyDictionary[Optimizer, tuple[int, list[int]]]()  # with the number of its parameters
+        self._concerns = WeakKeyDictionary[Optimizer, bool]()
+        self._outside, self._with_master_copies = set[Tensor](), set[Tensor]()
+        self._first_values: dict[Tensor, str] = {}  # of the parameters outside the model, until they are compared
+        for tensor in ddp_ignored_tensors(module).values():
+            _keep_local(tensor)
+        self.keep_differing_local()
+
+    def bind(self, algorithm: Algorithm, workers: Workers) -> None:
+        """Create a runtime for each optimizer. A parameter that several hold belongs to the first one's.
+
+        Raises:
+            ValueError: if the algorithm does not support the optimizers.
+        """
+        self._algorithm, self._senders = algorithm, workers
+        self._routes.clear()
+        self.runtimes.clear()
+        for optimizer in self.optimizers:
+            taken = _held(optimizer) & set().union(*map(_owned, self.runtimes))
+            self.runtimes.append(bind(algorithm, optimizer, workers, excluded=taken, module=self.module))
+            if taken:
+                self._allow_sharing(self.runtimes[-1], taken)
+
+    def names(self) -> dict[Tensor, str]:
+        """Return the name of each parameter of the given optimizers, and of those that the runtimes follow."""
+        later = [runtime.optimizer for runtime in self.runtimes if runtime.optimizer not in self.optimizers]
+        names = parameter_names(self.module, self.optimizers)
+        return parameter_names(self.module, [*self.optimizers, *later]) | names if later else names
+
+    def unowned(self) -> dict[str, Tensor]:
+        """Return the model's trainable parameters that no runtime syncs, not even through a master copy, by name."""
+        owned = set(map(id, self._with_master_copies)).union(*map(_owned, self.runtimes))
+        others = ((name, p) for name, p in self.module.named_parameters() if id(p) not in owned)
+        return by_name((name, p) for name, p in others if is_plain_trained(p) and not is_local(p))
+
+    # Parameters outside the model -------------------------------------------------------------------------------------
+
+    def local_outside(self) -> dict[str, Tensor]:
+        """Return the parameters outside the model that stay local, by name."""
+        local = {p for p in self._outside if is_local(p)}
+        return {name: p for p, name in self.names().items() if p in local} if local else {}
+
+    def keep_differing_local(self) -> None:
+        """Collective: compare the first values of the parameters outside the model that all ranks have by now."""
+        if next(self.module.parameters(), None) is None:  # without a model, the optimizers' parameters are the model
+            return
+        for optimizer in [runtime.optimizer for runtime in self.runtimes] or self.optimizers:
+            self._note_outside(optimizer)
+        new = {name: p for p, name in self.names().items() if p in self._first_values} if self._first_values else {}
+        with self._workers.counted_as(0):
+            rows = self._workers.gather_objects({n: (shard_index(p), self._first_values[p]) for n, p in new.items()})
+        for name, p in new.items():
+            if all(name in row for row in rows):
+                del self._first_values[p]
+                values = {row[name] for row in rows}
+                if len(values) > len({shard for shard, _ in values}):
+                    _keep_local(p)
+
+    def _note_outside(self, optimizer: Optimizer) -> None:
+        """Record the values of an optimizer's new parameters outside the model. Master copies stand for the model."""
+        inside, held = set(self.module.parameters()), (p for group in optimizer.param_groups for p in group["params"])
+        if inside and (new := [p for p in held if p not in inside and p not in self._outside]):
+            self._outside.update(new)
+            copied = master_copies(self.module, [*self.optimizers, optimizer])
+            self._with_master_copies.update(copied)
+            new = [*set(new).difference(copied.values())]
+            self._first_values |= {p: f"{p.shape} {x}" for p, x in zip(new, checksums(new).tolist(), strict=True)}
+
+    # Steps ------------------------------------------------------------------------------------------------------------
+
+    def concerns(self, optimizer: Optimizer) -> bool:
+        """Return whether an optimizer trains any parameter that is synced."""
+        if optimizer not in self._concerns:
+            synced = {id(p) for p in self.module.parameters() if not is_local(p)}
+            synced.update(id(p) for runtime in self.runtimes for p in runtime.held_parameters() if not is_local(p))
+            self._concerns[optimizer] = not synced.isdisjoint(_held(optimizer))
+        return self._concerns[optimizer]
+
+    def route(self, stepping: int | Optimizer) -> list[int]:
+        """Return the indices of the runtimes for which a step counts, and let those follow that it steps entirely.
+
+        The first one prepares the step.
+
+        Args:
+            stepping: the optimizer that is about to step, or its index if it is a given one.
+
+        Raises:
+            ValueError: if the algorithm does not support this optimizer.
+        """
+        optimizer = self.optimizers[stepping] if isinstance(stepping, int) else stepping
+        size, known = sum(len(group["params"]) for group in optimizer.param_groups), self._routes.get(optimizer)
+        if known is None or known[0] != size:
+            known = self._routes[optimizer] = size, self._find_route(optimizer)
+        return known[1]
+
+    def _find_route(self, optimizer: Optimizer) -> list[int]:
+        self._note_outside(optimizer)
+        held, unowned = _held(optimizer), set(map(id, self.unowned().values()))
+        own = [index for index, given in enumerate(self.optimizers) if given is optimizer]
+        shared = [index for index, runtime in enumerate(self.runtimes) if not held.isdisjoint(_owned(runtime))]
+        route = [*dict.fromkeys(own + shared)] or [0]
+        for index in route:
+            runtime = self.runtimes[index]
+            if runtime.optimizer is optimizer:
+                continue
+            trained = {id(p) for group in trainable(runtime.optimizer, runtime.excluded) for p in group}
+            if trained <= held and (index in shared or not _owned(runtime)):
+                self._follow(index, optimizer)
+            else:
+                self._allow_sharing(runtime, held)
+        first = self.runtimes[route[0]]
+        if held & unowned and isinstance(first, AveragedGradients) and first.started:  # its exchange may be over
+            average_gradients(first.workers, optimizer)
+        return route
+
+    def replace(self, index: int, optimizer: Optimizer) -> None:
+        """Let an optimizer take the place of a given one, also in checkpoints."""
+        if optimizer is not self.optimizers[index]:
+            self._follow(index, optimizer)
+            self.optimizers[index] = optimizer
+
+    def replaced_by(self, optimizer: Optimizer) -> int | None:
+        """Return the index of the given optimizer that has the same parameters as another, if there is one."""
+        return next((index for index, given in enumerate(self.optimizers) if _held(given) == _held(optimizer)), None)
+
+    def _follow(self, index: int, optimizer: Optimizer) -> None:
+        runtime, held, kind = self.runtimes[index], _held(optimizer), _kind(optimizer)
+        phase = self._phases.setdefault(index, Phase(_kind(runtime.optimizer), 0))
+        if kind != phase.kind:
+            # Slow momentum is in units of the learning rate. Optimizers that take turns share their mean rate.
+            if isinstance(runtime, SlowMoLoop) and runtime.steps - phase.start >= runtime.period:
+                runtime.mark_overwritten(runtime.synced)
+            self._phases[index] = Phase(kind, runtime.steps)
+        if kind != _kind(runtime.optimizer):
+            require_local_steps(optimizer)
+            fresh = bind(self._algorithm, optimizer, self._senders)
+            for part, other in zip(runtime.all_parts(), fresh.all_parts(), strict=True):
+                vars(part).update({name: getattr(other, name) for name in part._inner_settings})
+        for part in runtime.all_parts():
+            part._restore_rates()
+            if part.stepped:
+                part.stepped |= held - _held(part.optimizer)
+        taken = set().union(*(_owned(other) for other in self.runtimes if other is not runtime))
+        runtime.set_in_all_parts(optimizer=optimizer, excluded=held & taken)
+        self._routes.clear()
+
+    def _allow_sharing(self, runtime: Runtime, shared: set[int]) -> None:
+        """Raise ValueError unless a runtime's algorithm allows a second optimizer, for parameters of these ``id()``."""
+        if runtime.in_lockstep and not isinstance(runtime, AveragedGradients):
+            names = (name for name, p in self.module.named_parameters() if id(p) in shared)
+            raise ValueError(
+                f"{type(self._algorithm).__name__} computes each step for all workers at once, so each parameter needs "
+                f"one optimizer from the start, which {next(names, 'one')} does not have. Use SlowMo or AllReduce."
+            )
+
+    # Checkpoints ------------------------------------------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the entries of a replica's state that say what has changed since the runtimes were bound."""
+        positions = {id(optimizer): position for position, optimizer in enumerate(self.optimizers)}
+        followed = [
+            [index, positions.get(id(self.runtimes[index].optimizer), index), phase.kind, phase.start]
+            for index, phase in self._phases.items()
+        ]
+        return {key: value for key, value in (("followed", followed), ("local", [*self.local_outside()])) if value}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore the result of :meth:`state_dict`. Call this before the runtimes load theirs."""
+        for index, position, kind, start in state.get("followed", ()):
+            if max(index, position) < len(self.optimizers):
+                self._follow(index, self.optimizers[position])
+                self._phases[index] = Phase(kind, start)
+        for p, name in self.names().items():
+            if name in state.get("local", ()) and p in self._outside:  # all ranks may have loaded one rank's values
+                _keep_local(p)
+
+
+def require_local_steps(optimizer: Optimizer) -> None:
+    """Raise ValueError if an optimizer's step needs the other processes."""
+    if runs_collectives(optimizer):
+        raise ValueError(
+            f"{type(optimizer).__name__} steps for all processes at once, and needs DDP's gradients. Here each worker "
+            "steps alone: use an optimizer for one device, such as torch.optim.Adam or torch.optim.Muon."
+        )
+
+
+def _keep_local(tensor: Any) -> None:
+    tensor._ddp_ignored = True
+
+
+def _held(optimizer: Optimizer) -> set[int]:
+    return {id(p) for group in optimizer.param_groups for p in group["params"]}
+
+
+def _owned(runtime: Runtime) -> set[int]:
+    return _held(runtime.optimizer).difference(runtime.excluded)
+
+
+def _kind(optimizer: Optimizer) -> str:
+    """Return what an algorithm's defaults depend on."""
+    return type(optimizer).__name__ + " with momentum" * has_sgd_momentum(optimizer)
