@@ -36,7 +36,6 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, cast
 
 import torch
-from torch.nn.parameter import is_lazy
 
 from lightning_slowmo.algorithms.all_reduce import NO_STEP
 from lightning_slowmo.communication._user_collectives import JOIN, JOIN_END, listening
@@ -46,6 +45,7 @@ from lightning_slowmo.engine._membership.base import Trigger
 from lightning_slowmo.engine._membership.control import Gathered
 from lightning_slowmo.engine._membership.fixed import FixedMembership
 from lightning_slowmo.engine._membership.places import FIRST_STEP
+from lightning_slowmo.engine._tensors.state import keeping_versions
 from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.runtime.base import Runtime
 
@@ -227,9 +227,8 @@ class SkippedSteps:
 
         That one backward pass then combines the synced weights with the earlier activations.
         """
-        module, before = self.engine.module, [runtime.steps for runtime in self.engine.runtimes]
-        tensors = [t for t in (*module.parameters(), *module.buffers()) if not is_lazy(t) and not t.is_inference()]
-        with torch.inference_mode(False), torch.autograd._unsafe_preserve_version_counter(tuple(tensors)):
+        before = [runtime.steps for runtime in self.engine.runtimes]
+        with keeping_versions(self.engine.module):
             yield
         if adopts:
             self.adopted += Counter({i: runtime.steps - before[i] for i, runtime in enumerate(self.engine.runtimes)})

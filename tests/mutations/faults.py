@@ -112,7 +112,7 @@ FAULTS = {
         "lightning_slowmo/engine/_monitors/guard.py",
         "max(values), rel_tol=1e-6)",
         "max(values), rel_tol=1e-1)",
-        "tests/engine/_monitors/test_guard.py::test_the_guard_names_global_parameters_that_differ_between_workers",
+        "tests/engine/_monitors/test_guard.py::test_global_parameters_that_differ_between_workers_are_repaired",
     ),
     "models_of_different_dtypes_are_not_refused": Fault(
         "lightning_slowmo/strategies/trainer.py",
