@@ -84,8 +84,8 @@ FAULTS = {
     ),
     "a_step_does_not_apply_the_due_outer_step": Fault(
         "lightning_slowmo/engine/engine.py",
-        "set_in_all_parts(optimizer=optimizer)\n        self.replica.apply_outer_step(self.runtimes[index])\n",
-        "set_in_all_parts(optimizer=optimizer)\n",
+        "            self.replica.apply_outer_step(self.runtimes[each])\n",
+        "            pass\n",
         "tests/engine/test_engine.py::test_a_deferred_outer_step_is_applied_before_a_second_step_of_the_same_batch",
     ),
     "training_continues_from_the_average_after_validation": Fault(
