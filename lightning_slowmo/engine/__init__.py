@@ -6,6 +6,7 @@ It may import the earlier layers; of the modules here, only ``engine`` and ``ski
 Each of its parts imports only from those before it:
 
 * ``_tensors/`` has the rules for each kind of tensor.
+* ``migrations/`` converts what earlier releases have saved.
 * ``replica.py``, ``averaged_model.py`` and ``report.py`` have one worker's state, the average of all, and a sync's
   metrics.
 * ``_monitors/`` has the checks and warnings that change no weight.

@@ -123,9 +123,9 @@ def resumed(given: Configuration, saved: Mapping[str, Any] | None, report: bool 
 def _with_values(given: Any, values: Mapping[str, Any]) -> Any:
     """Return a preset with saved values, or as it is if they cannot take its place in an engine that exists."""
     own = stored(given)["values"]
-    if not is_dataclass(given) or _family(values) != _family(own):
+    if not hasattr(given, "__dataclass_fields__") or _family(values) != _family(own):
         return given
-    arguments = {name: getattr(given, name) for name in given._keywords}  # type: ignore[attr-defined]
+    arguments = {name: getattr(given, name) for name in given._keywords}
     try:
         kind = type(given) if values["class"] == own["class"] else _class_named(values["class"])
         for name in values.keys() - {"class", *arguments}:

@@ -82,7 +82,7 @@ OF_0_17 = {
 }
 """Every setting of every preset in the last release that stored none."""
 
-_SPARSE_SIGNS = {"compressor": _of("SignTopK", fraction=0.01, k=None)}
+_SPARSE_SIGNS: dict[str, Any] = {"compressor": _of("SignTopK", fraction=0.01, k=None)}
 _LEAN_OF_0_7 = {"keep_local": 0.5, "damp_momentum": True, "match_progress": False}
 _ISO_LOCO_OF_0_4 = {"outer_lr": 1.4, "outer_momentum": 0.5, "divided": False, "as_far": False, "sgd_share": 1.0}
 
@@ -95,8 +95,10 @@ UP_TO: dict[Release, dict[str, dict[str, Any]]] = {
         | {"sync_every": _STAGES, "compressor": _THREE_BITS, "overlap": 2, "fragments": None, "divided": False}
     },
     (0, 4): {"lean": _ISO_LOCO_OF_0_4 | {"overlap": 1, "fragments": 1}, "iso_loco": _ISO_LOCO_OF_0_4},
-    (0, 2): {"diloco": {"outer_momentum": 0.9}}
-    | {name: {"slow_momentum": 0.5} for name in ("slowmo", "slowmo_sgp", "slowmo_osgp", "slowmo_dpsgd")},
+    (0, 2): {
+        "diloco": {"outer_momentum": 0.9},
+        **{name: {"slow_momentum": 0.5} for name in ("slowmo", "slowmo_sgp", "slowmo_osgp", "slowmo_dpsgd")},
+    },
     (0, 1): {"apmsqueeze": {"floor": 0.0}},
 }
 """What differed from the next entry up to a release, from the newest to the oldest. Another class replaces all."""

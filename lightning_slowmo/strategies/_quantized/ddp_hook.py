@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.futures import Future
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
+from typing_extensions import override
 
 from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.engine.report import SyncReport
@@ -159,6 +160,7 @@ class QuantizedHook(ResumableHook):
             self._all_reduce.close()
             self._accumulation.release()
 
+    @override
     def _rebuild(self) -> None:
         if not self._closed and (model := self._model()) is not None:
             self._close()

@@ -23,6 +23,7 @@ from torch.autograd import Variable
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
 from torch.nn import Module
+from typing_extensions import override
 
 from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.checks import check
@@ -189,6 +190,7 @@ class QuantizedFSDPHook(ResumableHook):
         self._all_reduces = {bucket.all_reduce for bucket in self._buckets if bucket.all_reduce}
         self._counted_bytes = 0
 
+    @override
     def _rebuild(self) -> None:
         for all_reduce in self._all_reduces:
             all_reduce.close()
