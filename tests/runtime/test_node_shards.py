@@ -38,14 +38,14 @@ SHAPES = (40, 24), (24, 24), (24,), (16, 24), (16,)
 OWNERS = 0, 1, 0, 1, 1
 
 
-def train(workers, algorithm, optimizers_of=lambda parameters: [parameters], files=None, resume=False):
+def train(workers, algorithm, optimizers_of=lambda parameters: [parameters], files=None, resume=False, rank=0):
     """Take 20 steps with noisy gradients, or the last 9 of them after a resume, and return the engine."""
     model = nn.ParameterList(normal(*shape, seed=seed) for seed, shape in enumerate(SHAPES))
     optimizers = [torch.optim.SGD(own, 0.1, 0.9) for own in optimizers_of([*model])]
     engine = Engine(algorithm, optimizers, workers, model, shard_syncs=True)
     if resume:
         model.load_state_dict((checkpoint := files.load_checkpoint("main"))["model"])
-        checkpoints.load(engine, checkpoint, 0, "memory://", files, optimizers)
+        checkpoints.load(engine, checkpoint, rank, "memory://", files, optimizers)
     for step in range(11 * resume, 20):
         if step == 11 and files is not None and not resume:
             with engine.consensus():
@@ -81,11 +81,11 @@ def combination(workers, case):
     return history, resumed, problems
 
 
-def resume_in(workers, files):
+def resume_in(workers, files, rank=0):
     """Return the warnings of a resume, and this process's parameters after it has trained on."""
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        engine = train(workers, Lean(4), files=files, resume=True)
+        engine = train(workers, Lean(4), files=files, resume=True, rank=rank)
     return [str(w.message) for w in caught], values(engine), anchors(engine.shared_state())
 
 
@@ -110,13 +110,13 @@ def train_in_nodes(rank):
     single = Workers.from_world(timeout())
     train(single, Lean(4), files=(alone := Files())).finish()
     results["into nodes"], results["out of nodes"] = resume_in(workers, alone), resume_in(single, in_nodes)
-    local = alone.load_checkpoint(path := checkpoints.worker_file("memory://", 0))
-    del local["worker"]  # which earlier versions did not save
-    alone.save_checkpoint(local, path)
-    main = alone.load_checkpoint("main")
-    del main["slowmo"]["processes_per_worker"]
+    local, main = alone.load_checkpoint(checkpoints.worker_file("memory://", 0)), alone.load_checkpoint("main")
+    del local["worker"], main["slowmo"]["processes_per_worker"]  # which format 3 did not have
+    main["slowmo"]["format"] = 3
     alone.save_checkpoint(main, "main")
-    results["into nodes, from an older file"] = resume_in(workers, alone)
+    for other, content in enumerate(single.gather_objects(local)):
+        alone.save_checkpoint(content, f"memory://.slowmo/rank{other}.ckpt")
+    results["into nodes, from an older file"] = resume_in(workers, alone, rank)
 
     engine = train(workers, SlowMo(sync_every=4))
     engine.finish()
