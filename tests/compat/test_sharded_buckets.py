@@ -26,7 +26,8 @@ def earlier_buckets(groups, most=None):
 def state_of_0_8(*arguments, today=Replica.state_dict, **options):
     state = today(*arguments, **options) | {"version": "0.8.0", "started_with": "0.8.0"}
     del state["settings"]
-    state["units"][0]["base"]["messages_are_means"] = True
+    for unit in state["units"]:
+        unit["base"]["messages_are_means"] = True
     return state
 
 

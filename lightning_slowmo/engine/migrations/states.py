@@ -42,7 +42,8 @@ def saved_settings(state: Mapping[str, Any], given: Algorithm) -> dict[str, Any]
 def _first_release(state: Mapping[str, Any], given: Algorithm) -> Release:
     """Return the release whose presets a run has. Before 0.7 it was not stored, so the counters tell."""
     if "started_with" in state:
-        return _release(state["started_with"])
+        major, minor, *_ = state["started_with"].split(".")
+        return int(major), int(minor)
     counters = [unit["counters"] for unit in state["units"]]
     first_phase = isinstance(getattr(given, "sync_every", None), PostLocal) and "owed" not in counters[0]
     if first_phase or all("requested_overlap" in each for each in counters):
@@ -50,39 +51,35 @@ def _first_release(state: Mapping[str, Any], given: Algorithm) -> Release:
     return (0, 5) if all(each.get("as_far") for each in counters) else (0, 4)
 
 
-def _release(version: str) -> Release:
-    major, minor, *_ = version.split(".")
-    return int(major), int(minor)
-
-
 def upgraded_state(state: Mapping[str, Any], run: Run) -> Mapping[str, Any]:
     """Return the shared or the per-worker state of an engine in today's format, without its settings."""
     if "settings" in state:
         return state
     upgraded = without_wrappers(tree_map(lambda leaf: leaf, dict(state)))  # new containers of the same tensors
-    release = _release(state.get("version", "0.6"))
     for index, unit in enumerate(upgraded["units"][: len(run.optimizers)]):
-        groups = run.groups(index, unit.get("synced"))
-        if release < (0, 7):
-            _from_format_3(unit, groups, run.algorithm, run)
+        if "version" not in state:
+            _from_format_3(unit, run.groups(index, unit.get("synced")), run.algorithm, run)
             if syncs := unit.get("pending_syncs"):
                 upgraded["buffers_due"] = syncs[0]["apply_at"]
         while unit:
-            if release < (0, 9) and "w" in unit:
-                _convert_gossip_messages(unit, groups, run)
+            unit["counters"].setdefault("largest", BUCKET_NUMEL)
+            if "w" in unit:
+                _convert_gossip_messages(unit, index, run)
             for name in RETIRED_COUNTERS:
                 unit["counters"].pop(name, None)
             unit = unit.get("base")
     return upgraded
 
 
-def _convert_gossip_messages(unit: dict[str, Any], groups: Groups, run: Run) -> None:
-    """Turn the messages in flight into means, in today's buckets. Those of shards had mixed several shardings."""
-    parameters = {run.names[p]: p for group in groups for p in group}
+def _convert_gossip_messages(unit: dict[str, Any], index: int, run: Run) -> None:
+    """Turn the messages in flight into means, in today's buckets. Up to 0.8, a bucket could mix several shardings."""
     for increment, messages in unit["on_their_way"]:
         if not unit.get("messages_are_means"):  # they were the sum of p_ij x_j
             messages[:] = [(members, x / (increment[run.rank] or 1.0)) for members, x in messages]
-        if is_sharded(parameters.values()) and {n for members, _ in messages for n in members} == parameters.keys():
+        names = {name for members, _ in messages for name in members}
+        groups = run.groups(index, names)
+        parameters = {run.names[p]: p for group in groups for p in group}
+        if is_sharded(parameters.values()) and names == parameters.keys():
             pieces: dict[str, Tensor] = {}
             for members, x in messages:
                 pieces |= zip(members, x.split([_size(parameters[name]) for name in members]), strict=True)
@@ -97,7 +94,6 @@ def _from_format_3(unit: dict[str, Any], groups: Groups, algorithm: Any, run: Ru
     overwritten |= counters.get("externally_modified", False)
     unit |= {"synced": synced, "stepped": synced, "overwritten": synced if overwritten else []}
     counters |= {"externally_modified": overwritten, "findings": []}
-    counters.setdefault("largest", BUCKET_NUMEL)
     if "turn" in counters:  # an outer loop
         fragments = whole_tensors(parameters, counters.setdefault("fragments", fragment_count(algorithm)))
         if counters.get("owed"):
