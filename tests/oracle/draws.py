@@ -10,6 +10,7 @@ from typing import Any
 
 import lightning as L
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.jit._script import script
 from torch.optim.swa_utils import AveragedModel
@@ -34,9 +35,20 @@ BUFFER_UPDATES = (
     "from the weights, after the step",
 )
 
+IGNORED_PARAMETERS = ("sides.0.weight", "sides.1.bias")
+
 CONFLICTS = (
     ("own optimizer", "accumulation"),  # Lightning refuses accumulation with manual optimization
     ("own optimizer", "schedule"),
+    ("own optimizer", "second optimizer"),
+    ("own optimizer", "new optimizers"),
+    ("own optimizer", "outside"),
+    ("second optimizer", "accumulation"),
+    ("second optimizer", "schedule"),
+    ("second optimizer", "new optimizers"),
+    ("new optimizers", "schedule"),
+    ("outside", "resume"),  # no state_dict has them
+    ("ignore lists", "resume"),  # DDP loads rank 0's
     ("swap", "resume"),  # the real weights would be missing from the checkpoint
     ("infinite", "momentum"),  # its weight decay makes NaN, also with DDP
     ("unused", "momentum"),  # see INTENDED_DIFFERENCES
@@ -75,6 +87,10 @@ def draw(seed: int) -> Draw:
         "schedule": True,
         "uneven": rng.randrange(2),
         "stream": True,
+        "second optimizer": rng.choice(("returned", "created later")),
+        "new optimizers": True,
+        "ignore lists": True,
+        "outside": rng.choice(("equal", "differing")),
         "accumulation": 2,
         "validation": True,
         "resume": True,
@@ -89,7 +105,7 @@ def draw(seed: int) -> Draw:
     for pair in CONFLICTS:
         if chosen.keys() >= set(pair):
             del chosen[rng.choice(pair)]
-    if "own optimizer" in chosen:  # see INTENDED_DIFFERENCES
+    if chosen.keys() & {"own optimizer", "second optimizer"}:  # see INTENDED_DIFFERENCES
         chosen = {
             k: v for k, v in chosen.items() if not (k in ("buffer", "second buffer") and "from the batch" in v[2])
         }
@@ -98,6 +114,11 @@ def draw(seed: int) -> Draw:
 
 def moving_average(average: Tensor, current: Tensor, _: Any) -> Tensor:
     return average.lerp(current, 0.2)
+
+
+def mean_of_ranks(gradient: Tensor) -> Tensor:
+    dist.all_reduce(half := gradient / 2)
+    return half
 
 
 class Stream(IterableDataset):
@@ -115,17 +136,18 @@ class Model(L.LightningModule):
         features: the draw.
         rank: rank of this process.
         steps: optimizer steps per epoch.
-        even: whether the rank that "uneven" names repeats its batches itself, because DDP would hang.
+        for_ddp: whether to do by hand what DDP does not: repeat the batches of the rank that "uneven" names, list the
+            submodules' ignored tensors in the outermost one, and average the gradient of an equal outside parameter.
         idle_from: the step from which gradients are zero and buffers constant; None for never.
     """
 
-    def __init__(self, features: Draw, rank: int, steps: int, even: bool, idle_from: int | None = None) -> None:
+    def __init__(self, features: Draw, rank: int, steps: int, for_ddp: bool, idle_from: int | None = None) -> None:
         super().__init__()
         self.features, self.rank, self.steps, self.idle_from = features, rank, steps, idle_from
         self.accumulation = features.get("accumulation", 1)
         self.batches = self.accumulation * steps
         own = max(1, self.batches * 2 // 3) if features.get("uneven") == rank else self.batches
-        self.order = [index % own for index in range(self.batches if even else own)]
+        self.order = [index % own for index in range(self.batches if for_ddp else own)]
         self.index, self.real, self.reinitialized, self.latest = 0, None, False, {}
         torch.manual_seed(rank)  # all ranks must start from rank 0's weights
         self.stem, self.body, self.head = (nn.Linear(WIDTH, WIDTH) for _ in range(3))
@@ -133,6 +155,7 @@ class Model(L.LightningModule):
         self.extra = nn.Linear(WIDTH, WIDTH) if "torchscript" in features else nn.Identity()
         self.spare = nn.Linear(WIDTH, WIDTH) if "unused" in features else None
         self.table = nn.Embedding(24, WIDTH, max_norm=1.0) if "max_norm" in features else None
+        self.sides = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(2 * ("ignore lists" in features)))
         self.double()
         if "moving average" in features:  # it requires gradients, and so is in the optimizer, but never gets one
             self.average = AveragedModel(self.body, avg_fn=moving_average)
@@ -161,8 +184,18 @@ class Model(L.LightningModule):
         if "ignored buffer" in features:
             self.register_buffer("ignored", torch.tensor(0.1 * rank, dtype=torch.float64), persistent=False)
             self._ddp_params_and_buffers_to_ignore = ["ignored"]
-        self.automatic_optimization = "own optimizer" not in features
-        if not self.automatic_optimization:  # without momentum, which Lightning would not save
+        for side, name in zip(self.sides, ("weight", "bias"), strict=False):
+            side._ddp_params_and_buffers_to_ignore = [name]
+        if self.sides and for_ddp:
+            listed = getattr(self, "_ddp_params_and_buffers_to_ignore", [])
+            self._ddp_params_and_buffers_to_ignore = [*listed, *IGNORED_PARAMETERS]
+        start = torch.full((WIDTH,), 0.1 * rank * (features.get("outside") == "differing"), dtype=torch.float64)
+        self.outside = [nn.Parameter(start)] * ("outside" in features)  # a plain list hides it from the module
+        if features.get("outside") == "equal" and for_ddp:
+            self.outside[0].register_hook(mean_of_ranks)
+        self.later: list[torch.optim.Optimizer] = []
+        self.automatic_optimization = not features.keys() & {"own optimizer", "second optimizer"}
+        if "own optimizer" in features:  # without momentum, which Lightning would not save
             owner = self.head if features["own optimizer"] == "for the head" else self
             self.own_optimizer = torch.optim.SGD(owner.parameters(), 0.1)
 
@@ -184,12 +217,16 @@ class Model(L.LightningModule):
     def val_dataloader(self) -> DataLoader:
         return DataLoader(torch.eye(WIDTH, dtype=torch.float64)[None], batch_size=None)
 
-    def configure_optimizers(self) -> Any:
-        own = set() if self.automatic_optimization else set(self.own_optimizer.param_groups[0]["params"])
-        if not (parameters := [p for p in self.parameters() if p not in own]):
-            return None
+    def new_optimizer(self, rate: float) -> torch.optim.Optimizer | None:
+        own = set(self.own_optimizer.param_groups[0]["params"]) if "own optimizer" in self.features else set()
+        parameters = [p for p in (*self.parameters(), *self.outside) if p not in own]
         extras = {"momentum": 0.5, "weight_decay": 0.01} if "momentum" in self.features and not self.idle_from else {}
-        optimizer = torch.optim.SGD(parameters, 0.1, **extras)
+        return torch.optim.SGD(parameters, rate, **extras) if parameters else None
+
+    def configure_optimizers(self) -> Any:
+        optimizer = self.new_optimizer(0.1)
+        if self.features.get("second optimizer") == "returned":
+            return [optimizer, self.new_optimizer(0.05)]
         if "schedule" not in self.features:
             return optimizer
         scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.2, self.trainer.estimated_stepping_batches)
@@ -197,6 +234,7 @@ class Model(L.LightningModule):
 
     def loss(self, batch: Tensor) -> Tensor:
         x = batch + sum(0.2 * buffer.double() for buffer in self.buffers(recurse=False))
+        x = x + sum(0.1 * side(batch) for side in self.sides) + sum(self.outside)
         if self.table is not None:  # the same rows on all ranks, or DDP's replicas would diverge
             x = x + self.table(torch.arange(2) + 2 * min(self.step, 7))[self.rank]
         if "routing bias" in self.features:
@@ -220,11 +258,28 @@ class Model(L.LightningModule):
         if self.automatic_optimization:
             return loss
         self.zero_grad()
+        for p in self.outside:
+            p.grad = None
         self.manual_backward(loss)
+        if "second optimizer" in self.features:
+            self.current_optimizer().step()
+            return None
         self.own_optimizer.step()
         if self.features["own optimizer"] == "for the head":
             self.optimizers().step()
         return None
+
+    def current_optimizer(self) -> Any:
+        """Return the first optimizer until the middle of the first epoch, and then the second."""
+        has_switched = self.step >= self.steps // 2
+        if self.features["second optimizer"] == "returned":
+            return self.optimizers()[has_switched]
+        self.later = self.later or [self.new_optimizer(0.05)]
+        return self.later[0] if has_switched else self.optimizers()
+
+    def on_train_epoch_start(self) -> None:
+        if "new optimizers" in self.features:
+            self.trainer.optimizers = [self.new_optimizer(0.1 / (1 + self.current_epoch))]
 
     def validation_step(self, batch: Tensor, _: int) -> None:
         self.loss(batch)
@@ -297,8 +352,15 @@ class Model(L.LightningModule):
 
     def tensors(self) -> dict[str, Tensor]:
         """Return copies of all parameters and buffers that DDP keeps equal."""
-        named = (*self.named_parameters(), *self.named_buffers())
-        return {name: tensor.detach().double().clone() for name, tensor in named if name != "ignored"}
+        named = dict((*self.named_parameters(), *self.named_buffers()))
+        named |= {"outside": self.outside[0]} if self.features.get("outside") == "equal" else {}
+        local = ("ignored", *IGNORED_PARAMETERS)
+        return {name: tensor.detach().double().clone() for name, tensor in named.items() if name not in local}
+
+    def local_parameters(self) -> dict[str, Tensor]:
+        """Return the parameters that each rank trains alone."""
+        named = {name: p for name, p in self.named_parameters() if name in IGNORED_PARAMETERS}
+        return named | ({"outside": self.outside[0]} if self.features.get("outside") == "differing" else {})
 
 
 class Edits(L.Callback):

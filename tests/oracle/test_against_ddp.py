@@ -37,6 +37,8 @@ from tests.strategies.models import traces, trainer
 
 INTENDED_DIFFERENCES = {
     "batch-norm statistics": "averaged, where DDP keeps rank 0's; not compared",
+    "a submodule's ignore list": "holds, where DDP reads only the outermost one; DDP gets the names there",
+    "an equal parameter outside the model": "is synced, where DDP leaves it alone; its gradient is averaged for DDP",
     "gradient clipping": "clips each worker's gradient, not the mean; not drawn",
     "a parameter that only some workers use": "the others skip its momentum and weight decay; drawn without these",
     "a buffer that a hook between two steps sets differently on each rank": (
@@ -114,6 +116,8 @@ def compare_with_ddp(features: Draw, folder: str) -> list[str]:
     else:
         names = [name for name in differing(expected, first, 1e-12) if name not in BATCH_NORM_STATISTICS]
     problems += [f"{name} differs from DDP's" for name in names]
+    touched = differing(ddp.local_parameters(), local.local_parameters(), 1e-12)
+    problems += [f"the local {name} differs from DDP's" for name in touched]
     problems += [f"with DDP, {problem}" for problem in ddp.problems]
     for seen in zip(ddp.read, local.read, strict=True):
         problems += [f"a hook reads another {name} than with DDP" for name in differing(*seen, 1e-12)]
@@ -152,15 +156,9 @@ def problems_of(features: Draw, folder: str, preset: str | None) -> list[str]:
             found = [f"{type(error).__name__}: {error}"]
     ours = (w for w in caught if w.category is DivergenceWarning or Path(w.filename).is_relative_to(PACKAGE))
     warned = [str(warning.message) for warning in ours if not EXPECTED_WARNINGS.match(str(warning.message))]
-    early_swap = features.get("swap", ("",))[0] == "on_train_batch_end"  # rightly reported: it precedes the outer step
     if preset and "resume" in features:  # rightly reported: these workers resume equal, and have zero gradients
         warned = [text for text in warned if not text.startswith("All workers have taken the same steps")]
-    found += [
-        text
-        for text in warned
-        if not (early_swap and re.match("body.weight (was reset|keeps being overwritten)", text))
-    ]
-    return sorted(set().union(*gathered(found)))
+    return sorted(set().union(*gathered(found + warned)))
 
 
 def search(rank: int, seeds: range, folder: str, every: int, shrink: bool) -> list[tuple[int, str, Draw, list[str]]]:
