@@ -90,7 +90,7 @@ def test_each_layer_imports_only_from_earlier_ones(package):
 PARTS = {
     "strategies": ["_torch", "_lightning", "_fsdp", "_quantized", "_fit", "_hooks", ENTRY_POINTS],
     "engine": [
-        *("_tensors", "migrations", "replica averaged_model report", "_monitors", "_membership"),
+        *("_tensors", "migrations", "ownership replica averaged_model report", "_monitors", "_membership"),
         *("engine", "_checkpoints", "skipped_steps"),
     ],
 }

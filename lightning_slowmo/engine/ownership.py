@@ -62,7 +62,8 @@ class Ownership:
     def __init__(self, module: Module, optimizers: Sequence[Optimizer], workers: Workers) -> None:
         self.module, self.optimizers, self.runtimes = module, [*optimizers], list[Runtime]()
         self._workers, self._phases = workers, dict[int, Phase]()
-        self._routes = WeakKeyDictionary[Optimizer, tuple[int, list[int]]]()  # with the number of its parameters
+        self._routes = WeakKeyDictionary[Optimizer, list[int]]()
+        self._size = 0  # the number of parameters that the followed optimizers hold
         self._concerns = WeakKeyDictionary[Optimizer, bool]()
         self._outside, self._with_master_copies = set[Tensor](), set[Tensor]()
         self._first_values: dict[Tensor, str] = {}  # of the parameters outside the model, until they are compared
@@ -152,10 +153,22 @@ class Ownership:
             ValueError: if the algorithm does not support this optimizer.
         """
         optimizer = self.optimizers[stepping] if isinstance(stepping, int) else stepping
-        size, known = sum(len(group["params"]) for group in optimizer.param_groups), self._routes.get(optimizer)
-        if known is None or known[0] != size:
-            known = self._routes[optimizer] = size, self._find_route(optimizer)
-        return known[1]
+        route = self._routes.get(optimizer)
+        if route is None:
+            route = self._routes[optimizer] = self._find_route(optimizer)
+        return route
+
+    def before_step(self) -> None:
+        """Notice parameters that were added to an optimizer, while they have their first values."""
+        size = 0
+        for runtime in self.runtimes:
+            for group in runtime.optimizer.param_groups:
+                size += len(group["params"])
+        if size != self._size:
+            self._size = size
+            self._routes.clear()
+            for runtime in self.runtimes:
+                self._note_outside(runtime.optimizer)
 
     def _find_route(self, optimizer: Optimizer) -> list[int]:
         self._note_outside(optimizer)

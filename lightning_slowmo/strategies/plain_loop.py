@@ -46,7 +46,13 @@ from lightning_slowmo.strategies._quantized.loop import HookedSteps, algorithm_a
 from lightning_slowmo.strategies._torch.ddp_options import check_ddp_options, initial_tensors, options_of, syncs_buffers
 from lightning_slowmo.strategies._torch.ddp_wrappers import as_models, called_modules, other_wrappers, wrappers_in
 from lightning_slowmo.strategies._torch.hooked_optimizer import HookedOptimizer
-from lightning_slowmo.strategies._torch.optimizer_steps import StepListener, enclosing_steps, hooks_of, with_wrapped
+from lightning_slowmo.strategies._torch.optimizer_steps import (
+    StepListener,
+    enclosing_steps,
+    hooks_of,
+    is_hooked,
+    with_wrapped,
+)
 from lightning_slowmo.strategies.sharded import for_shards
 
 FIRST_BACKWARD_DONE = "_static_graph_delay_allreduce_enqueued"
@@ -135,16 +141,12 @@ class LocalSteps:
 
     def _notice(self, optimizer: Optimizer) -> None:
         """Hook an optimizer that is about to step the model, unless it is a part of a hooked one, or wraps one."""
-        if self._is_hooked(optimizer) or not self.engine.replica.ownership.concerns(optimizer):
+        if is_hooked(optimizer) or not self.engine.replica.ownership.concerns(optimizer):
             return
         is_aside = self.engine.holds_average or torch._C._current_graph_task_id() >= 0
-        if not is_aside and not any(map(self._is_hooked, (*with_wrapped(optimizer), *enclosing_steps()))):
+        if not is_aside and not any(map(is_hooked, (*with_wrapped(optimizer), *enclosing_steps()))):
             _unhook(self._latest)
             self._latest.append(self._hook_steps(optimizer))
-
-    def _is_hooked(self, optimizer: Optimizer) -> bool:
-        registry = id(hooks_of(optimizer))
-        return any(registry in hooked.registries for hooked in self._given + self._latest)
 
     def _replace(self, index: int, optimizer: Optimizer) -> None:
         """Let an optimizer take the place of a given one, and keep the algorithm's state."""

@@ -10,7 +10,13 @@ import torch
 from torch.optim import Optimizer
 
 from lightning_slowmo.strategies._torch.loss_scaling import ScaledSteps
-from lightning_slowmo.strategies._torch.optimizer_steps import StepInParts, enclosing_steps, hooks_of, with_wrapped
+from lightning_slowmo.strategies._torch.optimizer_steps import (
+    HOOKED,
+    StepInParts,
+    enclosing_steps,
+    hooks_of,
+    with_wrapped,
+)
 
 
 class HookedOptimizer:
@@ -37,6 +43,7 @@ class HookedOptimizer:
                 self.registries.add(id(registry))
                 self._hooks.append(each.register_step_pre_hook(partial(before, self)))
                 self._hooks.append(each.register_step_post_hook(partial(after, self)))
+        HOOKED.update(self.registries)
 
     def is_outermost(self, optimizer: Optimizer) -> bool:
         """Return whether a hook was called for this optimizer, and not for one inside it."""
@@ -53,5 +60,6 @@ class HookedOptimizer:
 
     def remove(self) -> None:
         """Leave the optimizers as they were."""
+        HOOKED.difference_update(self.registries)
         while self._hooks:
             self._hooks.pop().remove()

@@ -49,8 +49,17 @@ def given_index(optimizer: Optimizer, given: Sequence[Optimizer]) -> int | None:
     return next((index for index, each in enumerate(given) if each in inside or optimizer in with_wrapped(each)), None)
 
 
+HOOKED = set[int]()
+"""``id()`` of the registries of hooks in which a plain loop has its own."""
+
+
+def is_hooked(optimizer: Optimizer) -> bool:
+    """Return whether a plain loop has its hooks on an optimizer."""
+    return id(hooks_of(optimizer)) in HOOKED
+
+
 class StepListener:
-    """Calls a function before the step of every optimizer in this process, until :meth:`remove`.
+    """Calls a function before the step of every optimizer in this process but the hooked, until :meth:`remove`.
 
     All listeners share one hook, because torch's registry must not change while another thread steps.
     """
@@ -63,7 +72,7 @@ class StepListener:
         self._function = function
         with self._lock:
             if not StepListener._all:
-                StepListener._hook = register_optimizer_step_pre_hook(self._notify_all)
+                StepListener._hook = register_optimizer_step_pre_hook(self._before_any_step)
             StepListener._all += (self,)
 
     def remove(self) -> None:
@@ -74,8 +83,14 @@ class StepListener:
                 self._hook.remove()
 
     @staticmethod
+    def _before_any_step(optimizer: Optimizer, *_: Any) -> None:
+        if not torch.compiler.is_compiling() and is_hooked(optimizer):  # saves the call's overhead
+            return
+        StepListener._notify_all(optimizer)
+
+    @staticmethod
     @torch.compiler.disable
-    def _notify_all(optimizer: Optimizer, *_: Any) -> None:
+    def _notify_all(optimizer: Optimizer) -> None:
         for listener in StepListener._all:
             listener._function(optimizer)
 

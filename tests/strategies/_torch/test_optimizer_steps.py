@@ -164,12 +164,14 @@ def test_a_part_that_is_never_stepped_is_waited_for_only_once():
     assert [steps for steps, *_ in results] == [BATCHES - 1] * 2
 
 
-def test_a_further_optimizer_of_the_same_parameters_is_not_counted():
+def test_a_further_optimizer_of_the_same_parameters_counts_too():
     def step_twice(optimizer, _):
         SGD(optimizer.param_groups[0]["params"], 0.0).step()
         optimizer.step()
 
-    assert train_plainly("slowmo", sgd, step_twice) == train_plainly("slowmo", sgd, step)
+    twice, once = (train_plainly("slowmo", sgd, each)[0] for each in (step_twice, step))
+    assert twice[0] == 2 * once[0]
+    assert twice[1] >= 2 * once[1]
 
 
 class StepsDirectly(Regression):
