@@ -87,7 +87,7 @@ def site_path(path: str) -> str:
 
 def on_config(config: Any) -> Any:
     """Put the version and the repository into the header."""
-    version = re.search(r'^__version__ = "(.+)"$', (ROOT / "lightning_slowmo/version.py").read_text(), re.M)
+    version = re.search(r'^__version__ = "(.+)"$', (ROOT / "lightning_slowmo/__init__.py").read_text(), re.M)
     assert version is not None
     config.site_name = f"{config.site_name} {version[1]}"
     asked = subprocess.run(

@@ -4,16 +4,20 @@ from typing import ClassVar
 
 import pytorch_lightning
 from pytorch_lightning import strategies
+from torch.torch_version import TorchVersion
 
-from lightning_slowmo.presets import SIMULATED, register
-from lightning_slowmo.strategies._lightning.standalone import check_version
-from lightning_slowmo.strategies.quantized import QuantizedMixin, register_quantized
-from lightning_slowmo.strategies.quantized_fsdp import QuantizedShardedMixin, register_quantized_fsdp
-from lightning_slowmo.strategies.sharded import SHARDED_PRESETS, ShardedMixin
+from lightning_slowmo.strategies.quantized import QuantizedMixin
+from lightning_slowmo.strategies.quantized_fsdp import QuantizedShardedMixin
+from lightning_slowmo.strategies.sharded import ShardedMixin
 from lightning_slowmo.strategies.simulated import SimulatedMixin
 from lightning_slowmo.strategies.trainer import SlowMoMixin
 
-check_version(pytorch_lightning.__version__)
+# ``lightning`` requires that package without a version, so pip leaves an old one in place when it upgrades Lightning.
+if TorchVersion(pytorch_lightning.__version__) < "2.6.0.dev0":
+    raise ImportError(
+        f"The strategies for pytorch_lightning need its version 2.6 or newer, but {pytorch_lightning.__version__} is "
+        "installed: run `pip install --upgrade pytorch-lightning`, or use lightning.Trainer."
+    )
 
 
 class SlowMoStrategy(SlowMoMixin, strategies.DDPStrategy):  # type: ignore[misc]  # noqa: D101
@@ -44,12 +48,3 @@ class QuantizedModelParallelStrategy(QuantizedShardedMixin, strategies.ModelPara
     __doc__ = QuantizedShardedMixin.__doc__
 
     package: ClassVar = pytorch_lightning
-
-
-register(strategies.StrategyRegistry, SlowMoStrategy)
-register_quantized(strategies.StrategyRegistry, QuantizedStrategy)
-register_quantized_fsdp(strategies.StrategyRegistry, QuantizedModelParallelStrategy)
-for _name in SIMULATED:
-    strategies.StrategyRegistry.register(f"{_name}_simulated", SimulatedStrategy, override=True, algorithm=_name)
-for _name in SHARDED_PRESETS:
-    strategies.StrategyRegistry.register(f"{_name}_fsdp", SlowMoModelParallelStrategy, override=True, algorithm=_name)

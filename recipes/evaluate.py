@@ -16,7 +16,7 @@ from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from lightning_slowmo_commands import find_own_modules
+from lightning_slowmo.commands import find_own_modules
 from recipes.configuration._command_lines.evaluate import make_parser
 from recipes.configuration.overrides import quote_paths
 from recipes.configuration.tables import CONFIG_DIR

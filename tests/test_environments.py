@@ -1,14 +1,9 @@
 """The package beside old or broken libraries, and on systems other than Linux, which these tests imitate."""
 
 import subprocess
-from unittest.mock import patch
 
-import lightning as L
 import pytest
-import pytorch_lightning
-from lightning.fabric.accelerators import MPSAccelerator
 
-from lightning_slowmo import QuantizedStrategy, SimulatedStrategy, pl
 from tests.docs.pages import ROOT, blocks_of
 from tests.preloaded import python
 
@@ -58,27 +53,26 @@ def test_an_unusable_library_costs_only_the_feature_that_needs_it(program, tmp_p
     assert result.returncode == 0, result.stderr
 
 
-@pytest.mark.parametrize("loop", [L.Trainer, L.Fabric])
-@pytest.mark.parametrize("name", ["slowmo", "quantized"])
-def test_on_apple_silicon_two_devices_get_an_error_that_says_what_to_set(loop, name):
-    with patch.object(MPSAccelerator, "is_available", return_value=True):
-        with pytest.raises(ValueError, match="set accelerator='cpu'"):
-            loop(strategy=name, devices=2)
-        assert loop(strategy=name, devices=2, accelerator="cpu").world_size == 2
-
-
 @pytest.mark.parametrize(
-    ("loop", "strategy", "advice"),
+    "imports",
     [
-        (pytorch_lightning.Trainer, QuantizedStrategy, "lightning_slowmo.pl.QuantizedStrategy"),
-        (pytorch_lightning.Trainer, lambda: SimulatedStrategy(workers=2), "lightning_slowmo.pl.SimulatedStrategy"),
-        (L.Trainer, pl.QuantizedStrategy, "lightning_slowmo.QuantizedStrategy"),
-        (L.Fabric, QuantizedStrategy, "lightning_slowmo.QuantizedFabricStrategy"),
+        "import lightning_slowmo, lightning, pytorch_lightning",
+        "import pytorch_lightning, lightning, lightning_slowmo",
+        "from lightning_slowmo import SlowMoStrategy; import lightning, pytorch_lightning",
+        "import lightning_slowmo.pl, lightning, pytorch_lightning",
     ],
 )
-def test_a_strategy_of_another_loop_is_refused_with_its_counterpart(loop, strategy, advice):
-    with pytest.raises(ValueError, match=f"use {advice}"):
-        loop(strategy=strategy(), accelerator="cpu")
+def test_the_names_are_registered_in_any_order_of_imports(imports):
+    program = f"""
+import sys
+for name in [name for name in sys.modules if name.partition(".")[0] in ("lightning", "pytorch_lightning")]:
+    del sys.modules[name]  # the preloaded Python has them
+{imports}
+for loop in lightning.Trainer, lightning.Fabric, pytorch_lightning.Trainer:
+    print(type(loop(strategy="lean", accelerator="cpu").strategy).__module__)
+"""
+    result = subprocess.run([python(), "-c", program], capture_output=True, text=True, timeout=240)
+    assert [line.split(".")[-1] for line in result.stdout.split()] == ["trainer", "fabric", "pl"], result.stderr
 
 
 OF_ANOTHER_PROJECT = """

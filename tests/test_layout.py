@@ -48,9 +48,7 @@ def import_graph(packages=("lightning_slowmo",), walk=ast.walk):
 
 
 def test_imports_that_run_have_no_cycles():
-    TopologicalSorter(
-        import_graph(["lightning_slowmo", "lightning_slowmo_commands", "recipes"], nodes_that_run)
-    ).prepare()
+    TopologicalSorter(import_graph(["lightning_slowmo", "recipes"], nodes_that_run)).prepare()
 
 
 def test_strategies_change_an_engine_only_through_its_methods():
@@ -66,7 +64,7 @@ def test_strategies_change_an_engine_only_through_its_methods():
 
 
 ENTRY_POINTS = (
-    "base trainer simulated qsdp sharded quantized quantized_fsdp plain_loop fabric hugging_face "
+    "registry base trainer simulated qsdp sharded quantized quantized_fsdp plain_loop fabric hugging_face "
     "hugging_face_checkpoints"
 )
 

@@ -244,7 +244,7 @@ def test_a_distant_link_costs_round_trips_for_rings_slow_start_and_full_windows(
 
 
 def test_the_command_needs_no_torch_and_leaves_the_exports_available():
-    code = "import sys; from lightning_slowmo_commands import plan; plan(); assert 'torch' not in sys.modules"
+    code = "import sys; from lightning_slowmo.plan import main; main(); assert 'torch' not in sys.modules"
     subprocess.run([sys.executable, "-c", f"{code}; from lightning_slowmo import SlowMo", *COMMAND], check=True)
 
 

@@ -159,7 +159,7 @@ def test_the_command_of_a_dry_run_works_outside_a_clone(installed: Path, tmp_pat
 
 
 def test_a_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    import lightning_slowmo_commands as commands
+    import lightning_slowmo.commands as commands
 
     monkeypatch.setattr(commands, "find_spec", lambda name: None)
     monkeypatch.setattr(sys, "argv", ["/somewhere/slowmo-train"])

@@ -35,7 +35,6 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 
 import torch
 import torch.distributed as dist
-from lightning.fabric.utilities import distributed as fabric_distributed
 
 from lightning_slowmo.communication import process_groups
 
@@ -106,7 +105,9 @@ def listening(listener: Listener, group: Any) -> Iterator[None]:
         _wrap(dist.Work, "wait", _watched)
         _wrap(dist.distributed_c10d, "_new_group_with_tag", _announced_group)  # new_group(), however it was imported
         _wrap(dist.ProcessGroup, "monitored_barrier", partial(_threaded, "monitored_barrier"))
-        if infinite_barrier := getattr(fabric_distributed, "_InfiniteBarrier", None):
+        if infinite_barrier := getattr(
+            sys.modules.get("lightning.fabric.utilities.distributed"), "_InfiniteBarrier", None
+        ):
             _wrap(infinite_barrier, "__enter__", partial(_threaded, "rank_zero_first"))
     _listeners.append(entry := (listener, get_ident(), ref(group)))
     try:

@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
-from lightning.fabric.strategies import STRATEGY_REGISTRY, DDPStrategy
+from lightning.fabric.strategies import DDPStrategy
 from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
@@ -30,11 +30,11 @@ from lightning_slowmo.engine._checkpoints import checkpoint as checkpoints
 from lightning_slowmo.engine._checkpoints import worker_files
 from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamsCheckpoints
 from lightning_slowmo.engine.engine import check_options
-from lightning_slowmo.presets import fork_in_notebooks, register, with_settings
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.saved_arguments import reading_retired_keys
 from lightning_slowmo.strategies._fit.checkpoint_tracker import KEPT, CheckpointTracker
-from lightning_slowmo.strategies._lightning.lightning_patches import require_internals
+from lightning_slowmo.strategies._lightning.arguments import with_settings
+from lightning_slowmo.strategies._lightning.lightning_patches import fork_in_notebooks, require_internals
 from lightning_slowmo.strategies._lightning.small_messages import SmallMessages, place_of
 from lightning_slowmo.strategies._torch.ddp_options import check_ddp_options, syncs_buffers
 from lightning_slowmo.strategies._torch.ddp_wrappers import wrappers_in
@@ -283,6 +283,3 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
                 "The workers' models differ at the end of this process. Call fabric.strategy.finish() or fabric.save() "
                 "after training, before you use the weights: both load the averaged model."
             )
-
-
-register(STRATEGY_REGISTRY, SlowMoFabricStrategy)

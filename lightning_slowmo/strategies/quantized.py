@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from itertools import product
 from typing import Any, ClassVar, Protocol, cast
 
 import lightning.fabric.strategies
@@ -23,7 +22,6 @@ from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamsCheckpoints
 from lightning_slowmo.engine.migrations.presets import QUANTIZED_KEY, quantized_settings
 from lightning_slowmo.engine.report import SyncReport
-from lightning_slowmo.presets import _DDP_SUFFIXES, _NO_MPS, LAUNCHERS, fork_in_notebooks
 from lightning_slowmo.runtime._quantized_all_reduce import PASSES_PER_STEP
 from lightning_slowmo.runtime.settings import resumed, stored
 from lightning_slowmo.strategies._fit.sync_log import _describe_link, describe_volume, gradient_bytes
@@ -31,6 +29,7 @@ from lightning_slowmo.strategies._lightning import typed_bases
 from lightning_slowmo.strategies._lightning.lightning_patches import (
     USE_TESTED_VERSION,
     Patches,
+    fork_in_notebooks,
     keep_strategy_in_advice,
     supports,
 )
@@ -99,7 +98,7 @@ class _HookedDDP(StreamsCheckpoints):
     ) -> tuple[DistributedDataParallel, QuantizedHook]:
         """Wrap a model in DDP, with the bucket size that suits the hook unless the user has chosen one."""
         if any(p.is_mps for p in model.parameters()):
-            raise ValueError(_NO_MPS)
+            raise ValueError("Strategies of several processes do not run on Apple's GPU (MPS): set accelerator='cpu'.")
         given, patches = getattr(self, "_ddp_kwargs", None), Patches()
         if given is None:
             rank_zero_warn(
@@ -444,14 +443,3 @@ class QuantizedFabricStrategy(_HookedDDP, _SavedPasses, lightning.fabric.strateg
     @override
     def _hook_of(self, model: Module) -> QuantizedHook | None:
         return _hook_in(model)
-
-
-def register_quantized(registry: Any, strategy: type) -> None:
-    """Register ``quantized`` with the prefix and the suffixes of the presets, and with those of ``ddp``."""
-    for prefix, launcher, suffix in product(("", "ddp_"), LAUNCHERS, _DDP_SUFFIXES):
-        options: dict[str, Any] = {"start_method": LAUNCHERS[launcher], **_DDP_SUFFIXES[suffix]}
-        registry.register(f"{prefix}quantized{launcher}{suffix}", strategy, repr(Quantized()), override=True, **options)
-
-
-register_quantized(strategies.StrategyRegistry, QuantizedStrategy)
-register_quantized(lightning.fabric.strategies.STRATEGY_REGISTRY, QuantizedFabricStrategy)

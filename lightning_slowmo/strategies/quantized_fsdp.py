@@ -316,12 +316,3 @@ class _NoSync:
                 for hook in hooks_of(module):
                     stack.enter_context(hook.no_sync())
             yield
-
-
-def register_quantized_fsdp(registry: Any, strategy: type) -> None:
-    """Register the name ``quantized_fsdp``."""
-    registry.register("quantized_fsdp", strategy, f"FSDP2 within each node, {Quantized()} between nodes", override=True)
-
-
-register_quantized_fsdp(strategies.StrategyRegistry, QuantizedModelParallelStrategy)
-register_quantized_fsdp(lightning.fabric.strategies.STRATEGY_REGISTRY, QuantizedModelParallelFabricStrategy)

@@ -22,7 +22,7 @@ import torch
 import torch.distributed as dist
 from fsspec.core import url_to_fs
 from lightning.pytorch import Trainer
-from lightning.pytorch.strategies import ModelParallelStrategy, StrategyRegistry
+from lightning.pytorch.strategies import ModelParallelStrategy
 from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch import Tensor
 from torch.distributed.tensor import placement_types
@@ -36,7 +36,7 @@ from lightning_slowmo.engine._checkpoints import checkpoint as checkpoints
 from lightning_slowmo.engine._checkpoints.checkpoint_io import inner_plugin
 from lightning_slowmo.engine._tensors.state import broadcast_if_different, shared_tensors
 from lightning_slowmo.engine.engine import Engine
-from lightning_slowmo.presets import PRESETS, configuration, with_settings
+from lightning_slowmo.presets import PRESETS, configuration
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.saved_arguments import reading_retired_keys
 from lightning_slowmo.strategies._fit.checkpoint_tracker import KEPT
@@ -48,6 +48,7 @@ from lightning_slowmo.strategies._fsdp.sharded_folder import finish_save, folder
 from lightning_slowmo.strategies._fsdp.sharded_reader import reading_folders, requested_weights_only
 from lightning_slowmo.strategies._fsdp.worker_mesh import WorkerMesh
 from lightning_slowmo.strategies._lightning import typed_bases
+from lightning_slowmo.strategies._lightning.arguments import with_settings
 from lightning_slowmo.strategies._lightning.command_line import naming_settings
 from lightning_slowmo.strategies._lightning.lightning_patches import Patches, require_internals
 from lightning_slowmo.strategies._torch.ddp_options import refuse_sync_batchnorm
@@ -57,9 +58,6 @@ from lightning_slowmo.strategies.qsdp import QSDP
 # Per-worker files of FSDP2 over tensor parallelism contain this placement, which torch 2.10 does not allow to load.
 if hasattr(placement_types, "_StridedShard"):
     torch.serialization.add_safe_globals([placement_types._StridedShard])
-
-SHARDED_PRESETS = "lean", "lean_auto", "slowmo", "local_sgd", "diloco"
-"""The presets that are registered with the suffix ``_fsdp``."""
 
 
 def for_shards(algorithm: Algorithm | str) -> Algorithm:
@@ -408,7 +406,3 @@ class SlowMoModelParallelStrategy(ShardedMixin, ModelParallelStrategy):  # noqa:
     __doc__ = ShardedMixin.__doc__
 
     package: ClassVar = lightning.pytorch
-
-
-for _name in SHARDED_PRESETS:
-    StrategyRegistry.register(f"{_name}_fsdp", SlowMoModelParallelStrategy, override=True, algorithm=_name)

@@ -25,14 +25,14 @@ from lightning_slowmo.elastic.configuration import Elastic
 from lightning_slowmo.engine._tensors.state import broadcast_if_different
 from lightning_slowmo.engine.averaged_model import require_equal
 from lightning_slowmo.engine.engine import SyncReport
-from lightning_slowmo.presets import fork_in_notebooks, register, with_settings
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.saved_arguments import reading_retired_keys
 from lightning_slowmo.runtime.schedules import Schedule
 from lightning_slowmo.strategies._fit.checkpoint_tracker import KEPT
 from lightning_slowmo.strategies._lightning import typed_bases
+from lightning_slowmo.strategies._lightning.arguments import with_settings
 from lightning_slowmo.strategies._lightning.command_line import Constructor, naming_settings
-from lightning_slowmo.strategies._lightning.lightning_patches import require_internals
+from lightning_slowmo.strategies._lightning.lightning_patches import fork_in_notebooks, require_internals
 from lightning_slowmo.strategies._torch.ddp_options import (
     DDP_OPTION_TYPES,
     DDP_OPTIONS,
@@ -281,6 +281,3 @@ class SlowMoStrategy(SlowMoMixin, strategies.DDPStrategy):  # noqa: D101
     __doc__ = SlowMoMixin.__doc__
 
     package: ClassVar = lightning.pytorch
-
-
-register(strategies.StrategyRegistry, SlowMoStrategy)

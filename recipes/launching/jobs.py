@@ -121,7 +121,7 @@ class Job:
     def train(self, *more: str) -> list[str]:
         """Return the Python arguments that train this run."""
         folder = override("hydra.run.dir", self.folder)
-        return ["-m", "lightning_slowmo_commands.slowmo_train", *self.overrides, *more, folder]
+        return ["-m", "lightning_slowmo.commands.slowmo_train", *self.overrides, *more, folder]
 
 
 def _saved_config(folder: Path) -> dict[str, Any] | None:

@@ -122,7 +122,7 @@ def test_the_current_folder_shadows_no_package_and_only_training_imports_from_it
     for name in ("torchvision", "own_module"):
         (work / f"{name}.py").touch()
     (tmp_path / "command.py").write_text(
-        "import importlib.machinery, lightning_slowmo_commands as commands\n"
+        "import importlib.machinery, lightning_slowmo.commands as commands\n"
         "commands.runpy.run_module = lambda *_, **__: None\n"
         f"commands.{command}()\n"
         "for name in ('torchvision', 'own_module'):\n"
@@ -138,7 +138,7 @@ def test_the_current_folder_shadows_no_package_and_only_training_imports_from_it
 def test_workers_import_the_users_modules_but_no_namesake_of_a_package(tmp_path):
     (tmp_path / "torchvision.py").write_text("open(__file__ + '.ran', 'w').close()")
     (tmp_path / "own_module.py").write_text("from recipes.images.networks import mlp")
-    words = [sys.executable, "-m", "lightning_slowmo_commands.slowmo_train", "model.network._target_=own_module.mlp"]
+    words = [sys.executable, "-m", "lightning_slowmo.commands.slowmo_train", "model.network._target_=own_module.mlp"]
     words += ["trainer.devices=1", "trainer.max_epochs=1", "trainer.limit_train_batches=2"]
     environment = os.environ | {"PYTHONPATH": str(CONF.parent)}
     subprocess.run(words, cwd=tmp_path, env=environment, check=True, timeout=300 * busy())

@@ -234,7 +234,7 @@ def installed(command, folder, *words):
     """Run a command as its console script does, and return its output and the modules that it imported."""
     script = folder / "bin" / f"slowmo-{command}"
     script.parent.mkdir(exist_ok=True)
-    script.write_text(f"from lightning_slowmo_commands import {command}\nif __name__ == '__main__':\n    {command}()\n")
+    script.write_text(f"from lightning_slowmo.commands import {command}\nif __name__ == '__main__':\n    {command}()\n")
     return imports_of(folder, str(script), *words)
 
 

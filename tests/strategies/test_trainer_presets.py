@@ -61,7 +61,7 @@ def test_every_name_is_registered_for_both_packages():
     ],
 )
 def test_a_preset_can_replace_ddp_in_each_of_lightnings_names(loop, registry):
-    names = [name for name, entry in registry.items() if entry["strategy"].__name__ == "DDPStrategy"]
+    names = [name for name, entry in registry.items() if getattr(entry["strategy"], "__name__", "") == "DDPStrategy"]
     assert "ddp_spawn" in names
     for name in names:
         assert {name.replace("ddp", preset) for preset in SIMULATED} <= registry.keys()

@@ -9,12 +9,10 @@ from functools import partial
 import hydra
 import lightning as L
 import pytest
-import pytorch_lightning
 import torch
 from lightning.fabric import Fabric
 from lightning.fabric import connector as fabric_connector
 from lightning.pytorch.cli import LightningCLI
-from lightning.pytorch.strategies import StrategyRegistry
 from lightning.pytorch.trainer.connectors import accelerator_connector
 from omegaconf import OmegaConf
 
@@ -280,38 +278,6 @@ def test_an_invalid_value_is_refused_at_construction(arguments, answer):
 def test_timeouts_may_be_seconds():
     assert SlowMoStrategy(timeout=60).sync_timeout == timedelta(minutes=1)
     assert SlowMoStrategy(sync_timeout=timedelta(minutes=1)).sync_timeout == timedelta(minutes=1)
-
-
-@pytest.mark.parametrize(
-    ("wanted", "answer"),
-    [
-        (SlowMo(sync_every=24), r"strategy=SlowMoStrategy\(SlowMo\("),
-        (DiLoCo, r"strategy=SlowMoStrategy\(DiLoCo\(\)\)"),
-        (SlowMoStrategy, r"not a class: write strategy=SlowMoStrategy\(\)"),
-        (SimulatedStrategy, r"write strategy=SimulatedStrategy\(\)"),
-        (SlowMoFabricStrategy("lean"), "for another loop. Here, use lightning_slowmo.SlowMoStrategy"),
-        (pl.SlowMoStrategy("lean"), "Here, use lightning_slowmo.SlowMoStrategy"),
-        ("slomo", "Did you mean 'slowmo'"),
-        ("local-sgd_spawn", "Did you mean 'local_sgd_spawn'"),
-        ("ddp_notebok", "invalid strategy name"),
-    ],
-)
-def test_a_wrong_strategy_argument_is_refused_with_the_fix(wanted, answer):
-    with pytest.raises(ValueError, match=answer):
-        L.Trainer(strategy=wanted, accelerator="cpu", devices=1)
-
-
-def test_a_strategy_for_another_loop_is_refused_with_the_right_class():
-    with pytest.raises(ValueError, match=r"use lightning_slowmo.pl.SlowMoStrategy"):
-        pytorch_lightning.Trainer(strategy=SlowMoStrategy("lean"))
-    with pytest.raises(ValueError, match=r"use lightning_slowmo.SlowMoFabricStrategy"):
-        Fabric(strategy=SlowMoStrategy("lean"))
-
-
-def test_the_registry_raises_no_error_for_other_callers():
-    names = StrategyRegistry.available_strategies()
-    assert "slowmo" in names
-    assert "sgd" not in names
 
 
 def test_a_notebook_takes_the_name_of_a_preset(monkeypatch):

@@ -22,7 +22,7 @@ from numba.core.registry import cpu_target
 from numba.extending import intrinsic
 from numpy import float32, int32
 
-from lightning_slowmo.version import __version__
+from lightning_slowmo import __version__
 
 TINY = np.finfo(float32).tiny
 WORD, EACH_BYTE = numba.int64, 0x0101010101010101

@@ -7,6 +7,7 @@ Patches the epoch loop's counters during a requested save, which belongs to the 
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
@@ -73,7 +74,6 @@ LIGHTNING_INTERNALS = {
         ("_start_method", "forks in a notebook", "no strategy starts"),
         ("_configure_launcher", "lets spawned processes send a report back", "strategy.report is None"),
     ),
-    "StrategyRegistry": (("available_strategies", "lets the Trainer look up names", "the package does not import"),),
     "ModelCheckpoint": (
         ("_every_n_train_steps", "detects checkpoints by step", "one rank's skipped step may hang them"),
         ("_should_skip_saving_checkpoint", "detects that one is due", "one rank's skipped step may hang them"),
@@ -343,3 +343,9 @@ def untoggled(module: Any) -> Iterator[None]:
     yield
     for p, flag in toggled.items():
         p.requires_grad = flag
+
+
+def fork_in_notebooks(strategy: Any) -> None:
+    """Switch a strategy to the fork start method in interactive sessions, which have no script to rerun."""
+    if getattr(strategy, "_start_method", None) == "popen" and hasattr(sys, "ps1"):
+        strategy._start_method = "fork"

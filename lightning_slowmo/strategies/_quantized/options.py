@@ -10,7 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.checks import check
-from lightning_slowmo.presets import advice
+from lightning_slowmo.strategies._lightning.arguments import advice
 from lightning_slowmo.strategies._lightning.command_line import setting_types
 from lightning_slowmo.strategies._torch.ddp_options import DDP_OPTIONS
 

@@ -62,7 +62,7 @@ def test_torchrun_needs_a_rendezvous(capsys):
     assert words[1:3] == ["-m", "torch.distributed.run"]
     for option, value in (("--nnodes", "32"), ("--nproc-per-node", "1"), ("--rdzv-endpoint", "node0:29500")):
         assert words[words.index(option) + 1] == value
-    assert words[-8:-6] == ["-m", "lightning_slowmo_commands.slowmo_train"]
+    assert words[-8:-6] == ["-m", "lightning_slowmo.commands.slowmo_train"]
     given = {"experiment=cifar10/slowmo_local_sgd", "seed=3", "data.root=/data", "trainer.num_nodes=32"}
     assert given | {"trainer.devices=1"} <= set(words)
     with pytest.raises(SystemExit):

@@ -15,7 +15,7 @@ def test_a_line_is_printed_before_torch_is_imported(tmp_path):
     (tmp_path / "torch.py").write_text("import os\nos.write(1, b'torch is imported')\nos._exit(0)\n")
     environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(tmp_path), str(CONF.parent)])}
     environment.pop("PYTHONUNBUFFERED", None)
-    words = [sys.executable, "-m", "lightning_slowmo_commands.slowmo_train", "experiment=digits/slowmo"]
+    words = [sys.executable, "-m", "lightning_slowmo.commands.slowmo_train", "experiment=digits/slowmo"]
     done = subprocess.run(words, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=240)
     assert done.stdout.splitlines() == ["Starting: importing torch and Lightning.", "torch is imported"]
 

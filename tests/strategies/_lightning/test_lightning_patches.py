@@ -21,7 +21,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 from lightning.pytorch.core.optimizer import LightningOptimizer
 from lightning.pytorch.loops import _TrainingEpochLoop
 from lightning.pytorch.plugins import AsyncCheckpointIO
-from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy, StrategyRegistry
+from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
 from lightning.pytorch.trainer.connectors.signal_connector import _SignalConnector
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 
@@ -39,7 +39,6 @@ from tests.harness import run_trainers
 from tests.strategies.models import Regression, data, numbers, trainer
 
 KINDS = {
-    "StrategyRegistry": lambda: StrategyRegistry,
     "ModelCheckpoint": ModelCheckpoint,
     "AsyncCheckpointIO": AsyncCheckpointIO,
     "LightningOptimizer": lambda: LightningOptimizer(torch.optim.SGD(Regression().parameters())),

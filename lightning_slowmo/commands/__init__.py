@@ -1,7 +1,7 @@
 """Entry points of the commands, such as ``slowmo-train``.
 
-They are outside ``lightning_slowmo`` because importing that package imports torch. This can take minutes on a cluster's
-file system, and a SLURM job must install its signal handlers first. The rendezvous server and ``--help`` need no torch.
+This module does not import torch, which can take minutes on a cluster's file system: a SLURM job must install its
+signal handlers first, and ``--help`` needs no torch.
 """
 
 from __future__ import annotations
@@ -12,10 +12,9 @@ import runpy
 import shlex
 import sys
 from importlib import import_module, metadata
-from importlib.util import find_spec, module_from_spec
+from importlib.util import find_spec
 from itertools import takewhile
 from pathlib import Path
-from typing import Any
 
 FAIRSEQ_NEEDS_OLDER_PYTHON = "Translation needs fairseq, which does not import on Python 3.14: use Python 3.10 to 3.13."
 
@@ -59,12 +58,7 @@ def translate() -> None:
     _run("recipes.translation._translate", "hydra", "fairseq", extra="translation", options="translate")
 
 
-def plan() -> None:
-    """Estimate step times and memory."""
-    _import_without_torch("lightning_slowmo.plan").main()
-
-
-def check() -> None:
+def self_check() -> None:
     """Verify this package on the user's devices and network."""
     _answer_help("lightning_slowmo.self_check._options")
     import_module("lightning_slowmo.self_check.command").main()
@@ -76,35 +70,10 @@ def compare() -> None:
     import_module("lightning_slowmo.compare").main()
 
 
-def rendezvous() -> None:
-    """Serve elastic workers."""
-    _import_without_torch("lightning_slowmo.elastic.rendezvous").main()
-
-
 def _answer_help(module: str) -> None:
     """Print the help of the parser that a module makes and exit, if the command line asks for it."""
     if {"-h", "--help"}.intersection(takewhile(lambda word: word != "--", sys.argv[1:])):
-        _import_without_torch(module).make_parser().parse_args(["--help"])
-
-
-def _import_without_torch(module: str) -> Any:
-    """Import a module, and defer the package's ``__init__`` until one of its exports is used.
-
-    ``importlib.util.LazyLoader`` would run it as soon as a submodule is imported.
-    """
-    if "lightning_slowmo" not in sys.modules:
-        spec: Any = find_spec("lightning_slowmo")
-        package = sys.modules[spec.name] = module_from_spec(spec)
-
-        def initialize(name: str) -> Any:
-            if name.startswith("__") and name not in ("__all__", "__version__"):  # inspect probes every module
-                raise AttributeError(name)
-            del vars(package)["__getattr__"]
-            spec.loader.exec_module(package)
-            return getattr(package, name)
-
-        vars(package)["__getattr__"] = initialize
-    return import_module(module)
+        import_module(module).make_parser().parse_args(["--help"])
 
 
 def install_command(extra: str) -> str:
@@ -112,7 +81,7 @@ def install_command(extra: str) -> str:
     try:
         requirements = metadata.requires("lightning-slowmo") or []
     except metadata.PackageNotFoundError:  # a clone that is not installed
-        return shlex.join(["pip", "install", f"{Path(__file__).parents[1]}[{extra}]"])
+        return shlex.join(["pip", "install", f"{Path(__file__).parents[2]}[{extra}]"])
     needed = [line.partition(";")[0].strip() for line in requirements if re.search(f"extra == .{extra}.", line)]
     return shlex.join(["pip", "install", *needed])
 
@@ -137,7 +106,7 @@ def _run(module: str, *needs: str, extra: str = "recipes", options: str | None =
     if missing:
         command = Path(sys.argv[0]).name
         sys.exit(f"{command} needs {', '.join(missing)} from the {extra} extra: {install_command(extra)}")
-    top = Path(__file__).parents[1]
+    top = Path(__file__).parents[2]
     bundled = top / "lightning_slowmo" / "bundled"
     folder = str(bundled if bundled.is_dir() else top)  # in a wheel, or in a clone
     sys.path.insert(0, folder)

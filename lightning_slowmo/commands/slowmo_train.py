@@ -6,6 +6,6 @@ import sys
 if __name__ == "__main__":
     if sys.path[0] == os.getcwd():  # python -m puts it first, where it would shadow installed packages
         del sys.path[0]
-    from lightning_slowmo_commands import train
+    from lightning_slowmo.commands import train
 
     train()
