@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 
-from lightning_slowmo.quantities import bandwidth, count, duration, latency
+from lightning_slowmo.costs.quantities import bandwidth, count, duration, latency
 
 
 def _seed_count(text: str) -> int:

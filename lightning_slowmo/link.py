@@ -13,7 +13,7 @@ from torch import Tensor
 
 from lightning_slowmo.communication.buckets import wait_for
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.cost_model import EXCHANGES
+from lightning_slowmo.costs.model import EXCHANGES
 
 FEWEST, MOST = 2**14, 2**22
 """The range of the number of elements in the all-reduce that measures the bandwidth."""

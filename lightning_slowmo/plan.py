@@ -18,7 +18,7 @@ from collections.abc import Iterable, Sequence
 from statistics import fmean
 from typing import Any, Literal
 
-from lightning_slowmo.cost_model import (
+from lightning_slowmo.costs.model import (
     _GPUS_PER_NODE,
     _INTERCONNECTS,
     BY_ACCURACY,
@@ -35,7 +35,7 @@ from lightning_slowmo.cost_model import (
     plan,
     seconds,
 )
-from lightning_slowmo.quantities import bandwidth, count, duration, latency
+from lightning_slowmo.costs.quantities import bandwidth, count, duration, latency
 
 LARGE = 1e10
 """Bytes of algorithm state above which the command suggests offloading."""

@@ -15,7 +15,7 @@ from torch.optim import SGD, Adam, Optimizer
 from lightning_slowmo.algorithms.apmsqueeze import APMSqueeze
 from lightning_slowmo.communication.simulated import together
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.cost_model import Cost
+from lightning_slowmo.costs.model import Cost
 from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.schedules import with_constant_period

@@ -1,4 +1,4 @@
-"""Measure what each preset's syncs compute, for the table ``COMPUTATION`` of ``lightning_slowmo/cost_model.py``.
+"""Measure what each preset's syncs compute, for the table ``COMPUTATION`` of ``lightning_slowmo/costs/model.py``.
 
     python -m benchmarks.compute.sync_cost [--strategies lean qprsgd]
 

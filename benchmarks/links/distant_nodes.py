@@ -32,8 +32,8 @@ from benchmarks.hosts.usage import Recorder
 from benchmarks.printed_table import printed_table
 from benchmarks.result_rows import add_out_argument, append_row
 from lightning_slowmo import Lean, SlowMo, SlowMoStrategy
-from lightning_slowmo.cost_model import HIDDEN, plan
-from lightning_slowmo.quantities import bandwidth, count, duration
+from lightning_slowmo.costs.model import HIDDEN, plan
+from lightning_slowmo.costs.quantities import bandwidth, count, duration
 
 LAYERS, PERIOD = 6, 6
 WARMUP, REPEATS = 2, 3

@@ -32,7 +32,7 @@ from benchmarks.hosts.training import Hosts
 from benchmarks.links._sharded_training import CONTENDERS, HOSTS, NO_SYNCS, TASKS, train
 from benchmarks.printed_table import printed_table
 from benchmarks.result_rows import append_row
-from lightning_slowmo.quantities import bandwidth, count
+from lightning_slowmo.costs.quantities import bandwidth, count
 
 ROWS = tuple(name for name in CONTENDERS if name != NO_SYNCS)
 PUBLISHED = tuple(name for name in ROWS if name not in ("slowmo_fsdp", "lean, unsharded"))

@@ -30,7 +30,7 @@ from benchmarks.result_rows import Row, add_out_argument, append_row
 from lightning_slowmo import SlowMoCallback
 from lightning_slowmo.communication.checksums import checksums
 from lightning_slowmo.communication.process_groups import _starting_threads_that_do_not_preempt
-from lightning_slowmo.quantities import count
+from lightning_slowmo.costs.quantities import count
 from recipes.storage.lines import read_text
 
 HOSTS, SHARDS, BATCH, LENGTH, HELD_OUT, LEARNING_RATE, RESUMED_STEPS = 2, 2, 2, 32, 128, 1e-4, 2

@@ -39,8 +39,8 @@ from benchmarks.links._fine_tuning import BATCH, EVERY_STEP, HOSTS, LENGTH, Run,
 from benchmarks.links._periods import step_seconds_by_period
 from benchmarks.printed_table import printed_table
 from benchmarks.result_rows import Row, append_row, grouped
+from lightning_slowmo.costs.quantities import bandwidth, count
 from lightning_slowmo.plan import described
-from lightning_slowmo.quantities import bandwidth, count
 
 TEXT = Path(__file__).parents[2] / "recipes" / "text" / "coriolanus.txt"
 STEPS_PER_ALL_REDUCE, CALIBRATION_STEPS = 5, 3

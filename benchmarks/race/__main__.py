@@ -37,7 +37,7 @@ from benchmarks.stamp import stamp
 from benchmarks.trade_off.methods import ALONE, DEFAULT
 from benchmarks.trade_off.search import tune
 from benchmarks.trade_off.tasks import HELD_OUT, ImageTask
-from lightning_slowmo.quantities import bandwidth, count
+from lightning_slowmo.costs.quantities import bandwidth, count
 from recipes.training.job import versions
 
 HOSTS, TUNING_SEED = 2, 101

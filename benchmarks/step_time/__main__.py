@@ -39,7 +39,7 @@ from benchmarks.stamp import stamp
 from benchmarks.step_time import papers, report
 from benchmarks.step_time.models import MODELS
 from benchmarks.step_time.timing import ALONE, Run, Timing, measure, row_named
-from lightning_slowmo.quantities import bandwidth
+from lightning_slowmo.costs.quantities import bandwidth
 
 ROWS = "ddp", "ddp_fp16", "ddp_powersgd_rank_4", "torchft", "slowmo", "lean_at_first", "lean"
 RATES = None, 1e9, 1e8

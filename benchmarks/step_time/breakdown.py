@@ -29,7 +29,7 @@ from benchmarks.result_rows import Row, add_out_argument, append_row, grouped
 from benchmarks.step_time import report
 from benchmarks.step_time.models import MODELS
 from benchmarks.step_time.timing import ALONE, Run, TimedLearner, Timing, usage_per_step
-from lightning_slowmo.quantities import bandwidth
+from lightning_slowmo.costs.quantities import bandwidth
 
 HOSTS = 2
 COUNTERS = "training_seconds", "hook_seconds", "gloo_seconds", "kernel_seconds", "network_seconds", "page_faults"

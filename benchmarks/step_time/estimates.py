@@ -6,7 +6,7 @@ from functools import cache
 
 from benchmarks.step_time.models import MODELS
 from benchmarks.step_time.timing import END_TO_END, WARM_UP_SHARE, Run
-from lightning_slowmo.cost_model import Cost, costs_on, plan
+from lightning_slowmo.costs.model import Cost, costs_on, plan
 
 LOOPBACK, LATENCY = 1e10, 2e-4
 """The bandwidth that a free link is taken to have, and the command's default latency."""

@@ -9,7 +9,7 @@ import numpy as np
 from scipy.optimize import nnls
 
 from lightning_slowmo import Gossip, Lean, NoLoCo, SQuARM, topology
-from lightning_slowmo.cost_model import HIDDEN
+from lightning_slowmo.costs.model import HIDDEN
 from lightning_slowmo.plan import written
 
 

@@ -13,7 +13,7 @@ from benchmarks.step_time.timing import ALONE
 from docs.figures import accuracy, fine_tuning, parity, pretraining, race, speed
 from docs.figures.recipe_runs import published
 from docs.figures.tables import Estimate, estimate, in_percent, load, paired
-from lightning_slowmo.cost_model import costs_on, plan
+from lightning_slowmo.costs.model import costs_on, plan
 
 STATISTICS = {"min": min, "median": median, "max": max}
 

@@ -11,7 +11,7 @@ from statistics import median
 
 from benchmarks.result_rows import Row, grouped
 from docs.figures import tables
-from lightning_slowmo.cost_model import costs_on, plan
+from lightning_slowmo.costs.model import costs_on, plan
 
 
 def sources() -> list[Row]:

@@ -11,7 +11,7 @@ from lightning_slowmo.algorithms.gossip import Gossip, PushSum
 from lightning_slowmo.checks import check_integer, check_number, check_rate
 from lightning_slowmo.communication.buckets import Bucket, local_tensor, preserving
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.cost_model import EXCHANGES
+from lightning_slowmo.costs.model import EXCHANGES
 from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.schedules import Schedule, check_sync_every
 from lightning_slowmo.topology import make

@@ -13,7 +13,7 @@ from lightning_slowmo.algorithms.squarm import CompressedGossip
 from lightning_slowmo.checks import check_choice
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import QSGD, Compressor, check_compressor
-from lightning_slowmo.cost_model import EXCHANGES
+from lightning_slowmo.costs.model import EXCHANGES
 from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean, Message
 from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.outer_loop import OuterLoop

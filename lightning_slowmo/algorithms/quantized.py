@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 from lightning_slowmo.algorithms.all_reduce import AveragedGradients, dense_gradients
 from lightning_slowmo.communication.buckets import local_tensor, wait_for
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.cost_model import EXCHANGES, HIDDEN
+from lightning_slowmo.costs.model import EXCHANGES, HIDDEN
 from lightning_slowmo.runtime._quantized_advice import warn_if_mostly_vectors
 from lightning_slowmo.runtime._quantized_all_reduce import PASSES_PER_STEP, QuantizedAllReduce
 from lightning_slowmo.runtime._quantized_settings import QuantizedSettings

@@ -27,7 +27,7 @@ from lightning_slowmo.checks import check, check_fraction, check_integer, check_
 from lightning_slowmo.communication.buckets import Bucket, wait_for
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import TopK, seeded_generator
-from lightning_slowmo.cost_model import EXCHANGES
+from lightning_slowmo.costs.model import EXCHANGES
 from lightning_slowmo.runtime.base import Algorithm, Runtime
 
 GROUP = 8

@@ -15,7 +15,7 @@ from lightning_slowmo.checks import check, check_choice, check_integer, check_ra
 from lightning_slowmo.communication.buckets import Bucket
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import ChunkedTopK, Compressor, check_compressor
-from lightning_slowmo.cost_model import EXCHANGES
+from lightning_slowmo.costs.model import EXCHANGES
 from lightning_slowmo.runtime.all_reduce.base import BucketMean
 from lightning_slowmo.runtime.all_reduce.compressed import bucket_generator
 from lightning_slowmo.runtime.all_reduce.residuals import first_residual, global_parameters

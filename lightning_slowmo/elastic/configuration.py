@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from lightning_slowmo.costs.quantities import address as host_and_port
 from lightning_slowmo.elastic.client import check_secret, require_secret
-from lightning_slowmo.quantities import address as host_and_port
 
 
 class Elastic:

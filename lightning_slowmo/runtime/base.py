@@ -27,7 +27,7 @@ from lightning_slowmo.communication.buckets import (
     trainable,
 )
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.cost_model import EXCHANGES
+from lightning_slowmo.costs.model import EXCHANGES
 from lightning_slowmo.runtime.optimizer_probes import proportional
 from lightning_slowmo.runtime.schedules import Schedule, as_schedule
 

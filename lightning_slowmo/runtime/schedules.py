@@ -11,7 +11,7 @@ from typing import Any, Literal
 import numpy as np
 
 from lightning_slowmo.checks import check_integer, check_number
-from lightning_slowmo.period_tuner import SHORTEST
+from lightning_slowmo.costs.period_tuner import SHORTEST
 
 NEVER = 2**53
 """The length of a period that lasts until the end of training."""

@@ -7,7 +7,7 @@ import tempfile
 from pathlib import Path
 from typing import Literal
 
-from lightning_slowmo.quantities import count
+from lightning_slowmo.costs.quantities import count
 
 DEFAULT_PRESETS = "slowmo", "lean", "slowmo_osgp", "qprsgd", "quantized"
 """A blocking all-reduce, a compressed one in the background, gossip, a quantized ring, and DDP's quantized hook."""

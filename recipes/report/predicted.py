@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from functools import cache, partial
 from typing import Literal
 
-from lightning_slowmo.cost_model import TRAFFIC, costs_on, plan
+from lightning_slowmo.costs.model import TRAFFIC, costs_on, plan
 from recipes.report.runs import PAYLOAD, Group, Run
 from recipes.storage.record import Record
 

@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from benchmarks.memory.life import Setting, measure
-from lightning_slowmo.cost_model import PEAK
+from lightning_slowmo.costs.model import PEAK
 
 
 @pytest.mark.parametrize("preset", ["slowmo", pytest.param("lean", marks=pytest.mark.slow)])

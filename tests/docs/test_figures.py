@@ -13,7 +13,7 @@ from docs.figures import FIGURE, PASSAGE, accuracy, fine_tuning, overview, pages
 from docs.figures.pictures import IMAGES, pictures
 from docs.figures.tables import load
 from lightning_slowmo import plan
-from lightning_slowmo.cost_model import PEAK
+from lightning_slowmo.costs.model import PEAK
 from tests.docs.pages import PAGES, RESULT_PAGES, ROOT
 
 TEXTS = {page: page.read_text(encoding="utf-8") for page in PAGES + RESULT_PAGES}

@@ -15,13 +15,13 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_slowmo import period_tuner
 from lightning_slowmo.algorithms.lean.loop import LeanLoop
 from lightning_slowmo.algorithms.lean.schedule import PERIODS, Stage
 from lightning_slowmo.communication.buckets import local_tensor, wait_for
 from lightning_slowmo.communication.transfer import Transfer
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.period_tuner import SHORTEST, WINDOW, Timing
+from lightning_slowmo.costs import period_tuner
+from lightning_slowmo.costs.period_tuner import SHORTEST, WINDOW, Timing
 
 if TYPE_CHECKING:
     from lightning_slowmo.algorithms.lean.config import Lean

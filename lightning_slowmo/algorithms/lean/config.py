@@ -24,7 +24,7 @@ from lightning_slowmo.algorithms.lean.schedule import PERIODS, LeanSchedule
 from lightning_slowmo.checks import check, check_fraction, check_integer, check_rate
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, Uniform
-from lightning_slowmo.period_tuner import SHORTEST
+from lightning_slowmo.costs.period_tuner import SHORTEST
 from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.runtime.outer_loop import OuterOptimizer
 from lightning_slowmo.runtime.saved_arguments import reading_retired_keys

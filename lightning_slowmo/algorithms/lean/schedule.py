@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from lightning_slowmo.period_tuner import sync_interval
+from lightning_slowmo.costs.period_tuner import sync_interval
 from lightning_slowmo.runtime.schedules import PostLocal, Schedule, Stages, as_schedule, fragment_count
 
 PERIODS = Stages({0: 6, 400: 12, 1200: 24})

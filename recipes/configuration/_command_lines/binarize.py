@@ -17,7 +17,7 @@ import argparse
 import os
 from pathlib import Path
 
-from lightning_slowmo.quantities import count
+from lightning_slowmo.costs.quantities import count
 from recipes.configuration._folders import output_folder
 
 

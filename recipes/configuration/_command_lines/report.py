@@ -17,7 +17,7 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from lightning_slowmo.quantities import bandwidth, duration, latency
+from lightning_slowmo.costs.quantities import bandwidth, duration, latency
 from recipes.configuration._folders import output_folder
 
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from lightning_slowmo import PRESETS, Lean, Workers
-from lightning_slowmo.period_tuner import LONGEST, WINDOW, Timing, choose
+from lightning_slowmo.costs.period_tuner import LONGEST, WINDOW, Timing, choose
 from lightning_slowmo.plan import written
 from tests.algorithms.training import CONSTANT, MOMENTUM, Training, assert_resumes_bit_exactly, same, train
 from tests.on_workers import on_workers, taking_turns

@@ -9,7 +9,7 @@ import torch
 from hydra.utils import instantiate
 
 from lightning_slowmo import Quantized
-from lightning_slowmo.cost_model import costs_on
+from lightning_slowmo.costs.model import costs_on
 from recipes import tune
 from recipes.configuration.settings import settings
 from recipes.configuration.simulated import simulated

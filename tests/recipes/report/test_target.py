@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from lightning_slowmo import SignTopK
-from lightning_slowmo.cost_model import costs_on
+from lightning_slowmo.costs.model import costs_on
 from recipes.report import summary
 from recipes.report.__main__ import default_title, main
 from recipes.report.predicted import Network

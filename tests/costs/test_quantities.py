@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lightning_slowmo.quantities import Unreadable, address, bandwidth, count, duration, latency
+from lightning_slowmo.costs.quantities import Unreadable, address, bandwidth, count, duration, latency
 
 SAME = {
     (

@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from math import log2
 from typing import Any, Literal, NamedTuple
 
-from lightning_slowmo.period_tuner import Timing, choose, sync_interval
+from lightning_slowmo.costs.period_tuner import Timing, choose, sync_interval
 
 EXCHANGES: dict[str, Callable[[int], tuple[float, float]]] = {
     "all-reduce": lambda n: (2 * (n - 1), 2 * (n - 1) / n),
