@@ -38,8 +38,8 @@ from lightning_slowmo.costs.model import (
 )
 from lightning_slowmo.plan import _most_like, advise, find_costs, main, parse, plan_of, written
 from lightning_slowmo.presets import SIMULATED
+from lightning_slowmo.quantized.ddp_hook import bucket_cap_mb
 from lightning_slowmo.runtime.schedules import fragment_count
-from lightning_slowmo.strategies._quantized.ddp_hook import bucket_cap_mb
 from lightning_slowmo.strategies.sharded import _supports_shards
 from tests.harness import busy
 from tests.preloaded import python

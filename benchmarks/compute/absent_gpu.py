@@ -14,8 +14,8 @@ from unittest.mock import patch
 import triton
 from triton.backends.compiler import GPUTarget
 
-from lightning_slowmo.runtime.kernels import _triton_piece
-from lightning_slowmo.runtime.kernels._triton_cache import private_cache
+from lightning_slowmo.quantized.kernels import triton_piece
+from lightning_slowmo.quantized.kernels.triton_cache import private_cache
 
 TARGETS = {f"sm_{number}": GPUTarget("cuda", number, 32) for number in (70, 75, 80, 89, 90, 120)}
 TARGETS["gfx942"] = GPUTarget("hip", "gfx942", 64)
@@ -27,14 +27,14 @@ def compiling_for(target: str) -> Iterator[set[Any]]:
     variants = set()
 
     def launch(function: Any, grid: tuple[int, int], *arguments: Any) -> None:
-        variants.add(function.run(*arguments, grid=grid, warmup=True, **_triton_piece.OPTIONS))
+        variants.add(function.run(*arguments, grid=grid, warmup=True, **triton_piece.OPTIONS))
 
     driver = SimpleNamespace(
         get_current_device=lambda: target, get_current_stream=lambda _: 0, get_current_target=lambda: TARGETS[target]
     )
     with (
         patch.object(triton.runtime.driver, "_active", driver),
-        patch.object(_triton_piece, "launch", launch),
+        patch.object(triton_piece, "launch", launch),
         private_cache(),
     ):
         yield variants

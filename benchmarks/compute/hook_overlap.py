@@ -24,10 +24,10 @@ from benchmarks.emulated_gpu.device import CARD
 from benchmarks.emulated_gpu.streams import Stream
 from benchmarks.printed_table import printed_table
 from benchmarks.result_rows import add_out_argument, append_row
-from lightning_slowmo.communication._pipeline import Pipeline
 from lightning_slowmo.costs.model import _INTERCONNECTS, plan
 from lightning_slowmo.costs.quantities import bandwidth
-from lightning_slowmo.runtime.kernels._triton_piece import TritonPiece
+from lightning_slowmo.quantized.kernels.triton_piece import TritonPiece
+from lightning_slowmo.quantized.pipeline import Pipeline
 
 GPUS, NODES = LAYOUTS["4×8"]
 

@@ -20,8 +20,8 @@ from weakref import finalize
 import torch
 
 from benchmarks.emulated_gpu.device import CARD, OnCard, Pretend, arguments_of, aten, leaves
-from lightning_slowmo.communication._pipeline import hook_streams
 from lightning_slowmo.communication.transfer import Job, Transfer, side_stream
+from lightning_slowmo.quantized.pipeline import hook_streams
 
 LOCK = RLock()
 

@@ -18,8 +18,8 @@ from torch.utils._pytree import tree_map_only
 from benchmarks.compute.launches import SilentWorkers
 from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.communication.transfer import side_stream
-from lightning_slowmo.runtime._quantized_all_reduce import QuantizedAllReduce
-from lightning_slowmo.strategies._quantized.bucket_all_reduce import cut, piece_numel
+from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
+from lightning_slowmo.quantized.bucket_all_reduce import cut, piece_numel
 from lightning_slowmo.strategies.base import EngineStrategy
 
 

@@ -12,9 +12,9 @@ from lightning_slowmo.algorithms.all_reduce import AveragedGradients, dense_grad
 from lightning_slowmo.communication.buckets import local_tensor, wait_for
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.costs.model import EXCHANGES, HIDDEN
-from lightning_slowmo.runtime._quantized_advice import warn_if_mostly_vectors
-from lightning_slowmo.runtime._quantized_all_reduce import PASSES_PER_STEP, QuantizedAllReduce
-from lightning_slowmo.runtime._quantized_settings import QuantizedSettings
+from lightning_slowmo.quantized.advice import warn_if_mostly_vectors
+from lightning_slowmo.quantized.all_reduce import PASSES_PER_STEP, QuantizedAllReduce
+from lightning_slowmo.quantized.settings import QuantizedSettings
 from lightning_slowmo.runtime.base import Algorithm, Runtime
 
 

@@ -9,10 +9,10 @@ import torch
 from torch import Tensor
 
 from lightning_slowmo.algorithms.quantized import Quantized
-from lightning_slowmo.runtime._quantized_all_reduce import QuantizedAllReduce
-from lightning_slowmo.runtime.kernels._piece import Piece, Placement, Rounding
-from lightning_slowmo.runtime.kernels._piece_check import require_equal, run_alone, sample_residuals
-from lightning_slowmo.runtime.kernels.groups import GROUP, GroupQuantizer
+from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
+from lightning_slowmo.quantized.kernels.groups import GROUP, GroupQuantizer
+from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Rounding
+from lightning_slowmo.quantized.kernels.piece_check import require_equal, run_alone, sample_residuals
 from lightning_slowmo.self_check.monitor import TRAINING_PATIENCE, Monitor
 from lightning_slowmo.self_check.syncs import IN_FLOAT32
 

@@ -42,7 +42,6 @@ from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.inner_state import average_state
 from lightning_slowmo.runtime.schedules import Stages
 from lightning_slowmo.strategies._lightning.lightning_patches import Patches
-from lightning_slowmo.strategies._quantized.loop import HookedSteps, algorithm_and_node, runs_as_hook
 from lightning_slowmo.strategies._torch.ddp_options import check_ddp_options, initial_tensors, options_of, syncs_buffers
 from lightning_slowmo.strategies._torch.ddp_wrappers import as_models, called_modules, other_wrappers, wrappers_in
 from lightning_slowmo.strategies._torch.hooked_optimizer import HookedOptimizer
@@ -53,6 +52,7 @@ from lightning_slowmo.strategies._torch.optimizer_steps import (
     is_hooked,
     with_wrapped,
 )
+from lightning_slowmo.strategies.adapters.quantized_loop import HookedSteps, algorithm_and_node, runs_as_hook
 from lightning_slowmo.strategies.sharded import for_shards
 
 FIRST_BACKWARD_DONE = "_static_graph_delay_allreduce_enqueued"

@@ -22,13 +22,13 @@ from typing_extensions import override
 
 from lightning_slowmo.checks import check_integer
 from lightning_slowmo.communication.buckets import on_device
-from lightning_slowmo.communication.hook_transport import _timeout_of
 from lightning_slowmo.communication.process_groups import _backend_of, _new_all_to_all_subgroup
 from lightning_slowmo.communication.workers import all_gather
 from lightning_slowmo.compression import QSGD, Compressor, Identity, Layout, seeded_generator
 from lightning_slowmo.compression.base import compute_dtype, draw_seed
 from lightning_slowmo.compression.packing import pack, packed_bytes, unpack
 from lightning_slowmo.compression.segments import from_rows, joined, row_counts, to_rows
+from lightning_slowmo.quantized.hook_transport import _timeout_of
 from lightning_slowmo.strategies._fsdp.qsdp_layout import (
     Shard,
     parameter_groups,

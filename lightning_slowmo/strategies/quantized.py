@@ -22,7 +22,14 @@ from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamsCheckpoints
 from lightning_slowmo.engine.migrations.presets import QUANTIZED_KEY, quantized_settings
 from lightning_slowmo.engine.report import SyncReport
-from lightning_slowmo.runtime._quantized_all_reduce import PASSES_PER_STEP
+from lightning_slowmo.quantized.all_reduce import PASSES_PER_STEP
+from lightning_slowmo.quantized.ddp_hook import (
+    QuantizedHook,
+    _hook_in,
+    bucket_cap_mb,
+    register_quantized_hook,
+)
+from lightning_slowmo.quantized.saved_state import quantized_with
 from lightning_slowmo.runtime.settings import resumed, stored
 from lightning_slowmo.strategies._fit.sync_log import _describe_link, describe_volume, gradient_bytes
 from lightning_slowmo.strategies._lightning import typed_bases
@@ -33,15 +40,8 @@ from lightning_slowmo.strategies._lightning.lightning_patches import (
     keep_strategy_in_advice,
     supports,
 )
-from lightning_slowmo.strategies._quantized.ddp_hook import (
-    QuantizedHook,
-    _hook_in,
-    bucket_cap_mb,
-    register_quantized_hook,
-)
-from lightning_slowmo.strategies._quantized.loop import EqualModels, EqualModelsInALoop
-from lightning_slowmo.strategies._quantized.options import check_node, check_strategy_options, settings_of
-from lightning_slowmo.strategies._quantized.saved_state import quantized_with
+from lightning_slowmo.strategies.adapters.quantized_loop import EqualModels, EqualModelsInALoop
+from lightning_slowmo.strategies.adapters.quantized_options import check_node, check_strategy_options, settings_of
 from lightning_slowmo.strategies.base import as_timeout
 from lightning_slowmo.strategies.trainer import return_report
 

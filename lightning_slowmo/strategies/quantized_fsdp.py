@@ -26,6 +26,13 @@ from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.communication.process_groups import TIMEOUT
 from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamsCheckpoints
 from lightning_slowmo.engine._checkpoints.spares import is_whole, whole_version
+from lightning_slowmo.quantized.fsdp_hook import (
+    QuantizedFSDPHook,
+    check_allow_divergence,
+    hooks_of,
+    register_quantized_fsdp_hook,
+)
+from lightning_slowmo.quantized.saved_state import quantized_with
 from lightning_slowmo.strategies._fit.sync_log import _describe_link
 from lightning_slowmo.strategies._fsdp.arguments import refusing_fsdp1_arguments
 from lightning_slowmo.strategies._fsdp.sharded_folder import finish_save, making_room, staged
@@ -34,14 +41,7 @@ from lightning_slowmo.strategies._fsdp.worker_mesh import WorkerMesh
 from lightning_slowmo.strategies._lightning import typed_bases
 from lightning_slowmo.strategies._lightning.lightning_patches import Patches, require_internals
 from lightning_slowmo.strategies._lightning.startup import StartupHooks
-from lightning_slowmo.strategies._quantized.fsdp_hook import (
-    QuantizedFSDPHook,
-    check_allow_divergence,
-    hooks_of,
-    register_quantized_fsdp_hook,
-)
-from lightning_slowmo.strategies._quantized.options import settings_of
-from lightning_slowmo.strategies._quantized.saved_state import quantized_with
+from lightning_slowmo.strategies.adapters.quantized_options import settings_of
 from lightning_slowmo.strategies.base import as_timeout
 from lightning_slowmo.strategies.quantized import _QuantizedFit, _SavedPasses
 from lightning_slowmo.strategies.sharded import _clip_across_meshes

@@ -37,12 +37,12 @@ from lightning_slowmo.engine._checkpoints.checkpoint_io import inner_plugin
 from lightning_slowmo.engine._tensors.state import broadcast_if_different, shared_tensors
 from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.presets import PRESETS, configuration
+from lightning_slowmo.quantized.repeated_data import batch_digest, check_first_batches
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.saved_arguments import reading_retired_keys
 from lightning_slowmo.strategies._fit.checkpoint_tracker import KEPT
 from lightning_slowmo.strategies._fit.unsharded_layers import UnshardedLayers
 from lightning_slowmo.strategies._fsdp.arguments import refusing_fsdp1_arguments
-from lightning_slowmo.strategies._fsdp.repeated_data import batch_digest, check_first_batches
 from lightning_slowmo.strategies._fsdp.sharded_checkpoint import ShardedCheckpoint, load_whole_weights
 from lightning_slowmo.strategies._fsdp.sharded_folder import finish_save, folder_path, local_path, making_room
 from lightning_slowmo.strategies._fsdp.sharded_reader import reading_folders, requested_weights_only

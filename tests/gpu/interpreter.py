@@ -27,6 +27,6 @@ def with_kernels(rank, gpu, function, arguments):
         for name in ("max", "sum", "zeros", "cdiv"):
             setattr(triton.language, name, InterpretedFunction(getattr(triton.language, name).fn))
         warnings.simplefilter("ignore", RuntimeWarning)  # numpy's, about the values that are not finite
-    from lightning_slowmo.runtime.kernels import _triton_piece
+    from lightning_slowmo.quantized.kernels import triton_piece
 
-    return function(rank, gpu.device if gpu else torch.device("cpu"), _triton_piece, *arguments)
+    return function(rank, gpu.device if gpu else torch.device("cpu"), triton_piece, *arguments)

@@ -8,7 +8,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from lightning_slowmo.runtime._quantized_all_reduce import QuantizedAllReduce
+from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
 from tests.algorithms.quantized_reference import averaged_model
 
 SHAPES = (24, 16), (300,), (5, 3, 3, 7), (64, 20), (4,)

@@ -24,8 +24,8 @@ from lightning_slowmo.self_check.comparisons import ROUNDED, distance, limit_aga
 from tests.gpu.cases import CASES, noise_of_the_cpu, train
 
 BRANCHES = {
-    "runtime/_quantized_all_reduce.py": "test_quantized.py: it only draws the same noise faster on the CPU",
-    "runtime/kernels/_piece_check.py": "test_triton_kernels.py",
+    "quantized/all_reduce.py": "test_quantized.py: it only draws the same noise faster on the CPU",
+    "quantized/kernels/piece_check.py": "test_triton_kernels.py",
     "runtime/kernels/__init__.py": "tests/runtime/kernels/test_fused.py: it only chooses the kernels",
     "runtime/kernels/addresses.py": "tests/runtime/kernels/test_fused.py: it keeps a GPU from the fused kernels",
     "self_check/comparisons.py": "test_engine.py: it only delays the streams",
@@ -47,8 +47,8 @@ BRANCHES = {
     "engine/_monitors/step_monitor.py": "test_updates_by_hand_get_a_warning_unless_a_cuda_graph_is_captured",
     "engine/engine.py": "test_nodes.py: it only waits",
     "engine/_tensors/overwrites.py": "test_an_overwrite_is_detected_and_a_step_is_not",
-    "strategies/_quantized/bucket_all_reduce.py": "test_quantized.py",
-    "strategies/_quantized/fsdp_hook.py": "test_shards.py",
+    "quantized/bucket_all_reduce.py": "test_quantized.py",
+    "quantized/fsdp_hook.py": "test_shards.py",
     "strategies/simulated.py": "tests/strategies/test_simulated.py: it only swaps the random number generators",
     "communication/transfer.py": "test_side_stream.py",
     "communication/workers.py": "test_engine.py, on a real GPU: NCCL moves bytes, and computes only sums",

@@ -15,9 +15,8 @@ from torch.nn.parallel import DistributedDataParallel
 from benchmarks.emulated_gpu.device import CARD
 from benchmarks.emulated_gpu.streams import PretendWithStreams, Stream
 from lightning_slowmo import register_quantized_hook
-from lightning_slowmo.communication import _pipeline, hook_transport
-from lightning_slowmo.runtime._quantized_all_reduce import QuantizedAllReduce
-from lightning_slowmo.strategies._quantized import bucket_all_reduce
+from lightning_slowmo.quantized import bucket_all_reduce, hook_transport, pipeline
+from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
 from tests.gpu.nccl import FutureOnStreams, PretendNCCL
 from tests.gpu.reducer import SHAPES, Reducer, draw_on_the_cpu, gradients_of, reference
 from tests.harness import run
@@ -42,7 +41,7 @@ def in_many_pieces(rank, nodes, left_out=None):
     ):
         model, exchange, calls = Reducer([torch.zeros(s, device=CARD) for s in SHAPES]), dist.all_to_all_single, []
         register_quantized_hook(model, node=nodes[rank])
-        names = dict(zip([*_pipeline.hook_streams(CARD), card.current], ("node", "link", "training"), strict=True))
+        names = dict(zip([*pipeline.hook_streams(CARD), card.current], ("node", "link", "training"), strict=True))
 
         def recording(received, sent, *splits, group, **options):
             calls.append((tuple(dist.get_process_group_ranks(group)), names[card.current], sent.dtype, sent.shape[1]))
@@ -97,7 +96,7 @@ def under_ddp(rank, mode, pipelined):
         if pipelined:
             stack.enter_context(patch.object(bucket_all_reduce, "ThreadedTransport", hook_transport.Transport))
             stack.enter_context(patch.object(hook_transport, "Future", FutureWithoutStreams))
-            stack.enter_context(patch.object(_pipeline, "hook_streams", lambda _: (MagicMock(), MagicMock())))
+            stack.enter_context(patch.object(pipeline, "hook_streams", lambda _: (MagicMock(), MagicMock())))
             stack.enter_context(patch.multiple(torch.cuda, stream=nullcontext, current_stream=MagicMock()))
         model = DistributedDataParallel(Net(mode), bucket_cap_mb=0.0005, **MODES[mode])
         register_quantized_hook(model, node=NODES[0][rank])
@@ -179,7 +178,7 @@ def test_without_the_overlap_one_stream_orders_all_exchanges_and_the_bits_stay(n
 def test_an_unknown_value_of_the_switch_is_refused(monkeypatch):
     monkeypatch.setenv("SLOWMO_NODE_OVERLAP", "off")
     with pytest.raises(ValueError, match="SLOWMO_NODE_OVERLAP must be '0', '1' or unset, got 'off'"):
-        _pipeline.allows_overlap()
+        pipeline.allows_overlap()
 
 
 @pytest.mark.processes

@@ -16,11 +16,11 @@ from benchmarks.emulated_gpu.device import CARD
 from benchmarks.emulated_gpu.streams import PretendWithStreams
 from benchmarks.memory.stand_ins import SilentPeers
 from lightning_slowmo import Quantized, register_quantized_hook
-from lightning_slowmo.communication import hook_transport
-from lightning_slowmo.runtime._quantized_all_reduce import QuantizedAllReduce
-from lightning_slowmo.runtime.kernels._piece import Piece, Placement, Span
-from lightning_slowmo.runtime.kernels.groups import GroupQuantizer
-from lightning_slowmo.strategies._quantized.bucket_all_reduce import cut, piece_numel
+from lightning_slowmo.quantized import hook_transport
+from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
+from lightning_slowmo.quantized.bucket_all_reduce import cut, piece_numel
+from lightning_slowmo.quantized.kernels.groups import GroupQuantizer
+from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Span
 from tests.gpu.nccl import FutureOnStreams, PretendNCCL
 from tests.gpu.reducer import SHAPES, Reducer, draw_on_the_cpu, gradients_of, reference
 from tests.harness import run

@@ -11,9 +11,8 @@ from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 from benchmarks.emulated_gpu.device import CARD, leaves, mapped
 from benchmarks.emulated_gpu.streams import PretendWithStreams
 from lightning_slowmo import Engine, Lean, Workers, register_quantized_fsdp_hook
-from lightning_slowmo.communication import hook_transport
 from lightning_slowmo.communication.layout import local_shard
-from lightning_slowmo.strategies._quantized import fsdp_buckets
+from lightning_slowmo.quantized import fsdp_buckets, hook_transport
 from tests.gpu.nccl import FutureOnStreams, PretendNCCL
 from tests.harness import run
 from tests.on_workers import timeout

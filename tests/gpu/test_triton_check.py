@@ -8,8 +8,8 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from lightning_slowmo.runtime.kernels import _piece_check
-from lightning_slowmo.runtime.kernels._piece import Placement
+from lightning_slowmo.quantized.kernels import piece_check
+from lightning_slowmo.quantized.kernels.piece import Placement
 from tests.gpu.interpreter import on_processes
 
 
@@ -97,10 +97,10 @@ def warnings_with_faults(rank, device, kernels):
             given = dict(zip(function.arg_names, arguments, strict=True))
             fault(lambda *changed: remembering(function, *changed), function.fn.__name__, grid, given)
 
-        _piece_check._load_triton.cache_clear()
+        piece_check._load_triton.cache_clear()
         with patch.object(kernels, "launch", faulty), warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always", UserWarning)
-            admitted = _piece_check.checked_kernels(device, [torch.float32], 4, Placement((2, 2), 2))
+            admitted = piece_check.checked_kernels(device, [torch.float32], 4, Placement((2, 2), 2))
         found[name] = bool(admitted), [str(each.message) for each in caught if each.category is UserWarning]
     return found
 
@@ -126,25 +126,25 @@ def test_a_fault_is_refused_for_its_result(fault):
 @pytest.mark.parametrize("capability", [(7, 0), (7, 5)], ids=["V100", "T4"])
 def test_a_v100_or_a_t4_goes_on_to_the_comparison(capability, monkeypatch):
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: capability)
-    _piece_check._require_support(torch.device("cuda", 99))
+    piece_check._require_support(torch.device("cuda", 99))
 
 
 def test_an_older_card_gets_one_warning_for_all_its_models(monkeypatch):
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: (6, 1))
-    arguments = torch.device("cuda", 99), _piece_check.DTYPES, 4, Placement((1, 1), 1)
+    arguments = torch.device("cuda", 99), piece_check.DTYPES, 4, Placement((1, 1), 1)
     with pytest.warns(UserWarning, match="need compute capability 7.0, and this GPU has 6.1") as caught:
-        assert [_piece_check._load_triton(*arguments) for _ in range(2)] == [None, None]
+        assert [piece_check._load_triton(*arguments) for _ in range(2)] == [None, None]
     assert len(caught) == 1
 
 
 @pytest.mark.parametrize("source", ["", "raise OSError('libtriton.so is damaged')"], ids=["old", "broken"])
 def test_an_unusable_triton_costs_only_its_kernels(source, tmp_path, monkeypatch):
-    pytest.importorskip("lightning_slowmo.runtime.kernels._triton_cache")  # it must not keep the stand-in
+    pytest.importorskip("lightning_slowmo.quantized.kernels.triton_cache")  # it must not keep the stand-in
     (tmp_path / "triton.py").write_text(source)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: (9, 0))
-    for name in "triton", "triton.language", "lightning_slowmo.runtime.kernels._triton_piece":
+    for name in "triton", "triton.language", "lightning_slowmo.quantized.kernels.triton_piece":
         monkeypatch.delitem(sys.modules, name, raising=False)
-    arguments = torch.device("cuda", 99), _piece_check.DTYPES, 4, Placement((1, 1), 1)
+    arguments = torch.device("cuda", 99), piece_check.DTYPES, 4, Placement((1, 1), 1)
     with pytest.warns(UserWarning, match="cannot be used.*Error: .*triton"):
-        assert _piece_check._load_triton.__wrapped__(*arguments) is None
+        assert piece_check._load_triton.__wrapped__(*arguments) is None

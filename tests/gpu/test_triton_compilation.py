@@ -17,11 +17,11 @@ triton = pytest.importorskip("triton")
 
 from benchmarks.compute.absent_gpu import TARGETS, compiling_for, registers_and_spills  # noqa: E402
 from benchmarks.compute.hook_costs import count  # noqa: E402
-from lightning_slowmo.runtime.kernels._piece import Placement, Span  # noqa: E402
-from lightning_slowmo.runtime.kernels._piece_check import DTYPES, run_alone, samples  # noqa: E402
-from lightning_slowmo.runtime.kernels._triton_cache import private_cache  # noqa: E402
-from lightning_slowmo.runtime.kernels._triton_piece import TritonPiece  # noqa: E402
-from lightning_slowmo.runtime.kernels.groups import GroupQuantizer  # noqa: E402
+from lightning_slowmo.quantized.kernels.groups import GroupQuantizer  # noqa: E402
+from lightning_slowmo.quantized.kernels.piece import Placement, Span  # noqa: E402
+from lightning_slowmo.quantized.kernels.piece_check import DTYPES, run_alone, samples  # noqa: E402
+from lightning_slowmo.quantized.kernels.triton_cache import private_cache  # noqa: E402
+from lightning_slowmo.quantized.kernels.triton_piece import TritonPiece  # noqa: E402
 from tests.pairwise import pairwise  # noqa: E402
 
 ONE_NODE, FOUR_NODES = Placement((1,) * 4, 1), Placement((8,) * 4, 8)

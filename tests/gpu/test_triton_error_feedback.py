@@ -9,10 +9,10 @@ pytest.importorskip("triton")
 
 from benchmarks.compute.absent_gpu import TARGETS, compiling_for, registers_and_spills
 from benchmarks.compute.hook_costs import count
-from lightning_slowmo.runtime.kernels._piece import Placement
-from lightning_slowmo.runtime.kernels._piece_check import DTYPES, run_alone, sample_residuals, samples
-from lightning_slowmo.runtime.kernels._triton_piece import TritonPiece
-from lightning_slowmo.runtime.kernels.groups import GroupQuantizer
+from lightning_slowmo.quantized.kernels.groups import GroupQuantizer
+from lightning_slowmo.quantized.kernels.piece import Placement
+from lightning_slowmo.quantized.kernels.piece_check import DTYPES, run_alone, sample_residuals, samples
+from lightning_slowmo.quantized.kernels.triton_piece import TritonPiece
 
 CPU, ONE_NODE, FOUR_NODES = torch.device("cpu"), Placement((1,) * 4, 1), Placement((8,) * 4, 8)
 VARIANTS = (torch.float32, 4, ONE_NODE), (torch.bfloat16, 4, FOUR_NODES), (torch.float16, 8, ONE_NODE)

@@ -14,12 +14,13 @@ from lightning import LightningModule
 from torch.utils.data import DataLoader
 
 from lightning_slowmo import QuantizedStrategy
-from lightning_slowmo.runtime.kernels import SWITCH, _piece_check
-from lightning_slowmo.runtime.kernels._piece import Piece, Placement, Span
-from lightning_slowmo.runtime.kernels.groups import GROUP, GroupQuantizer
+from lightning_slowmo.quantized.kernels import piece_check
+from lightning_slowmo.quantized.kernels.groups import GROUP, GroupQuantizer
+from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Span
+from lightning_slowmo.runtime.kernels import SWITCH
 from tests.gpu.interpreter import on_processes
 from tests.gpu.on_one_card import needs_a_gpu
-from tests.runtime.kernels.random_pieces import random_case
+from tests.quantized.kernels.random_pieces import random_case
 from tests.strategies.models import trainer
 from tests.strategies.quantized_fits import digest
 
@@ -68,11 +69,11 @@ def compare_random_pieces(rank, device, kernels, seeds):
             plain = Piece(*arguments)
             roundings = [(words.to(device), words)]
             if seed // len(variants) % 3 == 1:  # each variant also gets error feedback
-                roundings.append([_piece_check.sample_residuals(plain, each) for each in (device, bucket.device)])
+                roundings.append([piece_check.sample_residuals(plain, each) for each in (device, bucket.device)])
             for on_device, on_cpu in roundings:
                 gradients = bucket.to(device, copy=True)[offset:]
-                found = dict(_piece_check.run_alone(kernels.TritonPiece(*arguments), gradients, on_device))
-                expected = dict(_piece_check.run_alone(plain, bucket.clone()[offset:], on_cpu))
+                found = dict(piece_check.run_alone(kernels.TritonPiece(*arguments), gradients, on_device))
+                expected = dict(piece_check.run_alone(plain, bucket.clone()[offset:], on_cpu))
                 exactly = {"rtol": 0, "atol": 0, "equal_nan": True, "check_device": False}
                 torch.testing.assert_close({seed: found}, {seed: expected}, **exactly)
 
@@ -104,8 +105,8 @@ def compare_far_into_a_bucket(rank, device, kernels):
         bucket[far:], arguments = values, (torch.float16, place, GroupQuantizer(4))
         fused = kernels.TritonPiece([Span(far, 256, 0), Span(far + 256, 44, None)], *arguments)
         plain = Piece([Span(0, 256, 0), Span(256, 44, None)], *arguments)
-        found = dict(_piece_check.run_alone(fused, bucket, words.to(device)))["decode"][far:]
-        assert torch.equal(found.cpu(), dict(_piece_check.run_alone(plain, values.clone(), words))["decode"])
+        found = dict(piece_check.run_alone(fused, bucket, words.to(device)))["decode"][far:]
+        assert torch.equal(found.cpu(), dict(piece_check.run_alone(plain, values.clone(), words))["decode"])
 
 
 @on_both
@@ -129,7 +130,7 @@ class Regression(LightningModule):
 def fit(rank, device, kernels, launch, nodes):
     """Return the weights' checksum, the warnings about the kernels, and the kernels that training has launched."""
     if rank == 1:  # only its kernels change
-        _piece_check._load_triton.cache_clear()
+        piece_check._load_triton.cache_clear()
     module, launched = Regression(), set()
     module.on_train_start = launched.clear
 
@@ -165,7 +166,7 @@ def faulty(launch, fault):
 
 def fits_with_faults_on_rank_1(rank, device, kernels, nodes, faults):
     if device.type == "cpu":  # the interpreter takes seconds for the large samples, which test_triton_check.py has
-        vars(_piece_check).update(MATRICES=4, VECTORS=4, GROUPS_PER_OWNER=4, ELEMENTS_PER_OWNER=5)
+        vars(piece_check).update(MATRICES=4, VECTORS=4, GROUPS_PER_OWNER=4, ELEMENTS_PER_OWNER=5)
     with patch.dict(os.environ, {SWITCH: "plain"}):
         found = {"plain": fit(rank, device, kernels, kernels.launch, nodes)}
     for fault in None, *faults:

@@ -71,7 +71,7 @@ FAULTS = {
         "tests/algorithms/lean/test_loop.py::test_lean_matches_the_numpy_reference",
     ),
     "quantized_workers_share_their_rounding_noise": Fault(
-        "lightning_slowmo/runtime/_quantized_all_reduce.py",
+        "lightning_slowmo/quantized/all_reduce.py",
         "zip(words, (worker, -1), strict=True)",
         "zip(words, (0, -1), strict=True)",
         "tests/algorithms/test_quantized.py::test_every_worker_gets_the_bits_of_the_reference",
@@ -128,13 +128,13 @@ FAULTS = {
         "tests/test_end_to_end.py::test_a_resumed_fit_ends_with_the_weights_of_the_whole_one[quantized]",
     ),
     "quantized_pieces_restart_their_groups": Fault(
-        "lightning_slowmo/strategies/_quantized/bucket_all_reduce.py",
+        "lightning_slowmo/quantized/bucket_all_reduce.py",
         "else group + taken // GROUP",
         "else group",
-        "lightning_slowmo/strategies/_quantized/bucket_all_reduce.py::lightning_slowmo.strategies._quantized.bucket_all_reduce.cut",
+        "lightning_slowmo/quantized/bucket_all_reduce.py::lightning_slowmo.quantized.bucket_all_reduce.cut",
     ),
     "fsdp_sums_unsharded_gradients_within_a_node": Fault(
-        "lightning_slowmo/strategies/_quantized/fsdp_buckets.py",
+        "lightning_slowmo/quantized/fsdp_buckets.py",
         "self._flat.div_(self.data_parallel.size())",
         "self._flat",
         "tests/strategies/test_quantized_fsdp.py::test_gradients_are_those_of_exact_hsdp_up_to_the_rounding[unsharded]",
@@ -147,20 +147,20 @@ FAULTS = {
         "test_local_steps_counts_a_skipped_step_and_takes_the_steps_of_the_scaler",
     ),
     "plain_kernels_round_the_scale_down": Fault(
-        "lightning_slowmo/runtime/kernels/groups.py",
+        "lightning_slowmo/quantized/kernels/groups.py",
         "bits.add_(0xFFFF).bitwise_and_",
         "bits.bitwise_and_",
-        "tests/runtime/kernels/test_groups.py::"
+        "tests/quantized/kernels/test_groups.py::"
         "test_several_tensors_are_rounded_as_by_the_reference_into_messages_that_are_not_adjacent",
     ),
     "fused_kernels_drop_the_last_workers_message": Fault(
-        "lightning_slowmo/runtime/kernels/_group_loops.py",
+        "lightning_slowmo/quantized/kernels/group_loops.py",
         "for message in range(messages):",
         "for message in range(min(messages, 2)):",
-        "tests/runtime/kernels/test_groups.py::test_the_average_is_the_rounded_mean_of_the_messages",
+        "tests/quantized/kernels/test_groups.py::test_the_average_is_the_rounded_mean_of_the_messages",
     ),
     "triton_truncates_to_bfloat16": Fault(
-        "lightning_slowmo/runtime/kernels/_triton_groups.py",
+        "lightning_slowmo/quantized/kernels/triton_groups.py",
         "(_bits(x) + 0x7FFF + ((_bits(x) >> 16) & 1)) >> 16",
         "_bits(x) >> 16",
         "tests/gpu/test_triton_kernels.py::"

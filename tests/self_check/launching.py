@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.emulated_gpu.device import CARD, PretendAccelerator
-from lightning_slowmo.communication import hook_transport
+from lightning_slowmo.quantized import hook_transport
 from lightning_slowmo.self_check.command import check, parse
 from lightning_slowmo.self_check.job import find_job, launcher
 from tests.gpu.emulated_trainer import emulated_gpu_with_nccl

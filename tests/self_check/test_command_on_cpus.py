@@ -10,12 +10,12 @@ from unittest.mock import patch
 import pytest
 
 from lightning_slowmo import Engine, Workers
-from lightning_slowmo.communication.hook_transport import CollectivePeers
 from lightning_slowmo.engine.replica import Replica
+from lightning_slowmo.quantized.bucket_all_reduce import BucketAllReduce
+from lightning_slowmo.quantized.hook_transport import CollectivePeers
 from lightning_slowmo.self_check import command, teams
 from lightning_slowmo.self_check._options import DEFAULT_PRESETS
 from lightning_slowmo.self_check.fits import Fits
-from lightning_slowmo.strategies._quantized.bucket_all_reduce import BucketAllReduce
 from tests.harness import busy, free_port
 from tests.preloaded import python
 from tests.self_check.launching import FAILED, PASSED, run_check

@@ -106,7 +106,7 @@ def test_gpus_without_a_process_are_named(tmp_path):
 
 
 def timing_out_in_the_pipeline(rank):
-    return patch("lightning_slowmo.communication._pipeline.Pipeline.submit", side_effect=RuntimeError("NCCL timeout"))
+    return patch("lightning_slowmo.quantized.pipeline.Pipeline.submit", side_effect=RuntimeError("NCCL timeout"))
 
 
 @pytest.mark.slow

@@ -15,8 +15,8 @@ from torch.distributed.tensor import DTensor
 from lightning_slowmo.communication.buckets import on_device
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine._tensors.state import broadcast_if_different, ignored_names
-from lightning_slowmo.strategies._fsdp.model_mesh import fsdp_parameters
-from lightning_slowmo.strategies._quantized.fsdp_buckets import Bucket
+from lightning_slowmo.quantized.fsdp_buckets import Bucket
+from lightning_slowmo.quantized.model_mesh import fsdp_parameters
 
 
 class UnshardedLayers:

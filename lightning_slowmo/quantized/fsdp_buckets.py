@@ -18,9 +18,9 @@ from torch.nn import Module
 from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.checksums import _digest
-from lightning_slowmo.strategies._quantized.bucket_all_reduce import BucketAllReduce
-from lightning_slowmo.strategies._quantized.ddp_hook import SMALLEST_BUCKET
-from lightning_slowmo.strategies._quantized.fsdp_replicas import Replicas
+from lightning_slowmo.quantized.bucket_all_reduce import BucketAllReduce
+from lightning_slowmo.quantized.ddp_hook import SMALLEST_BUCKET
+from lightning_slowmo.quantized.fsdp_replicas import Replicas
 
 REMEMBERED_PASSES = 64
 """The backward passes from which the units of the next one are predicted."""

@@ -5,8 +5,8 @@ import numpy as np
 import pytest
 from numba.core.errors import TypingError
 
-from lightning_slowmo.runtime.kernels import _vectors as v
-from lightning_slowmo.runtime.kernels.groups import GROUP
+from lightning_slowmo.quantized.kernels import vectors as v
+from lightning_slowmo.quantized.kernels.groups import GROUP
 
 
 def applied(operation, value, source, target):

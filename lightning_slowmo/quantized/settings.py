@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from torch.optim import Optimizer
 
 from lightning_slowmo.checks import check, check_integer
-from lightning_slowmo.runtime._quantized_advice import warn_of_optimizers
+from lightning_slowmo.quantized.advice import warn_of_optimizers
 
 
 @dataclass(frozen=True)

@@ -34,10 +34,10 @@ from typing_extensions import override
 
 from lightning_slowmo.communication.process_groups import SyncError
 from lightning_slowmo.engine._monitors.guard import DivergenceWarning
-from lightning_slowmo.strategies._fsdp.model_mesh import fsdp_groups
-from lightning_slowmo.strategies._fsdp.repeated_data import batch_digest, check_first_batches
-from lightning_slowmo.strategies._quantized.fsdp_drift import Drift, Sample, Samples, Verdict, read_samples
-from lightning_slowmo.strategies._quantized.fsdp_replicas import Replicas
+from lightning_slowmo.quantized.fsdp_drift import Drift, Sample, Samples, Verdict, read_samples
+from lightning_slowmo.quantized.fsdp_replicas import Replicas
+from lightning_slowmo.quantized.model_mesh import fsdp_groups
+from lightning_slowmo.quantized.repeated_data import batch_digest, check_first_batches
 
 FIRST_COMPARISON, PERIOD = 10, 100
 """The steps before the first comparison, and between the later ones."""

@@ -2,8 +2,8 @@
 
 A *piece* is the part of a bucket that is all-reduced with one message to each owner. Its groups are divided equally
 among the owners, and so are its exact elements; zeros pad both. A message is a row of bytes: an owner's exact elements,
-its records, and zeros up to a multiple of :data:`ALIGNMENT`. ``_triton_piece.py`` has the same four methods for GPUs,
-and ``_fused_piece.py`` for CPUs, with one compiled call each and the same bytes.
+its records, and zeros up to a multiple of :data:`ALIGNMENT`. ``triton_piece.py`` has the same four methods for GPUs,
+and ``fused_piece.py`` for CPUs, with one compiled call each and the same bytes.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from lightning_slowmo.communication.buckets import precise
-from lightning_slowmo.runtime.kernels.groups import GROUP, GroupQuantizer, Noise, mean_of_rows, padded, scatter
+from lightning_slowmo.quantized.kernels.groups import GROUP, GroupQuantizer, Noise, mean_of_rows, padded, scatter
 
 ALIGNMENT = 16
 """The bytes at whose multiples the rows of an all-to-all start. NCCL copies any other row byte by byte."""

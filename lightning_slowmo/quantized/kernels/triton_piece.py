@@ -1,4 +1,4 @@
-"""The four methods of ``_piece.py`` as one Triton kernel each, for float32, bfloat16 and float16.
+"""The four methods of ``piece.py`` as one Triton kernel each, for float32, bfloat16 and float16.
 
 The first axis of a grid has a program for each tile of an owner's groups, followed by programs for its exact elements.
 The second axis counts owners. *Slots* number a piece's groups and then its exact elements, both with their padding, and
@@ -21,8 +21,9 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from lightning_slowmo.runtime.kernels._piece import ALIGNMENT, Piece, Placement, Residuals, Rounding, Span
-from lightning_slowmo.runtime.kernels._triton_groups import (
+from lightning_slowmo.quantized.kernels.groups import GroupQuantizer
+from lightning_slowmo.quantized.kernels.piece import ALIGNMENT, Piece, Placement, Residuals, Rounding, Span
+from lightning_slowmo.quantized.kernels.triton_groups import (
     GROUP,
     SCALE_BYTES,
     load_float32,
@@ -32,7 +33,6 @@ from lightning_slowmo.runtime.kernels._triton_groups import (
     store_records,
     store_rounded,
 )
-from lightning_slowmo.runtime.kernels.groups import GroupQuantizer
 
 TILE, EXACT_TILE = tl.constexpr(16), tl.constexpr(256)
 """The groups of one program, or its exact elements."""

@@ -7,7 +7,7 @@ would then be exact only with the same kernels, and the check at start-up could 
 import triton
 import triton.language as tl
 
-from lightning_slowmo.runtime.kernels import groups
+from lightning_slowmo.quantized.kernels import groups
 
 GROUP = tl.constexpr(groups.GROUP)
 HALF = tl.constexpr(groups.GROUP // 2)

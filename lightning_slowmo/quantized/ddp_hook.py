@@ -22,18 +22,18 @@ from typing_extensions import override
 
 from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.engine.report import SyncReport
-from lightning_slowmo.runtime._quantized_advice import warn_if_mostly_vectors
-from lightning_slowmo.strategies._quantized.accumulation import AccumulationWatch
-from lightning_slowmo.strategies._quantized.bucket_all_reduce import (
+from lightning_slowmo.quantized.accumulation import AccumulationWatch
+from lightning_slowmo.quantized.advice import warn_if_mostly_vectors
+from lightning_slowmo.quantized.bucket_all_reduce import (
     PIECES,
     BucketAllReduce,
     _device_of,
     log_first_line,
     piece_numel,
 )
-from lightning_slowmo.strategies._quantized.options import check_mode
-from lightning_slowmo.strategies._quantized.saved_state import ResumableHook, quantized_with
+from lightning_slowmo.quantized.saved_state import ResumableHook, quantized_with
 from lightning_slowmo.strategies._torch.ddp_wrappers import wrappers_in
+from lightning_slowmo.strategies.adapters.quantized_options import check_mode
 
 SMALLEST_BUCKET = {"cpu": 2**15, "cuda": 2**20}
 """The fewest elements at which DDP closes a bucket. Nothing hides the last bucket's all-reduce, so it must be short."""

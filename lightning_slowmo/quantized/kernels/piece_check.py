@@ -13,8 +13,8 @@ from textwrap import shorten
 import torch
 from torch import Tensor
 
-from lightning_slowmo.runtime.kernels._piece import Piece, Placement, Residuals, Rounding, Span
-from lightning_slowmo.runtime.kernels.groups import GROUP, GroupQuantizer
+from lightning_slowmo.quantized.kernels.groups import GROUP, GroupQuantizer
+from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Residuals, Rounding, Span
 from lightning_slowmo.runtime.kernels.plain import SWITCH
 
 DTYPES = frozenset({torch.float32, torch.bfloat16, torch.float16})
@@ -48,8 +48,8 @@ def _load_triton(
 ) -> type[Piece] | None:
     try:
         _require_support(device)
-        from lightning_slowmo.runtime.kernels._triton_cache import private_cache
-        from lightning_slowmo.runtime.kernels._triton_piece import GuardedPiece, TritonPiece
+        from lightning_slowmo.quantized.kernels.triton_cache import private_cache
+        from lightning_slowmo.quantized.kernels.triton_piece import GuardedPiece, TritonPiece
 
         with private_cache(), torch.cuda.device(device) if device.type == "cuda" else nullcontext():
             for dtype in dtypes:

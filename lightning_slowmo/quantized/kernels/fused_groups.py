@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from numpy import ndarray
 from torch import Tensor
 
-from lightning_slowmo.runtime.kernels import _group_loops
-from lightning_slowmo.runtime.kernels._runs import NO_ROWS, Run, divided, table
+from lightning_slowmo.quantized.kernels import group_loops
+from lightning_slowmo.quantized.kernels.groups import GROUP, GroupQuantizer, Noise
+from lightning_slowmo.quantized.kernels.runs import NO_ROWS, Run, divided, table
 from lightning_slowmo.runtime.kernels.addresses import are_plain_arrays, is_in_host_memory
-from lightning_slowmo.runtime.kernels.groups import GROUP, GroupQuantizer, Noise
 
 
 class FusedGroupQuantizer(GroupQuantizer):
@@ -22,7 +22,7 @@ class FusedGroupQuantizer(GroupQuantizer):
             super().encode(tensors, noise, records)
             return
         words = noise.groups.data_ptr(), noise.columns.data_ptr(), 0
-        _group_loops.encode(self._runs(tensors, records), table(), 0, NO_ROWS, words, records.data_ptr(), self.bits)
+        group_loops.encode(self._runs(tensors, records), table(), 0, NO_ROWS, words, records.data_ptr(), self.bits)
 
     def average(self, received: Tensor, noise: Noise, records: Tensor) -> None:
         """Overwrite the records of one message with the mean of several messages."""
@@ -31,12 +31,12 @@ class FusedGroupQuantizer(GroupQuantizer):
             return
         words = noise.groups.data_ptr(), noise.columns.data_ptr(), 0
         runs, rows = table([Run(0, 0, received.shape[1], 0)]), (len(received), received.stride(0), 1 / len(received))
-        _group_loops.average(runs, 0, received.data_ptr(), rows, words, records.data_ptr(), self.bits)
+        group_loops.average(runs, 0, received.data_ptr(), rows, words, records.data_ptr(), self.bits)
 
     def decode(self, records: Tensor, tensors: Sequence[Tensor]) -> None:
         """Overwrite vectors with the first groups."""
         if are_plain_arrays(tensors):
-            _group_loops.decode(self._runs(tensors, records), table(), records.data_ptr(), 0, self.bits)
+            group_loops.decode(self._runs(tensors, records), table(), records.data_ptr(), 0, self.bits)
         else:
             super().decode(records, tensors)
 

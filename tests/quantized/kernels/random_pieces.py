@@ -5,9 +5,9 @@ import random
 import torch
 
 from lightning_slowmo.algorithms.quantized import Quantized
-from lightning_slowmo.runtime._quantized_all_reduce import QuantizedAllReduce
-from lightning_slowmo.runtime.kernels._piece import Placement
-from lightning_slowmo.runtime.kernels.groups import GROUP
+from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
+from lightning_slowmo.quantized.kernels.groups import GROUP
+from lightning_slowmo.quantized.kernels.piece import Placement
 
 
 def random_case(seed, dtype):

@@ -1,4 +1,4 @@
-"""A numba type for the 64 elements of a group, on which the loops of ``_group_loops.py`` compute in registers.
+"""A numba type for the 64 elements of a group, on which the loops of ``group_loops.py`` compute in registers.
 
 Each operation is one vector instruction of LLVM, which divides it among the registers that the CPU has. It rounds as
 the same operation on numbers does. A number beside a vector is converted to the vector's type of element.
@@ -16,7 +16,7 @@ from numba.core import cgutils
 from numba.core.errors import TypingError
 from numba.extending import intrinsic, lower_builtin, models, register_model, type_callable
 
-from lightning_slowmo.runtime.kernels.groups import GROUP
+from lightning_slowmo.quantized.kernels.groups import GROUP
 
 HALF, CACHE_LINE = GROUP // 2, 64
 

@@ -22,9 +22,9 @@ from torch.utils.data import DataLoader
 
 from lightning_slowmo import QuantizedModelParallelStrategy, SyncError, register_quantized_fsdp_hook
 from lightning_slowmo.communication.layout import local_shard
-from lightning_slowmo.strategies._fsdp.repeated_data import batch_digest
-from lightning_slowmo.strategies._quantized import fsdp_guard, fsdp_replicas
-from lightning_slowmo.strategies._quantized.fsdp_drift import Drift, Sample, Verdict, read_samples
+from lightning_slowmo.quantized import fsdp_guard, fsdp_replicas
+from lightning_slowmo.quantized.fsdp_drift import Drift, Sample, Verdict, read_samples
+from lightning_slowmo.quantized.repeated_data import batch_digest
 from tests.harness import busy, run, run_trainers
 from tests.strategies.hybrid_fits import (
     Module,

@@ -18,11 +18,11 @@ from torch.futures import Future
 from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.checksums import _digest
-from lightning_slowmo.communication.hook_transport import ThreadedTransport, Transport
 from lightning_slowmo.communication.process_groups import SyncError
-from lightning_slowmo.runtime._quantized_all_reduce import QuantizedAllReduce
-from lightning_slowmo.runtime.kernels._piece import Piece, Placement, Span
-from lightning_slowmo.runtime.kernels.groups import GROUP
+from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
+from lightning_slowmo.quantized.hook_transport import ThreadedTransport, Transport
+from lightning_slowmo.quantized.kernels.groups import GROUP
+from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Span
 
 PIECES = 16
 """The pieces in which a model is all-reduced. The plain kernels need temporary memory of three times a piece."""

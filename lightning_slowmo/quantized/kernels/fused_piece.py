@@ -1,4 +1,4 @@
-"""The four methods of ``_piece.py`` for float32 on a CPU: one compiled call each, over tables that are made once."""
+"""The four methods of ``piece.py`` for float32 on a CPU: one compiled call each, over tables that are made once."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_slowmo.runtime.kernels import _group_loops
-from lightning_slowmo.runtime.kernels._piece import Piece, Placement, Residuals, Rounding, Span
-from lightning_slowmo.runtime.kernels._runs import NO_ROUNDING, NO_ROWS, NONE, Run, divided, table
+from lightning_slowmo.quantized.kernels import group_loops
+from lightning_slowmo.quantized.kernels.groups import GROUP, GroupQuantizer
+from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Residuals, Rounding, Span
+from lightning_slowmo.quantized.kernels.runs import NO_ROUNDING, NO_ROWS, NONE, Run, divided, table
 from lightning_slowmo.runtime.kernels.addresses import are_plain_arrays, is_in_host_memory
-from lightning_slowmo.runtime.kernels.groups import GROUP, GroupQuantizer
 
 
 class FusedPiece(Piece):
@@ -39,7 +39,7 @@ class FusedPiece(Piece):
             return super().split(bucket)
         rows = bucket.new_empty(self.shards, self.shard_length)
         source, target = bucket.data_ptr(), rows.data_ptr()
-        _group_loops.encode(*self._of_split, source, NO_ROWS, NO_ROUNDING, target, self.quantizer.bits)
+        group_loops.encode(*self._of_split, source, NO_ROWS, NO_ROUNDING, target, self.quantizer.bits)
         return rows
 
     def encode(self, gradients: Tensor, rounding: Rounding) -> Tensor:
@@ -52,7 +52,7 @@ class FusedPiece(Piece):
         if not _has_floats(gradients, length):
             return super().encode(gradients, rounding)
         sent, addresses = self._messages(self.workers), _addresses(rounding, phase=0)
-        _group_loops.encode(*tables, gradients.data_ptr(), rows, addresses, sent.data_ptr(), self.quantizer.bits)
+        group_loops.encode(*tables, gradients.data_ptr(), rows, addresses, sent.data_ptr(), self.quantizer.bits)
         return sent
 
     def average(self, received: Tensor, rounding: Rounding) -> Tensor:
@@ -61,7 +61,7 @@ class FusedPiece(Piece):
             return super().average(received, rounding)
         mean, addresses = self._messages(1), _addresses(rounding, phase=1)
         rows = self.workers, received.stride(0), 1 / self.workers
-        _group_loops.average(
+        group_loops.average(
             self._of_mean, self.elements, received.data_ptr(), rows, addresses, mean.data_ptr(), self.quantizer.bits
         )
         return mean.expand(self.workers, -1)
@@ -69,7 +69,7 @@ class FusedPiece(Piece):
     def decode(self, means: Tensor, bucket: Tensor) -> None:
         """Overwrite the spans with the messages of all owners."""
         if _has_floats(bucket, self._end) and means.is_contiguous():
-            _group_loops.decode(*self._of_bucket, means.data_ptr(), bucket.data_ptr(), self.quantizer.bits)
+            group_loops.decode(*self._of_bucket, means.data_ptr(), bucket.data_ptr(), self.quantizer.bits)
         else:
             super().decode(means, bucket)
 

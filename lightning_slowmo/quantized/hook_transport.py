@@ -22,10 +22,10 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
 
-from lightning_slowmo.communication._pipeline import Pipeline, Stages, allows_overlap, hook_streams
 from lightning_slowmo.communication.direct import receive_and_send
 from lightning_slowmo.communication.process_groups import TIMEOUT, SyncError, _backend_of, _new_all_to_all_subgroup
 from lightning_slowmo.communication.sockets import keep_connections_alive
+from lightning_slowmo.quantized.pipeline import Pipeline, Stages, allows_overlap, hook_streams
 
 TAGS = range(2**30, 2**31 - 1)
 """The tags of the hooks' messages, far above those that a user's own sends on the same group are likely to have."""

@@ -29,19 +29,19 @@ from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.checks import check
 from lightning_slowmo.communication.layout import local_shard
 from lightning_slowmo.engine.report import SyncReport
-from lightning_slowmo.runtime._quantized_advice import warn_if_mostly_vectors
-from lightning_slowmo.strategies._fsdp.model_mesh import (
+from lightning_slowmo.quantized.advice import warn_if_mostly_vectors
+from lightning_slowmo.quantized.bucket_all_reduce import log_first_line
+from lightning_slowmo.quantized.fsdp_buckets import Bucket, Usage, make_buckets, parameters_by_unit
+from lightning_slowmo.quantized.fsdp_guard import ReplicaGuard
+from lightning_slowmo.quantized.fsdp_replicas import Replicas
+from lightning_slowmo.quantized.model_mesh import (
     HYBRID_MESH,
     LeftToTheHook,
     check_divide_factors,
     fsdp_parameters,
     replicated_modules,
 )
-from lightning_slowmo.strategies._quantized.bucket_all_reduce import log_first_line
-from lightning_slowmo.strategies._quantized.fsdp_buckets import Bucket, Usage, make_buckets, parameters_by_unit
-from lightning_slowmo.strategies._quantized.fsdp_guard import ReplicaGuard
-from lightning_slowmo.strategies._quantized.fsdp_replicas import Replicas
-from lightning_slowmo.strategies._quantized.saved_state import ResumableHook, quantized_with
+from lightning_slowmo.quantized.saved_state import ResumableHook, quantized_with
 
 _hooks: WeakKeyDictionary[Module, QuantizedFSDPHook] = WeakKeyDictionary()
 """The hook of each module that has parameters of its own. A hook lives for as long as one of its modules does."""

@@ -1,4 +1,4 @@
-"""The tables that tell the loops of ``_group_loops.py`` which values go where in the messages."""
+"""The tables that tell the loops of ``group_loops.py`` which values go where in the messages."""
 
 from __future__ import annotations
 

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 import torch
 
-from lightning_slowmo.runtime.kernels.fused_groups import FusedGroupQuantizer
-from lightning_slowmo.runtime.kernels.groups import GROUP, GroupQuantizer, Noise
+from lightning_slowmo.quantized.kernels.fused_groups import FusedGroupQuantizer
+from lightning_slowmo.quantized.kernels.groups import GROUP, GroupQuantizer, Noise
 from tests.algorithms.quantized_reference import quantize, random_words
 
 pytestmark = pytest.mark.core

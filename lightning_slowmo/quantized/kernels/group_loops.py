@@ -1,8 +1,8 @@
 """The loops of the quantized all-reduce for float32 on a CPU. They pass over memory once, and give the plain bits.
 
 Each follows two tables, one of groups and one of exact elements. A row is a *run*, whose groups or elements are
-consecutive both among the values and in one message. ``_runs.py`` defines its four columns. All other arguments that
-name memory are addresses. They compute on a whole group at once, as a vector of ``_vectors.py``.
+consecutive both among the values and in one message. ``runs.py`` defines its four columns. All other arguments that
+name memory are addresses. They compute on a whole group at once, as a vector of ``vectors.py``.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from numba.core import cgutils
 from numba.extending import intrinsic
 from numpy import float32, float64, int32, ndarray, uint8, uint16
 
-from lightning_slowmo.runtime.kernels import _vectors as v
-from lightning_slowmo.runtime.kernels.groups import _STALE, GROUP, SCALE_BYTES
+from lightning_slowmo.quantized.kernels import vectors as v
+from lightning_slowmo.quantized.kernels.groups import _STALE, GROUP, SCALE_BYTES
 from lightning_slowmo.runtime.kernels.jit import TINY, _inlined, _pointer_to, bytes_at, entry, floats_at, inner
 
 INFINITY = float32(np.inf)

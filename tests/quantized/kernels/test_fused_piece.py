@@ -8,20 +8,21 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.memory.stand_ins import SilentPeers
 from lightning_slowmo.algorithms.quantized import Quantized
-from lightning_slowmo.runtime._quantized_all_reduce import QuantizedAllReduce
-from lightning_slowmo.runtime.kernels import SWITCH, _group_loops
-from lightning_slowmo.runtime.kernels._fused_piece import FusedPiece
-from lightning_slowmo.runtime.kernels._piece import Piece, Placement
-from lightning_slowmo.runtime.kernels._piece_check import (
+from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
+from lightning_slowmo.quantized.kernels import group_loops
+from lightning_slowmo.quantized.kernels.fused_groups import FusedGroupQuantizer
+from lightning_slowmo.quantized.kernels.fused_piece import FusedPiece
+from lightning_slowmo.quantized.kernels.groups import GroupQuantizer
+from lightning_slowmo.quantized.kernels.piece import Piece, Placement
+from lightning_slowmo.quantized.kernels.piece_check import (
     _check,
     passes_on_cpu,
     require_equal,
     run_alone,
     sample_residuals,
 )
-from lightning_slowmo.runtime.kernels.fused_groups import FusedGroupQuantizer
-from lightning_slowmo.runtime.kernels.groups import GroupQuantizer
-from tests.runtime.kernels.random_pieces import random_case
+from lightning_slowmo.runtime.kernels import SWITCH
+from tests.quantized.kernels.random_pieces import random_case
 
 pytestmark = pytest.mark.core
 
@@ -84,8 +85,8 @@ def test_the_operators_of_an_all_reduce_do_not_grow_with_its_tensors(processes, 
 @pytest.mark.parametrize("loop", ["encode", "average", "decode"])
 def test_a_loop_that_gives_other_bytes_is_replaced_by_the_plain_kernels_before_training(loop, monkeypatch):
     monkeypatch.delenv(SWITCH, raising=False)
-    monkeypatch.setattr("lightning_slowmo.runtime.kernels._quantized.passes_on_cpu", cache(passes_on_cpu.__wrapped__))
-    monkeypatch.setattr(_group_loops, loop, lambda *_: None)
+    monkeypatch.setattr("lightning_slowmo.quantized.kernels.passes_on_cpu", cache(passes_on_cpu.__wrapped__))
+    monkeypatch.setattr(group_loops, loop, lambda *_: None)
     with pytest.warns(UserWarning, match=f"cannot be used on this CPU .*{loop} differs from the plain") as warned:
         all_reduce = QuantizedAllReduce(Quantized(), [torch.zeros(8, 64)])
     assert (len(warned), all_reduce._fused, type(all_reduce.quantizer)) == (1, {}, GroupQuantizer)

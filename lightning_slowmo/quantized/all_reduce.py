@@ -11,12 +11,12 @@ from torch import Tensor
 
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.compression.base import seeded_generator
-from lightning_slowmo.runtime._quantized_advice import is_matrix
-from lightning_slowmo.runtime._quantized_settings import QuantizedSettings
-from lightning_slowmo.runtime.kernels._piece import Piece, Placement, Residuals, Span
-from lightning_slowmo.runtime.kernels._piece_check import checked_kernels
-from lightning_slowmo.runtime.kernels._quantized import cpu_kernels
-from lightning_slowmo.runtime.kernels.groups import GROUP
+from lightning_slowmo.quantized.advice import is_matrix
+from lightning_slowmo.quantized.kernels import cpu_kernels
+from lightning_slowmo.quantized.kernels.groups import GROUP
+from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Residuals, Span
+from lightning_slowmo.quantized.kernels.piece_check import checked_kernels
+from lightning_slowmo.quantized.settings import QuantizedSettings
 
 PASSES_PER_STEP = 2**20
 """The backward passes of one optimizer step that get noise of their own. Step t starts at pass ``t * 2**20``."""
