@@ -26,8 +26,8 @@ from benchmarks.hosts.processes import run_trainers
 from benchmarks.printed_table import printed_table
 from benchmarks.result_rows import add_out_argument, append_row
 from lightning_slowmo import register_quantized_hook
+from lightning_slowmo.kernels import SWITCH
 from lightning_slowmo.quantized.ddp_hook import bucket_cap_mb
-from lightning_slowmo.runtime.kernels import SWITCH
 
 VARIANTS = "ddp", "float16 hook", "quantized", "quantized, plain"
 WARM_UP_STEPS = 2

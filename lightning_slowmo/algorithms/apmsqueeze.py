@@ -33,11 +33,11 @@ from lightning_slowmo.checks import check_integer, check_number
 from lightning_slowmo.communication.buckets import Bucket, buckets, local_tensor, wait_for
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, Sign, check_compressor
+from lightning_slowmo.kernels import PLAIN, Kernels, kernels_for_messages
+from lightning_slowmo.kernels.plain import AdamSettings
 from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean
 from lightning_slowmo.runtime.all_reduce.residuals import ERRORS
 from lightning_slowmo.runtime.base import Algorithm, Runtime
-from lightning_slowmo.runtime.kernels import PLAIN, Kernels, kernels_for_messages
-from lightning_slowmo.runtime.kernels.plain import AdamSettings
 from lightning_slowmo.runtime.rate_trend import RateTrend
 from lightning_slowmo.runtime.vector_pool import VectorPool
 

@@ -32,11 +32,11 @@ from lightning_slowmo.communication.buckets import (
 from lightning_slowmo.communication.sharding import sharding_of
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, SignTopK, TopK, check_compressor
+from lightning_slowmo.kernels import PLAIN, Kernels, kernels_for_messages
+from lightning_slowmo.kernels.codec import Codec
 from lightning_slowmo.runtime.all_reduce.compressed import bucket_generator
 from lightning_slowmo.runtime.base import Algorithm, Runtime, average
 from lightning_slowmo.runtime.gossip_base import GossipRuntime
-from lightning_slowmo.runtime.kernels import PLAIN, Kernels, kernels_for_messages
-from lightning_slowmo.runtime.kernels.codec import Codec
 from lightning_slowmo.runtime.offload import on_device_of
 from lightning_slowmo.runtime.schedules import Schedule, check_sync_every
 from lightning_slowmo.runtime.vector_pool import VectorPool

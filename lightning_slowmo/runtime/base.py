@@ -32,8 +32,8 @@ from lightning_slowmo.runtime.optimizer_probes import proportional
 from lightning_slowmo.runtime.schedules import Schedule, as_schedule
 
 if TYPE_CHECKING:
+    from lightning_slowmo.kernels.plain import Kernels
     from lightning_slowmo.runtime.all_reduce.owned_ranges import OwnedRanges
-    from lightning_slowmo.runtime.kernels.plain import Kernels
 
 CHECKPOINT_KEYS = {
     "steps_since_sync": "pending",

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import torch
 
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.runtime.kernels import SWITCH
+from lightning_slowmo.kernels import SWITCH
 from lightning_slowmo.self_check import comparisons
 from lightning_slowmo.self_check.monitor import TRAINING_PATIENCE, Monitor
 from lightning_slowmo.self_check.shortened import _SHARDED_HOOK, HOOK, shortened

@@ -10,9 +10,9 @@ import torch
 from lightning_slowmo import PRESETS, DiLoCo, Engine, IsoLoCo, local_steps
 from lightning_slowmo.algorithms.iso_loco import orthogonalize_gradients
 from lightning_slowmo.compression import Identity, Uniform
+from lightning_slowmo.kernels.orthogonalize import in_blocks, newton_schulz, orthogonalized, polar
+from lightning_slowmo.kernels.row_rules import norm_matched_mean
 from lightning_slowmo.runtime.optimizer_probes import proportional
-from lightning_slowmo.runtime.orthogonalize import in_blocks, newton_schulz, orthogonalized, polar
-from lightning_slowmo.runtime.row_rules import norm_matched_mean
 from tests.algorithms import optimizers, reference
 from tests.algorithms.training import CHANGING, MOMENTUM, Training, assert_resumes_bit_exactly, differ, same, train
 from tests.on_workers import simulate, taking_turns

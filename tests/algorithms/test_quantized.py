@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from lightning_slowmo import Engine, Quantized, Workers, together
+from lightning_slowmo.kernels import SWITCH
 from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
-from lightning_slowmo.runtime.kernels import SWITCH
 from tests.algorithms.quantized_reference import ErrorFeedback, averaged_model, averaged_with_feedback, whole_groups
 
 pytestmark = pytest.mark.core

@@ -5,7 +5,7 @@ import warnings
 import pytest
 import torch
 
-from lightning_slowmo.runtime.kernels import SWITCH
+from lightning_slowmo.kernels import SWITCH
 from tests.gpu.on_one_card import GPU
 from tests.harness import run_trainers
 

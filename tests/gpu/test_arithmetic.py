@@ -17,24 +17,24 @@ from lightning_slowmo.communication.checksums import checksums, norms
 from lightning_slowmo.compression import Table, table
 from lightning_slowmo.engine._tensors.overwrites import WeightOverwriteDetector
 from lightning_slowmo.engine.report import relative_drift
+from lightning_slowmo.kernels.orthogonalize import orthogonal_factor
+from lightning_slowmo.kernels.row_rules import norm_matched_mean, orthogonalized_mean
 from lightning_slowmo.runtime.all_reduce.chunks import reduce_by_width
-from lightning_slowmo.runtime.orthogonalize import orthogonal_factor
-from lightning_slowmo.runtime.row_rules import norm_matched_mean, orthogonalized_mean
 from lightning_slowmo.self_check.comparisons import ROUNDED, distance, limit_against_cpu, train_without_syncs
 from tests.gpu.cases import CASES, noise_of_the_cpu, train
 
 BRANCHES = {
     "quantized/all_reduce.py": "test_quantized.py: it only draws the same noise faster on the CPU",
     "quantized/kernels/piece_check.py": "test_triton_kernels.py",
-    "runtime/kernels/__init__.py": "tests/runtime/kernels/test_fused.py: it only chooses the kernels",
-    "runtime/kernels/addresses.py": "tests/runtime/kernels/test_fused.py: it keeps a GPU from the fused kernels",
+    "kernels/__init__.py": "tests/kernels/test_fused.py: it only chooses the kernels",
+    "kernels/addresses.py": "tests/kernels/test_fused.py: it keeps a GPU from the fused kernels",
     "self_check/comparisons.py": "test_engine.py: it only delays the streams",
     "self_check/ranks.py": "tests/self_check/test_command_on_emulated_gpus.py",
     "self_check/syncs.py": "tests/self_check/test_command_on_emulated_gpus.py",
     "sync_cost.py": "tests/test_plan.py: it only chooses the size of a model",
-    "runtime/kernels/owned_blocks.py": "test_blocks_and_tables_take_the_lengthened_outer_steps_of_the_cpu",
-    "runtime/kernels/plain.py": "tests/runtime/kernels/test_fused.py runs a GPU's batches on the CPU",
-    "runtime/orthogonalize.py": "test_newton_schulz_gives_singular_values_of_at_most_one",
+    "kernels/owned_blocks.py": "test_blocks_and_tables_take_the_lengthened_outer_steps_of_the_cpu",
+    "kernels/plain.py": "tests/kernels/test_fused.py runs a GPU's batches on the CPU",
+    "kernels/orthogonalize.py": "test_newton_schulz_gives_singular_values_of_at_most_one",
     "runtime/all_reduce/chunks.py": "test_matrices_of_similar_widths_are_reduced_together_as_they_are_alone",
     "compression/rearrangement.py": "tests/compression/test_rearrangement.py",
     "compression/table.py": "test_a_table_in_one_tile_gives_the_bits_of_many_tiles",

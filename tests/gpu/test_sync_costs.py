@@ -12,7 +12,7 @@ from torch import nn
 from benchmarks.emulated_gpu.device import CARD, OnCard, Pretend
 from benchmarks.emulated_gpu.streams import PretendWithStreams
 from lightning_slowmo import QPRSGD, DiLoCo, Engine, Lean, SparseLoCo, Stages, Uniform, Workers, together
-from lightning_slowmo.runtime.orthogonalize import orthogonal_factor
+from lightning_slowmo.kernels.orthogonalize import orthogonal_factor
 from tests.harness import run
 
 ADAM, SGD = partial(torch.optim.Adam, lr=0.01), partial(torch.optim.SGD, lr=0.1, momentum=0.5)

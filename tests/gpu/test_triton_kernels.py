@@ -14,10 +14,10 @@ from lightning import LightningModule
 from torch.utils.data import DataLoader
 
 from lightning_slowmo import QuantizedStrategy
+from lightning_slowmo.kernels import SWITCH
 from lightning_slowmo.quantized.kernels import piece_check
 from lightning_slowmo.quantized.kernels.groups import GROUP, GroupQuantizer
 from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Span
-from lightning_slowmo.runtime.kernels import SWITCH
 from tests.gpu.interpreter import on_processes
 from tests.gpu.on_one_card import needs_a_gpu
 from tests.quantized.kernels.random_pieces import random_case

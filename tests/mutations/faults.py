@@ -412,7 +412,7 @@ FAULTS = {
         "lightning_slowmo/compression/quantizers.py",
         "        norm.clamp_(min=torch.finfo(norm.dtype).tiny)\n",
         "",
-        "tests/runtime/kernels/test_fused_codecs.py::test_the_fused_codec_draws_the_same_noise_and_breaks_ties_alike",
+        "tests/kernels/test_fused_codecs.py::test_the_fused_codec_draws_the_same_noise_and_breaks_ties_alike",
     ),
     "sign_sends_zero_as_negative": Fault(
         "lightning_slowmo/compression/quantizers.py",

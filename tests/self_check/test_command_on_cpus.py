@@ -120,7 +120,7 @@ def test_a_resume_that_loses_the_slow_state_is_named(tmp_path):
 
 
 def dropping_outer_steps_in_the_fused_kernel(rank):
-    return patch("lightning_slowmo.runtime.kernels.fused.FusedKernels.add_decoded", lambda *_: None)
+    return patch("lightning_slowmo.kernels.fused.FusedKernels.add_decoded", lambda *_: None)
 
 
 def test_a_fused_kernel_that_drops_the_outer_steps_is_found(tmp_path):

@@ -34,7 +34,7 @@ from lightning_slowmo import (
     Workers,
     register_quantized_hook,
 )
-from lightning_slowmo.runtime.kernels import SWITCH
+from lightning_slowmo.kernels import SWITCH
 from tests.harness import busy, run, run_trainers
 from tests.oracle.draws import Recorder
 from tests.strategies.models import trainer

@@ -28,10 +28,10 @@ from lightning_slowmo.communication.layout import Slices
 from lightning_slowmo.communication.sharding import by_sharding
 from lightning_slowmo.compression import Compressor, Identity, Uniform
 from lightning_slowmo.compression.owner_messages import ROW_HEADER
+from lightning_slowmo.kernels.plain import Kernels, RowRule
 from lightning_slowmo.runtime.all_reduce.base import FragmentMean, hide_overwrites
 from lightning_slowmo.runtime.all_reduce.compressed import bucket_generator
 from lightning_slowmo.runtime.all_reduce.residuals import global_parameters, second_residual
-from lightning_slowmo.runtime.kernels.plain import Kernels, RowRule
 from lightning_slowmo.runtime.offload import at_rest, scratch, write_back
 from lightning_slowmo.runtime.pending_sync import InFlight
 from lightning_slowmo.runtime.vector_pool import Kind, VectorPool, Workspace

@@ -24,7 +24,7 @@ from torch import Tensor
 
 from lightning_slowmo.communication.buckets import Bucket, cut_rows
 from lightning_slowmo.communication.layout import WHOLE, Slices, local_numel, local_shard, matrix_shape
-from lightning_slowmo.runtime.orthogonalize import BLOCK_ROWS
+from lightning_slowmo.kernels.orthogonalize import BLOCK_ROWS
 
 FEWEST_ROWS, MOST_ELEMENTS = 32, 2**16
 """A wide matrix has lower blocks, down to this many rows, so that no owner receives much more than its share."""

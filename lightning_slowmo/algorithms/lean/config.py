@@ -6,7 +6,7 @@ With x the global parameters, x_i those of worker i, Q the quantizer, and e_i an
     e' += g R(q_1, ..., q_n);    D = Q(e');    e' -= D              each block's owner, then the all-gather
     x -= D;    x_i = x + k s_i;    e_i -= (1 - k) s_i               after the overlap, with local progress s_i
 
-R is a rule of :mod:`~lightning_slowmo.runtime.row_rules`, g the gain of
+R is a rule of :mod:`~lightning_slowmo.kernels.row_rules`, g the gain of
 :mod:`~lightning_slowmo.algorithms.lean.progress`, and k is ``keep_local``.
 """
 

@@ -31,10 +31,10 @@ from lightning_slowmo.communication.buckets import Bucket, buckets, cut_rows, lo
 from lightning_slowmo.communication.layout import Slices
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Identity, Uniform
+from lightning_slowmo.kernels import PLAIN, Kernels, kernels_for
 from lightning_slowmo.runtime._packed_state import editing
 from lightning_slowmo.runtime.all_reduce.residuals import first_residual
 from lightning_slowmo.runtime.base import learning_rates
-from lightning_slowmo.runtime.kernels import PLAIN, Kernels, kernels_for
 from lightning_slowmo.runtime.optimizer_probes import has_sgd_momentum, proportional
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.pending_sync import PendingSync

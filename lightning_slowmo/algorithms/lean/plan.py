@@ -20,10 +20,10 @@ from lightning_slowmo.compression import Compressor, Uniform
 from lightning_slowmo.compression.owner_messages import ROW_HEADER, RowUniform, owner_messages
 from lightning_slowmo.compression.rearrangement import Rearrangement
 from lightning_slowmo.compression.segments import consecutive
+from lightning_slowmo.kernels.owned_blocks import OwnedBlocks
 from lightning_slowmo.runtime.all_reduce.owned_ranges import OwnedRanges, Ownership
 from lightning_slowmo.runtime.all_reduce.residuals import ERRORS, first_residual
 from lightning_slowmo.runtime.base import Runtime
-from lightning_slowmo.runtime.kernels.owned_blocks import OwnedBlocks
 
 if TYPE_CHECKING:
     from lightning_slowmo.algorithms.lean.loop import LeanLoop

@@ -19,10 +19,10 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from lightning_slowmo.kernels import compiled_module
 from lightning_slowmo.quantized.kernels.groups import GroupQuantizer
 from lightning_slowmo.quantized.kernels.piece import Piece
 from lightning_slowmo.quantized.kernels.piece_check import passes_on_cpu
-from lightning_slowmo.runtime.kernels import compiled_module
 
 
 def cpu_kernels(parameters: Sequence[Tensor]) -> tuple[type[GroupQuantizer], dict[torch.dtype, type[Piece]]]:

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from numpy import ndarray
 from torch import Tensor
 
+from lightning_slowmo.kernels.addresses import are_plain_arrays, is_in_host_memory
 from lightning_slowmo.quantized.kernels import group_loops
 from lightning_slowmo.quantized.kernels.groups import GROUP, GroupQuantizer, Noise
 from lightning_slowmo.quantized.kernels.runs import NO_ROWS, Run, divided, table
-from lightning_slowmo.runtime.kernels.addresses import are_plain_arrays, is_in_host_memory
 
 
 class FusedGroupQuantizer(GroupQuantizer):

@@ -8,11 +8,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from lightning_slowmo.kernels.addresses import are_plain_arrays, is_in_host_memory
 from lightning_slowmo.quantized.kernels import group_loops
 from lightning_slowmo.quantized.kernels.groups import GROUP, GroupQuantizer
 from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Residuals, Rounding, Span
 from lightning_slowmo.quantized.kernels.runs import NO_ROUNDING, NO_ROWS, NONE, Run, divided, table
-from lightning_slowmo.runtime.kernels.addresses import are_plain_arrays, is_in_host_memory
 
 
 class FusedPiece(Piece):

@@ -15,9 +15,9 @@ from numba.core import cgutils
 from numba.extending import intrinsic
 from numpy import float32, float64, int32, ndarray, uint8, uint16
 
+from lightning_slowmo.kernels.jit import TINY, _inlined, _pointer_to, bytes_at, entry, floats_at, inner
 from lightning_slowmo.quantized.kernels import vectors as v
 from lightning_slowmo.quantized.kernels.groups import _STALE, GROUP, SCALE_BYTES
-from lightning_slowmo.runtime.kernels.jit import TINY, _inlined, _pointer_to, bytes_at, entry, floats_at, inner
 
 INFINITY = float32(np.inf)
 

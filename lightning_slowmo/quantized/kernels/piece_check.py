@@ -13,9 +13,9 @@ from textwrap import shorten
 import torch
 from torch import Tensor
 
+from lightning_slowmo.kernels.plain import SWITCH
 from lightning_slowmo.quantized.kernels.groups import GROUP, GroupQuantizer
 from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Residuals, Rounding, Span
-from lightning_slowmo.runtime.kernels.plain import SWITCH
 
 DTYPES = frozenset({torch.float32, torch.bfloat16, torch.float16})
 

@@ -16,8 +16,8 @@ from torch.nn.functional import pad
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, Uniform, slice_segments
 from lightning_slowmo.compression.table import tables
-from lightning_slowmo.runtime.kernels import PLAIN, Kernels
-from lightning_slowmo.runtime.kernels.codec import Decoded
+from lightning_slowmo.kernels import PLAIN, Kernels
+from lightning_slowmo.kernels.codec import Decoded
 
 
 class Chunks:

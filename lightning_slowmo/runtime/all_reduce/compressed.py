@@ -13,10 +13,10 @@ from torch import Tensor
 from lightning_slowmo.communication.buckets import Bucket, precise, wait_for
 from lightning_slowmo.communication.sharding import shard_index
 from lightning_slowmo.compression import Compressor, Identity, Uniform, seeded_generator
+from lightning_slowmo.kernels import PLAIN
 from lightning_slowmo.runtime.all_reduce.base import BucketMean
 from lightning_slowmo.runtime.all_reduce.chunks import BatchedChunks, Chunks
 from lightning_slowmo.runtime.all_reduce.residuals import global_parameters, residuals
-from lightning_slowmo.runtime.kernels import PLAIN
 from lightning_slowmo.runtime.offload import at_rest, scratch, write_back
 
 if TYPE_CHECKING:

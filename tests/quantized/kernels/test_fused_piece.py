@@ -8,6 +8,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.memory.stand_ins import SilentPeers
 from lightning_slowmo.algorithms.quantized import Quantized
+from lightning_slowmo.kernels import SWITCH
 from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
 from lightning_slowmo.quantized.kernels import group_loops
 from lightning_slowmo.quantized.kernels.fused_groups import FusedGroupQuantizer
@@ -21,7 +22,6 @@ from lightning_slowmo.quantized.kernels.piece_check import (
     run_alone,
     sample_residuals,
 )
-from lightning_slowmo.runtime.kernels import SWITCH
 from tests.quantized.kernels.random_pieces import random_case
 
 pytestmark = pytest.mark.core

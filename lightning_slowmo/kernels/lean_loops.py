@@ -1,4 +1,4 @@
-"""The compiled loops of ``lean``'s kernels. They check nothing: :mod:`~lightning_slowmo.runtime.kernels.fused` does.
+"""The compiled loops of ``lean``'s kernels. They check nothing: :mod:`~lightning_slowmo.kernels.fused` does.
 
 ``layout`` is :attr:`UniformMessages.block_table`, or one of its rows. ``quantizer`` is the bits per code, the elements
 per step size, and the bytes per step size. ``scratch`` has room for the codes of a block and two more groups. A
@@ -13,7 +13,7 @@ from __future__ import annotations
 import numpy as np
 from numpy import float32, int32, ndarray, uint32
 
-from lightning_slowmo.runtime.kernels.jit import (
+from lightning_slowmo.kernels.jit import (
     EACH_BYTE,
     TINY,
     dot,

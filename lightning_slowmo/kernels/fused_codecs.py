@@ -17,9 +17,9 @@ from lightning_slowmo.compression.base import draw_seed
 from lightning_slowmo.compression.packing import decode_indices, encode_indices, packed_bytes
 from lightning_slowmo.compression.segments import row_counts
 from lightning_slowmo.compression.sparsifiers import GROUP_MEMBERS, top_indices
-from lightning_slowmo.runtime.kernels import codec_loops as loops
-from lightning_slowmo.runtime.kernels.addresses import addresses_of, is_in_host_memory
-from lightning_slowmo.runtime.kernels.codec import FUSED_CODECS, Codec, Decoded
+from lightning_slowmo.kernels import codec_loops as loops
+from lightning_slowmo.kernels.addresses import addresses_of, is_in_host_memory
+from lightning_slowmo.kernels.codec import FUSED_CODECS, Codec, Decoded
 
 
 def fused_codec(compressor: Compressor, segments: Sequence[int], dtype: torch.dtype) -> Codec:

@@ -1,7 +1,7 @@
 """The arithmetic of a sync on whole buckets.
 
 ``plain.py`` is the interface and the reference, and is what a GPU runs. ``fused.py`` overrides it for float32 on a CPU,
-with numba's loops in ``_lean_loops.py`` and ``codec_loops.py``. Property tests compare the two. They may round
+with numba's loops in ``lean_loops.py`` and ``codec_loops.py``. Property tests compare the two. They may round
 differently, except in decoding and in APMSqueeze's step: these determine parameters that are identical on all workers,
 and so must not use fused multiply-adds or fast-math.
 
@@ -27,8 +27,8 @@ from torch.optim import Optimizer
 
 from lightning_slowmo.communication.buckets import local_tensor, precise
 from lightning_slowmo.compression import Compressor
-from lightning_slowmo.runtime.kernels.codec import FUSED_CODECS
-from lightning_slowmo.runtime.kernels.plain import SWITCH, Kernels
+from lightning_slowmo.kernels.codec import FUSED_CODECS
+from lightning_slowmo.kernels.plain import SWITCH, Kernels
 
 PLAIN = Kernels()
 
@@ -71,7 +71,7 @@ def _compile(name: str) -> ModuleType | None:
             return None
         import_module("numba")
         failed = "compile the kernels"
-        from lightning_slowmo.runtime.kernels.jit import announcing_compilation, cache_failures
+        from lightning_slowmo.kernels.jit import announcing_compilation, cache_failures
 
         with announcing_compilation():
             module = import_module(name)

@@ -10,16 +10,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
-from lightning_slowmo import Engine, Lean, Uniform, Workers
+from lightning_slowmo import Engine, Lean, Uniform, Workers, kernels
 from lightning_slowmo.communication.buckets import Bucket
 from lightning_slowmo.compression import table
 from lightning_slowmo.compression.owner_messages import RowUniform, owner_messages
 from lightning_slowmo.engine._membership.fixed import describe_run
-from lightning_slowmo.runtime import kernels, orthogonalize
-from lightning_slowmo.runtime.kernels import PLAIN, SWITCH, kernels_for, owned_blocks
-from lightning_slowmo.runtime.kernels.fused import FusedKernels
-from lightning_slowmo.runtime.kernels.owned_blocks import OwnedBlocks
-from lightning_slowmo.runtime.kernels.plain import RowRule
+from lightning_slowmo.kernels import PLAIN, SWITCH, kernels_for, orthogonalize, owned_blocks
+from lightning_slowmo.kernels.fused import FusedKernels
+from lightning_slowmo.kernels.owned_blocks import OwnedBlocks
+from lightning_slowmo.kernels.plain import RowRule
 from tests.algorithms.training import Problem, Training, assert_resumes_bit_exactly, same, train
 from tests.on_workers import simulate
 from tests.runtime.vectors import assert_same_bits, normal

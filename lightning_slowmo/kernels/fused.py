@@ -13,14 +13,14 @@ from torch import Tensor
 from lightning_slowmo.communication.buckets import Bucket
 from lightning_slowmo.compression import WIDTHS, Compressor
 from lightning_slowmo.compression.owner_messages import OwnerMessages, UniformMessages
-from lightning_slowmo.runtime.kernels import _lean_loops, codec_loops
-from lightning_slowmo.runtime.kernels.addresses import addresses_of, are_plain_arrays, is_in_host_memory
-from lightning_slowmo.runtime.kernels.codec import Codec
-from lightning_slowmo.runtime.kernels.fused_codecs import fused_codec
-from lightning_slowmo.runtime.kernels.owned_blocks import OwnedBlocks
-from lightning_slowmo.runtime.kernels.plain import AdamSettings, Kernels, Reduction, RowRule
-from lightning_slowmo.runtime.orthogonalize import in_blocks, orthogonal_factor, orthogonalized
-from lightning_slowmo.runtime.row_rules import DENSE
+from lightning_slowmo.kernels import codec_loops, lean_loops
+from lightning_slowmo.kernels.addresses import addresses_of, are_plain_arrays, is_in_host_memory
+from lightning_slowmo.kernels.codec import Codec
+from lightning_slowmo.kernels.fused_codecs import fused_codec
+from lightning_slowmo.kernels.orthogonalize import in_blocks, orthogonal_factor, orthogonalized
+from lightning_slowmo.kernels.owned_blocks import OwnedBlocks
+from lightning_slowmo.kernels.plain import AdamSettings, Kernels, Reduction, RowRule
+from lightning_slowmo.kernels.row_rules import DENSE
 
 
 class FusedKernels(Kernels):
@@ -68,12 +68,12 @@ class FusedKernels(Kernels):
         for index, (length, width) in enumerate(zip(wire.lengths, owned.widths, strict=True)):
             rows, elements = length // width if width > 1 else 1, slice(*wire.starts[index : index + 2])
             block, target, column = mean[:length], targets[:rows], statistics[index]
-            contributors = _lean_loops.average(received, layout[index], quantizer, shares, *room, block, target, column)
+            contributors = lean_loops.average(received, layout[index], quantizer, shares, *room, block, target, column)
             direction = block
             if width > 1 and (contributors > DENSE * len(received) or not rule.match_norms):
                 direction = _orthogonalize(means.as_strided([rows, width], [width, 1]), rule.match_norms)
             rescale = width > 1 and rule.match_norms
-            _lean_loops.finish(direction, block, target, rescale, previous_mean[elements], step[elements], column)
+            lean_loops.finish(direction, block, target, rescale, previous_mean[elements], step[elements], column)
         return Reduction([steps], None if previous is None else torch.from_numpy(statistics.T))
 
     def encode_steps(
@@ -106,7 +106,7 @@ class FusedKernels(Kernels):
         if (addresses := addresses_of(parameters.sizes, parameters, anchor, residual, sent)) is None:
             super().merge_progress(parameters, sent, anchor, keep, residual, share)
             return
-        _lean_loops.merge_progress(addresses, _lengths(parameters), keep, (1 - keep) * share)
+        lean_loops.merge_progress(addresses, _lengths(parameters), keep, (1 - keep) * share)
         torch.autograd.graph.increment_version(parameters.tensors)  # as an in-place operator would
 
     def codec(self, compressor: Compressor, segments: Sequence[int], dtype: torch.dtype) -> Codec:
@@ -201,16 +201,16 @@ def _quantize(
     addresses = np.stack([_addresses(wire, values), subtracted, _addresses(wire, residuals)])
     step, fit_range = WIDTHS[wire.compressor.bits - 1], wire.compressor.fit_range
     factors, layout = factors.astype(np.float32), wire.block_table
-    _lean_loops.quantize(addresses, factors, layout, _quantizer(wire), step, fit_range, _scratch(wire), out.numpy())
+    lean_loops.quantize(addresses, factors, layout, _quantizer(wire), step, fit_range, _scratch(wire), out.numpy())
 
 
 def _add_decoded(wire: UniformMessages, messages: Tensor, tensors: Sequence[Tensor]) -> None:
     received, addresses = _checked_messages(wire, messages), _addresses(wire, tensors)
-    _lean_loops.add_decoded(received, wire.block_table, _quantizer(wire), _scratch(wire), addresses)
+    lean_loops.add_decoded(received, wire.block_table, _quantizer(wire), _scratch(wire), addresses)
 
 
 def _scratch(wire: UniformMessages) -> np.ndarray:
-    return np.empty(max(wire.lengths) + 2 * _lean_loops.GROUP, np.uint8)
+    return np.empty(max(wire.lengths) + 2 * lean_loops.GROUP, np.uint8)
 
 
 def _orthogonalize(matrix: Tensor, only_direction: bool) -> np.ndarray:

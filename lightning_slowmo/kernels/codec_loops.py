@@ -10,7 +10,7 @@ from __future__ import annotations
 import numpy as np
 from numpy import float32, int32, ndarray, uint32
 
-from lightning_slowmo.runtime.kernels.jit import (
+from lightning_slowmo.kernels.jit import (
     EACH_BYTE,
     TINY,
     Floats,

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from lightning_slowmo.communication.buckets import on_device, repeated, segment_norms
-from lightning_slowmo.runtime.orthogonalize import in_blocks, orthogonal_factor, orthogonalized
+from lightning_slowmo.kernels.orthogonalize import in_blocks, orthogonal_factor, orthogonalized
 
 DENSE = 0.8
 """A matrix is orthogonalized if its average row is updated by more than this fraction of the workers."""

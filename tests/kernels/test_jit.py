@@ -13,12 +13,12 @@ import numba
 import pytest
 import torch
 
-from lightning_slowmo.runtime import kernels
-from lightning_slowmo.runtime.kernels import PLAIN, SWITCH, fused, jit, kernels_for
+from lightning_slowmo import kernels
+from lightning_slowmo.kernels import PLAIN, SWITCH, fused, jit, kernels_for
 
 LOOP = """
-from lightning_slowmo.runtime.kernels.jit import TINY, entry
-from lightning_slowmo.runtime.kernels.plain import Kernels as FusedKernels
+from lightning_slowmo.kernels.jit import TINY, entry
+from lightning_slowmo.kernels.plain import Kernels as FusedKernels
 
 @entry("f8(f8)")
 def scaled(x):

@@ -14,10 +14,10 @@ from lightning_slowmo.algorithms.sketched_sgd import median
 from lightning_slowmo.communication.buckets import Bucket
 from lightning_slowmo.compression import QSGD, Cast, Sign, SignTopK, TopK, seeded_generator
 from lightning_slowmo.engine._membership.fixed import describe_run
-from lightning_slowmo.runtime.kernels import PLAIN, SWITCH
-from lightning_slowmo.runtime.kernels.codec import Codec
-from lightning_slowmo.runtime.kernels.fused import FusedKernels
-from lightning_slowmo.runtime.kernels.plain import AdamSettings
+from lightning_slowmo.kernels import PLAIN, SWITCH
+from lightning_slowmo.kernels.codec import Codec
+from lightning_slowmo.kernels.fused import FusedKernels
+from lightning_slowmo.kernels.plain import AdamSettings
 from tests.on_workers import simulate
 from tests.runtime.vectors import assert_same_bits, normal
 

@@ -15,10 +15,10 @@ from lightning_slowmo.communication.buckets import Bucket, repeated, segment_dot
 from lightning_slowmo.compression import Compressor
 from lightning_slowmo.compression.owner_messages import OwnerMessages
 from lightning_slowmo.compression.segments import joined
-from lightning_slowmo.runtime.kernels.codec import Codec
-from lightning_slowmo.runtime.kernels.owned_blocks import Batch, OwnedBlocks
-from lightning_slowmo.runtime.orthogonalize import in_blocks, orthogonalized
-from lightning_slowmo.runtime.row_rules import embedding_step, match_norms
+from lightning_slowmo.kernels.codec import Codec
+from lightning_slowmo.kernels.orthogonalize import in_blocks, orthogonalized
+from lightning_slowmo.kernels.owned_blocks import Batch, OwnedBlocks
+from lightning_slowmo.kernels.row_rules import embedding_step, match_norms
 
 SWITCH = "SLOWMO_KERNELS"
 """The environment variable that selects the ``plain`` kernels; or, for tests, those of ``triton`` even on a CPU."""
@@ -26,7 +26,7 @@ SWITCH = "SLOWMO_KERNELS"
 
 @dataclass(frozen=True)
 class RowRule:
-    """How an owner reduces the rows of a matrix: see :mod:`~lightning_slowmo.runtime.row_rules`.
+    """How an owner reduces the rows of a matrix: see :mod:`~lightning_slowmo.kernels.row_rules`.
 
     Attributes:
         match_norms: True for ``norm_matched_mean``, and False for ``orthogonalized_mean``.

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from lightning_slowmo.compression.owner_messages import OwnerMessages
 from lightning_slowmo.compression.segments import consecutive
-from lightning_slowmo.runtime.orthogonalize import BLOCK_ROWS
+from lightning_slowmo.kernels.orthogonalize import BLOCK_ROWS
 
 BATCH, GPU_BATCH = 1, 2**31
 """How many elements are reduced at a time. A CPU takes a single block, which stays in its cache. A GPU takes all,
