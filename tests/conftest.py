@@ -53,7 +53,7 @@ def ordinary_python(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def unknown_mounts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep what a test's imitated bucket teaches the package from other tests, whose folders are on the same device."""
-    monkeypatch.setattr("lightning_slowmo.engine._checkpoints.mounts._without_rename", set())
+    monkeypatch.setattr("lightning_slowmo.checkpoints.mounts._without_rename", set())
 
 
 @pytest.fixture(autouse=True)

@@ -16,9 +16,9 @@ from lightning.pytorch.strategies import DDPStrategy, Strategy
 from torch import Tensor
 from torch.utils.data import DataLoader
 
+from lightning_slowmo.checkpoints.checkpoint import broadcast_object
 from lightning_slowmo.communication.process_groups import ranks_by_worker
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.engine._checkpoints.checkpoint import broadcast_object
 from lightning_slowmo.quantized.pipeline import OVERLAP_SWITCH
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.self_check.comparisons import EXACT, NOISY, ROUNDED, delay_a_stream, distance, limit_against_cpu

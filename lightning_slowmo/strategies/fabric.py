@@ -21,18 +21,18 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 from typing_extensions import override
 
+from lightning_slowmo.checkpoints import checkpoint as checkpoints
+from lightning_slowmo.checkpoints import worker_files
+from lightning_slowmo.checkpoints.checkpoint_io import StreamsCheckpoints
+from lightning_slowmo.checkpoints.tracker import KEPT, CheckpointTracker
 from lightning_slowmo.communication.control_plane import ControlPlane
 from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings
 from lightning_slowmo.communication.startup import roll_call
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.engine._checkpoints import checkpoint as checkpoints
-from lightning_slowmo.engine._checkpoints import worker_files
-from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamsCheckpoints
 from lightning_slowmo.engine.engine import check_options
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.saved_arguments import reading_retired_keys
-from lightning_slowmo.strategies._fit.checkpoint_tracker import KEPT, CheckpointTracker
 from lightning_slowmo.strategies._lightning.arguments import with_settings
 from lightning_slowmo.strategies._lightning.lightning_patches import fork_in_notebooks, require_internals
 from lightning_slowmo.strategies._lightning.small_messages import SmallMessages, place_of

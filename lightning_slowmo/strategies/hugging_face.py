@@ -33,10 +33,10 @@ from torch.distributed.tensor import DTensor
 from typing_extensions import override
 
 from lightning_slowmo.algorithms.quantized import PASSES_PER_STEP, Quantized
+from lightning_slowmo.checkpoints import checkpoint as checkpoints
+from lightning_slowmo.checkpoints.checkpoint_io import StreamingCheckpointIO
+from lightning_slowmo.checkpoints.worker_files import with_earlier_suffix
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.engine._checkpoints import checkpoint as checkpoints
-from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamingCheckpointIO
-from lightning_slowmo.engine._checkpoints.worker_files import with_earlier_suffix
 from lightning_slowmo.engine.averaged_model import has_users_hook
 from lightning_slowmo.engine.engine import SyncReport, check_options
 from lightning_slowmo.engine.migrations.presets import QUANTIZED_KEY, quantized_settings

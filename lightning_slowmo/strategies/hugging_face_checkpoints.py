@@ -9,11 +9,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from lightning_slowmo.engine._checkpoints import checkpoint as checkpoints
-from lightning_slowmo.engine._checkpoints import mounts
-from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamingCheckpointIO
-from lightning_slowmo.engine._checkpoints.saving import gather_objects
-from lightning_slowmo.engine._checkpoints.worker_files import SUFFIX
+from lightning_slowmo.checkpoints import checkpoint as checkpoints
+from lightning_slowmo.checkpoints import mounts
+from lightning_slowmo.checkpoints.checkpoint_io import StreamingCheckpointIO
+from lightning_slowmo.checkpoints.saving import gather_objects
+from lightning_slowmo.checkpoints.worker_files import SUFFIX
 from lightning_slowmo.engine.engine import Engine
 
 TRAINER_STATE = "trainer_state.json"

@@ -17,9 +17,9 @@ from torch.optim import Optimizer
 from typing_extensions import override
 
 from lightning_slowmo.algorithms.quantized import Quantized
+from lightning_slowmo.checkpoints.checkpoint_io import StreamsCheckpoints
 from lightning_slowmo.communication.byte_counts import all_reduce_bytes
 from lightning_slowmo.communication.interfaces import name_interface
-from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamsCheckpoints
 from lightning_slowmo.engine.migrations.presets import QUANTIZED_KEY, quantized_settings
 from lightning_slowmo.engine.report import SyncReport
 from lightning_slowmo.quantized.all_reduce import PASSES_PER_STEP

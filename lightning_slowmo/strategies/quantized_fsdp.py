@@ -20,12 +20,14 @@ from torch.nn import Module
 from typing_extensions import override
 
 from lightning_slowmo.algorithms.quantized import Quantized
+from lightning_slowmo.checkpoints.checkpoint_io import StreamsCheckpoints
+from lightning_slowmo.checkpoints.sharded_folder import finish_save, making_room, staged
+from lightning_slowmo.checkpoints.sharded_reader import reading_folders, requested_weights_only
+from lightning_slowmo.checkpoints.spares import is_whole, whole_version
 from lightning_slowmo.checks import check, check_integer
 from lightning_slowmo.communication.byte_counts import all_reduce_bytes
 from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.communication.process_groups import TIMEOUT
-from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamsCheckpoints
-from lightning_slowmo.engine._checkpoints.spares import is_whole, whole_version
 from lightning_slowmo.quantized.fsdp_hook import (
     QuantizedFSDPHook,
     check_allow_divergence,
@@ -35,8 +37,6 @@ from lightning_slowmo.quantized.fsdp_hook import (
 from lightning_slowmo.quantized.saved_state import quantized_with
 from lightning_slowmo.strategies._fit.sync_log import _describe_link
 from lightning_slowmo.strategies._fsdp.arguments import refusing_fsdp1_arguments
-from lightning_slowmo.strategies._fsdp.sharded_folder import finish_save, making_room, staged
-from lightning_slowmo.strategies._fsdp.sharded_reader import reading_folders, requested_weights_only
 from lightning_slowmo.strategies._fsdp.worker_mesh import WorkerMesh
 from lightning_slowmo.strategies._lightning import typed_bases
 from lightning_slowmo.strategies._lightning.lightning_patches import Patches, require_internals

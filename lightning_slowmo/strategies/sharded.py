@@ -29,23 +29,23 @@ from torch.distributed.tensor import placement_types
 from torch.nn.utils import get_total_norm
 from typing_extensions import override
 
+from lightning_slowmo.checkpoints import checkpoint as checkpoints
+from lightning_slowmo.checkpoints.checkpoint_io import inner_plugin
+from lightning_slowmo.checkpoints.sharded_checkpoint import ShardedCheckpoint, load_whole_weights
+from lightning_slowmo.checkpoints.sharded_folder import finish_save, folder_path, local_path, making_room
+from lightning_slowmo.checkpoints.sharded_reader import reading_folders, requested_weights_only
+from lightning_slowmo.checkpoints.tracker import KEPT
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings, new_group
 from lightning_slowmo.elastic.configuration import Elastic
-from lightning_slowmo.engine._checkpoints import checkpoint as checkpoints
-from lightning_slowmo.engine._checkpoints.checkpoint_io import inner_plugin
 from lightning_slowmo.engine._tensors.state import broadcast_if_different, shared_tensors
 from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.presets import PRESETS, configuration
 from lightning_slowmo.quantized.repeated_data import batch_digest, check_first_batches
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.saved_arguments import reading_retired_keys
-from lightning_slowmo.strategies._fit.checkpoint_tracker import KEPT
 from lightning_slowmo.strategies._fit.unsharded_layers import UnshardedLayers
 from lightning_slowmo.strategies._fsdp.arguments import refusing_fsdp1_arguments
-from lightning_slowmo.strategies._fsdp.sharded_checkpoint import ShardedCheckpoint, load_whole_weights
-from lightning_slowmo.strategies._fsdp.sharded_folder import finish_save, folder_path, local_path, making_room
-from lightning_slowmo.strategies._fsdp.sharded_reader import reading_folders, requested_weights_only
 from lightning_slowmo.strategies._fsdp.worker_mesh import WorkerMesh
 from lightning_slowmo.strategies._lightning import typed_bases
 from lightning_slowmo.strategies._lightning.arguments import with_settings

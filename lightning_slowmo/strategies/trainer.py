@@ -18,6 +18,7 @@ from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 from typing_extensions import override
 
+from lightning_slowmo.checkpoints.tracker import KEPT
 from lightning_slowmo.checks import check_integer
 from lightning_slowmo.communication.node_split import split_over_node
 from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings
@@ -28,7 +29,6 @@ from lightning_slowmo.engine.engine import SyncReport
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.saved_arguments import reading_retired_keys
 from lightning_slowmo.runtime.schedules import Schedule
-from lightning_slowmo.strategies._fit.checkpoint_tracker import KEPT
 from lightning_slowmo.strategies._lightning import typed_bases
 from lightning_slowmo.strategies._lightning.arguments import with_settings
 from lightning_slowmo.strategies._lightning.command_line import Constructor, naming_settings

@@ -15,7 +15,7 @@ from typing import IO, Any
 from filelock import FileLock
 from lightning.fabric.utilities.rank_zero import rank_zero_warn
 
-from lightning_slowmo.engine._checkpoints import mounts
+from lightning_slowmo.checkpoints import mounts
 
 WAIT_SECONDS = 120
 """How long a process waits for the result of another one before it computes its own."""

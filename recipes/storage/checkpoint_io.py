@@ -15,8 +15,8 @@ from typing import Any
 import lightning as L
 from lightning.fabric.plugins import TorchCheckpointIO
 
-from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamingCheckpointIO
-from lightning_slowmo.engine._checkpoints.spares import whole_version
+from lightning_slowmo.checkpoints.checkpoint_io import StreamingCheckpointIO
+from lightning_slowmo.checkpoints.spares import whole_version
 from recipes.storage import checkpoints, run_folder
 from recipes.storage.safe_loading import load_safely
 

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch.distributed.checkpoint import CheckpointException
 
-from lightning_slowmo.strategies._fsdp.sharded_folder import finish_save, read_folder
+from lightning_slowmo.checkpoints.sharded_folder import finish_save, read_folder
 from recipes.storage.safe_loading import load_safely
 
 AVERAGED = "averaged_steps"

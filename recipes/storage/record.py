@@ -145,7 +145,7 @@ class Record:
 
     def write(self, folder: str | Path) -> None:
         """Write ``result.json``, atomically if its mount can rename."""
-        from lightning_slowmo.engine._checkpoints.mounts import replacing  # the package imports torch
+        from lightning_slowmo.checkpoints.mounts import replacing  # the package imports torch
 
         text = json.dumps(asdict(self) | {"finished": self.finished or time.time()}, indent=2)
         with replacing(Path(folder, FILE)) as file:

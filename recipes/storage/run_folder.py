@@ -112,7 +112,7 @@ def prepare(config: Mapping[str, Any], start: Plan) -> None:
         config: the resolved configuration.
         start: the result of :func:`plan`.
     """
-    from lightning_slowmo.engine._checkpoints import mounts  # the package imports torch
+    from lightning_slowmo.checkpoints import mounts  # the package imports torch
 
     folder = Path(config["run"]["folder"])
     folder.mkdir(parents=True, exist_ok=True)
@@ -198,7 +198,7 @@ def _check_shape(config: Mapping[str, Any]) -> None:
 
 def note_checkpoint(folder: Path, path: Path) -> None:
     """Add a checkpoint to the run's list, unless it is in a place that is searched anyway. Rank 0 only."""
-    from lightning_slowmo.engine._checkpoints.mounts import replacing  # the package imports torch
+    from lightning_slowmo.checkpoints.mounts import replacing  # the package imports torch
 
     path, listing = path.parent.resolve() / path.name, folder / ELSEWHERE
     if path.parent not in (folder / CHECKPOINTS, folder / RESUME) or path.suffix != ".ckpt":

@@ -40,8 +40,8 @@ from lightning_slowmo import (
     Workers,
     together,
 )
+from lightning_slowmo.checkpoints import checkpoint as checkpoints
 from lightning_slowmo.communication.layout import local_shard
-from lightning_slowmo.engine._checkpoints import checkpoint as checkpoints
 from tests.engine.interleaved import interleave
 
 STEPS = 26

@@ -167,16 +167,16 @@ FAULTS = {
         "test_random_pieces_have_the_bytes_of_the_plain_kernels_and_leave_their_guards",
     ),
     "a_resume_loses_the_per_worker_state": Fault(
-        "lightning_slowmo/engine/_checkpoints/checkpoint.py",
+        "lightning_slowmo/checkpoints/checkpoint.py",
         '        engine.load_local_state(local["state"])\n',
         "",
         "tests/test_end_to_end.py::test_a_resumed_fit_ends_with_the_weights_of_the_whole_one[lean]",
     ),
     "a_resume_accepts_the_files_of_another_checkpoint": Fault(
-        "lightning_slowmo/engine/_checkpoints/checkpoint.py",
+        "lightning_slowmo/checkpoints/checkpoint.py",
         'problem = "" if local["name"] == shared["name"] else "belongs to another checkpoint"',
         'problem = ""',
-        "tests/engine/_checkpoints/test_checkpoint.py::"
+        "tests/checkpoints/test_checkpoint.py::"
         "test_a_missing_per_worker_file_resumes_from_the_averaged_model_with_a_warning",
     ),
     "a_resume_loses_the_push_sum_weights": Fault(
@@ -186,11 +186,10 @@ FAULTS = {
         "tests/algorithms/test_gossip.py::test_a_run_resumes_bit_exactly_with_messages_in_flight",
     ),
     "a_deleted_checkpoint_leaves_files_of_higher_ranks": Fault(
-        "lightning_slowmo/engine/_checkpoints/worker_files.py",
+        "lightning_slowmo/checkpoints/worker_files.py",
         "int(number[1]) % processes == rank",
         "int(number[1]) == rank",
-        "tests/strategies/_fit/test_checkpoint_tracker.py::"
-        "test_fewer_processes_remove_the_files_of_all_that_saved_a_checkpoint",
+        "tests/checkpoints/test_tracker.py::test_fewer_processes_remove_the_files_of_all_that_saved_a_checkpoint",
     ),
     "the_learning_rate_drops_a_step_late": Fault(
         "recipes/training/schedules.py",
@@ -475,77 +474,75 @@ FAULTS = {
         "tests/compat/test_checkpoints.py::test_a_missing_file_and_a_later_format_are_named",
     ),
     "machines_resume_from_different_checkpoints": Fault(
-        "lightning_slowmo/engine/_checkpoints/checkpoint.py",
+        "lightning_slowmo/checkpoints/checkpoint.py",
         "if found != gathered[0]]:",
         "if found[0] != gathered[0][0]]:",
         "tests/engine/_tensors/test_state.py::test_a_checkpoint_in_an_optimizers_evaluation_mode_resumes_exactly[name]",
     ),
     "ranks_with_their_files_resume_without_the_others": Fault(
-        "lightning_slowmo/engine/_checkpoints/checkpoint.py",
+        "lightning_slowmo/checkpoints/checkpoint.py",
         "    if problems:\n",
         "    if problem:\n",
-        "tests/engine/_checkpoints/test_checkpoint.py::"
+        "tests/checkpoints/test_checkpoint.py::"
         "test_a_missing_per_worker_file_resumes_from_the_averaged_model_with_a_warning",
     ),
     "a_failed_rename_of_any_kind_becomes_a_copy": Fault(
-        "lightning_slowmo/engine/_checkpoints/mounts.py",
+        "lightning_slowmo/checkpoints/mounts.py",
         "        if error.errno not in REFUSED:\n            raise\n",
         "",
-        "tests/engine/_checkpoints/test_mounts.py::"
-        "test_a_rename_that_fails_with_a_disk_error_leaves_the_previous_checkpoint",
+        "tests/checkpoints/test_mounts.py::test_a_rename_that_fails_with_a_disk_error_leaves_the_previous_checkpoint",
     ),
     "a_partial_per_worker_file_stays_on_a_full_disk": Fault(
-        "lightning_slowmo/engine/_checkpoints/saving.py",
+        "lightning_slowmo/checkpoints/saving.py",
         "self._io.remove_checkpoint(file)  # a partial file would keep the disk full",
         "pass",
-        "tests/engine/_checkpoints/test_saving.py::"
+        "tests/checkpoints/test_saving.py::"
         "test_a_per_worker_file_that_cannot_be_written_stops_the_run_and_changes_no_file",
     ),
     "an_asynchronous_save_writes_live_tensors": Fault(
-        "lightning_slowmo/engine/_checkpoints/saving.py",
+        "lightning_slowmo/checkpoints/saving.py",
         'copied(t, "cpu")',
         't.detach().to("cpu")',
-        "tests/engine/_checkpoints/test_saving.py::test_an_asynchronous_plugin_writes_the_state_as_it_was_at_the_save",
+        "tests/checkpoints/test_saving.py::test_an_asynchronous_plugin_writes_the_state_as_it_was_at_the_save",
     ),
     "a_save_writes_into_a_linked_folder": Fault(
-        "lightning_slowmo/engine/_checkpoints/worker_files.py",
+        "lightning_slowmo/checkpoints/worker_files.py",
         "_remove_link(folder := worker_folder(path))",
         "folder = worker_folder(path)",
-        "tests/engine/_checkpoints/test_saving.py::"
+        "tests/checkpoints/test_saving.py::"
         "test_a_save_replaces_a_link_to_the_folder_of_another_checkpoint_and_leaves_its_files",
     ),
     "a_save_overwrites_the_previous_per_worker_files": Fault(
-        "lightning_slowmo/engine/_checkpoints/saving.py",
+        "lightning_slowmo/checkpoints/saving.py",
         "worker_files.unused_file(",
         "worker_files.worker_file_to_write(",
-        "tests/engine/_checkpoints/test_saving.py::test_every_state_of_an_overwritten_checkpoint_resumes_exactly[disk]",
+        "tests/checkpoints/test_saving.py::test_every_state_of_an_overwritten_checkpoint_resumes_exactly[disk]",
     ),
     "a_cleanup_removes_the_files_of_a_later_save": Fault(
-        "lightning_slowmo/strategies/_fit/checkpoint_cleanup.py",
+        "lightning_slowmo/checkpoints/cleanup.py",
         " and name_in(file) == change.name:",
         ":",
-        "tests/strategies/_fit/test_checkpoint_cleanup.py::"
+        "tests/checkpoints/test_cleanup.py::"
         "test_a_removal_spares_the_files_that_a_later_save_has_written_to_the_same_path",
     ),
     "the_search_for_exports_imports_what_a_file_names": Fault(
-        "lightning_slowmo/strategies/_fit/checkpoint_exports.py",
+        "lightning_slowmo/checkpoints/exports.py",
         '("collections", "OrderedDict") else _Placeholder',
         '("collections", "OrderedDict") else super().find_class(module, name)',
-        "tests/strategies/_fit/test_checkpoint_exports.py::test_no_function_that_a_file_names_is_called",
+        "tests/checkpoints/test_exports.py::test_no_function_that_a_file_names_is_called",
     ),
     "a_failing_disk_counts_as_a_deletion": Fault(
-        "lightning_slowmo/strategies/_fit/checkpoint_search.py",
+        "lightning_slowmo/checkpoints/search.py",
         "return isinstance(error, FileNotFoundError)",
         "return True",
-        "tests/strategies/_fit/test_checkpoint_cleanup.py::"
+        "tests/checkpoints/test_cleanup.py::"
         "test_a_node_removes_its_files_if_the_checkpoint_is_gone_and_not_if_the_disk_fails[failing]",
     ),
     "an_unfinished_search_proves_a_deletion": Fault(
-        "lightning_slowmo/strategies/_fit/checkpoint_search.py",
+        "lightning_slowmo/checkpoints/search.py",
         "                found.is_complete = False\n",
         "",
-        "tests/strategies/_fit/test_checkpoint_tracker.py::"
-        "test_a_search_that_ends_in_a_large_folder_proves_no_deletion",
+        "tests/checkpoints/test_tracker.py::test_a_search_that_ends_in_a_large_folder_proves_no_deletion",
     ),
     "a_rank_steps_beyond_max_steps": Fault(
         "lightning_slowmo/strategies/_fit/step_limit.py",

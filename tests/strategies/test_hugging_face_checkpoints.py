@@ -3,9 +3,9 @@
 import pytest
 
 from lightning_slowmo import SlowMo, SlowMoCallback
+from tests.checkpoints.saving import INEXACT
 from tests.harness import run_trainers
 from tests.kills import killed_at_any_moment
-from tests.strategies._fit.saving import INEXACT
 from tests.strategies.hugging_face_fits import Network, needs_transformers, trainer_of
 from tests.strategies.models import numbers
 

@@ -11,11 +11,11 @@ import torch.distributed as dist
 from lightning_utilities.core.rank_zero import rank_zero_warn
 from typing_extensions import override
 
+from lightning_slowmo.checkpoints import checkpoint as checkpoints
+from lightning_slowmo.checkpoints import worker_files
+from lightning_slowmo.checkpoints.saving import Save
 from lightning_slowmo.communication._store import BoundedStore
 from lightning_slowmo.communication.sharding import is_sharded
-from lightning_slowmo.engine._checkpoints import checkpoint as checkpoints
-from lightning_slowmo.engine._checkpoints import worker_files
-from lightning_slowmo.engine._checkpoints.saving import Save
 from lightning_slowmo.engine._membership import places
 from lightning_slowmo.runtime._packed_state import deep_copied
 from lightning_slowmo.strategies._hooks.averaged_model import AveragedModelHooks

@@ -8,13 +8,13 @@ from datetime import timedelta
 from types import ModuleType
 from typing import Any, ClassVar, cast
 
+from lightning_slowmo.checkpoints.checkpoint_io import StreamsCheckpoints
+from lightning_slowmo.checkpoints.tracker import KEPT, CheckpointTracker
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.elastic.configuration import Elastic
-from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamsCheckpoints
 from lightning_slowmo.engine.engine import Engine, SyncReport, check_options
 from lightning_slowmo.presets import configuration
 from lightning_slowmo.runtime.base import Algorithm
-from lightning_slowmo.strategies._fit.checkpoint_tracker import KEPT, CheckpointTracker
 from lightning_slowmo.strategies._fit.clocks import Clocks
 from lightning_slowmo.strategies._fit.padding import Padding
 from lightning_slowmo.strategies._fit.skipping import Skipping

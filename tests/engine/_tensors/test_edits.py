@@ -8,7 +8,7 @@ from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from torch.utils.data import DataLoader
 
 from lightning_slowmo import LocalSGD, SimulatedStrategy, SlowMo
-from lightning_slowmo.engine._checkpoints.worker_files import worker_folder
+from lightning_slowmo.checkpoints.worker_files import worker_folder
 from tests.algorithms.presets import configured
 from tests.strategies.models import Regression, data, distance, numbers, trainer
 

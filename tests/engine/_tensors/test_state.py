@@ -13,8 +13,8 @@ from lightning.fabric.plugins import TorchCheckpointIO
 from torch.nn.utils.parametrizations import spectral_norm
 
 from lightning_slowmo import AllReduce, Engine, LocalSGD, SlowMo, SyncError, Workers, local_steps
+from lightning_slowmo.checkpoints.checkpoint import KEY, load, save
 from lightning_slowmo.compression import QSGD
-from lightning_slowmo.engine._checkpoints.checkpoint import KEY, load, save
 from lightning_slowmo.engine._tensors.overwrites import WeightOverwriteDetector
 from lightning_slowmo.engine._tensors.state import weight_copies
 from lightning_slowmo.runtime.optimizer_probes import weight_copy_keys

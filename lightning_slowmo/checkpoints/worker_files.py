@@ -16,8 +16,8 @@ import torch
 from fsspec.core import url_to_fs
 from lightning.fabric.plugins import TorchCheckpointIO
 
-from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamingCheckpointIO, inner_plugin, is_local
-from lightning_slowmo.engine._checkpoints.spares import whole_version
+from lightning_slowmo.checkpoints.checkpoint_io import StreamingCheckpointIO, inner_plugin, is_local
+from lightning_slowmo.checkpoints.spares import whole_version
 
 SUFFIX = ".state"
 """The suffix of our files, which a script's search for ``*.ckpt`` or ``*.pt`` must not find."""

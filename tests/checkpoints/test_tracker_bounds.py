@@ -18,9 +18,9 @@ from lightning.fabric import Fabric
 from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 
 from lightning_slowmo import SlowMo, SlowMoFabricStrategy, SlowMoStrategy
-from lightning_slowmo.strategies._fit import checkpoint_search
+from lightning_slowmo.checkpoints import search as checkpoint_search
 from tests.harness import run_trainers
-from tests.strategies._fit.saving import INEXACT, LEFTOVERS, fit, owners, weights
+from tests.checkpoints.saving import INEXACT, LEFTOVERS, fit, owners, weights
 from tests.strategies.models import Regression, data, trainer
 
 pytestmark = pytest.mark.filterwarnings(f"error:{INEXACT}", f"error:{LEFTOVERS}")

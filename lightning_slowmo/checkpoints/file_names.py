@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 from zipfile import BadZipFile, ZipFile
 
-from lightning_slowmo.engine._checkpoints.worker_files import HIDDEN
+from lightning_slowmo.checkpoints.worker_files import HIDDEN
 
 _MOST_LINKS = 40  # as in Linux
 

@@ -10,7 +10,7 @@ from zipfile import ZipFile
 
 from typing_extensions import override
 
-from lightning_slowmo.engine._checkpoints.checkpoint import KEY
+from lightning_slowmo.checkpoints.checkpoint import KEY
 
 
 def lacks_optimizers(file: Path) -> bool:

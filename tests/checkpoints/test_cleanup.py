@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from lightning_slowmo.strategies._fit.checkpoint_cleanup import Change, Cleanup
-from tests.strategies._fit.saving import fit, owners
+from lightning_slowmo.checkpoints.cleanup import Change, Cleanup
+from tests.checkpoints.saving import fit, owners
 
 
 @pytest.fixture

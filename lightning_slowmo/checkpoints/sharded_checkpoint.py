@@ -24,11 +24,11 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
 from lightning_slowmo.communication.layout import local_shard
-from lightning_slowmo.engine._checkpoints.checkpoint import KEY
+from lightning_slowmo.checkpoints.checkpoint import KEY
 from lightning_slowmo.engine._tensors.names import by_name, listed, without_wrappers
 from lightning_slowmo.engine._tensors.state import parameter_names
 from lightning_slowmo.runtime._packed_state import is_packed, unpacked
-from lightning_slowmo.strategies._fsdp.sharded_folder import allocate_whole, nested_dicts, read_folder, write_folder
+from lightning_slowmo.checkpoints.sharded_folder import allocate_whole, nested_dicts, read_folder, write_folder
 
 SLOW_STATE = "slow_state"
 """The key of the slow state's tensors in a folder: by the runtime's index, and then by the parameter's name."""

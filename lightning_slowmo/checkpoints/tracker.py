@@ -36,14 +36,14 @@ from lightning_utilities.core.rank_zero import rank_zero_info
 
 from lightning_slowmo.checks import check_integer
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.engine._checkpoints import worker_files
-from lightning_slowmo.engine._checkpoints.checkpoint import KEY, broadcast_object
-from lightning_slowmo.engine._checkpoints.checkpoint_io import after_pending_writes, writes_async
-from lightning_slowmo.engine._checkpoints.file_names import name_in
-from lightning_slowmo.engine._checkpoints.worker_files import worker_folder
-from lightning_slowmo.strategies._fit.checkpoint_cleanup import Change, Cleanup, describe_leftovers
-from lightning_slowmo.strategies._fit.checkpoint_fates import Fate, Findings, classify
-from lightning_slowmo.strategies._fit.checkpoint_search import (
+from lightning_slowmo.checkpoints import worker_files
+from lightning_slowmo.checkpoints.checkpoint import KEY, broadcast_object
+from lightning_slowmo.checkpoints.checkpoint_io import after_pending_writes, writes_async
+from lightning_slowmo.checkpoints.file_names import name_in
+from lightning_slowmo.checkpoints.worker_files import worker_folder
+from lightning_slowmo.checkpoints.cleanup import Change, Cleanup, describe_leftovers
+from lightning_slowmo.checkpoints.fates import Fate, Findings, classify
+from lightning_slowmo.checkpoints.search import (
     Copies,
     cached_name_in,
     find_copies,

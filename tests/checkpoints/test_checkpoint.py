@@ -10,7 +10,7 @@ import torch.distributed as dist
 from lightning.pytorch.callbacks import ModelCheckpoint
 
 from lightning_slowmo import BMUF, DiLoCo, LocalSGD, SlowMo, SlowMoStrategy
-from lightning_slowmo.engine._checkpoints.worker_files import worker_folder
+from lightning_slowmo.checkpoints.worker_files import worker_folder
 from tests.harness import run_trainers
 from tests.pairwise import each_value
 from tests.strategies.models import Regression, data, distance, numbers, trainer

@@ -11,8 +11,8 @@ from lightning.fabric import Fabric
 from lightning.pytorch.callbacks import ModelCheckpoint
 
 from lightning_slowmo import SimulatedStrategy, SlowMo
-from lightning_slowmo.engine._checkpoints import checkpoint as checkpoints
-from lightning_slowmo.engine._checkpoints.worker_files import worker_folder
+from lightning_slowmo.checkpoints import checkpoint as checkpoints
+from lightning_slowmo.checkpoints.worker_files import worker_folder
 from tests.harness import run_trainers
 from tests.strategies.models import Regression, data, numbers, trainer
 

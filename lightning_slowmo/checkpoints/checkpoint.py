@@ -20,13 +20,13 @@ from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.checksums import norms
 from lightning_slowmo.communication.sharding import is_sharded, with_plain_shards
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.engine._checkpoints import worker_files
-from lightning_slowmo.engine._checkpoints.checkpoint_io import is_local
-from lightning_slowmo.engine._checkpoints.file_names import find_worker_file, make_name
-from lightning_slowmo.engine._checkpoints.node_files import omit_duplicates, restore_duplicates
-from lightning_slowmo.engine._checkpoints.optimizer_state import has_packed_state, load_optimizer, without_main_file
-from lightning_slowmo.engine._checkpoints.saving import Save, gather_objects
-from lightning_slowmo.engine._checkpoints.worker_files import worker_file
+from lightning_slowmo.checkpoints import worker_files
+from lightning_slowmo.checkpoints.checkpoint_io import is_local
+from lightning_slowmo.checkpoints.file_names import find_worker_file, make_name
+from lightning_slowmo.checkpoints.node_files import omit_duplicates, restore_duplicates
+from lightning_slowmo.checkpoints.optimizer_state import has_packed_state, load_optimizer, without_main_file
+from lightning_slowmo.checkpoints.saving import Save, gather_objects
+from lightning_slowmo.checkpoints.worker_files import worker_file
 from lightning_slowmo.engine._tensors.edits import changed, fingerprints, whole_fingerprint
 from lightning_slowmo.engine._tensors.names import without_wrappers
 from lightning_slowmo.engine._tensors.state import parameter_order, reorder_parameters, shared_tensors

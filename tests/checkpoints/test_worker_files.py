@@ -17,8 +17,8 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 from torch.utils._pytree import tree_leaves
 
 from lightning_slowmo import SimulatedStrategy
-from lightning_slowmo.engine._checkpoints import worker_files
-from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamingCheckpointIO
+from lightning_slowmo.checkpoints import worker_files
+from lightning_slowmo.checkpoints.checkpoint_io import StreamingCheckpointIO
 from tests.engine.quantized_bases import QUANTIZERS
 from tests.strategies.models import Regression, data, numbers, trainer
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from lightning_slowmo.strategies._fit.checkpoint_fates import Fate, Findings, classify
+from lightning_slowmo.checkpoints.fates import Fate, Findings, classify
 
 OWN = "is_own had_optimizers"
 

@@ -10,8 +10,8 @@ import torch
 from fsspec.core import url_to_fs
 from lightning.fabric.plugins import TorchCheckpointIO
 
-from lightning_slowmo.engine._checkpoints.mounts import replacing
-from lightning_slowmo.engine._checkpoints.spares import whole_version
+from lightning_slowmo.checkpoints.mounts import replacing
+from lightning_slowmo.checkpoints.spares import whole_version
 
 
 def is_local(path: Any) -> bool:

@@ -4,7 +4,7 @@ import os
 
 import torch
 
-from lightning_slowmo.strategies._fit.checkpoint_exports import lacks_optimizers
+from lightning_slowmo.checkpoints.exports import lacks_optimizers
 
 
 class MakesAFolderWhenLoaded:

@@ -12,8 +12,8 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins import AsyncCheckpointIO
 
 from lightning_slowmo import SimulatedStrategy, SlowMo
-from lightning_slowmo.engine._checkpoints import mounts
-from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamingCheckpointIO
+from lightning_slowmo.checkpoints import mounts
+from lightning_slowmo.checkpoints.checkpoint_io import StreamingCheckpointIO
 from tests.buckets import bucket
 from tests.strategies.models import Regression, data, numbers, trainer
 

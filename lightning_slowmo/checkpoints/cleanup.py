@@ -11,10 +11,10 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from lightning_slowmo.engine._checkpoints.file_names import name_in
-from lightning_slowmo.engine._checkpoints.mounts import move
-from lightning_slowmo.engine._checkpoints.worker_files import SUFFIX, _remove_link, worker_folder
-from lightning_slowmo.strategies._fit.checkpoint_search import entries, is_absent, size_of, worker_files_of
+from lightning_slowmo.checkpoints.file_names import name_in
+from lightning_slowmo.checkpoints.mounts import move
+from lightning_slowmo.checkpoints.worker_files import SUFFIX, _remove_link, worker_folder
+from lightning_slowmo.checkpoints.search import entries, is_absent, size_of, worker_files_of
 
 
 @dataclass(frozen=True)

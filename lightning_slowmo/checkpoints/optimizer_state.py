@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
 from lightning_slowmo.communication.sharding import bind_to_live_meshes, from_plain_shards
-from lightning_slowmo.engine._checkpoints.node_files import identities, is_plain_tensor, leaves_by_path, with_leaves
+from lightning_slowmo.checkpoints.node_files import identities, is_plain_tensor, leaves_by_path, with_leaves
 from lightning_slowmo.engine._tensors.edits import fingerprints, with_edits
 from lightning_slowmo.runtime._packed_state import copied, is_packed
 

@@ -16,16 +16,16 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO
 
 from lightning_slowmo import SlowMo, SlowMoFabricStrategy, SlowMoStrategy, Workers
-from lightning_slowmo.engine._checkpoints.checkpoint_io import StreamingCheckpointIO
-from lightning_slowmo.engine._checkpoints.file_names import name_in
-from lightning_slowmo.engine._checkpoints.saving import Save
-from lightning_slowmo.engine._checkpoints.worker_files import worker_file, worker_folder
+from lightning_slowmo.checkpoints.checkpoint_io import StreamingCheckpointIO
+from lightning_slowmo.checkpoints.file_names import name_in
+from lightning_slowmo.checkpoints.saving import Save
+from lightning_slowmo.checkpoints.worker_files import worker_file, worker_folder
 from lightning_slowmo.strategies._hooks import checkpoints as hooks
 from tests.buckets import bucket
 from tests.harness import busy, run_trainers
 from tests.kills import killed_at_any_moment
 from tests.runtime.low_bits import in_8_bits, needs_torchao
-from tests.strategies._fit.saving import INEXACT, LEFTOVERS, fit, weights
+from tests.checkpoints.saving import INEXACT, LEFTOVERS, fit, weights
 from tests.strategies.models import Regression, data, trainer
 
 pytestmark = [

@@ -24,7 +24,7 @@ from secrets import token_hex
 from tempfile import gettempdir
 from typing import IO
 
-from lightning_slowmo.engine._checkpoints.spares import is_whole, spare_of
+from lightning_slowmo.checkpoints.spares import is_whole, spare_of
 
 UNSUPPORTED = {errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP}
 """The errors with which a file system says that it lacks an operation."""

@@ -11,7 +11,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
 from lightning_slowmo import QuantizedModelParallelStrategy, SlowMo
-from lightning_slowmo.strategies._fsdp.sharded_folder import write_folder
+from lightning_slowmo.checkpoints.sharded_folder import write_folder
 from recipes.storage import checkpoints
 from tests.harness import run_trainers
 from tests.strategies.models import trainer
