@@ -45,9 +45,9 @@ from lightning_slowmo.engine._membership.base import EQUAL_BATCHES, Agreement, M
 from lightning_slowmo.engine._tensors.buffers import launch_buffer_sync, write_buffers
 from lightning_slowmo.engine._tensors.state import outer_step, shared_buffers
 from lightning_slowmo.engine.replica import Replica
-from lightning_slowmo.engine.report import SyncReport
 from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.outer_loop import OuterLoop
+from lightning_slowmo.runtime.report import SyncReport
 
 log = logging.getLogger("lightning.pytorch")
 

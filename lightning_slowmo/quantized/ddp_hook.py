@@ -21,7 +21,6 @@ from torch.nn.parallel import DistributedDataParallel
 from typing_extensions import override
 
 from lightning_slowmo.algorithms.quantized import Quantized
-from lightning_slowmo.engine.report import SyncReport
 from lightning_slowmo.quantized.accumulation import AccumulationWatch
 from lightning_slowmo.quantized.advice import warn_if_mostly_vectors
 from lightning_slowmo.quantized.bucket_all_reduce import (
@@ -32,7 +31,8 @@ from lightning_slowmo.quantized.bucket_all_reduce import (
     piece_numel,
 )
 from lightning_slowmo.quantized.saved_state import ResumableHook, quantized_with
-from lightning_slowmo.strategies._torch.ddp_wrappers import wrappers_in
+from lightning_slowmo.runtime.report import SyncReport
+from lightning_slowmo.strategies.adapters.ddp_wrappers import wrappers_in
 from lightning_slowmo.strategies.adapters.quantized_options import check_mode
 
 SMALLEST_BUCKET = {"cpu": 2**15, "cuda": 2**20}

@@ -28,7 +28,6 @@ from typing_extensions import override
 from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.checks import check
 from lightning_slowmo.communication.layout import local_shard
-from lightning_slowmo.engine.report import SyncReport
 from lightning_slowmo.quantized.advice import warn_if_mostly_vectors
 from lightning_slowmo.quantized.bucket_all_reduce import log_first_line
 from lightning_slowmo.quantized.fsdp_buckets import Bucket, Usage, make_buckets, parameters_by_unit
@@ -42,6 +41,7 @@ from lightning_slowmo.quantized.model_mesh import (
     replicated_modules,
 )
 from lightning_slowmo.quantized.saved_state import ResumableHook, quantized_with
+from lightning_slowmo.runtime.report import SyncReport
 
 _hooks: WeakKeyDictionary[Module, QuantizedFSDPHook] = WeakKeyDictionary()
 """The hook of each module that has parameters of its own. A hook lives for as long as one of its modules does."""

@@ -36,9 +36,9 @@ from lightning_slowmo.runtime.saved_arguments import reading_retired_keys
 from lightning_slowmo.strategies._lightning.arguments import with_settings
 from lightning_slowmo.strategies._lightning.lightning_patches import fork_in_notebooks, require_internals
 from lightning_slowmo.strategies._lightning.small_messages import SmallMessages, place_of
-from lightning_slowmo.strategies._torch.ddp_options import check_ddp_options, syncs_buffers
-from lightning_slowmo.strategies._torch.ddp_wrappers import wrappers_in
-from lightning_slowmo.strategies._torch.optimizer_steps import held_by
+from lightning_slowmo.strategies.adapters.ddp_options import check_ddp_options, syncs_buffers
+from lightning_slowmo.strategies.adapters.ddp_wrappers import wrappers_in
+from lightning_slowmo.strategies.adapters.optimizer_steps import held_by
 from lightning_slowmo.strategies.base import as_timeout
 from lightning_slowmo.strategies.fabric_evaluation import Evaluations
 from lightning_slowmo.strategies.plain_loop import LocalSteps

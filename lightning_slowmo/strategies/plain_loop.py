@@ -42,10 +42,15 @@ from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.inner_state import average_state
 from lightning_slowmo.runtime.schedules import Stages
 from lightning_slowmo.strategies._lightning.lightning_patches import Patches
-from lightning_slowmo.strategies._torch.ddp_options import check_ddp_options, initial_tensors, options_of, syncs_buffers
-from lightning_slowmo.strategies._torch.ddp_wrappers import as_models, called_modules, other_wrappers, wrappers_in
-from lightning_slowmo.strategies._torch.hooked_optimizer import HookedOptimizer
-from lightning_slowmo.strategies._torch.optimizer_steps import (
+from lightning_slowmo.strategies.adapters.ddp_options import (
+    check_ddp_options,
+    initial_tensors,
+    options_of,
+    syncs_buffers,
+)
+from lightning_slowmo.strategies.adapters.ddp_wrappers import as_models, called_modules, other_wrappers, wrappers_in
+from lightning_slowmo.strategies.adapters.hooked_optimizer import HookedOptimizer
+from lightning_slowmo.strategies.adapters.optimizer_steps import (
     StepListener,
     enclosing_steps,
     hooks_of,

@@ -29,7 +29,7 @@ from lightning_slowmo.compression.base import compute_dtype, draw_seed
 from lightning_slowmo.compression.packing import pack, packed_bytes, unpack
 from lightning_slowmo.compression.segments import from_rows, joined, row_counts, to_rows
 from lightning_slowmo.quantized.hook_transport import _timeout_of
-from lightning_slowmo.strategies._fsdp.qsdp_layout import (
+from lightning_slowmo.strategies.adapters.qsdp_layout import (
     Shard,
     parameter_groups,
     report_gradient_shards,

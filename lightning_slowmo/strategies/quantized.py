@@ -21,7 +21,6 @@ from lightning_slowmo.checkpoints.checkpoint_io import StreamsCheckpoints
 from lightning_slowmo.communication.byte_counts import all_reduce_bytes
 from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.engine.migrations.presets import QUANTIZED_KEY, quantized_settings
-from lightning_slowmo.engine.report import SyncReport
 from lightning_slowmo.quantized.all_reduce import PASSES_PER_STEP
 from lightning_slowmo.quantized.ddp_hook import (
     QuantizedHook,
@@ -30,6 +29,7 @@ from lightning_slowmo.quantized.ddp_hook import (
     register_quantized_hook,
 )
 from lightning_slowmo.quantized.saved_state import quantized_with
+from lightning_slowmo.runtime.report import SyncReport
 from lightning_slowmo.runtime.settings import resumed, stored
 from lightning_slowmo.strategies._fit.sync_log import _describe_link, describe_volume, gradient_bytes
 from lightning_slowmo.strategies._lightning import typed_bases

@@ -45,13 +45,13 @@ from lightning_slowmo.quantized.repeated_data import batch_digest, check_first_b
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.saved_arguments import reading_retired_keys
 from lightning_slowmo.strategies._fit.unsharded_layers import UnshardedLayers
-from lightning_slowmo.strategies._fsdp.arguments import refusing_fsdp1_arguments
-from lightning_slowmo.strategies._fsdp.worker_mesh import WorkerMesh
 from lightning_slowmo.strategies._lightning import typed_bases
 from lightning_slowmo.strategies._lightning.arguments import with_settings
 from lightning_slowmo.strategies._lightning.command_line import naming_settings
 from lightning_slowmo.strategies._lightning.lightning_patches import Patches, require_internals
-from lightning_slowmo.strategies._torch.ddp_options import refuse_sync_batchnorm
+from lightning_slowmo.strategies.adapters.ddp_options import refuse_sync_batchnorm
+from lightning_slowmo.strategies.adapters.fsdp_arguments import refusing_fsdp1_arguments
+from lightning_slowmo.strategies.adapters.worker_mesh import WorkerMesh
 from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
 from lightning_slowmo.strategies.qsdp import QSDP
 

@@ -33,7 +33,7 @@ from lightning_slowmo.strategies._lightning import typed_bases
 from lightning_slowmo.strategies._lightning.arguments import with_settings
 from lightning_slowmo.strategies._lightning.command_line import Constructor, naming_settings
 from lightning_slowmo.strategies._lightning.lightning_patches import fork_in_notebooks, require_internals
-from lightning_slowmo.strategies._torch.ddp_options import (
+from lightning_slowmo.strategies.adapters.ddp_options import (
     DDP_OPTION_TYPES,
     DDP_OPTIONS,
     check_ddp_options,

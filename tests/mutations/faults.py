@@ -140,10 +140,10 @@ FAULTS = {
         "tests/strategies/test_quantized_fsdp.py::test_gradients_are_those_of_exact_hsdp_up_to_the_rounding[unsharded]",
     ),
     "a_loss_scaler_steps_after_an_overflow": Fault(
-        "lightning_slowmo/strategies/_torch/loss_scaling.py",
+        "lightning_slowmo/strategies/adapters/loss_scaling.py",
         "overflowed = bool(self._found_inf)",
         "overflowed = False",
-        "tests/strategies/_torch/test_loss_scaling.py::"
+        "tests/strategies/adapters/test_loss_scaling.py::"
         "test_local_steps_counts_a_skipped_step_and_takes_the_steps_of_the_scaler",
     ),
     "plain_kernels_round_the_scale_down": Fault(

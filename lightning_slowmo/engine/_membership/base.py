@@ -14,8 +14,8 @@ from typing import Any
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine.averaged_model import AveragedModel
 from lightning_slowmo.engine.replica import Replica
-from lightning_slowmo.engine.report import SyncReport
 from lightning_slowmo.runtime.base import Algorithm
+from lightning_slowmo.runtime.report import SyncReport
 
 REQUESTS = "stop", "terminate", "save", "validate", "clock"
 """Actions that all workers take once one of them requests it: end training, exit after SIGTERM, save, validate, or run

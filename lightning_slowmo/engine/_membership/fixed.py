@@ -45,9 +45,9 @@ from lightning_slowmo.engine._tensors.drift_sample import SHORT
 from lightning_slowmo.engine._tensors.state import trained_as_agreed
 from lightning_slowmo.engine.averaged_model import AveragedModel
 from lightning_slowmo.engine.replica import Replica
-from lightning_slowmo.engine.report import SyncReport, relative_drift
 from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.runtime.outer_loop import OuterLoop
+from lightning_slowmo.runtime.report import SyncReport, relative_drift
 
 
 def supports_weights(runtime: Runtime) -> bool:

@@ -8,7 +8,7 @@ from torch.nn import Module
 
 from lightning_slowmo.communication._packed_weights import is_quantized, stored_parts
 from lightning_slowmo.communication.checksums import launch_numbers
-from lightning_slowmo.engine._tensors.names import by_name
+from lightning_slowmo.runtime.tensor_names import by_name
 
 SAMPLE = 1024
 """The approximate number of elements that are watched in a large tensor."""

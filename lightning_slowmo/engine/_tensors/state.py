@@ -33,11 +33,11 @@ from lightning_slowmo.communication._packed_weights import as_stored, stored_par
 from lightning_slowmo.communication.buckets import buckets, local_tensor, wait_for
 from lightning_slowmo.communication.checksums import checksums
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.engine._tensors.names import by_name
 from lightning_slowmo.runtime._packed_state import editing
 from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.runtime.inner_state import average_state
 from lightning_slowmo.runtime.optimizer_probes import is_per_element_state, weight_copy_keys
+from lightning_slowmo.runtime.tensor_names import by_name
 
 # The model ------------------------------------------------------------------------------------------------------------
 

@@ -16,13 +16,13 @@ from lightning_slowmo.algorithms.lean import Lean
 from lightning_slowmo.algorithms.noloco import NoLoCo
 from lightning_slowmo.communication.buckets import buckets, local_tensor
 from lightning_slowmo.communication.sharding import is_sharded
-from lightning_slowmo.engine._tensors.names import without_wrappers
 from lightning_slowmo.engine.migrations.presets import Release, settings_of
 from lightning_slowmo.engine.migrations.run import Run
 from lightning_slowmo.runtime.all_reduce.residuals import ERRORS
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.fragments import whole_tensors
 from lightning_slowmo.runtime.schedules import PostLocal, as_schedule
+from lightning_slowmo.runtime.tensor_names import without_wrappers
 
 BUCKET_NUMEL = 2**22
 """The size of buckets in the releases that did not store it."""

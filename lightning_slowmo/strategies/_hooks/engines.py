@@ -26,7 +26,7 @@ from lightning_slowmo.strategies._lightning.lightning_patches import (
 )
 from lightning_slowmo.strategies._lightning.startup import StartupHooks
 from lightning_slowmo.strategies._lightning.typed_bases import Trainer
-from lightning_slowmo.strategies._torch.optimizer_steps import StepInParts
+from lightning_slowmo.strategies.adapters.optimizer_steps import StepInParts
 
 
 class HoldsEngines(StreamsCheckpoints, StartupHooks):

@@ -14,7 +14,7 @@ from lightning_slowmo.strategies._hooks.engines import HoldsEngines
 from lightning_slowmo.strategies._lightning.lightning_patches import (
     untoggled,
 )
-from lightning_slowmo.strategies._torch.optimizer_steps import (
+from lightning_slowmo.strategies.adapters.optimizer_steps import (
     StepInParts,
     enclosing_steps,
     given_index,

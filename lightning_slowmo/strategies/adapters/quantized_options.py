@@ -12,7 +12,7 @@ from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.checks import check
 from lightning_slowmo.strategies._lightning.arguments import advice
 from lightning_slowmo.strategies._lightning.command_line import setting_types
-from lightning_slowmo.strategies._torch.ddp_options import DDP_OPTIONS
+from lightning_slowmo.strategies.adapters.ddp_options import DDP_OPTIONS
 
 OWN_HOOK_OPTIONS = "ddp_comm_state", "ddp_comm_hook", "ddp_comm_wrapper"
 

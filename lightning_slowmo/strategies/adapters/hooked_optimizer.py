@@ -9,8 +9,8 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
-from lightning_slowmo.strategies._torch.loss_scaling import ScaledSteps
-from lightning_slowmo.strategies._torch.optimizer_steps import (
+from lightning_slowmo.strategies.adapters.loss_scaling import ScaledSteps
+from lightning_slowmo.strategies.adapters.optimizer_steps import (
     HOOKED,
     StepInParts,
     enclosing_steps,
