@@ -18,17 +18,17 @@ from typing import Any, Literal
 
 import lightning as L
 
-from lightning_slowmo._compare_options import make_parser
 from lightning_slowmo.algorithms.all_reduce import AllReduce
 from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.checks import check_integer
 from lightning_slowmo.colours import COLOURS
+from lightning_slowmo.commands.compare_options import make_parser
+from lightning_slowmo.commands.plot_labels import literal
+from lightning_slowmo.commands.progress_bar import RunsProgress, quiet_lightning
 from lightning_slowmo.communication.workers import SyncError
 from lightning_slowmo.costs import quantities
 from lightning_slowmo.costs.model import RECOMMENDED, hidden_by_ddp, hook_buckets, seconds
-from lightning_slowmo.plot_labels import literal
 from lightning_slowmo.presets import configuration
-from lightning_slowmo.progress_bar import RunsProgress, quiet_lightning
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.strategies.simulated import SimulatedStrategy
 

@@ -115,9 +115,9 @@ def try_out(algorithm: Any) -> tuple[float, float]:
     import torch
     from torch.utils._pytree import tree_leaves
 
+    from lightning_slowmo.commands.sync_cost import engine_for
     from lightning_slowmo.communication.simulated import together
     from lightning_slowmo.communication.workers import Workers
-    from lightning_slowmo.sync_cost import engine_for
 
     every = getattr(algorithm, "sync_every", 1)
     steps = -(-8 // every) * every  # whole periods
@@ -203,7 +203,7 @@ def measure_costs(names: Sequence[str], device: str) -> dict[str, Cost]:
     """Measure the cost of some presets or configurations on a device of this process."""
     from tqdm import tqdm
 
-    from lightning_slowmo.sync_cost import measure_cost
+    from lightning_slowmo.commands.sync_cost import measure_cost
 
     progress = tqdm(dict.fromkeys(names), "timing the syncs", leave=False, disable=None)
     return {name: measure_cost(written("allreduce" if name == "ddp" else name), device) for name in progress}
@@ -217,9 +217,9 @@ def measure(given: argparse.Namespace) -> int:
     import torch
     from torch.distributed import destroy_process_group, init_process_group
 
+    from lightning_slowmo.commands.link import measure_link, slowest_time
     from lightning_slowmo.communication.interfaces import name_interface
     from lightning_slowmo.communication.workers import Workers
-    from lightning_slowmo.link import measure_link, slowest_time
 
     device = own_device(getattr(given, "device", None))
     if device != "cpu":

@@ -17,9 +17,9 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_slowmo import IsoLoCo, LocalSGD, SlowMo
+from lightning_slowmo.commands.progress_bar import LIGHTNING_LOGGERS
 from lightning_slowmo.compare import Comparison, Result, Watch, compare, main
 from lightning_slowmo.costs.model import INITIAL_WINDOW
-from lightning_slowmo.progress_bar import LIGHTNING_LOGGERS
 
 
 class Regression(L.LightningModule):

@@ -20,7 +20,8 @@ from benchmarks.result_rows import grouped
 from benchmarks.step_time.estimates import estimate
 from benchmarks.step_time.report import timings_of
 from docs.figures.tables import load
-from lightning_slowmo import PRESETS, Engine, Stages, Workers, link, sync_cost, together
+from lightning_slowmo import PRESETS, Engine, Stages, Workers, together
+from lightning_slowmo.commands import link, sync_cost
 from lightning_slowmo.costs.model import (
     _HOOK_ON_GPU,
     _PAYLOAD_OF_8_BITS,

@@ -20,9 +20,9 @@ from torch.utils._pytree import tree_leaves
 from tqdm import tqdm
 
 from lightning_slowmo import Algorithm
+from lightning_slowmo.commands.sync_cost import WORKERS, Trial, measure_cost
 from lightning_slowmo.kernels import SWITCH
 from lightning_slowmo.presets import SIMULATED
-from lightning_slowmo.sync_cost import WORKERS, Trial, measure_cost
 
 
 class Traffic(TorchDispatchMode):

@@ -12,7 +12,7 @@ from matplotlib.figure import Figure
 from benchmarks.result_rows import read_rows
 from benchmarks.step_time.report import LABELS, as_markdown, link_name, median_seconds
 from benchmarks.step_time.timing import ALONE, END_TO_END, Timing
-from lightning_slowmo.plot_labels import literal
+from lightning_slowmo.commands.plot_labels import literal
 from recipes.report.plots import STYLE
 
 MODEL, RATES = "gpt_1m", (1e9, 1e8, 1e7)

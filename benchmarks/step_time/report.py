@@ -18,7 +18,7 @@ from benchmarks.result_rows import Row, read_rows
 from benchmarks.step_time.estimates import estimate
 from benchmarks.step_time.timing import ALONE, END_TO_END, Run, Timing
 from lightning_slowmo.colours import COLOURS
-from lightning_slowmo.plot_labels import literal
+from lightning_slowmo.commands.plot_labels import literal
 from recipes.report.plots import STYLE
 
 LABELS = {

@@ -60,13 +60,13 @@ def translate() -> None:
 
 def self_check() -> None:
     """Verify this package on the user's devices and network."""
-    _answer_help("lightning_slowmo.self_check._options")
-    import_module("lightning_slowmo.self_check.command").main()
+    _answer_help("lightning_slowmo.commands.check.options")
+    import_module("lightning_slowmo.commands.check.command").main()
 
 
 def compare() -> None:
     """Compare algorithms on the user's model."""
-    _answer_help("lightning_slowmo._compare_options")
+    _answer_help("lightning_slowmo.commands.compare_options")
     import_module("lightning_slowmo.compare").main()
 
 

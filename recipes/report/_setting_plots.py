@@ -14,7 +14,7 @@ from typing import Any
 from matplotlib.axes import Axes
 from matplotlib.ticker import LogLocator, NullLocator
 
-from lightning_slowmo.plot_labels import literal
+from lightning_slowmo.commands.plot_labels import literal
 from recipes.report._search import merit, ranked
 from recipes.report.runs import Group, Problem, with_unit
 

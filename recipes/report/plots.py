@@ -23,7 +23,7 @@ from matplotlib.text import Text
 from matplotlib.ticker import LogLocator, NullLocator
 
 from lightning_slowmo.colours import COLOURS
-from lightning_slowmo.plot_labels import literal
+from lightning_slowmo.commands.plot_labels import literal
 from recipes.report import _fonts, _names, _search, parts
 from recipes.report._setting_plots import has_own_ticks, mark_numbers, setting_plot, smallest_gap
 from recipes.report.intervals import half_interval

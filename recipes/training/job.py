@@ -22,7 +22,7 @@ from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 
 import lightning_slowmo
-from lightning_slowmo.progress_bar import LIGHTNING_LOGGERS
+from lightning_slowmo.commands.progress_bar import LIGHTNING_LOGGERS
 from recipes.configuration import _hydra_versions, arguments, environment
 from recipes.configuration.config import instantiated
 from recipes.configuration.settings import differing, settings

@@ -22,8 +22,8 @@ from lightning_slowmo import (
     Stages,
     Threshold,
 )
+from lightning_slowmo.commands.check.shortened import PERIOD, shortened
 from lightning_slowmo.compression import QSGD, ChunkedTopK, Sign, SignTopK, TopK
-from lightning_slowmo.self_check.shortened import PERIOD, shortened
 from tests.algorithms.training import CHANGING, MOMENTUM, PLAIN, Training
 
 VARIANTS = {

@@ -42,7 +42,7 @@ STAGES = ls.Stages({0: 4, 16: 6, 22: 12})
 TIMEOUT = 300
 
 # By its path, so that a commit's runs have the working tree's settings, even if that commit lacks the file.
-shortened = runpy.run_path(str(ROOT / "lightning_slowmo/self_check/shortened.py"))["shortened"]
+shortened = runpy.run_path(str(ROOT / "lightning_slowmo/commands/check/shortened.py"))["shortened"]
 
 ALGORITHMS = {name: shortened(name) for name in ls.PRESETS} | {
     "lean in stages": ls.Lean(STAGES),

@@ -8,8 +8,8 @@ from unittest.mock import patch
 import torch
 
 from lightning_slowmo import BMUF, QSGD, Algorithm, DiLoCo, LocalSGD, Sign, SlowMo
-from lightning_slowmo.self_check.comparisons import train as train
-from lightning_slowmo.self_check.shortened import shortened
+from lightning_slowmo.commands.check.comparisons import train as train
+from lightning_slowmo.commands.check.shortened import shortened
 from tests.algorithms.presets import DISTINCT_PRESETS
 
 CASES: dict[str, tuple[Algorithm, dict[str, Any]]] = {name: (shortened(name), {}) for name in DISTINCT_PRESETS}

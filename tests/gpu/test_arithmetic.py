@@ -13,6 +13,7 @@ from torch import nn
 import lightning_slowmo
 from benchmarks.emulated_gpu.device import CARD, Pretend, tf32
 from lightning_slowmo import Lean, Uniform, Workers, local_steps, together
+from lightning_slowmo.commands.check.comparisons import ROUNDED, distance, limit_against_cpu, train_without_syncs
 from lightning_slowmo.communication.checksums import checksums, norms
 from lightning_slowmo.compression import Table, table
 from lightning_slowmo.engine._tensors.overwrites import WeightOverwriteDetector
@@ -20,7 +21,6 @@ from lightning_slowmo.kernels.orthogonalize import orthogonal_factor
 from lightning_slowmo.kernels.row_rules import norm_matched_mean, orthogonalized_mean
 from lightning_slowmo.runtime.all_reduce.chunks import reduce_by_width
 from lightning_slowmo.runtime.report import relative_drift
-from lightning_slowmo.self_check.comparisons import ROUNDED, distance, limit_against_cpu, train_without_syncs
 from tests.gpu.cases import CASES, noise_of_the_cpu, train
 
 BRANCHES = {
@@ -28,9 +28,9 @@ BRANCHES = {
     "quantized/kernels/piece_check.py": "test_triton_kernels.py",
     "kernels/__init__.py": "tests/kernels/test_fused.py: it only chooses the kernels",
     "kernels/addresses.py": "tests/kernels/test_fused.py: it keeps a GPU from the fused kernels",
-    "self_check/comparisons.py": "test_engine.py: it only delays the streams",
-    "self_check/ranks.py": "tests/self_check/test_command_on_emulated_gpus.py",
-    "self_check/syncs.py": "tests/self_check/test_command_on_emulated_gpus.py",
+    "commands/check/comparisons.py": "test_engine.py: it only delays the streams",
+    "commands/check/ranks.py": "tests/commands/check/test_command_on_emulated_gpus.py",
+    "commands/check/syncs.py": "tests/commands/check/test_command_on_emulated_gpus.py",
     "sync_cost.py": "tests/test_plan.py: it only chooses the size of a model",
     "kernels/owned_blocks.py": "test_blocks_and_tables_take_the_lengthened_outer_steps_of_the_cpu",
     "kernels/plain.py": "tests/kernels/test_fused.py runs a GPU's batches on the CPU",

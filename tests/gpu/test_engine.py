@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch.nn import Parameter
 
 from lightning_slowmo import Engine, LocalSGD, SyncError, Workers
-from lightning_slowmo.self_check.comparisons import (
+from lightning_slowmo.commands.check.comparisons import (
     EXACT,
     NOISY,
     ROUNDED,

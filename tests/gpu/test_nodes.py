@@ -13,8 +13,8 @@ from torch import nn
 from benchmarks.emulated_gpu.device import CARD, Pretend
 from benchmarks.emulated_gpu.streams import PretendWithStreams
 from lightning_slowmo import DiLoCo, Engine, Lean, SlowMo, Uniform, Workers, local_steps, together
+from lightning_slowmo.commands.check.shortened import inner_optimizer
 from lightning_slowmo.communication import watchdog
-from lightning_slowmo.self_check.shortened import inner_optimizer
 from tests.gpu import cases
 from tests.gpu.nccl import PretendNCCL
 from tests.harness import run

@@ -23,8 +23,8 @@ from lightning_slowmo import (
     local_steps,
     together,
 )
+from lightning_slowmo.commands.check.shortened import inner_optimizer
 from lightning_slowmo.compression import seeded_generator
-from lightning_slowmo.self_check.shortened import inner_optimizer
 from tests.compression.cases import COMPRESSORS, vector
 from tests.gpu.cases import CASES, noise_of_the_cpu, train
 from tests.strategies import simulated_fits as simulated

@@ -14,21 +14,21 @@ import torch
 import torch.distributed as dist
 from torch.multiprocessing import ProcessExitedException
 
-from lightning_slowmo.communication.process_groups import ranks_by_worker
-from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.self_check._kernels import check_kernels
-from lightning_slowmo.self_check._options import (
+from lightning_slowmo.commands.check.collectives import check_collectives, connect
+from lightning_slowmo.commands.check.fits import check_fits
+from lightning_slowmo.commands.check.job import Job, find_job, launcher, named_node, start_processes
+from lightning_slowmo.commands.check.kernels import check_kernels
+from lightning_slowmo.commands.check.monitor import Monitor
+from lightning_slowmo.commands.check.options import (
     UNCONFIRMED,
     make_parser,
 )
-from lightning_slowmo.self_check.collectives import check_collectives, connect
-from lightning_slowmo.self_check.fits import check_fits
-from lightning_slowmo.self_check.job import Job, find_job, launcher, named_node, start_processes
-from lightning_slowmo.self_check.monitor import Monitor
-from lightning_slowmo.self_check.ranks import check_ranks
-from lightning_slowmo.self_check.shortened import HOOK
-from lightning_slowmo.self_check.syncs import check_syncs
-from lightning_slowmo.self_check.teams import TEAM, form_teams, job_of_team
+from lightning_slowmo.commands.check.ranks import check_ranks
+from lightning_slowmo.commands.check.shortened import HOOK
+from lightning_slowmo.commands.check.syncs import check_syncs
+from lightning_slowmo.commands.check.teams import TEAM, form_teams, job_of_team
+from lightning_slowmo.communication.process_groups import ranks_by_worker
+from lightning_slowmo.communication.workers import Workers
 
 BUG = "report this output as a bug."
 

@@ -14,9 +14,9 @@ from math import inf
 from threading import Lock, Thread
 from typing import Any, NoReturn
 
+from lightning_slowmo.commands.check.job import Job
 from lightning_slowmo.communication.process_groups import SyncError
 from lightning_slowmo.communication.watchdog import best_effort
-from lightning_slowmo.self_check.job import Job
 
 STAGES = "ranks", "collectives", "syncs", "Trainer"
 

@@ -17,14 +17,17 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from lightning_slowmo.checkpoints.checkpoint import broadcast_object
-from lightning_slowmo.communication.process_groups import ranks_by_worker
-from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.quantized.pipeline import OVERLAP_SWITCH
-from lightning_slowmo.runtime.outer_loop import OuterLoop
-from lightning_slowmo.self_check.comparisons import EXACT, NOISY, ROUNDED, delay_a_stream, distance, limit_against_cpu
-from lightning_slowmo.self_check.job import Job
-from lightning_slowmo.self_check.monitor import TRAINING_PATIENCE, Monitor
-from lightning_slowmo.self_check.regression import (
+from lightning_slowmo.commands.check.comparisons import (
+    EXACT,
+    NOISY,
+    ROUNDED,
+    delay_a_stream,
+    distance,
+    limit_against_cpu,
+)
+from lightning_slowmo.commands.check.job import Job
+from lightning_slowmo.commands.check.monitor import TRAINING_PATIENCE, Monitor
+from lightning_slowmo.commands.check.regression import (
     EPOCHS,
     Regression,
     _ShardedRegression,
@@ -32,8 +35,12 @@ from lightning_slowmo.self_check.regression import (
     train_alone,
     train_simulated,
 )
-from lightning_slowmo.self_check.shortened import _SHARDED_HOOK, HOOK, shortened
-from lightning_slowmo.self_check.syncs import BETWEEN_PROCESSES, REPORT, judge
+from lightning_slowmo.commands.check.shortened import _SHARDED_HOOK, HOOK, shortened
+from lightning_slowmo.commands.check.syncs import BETWEEN_PROCESSES, REPORT, judge
+from lightning_slowmo.communication.process_groups import ranks_by_worker
+from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.quantized.pipeline import OVERLAP_SWITCH
+from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.strategies.quantized import QuantizedStrategy
 from lightning_slowmo.strategies.quantized_fsdp import QuantizedModelParallelStrategy
 from lightning_slowmo.strategies.trainer import SlowMoStrategy

@@ -11,11 +11,11 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
+from lightning_slowmo.commands.check.shortened import inner_optimizer
 from lightning_slowmo.communication.simulated import together
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.runtime.base import Algorithm
-from lightning_slowmo.self_check.shortened import inner_optimizer
 
 EPOCHS, EPOCH = 2, 9
 """The epochs, and the steps of each, which ends between two syncs and with one of ``lean`` in flight."""

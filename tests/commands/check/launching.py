@@ -16,9 +16,9 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.emulated_gpu.device import CARD, PretendAccelerator
+from lightning_slowmo.commands.check.command import check, parse
+from lightning_slowmo.commands.check.job import find_job, launcher
 from lightning_slowmo.quantized import hook_transport
-from lightning_slowmo.self_check.command import check, parse
-from lightning_slowmo.self_check.job import find_job, launcher
 from tests.gpu.emulated_trainer import emulated_gpu_with_nccl
 from tests.gpu.nccl import FutureOnStreams
 from tests.harness import busy, run_trainers

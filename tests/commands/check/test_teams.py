@@ -8,11 +8,11 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.strategies import DDPStrategy
 
 from lightning_slowmo import Workers, together
+from lightning_slowmo.commands.check.collectives import count_wrong, patterns
+from lightning_slowmo.commands.check.fits import Fits
+from lightning_slowmo.commands.check.job import Job
+from lightning_slowmo.commands.check.teams import TEAM, form_teams, job_of_team
 from lightning_slowmo.communication.process_groups import ranks_by_worker
-from lightning_slowmo.self_check.collectives import count_wrong, patterns
-from lightning_slowmo.self_check.fits import Fits
-from lightning_slowmo.self_check.job import Job
-from lightning_slowmo.self_check.teams import TEAM, form_teams, job_of_team
 
 
 @pytest.mark.parametrize("per_worker", [1, 2, "all"])

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from lightning_slowmo import PRESETS, Workers, together
-from lightning_slowmo.self_check.comparisons import (
+from lightning_slowmo.commands.check.comparisons import (
     EXACT,
     ROUNDED,
     distance,
@@ -12,7 +12,7 @@ from lightning_slowmo.self_check.comparisons import (
     train,
     train_without_syncs,
 )
-from lightning_slowmo.self_check.shortened import SETTINGS, shortened
+from lightning_slowmo.commands.check.shortened import SETTINGS, shortened
 from tests.gpu.cases import CASES
 
 COMPRESSING = [name for name, preset in PRESETS.items() if getattr(preset, "compressor", None) or name in SETTINGS]

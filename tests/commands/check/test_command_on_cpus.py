@@ -10,15 +10,15 @@ from unittest.mock import patch
 import pytest
 
 from lightning_slowmo import Engine, Workers
+from lightning_slowmo.commands.check import command, teams
+from lightning_slowmo.commands.check.fits import Fits
+from lightning_slowmo.commands.check.options import DEFAULT_PRESETS
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.quantized.bucket_all_reduce import BucketAllReduce
 from lightning_slowmo.quantized.hook_transport import CollectivePeers
-from lightning_slowmo.self_check import command, teams
-from lightning_slowmo.self_check._options import DEFAULT_PRESETS
-from lightning_slowmo.self_check.fits import Fits
+from tests.commands.check.launching import FAILED, PASSED, run_check
 from tests.harness import busy, free_port
 from tests.preloaded import python
-from tests.self_check.launching import FAILED, PASSED, run_check
 
 pytestmark = pytest.mark.processes
 
@@ -33,7 +33,7 @@ def test_two_processes_pass_and_leave_no_files(tmp_path):
 
 
 def start_command(*arguments, launcher=(), **variables):
-    words = [python(), *launcher, "-m", "lightning_slowmo.self_check", "--timeout", str(round(60 * busy()))]
+    words = [python(), *launcher, "-m", "lightning_slowmo.commands.check", "--timeout", str(round(60 * busy()))]
     environment = os.environ | {"CUDA_VISIBLE_DEVICES": "", **variables}
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     return subprocess.Popen([*words, *arguments], text=True, env=environment, **pipes)

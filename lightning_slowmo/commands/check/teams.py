@@ -14,9 +14,9 @@ from typing import Literal
 from lightning.pytorch.plugins.environments import TorchElasticEnvironment
 from typing_extensions import override
 
+from lightning_slowmo.commands.check.job import Job
+from lightning_slowmo.commands.check.ranks import Rank
 from lightning_slowmo.communication.process_groups import ranks_by_worker
-from lightning_slowmo.self_check.job import Job
-from lightning_slowmo.self_check.ranks import Rank
 
 TEAM = 8
 """The largest number of workers in a team."""

@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 
 from benchmarks.hosts.network import Network, Unavailable, check, enter
-from tests.self_check.launching import FAILED, PASSED, run_check
+from tests.commands.check.launching import FAILED, PASSED, run_check
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

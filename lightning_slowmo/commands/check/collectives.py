@@ -11,11 +11,11 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from lightning_slowmo.commands.check.job import Job
+from lightning_slowmo.commands.check.monitor import TRAINING_PATIENCE, Monitor
+from lightning_slowmo.commands.link import measure_link
 from lightning_slowmo.communication.scheduling import LANES
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.link import measure_link
-from lightning_slowmo.self_check.job import Job
-from lightning_slowmo.self_check.monitor import TRAINING_PATIENCE, Monitor
 
 LENGTH = 20_011
 """The elements of a message, which is too long for the path of small messages, and does not divide evenly."""

@@ -6,11 +6,11 @@ from unittest.mock import patch
 
 import pytest
 
+from lightning_slowmo.commands.check import command
+from lightning_slowmo.commands.check.options import DEFAULT_PRESETS
 from lightning_slowmo.communication import transfer
 from lightning_slowmo.kernels import orthogonalize
-from lightning_slowmo.self_check import command
-from lightning_slowmo.self_check._options import DEFAULT_PRESETS
-from tests.self_check.launching import FAILED, PASSED, gpu_with_uuid, run_check
+from tests.commands.check.launching import FAILED, PASSED, gpu_with_uuid, run_check
 
 pytestmark = pytest.mark.processes
 

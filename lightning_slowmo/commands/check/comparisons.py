@@ -18,13 +18,13 @@ from torch.optim import Optimizer
 from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.algorithms.sensed_sgd import SensedSGD
 from lightning_slowmo.algorithms.sketched_sgd import SketchedSGD
+from lightning_slowmo.commands.check.shortened import inner_optimizer
 from lightning_slowmo.communication.simulated import together
 from lightning_slowmo.communication.transfer import side_stream
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import QSGD
 from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.runtime.base import Algorithm
-from lightning_slowmo.self_check.shortened import inner_optimizer
 
 Device = torch.device | str
 

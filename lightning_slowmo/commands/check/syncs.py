@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 import torch
 
+from lightning_slowmo.commands.check import comparisons
+from lightning_slowmo.commands.check.monitor import TRAINING_PATIENCE, Monitor
+from lightning_slowmo.commands.check.shortened import _SHARDED_HOOK, HOOK, shortened
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.kernels import SWITCH
-from lightning_slowmo.self_check import comparisons
-from lightning_slowmo.self_check.monitor import TRAINING_PATIENCE, Monitor
-from lightning_slowmo.self_check.shortened import _SHARDED_HOOK, HOOK, shortened
 
 REPORT = "If it remains, report this output as a bug, and do not train with this preset here."
 BETWEEN_PROCESSES = f"rerun with --backend gloo, then with CUDA_LAUNCH_BLOCKING=1, which rules out a race. {REPORT}"
@@ -21,7 +21,7 @@ IN_FLOAT32 = (
 
 
 def check_syncs(monitor: Monitor, workers: Workers, names: Sequence[str]) -> None:
-    """Collective: run the comparisons of :mod:`~lightning_slowmo.self_check.comparisons` for some presets."""
+    """Collective: run the comparisons of :mod:`~lightning_slowmo.commands.check.comparisons` for some presets."""
     device = monitor.job.device
     on_gpu = device.type == "cuda"
     dtypes = [torch.float64, torch.float32] if on_gpu else [torch.float32]  # only float32 takes a CPU's fused kernels

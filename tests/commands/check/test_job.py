@@ -6,9 +6,9 @@ from unittest.mock import Mock, patch
 import pytest
 from lightning.pytorch.plugins.environments import SLURMEnvironment, TorchElasticEnvironment
 
-from lightning_slowmo.self_check import command
-from lightning_slowmo.self_check.command import main
-from lightning_slowmo.self_check.job import launcher
+from lightning_slowmo.commands.check import command
+from lightning_slowmo.commands.check.command import main
+from lightning_slowmo.commands.check.job import launcher
 
 BATCH_SCRIPT = {"SLURM_NTASKS": "4", "SLURM_NTASKS_PER_NODE": "2"}
 FIRST_NODE = {"MASTER_ADDR": "127.0.0.2", "MASTER_PORT": "1"}

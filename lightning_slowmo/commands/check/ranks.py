@@ -14,11 +14,11 @@ import torch
 import torch.distributed as dist
 
 from lightning_slowmo import __version__
+from lightning_slowmo.commands.check.job import Job
+from lightning_slowmo.commands.check.monitor import Monitor
 from lightning_slowmo.communication.interfaces import describe_interface, name_interface
 from lightning_slowmo.communication.sockets import raise_file_limit
 from lightning_slowmo.communication.startup import LINGER, RollCall
-from lightning_slowmo.self_check.job import Job
-from lightning_slowmo.self_check.monitor import Monitor
 
 ROLL_CALL = (
     "start all ranks with the same address and port of rank 0, and open that port; if one is slow, raise --timeout."

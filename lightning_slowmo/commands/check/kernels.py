@@ -9,12 +9,12 @@ import torch
 from torch import Tensor
 
 from lightning_slowmo.algorithms.quantized import Quantized
+from lightning_slowmo.commands.check.monitor import TRAINING_PATIENCE, Monitor
+from lightning_slowmo.commands.check.syncs import IN_FLOAT32
 from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
 from lightning_slowmo.quantized.kernels.groups import GROUP, GroupQuantizer
 from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Rounding
 from lightning_slowmo.quantized.kernels.piece_check import require_equal, run_alone, sample_residuals
-from lightning_slowmo.self_check.monitor import TRAINING_PATIENCE, Monitor
-from lightning_slowmo.self_check.syncs import IN_FLOAT32
 
 GROUPS = {"cpu": 2**11, "cuda": 2**17}
 """The size of the sample, which is that of a piece."""
