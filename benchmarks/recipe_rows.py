@@ -18,8 +18,8 @@ from packaging.version import Version
 
 from benchmarks.result_rows import Row, add_out_argument, append_row, machine, read_rows
 from recipes.configuration.config import check_value
-from recipes.report._rows import row_of
 from recipes.report.runs import find
+from recipes.report.stored_rows import row_of
 
 COLUMNS = {
     **dict.fromkeys(("table", "strategy", "settings", "metric", "version"), str),

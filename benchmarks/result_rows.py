@@ -23,8 +23,8 @@ import torch
 
 from lightning_slowmo import __version__
 from recipes.storage.lines import read_lines
-from recipes.training._commit import commit
-from recipes.training._hardware import cpu
+from recipes.training.commit import commit
+from recipes.training.hardware import cpu
 
 Row = dict[str, Any]
 

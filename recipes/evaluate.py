@@ -17,7 +17,7 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from lightning_slowmo.commands import find_own_modules
-from recipes.configuration._command_lines.evaluate import make_parser
+from recipes.configuration.command_lines.evaluate import make_parser
 from recipes.configuration.overrides import quote_paths
 from recipes.configuration.tables import CONFIG_DIR
 from recipes.evaluation.configuration import configuration

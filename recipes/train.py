@@ -33,27 +33,27 @@ from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf, open_dict
 
 from recipes.configuration import config as configuration
-from recipes.configuration._folders import check_not_url
-from recipes.configuration._hydra_versions import VERSION_BASE
-from recipes.configuration._launch_paths import anchor_paths
-from recipes.configuration._swept_files import allowing_keys_of_swept_files
 from recipes.configuration.arguments import check_read
 from recipes.configuration.environment import redacted
+from recipes.configuration.folders import check_not_url
+from recipes.configuration.hydra_versions import VERSION_BASE
 from recipes.configuration.inventory import check_inventory
+from recipes.configuration.launch_paths import anchor_paths
 from recipes.configuration.overrides import _with_absolute_interpolations, options, quote_paths
 from recipes.configuration.paper import deviation_notice
 from recipes.configuration.search_path import project_first, replacement_notice
 from recipes.configuration.simulated import is_simulated, resolved
-from recipes.launching._ending import ending_without_traceback
-from recipes.launching._search import check_choice, is_search
+from recipes.configuration.swept_files import allowing_keys_of_swept_files
+from recipes.launching.ending import ending_without_traceback
 from recipes.launching.kept_settings import with_kept_settings
 from recipes.launching.preflight import _check_strategy, take_inventory
 from recipes.launching.processes import processes_of, start_workers
+from recipes.launching.search import check_choice, is_search
 from recipes.storage import run_folder
 from recipes.storage.lock import holding
 from recipes.storage.record import Record
 from recipes.tracking.logs import in_table, logged, note
-from recipes.training._first_line import print_first_line
+from recipes.training.first_line import print_first_line
 from recipes.training.ranks import is_first_process, name_launch, started_outside
 
 # torch and Lightning are imported only when a run starts, so that --help and --cfg are fast.

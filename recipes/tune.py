@@ -29,8 +29,8 @@ from typing import Any
 from hydra.errors import HydraException
 from omegaconf import OmegaConf
 
-from recipes.configuration._folders import output_folder
 from recipes.configuration.composition import settings_of
+from recipes.configuration.folders import output_folder
 from recipes.configuration.overrides import quote_paths, repeatable
 from recipes.configuration.tables import Row, chosen, compose_train, seed_list, table_named
 from recipes.launching.checks import check_data, checked_rows

@@ -36,7 +36,7 @@ del torch.distributed.checkpoint._nested_dict.unflatten_state_dict
 del torch._C._dynamo.eval_frame.get_eval_frame_callback
 {FIT}
 assert "lightning_slowmo.pl" not in sys.modules
-from lightning_slowmo.communication._user_collectives import listening
+from lightning_slowmo.communication.user_collectives import listening
 from lightning_slowmo.checkpoints.sharded_folder import nested_dicts
 with pytest.warns(UserWarning, match="get_eval_frame_callback"), listening(object(), torch.distributed.group.WORLD):
     torch.distributed.barrier()

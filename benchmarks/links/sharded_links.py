@@ -29,7 +29,7 @@ from tqdm import tqdm
 from benchmarks.hosts.network import Network, running
 from benchmarks.hosts.processes import preload
 from benchmarks.hosts.training import Hosts
-from benchmarks.links._sharded_training import CONTENDERS, HOSTS, NO_SYNCS, TASKS, train
+from benchmarks.links.sharded_training import CONTENDERS, HOSTS, NO_SYNCS, TASKS, train
 from benchmarks.printed_table import printed_table
 from benchmarks.result_rows import append_row
 from lightning_slowmo.costs.quantities import bandwidth, count

@@ -35,8 +35,8 @@ from tqdm import tqdm
 from benchmarks.hosts.network import FAST, Network, running
 from benchmarks.hosts.processes import preload
 from benchmarks.hosts.training import Hosts
-from benchmarks.links._fine_tuning import BATCH, EVERY_STEP, HOSTS, LENGTH, Run, evaluate, time_steps, train
-from benchmarks.links._periods import step_seconds_by_period
+from benchmarks.links.fine_tuning import BATCH, EVERY_STEP, HOSTS, LENGTH, Run, evaluate, time_steps, train
+from benchmarks.links.periods import step_seconds_by_period
 from benchmarks.printed_table import printed_table
 from benchmarks.result_rows import Row, append_row, grouped
 from lightning_slowmo.costs.quantities import bandwidth, count
@@ -63,7 +63,7 @@ def download(given: argparse.Namespace, folder: Path) -> int:
 
 
 def on_hosts(hosts: Hosts, function: Callable[..., Any], run: Run) -> Any:
-    """Call a function of :mod:`benchmarks.links._fine_tuning` in new processes, and return the first host's result."""
+    """Call a function of :mod:`benchmarks.links.fine_tuning` in new processes, and return the first host's result."""
     return hosts.run(function, run, limit=600 + 120 * (run.warm_up + run.timed_steps))[0]
 
 
@@ -140,7 +140,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
 def main(arguments: Sequence[str] | None = None) -> None:
     """Append each run's row as it ends, and then print a table."""
     given, network, rows = parse(arguments), Network(HOSTS, FAST), []
-    preload("benchmarks.links._preload_transformers")
+    preload("benchmarks.links.preload_transformers")
     with running(network) as folder:
         model_bytes, hosts = download(given, folder), Hosts(HOSTS, network, own_cores=True)
         run = Run(folder, "ddp", given.steps, given.learning_rate, given.seed)

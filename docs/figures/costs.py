@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from recipes.configuration._cost import rounded
+from recipes.configuration.cost import rounded
 from recipes.configuration.tables import TABLES
 
 

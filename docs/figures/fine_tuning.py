@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from statistics import median
 
-from benchmarks.links._periods import step_seconds_by_period
+from benchmarks.links.periods import step_seconds_by_period
 from benchmarks.result_rows import Row, grouped
 from benchmarks.step_time.report import link_name
 from docs.figures.tables import by_seed, estimate, in_percent, load, markdown, per_machine, stamped, versus

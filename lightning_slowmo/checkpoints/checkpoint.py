@@ -27,9 +27,9 @@ from lightning_slowmo.checkpoints.node_files import omit_duplicates, restore_dup
 from lightning_slowmo.checkpoints.optimizer_state import has_packed_state, load_optimizer, without_main_file
 from lightning_slowmo.checkpoints.saving import Save, gather_objects
 from lightning_slowmo.checkpoints.worker_files import worker_file
-from lightning_slowmo.engine._tensors.edits import changed, fingerprints, whole_fingerprint
+from lightning_slowmo.engine.tensors.edits import changed, fingerprints, whole_fingerprint
 from lightning_slowmo.runtime.tensor_names import without_wrappers
-from lightning_slowmo.engine._tensors.state import parameter_order, reorder_parameters, shared_tensors
+from lightning_slowmo.engine.tensors.state import parameter_order, reorder_parameters, shared_tensors
 from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.engine.migrations.files import FORMAT, Reader, SavedFiles, norm_as_saved, saved_files
 from lightning_slowmo.engine.migrations.files import KEY as KEY

@@ -12,8 +12,8 @@ from torch.utils._pytree import tree_leaves
 
 from lightning_slowmo.communication.sharding import bind_to_live_meshes, from_plain_shards
 from lightning_slowmo.checkpoints.node_files import identities, is_plain_tensor, leaves_by_path, with_leaves
-from lightning_slowmo.engine._tensors.edits import fingerprints, with_edits
-from lightning_slowmo.runtime._packed_state import copied, is_packed
+from lightning_slowmo.engine.tensors.edits import fingerprints, with_edits
+from lightning_slowmo.runtime.packed_state import copied, is_packed
 
 IN_MAIN_FILE = "<in the main file>"
 """What a per-worker file has instead of such a tensor."""

@@ -27,7 +27,7 @@ from lightning_slowmo.communication.process_groups import new_group
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.checkpoints import worker_files
 from lightning_slowmo.checkpoints.checkpoint_io import after_pending_writes, inner_plugin, writes_async
-from lightning_slowmo.runtime._packed_state import copied
+from lightning_slowmo.runtime.packed_state import copied
 
 _background_groups: WeakKeyDictionary[Workers, Any] = WeakKeyDictionary()
 """The process groups of the threads that write asynchronously, since training goes on in the other groups."""

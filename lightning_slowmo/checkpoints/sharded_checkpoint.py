@@ -26,8 +26,8 @@ from torch.utils._pytree import tree_map_only
 from lightning_slowmo.communication.layout import local_shard
 from lightning_slowmo.checkpoints.checkpoint import KEY
 from lightning_slowmo.runtime.tensor_names import by_name, listed, without_wrappers
-from lightning_slowmo.engine._tensors.state import parameter_names
-from lightning_slowmo.runtime._packed_state import is_packed, unpacked
+from lightning_slowmo.engine.tensors.state import parameter_names
+from lightning_slowmo.runtime.packed_state import is_packed, unpacked
 from lightning_slowmo.checkpoints.sharded_folder import allocate_whole, nested_dicts, read_folder, write_folder
 
 SLOW_STATE = "slow_state"

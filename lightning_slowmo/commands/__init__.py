@@ -55,7 +55,7 @@ def translate() -> None:
     """Translate text with an exported model."""
     if sys.version_info >= (3, 14):
         sys.exit(FAIRSEQ_NEEDS_OLDER_PYTHON)
-    _run("recipes.translation._translate", "hydra", "fairseq", extra="translation", options="translate")
+    _run("recipes.translation.translate", "hydra", "fairseq", extra="translation", options="translate")
 
 
 def self_check() -> None:
@@ -98,7 +98,7 @@ def _run(module: str, *needs: str, extra: str = "recipes", options: str | None =
         module: the command's module.
         needs: the packages that it imports.
         extra: the extra that installs them.
-        options: the module of ``recipes.configuration._command_lines`` with its help, if it imports torch at once.
+        options: the module of ``recipes.configuration.command_lines`` with its help, if it imports torch at once.
         trains: whether the command runs the user's modules. Otherwise the current folder stays out of the import path,
             even out of its end, where it could supply a package that a library imports only if it exists.
     """
@@ -114,5 +114,5 @@ def _run(module: str, *needs: str, extra: str = "recipes", options: str | None =
         find_own_modules()
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [folder, os.environ.get("PYTHONPATH")]))
     if options:
-        _answer_help(f"recipes.configuration._command_lines.{options}")
+        _answer_help(f"recipes.configuration.command_lines.{options}")
     runpy.run_module(module, run_name="__main__", alter_sys=True)

@@ -15,8 +15,8 @@ import torch
 from torch import Tensor
 from torch.nn import Parameter
 
-from lightning_slowmo.communication._packed_weights import stored_parts
 from lightning_slowmo.communication.buckets import fetched, precise, wait_for
+from lightning_slowmo.communication.packed_weights import stored_parts
 
 TILE, TILE_ON_GPU = 2**18, 2**22
 """The number of elements that are converted at once."""

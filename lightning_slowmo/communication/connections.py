@@ -17,7 +17,6 @@ from weakref import ref
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_slowmo.communication._user_collectives import own_groups
 from lightning_slowmo.communication.byte_counts import ByteCounts
 from lightning_slowmo.communication.process_groups import (
     TIMEOUT,
@@ -28,6 +27,7 @@ from lightning_slowmo.communication.transfer import (
     BackgroundThread,
     on_background_thread,
 )
+from lightning_slowmo.communication.user_collectives import own_groups
 from lightning_slowmo.communication.waits import WaitMonitor, waiting_for
 from lightning_slowmo.communication.watchdog import Watchdog, abort_groups, nccl_groups
 

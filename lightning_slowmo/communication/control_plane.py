@@ -17,13 +17,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_slowmo.communication._store import BoundedStore, call_within
 from lightning_slowmo.communication.buckets import wait_for
 from lightning_slowmo.communication.connections import Connections
 from lightning_slowmo.communication.direct import direct_all_gather
 from lightning_slowmo.communication.process_groups import new_group, new_lazy_group
 from lightning_slowmo.communication.relay import Relay
 from lightning_slowmo.communication.sockets import raise_file_limit, require_files
+from lightning_slowmo.communication.store import BoundedStore, call_within
 from lightning_slowmo.communication.waits import WaitMonitor, waiting_for
 
 LENGTH_BYTES, FIRST_BYTES = 8, 128

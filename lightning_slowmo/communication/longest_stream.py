@@ -16,7 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from threading import Event, Thread
 
-from lightning_slowmo.communication._store import BoundedStore
+from lightning_slowmo.communication.store import BoundedStore
 from lightning_slowmo.communication.waits import BLOCKED_SECONDS, waiting_for
 from lightning_slowmo.communication.watchdog import best_effort
 from lightning_slowmo.communication.workers import Workers

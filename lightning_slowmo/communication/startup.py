@@ -22,10 +22,10 @@ from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
-from lightning_slowmo.communication._store import StoreTimeout, call_within
 from lightning_slowmo.communication.control_plane import ControlPlane
 from lightning_slowmo.communication.process_groups import SyncError
 from lightning_slowmo.communication.sockets import raise_file_limit
+from lightning_slowmo.communication.store import StoreTimeout, call_within
 from lightning_slowmo.communication.watchdog import best_effort
 
 log = logging.getLogger("lightning.pytorch")

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from threading import Event, Thread, current_thread, get_ident
 from typing import Any, NamedTuple
 
-from lightning_slowmo.communication._store import StoreTimeout, call_within
+from lightning_slowmo.communication.store import StoreTimeout, call_within
 from lightning_slowmo.communication.watchdog import _store_timeout, best_effort
 
 log = logging.getLogger("lightning.pytorch")

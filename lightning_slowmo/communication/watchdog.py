@@ -12,7 +12,7 @@ from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 
-from lightning_slowmo.communication._store import StoreTimeout, call_within
+from lightning_slowmo.communication.store import StoreTimeout, call_within
 
 log = logging.getLogger("lightning.pytorch")
 

@@ -41,10 +41,10 @@ from lightning_slowmo.elastic.progress import ElasticSampler, Schedules, decorre
 from lightning_slowmo.elastic.quorum import Quorum, backup, overridden
 from lightning_slowmo.elastic.state import LastAverage, named_parameters, pack, restore
 from lightning_slowmo.elastic.state_transfer import State, unreached
-from lightning_slowmo.engine._membership.base import EQUAL_BATCHES, Agreement, Membership, Trigger
-from lightning_slowmo.engine._tensors.buffers import launch_buffer_sync, write_buffers
-from lightning_slowmo.engine._tensors.state import outer_step, shared_buffers
+from lightning_slowmo.engine.membership.base import EQUAL_BATCHES, Agreement, Membership, Trigger
 from lightning_slowmo.engine.replica import Replica
+from lightning_slowmo.engine.tensors.buffers import launch_buffer_sync, write_buffers
+from lightning_slowmo.engine.tensors.state import outer_step, shared_buffers
 from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.report import SyncReport

@@ -16,8 +16,8 @@ from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPl
 from torch.utils.data import Sampler
 
 from lightning_slowmo.elastic.configuration import Elastic
-from lightning_slowmo.engine._tensors.state import parameter_names
 from lightning_slowmo.engine.replica import Replica
+from lightning_slowmo.engine.tensors.state import parameter_names
 from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.runtime.tensor_names import by_name
 

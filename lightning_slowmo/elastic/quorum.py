@@ -19,10 +19,10 @@ from lightning_slowmo.communication.process_groups import _new_standalone_group
 from lightning_slowmo.communication.sockets import warning_of_slow_start
 from lightning_slowmo.communication.workers import SyncError, Workers
 from lightning_slowmo.elastic.state import from_bytes, to_bytes
-from lightning_slowmo.engine._tensors.state import weight_copies
 from lightning_slowmo.engine.replica import Replica
-from lightning_slowmo.runtime._packed_state import copied
+from lightning_slowmo.engine.tensors.state import weight_copies
 from lightning_slowmo.runtime.outer_loop import OuterLoop
+from lightning_slowmo.runtime.packed_state import copied
 
 T = TypeVar("T")
 

@@ -15,16 +15,16 @@ from torch.nn import Parameter
 from torch.serialization import get_safe_globals, get_unsafe_globals_in_checkpoint
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from lightning_slowmo.communication._packed_weights import as_stored
 from lightning_slowmo.communication.buckets import local_tensor
+from lightning_slowmo.communication.packed_weights import as_stored
 from lightning_slowmo.communication.sharding import bind_to_live_meshes
 from lightning_slowmo.communication.workers import SyncError
 from lightning_slowmo.elastic.state_transfer import State
-from lightning_slowmo.engine._tensors.state import parameter_names, parameter_order, shared_tensors
 from lightning_slowmo.engine.averaged_model import AveragedModel
 from lightning_slowmo.engine.replica import Replica
-from lightning_slowmo.runtime._packed_state import copied, is_packed, unpacked
+from lightning_slowmo.engine.tensors.state import parameter_names, parameter_order, shared_tensors
 from lightning_slowmo.runtime.outer_loop import OuterLoop
+from lightning_slowmo.runtime.packed_state import copied, is_packed, unpacked
 
 NUMPY: list[Any] = [np.ndarray, np.dtype, np.float64(0).__reduce__()[0], np.zeros(1).__reduce__()[0]]
 NUMPY += {type(np.dtype(code)) for code in "?bBhHiIlLqQefd"}

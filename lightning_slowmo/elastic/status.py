@@ -16,9 +16,9 @@ from torch import Tensor
 
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.elastic.state import named_parameters
-from lightning_slowmo.engine._membership.agreement import mean_rates
-from lightning_slowmo.engine._tensors.state import shift_weight_copies
+from lightning_slowmo.engine.membership.agreement import mean_rates
 from lightning_slowmo.engine.replica import Replica
+from lightning_slowmo.engine.tensors.state import shift_weight_copies
 from lightning_slowmo.runtime.base import Runtime, average
 
 Status = Mapping[str, Any]

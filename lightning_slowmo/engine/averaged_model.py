@@ -18,8 +18,12 @@ from lightning_slowmo.communication.buckets import bucket_numel, buckets, local_
 from lightning_slowmo.communication.checksums import checksums
 from lightning_slowmo.communication.layout import local_shard
 from lightning_slowmo.communication.workers import SyncError, Workers
-from lightning_slowmo.engine._tensors.frozen import FrozenWeights
-from lightning_slowmo.engine._tensors.state import (
+from lightning_slowmo.engine.merged_adapters import MergedAdapters
+from lightning_slowmo.engine.moving_averages import FRAMEWORKS, moving_averages
+from lightning_slowmo.engine.replica import Replica
+from lightning_slowmo.engine.single_writer import save_replicas_from_lowest_rank
+from lightning_slowmo.engine.tensors.frozen import FrozenWeights
+from lightning_slowmo.engine.tensors.state import (
     average_weight_copies,
     averaged_tensors,
     broadcast_if_different,
@@ -28,13 +32,9 @@ from lightning_slowmo.engine._tensors.state import (
     train_mode_holders,
     weight_copies,
 )
-from lightning_slowmo.engine.merged_adapters import MergedAdapters
-from lightning_slowmo.engine.moving_averages import FRAMEWORKS, moving_averages
-from lightning_slowmo.engine.replica import Replica
-from lightning_slowmo.engine.single_writer import save_replicas_from_lowest_rank
-from lightning_slowmo.runtime._packed_state import copied
 from lightning_slowmo.runtime.base import average
 from lightning_slowmo.runtime.optimizer_probes import weight_copy_keys
+from lightning_slowmo.runtime.packed_state import copied
 
 
 def require_equal(workers: Workers, what: str, settings: Mapping[str, str], advice: str) -> None:
@@ -121,7 +121,7 @@ class AveragedModel:
         self.local_values = [(t, copied(t, "cpu" if offload else t.device)) for t in dict.fromkeys(tensors)]
 
     def _load_average(self, exact: Sequence[bool]) -> None:
-        """Apply the rules of :mod:`lightning_slowmo.engine._tensors.state`. Tensors whose shapes differ stay local."""
+        """Apply the rules of :mod:`lightning_slowmo.engine.tensors.state`. Tensors whose shapes differ stay local."""
         module, runtimes = self.replica.module, self.replica.runtimes
         # Schedule-free optimizers switch their weights for evaluation, and back only with a rounding error.
         unequal = [

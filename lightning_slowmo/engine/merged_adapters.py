@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 from torch.nn import Module, ModuleList
 
-from lightning_slowmo.engine._tensors.frozen import FrozenWeights
+from lightning_slowmo.engine.tensors.frozen import FrozenWeights
 
 
 class MergedAdapters:

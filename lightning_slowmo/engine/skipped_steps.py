@@ -38,15 +38,15 @@ from typing import Any, cast
 import torch
 
 from lightning_slowmo.algorithms.all_reduce import NO_STEP
-from lightning_slowmo.communication._user_collectives import JOIN, JOIN_END, listening
 from lightning_slowmo.communication.process_groups import SyncError
+from lightning_slowmo.communication.user_collectives import JOIN, JOIN_END, listening
 from lightning_slowmo.communication.waits import BLOCKED_SECONDS
-from lightning_slowmo.engine._membership.base import Trigger
-from lightning_slowmo.engine._membership.control import Gathered
-from lightning_slowmo.engine._membership.fixed import FixedMembership
-from lightning_slowmo.engine._membership.places import FIRST_STEP
-from lightning_slowmo.engine._tensors.state import keeping_versions
 from lightning_slowmo.engine.engine import Engine
+from lightning_slowmo.engine.membership.base import Trigger
+from lightning_slowmo.engine.membership.control import Gathered
+from lightning_slowmo.engine.membership.fixed import FixedMembership
+from lightning_slowmo.engine.membership.places import FIRST_STEP
+from lightning_slowmo.engine.tensors.state import keeping_versions
 from lightning_slowmo.runtime.base import Runtime
 
 JOIN_WITHIN_A_WORKER = (

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 
-from lightning_slowmo.communication._packed_weights import stored_parts
+from lightning_slowmo.communication.packed_weights import stored_parts
 
 SAMPLE = 64
 """The most elements that are compared of each shard."""

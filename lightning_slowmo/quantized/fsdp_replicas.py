@@ -20,12 +20,12 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
 from lightning_slowmo.algorithms.quantized import Quantized
-from lightning_slowmo.communication._store import BoundedStore
 from lightning_slowmo.communication.checksums import _digest
 from lightning_slowmo.communication.control_plane import _default_store
 from lightning_slowmo.communication.process_groups import SyncError, _new_all_to_all_subgroup, default_backend
+from lightning_slowmo.communication.store import BoundedStore
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.engine._tensors.state import broadcast, differing_tensors, shared_tensors
+from lightning_slowmo.engine.tensors.state import broadcast, differing_tensors, shared_tensors
 from lightning_slowmo.quantized.bucket_all_reduce import _device_of
 from lightning_slowmo.quantized.hook_transport import TaggedPeers, _timeout_of
 from lightning_slowmo.quantized.model_mesh import (

@@ -13,9 +13,9 @@ from torch.optim import Optimizer
 from lightning_slowmo.communication.buckets import bucket_numel, buckets, local_tensor, wait_for
 from lightning_slowmo.communication.layout import local_shard
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.runtime._packed_state import editing, is_editable, is_packed
 from lightning_slowmo.runtime.base import Runtime, average
 from lightning_slowmo.runtime.optimizer_probes import innermost, is_per_element_state, proportional
+from lightning_slowmo.runtime.packed_state import editing, is_editable, is_packed
 
 InnerBuffers = Literal["reset", "maintain", "average", "auto"]
 """What happens to the inner optimizer's state at a sync: it is cleared, kept per worker, or averaged. ``"auto"`` is the

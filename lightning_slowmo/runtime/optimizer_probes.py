@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from lightning_slowmo.runtime._packed_state import unpacked
+from lightning_slowmo.runtime.packed_state import unpacked
 
 
 def is_per_element_state(buffer: Any, p: Tensor) -> bool:

@@ -35,12 +35,12 @@ from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.kernels import kernels_for_messages
 from lightning_slowmo.runtime import anchors
 from lightning_slowmo.runtime import fragments as fragment_schedule
-from lightning_slowmo.runtime._enclosing import EnclosingRuntime
 from lightning_slowmo.runtime.all_reduce.base import EXACT, Average, FragmentMean, as_fragment_mean
 from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean
 from lightning_slowmo.runtime.all_reduce.evaluation import load_eval_average
 from lightning_slowmo.runtime.all_reduce.residuals import ERRORS
 from lightning_slowmo.runtime.base import Runtime, average
+from lightning_slowmo.runtime.enclosing import EnclosingRuntime
 from lightning_slowmo.runtime.inner_state import InnerBuffers, treat_inner_state
 from lightning_slowmo.runtime.node_shards import NodeShards
 from lightning_slowmo.runtime.pending_sync import InFlight, PendingSync

@@ -33,14 +33,14 @@ from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine.engine import check_options
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.saved_arguments import reading_retired_keys
-from lightning_slowmo.strategies._lightning.arguments import with_settings
-from lightning_slowmo.strategies._lightning.lightning_patches import fork_in_notebooks, require_internals
-from lightning_slowmo.strategies._lightning.small_messages import SmallMessages, place_of
 from lightning_slowmo.strategies.adapters.ddp_options import check_ddp_options, syncs_buffers
 from lightning_slowmo.strategies.adapters.ddp_wrappers import wrappers_in
 from lightning_slowmo.strategies.adapters.optimizer_steps import held_by
 from lightning_slowmo.strategies.base import as_timeout
 from lightning_slowmo.strategies.fabric_evaluation import Evaluations
+from lightning_slowmo.strategies.lightning.arguments import with_settings
+from lightning_slowmo.strategies.lightning.lightning_patches import fork_in_notebooks, require_internals
+from lightning_slowmo.strategies.lightning.small_messages import SmallMessages, place_of
 from lightning_slowmo.strategies.plain_loop import LocalSteps
 
 

@@ -46,9 +46,9 @@ from lightning_slowmo.quantized.model_mesh import is_sharded
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.settings import resumed, stored
 from lightning_slowmo.strategies import hugging_face_checkpoints
-from lightning_slowmo.strategies._lightning.lightning_patches import Patches
 from lightning_slowmo.strategies.adapters.quantized_loop import HookedSteps, algorithm_and_node, runs_as_hook
 from lightning_slowmo.strategies.adapters.quantized_options import check_known
+from lightning_slowmo.strategies.lightning.lightning_patches import Patches
 from lightning_slowmo.strategies.plain_loop import LocalSteps
 
 _CALLED_BY_THE_LOOP = (

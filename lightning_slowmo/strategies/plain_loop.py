@@ -27,21 +27,20 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from lightning_slowmo.communication._user_collectives import is_listening
 from lightning_slowmo.communication.buckets import trainable
 from lightning_slowmo.communication.connections import SKIP_IDIOM
 from lightning_slowmo.communication.process_groups import SyncError
+from lightning_slowmo.communication.user_collectives import is_listening
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.elastic.configuration import Elastic
 from lightning_slowmo.elastic.membership import ElasticMembership, processes_as_one_worker
-from lightning_slowmo.engine._tensors.state import broadcast_if_different
 from lightning_slowmo.engine.engine import Engine, SyncReport
 from lightning_slowmo.engine.skipped_steps import JOIN_IN_LOCKSTEP, JOIN_WITHIN_A_WORKER, SkippedSteps
+from lightning_slowmo.engine.tensors.state import broadcast_if_different
 from lightning_slowmo.presets import configuration
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.inner_state import average_state
 from lightning_slowmo.runtime.schedules import Stages
-from lightning_slowmo.strategies._lightning.lightning_patches import Patches
 from lightning_slowmo.strategies.adapters.ddp_options import (
     check_ddp_options,
     initial_tensors,
@@ -58,6 +57,7 @@ from lightning_slowmo.strategies.adapters.optimizer_steps import (
     with_wrapped,
 )
 from lightning_slowmo.strategies.adapters.quantized_loop import HookedSteps, algorithm_and_node, runs_as_hook
+from lightning_slowmo.strategies.lightning.lightning_patches import Patches
 from lightning_slowmo.strategies.sharded import for_shards
 
 FIRST_BACKWARD_DONE = "_static_graph_delay_allreduce_enqueued"

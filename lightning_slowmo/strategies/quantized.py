@@ -31,18 +31,18 @@ from lightning_slowmo.quantized.ddp_hook import (
 from lightning_slowmo.quantized.saved_state import quantized_with
 from lightning_slowmo.runtime.report import SyncReport
 from lightning_slowmo.runtime.settings import resumed, stored
-from lightning_slowmo.strategies._fit.sync_log import _describe_link, describe_volume, gradient_bytes
-from lightning_slowmo.strategies._lightning import typed_bases
-from lightning_slowmo.strategies._lightning.lightning_patches import (
+from lightning_slowmo.strategies.adapters.quantized_loop import EqualModels, EqualModelsInALoop
+from lightning_slowmo.strategies.adapters.quantized_options import check_node, check_strategy_options, settings_of
+from lightning_slowmo.strategies.base import as_timeout
+from lightning_slowmo.strategies.fit.sync_log import _describe_link, describe_volume, gradient_bytes
+from lightning_slowmo.strategies.lightning import typed_bases
+from lightning_slowmo.strategies.lightning.lightning_patches import (
     USE_TESTED_VERSION,
     Patches,
     fork_in_notebooks,
     keep_strategy_in_advice,
     supports,
 )
-from lightning_slowmo.strategies.adapters.quantized_loop import EqualModels, EqualModelsInALoop
-from lightning_slowmo.strategies.adapters.quantized_options import check_node, check_strategy_options, settings_of
-from lightning_slowmo.strategies.base import as_timeout
 from lightning_slowmo.strategies.trainer import return_report
 
 PASSES_KEY = "quantized_passes"

@@ -35,14 +35,14 @@ from lightning_slowmo.quantized.fsdp_hook import (
     register_quantized_fsdp_hook,
 )
 from lightning_slowmo.quantized.saved_state import quantized_with
-from lightning_slowmo.strategies._fit.sync_log import _describe_link
-from lightning_slowmo.strategies._lightning import typed_bases
-from lightning_slowmo.strategies._lightning.lightning_patches import Patches, require_internals
-from lightning_slowmo.strategies._lightning.startup import StartupHooks
 from lightning_slowmo.strategies.adapters.fsdp_arguments import refusing_fsdp1_arguments
 from lightning_slowmo.strategies.adapters.quantized_options import settings_of
 from lightning_slowmo.strategies.adapters.worker_mesh import WorkerMesh
 from lightning_slowmo.strategies.base import as_timeout
+from lightning_slowmo.strategies.fit.sync_log import _describe_link
+from lightning_slowmo.strategies.lightning import typed_bases
+from lightning_slowmo.strategies.lightning.lightning_patches import Patches, require_internals
+from lightning_slowmo.strategies.lightning.startup import StartupHooks
 from lightning_slowmo.strategies.quantized import _QuantizedFit, _SavedPasses
 from lightning_slowmo.strategies.sharded import _clip_across_meshes
 

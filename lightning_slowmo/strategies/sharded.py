@@ -38,21 +38,21 @@ from lightning_slowmo.checkpoints.tracker import KEPT
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings, new_group
 from lightning_slowmo.elastic.configuration import Elastic
-from lightning_slowmo.engine._tensors.state import broadcast_if_different, shared_tensors
 from lightning_slowmo.engine.engine import Engine
+from lightning_slowmo.engine.tensors.state import broadcast_if_different, shared_tensors
 from lightning_slowmo.presets import PRESETS, configuration
 from lightning_slowmo.quantized.repeated_data import batch_digest, check_first_batches
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.saved_arguments import reading_retired_keys
-from lightning_slowmo.strategies._fit.unsharded_layers import UnshardedLayers
-from lightning_slowmo.strategies._lightning import typed_bases
-from lightning_slowmo.strategies._lightning.arguments import with_settings
-from lightning_slowmo.strategies._lightning.command_line import naming_settings
-from lightning_slowmo.strategies._lightning.lightning_patches import Patches, require_internals
 from lightning_slowmo.strategies.adapters.ddp_options import refuse_sync_batchnorm
 from lightning_slowmo.strategies.adapters.fsdp_arguments import refusing_fsdp1_arguments
 from lightning_slowmo.strategies.adapters.worker_mesh import WorkerMesh
 from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
+from lightning_slowmo.strategies.fit.unsharded_layers import UnshardedLayers
+from lightning_slowmo.strategies.lightning import typed_bases
+from lightning_slowmo.strategies.lightning.arguments import with_settings
+from lightning_slowmo.strategies.lightning.command_line import naming_settings
+from lightning_slowmo.strategies.lightning.lightning_patches import Patches, require_internals
 from lightning_slowmo.strategies.qsdp import QSDP
 
 # Per-worker files of FSDP2 over tensor parallelism contain this placement, which torch 2.10 does not allow to load.

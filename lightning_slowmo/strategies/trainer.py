@@ -23,16 +23,12 @@ from lightning_slowmo.checks import check_integer
 from lightning_slowmo.communication.node_split import split_over_node
 from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings
 from lightning_slowmo.elastic.configuration import Elastic
-from lightning_slowmo.engine._tensors.state import broadcast_if_different
 from lightning_slowmo.engine.averaged_model import require_equal
 from lightning_slowmo.engine.engine import SyncReport
+from lightning_slowmo.engine.tensors.state import broadcast_if_different
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.saved_arguments import reading_retired_keys
 from lightning_slowmo.runtime.schedules import Schedule
-from lightning_slowmo.strategies._lightning import typed_bases
-from lightning_slowmo.strategies._lightning.arguments import with_settings
-from lightning_slowmo.strategies._lightning.command_line import Constructor, naming_settings
-from lightning_slowmo.strategies._lightning.lightning_patches import fork_in_notebooks, require_internals
 from lightning_slowmo.strategies.adapters.ddp_options import (
     DDP_OPTION_TYPES,
     DDP_OPTIONS,
@@ -42,6 +38,10 @@ from lightning_slowmo.strategies.adapters.ddp_options import (
     syncs_buffers,
 )
 from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
+from lightning_slowmo.strategies.lightning import typed_bases
+from lightning_slowmo.strategies.lightning.arguments import with_settings
+from lightning_slowmo.strategies.lightning.command_line import Constructor, naming_settings
+from lightning_slowmo.strategies.lightning.lightning_patches import fork_in_notebooks, require_internals
 
 
 def refusing_a_period_as_timeout(constructor: Constructor) -> Constructor:

@@ -12,7 +12,7 @@ from typing import Any
 from hydra.utils import get_object
 from omegaconf import DictConfig, OmegaConf
 
-from recipes.configuration._hydra_versions import reduce_partial
+from recipes.configuration.hydra_versions import reduce_partial
 from recipes.configuration.tables import CONFIG_DIR
 
 GROUPS = ("optimizer", "schedule")

@@ -10,7 +10,7 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from recipes.configuration._launch_paths import anchor_paths
+from recipes.configuration.launch_paths import anchor_paths
 from recipes.configuration.node_data import with_placeholders
 from recipes.configuration.overrides import _with_absolute_interpolations, override
 from recipes.configuration.settings import settings

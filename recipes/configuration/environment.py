@@ -24,8 +24,8 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 from omegaconf.resolvers import oc
 
-from recipes.configuration._hydra_versions import register_resolver
-from recipes.configuration._launch_paths import DATA_KEYS
+from recipes.configuration.hydra_versions import register_resolver
+from recipes.configuration.launch_paths import DATA_KEYS
 
 PUBLIC = re.compile(r"metric|mode|check_data|run\.(?!overrides).*|.*\._target_")
 """The keys whose values only name something that a run writes anyway."""

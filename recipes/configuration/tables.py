@@ -24,9 +24,9 @@ from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 from yaml import YAMLError
 
-from recipes.configuration._cost import Cost, read_cost
-from recipes.configuration._hydra_versions import VERSION_BASE
 from recipes.configuration.config import check_choice_of_file, check_value
+from recipes.configuration.cost import Cost, read_cost
+from recipes.configuration.hydra_versions import VERSION_BASE
 from recipes.configuration.search_path import CONF, config_options, project_first
 
 CONFIG_DIR = "--config-dir="

@@ -12,14 +12,14 @@ from hydra.core.config_store import ConfigStore
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import DictConfig, OmegaConf
 
-from recipes.configuration._hydra_versions import REPLACE, VERSION_BASE
-from recipes.configuration._launch_paths import DATA_KEYS
 from recipes.configuration.composition import compose_run
 from recipes.configuration.config import check
+from recipes.configuration.hydra_versions import REPLACE, VERSION_BASE
+from recipes.configuration.launch_paths import DATA_KEYS
 from recipes.configuration.simulated import resolved
 from recipes.configuration.tables import CONFIG_DIR, _without_running_hydra
 from recipes.configuration.targets import check_interpolations, check_targets, leaves
-from recipes.report._origin import launch_folder
+from recipes.report.origin import launch_folder
 from recipes.storage import migrations
 from recipes.storage.run_files import read_yaml, reading
 from recipes.storage.run_folder import saved_config

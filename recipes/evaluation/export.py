@@ -58,13 +58,13 @@ def export(model: Any, config: DictConfig, step: int, folder: Path) -> None:
 
 def export_translation(checkpoint: dict[str, Any], folder: Path, trust_code: bool) -> None:
     """Write the translation model that a checkpoint describes by itself."""
-    from recipes.translation._export import restored
+    from recipes.translation.export import restored
 
     _for_fairseq(restored(checkpoint, trust_code), None, checkpoint.get("global_step", 0), folder)
 
 
 def _for_fairseq(model: Any, data: Any, step: int, folder: Path) -> None:
-    from recipes.translation import _export
+    from recipes.translation import export as _export
 
     with atomic_folder(folder, _is_cache=False) as made:
         _export.export(model, data, made, folder.resolve(), step)

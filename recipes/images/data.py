@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, Dataset
 from torchvision import datasets
 from torchvision.transforms import v2
 
-from recipes.configuration._fingerprint import Digest
+from recipes.configuration.fingerprint import Digest
 from recipes.images import files
 from recipes.images.batches import Batch, Batches, CropAndFlip, Normalize, TensorBatches, skewed
 from recipes.images.crops import CentreCrop, RandomCrop, Standardize

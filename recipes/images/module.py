@@ -11,9 +11,9 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from recipes.images._own_models import OwnModels
 from recipes.images.batches import Batch
 from recipes.images.captured import CapturedObjective, Objective
+from recipes.images.own_models import OwnModels
 from recipes.training.metrics import batch_weight
 from recipes.training.schedules import scheduled
 

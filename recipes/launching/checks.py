@@ -14,8 +14,8 @@ from recipes.configuration.inventory import Inventory, check_inventory, report_l
 from recipes.configuration.node_data import ON_NODES, is_checked_in_job
 from recipes.configuration.paper import deviation_notice, workers_of
 from recipes.launching import preflight
-from recipes.launching._sbatch import as_comment
 from recipes.launching.jobs import Job, composed, with_hydra_section
+from recipes.launching.sbatch import as_comment
 
 
 def checked_rows(jobs: Iterable[Job], metrics: Sequence[str] = ()) -> dict[Job, DictConfig]:

@@ -9,12 +9,12 @@ from typing import Any
 
 from omegaconf import OmegaConf
 
-from recipes.configuration._fingerprint import paths_of
 from recipes.configuration.composition import compose_run
+from recipes.configuration.fingerprint import paths_of
 from recipes.configuration.simulated import resolved
 from recipes.configuration.tables import CONFIG_DIR
-from recipes.storage._other_data import other_data
 from recipes.storage.data_files import WHOLE_FILES, Listing, listing_of, local_paths
+from recipes.storage.other_data import other_data
 from recipes.storage.run_folder import newest_resumable
 
 _long_listings: dict[str, Listing | None] = {}

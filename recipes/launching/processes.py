@@ -21,7 +21,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from recipes.configuration.hydra_context import hydra_job, with_current_hydra
 from recipes.configuration.search_path import CONF
-from recipes.storage import _trials  # noqa: F401  (the workers need its resolver to read a trial's hydra section)
+from recipes.storage import trials  # noqa: F401  (the workers need its resolver to read a trial's hydra section)
 from recipes.tracking.logs import LOG
 from recipes.training.slurm import Requeued
 

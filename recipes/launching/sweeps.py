@@ -1,6 +1,6 @@
 """A Hydra callback that checks and configures a sweep before its first job, and lists its failed jobs.
 
-``_plan.py`` composes the jobs, ``_findings.py`` judges them, and :func:`_apply` alone changes Hydra's configuration.
+``plan.py`` composes the jobs, ``findings.py`` judges them, and :func:`_apply` alone changes Hydra's configuration.
 
 Patches the class of Hydra's log handler, to keep logs on a mount that cannot append.
 """
@@ -23,16 +23,18 @@ from hydra.experimental.callback import Callback
 from omegaconf import DictConfig, OmegaConf, read_write
 from omegaconf.errors import OmegaConfBaseException
 
-from recipes.configuration._folders import check_not_url, with_home
-from recipes.configuration._hydra_versions import IS_1_3
+from recipes.configuration.folders import check_not_url, with_home
 from recipes.configuration.hydra_context import _as_current
+from recipes.configuration.hydra_versions import IS_1_3
 from recipes.configuration.overrides import _as_typed, override, quoted
-from recipes.launching import _ending, _findings, _launcher, _search
-from recipes.launching._ending import FAILED
-from recipes.launching._plan import Plan, plan_of, swept_keys
+from recipes.launching import ending as _ending
+from recipes.launching import findings, search
+from recipes.launching import launcher as _launcher
+from recipes.launching.ending import FAILED
+from recipes.launching.plan import Plan, plan_of, swept_keys
 from recipes.launching.preflight import ERRORS
-from recipes.storage import _trials
-from recipes.storage._appends import refuses_appends
+from recipes.storage import trials
+from recipes.storage.appends import refuses_appends
 from recipes.storage.migrations import flattened
 from recipes.tracking.logs import LOG, append
 from recipes.training import slurm
@@ -79,7 +81,7 @@ class Sweep(Callback):
             _name_after_job(config, "sweep")
             settings = _folder_settings(config, "sweep")
             plan = plan_of(config)
-            if refusals := _findings.refusals(plan):
+            if refusals := findings.refusals(plan):
                 sys.exit("\n".join(refusals))
             _announce(plan)
             folder = Path(with_home(str(config.hydra.sweep.dir))).absolute()
@@ -127,7 +129,7 @@ def _announce(plan: Plan) -> None:
         return
     for line in dict.fromkeys(line for job in plan.runnable for line in job.data):
         print(f"# {line}", flush=True)
-    if remarks := _findings.remarks(plan):
+    if remarks := findings.remarks(plan):
         print("Warning: " + "\n".join(remarks), file=sys.stderr, flush=True)
 
 
@@ -176,7 +178,7 @@ def _sweep_settings(plan: Plan, launched: HydraConf) -> dict[str, Any]:
     settings: dict[str, Any] = {"callbacks.sweep.swept": swept_keys(hydra)}
     if any(job.hydra.sweeper._target_ != hydra.sweeper._target_ for job in plan.jobs):
         settings["sweeper._target_"] = hydra.sweeper._target_  # else a job of a grid would take itself for a trial
-    settings |= _search.settings_for(plan.sweep, [job.composed for job in plan.jobs])
+    settings |= search.settings_for(plan.sweep, [job.composed for job in plan.jobs])
     return settings | {f"launcher.{key}": value for key, value in _launcher.settings_for(plan, launched).items()}
 
 
@@ -205,10 +207,10 @@ def _apply(config: DictConfig, settings: Mapping[str, Any], launched: HydraConf 
 
 def _joined_study(hydra: HydraConf, folders: Sequence[Path]) -> Any:
     """Return a search's stored study, after adding this command's folders to it and saying what it continues."""
-    if not is_first_process() or (study := _trials.stored_study(hydra)) is None:
+    if not is_first_process() or (study := trials.stored_study(hydra)) is None:
         return None
-    _trials.add_folders(study, folders)
-    if finished := len(_trials.trials_in(study, "COMPLETE")):
+    trials.add_folders(study, folders)
+    if finished := len(trials.trials_in(study, "COMPLETE")):
         print(f"# The study has {finished} finished trials, to which this command adds {hydra.sweeper.n_trials}.")
         if OmegaConf.select(hydra.sweeper, "sampler.seed") is not None:
             print("# With the hydra.sweeper.sampler.seed of an earlier command, it may draw the same trials again.")

@@ -9,9 +9,9 @@ from dataclasses import replace
 from itertools import zip_longest
 from pathlib import Path
 
-from recipes.configuration._command_lines.report import make_parser
+from recipes.configuration.command_lines.report import make_parser
 from recipes.configuration.tables import compose_train, rows, table_named
-from recipes.report import _rows, _search, escapes, summary
+from recipes.report import escapes, search, stored_rows, summary
 from recipes.report.page import page
 from recipes.report.plots import Picture, draw
 from recipes.report.predicted import Network
@@ -103,8 +103,8 @@ def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> 
     text += f"\n\nWritten to {out}: table.md, table.csv, table.tex, {plots}and index.html with everything."
     if not has_plots:
         text += " There are no plots, because no run logged a validation curve."
-    if any(run.record.paper and _rows.is_built_in(run.record) for run in runs):
-        text += f" To contribute these results, send {_rows.FILE}."
+    if any(run.record.paper and stored_rows.is_built_in(run.record) for run in runs):
+        text += f" To contribute these results, send {stored_rows.FILE}."
     encoding = sys.stdout.encoding or "utf-8"
     print(text.encode(encoding, "replace").decode(encoding))  # the locale may lack some characters
 
@@ -176,7 +176,7 @@ def write(
             (out / f"{name}.pdf").write_bytes(picture.pdf)
         section = _section(problem, network, target)
         sections += section
-        excerpts += _excerpt(problem, network, target) if _search.is_search(problem) else section
+        excerpts += _excerpt(problem, network, target) if search.is_search(problem) else section
     lines = [*([made_by, ""] if made_by else []), *(c for problem, _ in drawn for c in summary.commands(problem))]
     extra = [
         "## Folders",
@@ -193,8 +193,8 @@ def write(
         "index.html": page(title, drawn, remarks, network, made_by, targets),
     }
     records = [run.record for problem, _ in drawn for each in problem.groups for run in each.runs]
-    if result_rows := _rows.as_lines(filter(_rows.is_built_in, records)):
-        files[_rows.FILE] = result_rows
+    if result_rows := stored_rows.as_lines(filter(stored_rows.is_built_in, records)):
+        files[stored_rows.FILE] = result_rows
     for name, content in files.items():
         (out / name).write_text(content, encoding="utf-8", errors="surrogateescape")  # for undecodable arguments
     return "\n\n".join(excerpts)
@@ -214,13 +214,13 @@ def _section(problem: Problem, network: Network | None, target: Target | None) -
 
 def _excerpt(problem: Problem, network: Network | None, target: Target | None) -> list[str]:
     """Return the paragraphs of Markdown with the best rows of a search."""
-    shown = 1 + _search.BEST_ROWS
-    others = " The report's files have all rows." if len(problem.groups) > _search.BEST_ROWS else ""
+    shown = 1 + search.BEST_ROWS
+    others = " The report's files have all rows." if len(problem.groups) > search.BEST_ROWS else ""
     note = escapes.markdown(summary._ranking_note(problem) + others)
     paragraphs = _with_heading(problem, note, summary.as_markdown(summary._ranking(problem, network)[:shown]))
     paragraphs += _bullets([*summary.order_lines(problem), *summary._validation_lines(problem)])
     if target is not None:
-        costs = _search.best_first(problem, summary.target_table(problem, target))
+        costs = search.best_first(problem, summary.target_table(problem, target))
         paragraphs += [summary.as_markdown(costs[:shown]), summary.target_note(problem, target)]
     return paragraphs
 

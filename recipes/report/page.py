@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from html import escape
 from itertools import zip_longest
 
-from recipes.report import _search, summary
+from recipes.report import search, summary
 from recipes.report.plots import FEWEST_FOR_BAND, Picture
 from recipes.report.predicted import Network
 from recipes.report.runs import Group, Problem
@@ -78,7 +78,7 @@ def page(
         else:
             about.append("no row has an interval, which needs several seeds")
         parts.append(_note(f"{'; '.join(about)}."))
-        results = _search_results if _search.is_search(problem) else _results
+        results = _search_results if search.is_search(problem) else _results
         parts += results(problem, pictures, network, target)
         parts.append(_folded("Folders", _table(summary.folder_table(problem))))
         stands_for = summary.paper_lines(problem)
@@ -125,14 +125,14 @@ def _search_results(
     ranking = summary._ranking(problem, network)
     parts = [
         f"<p>{escape(summary._ranking_note(problem))}</p>",
-        _table(ranking[: 1 + _search.BEST_ROWS]),
+        _table(ranking[: 1 + search.BEST_ROWS]),
         _list([*summary.order_lines(problem), *summary._validation_lines(problem)]),
         _plots(pictures),
     ]
-    if len(problem.groups) > _search.BEST_ROWS:
+    if len(problem.groups) > search.BEST_ROWS:
         parts.append(_folded(f"All {len(problem.groups):,} rows, best first", _table(ranking)))
     if target is not None:
-        costs = _table(_search.best_first(problem, summary.target_table(problem, target)))
+        costs = _table(search.best_first(problem, summary.target_table(problem, target)))
         parts.append(_folded(f"Costs until {target}", _note(summary.target_note(problem, target)) + costs))
     if pairs := summary.slowmo_lines(problem):
         by_base = summary.slowmo_table(problem)

@@ -24,11 +24,11 @@ from matplotlib.ticker import LogLocator, NullLocator
 
 from lightning_slowmo.colours import COLOURS
 from lightning_slowmo.commands.plot_labels import literal
-from recipes.report import _fonts, _names, _search, parts
-from recipes.report._setting_plots import has_own_ticks, mark_numbers, setting_plot, smallest_gap
+from recipes.report import fonts, parts, row_names, search
 from recipes.report.intervals import half_interval
 from recipes.report.predicted import Network, is_simulated
 from recipes.report.runs import EVERY_STEP, PAYLOAD, Group, Problem, with_unit
+from recipes.report.setting_plots import has_own_ticks, mark_numbers, setting_plot, smallest_gap
 from recipes.storage.record import SWEPT
 
 logging.getLogger("fontTools").setLevel(logging.WARNING)  # it logs every font table that it embeds in a PDF
@@ -127,7 +127,7 @@ def draw(problem: Problem, metric: str, network: Network | None = None) -> list[
     """
     over_settings, has_searched = _over_settings(problem)
     curves = _curves(problem, metric, network, _BEST_CURVES if has_searched else 0)
-    return over_settings + curves if _search.is_search(problem) else curves + over_settings
+    return over_settings + curves if search.is_search(problem) else curves + over_settings
 
 
 def _curves(problem: Problem, metric: str, network: Network | None, fewest: int) -> list[Picture]:
@@ -175,19 +175,19 @@ def _curves(problem: Problem, metric: str, network: Network | None, fewest: int)
 def _over_settings(problem: Problem) -> tuple[list[Picture], bool]:
     """Render the final metric over each swept setting. Also return whether lines alone do not show the sweep."""
     pictures, metric = [], problem.record.metric
-    is_search, searched = _search.is_search(problem), _search.searched(problem)
+    is_search, searched = search.is_search(problem), search.searched(problem)
     for name, label in _SWEEPS.items():
         if not (lines := sweeps(problem, name)):
             continue
         caption, key = f"{metric} over {name}", f"strategy.algorithm.{name}"
         if is_search and len(lines) > MOST_LINES:
             caption += f", the best {MOST_LINES} of {len(lines):,} lines"
-            lines = dict(sorted(lines.items(), key=lambda line: -max(map(_search.merit, line[1])))[:MOST_LINES])
+            lines = dict(sorted(lines.items(), key=lambda line: -max(map(search.merit, line[1])))[:MOST_LINES])
         pictures.append(_picture(name, caption, _sweep_plot(problem, lines, name, label)))
         with_value = [group for group in problem.groups if getattr(group.record, name) is not None]
         if not is_search or sum(map(len, lines.values())) == len(with_value):
             searched.pop(key, None)
-    strategies = list(dict.fromkeys(group.record.label for group in _search.ranked(problem.groups)))[:MOST_LINES]
+    strategies = list(dict.fromkeys(group.record.label for group in search.ranked(problem.groups)))[:MOST_LINES]
     colours = dict(zip(strategies, _series_colours(strategies), strict=True))
     for key, values in searched.items():
         caption = f"{metric} over {key}"
@@ -261,7 +261,7 @@ def sweeps(problem: Problem, name: str) -> dict[str, list[Group]]:
         for groups in series.values()
         if len({getattr(group.record, name) for group in groups}) > 1
     ]
-    return dict(zip(_names.line_names(lines, name), lines, strict=True))
+    return dict(zip(row_names.line_names(lines, name), lines, strict=True))
 
 
 def _shown(logged: list[Group], fewest: int = 0) -> list[Group]:
@@ -271,12 +271,12 @@ def _shown(logged: list[Group], fewest: int = 0) -> list[Group]:
     by_strategy: dict[str, list[Group]] = {}
     for group in logged:
         by_strategy.setdefault(group.record.label, []).append(group)
-    leaders = [max(groups, key=_search.merit) for groups in by_strategy.values()]
-    enough = _search.ranked(leaders)[:MOST_LINES]
+    leaders = [max(groups, key=search.merit) for groups in by_strategy.values()]
+    enough = search.ranked(leaders)[:MOST_LINES]
     if len(enough) >= fewest:
         return [group for group in leaders if group in enough]
-    others = _search.ranked(group for group in logged if group not in leaders)
-    return _search.ranked([*leaders, *others][:fewest])
+    others = search.ranked(group for group in logged if group not in leaders)
+    return search.ranked([*leaders, *others][:fewest])
 
 
 def _choice(logged: list[Group], shown: list[Group]) -> str:
@@ -416,7 +416,7 @@ def _references(problem: Problem, lines: dict[str, list[Group]]) -> list[Group]:
     found = [group for group in problem.groups if group not in swept and group.record.label in below]
     if len(found) <= 3:
         return found
-    best = _search.ranked(group for group in found if group.record.label in EVERY_STEP)[:3]
+    best = search.ranked(group for group in found if group.record.label in EVERY_STEP)[:3]
     return [group for group in found if group in best]
 
 
@@ -466,9 +466,9 @@ def _picture(name: str, caption: str, plot: Callable[[Axes], None]) -> Picture:
     """Render a plot. Characters that no installed font has are left to the browser, and escaped in PNG and PDF."""
     with rc_context(_INKED):
         figure = for_page = _figure(caption, plot)
-        missing = _fonts.lacking("".join(text.get_text() for text in figure.findobj(Text)))
+        missing = fonts.lacking("".join(text.get_text() for text in figure.findobj(Text)))
         if missing:
-            families, missing = _fonts.fallbacks(missing)
+            families, missing = fonts.fallbacks(missing)
             rcParams["font.family"] = [*rcParams["font.family"], *families]
             figure = for_page = _figure(caption, plot, missing)
         png, pdf, svg = io.BytesIO(), io.BytesIO(), io.StringIO()
@@ -493,13 +493,13 @@ def _figure(caption: str, plot: Callable[[Axes], None], escaped: Collection[str]
     plot(axes)
     if escaped:
         for label in (axes.xaxis.label, axes.yaxis.label):
-            label.set_text(_fonts.escaped(label.get_text(), escaped))
+            label.set_text(fonts.escaped(label.get_text(), escaped))
         ticks = [label.get_text() for label in axes.get_xticklabels()]
         if set(escaped).intersection("".join(ticks)):
-            axes.set_xticklabels([_fonts.escaped(tick, escaped) for tick in ticks])
-    axes.set_title(literal(_wrapped(_fonts.escaped(caption, escaped), _TITLE_LENGTH)), loc="left")
+            axes.set_xticklabels([fonts.escaped(tick, escaped) for tick in ticks])
+    axes.set_title(literal(_wrapped(fonts.escaped(caption, escaped), _TITLE_LENGTH)), loc="left")
     handles, names = axes.get_legend_handles_labels()
-    names = [_wrapped(_fonts.escaped(name, escaped), _LEGEND_LENGTH) for name in names]
+    names = [_wrapped(fonts.escaped(name, escaped), _LEGEND_LENGTH) for name in names]
     columns = max(1, min(3, 60 // (max(map(_width, names)) + 10)))
     lines = sum(1 + name.count("\n") for name in names)
     figure.set_figheight(3.6 + 0.24 * -(-lines // columns))  # the legend is below, never on the lines

@@ -17,10 +17,10 @@ from lightning_slowmo import PRESETS
 from recipes.configuration.overrides import shorten_path
 from recipes.configuration.paper import built_in_row, departures
 from recipes.configuration.tables import CONFIG_DIR
-from recipes.report import _data, parts
-from recipes.report._names import RowNames
-from recipes.report._origin import Origin, origin_of
+from recipes.report import data_identity, parts
 from recipes.report.intervals import half_interval
+from recipes.report.origin import Origin, origin_of
+from recipes.report.row_names import RowNames
 from recipes.report.soundness import LARGEST, check_record
 from recipes.storage import migrations
 from recipes.storage.lines import read_numbers
@@ -83,7 +83,7 @@ class Group:
     """
 
     runs: tuple[Run, ...]
-    _data_name: _data.DataName | None = None
+    _data_name: data_identity.DataName | None = None
 
     @property
     def record(self) -> Record:
@@ -123,7 +123,7 @@ class Group:
     @cached_property
     def settings(self) -> dict[str, Any]:
         """The settings that all runs share, see :func:`settings`. Different data have different paths in them."""
-        return _data.with_name(settings(self.record), self._data_name)
+        return data_identity.with_name(settings(self.record), self._data_name)
 
     def _value(self, key: str) -> Any:
         """Return a setting, or else the text of an override, such as a config group's; None if there is neither."""
@@ -332,13 +332,13 @@ def group(runs: Iterable[Run]) -> tuple[list[Problem], list[str]]:
 
 def _groups(runs: Sequence[Run]) -> tuple[list[Group], list[str]]:
     """Return the groups of one problem's runs, which are sorted by their age, and remarks."""
-    data_names, remarks = _data.identify([run.record for run in runs], [run._origin for run in runs])
+    data_names, remarks = data_identity.identify([run.record for run in runs], [run._origin for run in runs])
     seeds: dict[str, dict[int, Run]] = {}
     data_of = {}
     for run, data_name in zip(runs, data_names, strict=True):
         record = run.record
         paper = {key: value for key, value in (record.paper or {}).items() if key not in _DESCRIPTIONS}
-        own = _data.with_name(settings(record), data_name)
+        own = data_identity.with_name(settings(record), data_name)
         key = json.dumps([record.label, own, paper, parts.identity(record)], sort_keys=True)
         replaced = seeds.setdefault(key, {}).get(record.first_seed)
         if replaced is not None:

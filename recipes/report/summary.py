@@ -19,7 +19,7 @@ from recipes.configuration.inventory import _validates_on_test_set
 from recipes.configuration.overrides import override
 from recipes.configuration.paper import _tuned
 from recipes.configuration.settings import PLACES as DATA_PATHS
-from recipes.report import _data, _search, escapes, parts
+from recipes.report import data_identity, escapes, parts, search
 from recipes.report.intervals import Difference, difference, half_interval, spread
 from recipes.report.predicted import Network, is_simulated
 from recipes.report.runs import EVERY_STEP, Group, Problem, Run, _tail, with_unit
@@ -89,7 +89,7 @@ def rows(problem: Problem, network: Network | None = None) -> list[list[str]]:
 
 def _ranking(problem: Problem, network: Network | None = None) -> list[list[str]]:
     """Return the header and the rows with the best first. They are compared with the first only if it is a baseline."""
-    table = _search.best_first(problem, [head(problem, network), *rows(problem, network)])
+    table = search.best_first(problem, [head(problem, network), *rows(problem, network)])
     if problem.record.label in EVERY_STEP or len(problem.groups) == 1:
         return table
     return [[*line[:2], *line[3:]] for line in table]
@@ -98,15 +98,15 @@ def _ranking(problem: Problem, network: Network | None = None) -> list[list[str]
 def _ranking_note(problem: Problem) -> str:
     """Return the sentences above the first rows of a ranking."""
     count = len(problem.groups)
-    shown = f"The best {_search.BEST_ROWS} of {count:,} rows" if count > _search.BEST_ROWS else "All rows, best first"
+    shown = f"The best {search.BEST_ROWS} of {count:,} rows" if count > search.BEST_ROWS else "All rows, best first"
     return " ".join([f"{shown}, by {problem.record.metric}.", *_best_folders(problem)])
 
 
 def _best_folders(problem: Problem) -> list[str]:
     """Return a sentence with the folder of the best of several runs, or with those of a search's best row."""
     runs = sorted((run for group in problem.groups for run in group.runs), key=lambda run: run.folder)  # for ties
-    if _search.is_search(problem):
-        trial = max(problem.groups, key=_search.merit)
+    if search.is_search(problem):
+        trial = max(problem.groups, key=search.merit)
         return [f"The best trial is in {_folders(trial.runs)}."] if math.isfinite(trial.mean) else []
     best = max(runs, key=lambda run: run.merit)
     return [f"The best run is in {_folders([best])}."] if len(runs) > 1 and math.isfinite(best.merit) else []
@@ -266,9 +266,9 @@ def _bases(problem: Problem, groups: Iterable[Group], key: Callable[[Group], Has
     found: dict[Hashable, list[Group]] = {}
     for group in groups:
         found.setdefault(key(group), []).append(group)
-    if not _search.is_search(problem):
+    if not search.is_search(problem):
         return found
-    return {each: bases if len(bases) <= _MOST_BASES else _search.ranked(bases)[:1] for each, bases in found.items()}
+    return {each: bases if len(bases) <= _MOST_BASES else search.ranked(bases)[:1] for each, bases in found.items()}
 
 
 def slowmo_table(problem: Problem) -> list[list[str]]:
@@ -345,7 +345,7 @@ def _validation_lines(problem: Problem) -> list[str]:
     if not on_test:
         return []
     rows = "these runs" if len(on_test) == len(groups) else "; ".join(map(problem.name, on_test))
-    if _search.MOST_ROWS < len(on_test) < len(groups):
+    if search.MOST_ROWS < len(on_test) < len(groups):
         rows = f"{len(on_test):,} rows"
     return [
         f"The validation set of {rows} is the test set, so a setting or epoch that is chosen by a validation metric "
@@ -365,8 +365,8 @@ def order_lines(problem: Problem) -> list[str]:
             tables.setdefault((paper.get("title"), paper.get("table")), []).append(group)
     lines = []
     for (title, table), groups in tables.items():
-        if _search.is_search(problem):
-            groups = [*{(each.record.paper or {}).get("row"): each for each in _search.ranked(groups)[::-1]}.values()]
+        if search.is_search(problem):
+            groups = [*{(each.record.paper or {}).get("row"): each for each in search.ranked(groups)[::-1]}.values()]
         pairs = [(a, b) for a, b in combinations(groups, 2) if paper_value(a) != paper_value(b)]
         if not pairs:
             continue
@@ -440,7 +440,7 @@ def _edits(problem: Problem, group: Group) -> list[str]:
     typed = {word.lstrip("+").partition("=")[0] for word in record.overrides}
     edits = []
     for key, value in {**problem.edited(group), **group._shown_data}.items():
-        if key == _data.MARK or (key in DATA_PATHS and key in typed):
+        if key == data_identity.MARK or (key in DATA_PATHS and key in typed):
             continue
         if key in (record.data_paths or {}):
             edits.append(override(f"++{key}", (record.data_paths or {})[key]))

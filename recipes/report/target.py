@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from math import isfinite
 
-from recipes.report import _search
+from recipes.report import search
 from recipes.report.predicted import Network
 from recipes.report.runs import PAYLOAD, Group, Problem, Run
 from recipes.storage.record import mode_of
@@ -77,8 +77,8 @@ def choose_target(problem: Problem, metric: str, value: float | None, network: N
     mode = mode_of(metric) or problem.record.mode
     best, worst = (max, min) if mode == "max" else (min, max)
     groups = [group for group in problem.groups if any(_values(run, metric) for run in group.runs)]
-    if _search.is_search(problem):
-        groups = _search.leading(groups)
+    if search.is_search(problem):
+        groups = search.leading(groups)
     curves = [values for group in groups for run in group.runs if (values := _values(run, metric))]
     if not curves or (value is None and len(problem.groups) == 1):
         return None

@@ -29,16 +29,16 @@ from pathlib import Path
 
 from hydra.errors import HydraException
 
-from recipes.configuration._folders import output_folder
 from recipes.configuration.composition import settings_of
+from recipes.configuration.folders import output_folder
 from recipes.configuration.overrides import quote_paths, repeatable
 from recipes.configuration.search_path import replacement_notice
 from recipes.configuration.settings import _is_trial, differing
 from recipes.configuration.tables import Row, Table, chosen, compose_train, rows, seed_list, table_named, tables
-from recipes.launching._sbatch import as_comment
 from recipes.launching.data_of_command import other_data_of_command
 from recipes.launching.jobs import Job
 from recipes.launching.preflight import ERRORS
+from recipes.launching.sbatch import as_comment
 from recipes.reproduce import start
 from recipes.reproduce.launchers import Launcher, Local, Simulated, Slurm, Torchrun, fitted
 from recipes.reproduce.options import (
@@ -54,8 +54,8 @@ from recipes.reproduce.pool import train_all
 from recipes.storage.lines import read_json
 from recipes.storage.record import FILE, Record
 from recipes.storage.run_folder import saved_config
-from recipes.tracking._shared_id import shared_id_error
 from recipes.tracking.logs import IN_TABLE
+from recipes.tracking.shared_id import shared_id_error
 
 
 def make_parser() -> argparse.ArgumentParser:

@@ -14,8 +14,8 @@ from recipes.configuration.machines import resources
 from recipes.configuration.search_path import config_options
 from recipes.configuration.simulated import resolved
 from recipes.configuration.tables import compose_train
-from recipes.launching._sbatch import requested_by_user, too_few_gpus
 from recipes.launching.jobs import Job, composed
+from recipes.launching.sbatch import requested_by_user, too_few_gpus
 from recipes.reproduce.states import JOB_ID, SLURM_TIMEOUT
 from recipes.storage.run_folder import saved_config
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from recipes.configuration.node_data import is_checked_in_job
 from recipes.launching import preflight
-from recipes.launching._sbatch import as_comment
 from recipes.launching.checks import check_data, checked_rows, print_deviations
 from recipes.launching.jobs import Job
+from recipes.launching.sbatch import as_comment
 from recipes.reproduce.launchers import Launcher, Local, launch
 from recipes.reproduce.states import states_of
 from recipes.storage.lock import FolderInUse, holding

@@ -30,8 +30,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from recipes.configuration import _fingerprint
-from recipes.configuration._fingerprint import Digest, OutOfTimeError, is_built_in, paths_of, spaced
+from recipes.configuration import fingerprint
+from recipes.configuration.fingerprint import Digest, OutOfTimeError, is_built_in, paths_of, spaced
 
 WHOLE_FILES, WHOLE_BYTES = 10_000, 2**31
 """Number and total size up to which the files of a kind are read whole."""
@@ -88,7 +88,7 @@ def _texts(key: str, value: Any) -> Iterator[tuple[str, str]]:
 def listing_of(data: Mapping[str, Any]) -> Listing | None:
     """Return the files at the paths of a ``data`` section; None if listing them takes too long."""
     listing: Listing = defaultdict(list)
-    deadline = time.monotonic() + _fingerprint.MOST_SECONDS
+    deadline = time.monotonic() + fingerprint.MOST_SECONDS
     for key, top in local_paths(data):
         for path in _walk(top) if os.path.isdir(top) else [top]:
             if time.monotonic() > deadline:
@@ -127,14 +127,14 @@ def signatures_of(listing: Listing | None) -> Signatures | None:
     """Return the signatures of some files; None, with a warning, if listing or reading them takes too long."""
     with suppress(OutOfTimeError):
         if listing is not None:
-            deadline, found = time.monotonic() + _fingerprint.MOST_SECONDS, {}
+            deadline, found = time.monotonic() + fingerprint.MOST_SECONDS, {}
             written = _written(listing)
             for kind, files in listing.items():
                 given = [file for file in files if not written or written.isdisjoint(_marks(file))]
                 found[kind] = [_signature(each, deadline) for each in ([files] if given == files else [files, given])]
             return found
     warnings.warn(
-        f"Checking all data files took more than {_fingerprint.MOST_SECONDS} s, so an edit may go unnoticed. Give "
+        f"Checking all data files took more than {fingerprint.MOST_SECONDS} s, so an edit may go unnoticed. Give "
         "edited data another name.",
         stacklevel=1,
     )
@@ -144,13 +144,13 @@ def signatures_of(listing: Listing | None) -> Signatures | None:
 def _signature(files: Sequence[File], deadline: float) -> str:
     """Return a hash of some files. If they are only sampled, one of their times and two times of their copy follow."""
     is_whole = len(files) <= WHOLE_FILES and sum(file.size for file in files) <= WHOLE_BYTES
-    sample = files if is_whole else spaced(files, _fingerprint.MOST_FILES)
+    sample = files if is_whole else spaced(files, fingerprint.MOST_FILES)
     digest = Digest()
     digest.add_text("\n".join(f"{file.path[len(file.top) :].replace(os.sep, '/')} {file.size}" for file in files))
     for file in sample:
         if time.monotonic() > deadline:
             raise OutOfTimeError
-        digest.add_text(_content(file, WHOLE_BYTES if is_whole else _fingerprint.MOST_BYTES // len(sample)))
+        digest.add_text(_content(file, WHOLE_BYTES if is_whole else fingerprint.MOST_BYTES // len(sample)))
     if is_whole:
         return str(digest)
     times, of_folder = [file.modified for file in files], 0

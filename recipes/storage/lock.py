@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from recipes.storage._appends import REFUSED
+from recipes.storage.appends import REFUSED
 
 LOCK = ".lock"
 

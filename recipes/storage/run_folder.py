@@ -36,7 +36,7 @@ from recipes.configuration.config import check_value
 from recipes.configuration.search_path import CONF
 from recipes.configuration.settings import differing, settings
 from recipes.storage import migrations
-from recipes.storage._other_data import other_data
+from recipes.storage.other_data import other_data
 from recipes.storage.record import FILE, METRICS, SUPERSEDED
 from recipes.storage.run_files import read_yaml, reading
 

@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 from tqdm import tqdm
 
-from recipes.configuration._fingerprint import Digest
+from recipes.configuration.fingerprint import Digest
 from recipes.images.batches import Batches
 from recipes.storage.cache import atomic_write, cache_file, warn_unwritable
 from recipes.storage.lines import read_chunks

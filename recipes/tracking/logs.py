@@ -14,7 +14,7 @@ from secrets import token_hex
 from typing import Any, TextIO
 
 from recipes.configuration.environment import redacted
-from recipes.storage._appends import REFUSED
+from recipes.storage.appends import REFUSED
 
 LOG = "train.log"
 

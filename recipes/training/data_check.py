@@ -10,10 +10,10 @@ import lightning as L
 from omegaconf import DictConfig
 
 from recipes.configuration import environment
-from recipes.configuration._fingerprint import Digest, are_different, data_identity, is_built_in
+from recipes.configuration.fingerprint import Digest, are_different, data_identity, is_built_in
 from recipes.configuration.inventory import Inventory, check_inventory, described, inventory_of, report_lines
-from recipes.storage._other_data import IDENTITY
 from recipes.storage.data_files import Listing, Writes, are_edited, listing_of, signatures_of
+from recipes.storage.other_data import IDENTITY
 from recipes.tracking.logs import note
 from recipes.training.callbacks import from_all_ranks
 

@@ -23,19 +23,19 @@ from omegaconf import DictConfig, OmegaConf
 
 import lightning_slowmo
 from lightning_slowmo.commands.progress_bar import LIGHTNING_LOGGERS
-from recipes.configuration import _hydra_versions, arguments, environment
+from recipes.configuration import arguments, environment, hydra_versions
 from recipes.configuration.config import instantiated
 from recipes.configuration.settings import differing, settings
 from recipes.storage import run_folder, weights
-from recipes.storage._appends import rewrite_if_refused
+from recipes.storage.appends import rewrite_if_refused
 from recipes.storage.lock import holding
 from recipes.storage.record import Record
 from recipes.tracking import wandb_runs
 from recipes.tracking.logs import in_table, logged, note
-from recipes.training import _hardware, probe, slurm
-from recipes.training._commit import commit
+from recipes.training import hardware, probe, slurm
 from recipes.training.callbacks import EPOCH_LOSS, Progress, Watch, from_all_ranks
 from recipes.training.changed_settings import ApplyChangedSettings, keep_earlier_warm_up, peek, trained_with, with_seed
+from recipes.training.commit import commit
 from recipes.training.data_check import CheckData, writes_of
 from recipes.training.hyperparameters import conceal_hyperparameters
 from recipes.training.pace import KeepPace
@@ -141,7 +141,7 @@ def silence_libraries() -> None:
 def make_factories(config: DictConfig) -> dict[str, arguments.Factory]:
     """Return the functions that build the optimizer and the schedule, if the model asks for them."""
     made = {name: instantiated(config[name]) for name in arguments.requested(config.model) if config[name]}
-    return {name: arguments.Factory(_hydra_versions.plain(each)) for name, each in made.items() if each is not None}
+    return {name: arguments.Factory(hydra_versions.plain(each)) for name, each in made.items() if each is not None}
 
 
 def build(
@@ -227,7 +227,7 @@ def _conclude(
         paper=plain["paper"],
         options=plain["run"].get("options", []),
         settings=settings(plain),
-        device=_hardware.devices(trainer.strategy.root_device, trainer.world_size),
+        device=hardware.devices(trainer.strategy.root_device, trainer.world_size),
         **measured,
     )
     record.write(about.folder)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Sequence
 
-from recipes.configuration._command_lines.binarize import make_parser
+from recipes.configuration.command_lines.binarize import make_parser
 from recipes.configuration.overrides import override
 from recipes.translation.text import RawText
 

@@ -37,9 +37,9 @@ from recipes.translation.quiet_fairseq import sacremoses  # isort: skip
 from fairseq.data.iterators import EpochBatchIterator
 from fairseq.tasks.translation import TranslationConfig, TranslationTask
 
-from recipes.configuration._fingerprint import Digest
+from recipes.configuration.fingerprint import Digest
 from recipes.storage.lines import read_lines
-from recipes.translation import _binarized, _plain_text
+from recipes.translation import binarized, plain_text
 from recipes.translation.languages import language_code
 from recipes.translation.text import RawText
 
@@ -174,20 +174,20 @@ class TranslationData(L.LightningDataModule):
             self._check_files()
             config = translation_config(str(self.folder), self.source, self.target)
             files = (Path(config.data, f"dict.{language}.txt") for language in (self.source, self.target))
-            self._task = TranslationTask(config, *map(_binarized.read_dictionary, files))
+            self._task = TranslationTask(config, *map(binarized.read_dictionary, files))
         return self._task
 
     def _check_files(self) -> None:
-        _binarized.check_folder(self.folder, self.source, self.target)
+        binarized.check_folder(self.folder, self.source, self.target)
 
     def setup(self, stage: str) -> None:
         """Load the splits that a stage needs."""
         for split in {"fit": ("train", "valid"), "validate": ("valid",)}.get(stage, ("test",)):
-            _binarized.load(self.task, split)
+            binarized.load(self.task, split)
 
     def _dataset(self, split: str) -> Any:
         if split not in self.task.datasets:
-            _binarized.load(self.task, split)
+            binarized.load(self.task, split)
         return self.task.dataset(split)
 
     def _inventory(self) -> dict[str, int | str]:
@@ -207,7 +207,7 @@ class TranslationData(L.LightningDataModule):
             self.prepare_data()
         for dictionary in (self.task.source_dictionary, self.task.target_dictionary):
             digest.add_text("\n".join(dictionary.symbols))
-        for path in _binarized.split_files(Path(self.task.cfg.data), self.source, self.target):
+        for path in binarized.split_files(Path(self.task.cfg.data), self.source, self.target):
             digest.add_files([path])
         digest.add_text("\n".join(self._reference_file("test") or ()))
 
@@ -312,13 +312,13 @@ class TranslationData(L.LightningDataModule):
     def _plain_references(self, split: str, lines: list[str]) -> list[str]:
         """Return references in the form that :meth:`decode` gives: the same list if they are raw text."""
         targets = self._targets(split)
-        form = _plain_text.form_of(lines, targets, self._encoding, self._detokenize)
-        if encoding := self._encoding if form == "pieces" else _plain_text.encoding_of(lines):
-            lines = [_plain_text.joined(line, encoding) for line in lines]
+        form = plain_text.form_of(lines, targets, self._encoding, self._detokenize)
+        if encoding := self._encoding if form == "pieces" else plain_text.encoding_of(lines):
+            lines = [plain_text.joined(line, encoding) for line in lines]
         if (encoding or form == "words") and self._is_tokenized:
             lines = [self._detokenize(line) for line in lines]
-        words = [_plain_text.joined(line, self._encoding) for line in targets]
-        if _plain_text.is_encoded(words) and not _plain_text.is_encoded(lines[: len(words)]):
+        words = [plain_text.joined(line, self._encoding) for line in targets]
+        if plain_text.is_encoded(words) and not plain_text.is_encoded(lines[: len(words)]):
             raise ValueError(
                 f"With data.bpe={self.bpe!r}, translations stay encoded, as in {words[0]!r}, so BLEU cannot compare "
                 f"them with {split}.{self.target} in {self.task.cfg.data}. Set data.bpe as for fairseq's --remove-bpe, "
@@ -329,7 +329,7 @@ class TranslationData(L.LightningDataModule):
     def _targets(self, split: str) -> list[str]:
         """Return the tokens of a split's first target sentences, separated by spaces."""
         targets = self._dataset(split).tgt
-        return [self.task.target_dictionary.string(targets[i]) for i in range(min(len(targets), _plain_text.SAMPLE))]
+        return [self.task.target_dictionary.string(targets[i]) for i in range(min(len(targets), plain_text.SAMPLE))]
 
     @property
     def _scored_split(self) -> str:
@@ -339,17 +339,17 @@ class TranslationData(L.LightningDataModule):
     @cached_property
     def _encoding(self) -> str:
         """``bpe``, unless that is the default and the sentences have SentencePiece's marks instead."""
-        if self.bpe != _plain_text.SUBWORD_NMT:
+        if self.bpe != plain_text.SUBWORD_NMT:
             return self.bpe
-        return _plain_text.encoding_of(self._targets(self._scored_split)) or self.bpe
+        return plain_text.encoding_of(self._targets(self._scored_split)) or self.bpe
 
     @cached_property
     def _is_tokenized(self) -> bool:
         """False if joining SentencePiece's pieces already gives the references, which Moses would alter."""
         split = self._scored_split
-        if self._encoding != _plain_text.SENTENCEPIECE or (lines := self._reference_file(split)) is None:
+        if self._encoding != plain_text.SENTENCEPIECE or (lines := self._reference_file(split)) is None:
             return True
-        return _plain_text.form_of(lines, self._targets(split), self._encoding, self._detokenize) != "words"
+        return plain_text.form_of(lines, self._targets(split), self._encoding, self._detokenize) != "words"
 
     def _detokenize(self, line: str) -> str:
         return self._moses.detokenize(line.split())

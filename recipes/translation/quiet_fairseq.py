@@ -20,7 +20,7 @@ import torch
 from hydra.core.config_store import ConfigStore
 
 from lightning_slowmo.commands import FAIRSEQ_NEEDS_OLDER_PYTHON, install_command
-from recipes.configuration._hydra_versions import IS_1_3
+from recipes.configuration.hydra_versions import IS_1_3
 
 for _name in ("fairseq", "fairseq_cli"):
     logging.getLogger(_name).setLevel(logging.WARNING)

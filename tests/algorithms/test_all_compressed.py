@@ -24,7 +24,7 @@ from lightning_slowmo import (
 )
 from lightning_slowmo.algorithms.squarm import diverging_consensus_step, largest_consensus_step
 from lightning_slowmo.compression import QSGD, Cast, Identity, RandomK, Sign, SignTopK, TopK, seeded_generator
-from lightning_slowmo.engine._membership.base import Trigger
+from lightning_slowmo.engine.membership.base import Trigger
 from lightning_slowmo.topology import make
 from tests.algorithms.reference import gradients, rates
 from tests.algorithms.residuals import everyones, left_out

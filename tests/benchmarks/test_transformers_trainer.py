@@ -9,7 +9,7 @@ import pytest
 transformers = pytest.importorskip("transformers")
 
 from benchmarks.hosts.network import Unavailable, check  # noqa: E402
-from benchmarks.links._fine_tuning import Run  # noqa: E402
+from benchmarks.links.fine_tuning import Run  # noqa: E402
 from benchmarks.links.transformers_trainer import ALL, parse  # noqa: E402
 from benchmarks.result_rows import read_rows  # noqa: E402
 

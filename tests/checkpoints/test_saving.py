@@ -20,7 +20,7 @@ from lightning_slowmo.checkpoints.checkpoint_io import StreamingCheckpointIO
 from lightning_slowmo.checkpoints.file_names import name_in
 from lightning_slowmo.checkpoints.saving import Save
 from lightning_slowmo.checkpoints.worker_files import worker_file, worker_folder
-from lightning_slowmo.strategies._hooks import checkpoints as hooks
+from lightning_slowmo.strategies.hooks import checkpoints as hooks
 from tests.buckets import bucket
 from tests.harness import busy, run_trainers
 from tests.kills import killed_at_any_moment

@@ -11,7 +11,7 @@ from lightning_slowmo import PRESETS, DiLoCo, Engine, Sign, SignTopK, SQuARM, Wo
 from lightning_slowmo.engine.migrations.presets import OF_0_17, UP_TO, preset_of
 from lightning_slowmo.presets import SIMULATED
 from lightning_slowmo.runtime.settings import plain, rebuilt
-from lightning_slowmo.strategies._lightning.arguments import with_settings
+from lightning_slowmo.strategies.lightning.arguments import with_settings
 from tests.compat import runs
 from tests.compat.archives import archive
 

@@ -7,7 +7,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from lightning_slowmo import Engine, LocalSGD, Workers
 from lightning_slowmo.communication.checksums import launch_finite_check
-from lightning_slowmo.engine._tensors.drift_sample import DriftSample
+from lightning_slowmo.engine.tensors.drift_sample import DriftSample
 
 
 class Operators(TorchDispatchMode):

@@ -16,7 +16,7 @@ from lightning_slowmo import Lean, Uniform, Workers, local_steps, together
 from lightning_slowmo.commands.check.comparisons import ROUNDED, distance, limit_against_cpu, train_without_syncs
 from lightning_slowmo.communication.checksums import checksums, norms
 from lightning_slowmo.compression import Table, table
-from lightning_slowmo.engine._tensors.overwrites import WeightOverwriteDetector
+from lightning_slowmo.engine.tensors.overwrites import WeightOverwriteDetector
 from lightning_slowmo.kernels.orthogonalize import orthogonal_factor
 from lightning_slowmo.kernels.row_rules import norm_matched_mean, orthogonalized_mean
 from lightning_slowmo.runtime.all_reduce.chunks import reduce_by_width
@@ -44,9 +44,9 @@ BRANCHES = {
     "communication/scheduling.py": "test_nodes.py: it copies a transfer's messages through host memory",
     "runtime/peer_exchange.py": "test_on_pretend.py: it only reuses memory on the CPU",
     "runtime/report.py": "test_norms_and_drift_are_those_of_the_cpu",
-    "engine/_monitors/step_monitor.py": "test_updates_by_hand_get_a_warning_unless_a_cuda_graph_is_captured",
+    "engine/monitors/step_monitor.py": "test_updates_by_hand_get_a_warning_unless_a_cuda_graph_is_captured",
     "engine/engine.py": "test_nodes.py: it only waits",
-    "engine/_tensors/overwrites.py": "test_an_overwrite_is_detected_and_a_step_is_not",
+    "engine/tensors/overwrites.py": "test_an_overwrite_is_detected_and_a_step_is_not",
     "quantized/bucket_all_reduce.py": "test_quantized.py",
     "quantized/fsdp_hook.py": "test_shards.py",
     "strategies/simulated.py": "tests/strategies/test_simulated.py: it only swaps the random number generators",

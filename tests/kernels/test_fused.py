@@ -14,7 +14,7 @@ from lightning_slowmo import Engine, Lean, Uniform, Workers, kernels
 from lightning_slowmo.communication.buckets import Bucket
 from lightning_slowmo.compression import table
 from lightning_slowmo.compression.owner_messages import RowUniform, owner_messages
-from lightning_slowmo.engine._membership.fixed import describe_run
+from lightning_slowmo.engine.membership.fixed import describe_run
 from lightning_slowmo.kernels import PLAIN, SWITCH, kernels_for, orthogonalize, owned_blocks
 from lightning_slowmo.kernels.fused import FusedKernels
 from lightning_slowmo.kernels.owned_blocks import OwnedBlocks

@@ -13,7 +13,7 @@ from lightning_slowmo import QPRSGD, APMSqueeze, Engine, SQuARM, Workers
 from lightning_slowmo.algorithms.sketched_sgd import median
 from lightning_slowmo.communication.buckets import Bucket
 from lightning_slowmo.compression import QSGD, Cast, Sign, SignTopK, TopK, seeded_generator
-from lightning_slowmo.engine._membership.fixed import describe_run
+from lightning_slowmo.engine.membership.fixed import describe_run
 from lightning_slowmo.kernels import PLAIN, SWITCH
 from lightning_slowmo.kernels.codec import Codec
 from lightning_slowmo.kernels.fused import FusedKernels

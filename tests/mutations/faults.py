@@ -96,10 +96,10 @@ FAULTS = {
         "test_a_validation_between_syncs_is_quantized_and_does_not_change_training",
     ),
     "batch_norm_updates_during_an_all_reduce_are_lost": Fault(
-        "lightning_slowmo/engine/_tensors/buffers.py",
+        "lightning_slowmo/engine/tensors/buffers.py",
         "result = mean + (now - sent)",
         "result = mean + 0 * (now - sent)",
-        "tests/engine/_monitors/test_guard.py::"
+        "tests/engine/monitors/test_guard.py::"
         "test_statistics_keep_the_updates_that_they_get_while_their_average_is_in_flight",
     ),
     "workers_start_from_different_weights": Fault(
@@ -109,10 +109,10 @@ FAULTS = {
         "tests/engine/test_engine.py::test_workers_with_different_initial_weights_start_from_those_of_worker_0",
     ),
     "the_guard_misses_different_global_parameters": Fault(
-        "lightning_slowmo/engine/_monitors/guard.py",
+        "lightning_slowmo/engine/monitors/guard.py",
         "max(values), rel_tol=1e-6)",
         "max(values), rel_tol=1e-1)",
-        "tests/engine/_monitors/test_guard.py::test_global_parameters_that_differ_between_workers_are_repaired",
+        "tests/engine/monitors/test_guard.py::test_global_parameters_that_differ_between_workers_are_repaired",
     ),
     "models_of_different_dtypes_are_not_refused": Fault(
         "lightning_slowmo/strategies/trainer.py",
@@ -269,7 +269,7 @@ FAULTS = {
         "lightning_slowmo/communication/control_plane.py",
         "return bool(self.propose(name, int(arrived >= self.processes)))",
         "return arrived >= self.processes",
-        "tests/strategies/_fit/test_stopping.py::test_a_timed_barrier_gives_the_same_answer_to_a_straggler",
+        "tests/strategies/fit/test_stopping.py::test_a_timed_barrier_gives_the_same_answer_to_a_straggler",
     ),
     "a_call_sets_a_limit_without_all_promises": Fault(
         "lightning_slowmo/communication/gate.py",
@@ -433,38 +433,38 @@ FAULTS = {
         "test_each_worker_continues_with_its_own_loss_scale_from_a_checkpoint_of_today_and_of_0_2",
     ),
     "a_frozen_parameter_misses_its_last_average": Fault(
-        "lightning_slowmo/engine/_membership/agreement.py",
+        "lightning_slowmo/engine/membership/agreement.py",
         "if p in left and id(p) in runtime.stepped",
         "if p in left and id(p) not in runtime.stepped",
-        "tests/engine/_tensors/test_state.py::"
+        "tests/engine/tensors/test_state.py::"
         "test_a_layer_that_is_frozen_between_two_syncs_is_averaged_at_the_next[2-2]",
     ),
     "a_streamed_sync_applies_a_diverged_workers_values": Fault(
-        "lightning_slowmo/engine/_membership/fixed.py",
+        "lightning_slowmo/engine/membership/fixed.py",
         'known or any("nonfinite" in wait().anywhere for wait in unread)',
         "known",
-        "tests/engine/_membership/test_recovery.py::"
+        "tests/engine/membership/test_recovery.py::"
         "test_a_streamed_sync_with_a_diverged_worker_is_discarded_at_any_step_of_the_period[lean-2]",
     ),
     "closing_a_lease_gives_up_after_a_lost_race": Fault(
-        "lightning_slowmo/engine/_membership/lease.py",
+        "lightning_slowmo/engine/membership/lease.py",
         "        while self._closed_for < agreement:\n",
         "        if self._closed_for < agreement:\n",
-        "tests/engine/_membership/test_lease.py::"
+        "tests/engine/membership/test_lease.py::"
         "test_processes_of_any_speed_agree_after_the_same_step_within_a_lease_of_the_fastest[0]",
     ),
     "a_reset_worker_keeps_its_nan_moments": Fault(
-        "lightning_slowmo/engine/_membership/recovery.py",
+        "lightning_slowmo/engine/membership/recovery.py",
         "        if not ok:\n            reset_state(runtime.optimizer, runtime.held_parameters())\n",
         "",
         "tests/algorithms/test_all_compressed.py::"
         "test_nonfinite_values_raise_or_are_skipped_but_never_reach_other_workers[case0-3]",
     ),
     "a_reset_counts_the_diverged_workers_zeros": Fault(
-        "lightning_slowmo/engine/_membership/recovery.py",
+        "lightning_slowmo/engine/membership/recovery.py",
         "(workers.size / sum(shares.values()))",
         "1",
-        "tests/engine/_membership/test_recovery.py::"
+        "tests/engine/membership/test_recovery.py::"
         "test_all_workers_continue_from_the_average_of_those_that_have_not_diverged[3]",
     ),
     "a_resume_accepts_a_newer_format": Fault(
@@ -477,7 +477,7 @@ FAULTS = {
         "lightning_slowmo/checkpoints/checkpoint.py",
         "if found != gathered[0]]:",
         "if found[0] != gathered[0][0]]:",
-        "tests/engine/_tensors/test_state.py::test_a_checkpoint_in_an_optimizers_evaluation_mode_resumes_exactly[name]",
+        "tests/engine/tensors/test_state.py::test_a_checkpoint_in_an_optimizers_evaluation_mode_resumes_exactly[name]",
     ),
     "ranks_with_their_files_resume_without_the_others": Fault(
         "lightning_slowmo/checkpoints/checkpoint.py",
@@ -545,20 +545,20 @@ FAULTS = {
         "tests/checkpoints/test_tracker.py::test_a_search_that_ends_in_a_large_folder_proves_no_deletion",
     ),
     "a_rank_steps_beyond_max_steps": Fault(
-        "lightning_slowmo/strategies/_fit/step_limit.py",
+        "lightning_slowmo/strategies/fit/step_limit.py",
         '            self._patches.shadow(optimizer, "step", _only_run_closure)\n',
         "            pass\n",
-        "tests/strategies/_fit/test_step_limit.py::"
+        "tests/strategies/fit/test_step_limit.py::"
         "test_a_rank_that_another_needs_in_a_further_batch_runs_it_without_an_update",
     ),
     "one_rank_stops_alone": Fault(
-        "lightning_slowmo/strategies/_fit/stopping.py",
+        "lightning_slowmo/strategies/fit/stopping.py",
         '        self._trainer.should_stop = self._stop_state == "unanimous"\n',
         "",
         "tests/strategies/test_trainer_uneven.py::test_workers_with_uneven_data_take_equal_steps_and_stop_together",
     ),
     "an_exception_saves_diverged_weights": Fault(
-        "lightning_slowmo/strategies/_hooks/checkpoints.py",
+        "lightning_slowmo/strategies/hooks/checkpoints.py",
         "        if self._diverged_before_exception():\n            rank_zero_warn(",
         "        if False:\n            rank_zero_warn(",
         "tests/strategies/test_trainer_faults.py::"
@@ -571,16 +571,16 @@ FAULTS = {
         "tests/strategies/test_base_failed_fits.py::test_all_patches_are_undone_if_a_hook_for_exceptions_raises_too",
     ),
     "a_resume_loses_the_workers_loss_scale": Fault(
-        "lightning_slowmo/strategies/_hooks/checkpoints.py",
+        "lightning_slowmo/strategies/hooks/checkpoints.py",
         'if extra.get("precision"):',
         'if extra.get("scaler"):',
         "tests/compat/test_checkpoints.py::"
         "test_each_worker_continues_with_its_own_loss_scale_from_a_checkpoint_of_today_and_of_0_2",
     ),
     "slurms_signal_waits_for_the_validation": Fault(
-        "lightning_slowmo/strategies/_hooks/averaged_model.py",
+        "lightning_slowmo/strategies/hooks/averaged_model.py",
         "            self._stopping.interruptible = True\n",
         "",
-        "tests/strategies/_fit/test_stopping.py::test_slurms_signal_saves_at_once_in_a_validation",
+        "tests/strategies/fit/test_stopping.py::test_slurms_signal_saves_at_once_in_a_validation",
     ),
 }

@@ -161,7 +161,7 @@ def test_an_image_model_is_exported_without_its_data(tmp_path, capsys):
 
 def test_a_translation_checkpoint_alone_is_exported_and_translates_plain_text(tmp_path, monkeypatch, capsys):
     pytest.importorskip("fairseq_cli", reason="needs the translation extra")
-    from recipes.translation import RawText, _translate
+    from recipes.translation import RawText, translate
 
     pairs = {"A dog, please.": "Ein Hund, bitte.", "Two trees.": "Zwei Bäume."}
     for split in ("train", "valid", "test"):
@@ -180,12 +180,12 @@ def test_a_translation_checkpoint_alone_is_exported_and_translates_plain_text(tm
     assert Path("of_the_run/bpecodes").read_text() == Path("exported/bpecodes").read_text()
     capsys.readouterr()
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO("\n\n".join(pairs).encode())))
-    _translate.main(["exported"])
+    translate.main(["exported"])
     assert capsys.readouterr().out == "\n\n".join(pairs.values()) + "\n"
     piped = "\r\n".join(["A dog, ple\u00adase.", "dog " * 1024, "Two trees."]).encode("utf-8-sig")
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(piped), "utf-8"))
     with pytest.raises(SystemExit, match=r"^Line 2 was left blank: it has \d+ tokens, and the model takes 1024"):
-        _translate.main(["exported"])
+        translate.main(["exported"])
     assert capsys.readouterr().out == "\n\n".join(pairs.values()) + "\n"
 
     call = "open('ran', 'w').close() or 1"
@@ -198,5 +198,5 @@ def test_a_translation_checkpoint_alone_is_exported_and_translates_plain_text(tm
         config = export["cfg"] | {section: export["cfg"][section] | {key: value}}
         torch.save(export | {"cfg": config}, "exported/model.pt")
         with pytest.raises(SystemExit, match=f"{key}=.*--trust-code"):
-            _translate.main(["exported"])
+            translate.main(["exported"])
     assert not Path("ran").exists()

@@ -10,7 +10,7 @@ import pytest
 import yaml
 from omegaconf import OmegaConf
 
-from recipes.configuration._hydra_versions import register_resolver
+from recipes.configuration.hydra_versions import register_resolver
 from recipes.configuration.targets import check_targets
 from recipes.evaluate import load_model, main
 from recipes.evaluation.configuration import GROUPS

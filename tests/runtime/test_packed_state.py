@@ -7,7 +7,7 @@ import torch
 
 from lightning_slowmo import Lean, LocalSGD, SlowMo, local_steps
 from lightning_slowmo.elastic.quorum import backup
-from lightning_slowmo.runtime._packed_state import copied
+from lightning_slowmo.runtime.packed_state import copied
 from tests.algorithms.presets import DISTINCT_PRESETS, TAKES_ADAM, TAKES_PLAIN_SGD, configured
 from tests.on_workers import simulate
 from tests.runtime.low_bits import (

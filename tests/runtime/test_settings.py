@@ -12,7 +12,7 @@ import torch
 from lightning_slowmo import PRESETS, QSR, DiLoCo, Engine, Gossip, Identity, Ramp, SlowMo, Stages, TopK, Workers
 from lightning_slowmo.presets import SIMULATED
 from lightning_slowmo.runtime.settings import plain, rebuilt
-from lightning_slowmo.strategies._lightning.arguments import with_settings
+from lightning_slowmo.strategies.lightning.arguments import with_settings
 from lightning_slowmo.topology import make
 
 pytestmark = [pytest.mark.core, pytest.mark.filterwarnings("error:The run resumes with other settings")]

@@ -9,8 +9,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_slowmo.communication.buckets import Bucket, repeated
-from lightning_slowmo.runtime._packed_state import editing
 from lightning_slowmo.runtime.optimizer_probes import is_per_element_state
+from lightning_slowmo.runtime.packed_state import editing
 
 STEADY = 0.5
 """Cosine between a worker's consecutive updates from which it counts as descending steadily, and not as oscillating."""

@@ -17,8 +17,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lightning_slowmo.communication.buckets import Bucket
-from lightning_slowmo.runtime._packed_state import unpacked
 from lightning_slowmo.runtime.optimizer_probes import is_per_element_state
+from lightning_slowmo.runtime.packed_state import unpacked
 
 SECOND_MOMENTS = "exp_avg_sq", "sum", "square_avg"
 """State keys of the second moment: of Adam and its variants, including SparseAdam; of Adagrad; of RMSprop."""

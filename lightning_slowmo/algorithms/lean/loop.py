@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_slowmo.algorithms.lean._advice import warn_of_muon
+from lightning_slowmo.algorithms.lean.advice import warn_of_muon
 from lightning_slowmo.algorithms.lean.all_reduce import BlockMean, OuterStep
 from lightning_slowmo.algorithms.lean.blocks import BLOCKS
 from lightning_slowmo.algorithms.lean.damping import dense_momenta, prepare_damping
@@ -32,11 +32,11 @@ from lightning_slowmo.communication.layout import Slices
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Identity, Uniform
 from lightning_slowmo.kernels import PLAIN, Kernels, kernels_for
-from lightning_slowmo.runtime._packed_state import editing
 from lightning_slowmo.runtime.all_reduce.residuals import first_residual
 from lightning_slowmo.runtime.base import learning_rates
 from lightning_slowmo.runtime.optimizer_probes import has_sgd_momentum, proportional
 from lightning_slowmo.runtime.outer_loop import OuterLoop
+from lightning_slowmo.runtime.packed_state import editing
 from lightning_slowmo.runtime.pending_sync import PendingSync
 
 if TYPE_CHECKING:

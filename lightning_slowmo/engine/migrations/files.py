@@ -18,11 +18,11 @@ from torch.nn import Module
 from lightning_slowmo.algorithms.lean import Lean
 from lightning_slowmo.communication.buckets import local_tensor, precise
 from lightning_slowmo.communication.checksums import norms
-from lightning_slowmo.engine._tensors.state import shared_tensors
 from lightning_slowmo.engine.migrations.nested_states import NestedState, listed_order
 from lightning_slowmo.engine.migrations.presets import settings_of
 from lightning_slowmo.engine.migrations.run import Run
 from lightning_slowmo.engine.migrations.shards import PART, joined_states
+from lightning_slowmo.engine.tensors.state import shared_tensors
 from lightning_slowmo.runtime.settings import resumed
 from lightning_slowmo.runtime.tensor_names import by_name, without_wrappers
 

@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from lightning_slowmo.communication.layout import local_shard
-from lightning_slowmo.runtime._packed_state import unpacked
+from lightning_slowmo.runtime.packed_state import unpacked
 
 PART = "local part of a sharded tensor"
 """The key of a process's shard in an optimizer's state of format 2."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import wraps
 from typing import Any, cast
 
-from lightning_slowmo.strategies._lightning.command_line import Constructor
+from lightning_slowmo.strategies.lightning.command_line import Constructor
 
 COUNTERPARTS = {
     "auto_wrap_policy": "call fully_shard on each block",

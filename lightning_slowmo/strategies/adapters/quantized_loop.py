@@ -18,9 +18,9 @@ from lightning_slowmo.quantized.fsdp_hook import QuantizedFSDPHook, register_qua
 from lightning_slowmo.quantized.model_mesh import is_sharded
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.report import SyncReport
-from lightning_slowmo.strategies._lightning.arguments import with_settings
 from lightning_slowmo.strategies.adapters.ddp_wrappers import wrappers_in
 from lightning_slowmo.strategies.adapters.quantized_options import arguments_of, check_known, check_node, settings_of
+from lightning_slowmo.strategies.lightning.arguments import with_settings
 
 
 class EqualModels:

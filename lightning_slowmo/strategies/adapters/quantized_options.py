@@ -10,9 +10,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.checks import check
-from lightning_slowmo.strategies._lightning.arguments import advice
-from lightning_slowmo.strategies._lightning.command_line import setting_types
 from lightning_slowmo.strategies.adapters.ddp_options import DDP_OPTIONS
+from lightning_slowmo.strategies.lightning.arguments import advice
+from lightning_slowmo.strategies.lightning.command_line import setting_types
 
 OWN_HOOK_OPTIONS = "ddp_comm_state", "ddp_comm_hook", "ddp_comm_wrapper"
 

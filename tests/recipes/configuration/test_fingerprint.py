@@ -10,8 +10,8 @@ import lightning as L
 import numpy as np
 import pytest
 
-from recipes.configuration import _fingerprint
-from recipes.configuration._fingerprint import Digest, data_identity
+from recipes.configuration import fingerprint as _fingerprint
+from recipes.configuration.fingerprint import Digest, data_identity
 from recipes.images import MNIST, Cifar10, Digits, ImageNet
 from recipes.text import TextFile
 from tests.recipes.data import write_mnist, write_tree

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes.configuration._folders import output_folder
+from recipes.configuration.folders import output_folder
 
 
 @pytest.mark.parametrize(

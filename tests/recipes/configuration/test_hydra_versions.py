@@ -8,12 +8,12 @@ import pytest
 import torch
 from omegaconf import OmegaConf
 
-from recipes.configuration import _hydra_versions
+from recipes.configuration import hydra_versions
 from recipes.configuration.config import instantiated
 from tests.preloaded import python
 from tests.recipes.small_runs import CONF, TINY, command, finish
 
-pytestmark = pytest.mark.skipif(_hydra_versions.IS_1_3, reason="needs Hydra 1.4")
+pytestmark = pytest.mark.skipif(hydra_versions.IS_1_3, reason="needs Hydra 1.4")
 
 
 def test_a_partial_at_any_depth_is_pickled_as_a_plain_one():

@@ -9,7 +9,7 @@ from torch import nn
 
 from benchmarks.accuracy import fresh_statistics
 from lightning_slowmo import SimulatedStrategy, SQuARM
-from lightning_slowmo.engine._monitors.mixing import FEWEST_MIXINGS, mixing_time
+from lightning_slowmo.engine.monitors.mixing import FEWEST_MIXINGS, mixing_time
 from recipes.configuration.config import instantiated
 from recipes.configuration.tables import TABLES
 from recipes.images import Digits, ImageClassifier

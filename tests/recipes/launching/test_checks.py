@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from recipes.configuration.tables import CONF, TABLES, chosen, compose_train
-from recipes.launching import _sweep_grid, sweeps
-from recipes.launching._sbatch import requested_by_user, too_few_gpus
+from recipes.launching import sweep_grid, sweeps
 from recipes.launching.jobs import Job
+from recipes.launching.sbatch import requested_by_user, too_few_gpus
 from recipes.reproduce import pool
 from recipes.reproduce.__main__ import main
 from recipes.storage.lock import FolderInUse, holding
@@ -187,7 +187,7 @@ def test_a_request_is_compared_with_the_devices_of_two_nodes(option, is_too_few)
     [("MaxArraySize = 1001", 1001), ("MaxArraySize = 9999 SchedulerParameters = max_array_tasks=500", 500)],
 )
 def test_a_sweep_beyond_the_array_size_is_refused(settings, limit, submitted, tmp_path, monkeypatch):
-    monkeypatch.setattr(_sweep_grid, "SAMPLE", 2)
+    monkeypatch.setattr(sweep_grid, "SAMPLE", 2)
     fake_slurm.install(tmp_path, scontrol=f"echo {settings}")
     with pytest.raises(SystemExit, match=f"array of 1,002 jobs.* Add hydra.sweeper.max_batch_size={limit},"):
         slurm_request("seed=range(0,501)", "strategy=slowmo,sgp")

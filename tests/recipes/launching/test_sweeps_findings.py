@@ -6,7 +6,7 @@ from importlib.util import find_spec
 
 import pytest
 
-from recipes.launching._sweep_grid import SAMPLE, sample
+from recipes.launching.sweep_grid import SAMPLE, sample
 from tests.recipes.launching import starts
 from tests.recipes.launching.starts import start
 

@@ -20,8 +20,8 @@ from matplotlib.figure import Figure
 from omegaconf import OmegaConf
 
 from lightning_slowmo.colours import COLOURS
-from recipes.configuration._hydra_versions import register_resolver
 from recipes.configuration.composition import settings_of
+from recipes.configuration.hydra_versions import register_resolver
 from recipes.configuration.tables import compose_train
 from recipes.report import plots, summary
 from recipes.report.__main__ import main

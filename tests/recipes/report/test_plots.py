@@ -11,7 +11,7 @@ from fontTools.pens.ttGlyphPen import TTGlyphPen
 from matplotlib import font_manager
 from matplotlib.text import Text
 
-from recipes.report import _fonts, plots
+from recipes.report import fonts, plots
 from recipes.report.runs import Problem
 from tests.recipes.report.grids import SLOW_MOMENTUM, SYNC_EVERY, axes_of, row
 
@@ -111,9 +111,9 @@ def installed_fonts(monkeypatch):
     paths = []
     monkeypatch.setattr(font_manager, "findSystemFonts", lambda: paths)
     monkeypatch.setattr(font_manager.fontManager, "ttflist", [*font_manager.fontManager.ttflist])
-    _fonts.fallbacks.cache_clear()
+    fonts.fallbacks.cache_clear()
     yield paths
-    _fonts.fallbacks.cache_clear()
+    fonts.fallbacks.cache_clear()
 
 
 def write_font(path, character):

@@ -14,7 +14,7 @@ import pytest
 
 from recipes.report import plots, summary
 from recipes.report.__main__ import main, write
-from recipes.report._origin import Origin
+from recipes.report.origin import Origin
 from recipes.report.predicted import Network
 from recipes.report.runs import Group, Problem
 from recipes.report.target import choose_target

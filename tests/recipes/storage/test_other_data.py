@@ -118,8 +118,8 @@ def test_an_interrupted_run_does_not_resume_on_edited_data(words):
 
 
 def test_an_edit_outside_the_sample_of_a_built_in_module_is_found(monkeypatch):
-    monkeypatch.setattr("recipes.configuration._fingerprint.MOST_BYTES", 16)
-    monkeypatch.setattr("recipes.configuration._fingerprint.BLOCK_BYTES", 4)
+    monkeypatch.setattr("recipes.configuration.fingerprint.MOST_BYTES", 16)
+    monkeypatch.setattr("recipes.configuration.fingerprint.BLOCK_BYTES", 4)
     text, words = Path("english/data/input.txt"), IN_PLACE["built-in"]
     text.write_text(500 * "yes, no ")
     before = train(*words)

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from recipes.tracking.logs import IN_TABLE
-from recipes.training._first_line import print_first_line
+from recipes.training.first_line import print_first_line
 from tests.recipes.small_runs import CONF
 
 

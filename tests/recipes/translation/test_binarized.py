@@ -9,7 +9,7 @@ from omegaconf import OmegaConf
 
 pytest.importorskip("fairseq_cli", reason="needs the translation extra")
 
-from recipes.configuration._fingerprint import data_identity
+from recipes.configuration.fingerprint import data_identity
 from recipes.configuration.inventory import check_inventory
 from recipes.translation import TranslationData
 from recipes.translation.languages import corpus_bleu

@@ -1,0 +1,261 @@
+"""The rule for each kind of state. Syncs, validation, checkpoints and the end of training all use these rules.
+
+=============================  ===========================================  ========================
+state                          at a sync                                    in the averaged model
+=============================  ===========================================  ========================
+trained parameters             as the algorithm prescribes                  average
+tensors in their memory        follow them                                  follow them
+Kahan buffers                  part of their weights                        stay local
+unowned parameters             averaged if they differ                      average
+frozen parameters              stay local                                   average
+batch-norm statistics          averaged once per period of an outer loop    average
+other buffers                  worker 0's, as with DDP                      worker 0's
+weight copies in an            shifted with the weights; averaged if the    average
+optimizer's state              weights become identical
+LBFGS's history                forgets the last step                        stays local
+other optimizer state          as ``inner_buffers`` prescribes              stays local
+=============================  ===========================================  ========================
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+from torch.nn.parameter import is_lazy
+from torch.optim import Optimizer
+
+from lightning_slowmo.communication.buckets import buckets, local_tensor, wait_for
+from lightning_slowmo.communication.checksums import checksums
+from lightning_slowmo.communication.packed_weights import as_stored, stored_parts
+from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.runtime.base import Runtime
+from lightning_slowmo.runtime.inner_state import average_state
+from lightning_slowmo.runtime.optimizer_probes import is_per_element_state, weight_copy_keys
+from lightning_slowmo.runtime.packed_state import editing
+from lightning_slowmo.runtime.tensor_names import by_name
+
+# The model ------------------------------------------------------------------------------------------------------------
+
+
+def ignored_names(module: Module) -> set[str]:
+    """Return the full names of the tensors that the module, or any module inside it, sets DDP to ignore."""
+    attribute = "_ddp_params_and_buffers_to_ignore"
+    lists = ((prefix, getattr(part, attribute, ())) for prefix, part in module.named_modules())
+    return {f"{prefix}.{name}" if prefix else name for prefix, names in lists for name in names}
+
+
+def shared_tensors(module: Module) -> dict[str, Tensor]:
+    """Return the parameters and persistent buffers of a module by name, except those that DDP is set to ignore.
+
+    Raises:
+        ValueError: if a layer such as ``LazyLinear`` is not initialized yet.
+    """
+    ignored = ignored_names(module)
+    for prefix, owner in module.named_modules():
+        ignored |= {f"{prefix}.{name}".lstrip(".") for name in getattr(owner, "_non_persistent_buffers_set", ())}
+    tensors = (*module.named_parameters(), *module.named_buffers())
+    if lazy := next((name for name, t in tensors if is_lazy(t)), None):
+        raise ValueError(f"{lazy} has no shape yet: call the model with a batch before training, as for DDP.")
+    return as_stored(by_name((name, t) for name, t in tensors if name not in ignored and t.numel()))
+
+
+def shared_buffers(module: Module) -> dict[str, Tensor]:
+    """Return the buffers that DDP would broadcast, by name. These include the non-persistent ones."""
+    ignored = ignored_names(module)
+    named = ((name, t) for name, t in module.named_buffers() if name not in ignored and not is_lazy(t))
+    dense = ((name, t) for name, t in named if t.numel() and t.layout is torch.strided and not t.is_meta)
+    return as_stored(by_name(dense))
+
+
+def batch_norm_statistics(module: Module) -> set[Tensor]:
+    """Return the running means and variances of the module's normalization layers."""
+    layers = [part for part in module.modules() if isinstance(part, torch.nn.modules.batchnorm._NormBase)]
+    return {t for layer in layers for t in layer.buffers(recurse=False) if t.is_floating_point()}
+
+
+def ddp_ignored_tensors(module: Module) -> dict[str, Tensor]:
+    """Return the tensors that DDP is set to ignore, by name. They stay local to each worker."""
+    ignored, named = ignored_names(module), (*module.named_parameters(), *module.named_buffers())
+    return as_stored(by_name((name, t) for name, t in named if name in ignored))
+
+
+def averaged_tensors(module: Module) -> set[Tensor]:
+    """Return the tensors that can be averaged over the workers: parameters and batch-norm statistics.
+
+    Other buffers cannot: an average of unit vectors is not a unit vector, and an average of codebooks is no codebook.
+    """
+    return {p for p in module.parameters() if p.is_floating_point() or p.is_complex()} | batch_norm_statistics(module)
+
+
+@contextmanager
+def keeping_versions(module: Module) -> Iterator[None]:
+    """Let a sync run between a forward and a backward pass, which then combines new weights with old activations."""
+    tensors = [t for t in (*module.parameters(), *module.buffers()) if not is_lazy(t) and not t.is_inference()]
+    with torch.inference_mode(False), torch.autograd._unsafe_preserve_version_counter(tuple(tensors)):
+        yield
+
+
+def same_shape_tensors(workers: Workers, module: Module, exclude: Container[Tensor]) -> list[Tensor]:
+    """Collective: return the parameters and buffers outside ``exclude`` with one shape and dtype on all workers."""
+    tensors = {name: t for name, t in (shared_tensors(module) | shared_buffers(module)).items() if t not in exclude}
+    shapes = {name: f"{list(t.shape)} {t.dtype}" for name, t in tensors.items()}
+    gathered = workers.gather_objects(shapes)
+    return [t for name, t in tensors.items() if all(row.get(name) == shapes[name] for row in gathered)]
+
+
+def differing_tensors(workers: Workers, tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Collective: compare checksums, and return the tensors that are not identical on all workers."""
+    if workers.size == 1 or not tensors:
+        return []
+    rows = wait_for(workers.all_gather(checksums(tensors).to(tensors[0].device)))
+    return [t for t, differs in zip(tensors, (rows != rows[0]).any(0).tolist(), strict=True) if differs]
+
+
+def replicated_in_node(workers: Workers, parameters: Sequence[Tensor]) -> bool:
+    """Collective: return whether each worker has several processes with the same parameters, rather than shards."""
+    if workers.node is None:
+        return False
+    sharded = any(hasattr(p, "_local_tensor") for p in parameters) or differing_tensors(
+        Workers(workers.node), parameters
+    )
+    return not any(workers.gather_objects(bool(sharded)))
+
+
+@torch.no_grad()
+def broadcast(workers: Workers, tensors: Sequence[Tensor]) -> None:
+    """Collective: overwrite tensors with worker 0's values."""
+    for bucket in buckets([[x for t in tensors for x in stored_parts(t)]]):
+        x = torch.cat([t.reshape(-1) for t in bucket.tensors])
+        wait_for(workers.broadcast(x.view(torch.uint8)))  # as bytes: backends lack bool and int16
+        bucket.write(x)
+
+
+def broadcast_if_different(workers: Workers, tensors: Sequence[Tensor]) -> None:
+    """Collective: overwrite tensors with worker 0's values, sending only the tensors that differ."""
+    with workers.overhead():
+        broadcast(workers, differing_tensors(workers, tensors))
+
+
+@contextmanager
+def trained_as_agreed(runtime: Runtime) -> Iterator[None]:
+    """Set ``requires_grad`` in this context such that a runtime syncs the parameters that all have agreed on.
+
+    They do not change within it, so the runtime lists them only once.
+    """
+    groups = runtime.trained_groups()
+    trained = [p for group in groups for p in group]
+    differing = () if [*map(id, trained)] == [*map(id, runtime.synced)] else set(trained) ^ set(runtime.synced)
+    for p in differing:
+        p.requires_grad_(not p.requires_grad)
+    runtime._groups_in_sync = None if differing else groups
+    try:
+        yield
+    finally:
+        runtime._groups_in_sync = None
+        for p in differing:
+            p.requires_grad_(not p.requires_grad)
+
+
+# The order of parameters ----------------------------------------------------------------------------------------------
+
+Order = list[list[list[str]]]
+"""For each optimizer, the names of the parameters in each of its groups."""
+
+
+def parameter_names(module: Module, optimizers: Iterable[Optimizer]) -> dict[Tensor, str]:
+    """Return the name of each optimized parameter: its name in the module, or else its position in the optimizer."""
+    known, names = {p: name for name, p in by_name(module.named_parameters()).items()}, {}
+    for number, optimizer in enumerate(optimizers):
+        for index, group in enumerate(optimizer.param_groups):
+            for position, p in enumerate(group["params"]):
+                names[p] = known.get(p, f"{number}.{index}.{position}")
+    return names
+
+
+def parameter_order(module: Module, optimizers: Sequence[Optimizer]) -> Order:
+    """Return the order in which optimizers hold their parameters and save their state."""
+    names = parameter_names(module, optimizers)
+    return [[[names[p] for p in group["params"]] for group in optimizer.param_groups] for optimizer in optimizers]
+
+
+def reorder_parameters(module: Module, optimizers: Sequence[Optimizer], order: Order) -> None:
+    """Sort each parameter group into the given order, if it contains the same parameters."""
+    names = parameter_names(module, optimizers)
+    for optimizer, groups in zip(optimizers, order, strict=False):
+        for group, wanted in zip(optimizer.param_groups, groups, strict=False):
+            position = {name: index for index, name in enumerate(wanted)}
+            if position.keys() == {names[p] for p in group["params"]}:
+                group["params"].sort(key=lambda p, position=position: position[names[p]])
+
+
+def agree_on_parameter_order(workers: Workers, module: Module, optimizers: Sequence[Optimizer]) -> None:
+    """Collective: sort parameter groups into the module's order if their order differs between workers.
+
+    Groups built from sets differ in this way, and buckets and checkpoints follow the optimizer's order.
+    """
+    local = parameter_order(module, optimizers)
+    if any(order != local for order in workers.gather_objects(local)):
+        position = {name: index for index, name in enumerate(by_name(module.named_parameters()))}
+        order = [[sorted(group, key=lambda name: position.get(name, len(position))) for group in o] for o in local]
+        reorder_parameters(module, optimizers, order)
+
+
+# Optimizer state that depends on the weights --------------------------------------------------------------------------
+
+
+def weight_copies(runtime: Runtime) -> list[tuple[Tensor, Tensor]]:
+    """Return each copy of a weight in the optimizer's state, as in schedule-free optimizers, with that weight."""
+    names, state = weight_copy_keys(runtime.optimizer), runtime.optimizer.state
+    weights = [p for p in runtime.trained_parameters() if p in state] if names else []
+    return [(state[p][name], p) for p in weights for name in names if is_per_element_state(state[p].get(name), p)]
+
+
+def average_weight_copies(runtime: Runtime) -> None:
+    """Collective: average the weight copies in the optimizer's state."""
+    if names := weight_copy_keys(runtime.optimizer):
+        average_state(runtime.workers, runtime.optimizer, runtime.trained_groups(), *names)
+
+
+def train_mode_holders(runtimes: Sequence[Runtime]) -> list[dict[str, Any]]:
+    """Return the dictionaries in which optimizers record whether they hold training or evaluation weights."""
+    holders = [holder for r in runtimes for holder in (vars(r.optimizer), *r.optimizer.param_groups)]
+    return [holder for holder in holders if "train_mode" in holder]
+
+
+def shift_weight_copies(runtime: Runtime) -> AbstractContextManager[None]:
+    """Shift the optimizer's weight copies by as much as the algorithm changes the weights in this context."""
+    return torch.no_grad() if runtime.passive or not weight_copy_keys(runtime.optimizer) else _shifting(runtime)
+
+
+@contextmanager
+def _shifting(runtime: Runtime) -> Iterator[None]:
+    was_equal, copies = runtime.parameters_identical, weight_copies(runtime)
+    with torch.no_grad():
+        for copy, p in copies:
+            with editing([copy]) as (values,):
+                local_tensor(values).sub_(local_tensor(p))
+        yield
+        if runtime.parameters_identical and not was_equal:
+            average_weight_copies(runtime)
+        for copy, p in copies:
+            with editing([copy]) as (values,):
+                local_tensor(values).add_(local_tensor(p))
+
+
+def outer_step(runtime: Runtime) -> None:
+    """Apply the outer step if one is due, and keep LBFGS from estimating curvature across two batches.
+
+    Between batches the gradient also changes because the data or the averaged weights do. LBFGS would mistake that for
+    curvature and diverge.
+    """
+    with shift_weight_copies(runtime) if runtime.outer_step_due else nullcontext():
+        runtime.apply_outer_step()
+    first: Any = next((p for group in runtime.optimizer.param_groups for p in group["params"]), None)
+    history: dict[str, Any] = runtime.optimizer.state.get(first, {})
+    if "old_dirs" in history and not (runtime.in_lockstep or runtime.passive):
+        history["t"] = 0.0  # the length of the last step: a zero step adds nothing to the history
