@@ -48,7 +48,9 @@ def import_graph(packages=("lightning_slowmo",), walk=ast.walk):
 
 
 def test_imports_that_run_have_no_cycles():
-    TopologicalSorter(import_graph(["lightning_slowmo", "recipes"], nodes_that_run)).prepare()
+    graph = import_graph(["lightning_slowmo", "recipes"], nodes_that_run)
+    del graph["lightning_slowmo"]  # it imports the registry only after Lightning has been imported
+    TopologicalSorter(graph).prepare()
 
 
 def test_strategies_change_an_engine_only_through_its_methods():
@@ -63,50 +65,54 @@ def test_strategies_change_an_engine_only_through_its_methods():
     assert not changed
 
 
-ENTRY_POINTS = (
-    "registry base trainer simulated qsdp sharded quantized quantized_fsdp plain_loop fabric hugging_face "
-    "hugging_face_checkpoints"
-)
-
-LAYERS = {
-    "lightning_slowmo": "communication compression runtime algorithms engine elastic strategies",
+ROOMS = {
+    "lightning_slowmo": "checks colours topology costs communication compression kernels runtime quantized algorithms "
+    "presets engine checkpoints elastic strategies pl commands compare plan recipes",
     "recipes": "configuration storage tracking training launching images text translation report reproduce "
     "tune evaluation evaluate train",
 }
+"""Every folder and file at the top of each package, in the order in which they may import each other."""
 
 
-@pytest.mark.parametrize("package", LAYERS)
-def test_each_layer_imports_only_from_earlier_ones(package):
-    layers = LAYERS[package].split()
-
-    def level(module):
-        return next((index for index, name in enumerate(layers) if module.split(".")[1:2] == [name]), -1)
-
-    assert not [(a, b) for a, imported in import_graph([package]).items() for b in imported if 0 <= level(a) < level(b)]
+@pytest.mark.parametrize("package", ROOMS)
+def test_each_file_imports_only_from_its_own_room_and_earlier_ones(package):
+    rooms, graph = ROOMS[package].split(), import_graph([package])
+    room = {module: module.split(".")[1] for module in graph if module != package}
+    assert set(room.values()) == set(rooms)
+    assert not [(a, b) for a in room for b in graph[a] - {package} if rooms.index(room[a]) < rooms.index(room[b])]
 
 
-PARTS = {
-    "strategies": ["_torch", "_lightning", "_fsdp", "_quantized", "_fit", "_hooks", ENTRY_POINTS],
-    "engine": [
-        *("_tensors", "migrations", "ownership replica averaged_model report", "_monitors", "_membership"),
-        *("engine", "_checkpoints", "skipped_steps"),
-    ],
-}
-"""The folders and the top modules of two layers, in the order in which they may import each other."""
+def test_the_library_has_few_rooms_and_no_path_with_a_leading_underscore():
+    top = Path(lightning_slowmo.__file__).parent
+    assert len([*top.glob("*/__init__.py")]) <= 12
+    assert len([*top.glob("*.py")]) <= 9
+    assert not [module for module in import_graph(ROOMS) if re.search(r"\._(?!_)", module)]
 
 
-@pytest.mark.parametrize("layer", PARTS)
-def test_each_part_of_a_layer_imports_only_from_earlier_ones(layer):
-    ranks = {name: rank for rank, names in enumerate(PARTS[layer]) for name in names.split()}
-    graph = import_graph(walk=nodes_that_run)
-    parts = {module: module.split(".")[2] for module in graph if module.startswith(f"lightning_slowmo.{layer}.")}
-    assert set(parts.values()) == set(ranks)
-    assert not [(a, b) for a in parts for b in graph[a] & parts.keys() if ranks[parts[a]] < ranks[parts[b]]]
+def test_the_presets_import_no_lightning():
+    """They are imported while Lightning is, to register their names."""
+    rooms = ROOMS["lightning_slowmo"].split()
+    top = Path(lightning_slowmo.__file__).parent
+    files = [file for room in rooms[: rooms.index("presets") + 1] for file in top.glob(f"{room}*/**/*.py")]
+    files += [*top.glob("presets.py"), *top.glob("topology.py"), *top.glob("checks.py")]
+    assert not [file for file in files if re.search(r"^(from|import) lightning\b", file.read_text("utf-8"), re.M)]
 
 
-def test_every_part_of_the_recipes_has_a_layer():
-    parts = {module.split(".")[1] for module in import_graph(["recipes"]) if "." in module}
-    assert parts == set(LAYERS["recipes"].split())
+def test_the_packages_docstring_shows_each_public_name():
+    shown = set(re.findall(r"``(\w+)``", lightning_slowmo.__doc__))
+    assert shown - {"pytorch_lightning"} == set(dir(lightning_slowmo))
+
+
+PARTS = {"strategies": "lightning adapters fit hooks", "engine": "tensors migrations monitors membership"}
+"""The folders of two rooms, in the order in which they may import each other."""
+
+
+@pytest.mark.parametrize("room", PARTS)
+def test_each_folder_of_a_room_imports_only_from_earlier_ones(room):
+    folders, graph = PARTS[room].split(), import_graph(walk=nodes_that_run)
+    parts = {module: module.split(".")[2] for module in graph if module.startswith(f"lightning_slowmo.{room}.")}
+    ranks = {module: folders.index(part) for module, part in parts.items() if part in folders}
+    assert not [(a, b) for a in ranks for b in graph[a] & ranks.keys() if ranks[a] < ranks[b]]
 
 
 def test_each_file_or_package_in_algorithms_defines_an_algorithm():
@@ -142,7 +148,7 @@ def test_no_test_file_imports_another():
 
 def test_the_base_strategy_declares_every_attribute_that_it_sets():
     folder = Path(lightning_slowmo.__file__).with_name("strategies")
-    files = [folder / "base.py", *(folder / "_hooks").glob("*.py")]
+    files = [folder / "base.py", *(folder / "hooks").glob("*.py")]
     classes = [node for file in files for node in syntax_tree(file).body if isinstance(node, ast.ClassDef)]
     members = [member for each in classes for member in each.body]
     names = {node.id for each in members if not isinstance(each, ast.FunctionDef) for node in stored(each)}

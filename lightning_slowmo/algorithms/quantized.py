@@ -15,11 +15,11 @@ from lightning_slowmo.costs.model import EXCHANGES, HIDDEN
 from lightning_slowmo.quantized.advice import warn_if_mostly_vectors
 from lightning_slowmo.quantized.all_reduce import PASSES_PER_STEP, QuantizedAllReduce
 from lightning_slowmo.quantized.settings import QuantizedSettings
-from lightning_slowmo.runtime.base import Algorithm, Runtime
+from lightning_slowmo.runtime.base import Runtime
 
 
 @dataclass(frozen=True)
-class Quantized(QuantizedSettings, Algorithm):
+class Quantized(QuantizedSettings):
     """Average the gradients at every step with a reduce-scatter and an all-gather of 4 or 8 bits.
 
     With the gradient ``g_i`` of each of n workers, all ranks get the same bits of ``Q(mean_i Q(g_i))``. ``Q`` rounds

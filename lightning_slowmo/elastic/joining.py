@@ -12,7 +12,7 @@ from lightning_slowmo.elastic.connection import Connection
 from lightning_slowmo.elastic.state_transfer import State, load, unreached
 from lightning_slowmo.elastic.status import signature
 from lightning_slowmo.engine.replica import Replica
-from lightning_slowmo.engine.tensors.state import shared_tensors
+from lightning_slowmo.runtime.model_tensors import shared_tensors
 
 log = logging.getLogger("lightning.pytorch")
 

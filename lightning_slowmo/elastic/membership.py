@@ -44,8 +44,9 @@ from lightning_slowmo.elastic.state_transfer import State, unreached
 from lightning_slowmo.engine.membership.base import EQUAL_BATCHES, Agreement, Membership, Trigger
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.tensors.buffers import launch_buffer_sync, write_buffers
-from lightning_slowmo.engine.tensors.state import outer_step, shared_buffers
+from lightning_slowmo.engine.tensors.state import outer_step
 from lightning_slowmo.runtime.base import Algorithm, Runtime
+from lightning_slowmo.runtime.model_tensors import shared_buffers
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.report import SyncReport
 

@@ -22,7 +22,8 @@ from lightning_slowmo.communication.workers import SyncError
 from lightning_slowmo.elastic.state_transfer import State
 from lightning_slowmo.engine.averaged_model import AveragedModel
 from lightning_slowmo.engine.replica import Replica
-from lightning_slowmo.engine.tensors.state import parameter_names, parameter_order, shared_tensors
+from lightning_slowmo.engine.tensors.state import parameter_names, parameter_order
+from lightning_slowmo.runtime.model_tensors import shared_tensors
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.packed_state import copied, is_packed, unpacked
 

@@ -16,6 +16,7 @@ from torch.utils._pytree import tree_map_only
 
 from lightning_slowmo.communication.buckets import bucket_numel, buckets, local_tensor, wait_for
 from lightning_slowmo.communication.checksums import checksums
+from lightning_slowmo.communication.equal_tensors import broadcast_if_different, differing_tensors
 from lightning_slowmo.communication.layout import local_shard
 from lightning_slowmo.communication.workers import SyncError, Workers
 from lightning_slowmo.engine.merged_adapters import MergedAdapters
@@ -26,8 +27,6 @@ from lightning_slowmo.engine.tensors.frozen import FrozenWeights
 from lightning_slowmo.engine.tensors.state import (
     average_weight_copies,
     averaged_tensors,
-    broadcast_if_different,
-    differing_tensors,
     same_shape_tensors,
     train_mode_holders,
     weight_copies,

@@ -29,8 +29,9 @@ from lightning_slowmo.communication.checksums import checksums
 from lightning_slowmo.communication.sharding import shard_index
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine.tensors.master_copies import is_plain_trained, master_copies
-from lightning_slowmo.engine.tensors.state import ddp_ignored_tensors, parameter_names
+from lightning_slowmo.engine.tensors.state import parameter_names
 from lightning_slowmo.runtime.base import Algorithm, Runtime
+from lightning_slowmo.runtime.model_tensors import ddp_ignored_tensors
 from lightning_slowmo.runtime.optimizer_probes import has_sgd_momentum, runs_collectives
 from lightning_slowmo.runtime.tensor_names import by_name
 

@@ -1,4 +1,7 @@
-"""The hooks of the quantized all-reduce, for DDP and for FSDP2, and the checks of their replicas.
+"""The quantized all-reduce, from the hooks of DDP and of FSDP2 to the kernels.
 
-Of ``strategies``, these modules may import only ``_torch``, ``_lightning`` and ``_fsdp``.
+* ``ddp_hook.py`` and ``fsdp_hook.py`` receive the gradients during the backward pass.
+* ``bucket_all_reduce.py`` cuts a bucket into pieces, and ``hook_transport.py`` runs them on streams or threads.
+* ``all_reduce.py`` has a piece's collectives, and ``kernels/`` what is computed between them.
+* The other ``fsdp_`` files connect and check the replicas of a sharded model.
 """

@@ -15,7 +15,6 @@ from lightning_utilities.core.rank_zero import rank_zero_info
 from torch import Tensor
 from torch.futures import Future
 
-from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.checksums import _digest
 from lightning_slowmo.communication.process_groups import SyncError
@@ -23,6 +22,7 @@ from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
 from lightning_slowmo.quantized.hook_transport import ThreadedTransport, Transport
 from lightning_slowmo.quantized.kernels.groups import GROUP
 from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Span
+from lightning_slowmo.quantized.settings import QuantizedSettings
 
 PIECES = 16
 """The pieces in which a model is all-reduced. The plain kernels need temporary memory of three times a piece."""
@@ -44,7 +44,7 @@ class BucketAllReduce:
         workers: the ranks of each worker in ``group``.
     """
 
-    def __init__(self, config: Quantized, parameters: Sequence[Tensor], group: Any, node: Hashable) -> None:
+    def __init__(self, config: QuantizedSettings, parameters: Sequence[Tensor], group: Any, node: Hashable) -> None:
         self._device = _device_of(parameters)
         self._all_reduce = QuantizedAllReduce(config, parameters)
         self.workers = _find_workers(group, self._device, config, node)
@@ -114,7 +114,7 @@ class BucketAllReduce:
         vars(self).pop("_words", None)
 
 
-def log_first_line(config: Quantized, sizes: Sequence[int], all_reduces: Iterable[BucketAllReduce]) -> None:
+def log_first_line(config: QuantizedSettings, sizes: Sequence[int], all_reduces: Iterable[BucketAllReduce]) -> None:
     """Say on the job's first process that the all-reduce is quantized, given the processes of each worker."""
     if dist.get_rank() != 0:
         return
@@ -178,7 +178,7 @@ def _device_of(parameters: Sequence[Tensor]) -> torch.device:
     return device
 
 
-def _find_workers(group: Any, device: torch.device, config: Quantized, node: Hashable) -> list[list[int]]:
+def _find_workers(group: Any, device: torch.device, config: QuantizedSettings, node: Hashable) -> list[list[int]]:
     """Collective: return the ranks of each worker: of each node if there are several, and otherwise single ranks.
 
     Raises:

@@ -1,8 +1,4 @@
-"""The quantized all-reduce as a communication hook of DistributedDataParallel.
-
-Patches the wrapper's ``bucket_bytes_cap`` for good, since ``torch.compile`` would cut its graph at the hook's small
-buckets.
-"""
+"""The quantized all-reduce as a communication hook of DistributedDataParallel."""
 
 from __future__ import annotations
 
@@ -20,7 +16,6 @@ from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 from typing_extensions import override
 
-from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.quantized.accumulation import AccumulationWatch
 from lightning_slowmo.quantized.advice import warn_if_mostly_vectors
 from lightning_slowmo.quantized.bucket_all_reduce import (
@@ -30,10 +25,9 @@ from lightning_slowmo.quantized.bucket_all_reduce import (
     log_first_line,
     piece_numel,
 )
-from lightning_slowmo.quantized.saved_state import ResumableHook, quantized_with
+from lightning_slowmo.quantized.saved_state import ResumableHook
+from lightning_slowmo.quantized.settings import QuantizedSettings
 from lightning_slowmo.runtime.report import SyncReport
-from lightning_slowmo.strategies.adapters.ddp_wrappers import wrappers_in
-from lightning_slowmo.strategies.adapters.quantized_options import check_mode
 
 SMALLEST_BUCKET = {"cpu": 2**15, "cuda": 2**20}
 """The fewest elements at which DDP closes a bucket. Nothing hides the last bucket's all-reduce, so it must be short."""
@@ -41,84 +35,6 @@ SMALLEST_BUCKET = {"cpu": 2**15, "cuda": 2**20}
 _WORTHWHILE_BUCKET, _FEWEST_BUCKETS = 2**17, 8
 """The elements whose kernels take a CPU about as long as a bucket's messages and thread switches do. Buckets grow to
 that size as far as so many remain."""
-
-_DEFAULT_BUCKET_BYTES = 25 * 2**20  # of DDP
-
-
-def register_quantized_hook(
-    model: Module,
-    bits: int | None = None,
-    seed: int | None = None,
-    *,
-    node: Hashable = None,
-    error_feedback: bool | None = None,
-) -> QuantizedHook:
-    """Collective: let DDP all-reduce its gradients in 4 or 8 bits, and return the hook's state.
-
-    The hook does not see the optimizer, and so cannot warn of one that magnifies rounding errors. With Muon, choose
-    ``error_feedback=True`` or ``bits=8``. With SOAP or Shampoo, choose ``bits=8``.
-
-    Args:
-        model: the DDP model, on a CPU or a CUDA GPU, or a wrapper of it from ``torch.compile``, Accelerate, Fabric or
-            Ray Train. Small buckets let more of the all-reduce overlap with the backward pass: give DDP a
-            ``bucket_cap_mb`` of about a thirtieth of the gradients, between 0.5 and 16.
-        bits: the bits per element, 4 or 8. None, here and for ``seed`` and ``error_feedback``, is the default of
-            :class:`Quantized`, and in a resumed run the saved value.
-        seed: the seed of the rounding.
-        node: a name or number that the processes behind one slow link share, such as a site's. By default it is the
-            hostname, together with the node's rank if torchrun or ``NODE_RANK`` gives one.
-        error_feedback: whether to use error feedback instead of stochastic rounding, as Muon needs with 4 bits.
-            A resume is then not bit-exact.
-
-    Raises:
-        ValueError: if an argument, the device or a mode of DDP is not supported.
-        RuntimeError: if the model has a communication hook already.
-        SyncError: if the ranks have different bits, seeds or kinds of rounding.
-
-    Example::
-
-        model = DistributedDataParallel(model)
-        lightning_slowmo.register_quantized_hook(model)
-    """
-    ddp, config = _ddp_in(model), quantized_with(bits, seed, error_feedback)
-    check_mode(ddp)
-    hook = _hook_in(ddp)
-    if hook is not None and hook._closed:  # DDP can neither remove nor replace a hook
-        hook._open(ddp, config, node)
-        return hook
-    if hasattr(ddp, "logger") and (other := ddp._get_ddp_logging_data().get("comm_hook")):
-        raise RuntimeError(f"DDP takes one communication hook, and this model has {other} already: remove one of them.")
-    hook = QuantizedHook(ddp, config, node)
-    ddp.register_comm_hook(hook, quantized_all_reduce)
-    # torch.compile cuts its graph by this attribute, and a cut within a no_grad block can lose gradients. So the small
-    # buckets that suit the hook must not add cuts. DDP's reducer keeps the size that it has.
-    ddp.bucket_bytes_cap = max(ddp.bucket_bytes_cap, _DEFAULT_BUCKET_BYTES)
-    return hook
-
-
-def _ddp_in(model: Module) -> DistributedDataParallel:
-    """Return the DDP model that a model is or wraps.
-
-    Raises:
-        ValueError: unless there is exactly one.
-    """
-    if isinstance(model, DistributedDataParallel):
-        return model
-    name, found = type(model).__name__, wrappers_in([model]) if isinstance(model, Module) else []
-    if not found:
-        raise ValueError(
-            f"A communication hook needs DDP: pass DistributedDataParallel({name}(...)). Accelerate and Ray Train "
-            "add that wrapper only if there are several processes."
-        )
-    if len(found) > 1:
-        raise ValueError(f"{name} contains {len(found)} DDP models: register a hook on each of them.")
-    return found[0]
-
-
-def _hook_in(model: Module) -> QuantizedHook | None:
-    """Return the hook of the DDP model that a model is or wraps; None if it has none."""
-    states = [state for ddp in wrappers_in([model]) for _, state in getattr(ddp, "_comm_hooks", ())]
-    return next((state for state in reversed(states) if isinstance(state, QuantizedHook)), None)
 
 
 def quantized_all_reduce(hook, bucket):  # type: ignore[no-untyped-def]  # DDP refuses annotations that are strings
@@ -135,12 +51,12 @@ class QuantizedHook(ResumableHook):
 
     _closed = False
 
-    def __init__(self, model: DistributedDataParallel, config: Quantized, node: Hashable) -> None:
+    def __init__(self, model: DistributedDataParallel, config: QuantizedSettings, node: Hashable) -> None:
         self._group, self.passes = model.process_group, 0
         self._accumulation = AccumulationWatch()
         self._open(model, config, node)
 
-    def _open(self, model: DistributedDataParallel, config: Quantized, node: Hashable) -> None:
+    def _open(self, model: DistributedDataParallel, config: QuantizedSettings, node: Hashable) -> None:
         """Collective: connect the workers, and count from zero. The hook closes when its model is discarded."""
         parameters = reduced_parameters(model.module)
         self._config, self._node = config, node

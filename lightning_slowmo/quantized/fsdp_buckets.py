@@ -15,12 +15,12 @@ from torch.distributed.tensor import DTensor
 from torch.futures import Future
 from torch.nn import Module
 
-from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.checksums import _digest
 from lightning_slowmo.quantized.bucket_all_reduce import BucketAllReduce
 from lightning_slowmo.quantized.ddp_hook import SMALLEST_BUCKET
 from lightning_slowmo.quantized.fsdp_replicas import Replicas
+from lightning_slowmo.quantized.settings import QuantizedSettings
 
 REMEMBERED_PASSES = 64
 """The backward passes from which the units of the next one are predicted."""
@@ -130,7 +130,7 @@ def parameters_by_unit(model: Module) -> list[list[Tensor]]:
     return units
 
 
-def make_buckets(units: Sequence[Sequence[Tensor]], replicas: Replicas, config: Quantized) -> list[Bucket]:
+def make_buckets(units: Sequence[Sequence[Tensor]], replicas: Replicas, config: QuantizedSettings) -> list[Bucket]:
     """Collective: return the same buckets on all ranks. They end where units do, and small units share one."""
     all_reduces = _all_reduces([p for unit in units for p in unit], replicas.across, config)
     smallest = SMALLEST_BUCKET[replicas.device.type] * dist.get_world_size() // replicas.across.size()
@@ -148,7 +148,9 @@ def make_buckets(units: Sequence[Sequence[Tensor]], replicas: Replicas, config: 
     return buckets
 
 
-def _all_reduces(parameters: Sequence[Tensor], group: Any, config: Quantized) -> dict[Hashable, BucketAllReduce]:
+def _all_reduces(
+    parameters: Sequence[Tensor], group: Any, config: QuantizedSettings
+) -> dict[Hashable, BucketAllReduce]:
     """Collective: return an all-reduce for each kind of sharding, or none for a single worker.
 
     The seed depends on the shard, and not on the rank. So processes of one worker that hold the same elements, such as

@@ -32,8 +32,8 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.hooks import RemovableHandle
 from typing_extensions import override
 
+from lightning_slowmo.communication.equal_tensors import DivergenceWarning
 from lightning_slowmo.communication.process_groups import SyncError
-from lightning_slowmo.engine.monitors.guard import DivergenceWarning
 from lightning_slowmo.quantized.fsdp_drift import Drift, Sample, Samples, Verdict, read_samples
 from lightning_slowmo.quantized.fsdp_replicas import Replicas
 from lightning_slowmo.quantized.model_mesh import fsdp_groups

@@ -25,7 +25,6 @@ from torch.distributed.fsdp import FSDPModule
 from torch.nn import Module
 from typing_extensions import override
 
-from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.checks import check
 from lightning_slowmo.communication.layout import local_shard
 from lightning_slowmo.quantized.advice import warn_if_mostly_vectors
@@ -40,54 +39,12 @@ from lightning_slowmo.quantized.model_mesh import (
     fsdp_parameters,
     replicated_modules,
 )
-from lightning_slowmo.quantized.saved_state import ResumableHook, quantized_with
+from lightning_slowmo.quantized.saved_state import ResumableHook
+from lightning_slowmo.quantized.settings import QuantizedSettings
 from lightning_slowmo.runtime.report import SyncReport
 
 _hooks: WeakKeyDictionary[Module, QuantizedFSDPHook] = WeakKeyDictionary()
 """The hook of each module that has parameters of its own. A hook lives for as long as one of its modules does."""
-
-
-def register_quantized_fsdp_hook(
-    model: Module,
-    mesh: DeviceMesh | None = None,
-    bits: int | None = None,
-    seed: int | None = None,
-    *,
-    allow_divergence: bool = False,
-    error_feedback: bool | None = None,
-) -> QuantizedFSDPHook:
-    """Collective: all-reduce the gradients of an FSDP2 model between its replicas in 4 or 8 bits, during ``backward``.
-
-    All workers start from worker 0's weights, also from trained ones that are set before the first forward pass.
-    Samples of the parameters are compared every 100 steps, and ``backward`` raises a SyncError if they have diverged.
-
-    The hook does not see the optimizer, and so cannot warn of one that magnifies rounding errors. With Muon, choose
-    ``error_feedback=True`` or ``bits=8``. With SOAP or Shampoo, choose ``bits=8``.
-
-    Args:
-        model: a model on a CPU or a CUDA GPU, sharded over a (workers, shards) mesh, or within each worker.
-        mesh: needed only if the model is sharded within each worker: the mesh that hybrid sharding would use. A third
-            dimension is for tensor parallelism, whose ranks get the same data.
-        bits: the bits per element, 4 or 8. None, here and for ``seed`` and ``error_feedback``, is the default of
-            :class:`Quantized`, and in a resumed run the saved value.
-        seed: the seed of the rounding.
-        allow_divergence: whether replicas may differ. They then keep weights that are set after this call, and a
-            divergence is a warning.
-        error_feedback: whether to use error feedback instead of stochastic rounding, as Muon needs with 4 bits.
-            A resume is then not bit-exact.
-
-    Raises:
-        ValueError: if an argument or a parameter is not supported, or the model has no replicas, or a hook already.
-        SyncError: if the ranks have different models, bits, seeds or kinds of rounding.
-
-    Example::
-
-        fully_shard(model, mesh=init_device_mesh("cuda", (nodes, 8), mesh_dim_names=("replicate", "shard")))
-        lightning_slowmo.register_quantized_fsdp_hook(model)
-    """
-    if hooks_of(model):
-        raise ValueError(f"{type(model).__name__} has a quantized all-reduce already: register only one.")
-    return QuantizedFSDPHook(model, mesh, quantized_with(bits, seed, error_feedback), allow_divergence=allow_divergence)
 
 
 def check_allow_divergence(value: Any) -> None:
@@ -118,7 +75,7 @@ class QuantizedFSDPHook(ResumableHook):
     """
 
     def __init__(
-        self, model: Module, mesh: DeviceMesh | None, config: Quantized, *, allow_divergence: bool = False
+        self, model: Module, mesh: DeviceMesh | None, config: QuantizedSettings, *, allow_divergence: bool = False
     ) -> None:
         check_allow_divergence(allow_divergence)
         for module in model.modules():

@@ -19,13 +19,12 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
-from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.communication.checksums import _digest
 from lightning_slowmo.communication.control_plane import _default_store
+from lightning_slowmo.communication.equal_tensors import broadcast, differing_tensors
 from lightning_slowmo.communication.process_groups import SyncError, _new_all_to_all_subgroup, default_backend
 from lightning_slowmo.communication.store import BoundedStore
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.engine.tensors.state import broadcast, differing_tensors, shared_tensors
 from lightning_slowmo.quantized.bucket_all_reduce import _device_of
 from lightning_slowmo.quantized.hook_transport import TaggedPeers, _timeout_of
 from lightning_slowmo.quantized.model_mesh import (
@@ -35,6 +34,8 @@ from lightning_slowmo.quantized.model_mesh import (
     fsdp_parameters,
     replicated_modules,
 )
+from lightning_slowmo.quantized.settings import QuantizedSettings
+from lightning_slowmo.runtime.model_tensors import shared_tensors
 
 T = TypeVar("T")
 
@@ -69,7 +70,7 @@ class Replicas:
         SyncError: if the ranks have different models or settings.
     """
 
-    def __init__(self, model: nn.Module, mesh: DeviceMesh | None, config: Quantized) -> None:
+    def __init__(self, model: nn.Module, mesh: DeviceMesh | None, config: QuantizedSettings) -> None:
         ranks = find_ranks(model, mesh)
         workers, data_parallel = ranks.flatten(1), ranks.transpose(1, 2).flatten(0, 1)
         shards = (p.device_mesh for p in model.parameters() if isinstance(p, DTensor))
@@ -155,7 +156,7 @@ class Replicas:
             groups[key] = _new_all_to_all_subgroup(rows.tolist(), backend, self._timeout)
         return groups[key]
 
-    def _compare(self, model: nn.Module, config: Quantized) -> None:
+    def _compare(self, model: nn.Module, config: QuantizedSettings) -> None:
         """Collective: raise a SyncError on all ranks unless they have the same settings and the same kind of model."""
         tensors = (*model.parameters(), *shared_tensors(model).values())
         layout = [(t.shape, t.dtype, t.requires_grad, getattr(t, "placements", None)) for t in tensors]

@@ -27,6 +27,7 @@ class LeftToTheHook:
     """Stands in for FSDP2's all-reduce, and sends nothing. The hook takes a mean later, so a sum is scaled to match."""
 
     def __call__(self, tensor: Tensor, group: Any, op: Any, async_op: bool = False) -> None:
+        """Scale a sum, and leave a mean as it is."""
         if op == dist.ReduceOp.SUM:
             tensor.mul_(group.size())
 

@@ -9,10 +9,11 @@ from torch.optim import Optimizer
 
 from lightning_slowmo.checks import check, check_integer
 from lightning_slowmo.quantized.advice import warn_of_optimizers
+from lightning_slowmo.runtime.base import Algorithm
 
 
 @dataclass(frozen=True)
-class QuantizedSettings:
+class QuantizedSettings(Algorithm):
     """How gradients are rounded. :class:`~lightning_slowmo.Quantized` describes the fields."""
 
     bits: int = 4

@@ -29,6 +29,7 @@ from torch.optim import Optimizer
 
 from lightning_slowmo.communication.buckets import trainable
 from lightning_slowmo.communication.connections import SKIP_IDIOM
+from lightning_slowmo.communication.equal_tensors import broadcast_if_different
 from lightning_slowmo.communication.process_groups import SyncError
 from lightning_slowmo.communication.user_collectives import is_listening
 from lightning_slowmo.communication.workers import Workers
@@ -36,7 +37,6 @@ from lightning_slowmo.elastic.configuration import Elastic
 from lightning_slowmo.elastic.membership import ElasticMembership, processes_as_one_worker
 from lightning_slowmo.engine.engine import Engine, SyncReport
 from lightning_slowmo.engine.skipped_steps import JOIN_IN_LOCKSTEP, JOIN_WITHIN_A_WORKER, SkippedSteps
-from lightning_slowmo.engine.tensors.state import broadcast_if_different
 from lightning_slowmo.presets import configuration
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.inner_state import average_state

@@ -22,13 +22,7 @@ from lightning_slowmo.communication.byte_counts import all_reduce_bytes
 from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.engine.migrations.presets import QUANTIZED_KEY, quantized_settings
 from lightning_slowmo.quantized.all_reduce import PASSES_PER_STEP
-from lightning_slowmo.quantized.ddp_hook import (
-    QuantizedHook,
-    _hook_in,
-    bucket_cap_mb,
-    register_quantized_hook,
-)
-from lightning_slowmo.quantized.saved_state import quantized_with
+from lightning_slowmo.quantized.ddp_hook import QuantizedHook, bucket_cap_mb
 from lightning_slowmo.runtime.report import SyncReport
 from lightning_slowmo.runtime.settings import resumed, stored
 from lightning_slowmo.strategies.adapters.quantized_loop import EqualModels, EqualModelsInALoop
@@ -43,6 +37,7 @@ from lightning_slowmo.strategies.lightning.lightning_patches import (
     keep_strategy_in_advice,
     supports,
 )
+from lightning_slowmo.strategies.quantized_hooks import _hook_in, quantized_with, register_quantized_hook
 from lightning_slowmo.strategies.trainer import return_report
 
 PASSES_KEY = "quantized_passes"

@@ -28,13 +28,7 @@ from lightning_slowmo.checks import check, check_integer
 from lightning_slowmo.communication.byte_counts import all_reduce_bytes
 from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.communication.process_groups import TIMEOUT
-from lightning_slowmo.quantized.fsdp_hook import (
-    QuantizedFSDPHook,
-    check_allow_divergence,
-    hooks_of,
-    register_quantized_fsdp_hook,
-)
-from lightning_slowmo.quantized.saved_state import quantized_with
+from lightning_slowmo.quantized.fsdp_hook import QuantizedFSDPHook, check_allow_divergence, hooks_of
 from lightning_slowmo.strategies.adapters.fsdp_arguments import refusing_fsdp1_arguments
 from lightning_slowmo.strategies.adapters.quantized_options import settings_of
 from lightning_slowmo.strategies.adapters.worker_mesh import WorkerMesh
@@ -44,6 +38,7 @@ from lightning_slowmo.strategies.lightning import typed_bases
 from lightning_slowmo.strategies.lightning.lightning_patches import Patches, require_internals
 from lightning_slowmo.strategies.lightning.startup import StartupHooks
 from lightning_slowmo.strategies.quantized import _QuantizedFit, _SavedPasses
+from lightning_slowmo.strategies.quantized_hooks import quantized_with, register_quantized_fsdp_hook
 from lightning_slowmo.strategies.sharded import _clip_across_meshes
 
 

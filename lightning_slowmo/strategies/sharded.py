@@ -36,13 +36,14 @@ from lightning_slowmo.checkpoints.sharded_folder import finish_save, folder_path
 from lightning_slowmo.checkpoints.sharded_reader import reading_folders, requested_weights_only
 from lightning_slowmo.checkpoints.tracker import KEPT
 from lightning_slowmo.communication.buckets import local_tensor
+from lightning_slowmo.communication.equal_tensors import broadcast_if_different
 from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings, new_group
 from lightning_slowmo.elastic.configuration import Elastic
 from lightning_slowmo.engine.engine import Engine
-from lightning_slowmo.engine.tensors.state import broadcast_if_different, shared_tensors
 from lightning_slowmo.presets import PRESETS, configuration
 from lightning_slowmo.quantized.repeated_data import batch_digest, check_first_batches
 from lightning_slowmo.runtime.base import Algorithm
+from lightning_slowmo.runtime.model_tensors import shared_tensors
 from lightning_slowmo.runtime.saved_arguments import reading_retired_keys
 from lightning_slowmo.strategies.adapters.ddp_options import refuse_sync_batchnorm
 from lightning_slowmo.strategies.adapters.fsdp_arguments import refusing_fsdp1_arguments

@@ -20,12 +20,12 @@ from typing_extensions import override
 
 from lightning_slowmo.checkpoints.tracker import KEPT
 from lightning_slowmo.checks import check_integer
+from lightning_slowmo.communication.equal_tensors import broadcast_if_different
 from lightning_slowmo.communication.node_split import split_over_node
 from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings
 from lightning_slowmo.elastic.configuration import Elastic
 from lightning_slowmo.engine.averaged_model import require_equal
 from lightning_slowmo.engine.engine import SyncReport
-from lightning_slowmo.engine.tensors.state import broadcast_if_different
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.saved_arguments import reading_retired_keys
 from lightning_slowmo.runtime.schedules import Schedule

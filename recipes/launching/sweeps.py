@@ -27,10 +27,9 @@ from recipes.configuration.folders import check_not_url, with_home
 from recipes.configuration.hydra_context import _as_current
 from recipes.configuration.hydra_versions import IS_1_3
 from recipes.configuration.overrides import _as_typed, override, quoted
-from recipes.launching import ending as _ending
 from recipes.launching import findings, search
-from recipes.launching import launcher as _launcher
-from recipes.launching.ending import FAILED
+from recipes.launching.ending import FAILED, Ending, running
+from recipes.launching.launcher import LAUNCHER, launcher_for, settings_for
 from recipes.launching.plan import Plan, plan_of, swept_keys
 from recipes.launching.preflight import ERRORS
 from recipes.storage import trials
@@ -86,7 +85,7 @@ class Sweep(Callback):
             _announce(plan)
             folder = Path(with_home(str(config.hydra.sweep.dir))).absolute()
             os.environ.setdefault("WANDB_RUN_GROUP", f"{folder.parent.name}_{folder.name}")
-            launched = _launcher.launcher_for(plan).hydra
+            launched = launcher_for(plan).hydra
             _apply(config, settings | _sweep_settings(plan, launched), launched)
         except ERRORS as error:
             sys.exit(str(error))
@@ -94,8 +93,8 @@ class Sweep(Callback):
         self._has_batches = bool(config.hydra.sweeper.get("max_batch_size"))
         shutil.rmtree(self._failed, ignore_errors=True)
         folders = plan.folders or [folder]
-        ending = _ending.Ending(config, self._failed, folders, _joined_study(config.hydra, folders))
-        _ending.running[:] = [ending]
+        ending = Ending(config, self._failed, folders, _joined_study(config.hydra, folders))
+        running[:] = [ending]
         atexit.register(ending.conclude)  # Hydra skips on_multirun_end if a job has failed
 
     def on_job_end(self, config: DictConfig, job_return: JobReturn, **kwargs: Any) -> None:
@@ -179,7 +178,7 @@ def _sweep_settings(plan: Plan, launched: HydraConf) -> dict[str, Any]:
     if any(job.hydra.sweeper._target_ != hydra.sweeper._target_ for job in plan.jobs):
         settings["sweeper._target_"] = hydra.sweeper._target_  # else a job of a grid would take itself for a trial
     settings |= search.settings_for(plan.sweep, [job.composed for job in plan.jobs])
-    return settings | {f"launcher.{key}": value for key, value in _launcher.settings_for(plan, launched).items()}
+    return settings | {f"launcher.{key}": value for key, value in settings_for(plan, launched).items()}
 
 
 def _apply(config: DictConfig, settings: Mapping[str, Any], launched: HydraConf | None = None) -> None:
@@ -194,7 +193,7 @@ def _apply(config: DictConfig, settings: Mapping[str, Any], launched: HydraConf 
     with read_write(hydra):
         if launched is not None:
             hydra.launcher = launched.launcher
-            hydra.runtime.choices[_launcher.LAUNCHER] = launched.runtime.choices[_launcher.LAUNCHER]
+            hydra.runtime.choices[LAUNCHER] = launched.runtime.choices[LAUNCHER]
         for key, value in settings.items():
             OmegaConf.update(hydra, key, value, merge=False)
             if isinstance(value, list):

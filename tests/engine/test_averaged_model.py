@@ -6,8 +6,8 @@ import torch
 
 from lightning_slowmo import DiLoCo, Engine, IsoLoCo, LocalSGD, SlowMo, SparseLoCo
 from lightning_slowmo.communication.checksums import checksums
+from lightning_slowmo.communication.equal_tensors import broadcast_if_different
 from lightning_slowmo.compression import Uniform
-from lightning_slowmo.engine.tensors.state import broadcast_if_different
 from tests.algorithms.training import Problem, Training, same, train
 from tests.on_workers import taking_turns
 

@@ -15,7 +15,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from tqdm import tqdm
 
 from lightning_slowmo import Workers
-from lightning_slowmo.engine.monitors.guard import DivergenceWarning
+from lightning_slowmo.communication.equal_tensors import DivergenceWarning
 from tests import harness
 from tests.engine.combinations import (
     SETTLED,

@@ -29,7 +29,7 @@ from tqdm import tqdm
 
 import lightning_slowmo
 from lightning_slowmo import LocalSGD, SlowMoStrategy
-from lightning_slowmo.engine.monitors.guard import DivergenceWarning
+from lightning_slowmo.communication.equal_tensors import DivergenceWarning
 from tests.harness import LIMIT, run_trainers
 from tests.on_workers import timeout
 from tests.oracle.draws import Draw, Edits, Model, Recorder, draw

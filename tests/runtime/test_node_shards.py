@@ -13,7 +13,7 @@ from torch import nn
 
 from lightning_slowmo import Engine, Lean, SlowMo, Uniform, Workers
 from lightning_slowmo.checkpoints import checkpoint as checkpoints
-from lightning_slowmo.engine.monitors.guard import DivergenceWarning
+from lightning_slowmo.communication.equal_tensors import DivergenceWarning
 from tests.engine import combinations
 from tests.engine.combinations import Files, differences, disagreements, draw, normal
 from tests.harness import run

@@ -141,7 +141,7 @@ PLUGINS = {
 ELSEWHERE = {
     **dict.fromkeys(("accelerator", "devices", "num_nodes", "strategy", "callbacks", "plugins"), "each row has them"),
     "sync_batchnorm": "needs a GPU with ddp, and gives a warning here: test_base_hooks.py",
-    "SLURMEnvironment": "handles signals: _fit/test_stopping.py",
+    "SLURMEnvironment": "handles signals: fit/test_stopping.py",
     **dict.fromkeys(("LSFEnvironment", "MPIEnvironment"), "needs the launcher"),
     **dict.fromkeys(("XLACheckpointIO", "XLAEnvironment", "XLAPrecision"), "needs a TPU"),
     **dict.fromkeys(("BitsandbytesPrecision", "TransformerEnginePrecision"), "needs a GPU"),

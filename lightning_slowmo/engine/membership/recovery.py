@@ -8,9 +8,10 @@ import torch
 from torch import Tensor
 
 from lightning_slowmo.communication.buckets import buckets, wait_for
+from lightning_slowmo.communication.equal_tensors import differing_tensors
 from lightning_slowmo.communication.workers import SyncError
 from lightning_slowmo.engine.replica import Replica
-from lightning_slowmo.engine.tensors.state import differing_tensors, same_shape_tensors
+from lightning_slowmo.engine.tensors.state import same_shape_tensors
 from lightning_slowmo.runtime.inner_state import reset_state
 
 

@@ -22,7 +22,7 @@ from lightning_slowmo.engine.migrations.nested_states import NestedState, listed
 from lightning_slowmo.engine.migrations.presets import settings_of
 from lightning_slowmo.engine.migrations.run import Run
 from lightning_slowmo.engine.migrations.shards import PART, joined_states
-from lightning_slowmo.engine.tensors.state import shared_tensors
+from lightning_slowmo.runtime.model_tensors import shared_tensors
 from lightning_slowmo.runtime.settings import resumed
 from lightning_slowmo.runtime.tensor_names import by_name, without_wrappers
 

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from lightning_slowmo.communication.buckets import fetched
-from lightning_slowmo.engine.monitors.guard import DivergenceWarning
+from lightning_slowmo.communication.equal_tensors import DivergenceWarning
 from lightning_slowmo.engine.tensors.drift_sample import DriftSample
 from lightning_slowmo.runtime.base import Runtime, learning_rates
 

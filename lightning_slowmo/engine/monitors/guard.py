@@ -11,19 +11,16 @@ from math import isclose
 from torch import Tensor
 
 from lightning_slowmo.communication.checksums import norms
+from lightning_slowmo.communication.equal_tensors import DivergenceWarning
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine.replica import Replica
-from lightning_slowmo.engine.tensors.state import shared_buffers, shared_tensors
 from lightning_slowmo.runtime.base import Runtime, average
+from lightning_slowmo.runtime.model_tensors import shared_buffers, shared_tensors
 
 MANY_RESTARTS = 4
 """The number of restarts of one tensor that cause a warning, if they come in every other period or more often."""
 
 KEEP_LOCAL = "list it in the module's _ddp_params_and_buffers_to_ignore"
-
-
-class DivergenceWarning(UserWarning):
-    """Workers differ in a tensor that DDP would keep equal, or drift ever further apart."""
 
 
 class Guard:

@@ -1,4 +1,1 @@
-"""The rules for each kind of tensor: its name, and what a sync, an overwrite or a tie does to it.
-
-They import no other part of ``engine``.
-"""
+"""The rules for each kind of tensor: its name, and what a sync, an overwrite or a tie does to it."""

@@ -17,7 +17,8 @@ from torch.nn import Module, Parameter
 from lightning_slowmo.communication.buckets import Bucket, buckets, local_tensor, wait_for
 from lightning_slowmo.communication.checksums import launch_checksums, launch_numbers
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.engine.tensors.state import batch_norm_statistics, shared_buffers
+from lightning_slowmo.engine.tensors.state import batch_norm_statistics
+from lightning_slowmo.runtime.model_tensors import shared_buffers
 from lightning_slowmo.runtime.tensor_names import by_name
 
 Description = Mapping[str, Sequence[Any]]

@@ -29,12 +29,12 @@ from torch.nn import Module
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from lightning_slowmo.communication.buckets import buckets, local_tensor, wait_for
-from lightning_slowmo.communication.checksums import checksums
-from lightning_slowmo.communication.packed_weights import as_stored, stored_parts
+from lightning_slowmo.communication.buckets import local_tensor
+from lightning_slowmo.communication.equal_tensors import differing_tensors
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.runtime.inner_state import average_state
+from lightning_slowmo.runtime.model_tensors import shared_buffers, shared_tensors
 from lightning_slowmo.runtime.optimizer_probes import is_per_element_state, weight_copy_keys
 from lightning_slowmo.runtime.packed_state import editing
 from lightning_slowmo.runtime.tensor_names import by_name
@@ -42,46 +42,10 @@ from lightning_slowmo.runtime.tensor_names import by_name
 # The model ------------------------------------------------------------------------------------------------------------
 
 
-def ignored_names(module: Module) -> set[str]:
-    """Return the full names of the tensors that the module, or any module inside it, sets DDP to ignore."""
-    attribute = "_ddp_params_and_buffers_to_ignore"
-    lists = ((prefix, getattr(part, attribute, ())) for prefix, part in module.named_modules())
-    return {f"{prefix}.{name}" if prefix else name for prefix, names in lists for name in names}
-
-
-def shared_tensors(module: Module) -> dict[str, Tensor]:
-    """Return the parameters and persistent buffers of a module by name, except those that DDP is set to ignore.
-
-    Raises:
-        ValueError: if a layer such as ``LazyLinear`` is not initialized yet.
-    """
-    ignored = ignored_names(module)
-    for prefix, owner in module.named_modules():
-        ignored |= {f"{prefix}.{name}".lstrip(".") for name in getattr(owner, "_non_persistent_buffers_set", ())}
-    tensors = (*module.named_parameters(), *module.named_buffers())
-    if lazy := next((name for name, t in tensors if is_lazy(t)), None):
-        raise ValueError(f"{lazy} has no shape yet: call the model with a batch before training, as for DDP.")
-    return as_stored(by_name((name, t) for name, t in tensors if name not in ignored and t.numel()))
-
-
-def shared_buffers(module: Module) -> dict[str, Tensor]:
-    """Return the buffers that DDP would broadcast, by name. These include the non-persistent ones."""
-    ignored = ignored_names(module)
-    named = ((name, t) for name, t in module.named_buffers() if name not in ignored and not is_lazy(t))
-    dense = ((name, t) for name, t in named if t.numel() and t.layout is torch.strided and not t.is_meta)
-    return as_stored(by_name(dense))
-
-
 def batch_norm_statistics(module: Module) -> set[Tensor]:
     """Return the running means and variances of the module's normalization layers."""
     layers = [part for part in module.modules() if isinstance(part, torch.nn.modules.batchnorm._NormBase)]
     return {t for layer in layers for t in layer.buffers(recurse=False) if t.is_floating_point()}
-
-
-def ddp_ignored_tensors(module: Module) -> dict[str, Tensor]:
-    """Return the tensors that DDP is set to ignore, by name. They stay local to each worker."""
-    ignored, named = ignored_names(module), (*module.named_parameters(), *module.named_buffers())
-    return as_stored(by_name((name, t) for name, t in named if name in ignored))
 
 
 def averaged_tensors(module: Module) -> set[Tensor]:
@@ -108,14 +72,6 @@ def same_shape_tensors(workers: Workers, module: Module, exclude: Container[Tens
     return [t for name, t in tensors.items() if all(row.get(name) == shapes[name] for row in gathered)]
 
 
-def differing_tensors(workers: Workers, tensors: Sequence[Tensor]) -> list[Tensor]:
-    """Collective: compare checksums, and return the tensors that are not identical on all workers."""
-    if workers.size == 1 or not tensors:
-        return []
-    rows = wait_for(workers.all_gather(checksums(tensors).to(tensors[0].device)))
-    return [t for t, differs in zip(tensors, (rows != rows[0]).any(0).tolist(), strict=True) if differs]
-
-
 def replicated_in_node(workers: Workers, parameters: Sequence[Tensor]) -> bool:
     """Collective: return whether each worker has several processes with the same parameters, rather than shards."""
     if workers.node is None:
@@ -124,21 +80,6 @@ def replicated_in_node(workers: Workers, parameters: Sequence[Tensor]) -> bool:
         Workers(workers.node), parameters
     )
     return not any(workers.gather_objects(bool(sharded)))
-
-
-@torch.no_grad()
-def broadcast(workers: Workers, tensors: Sequence[Tensor]) -> None:
-    """Collective: overwrite tensors with worker 0's values."""
-    for bucket in buckets([[x for t in tensors for x in stored_parts(t)]]):
-        x = torch.cat([t.reshape(-1) for t in bucket.tensors])
-        wait_for(workers.broadcast(x.view(torch.uint8)))  # as bytes: backends lack bool and int16
-        bucket.write(x)
-
-
-def broadcast_if_different(workers: Workers, tensors: Sequence[Tensor]) -> None:
-    """Collective: overwrite tensors with worker 0's values, sending only the tensors that differ."""
-    with workers.overhead():
-        broadcast(workers, differing_tensors(workers, tensors))
 
 
 @contextmanager

@@ -1,4 +1,1 @@
-"""The meshes, layouts, arguments and checkpoints of models that FSDP2 has sharded.
-
-Of ``strategies``, these modules may import only ``_torch`` and ``_lightning``.
-"""
+"""Adapters to DDP's options and wrappers, to FSDP2's meshes and buffers, to optimizers and to the gradient scaler."""

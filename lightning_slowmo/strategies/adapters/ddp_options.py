@@ -16,7 +16,7 @@ from torch.nn import Module, Parameter, SyncBatchNorm
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.parallel import DistributedDataParallel
 
-from lightning_slowmo.engine.tensors.state import shared_buffers, shared_tensors
+from lightning_slowmo.runtime.model_tensors import shared_buffers, shared_tensors
 
 WITHIN_A_WORKER = {
     "ddp_comm_hook ddp_comm_state ddp_comm_wrapper": "Use compressor=..., or processes_per_worker for DDP within nodes",

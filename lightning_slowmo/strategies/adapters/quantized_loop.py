@@ -13,14 +13,15 @@ from torch.nn import Module
 from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.presets import configuration
-from lightning_slowmo.quantized.ddp_hook import QuantizedHook, register_quantized_hook
-from lightning_slowmo.quantized.fsdp_hook import QuantizedFSDPHook, register_quantized_fsdp_hook
+from lightning_slowmo.quantized.ddp_hook import QuantizedHook
+from lightning_slowmo.quantized.fsdp_hook import QuantizedFSDPHook
 from lightning_slowmo.quantized.model_mesh import is_sharded
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.report import SyncReport
 from lightning_slowmo.strategies.adapters.ddp_wrappers import wrappers_in
 from lightning_slowmo.strategies.adapters.quantized_options import arguments_of, check_known, check_node, settings_of
 from lightning_slowmo.strategies.lightning.arguments import with_settings
+from lightning_slowmo.strategies.quantized_hooks import register_quantized_fsdp_hook, register_quantized_hook
 
 
 class EqualModels:

@@ -13,10 +13,11 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
 from lightning_slowmo.communication.buckets import on_device
+from lightning_slowmo.communication.equal_tensors import broadcast_if_different
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.engine.tensors.state import broadcast_if_different, ignored_names
 from lightning_slowmo.quantized.fsdp_buckets import Bucket
 from lightning_slowmo.quantized.model_mesh import fsdp_parameters
+from lightning_slowmo.runtime.model_tensors import ignored_names
 
 
 class UnshardedLayers:

@@ -12,10 +12,11 @@ from typing import Any
 
 from typing_extensions import override
 
+from lightning_slowmo.communication.equal_tensors import differing_tensors
 from lightning_slowmo.engine.averaged_model import has_users_hook
 from lightning_slowmo.engine.membership import places
-from lightning_slowmo.engine.tensors.state import differing_tensors, shared_tensors
 from lightning_slowmo.runtime.base import average
+from lightning_slowmo.runtime.model_tensors import shared_tensors
 from lightning_slowmo.strategies.hooks.engines import HoldsEngines
 
 

@@ -15,11 +15,14 @@ if TYPE_CHECKING:
         global_rank: int
 
         @property
-        def root_device(self) -> torch.device: ...
+        def root_device(self) -> torch.device:
+            """The device of this process."""
 
-        def barrier(self, *args: Any, **kwargs: Any) -> None: ...
+        def barrier(self, *args: Any, **kwargs: Any) -> None:
+            """Wait for all ranks."""
 
-        def broadcast(self, obj: Any, src: int = 0) -> Any: ...
+        def broadcast(self, obj: Any, src: int = 0) -> Any:
+            """Return one rank's object on all."""
 
 else:  # a subclass adds the strategy
     Host = object

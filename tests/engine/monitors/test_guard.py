@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from lightning_slowmo import AllReduce, Gossip, Lean, LocalSGD, SlowMo, local_steps
-from lightning_slowmo.engine.monitors.guard import DivergenceWarning
+from lightning_slowmo.communication.equal_tensors import DivergenceWarning
 from lightning_slowmo.engine.tensors.overwrites import WeightOverwriteDetector
 from tests.algorithms.presets import ALL, configured, optimizer_for
 from tests.engine.small_loop import equal, train

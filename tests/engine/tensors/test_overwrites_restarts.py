@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from lightning_slowmo import DiLoCo, Engine, Lean, NoLoCo, SlowMo, SQuARM, TopK, Uniform
-from lightning_slowmo.engine.monitors.guard import DivergenceWarning
+from lightning_slowmo.communication.equal_tensors import DivergenceWarning
 from tests.on_workers import simulate, taking_turns
 
 ALGORITHMS = {

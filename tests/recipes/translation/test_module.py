@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 import torch
 
-from lightning_slowmo.engine.monitors.guard import DivergenceWarning
+from lightning_slowmo.communication.equal_tensors import DivergenceWarning
 from tests.harness import run_trainers
 from tests.recipes.data import TINY_TRANSFORMER
 from tests.recipes.small_runs import CONF, composed, train, train_here

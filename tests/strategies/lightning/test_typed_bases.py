@@ -22,8 +22,8 @@ MISTAKES = [  # a file in strategies/, a text in it, its misspelling, and the na
     ("sharded.py", "self._setup_distributed(", "self._set_up_distributed(", "_set_up_distributed"),
     ("simulated.py", "loop.manual_optimization", "loop.manual_optimisation", "manual_optimisation"),
     ("fabric.py", "self.num_nodes", "self.number_of_nodes", "number_of_nodes"),
-    ("_fit/stopping.py", "trainer._signal_connector", "trainer._signals_connector", "_signals_connector"),
-    ("_fit/sync_log.py", "self._strategy.is_global_zero", "self._strategy.is_rank_zero", "is_rank_zero"),
+    ("fit/stopping.py", "trainer._signal_connector", "trainer._signals_connector", "_signals_connector"),
+    ("fit/sync_log.py", "self._strategy.is_global_zero", "self._strategy.is_rank_zero", "is_rank_zero"),
 ]
 
 USERS_FILE = """
