@@ -14,7 +14,7 @@ class AddCommit(BuildHookInterface):
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """Write the file into a temporary folder, and add it to the build."""
         root = Path(self.root)
-        code = runpy.run_path(str(root / "recipes" / "training" / "_commit.py"))
+        code = runpy.run_path(str(root / "recipes" / "training" / "commit.py"))
         if version == "editable" or (root / code["BUILT_FROM"]).exists() or not (commit := code["commit"](root)):
             return
         self._scratch = tempfile.TemporaryDirectory()  # removed with this hook

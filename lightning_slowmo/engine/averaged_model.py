@@ -151,6 +151,10 @@ class AveragedModel:
             self.average_copies(self.owners)
 
     @torch.no_grad()
+    def include(self, owners: Sequence[Any]) -> None:
+        """Average the moving averages that these objects keep, whenever the average is loaded."""
+        self.owners = owners
+
     def average_copies(self, owners: Iterable[Any]) -> None:
         """Collective: average the copies of the weights that these objects keep on all ranks. They stay averaged."""
         copies = moving_averages(self.replica, owners)

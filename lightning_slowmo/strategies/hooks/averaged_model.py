@@ -29,7 +29,7 @@ class AveragedModelHooks(HoldsEngines):
         """Collective: find out where the user's code can see the weights. Call this before any hook is patched."""
         owners, loop = [self.lightning_module, *self._trainer.callbacks], self._trainer.fit_loop
         if len(self.engines) == 1:  # simulated workers share these objects
-            self.engine.averaged_model.owners = owners
+            self.engine.averaged_model.include(owners)
         self._shows_epoch_end = has_users_hook(self.workers, owners, "on_train_epoch_end")
         if self._shows_epoch_end:
             self._patches.set(loop, "on_advance_end", partial(self._end_epoch, loop.on_advance_end))
