@@ -5,47 +5,16 @@ from pathlib import Path
 import pytest
 import torch
 from lightning.pytorch.callbacks import ModelCheckpoint
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader
 
 from lightning_slowmo import SlowMoStrategy
 from tests.harness import busy, run_trainers
 from tests.strategies.models import Regression, data, trainer
+from tests.strategies.streams import StatefulList, StatefulStream, Stream
 
 pytestmark = pytest.mark.processes
 
 BATCHES = 5
-
-
-class Stream(IterableDataset):
-    def __init__(self, batches):
-        self.batches = batches
-
-    def __iter__(self):
-        yield from self.batches
-
-
-class StatefulStream:
-    """A loader that continues at the position in its state."""
-
-    def __init__(self, batches):
-        self.batches, self.position = batches, 0
-
-    def __iter__(self):
-        while self.position < len(self.batches):
-            self.position += 1
-            yield self.batches[self.position - 1]
-        self.position = 0
-
-    def state_dict(self):
-        return {"position": self.position}
-
-    def load_state_dict(self, state):
-        self.position = state["position"]
-
-
-class StatefulList(StatefulStream):
-    def __len__(self):
-        return len(self.batches)
 
 
 def of_torchdata(dataset):

@@ -13,7 +13,7 @@ from lightning_slowmo import SlowMoStrategy
 from tests.harness import run_trainers
 from tests.on_workers import timeout
 from tests.strategies.models import Regression, data, numbers, trainer
-from tests.strategies.test_base_streams import StatefulList, StatefulStream, Stream
+from tests.strategies.streams import StatefulList, StatefulStream, Stream
 
 pytestmark = pytest.mark.processes
 

@@ -19,7 +19,7 @@ from lightning_slowmo import (
     SlowMoStrategy,
     pl,
 )
-from lightning_slowmo.strategies.sharded import SHARDED_PRESETS
+from lightning_slowmo.presets import SHARDED_PRESETS
 from tests.algorithms.presets import DISTINCT_PRESETS, VARIANTS
 from tests.compression.cases import COMPRESSORS
 from tests.strategies.command_line import cli
