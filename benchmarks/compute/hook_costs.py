@@ -116,11 +116,12 @@ def warmed_up_step(
     all_reduce: Any, pieces: list[list[Span]], peers: list[EchoingPeers], device: torch.device
 ) -> Callable[[], None]:
     bucket = torch.ones(max(spans[-1].start + spans[-1].length for spans in pieces), device=device)
+    residuals: dict[Any, Any] = {}
 
     def step() -> None:
         words = all_reduce.draw(0, 0, device)
         for spans in pieces:
-            all_reduce.average(bucket, spans, words, *peers)
+            all_reduce.average(bucket, spans, words, *peers, residuals)
 
     step()
     return step

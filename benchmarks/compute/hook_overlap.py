@@ -67,7 +67,7 @@ def estimate(name: str, link: float, interconnect: str) -> dict[str, float]:
         bucket = torch.empty(max(spans[-1].start + spans[-1].length for spans in pieces), device=CARD)
         pipeline, words = Pipeline(CARD), all_reduce.draw(0, 0, CARD)
         for spans in pieces:
-            pipeline.submit(all_reduce._job(bucket, spans, words)(node, across))
+            pipeline.submit(all_reduce._stages(bucket, spans, words, node, across))
         pipeline.flush()
     params = sum(span.length for spans in pieces for span in spans)
     planned = plan(params, 1e-9, NODES, link, 0.0, node_bandwidth=node.bandwidth)["quantized"]["step"]

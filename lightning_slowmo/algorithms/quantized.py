@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from typing_extensions import override
 
 from lightning_slowmo.algorithms.all_reduce import AveragedGradients, dense_gradients
 from lightning_slowmo.communication.buckets import local_tensor, wait_for
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.costs.model import EXCHANGES, HIDDEN
 from lightning_slowmo.quantized.advice import warn_if_mostly_vectors
-from lightning_slowmo.quantized.all_reduce import PASSES_PER_STEP, QuantizedAllReduce
+from lightning_slowmo.quantized.all_reduce import PASSES_PER_STEP, QuantizedAllReduce, ResidualStore
 from lightning_slowmo.quantized.settings import QuantizedSettings
 from lightning_slowmo.runtime.base import Runtime
 
@@ -31,8 +34,8 @@ class Quantized(QuantizedSettings):
         u_i = g_i + C(e_i);    q_i = Q(u_i);    e_i = u_i - q_i       each worker, then the reduce-scatter
         v = mean_i q_i + C(e);    q = Q(v);    e = v - q              each group's owner, then the all-gather
 
-    ``C`` clamps a residual to the largest magnitude in the group to which it is added, and drops one that is over 16
-    times that, as after a spike.
+    ``C`` clamps a residual to the gap between the two highest levels of the group to which it is added. It drops one
+    that is over twice that gap, as after a spike, and one whose gradient is exactly zero, as for a pruned weight.
 
     Processes run this as a communication hook of DDP: see :class:`~lightning_slowmo.QuantizedStrategy`. This
     configuration is for simulated workers, which compute the same bits.
@@ -41,7 +44,7 @@ class Quantized(QuantizedSettings):
         bits: the bits per element, 4 or 8.
         seed: the seed of the rounding, which is independent between workers, steps and the two phases.
         error_feedback: whether to use error feedback instead of stochastic rounding, as Muon needs with 4 bits. The
-            residuals take up to 3 bytes per parameter. Checkpoints do not have them, so a resume is not bit-exact.
+            residuals take up to 3 bytes per parameter. A save sets them to zero, so that a resume is bit-exact.
 
     References:
         Alistarh et al. 2017 (arXiv 1610.02132) for stochastic rounding, and Tang et al. 2019 (arXiv 1905.05957) for
@@ -91,7 +94,7 @@ class _SimulatedHook(AveragedGradients):
         super().__init__(optimizer, workers)
         self._config, self._node, self._peers = config, _SimulatedPeers(Workers()), _SimulatedPeers(workers)
         self._all_reduce: QuantizedAllReduce | None = None
-        self._members: list[int] = []
+        self._residuals = ResidualStore()
         self._advises = workers.size > 1 and workers.rank == 0
         if self._advises:
             config._warn_of([optimizer])
@@ -105,21 +108,33 @@ class _SimulatedHook(AveragedGradients):
         trained = {id(p): p for p in (*in_model, *self.trained_parameters())}
         if self._all_reduce is None or self._all_reduce.first_group.keys() != trained.keys():
             self._all_reduce = QuantizedAllReduce(self._config, [*trained.values()])
+            self._residuals.restart()
             if self._advises:
                 warn_if_mostly_vectors([*trained.values()])
         # Residuals need the same bucket in every step, so unused parameters then send zeros, as they do under DDP.
         all_reduce, sent = self._all_reduce, self.trained_parameters() if self._config.error_feedback else used
-        if self._members != [*map(id, sent)]:
-            self._members = [*map(id, sent)]
-            all_reduce._drop_residuals()
+        self._residuals.begin_pass()
         for dtype, device in dict.fromkeys((p.dtype, p.device) for p in sent):
             parameters = [p for p in sent if (p.dtype, p.device) == (dtype, device)]
             gradients = [_in_memory_order(p) for p in parameters]
             bucket = torch.cat([gradient.flatten() for gradient in gradients])
             words = all_reduce.draw(self.steps * PASSES_PER_STEP, self.workers.rank, device)
-            all_reduce.average(bucket, all_reduce.spans(parameters), words, self._node, self._peers)
+            residuals = self._residuals.of((dtype, device), parameters)
+            all_reduce.average(bucket, all_reduce.spans(parameters), words, self._node, self._peers, residuals)
             means = bucket.split([gradient.numel() for gradient in gradients])
             torch._foreach_copy_(gradients, [mean.view_as(g) for mean, g in zip(means, gradients, strict=True)])
+
+    @override
+    def state_dict(self, names: Mapping[Tensor, str], replicated: bool) -> dict[str, Any]:
+        """Return the state for a checkpoint, and continue as a run does that resumes from it."""
+        self._residuals.restart()
+        return super().state_dict(names, replicated)
+
+    @override
+    def load_state_dict(self, names: Mapping[Tensor, str], saved: Mapping[str, Any]) -> None:
+        """Restore the result of :meth:`state_dict`."""
+        self._residuals.restart()
+        super().load_state_dict(names, saved)
 
 
 def _in_memory_order(p: Tensor) -> Tensor:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from functools import partial
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from typing import Protocol
 
 import torch
@@ -35,12 +34,42 @@ class Peers(Protocol):
         """Collective: send rows to the first peers, and receive from the first ``senders``; for unequal nodes only."""
 
 
+class ResidualStore:
+    """The error-feedback residuals of a model's buckets on one process.
+
+    Checkpoints do not have them. Instead, a save calls :meth:`restart`, after which the run continues as a resumed one
+    does. A bucket's parameters determine which process has a residual, and DDP rebuilds its buckets early in each run.
+    So the errors of the passes before that rebuild are not kept, whether or not one follows.
+    """
+
+    def __init__(self) -> None:
+        self.restart()
+
+    def restart(self) -> None:
+        """Free the residuals, and count the passes from zero."""
+        self._passes, self._keeps = 0, False
+        self._buckets: dict[Hashable, tuple[list[int], dict[Piece, Residuals]]] = {}
+
+    def begin_pass(self, passes_before_rebuild: int = 1) -> None:
+        """Count a backward pass."""
+        self._passes += 1
+        self._keeps = self._passes > passes_before_rebuild
+
+    def of(self, bucket: Hashable, parameters: Iterable[Tensor]) -> dict[Piece, Residuals] | None:
+        """Return a bucket's residuals, or None if this pass keeps none. They are dropped if its parameters change."""
+        if not self._keeps:
+            return None
+        members = [*map(id, parameters)]
+        if bucket not in self._buckets or self._buckets[bucket][0] != members:
+            self._buckets[bucket] = members, {}
+        return self._buckets[bucket][1]
+
+
 class QuantizedAllReduce:
     """The all-reduce of a model's gradients on one process.
 
     A group's noise depends on its place in the model, and all sums are taken in float64. So the result does not depend
     on how DDP fills its buckets, which it changes after the first step of each run, also of a resumed one.
-    Error-feedback residuals belong to a piece of a bucket, so the caller drops them when its buckets change.
 
     Args:
         config: the bits and the kind of rounding.
@@ -56,7 +85,7 @@ class QuantizedAllReduce:
             self.groups += _groups_of(p)
         self._worker_sizes: tuple[int, ...] = ()
         self._pieces: dict[Hashable, Piece] = {}
-        self._error_feedback, self._residuals = config.error_feedback, dict[Piece, Residuals]()
+        self._error_feedback = config.error_feedback
 
     def _prepare(self, place: Placement, device: torch.device, dtypes: Iterable[torch.dtype]) -> None:
         """Set the sizes of the workers, which otherwise count as equal, and compile and check a GPU's kernels."""
@@ -88,7 +117,15 @@ class QuantizedAllReduce:
         words[:, self.groups :].bitwise_or_(1)
         return words
 
-    def average(self, bucket: Tensor, spans: Sequence[Span], words: Tensor, node: Peers, workers: Peers) -> int:
+    def average(
+        self,
+        bucket: Tensor,
+        spans: Sequence[Span],
+        words: Tensor,
+        node: Peers,
+        workers: Peers,
+        residuals: dict[Piece, Residuals] | None = None,
+    ) -> int:
         """Collective: overwrite spans of a bucket with their mean over all processes.
 
         1. The processes of a node reduce-scatter exactly. Each then stands for its node in one shard.
@@ -104,24 +141,21 @@ class QuantizedAllReduce:
             words: the result of :meth:`draw`.
             node: the processes that form one worker, or this one alone.
             workers: one process of each worker, all with the same rank in their node.
+            residuals: the result of :meth:`ResidualStore.of`. With None, error feedback neither adds nor keeps errors.
 
         Returns:
             The bytes that this worker has sent to the others, with all its processes.
         """
-        return sum(self._job(bucket, spans, words)(node, workers))
-
-    def _job(self, bucket: Tensor, spans: Sequence[Span], words: Tensor) -> Callable[[Peers, Peers], Iterator[int]]:
-        """Return :meth:`_stages` as a function of the peers. A later drop of the residuals does not affect it."""
-        return partial(self._stages, bucket, spans, words, self._residuals)
+        return sum(self._stages(bucket, spans, words, node, workers, residuals))
 
     def _stages(
         self,
         bucket: Tensor,
         spans: Sequence[Span],
         words: Tensor,
-        residuals: dict[Piece, Residuals],
         node: Peers,
         workers: Peers,
+        residuals: dict[Piece, Residuals] | None = None,
     ) -> Iterator[int]:
         """Collective: do as :meth:`average`, and yield the bytes sent before and after the exchanges between workers.
 
@@ -129,6 +163,7 @@ class QuantizedAllReduce:
         """
         piece = self._piece(spans, bucket.dtype, node, workers)
         gradients = _scatter_shards(piece.split(bucket), node) if piece.hierarchical else bucket  # 1.
+        residuals = {} if residuals is None else residuals
         if self._error_feedback and node.rank < piece.shards and piece not in residuals:
             residuals[piece] = piece.new_residuals(bucket.device)
         rounding = residuals.get(piece, words)
@@ -149,10 +184,6 @@ class QuantizedAllReduce:
         if key not in self._pieces:
             self._pieces[key] = self._fused.get(dtype, Piece)(spans, dtype, place, self.quantizer)
         return self._pieces[key]
-
-    def _drop_residuals(self) -> None:
-        """Free the error-feedback residuals. The next all-reduce of each piece starts from zeros."""
-        self._residuals = {}
 
 
 def _fill_with_words(row: Tensor, generator: torch.Generator) -> None:

@@ -6,6 +6,7 @@ import os
 import socket
 import warnings
 from collections.abc import Hashable, Iterable, Iterator, Sequence
+from functools import partial
 from math import gcd
 from typing import Any
 
@@ -18,7 +19,7 @@ from torch.futures import Future
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.checksums import _digest
 from lightning_slowmo.communication.process_groups import SyncError
-from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
+from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce, ResidualStore
 from lightning_slowmo.quantized.hook_transport import ThreadedTransport, Transport
 from lightning_slowmo.quantized.kernels.groups import GROUP
 from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Span
@@ -42,11 +43,12 @@ class BucketAllReduce:
 
     Attributes:
         workers: the ranks of each worker in ``group``.
+        residuals: the residuals of error feedback.
     """
 
     def __init__(self, config: QuantizedSettings, parameters: Sequence[Tensor], group: Any, node: Hashable) -> None:
         self._device = _device_of(parameters)
-        self._all_reduce = QuantizedAllReduce(config, parameters)
+        self._all_reduce, self.residuals = QuantizedAllReduce(config, parameters), ResidualStore()
         self.workers = _find_workers(group, self._device, config, node)
         kind = ThreadedTransport if self._device.type == "cpu" else Transport
         self._transport = kind(group, self.workers, self._device)
@@ -68,14 +70,20 @@ class BucketAllReduce:
         """The names of the kernels that this process takes for its gradients."""
         return {self._all_reduce._fused.get(dtype, Piece).name for dtype in self._dtypes}
 
-    def begin_pass(self, number: int) -> None:
-        """Draw the rounding noise of a backward pass. The caller must have waited for the previous pass's buckets."""
+    def begin_pass(self, number: int, passes_before_rebuild: int = 1) -> None:
+        """Draw the rounding noise of a backward pass. The caller must have waited for the previous pass's buckets.
+
+        Args:
+            number: the number of the pass, which seeds the noise.
+            passes_before_rebuild: the passes of a run that precede its final buckets.
+        """
         if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():
             raise RuntimeError(
                 "A CUDA graph cannot capture the quantized all-reduce, since every replay would round alike. Capture "
                 "only the model, as torch.compile(mode='reduce-overhead') does."
             )
         self._transport._abandon()
+        self.residuals.begin_pass(passes_before_rebuild)
         self._words = self._all_reduce.draw(number, self._transport.worker, self._device)
 
     def launch(self, index: int, parameters: Sequence[Tensor], gradients: Tensor, flush: bool = True) -> Future[Tensor]:
@@ -90,13 +98,12 @@ class BucketAllReduce:
         """
         members, pieces = self._pieces.get(index, ([], []))
         if members != [*map(id, parameters)]:
-            if members:  # the buckets have been rebuilt
-                self._all_reduce._drop_residuals()
             pieces = [*cut(self._all_reduce.spans(parameters), self._piece)]
             self._pieces[index] = [*map(id, parameters)], pieces
         vector = gradients.detach()
         vector = torch.view_as_real(vector).view(-1) if vector.is_complex() else vector
-        jobs = [self._all_reduce._job(vector, spans, self._words) for spans in pieces]
+        residuals = self.residuals.of(index, parameters)
+        jobs = [partial(self._all_reduce._stages, vector, spans, self._words, residuals=residuals) for spans in pieces]
         future = self._transport._launch_in_stages(jobs, gradients)
         if flush:
             self.flush()
@@ -110,7 +117,7 @@ class BucketAllReduce:
         """Release the threads and the memory, as dropping this object does. Only the attributes stay usable."""
         self._transport.close()
         self._pieces.clear()
-        self._all_reduce._drop_residuals()
+        self.residuals.restart()
         vars(self).pop("_words", None)
 
 

@@ -37,12 +37,13 @@ class ErrorFeedback:
 
     def __call__(self, x):
         x = x.astype(np.float32).reshape(-1, GROUP)
-        largest, no_noise = np.abs(x).max(1, keepdims=True), np.zeros(len(x), np.int32)
-        recent = np.where(np.abs(self.residual) > 16 * largest, np.float32(0), self.residual)
-        corrected = x + np.clip(recent, -largest, largest)
-        sent = quantize(corrected, self.bits, no_noise, np.ones(GROUP, np.int32))
+        s = 2 ** (self.bits - 1) - 1
+        gap = np.abs(x).max(1, keepdims=True) * np.float32((s**2 - (s - 1) ** 2) / s**2)
+        dropped = (x == 0) | (np.abs(self.residual) > 2 * gap)
+        corrected = np.where(dropped, x, x + np.clip(self.residual, -gap, gap))
+        sent = quantize(corrected, self.bits, np.zeros(len(x), np.int32), np.ones(GROUP, np.int32))
         error = torch.from_numpy(corrected - sent).bfloat16().float().numpy()
-        self.residual = np.where(np.isfinite(error) & (largest > 0), error, self.residual)
+        self.residual = np.where(np.isfinite(error), error, self.residual)
         return sent
 
 

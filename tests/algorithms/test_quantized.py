@@ -62,13 +62,14 @@ def test_every_worker_gets_the_bits_of_the_reference(size, bits, dtype, kernels,
 def test_with_error_feedback_every_worker_gets_the_bits_of_the_reference(size, bits, dtype, kernels, monkeypatch):
     monkeypatch.setenv(SWITCH, kernels)
 
-    def gradients(rank, step):  # with a spike, whose residual is partly clamped and partly dropped, and zeros
-        return [g * (1, 300, 1, 0, 1)[step] for g in gradients_of(rank, step, dtype)]
+    def gradients(rank, step):  # with a spike, whose residual is partly clamped and dropped, and with zeros
+        return [g * (1, 1, 30, 1, g > 0, 1, 0, 1)[step] for g in gradients_of(rank, step, dtype)]
 
-    results, _ = exchanged(size, Quantized(bits, error_feedback=True), 5, gradients)
+    results, _ = exchanged(size, Quantized(bits, error_feedback=True), 8, gradients)
     for index, shape in enumerate(SHAPES):
-        phases = [ErrorFeedback(bits) for _ in range(size + 1)]
-        for step in range(5):
+        for step in range(8):
+            if step <= 1:  # the errors of the first step are not kept
+                phases = [ErrorFeedback(bits) for _ in range(size + 1)]
             given = [gradients(rank, step)[index].numpy().ravel() for rank in range(size)]
             expected = averaged_with_feedback(given, whole_groups(shape, given[0].size), phases).astype(given[0].dtype)
             assert all(np.array_equal(of_worker[step][index].ravel(), expected) for of_worker in results)
@@ -77,14 +78,15 @@ def test_with_error_feedback_every_worker_gets_the_bits_of_the_reference(size, b
 GRADIENT = torch.randn(64, 128, generator=torch.Generator().manual_seed(0))
 
 
-def with_feedback(*gradients):
-    """Return the results of two workers that both have a matrix with these gradients, and a vector."""
+def with_feedback(*gradients, bits=4):
+    """Return the results of two workers that both have a matrix with these gradients after a first step."""
+    gradients = GRADIENT, *gradients
 
     def of_step(rank, step):
         return [None if gradients[step] is None else gradients[step].clone(), torch.ones(3)]
 
-    (results, _), _ = exchanged(2, Quantized(error_feedback=True), len(gradients), of_step)
-    return [matrix for matrix, _ in results]
+    (results, _), _ = exchanged(2, Quantized(bits, error_feedback=True), len(gradients), of_step)
+    return [matrix for matrix, _ in results[1:]]
 
 
 def test_with_error_feedback_the_sum_of_many_steps_has_the_error_of_one():
@@ -94,21 +96,23 @@ def test_with_error_feedback_the_sum_of_many_steps_has_the_error_of_one():
 
 
 @pytest.mark.parametrize("kernels", ["", "plain"])
-def test_the_residual_of_a_spike_is_clamped_and_that_of_a_huge_one_is_dropped(kernels, monkeypatch):
+@pytest.mark.parametrize("bits", [4, 8])
+def test_the_step_after_a_spike_has_less_than_twice_the_usual_error(bits, kernels, monkeypatch):
     monkeypatch.setenv(SWITCH, kernels)
-    _, after_a_spike = with_feedback(100 * GRADIENT, GRADIENT)
-    assert np.abs(after_a_spike).max() < 4.1 * GRADIENT.abs().max()  # each phase at most doubles a group's range
-    _, after_a_huge_one = with_feedback(1e12 * GRADIENT, GRADIENT)
-    assert np.array_equal(after_a_huge_one, with_feedback(GRADIENT)[0])
+    usual, after_a_spike, after_a_huge_one = (
+        with_feedback(factor * GRADIENT.flip(0), GRADIENT, bits=bits)[1] for factor in (1, 300, 1e12)
+    )
+    assert np.linalg.norm(after_a_spike - GRADIENT.numpy()) < 2 * np.linalg.norm(usual - GRADIENT.numpy())
+    assert np.array_equal(after_a_huge_one, with_feedback(GRADIENT, bits=bits)[0])
 
 
 @pytest.mark.parametrize("kernels", ["", "plain"])
 @pytest.mark.parametrize("value", [0.0, None])
-def test_a_group_without_a_gradient_stays_without_one_and_keeps_its_residual(value, kernels, monkeypatch):
+def test_a_group_without_a_gradient_stays_without_one_and_loses_its_residual(value, kernels, monkeypatch):
     monkeypatch.setenv(SWITCH, kernels)
-    _, idle, after = with_feedback(GRADIENT, None if value is None else value * GRADIENT, GRADIENT)
+    first, idle, after = with_feedback(GRADIENT, None if value is None else value * GRADIENT, GRADIENT)
     assert idle is None if value is None else not idle.any()
-    assert np.array_equal(after, with_feedback(GRADIENT, GRADIENT)[1])
+    assert np.array_equal(after, first)
 
 
 @pytest.mark.parametrize("kernels", ["", "plain"])
@@ -120,9 +124,9 @@ def test_an_overflow_reaches_the_result_and_leaves_the_residuals_as_they_were(va
 
     def last_two_results(*gradients):
         all_reduce = QuantizedAllReduce(Quantized(error_feedback=True), [GRADIENT])
-        buckets = [gradient.flatten().clone() for gradient in gradients]
+        buckets, residuals = [gradient.flatten().clone() for gradient in gradients], {}
         for bucket in buckets:
-            all_reduce.average(bucket, all_reduce.spans([GRADIENT]), all_reduce.draw(0, 0, cpu), *peers)
+            all_reduce.average(bucket, all_reduce.spans([GRADIENT]), all_reduce.draw(0, 0, cpu), *peers, residuals)
         return buckets[-2:]
 
     overflow, after = last_two_results(GRADIENT, GRADIENT.index_fill(1, torch.tensor([3, 70]), value), GRADIENT)
@@ -170,24 +174,12 @@ def test_invalid_settings_are_refused(options):
         Quantized(**options)
 
 
-@pytest.mark.parametrize("masks_weights", [False, True])
-def test_under_error_feedback_pruned_weights_stay_zero_only_if_the_weights_are_masked(masks_weights):
-    """A masked gradient is zero, but the residual from before the pruning is not."""
-
-    def train(workers):
-        weight, mask = torch.nn.Parameter(torch.zeros(8, 64)), torch.arange(64) % 2
-        optimizer, generator = torch.optim.SGD([weight], 0.1), torch.Generator().manual_seed(workers.rank)
-        engine = Engine(Quantized(error_feedback=True), [optimizer], workers)
-        for step in range(6):
-            weight.grad = torch.randn(8, 64, generator=generator) * (mask if step >= 3 else 1)
-            engine.after_backward()
-            optimizer.step()
-            engine.after_step()
-            if step == 2 or (step > 2 and masks_weights):
-                weight.detach().mul_(mask)
-        return weight.detach()
-
-    first, second = together(Workers.simulated(2), train)
-    assert torch.equal(first, second)
-    assert first[:, 1::2].all()
-    assert bool(first[:, ::2].any()) is not masks_weights
+@pytest.mark.parametrize("kernels", ["", "plain"])
+@pytest.mark.parametrize("bits", [4, 8])
+def test_under_error_feedback_a_gradient_that_is_masked_from_some_step_on_stays_zero(bits, kernels, monkeypatch):
+    monkeypatch.setenv(SWITCH, kernels)
+    mask = torch.arange(128) % 2
+    before, after = with_feedback(GRADIENT, GRADIENT * mask, bits=bits)
+    assert before[:, ::2].any()
+    assert not after[:, ::2].any()
+    assert after[:, 1::2].any()

@@ -17,7 +17,7 @@ from numpy import float32, float64, int32, ndarray, uint8, uint16
 
 from lightning_slowmo.kernels.jit import TINY, _inlined, _pointer_to, bytes_at, entry, floats_at, inner
 from lightning_slowmo.quantized.kernels import vectors as v
-from lightning_slowmo.quantized.kernels.groups import _STALE, GROUP, SCALE_BYTES
+from lightning_slowmo.quantized.kernels.groups import GROUP, SCALE_BYTES, STALE
 
 INFINITY = float32(np.inf)
 
@@ -97,10 +97,14 @@ def _write_codes(x: Vector, inverse: float32, noise: Vector, record: int, bits: 
 
 
 @_inlined
-def _clamped_residual(residual: int, largest: float32) -> Vector:
+def _with_residual(x: Vector, residual: int, bits: int) -> Vector:
+    """Add what ``GroupQuantizer._quantize_with_feedback`` neither clamps nor drops of a group's residual."""
+    s = float64(_outermost(bits))
+    gap = _largest_magnitude(x) * float32((2 * s - 1) / (s * s))
     r = v.bitcast(v.convert(v.load(residual, uint16), int32) << 16, float32)
-    clamped = v.where(v.magnitudes(r) > largest, v.copysign(v.zeros(float32) + largest, r), r)
-    return v.where(v.magnitudes(r) > _STALE * largest, v.zeros(float32), clamped)
+    clamped = v.where(v.magnitudes(r) > gap, v.copysign(v.zeros(float32) + gap, r), r)
+    recent = v.where(v.magnitudes(r) > float32(STALE) * gap, v.zeros(float32), clamped)
+    return x + v.where(v.magnitudes(x) > 0, recent, v.zeros(float32))
 
 
 @_inlined
@@ -153,11 +157,9 @@ def _quantize(values: int, groups: int, words: int, columns: int, records: int, 
 @inner()
 def _quantize_with_feedback(values: int, groups: int, residuals: int, records: int, bits: int) -> None:
     """Do the same with error feedback, and update the groups' residuals."""
-    size, corrected, largest, inverses = _record_bytes(bits), _scratch(), floats_at(_scratch()), floats_at(_scratch())
+    size, corrected, inverses = _record_bytes(bits), _scratch(), floats_at(_scratch())
     for group in range(groups):
-        x = v.load(values + 4 * GROUP * group, float32)
-        largest[group] = _largest_magnitude(x)
-        x = x + _clamped_residual(residuals + 2 * GROUP * group, largest[group])
+        x = _with_residual(v.load(values + 4 * GROUP * group, float32), residuals + 2 * GROUP * group, bits)
         v.store(corrected + 4 * GROUP * group, x)
         inverses[group] = _write_scale(x, records + size * group, bits)
     for group in range(groups):
@@ -165,8 +167,7 @@ def _quantize_with_feedback(values: int, groups: int, residuals: int, records: i
         v.prefetch(residuals + 2 * GROUP * (TILE + group), uint16)
         x, record = v.load(corrected + 4 * GROUP * group, float32), records + size * group
         codes = _write_codes(x, inverses[group], v.zeros(float32), record, bits)
-        if largest[group] != 0:
-            _write_residual(x - _levels(codes, bits) * _scale(record), residuals + 2 * GROUP * group)
+        _write_residual(x - _levels(codes, bits) * _scale(record), residuals + 2 * GROUP * group)
 
 
 @_inlined

@@ -2,9 +2,6 @@
 
 Each group is a *record* of its own, with its scale in bfloat16 and then its packed codes. So records can be divided
 among any number of owners by a view, and no method's kernel launches grow with the tensors or the owners.
-
-With error feedback, a group whose gradient is zero stays zero, and keeps its residual for its next gradient. An error
-that is not finite never enters a residual.
 """
 
 from __future__ import annotations
@@ -20,8 +17,8 @@ from lightning_slowmo.compression.packing import pack, packed_bytes, unpack
 GROUP = 64
 """The number of elements that share a scale."""
 
-_STALE = 16
-"""An error-feedback residual is dropped if it is more than so many times its group's largest gradient."""
+STALE = 2
+"""An error-feedback residual is dropped if it is more than so many times the bound to which it would be clamped."""
 
 SCALE_BYTES = 2
 TINY = torch.finfo(torch.float32).tiny
@@ -90,18 +87,18 @@ class GroupQuantizer:
     def _quantize_with_feedback(self, x: Tensor, residual: Tensor, records: Tensor) -> None:
         """Round ``x`` plus its error-feedback residual to the nearest level, and make the error the next residual.
 
-        The residual is clamped to its group's largest gradient, or the error of one spike would drown the gradients of
-        many steps. Far above that bound it is dropped, since the clamp would leave only noise of the gradient's size.
-        A group of zeros stays zero, and keeps its residual until it has a gradient again. An element whose error is
-        not finite keeps its residual too.
+        The residual is clamped to the gap between the two highest levels that the group has without it. That is twice
+        the largest error of such a group, so only the error of a much larger gradient is cut. Well above that bound, as
+        after a spike, it is dropped, since the clamp would leave only noise. It is also dropped where ``x`` is zero, so
+        that a masked gradient stays zero. An element whose error is not finite keeps its residual.
         """
         x = x.view(-1, GROUP)
-        largest = x.abs().amax(1, keepdim=True).nan_to_num_(torch.inf, torch.inf)
+        gap = x.abs().amax(1, keepdim=True).nan_to_num_(torch.inf, torch.inf).mul_((2 * self.s - 1) / self.s**2)
         corrected = residual.float()
-        corrected.masked_fill_(corrected.abs() > _STALE * largest, 0).clamp_(-largest, largest).add_(x)
+        corrected.masked_fill_((corrected.abs() > STALE * gap) | (x == 0), 0).clamp_(-gap, gap).add_(x)
         self._quantize(corrected, None, records)
         error = corrected.sub_(self._values(records, torch.float32).view(-1, GROUP))
-        torch.where(error.isfinite() & (largest > 0), error.to(residual.dtype), residual, out=residual)
+        torch.where(error.isfinite(), error.to(residual.dtype), residual, out=residual)
 
     def _quantize(self, x: Tensor, noise: Noise | None, records: Tensor) -> None:
         """Write the scales, and the codes ``floor(t + u) + s``.

@@ -157,13 +157,14 @@ def _spans(matrices: Sequence[int], vectors: Sequence[int], offset: int) -> list
 def _sample(
     spans: list[Span], generator: torch.Generator, device: torch.device, dtype: torch.dtype
 ) -> tuple[list[Span], Tensor, Tensor]:
-    """Return spans with random gradients and words. If there are enough groups, the first five are difficult ones."""
+    """Return spans with random gradients and words. If there are enough groups, the first six are difficult ones."""
     length, limits = spans[-1].start + spans[-1].length + GROUP, torch.finfo(dtype)
     bucket = torch.randn(length, generator=generator, dtype=torch.float32, device="cpu")
     groups = [x for span in spans if span.group is not None for x in bucket[span.start :][: span.length].split(GROUP)]
     if len(groups) > MATRICES:
-        zero, tiny, huge, infinite, undefined = groups[:5]
+        zero, tiny, huge, infinite, undefined, masked = groups[:6]
         zero.zero_()
+        masked[::2] *= 0  # with both signs
         tiny.mul_(limits.tiny)
         huge.mul_(limits.max / 16)
         infinite[5], undefined[40] = -torch.inf, torch.nan

@@ -12,7 +12,7 @@ from lightning_slowmo.quantized.kernels import groups
 GROUP = tl.constexpr(groups.GROUP)
 HALF = tl.constexpr(groups.GROUP // 2)
 SCALE_BYTES = tl.constexpr(groups.SCALE_BYTES)
-STALE = tl.constexpr(groups._STALE)
+STALE = tl.constexpr(groups.STALE)
 TINY_BITS, INFINITY_BITS = tl.constexpr(0x00800000), tl.constexpr(0x7F800000)
 
 
@@ -27,13 +27,14 @@ def quantize(x: tl.tensor, words: tl.tensor, columns: tl.tensor, BITS: tl.conste
 @triton.jit
 def quantize_with_feedback(x: tl.tensor, residuals: tl.tensor, mask: tl.tensor, BITS: tl.constexpr) -> tuple:
     """Return the same, and update the residuals at some pointers, as ``GroupQuantizer`` does with error feedback."""
-    largest, residual = _largest_magnitude(x)[:, None], load_float32(residuals, mask)
-    residual = tl.where(tl.abs(residual) > STALE * largest, 0.0, residual)
-    corrected = x + tl.where(residual > largest, largest, tl.where(residual < -largest, -largest, residual))
+    s: tl.constexpr = 2 ** (BITS - 1) - 1
+    gap, residual = (_largest_magnitude(x) * ((2 * s - 1) / s**2))[:, None], load_float32(residuals, mask)
+    dropped = (tl.abs(residual) > STALE * gap) | (x == 0)
+    corrected = x + tl.where(dropped, 0.0, tl.minimum(tl.maximum(residual, -gap), gap))
     scale, position = _scale_and_position(corrected, BITS)
     codes = _codes(position, BITS)
     error = corrected - _values(codes, _float(scale << 16), tl.float32, BITS)
-    store_rounded(residuals, error, mask & (largest > 0) & ((_bits(error) & 0x7FFFFFFF) < INFINITY_BITS))
+    store_rounded(residuals, error, mask & ((_bits(error) & 0x7FFFFFFF) < INFINITY_BITS))
     return scale.to(tl.int16), _packed(codes, BITS)
 
 
