@@ -82,6 +82,10 @@ class QuantizedHook(ResumableHook):
             self._close()
             self._open(model, self._config, self._node)
 
+    @override
+    def _restart(self) -> None:
+        self._all_reduce.residuals.restart()
+
     def __getstate__(self) -> dict[str, Any]:
         """Keep only the count: DDP copies and pickles the state of its hook, and does not register it again."""
         return {"passes": self.passes}
@@ -122,7 +126,8 @@ class QuantizedHook(ResumableHook):
     def _begin_pass(self) -> None:
         self._divisor = self._find_divisor()
         if not self._closed:
-            self._all_reduce.begin_pass(self.passes)
+            static_graph = getattr(self._model(), "static_graph", False)
+            self._all_reduce.begin_pass(self.passes, passes_before_rebuild=2 if static_graph else 1)
             self.passes += 1
             self._count += 1
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from copy import copy
 from enum import IntEnum
 from functools import partial
 from typing import Any
@@ -93,6 +94,7 @@ class QuantizedFSDPHook(ResumableHook):
         check_divide_factors(self._within_worker)
         self.passes, self._report = 0, SyncReport(count=0)
         self._syncing, self._warned = True, False
+        self._restarted = True  # whether the next pass is the first of the run, or the first after a save
         self._means: dict[Tensor, tuple[ref[Any], int]] = {}  # the storages and versions of all-reduced gradients
         self._task: int | None = None  # the latest run of autograd that has produced a gradient
         self._unsynced: set[Tensor] = set()  # the parameters with a gradient since the previous all-reduce
@@ -144,6 +146,7 @@ class QuantizedFSDPHook(ResumableHook):
         """Collective: make the buckets of the trained parameters."""
         units = [[p for p in unit if p in trained] for unit in self._units]
         self._trained, self._buckets = trained, make_buckets(units, self._replicas, self._config)
+        self._unsplit = [*map(copy, self._buckets)]
         self._all_reduces = {bucket.all_reduce for bucket in self._buckets if bucket.all_reduce}
         self._counted_bytes = 0
 
@@ -153,6 +156,12 @@ class QuantizedFSDPHook(ResumableHook):
             all_reduce.close()
         if self._handles:  # not closed
             self._plan(self._trained)
+
+    @override
+    def _restart(self) -> None:
+        self._restarted = True
+        for all_reduce in self._all_reduces:
+            all_reduce.residuals.restart()
 
     def _attach(self, model: Module) -> dict[Tensor, int | None]:
         """Hook the parameters, also the frozen ones, which may be unfrozen later, and return the ids of the hooks."""
@@ -298,18 +307,30 @@ class QuantizedFSDPHook(ResumableHook):
         self._add_to_report(count=1)
         self._means = {p: (ref(_storage(p.grad)), p.grad._version) for p in used if p.grad is not None}
         self.passes += 1
-        self._expected |= self._arrivals
-        self._usage.record(used, self._buckets)
+        self._record_usage(used)
         for record in (self._unsynced, self._arrivals, self._sent, self._launched, self._streams):
             record.clear()
         # 5.
         self._guard.after_pass()
 
+    def _record_usage(self, used: set[Tensor]) -> None:
+        """Add a pass to those from which the next one is predicted.
+
+        A wrong prediction changes the residuals of error feedback, so the passes before a save must not count. They are
+        forgotten only here, after the ranks have agreed on it, since a script may save on one rank.
+        """
+        if self._restarted and self._config.error_feedback:
+            self._expected, self._usage, self._buckets = {}, Usage(self._units), [*map(copy, self._unsplit)]
+        self._restarted = False
+        self._expected |= self._arrivals
+        self._usage.record(used, self._buckets)
+
     def _agree(self) -> dict[Tensor, int]:
         """Collective: return each parameter's status, and sort the buckets by when their gradients have arrived."""
         position = {p: index for index, p in enumerate(self._arrivals)}
         ends = [max(position.get(p, 0) for p in bucket.parameters) for bucket in self._buckets]
-        agreed = self._replicas.maximum([*ends, *map(self._status, self._names)])
+        restarted, *agreed = self._replicas.maximum([int(self._restarted), *ends, *map(self._status, self._names)])
+        self._restarted = bool(restarted)
         self._buckets.sort(key=dict(zip(self._buckets, agreed, strict=False)).__getitem__)
         status: dict[Tensor, int] = dict(zip(self._names, agreed[len(ends) :], strict=True))
         if removed := [name for p, name in self._names.items() if status[p] == _Status.REMOVED]:

@@ -84,8 +84,7 @@ class SlowMoCallback(LocalSteps):
     averaged model, and ``resume_from_checkpoint`` resumes exactly from a folder of any name.
 
     With ``"quantized"``, the callback only gives the hook to the Trainer's model, which is wrapped in DDP or
-    hybrid-sharded by FSDP2. Checkpoints only get a small file with the settings, and resume from any folder: exactly,
-    unless ``error_feedback`` is set.
+    hybrid-sharded by FSDP2. Checkpoints only get a small file with the settings, and resume exactly from any folder.
 
     Args:
         algorithm: a configuration, or the name of a preset.
@@ -340,7 +339,10 @@ class SlowMoCallback(LocalSteps):
         """Collective: add the slow state and the per-worker state, or the hook's settings, to a checkpoint's folder."""
         if not self._hooked:
             hugging_face_checkpoints.save(self.engine, args, state)
-        elif args.should_save:  # on each machine, with save_on_each_node
+            return
+        for hook in self._hooked.hooks:
+            hook._restart()
+        if args.should_save:  # on each machine, with save_on_each_node
             file = hugging_face_checkpoints.main_file(args, state)
             StreamingCheckpointIO().save_checkpoint({QUANTIZED_KEY: stored(self.algorithm)}, file)
 

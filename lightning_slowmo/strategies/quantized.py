@@ -60,6 +60,8 @@ class _Hook(Protocol):
 
     def _use(self, config: Quantized) -> None: ...
 
+    def _restart(self) -> None: ...
+
     def _close(self) -> None: ...
 
 
@@ -160,10 +162,15 @@ class _QuantizedFit(EqualModels, typed_bases.Strategy):
     @override
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         """Save a checkpoint; unless it has only weights, with the settings of the all-reduce."""
-        super().save_checkpoint(self._with_settings(checkpoint), filepath, storage_options)
+        super().save_checkpoint(self._resumable(checkpoint), filepath, storage_options)
 
-    def _with_settings(self, checkpoint: dict[str, Any]) -> dict[str, Any]:
-        return checkpoint | {QUANTIZED_KEY: stored(self.algorithm)} if "optimizer_states" in checkpoint else checkpoint
+    def _resumable(self, checkpoint: dict[str, Any]) -> dict[str, Any]:
+        """Add the settings to a checkpoint with optimizers, and continue as its resume will. All ranks call this."""
+        if "optimizer_states" not in checkpoint:
+            return checkpoint
+        if self._hook:
+            self._hook._restart()
+        return checkpoint | {QUANTIZED_KEY: stored(self.algorithm)}
 
     @override
     def load_checkpoint(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
@@ -249,7 +256,6 @@ class QuantizedMixin(_HookedDDP, _QuantizedFit, typed_bases.DDPStrategy):
             a pod of its own. By default it is Lightning's node rank.
         log_syncs: whether to log the communication volume every ``log_every_n_steps`` steps, and a line after the fit.
         error_feedback: whether to use error feedback instead of stochastic rounding, as Muon needs with 4 bits.
-            A resume is then not bit-exact.
         options: arguments of DDPStrategy and of DistributedDataParallel. ``bucket_cap_mb`` follows the model's size.
 
     Raises:
@@ -368,6 +374,8 @@ class _SavedPasses(EqualModelsInALoop, lightning.fabric.strategies.Strategy):
             state = state | {PASSES_KEY: [hook.passes for hook in self.hooks], QUANTIZED_KEY: stored(self.algorithm)}
             if named := self._hooks_by_name(state):
                 state[_NAMED_PASSES_KEY] = {name: hook.passes for name, hook in named.items()}
+            for hook in self.hooks:
+                hook._restart()
         super().save_checkpoint(path, state, *args, **kwargs)
 
     @override
@@ -379,6 +387,7 @@ class _SavedPasses(EqualModelsInALoop, lightning.fabric.strategies.Strategy):
             self.algorithm = resumed(self.algorithm, quantized_settings(remainder, self.algorithm))
             for hook in self.hooks:
                 hook._use(self.algorithm)
+                hook._restart()
         remainder.pop(QUANTIZED_KEY, None)
         passes, named = remainder.pop(PASSES_KEY, []), remainder.pop(_NAMED_PASSES_KEY, {})
         for hook, count in zip(self.hooks, passes, strict=False):
@@ -402,7 +411,6 @@ class QuantizedFabricStrategy(_HookedDDP, _SavedPasses, lightning.fabric.strateg
         node: a name or number that the processes behind one slow link share: a site's, or the machine's if each GPU has
             a pod of its own. By default it is Lightning's node rank.
         error_feedback: whether to use error feedback instead of stochastic rounding, as Muon needs with 4 bits.
-            A resume is then not bit-exact.
         options: arguments of Fabric's DDPStrategy and of DistributedDataParallel.
 
     Attributes:

@@ -96,7 +96,6 @@ class QuantizedShardedMixin(
         allow_divergence: whether replicas may differ. They then keep weights that hooks set before the first step, and
             a divergence is a warning instead of a SyncError.
         error_feedback: whether to use error feedback instead of stochastic rounding, as Muon needs with 4 bits.
-            A resume is then not bit-exact.
 
     Raises:
         ValueError: if an option is invalid.
@@ -169,9 +168,11 @@ class QuantizedShardedMixin(
         if not self._single_file:
             with staged(path) as staging:
                 super().save_checkpoint(checkpoint, staging, storage_options)
-        elif self.is_global_zero:
-            with making_room(path, self.checkpoint_io):
-                self.checkpoint_io.save_checkpoint(self._with_settings(checkpoint), path, storage_options)
+        else:
+            checkpoint = self._resumable(checkpoint)
+            if self.is_global_zero:
+                with making_room(path, self.checkpoint_io):
+                    self.checkpoint_io.save_checkpoint(checkpoint, path, storage_options)
 
     @override
     def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> dict[str, Any]:

@@ -176,7 +176,7 @@ def test_invalid_settings_are_refused(options):
 
 @pytest.mark.parametrize("kernels", ["", "plain"])
 @pytest.mark.parametrize("bits", [4, 8])
-def test_under_error_feedback_a_gradient_that_is_masked_from_some_step_on_stays_zero(bits, kernels, monkeypatch):
+def test_under_error_feedback_a_masked_gradient_stays_zero(bits, kernels, monkeypatch):
     monkeypatch.setenv(SWITCH, kernels)
     mask = torch.arange(128) % 2
     before, after = with_feedback(GRADIENT, GRADIENT * mask, bits=bits)

@@ -76,6 +76,30 @@ FAULTS = {
         "zip(words, (0, -1), strict=True)",
         "tests/algorithms/test_quantized.py::test_every_worker_gets_the_bits_of_the_reference",
     ),
+    "quantized_feeds_back_the_error_of_a_spike": Fault(
+        "lightning_slowmo/quantized/kernels/groups.py",
+        "(corrected.abs() > STALE * gap) | (x == 0)",
+        "x == 0",
+        "tests/algorithms/test_quantized.py::test_the_step_after_a_spike_has_less_than_twice_the_usual_error",
+    ),
+    "quantized_feeds_errors_back_to_pruned_weights": Fault(
+        "lightning_slowmo/quantized/kernels/groups.py",
+        " | (x == 0)",
+        "",
+        "tests/algorithms/test_quantized.py::test_under_error_feedback_a_masked_gradient_stays_zero",
+    ),
+    "quantized_keeps_residuals_that_a_resume_loses": Fault(
+        "lightning_slowmo/quantized/all_reduce.py",
+        "self._passes > passes_before_rebuild",
+        "True",
+        "tests/quantized/test_saved_state_feedback.py::test_a_resume_is_exact",
+    ),
+    "quantized_fsdp_predicts_from_passes_before_a_save": Fault(
+        "lightning_slowmo/quantized/fsdp_hook.py",
+        "if self._restarted and self._config.error_feedback:",
+        "if False:",
+        "tests/quantized/test_saved_state_feedback.py::test_a_resume_is_exact",
+    ),
     "error_feedback_loses_a_residual_when_its_owner_changes": Fault(
         "lightning_slowmo/runtime/all_reduce/residuals.py",
         ".add(residual, runtime.workers.size)",

@@ -19,7 +19,7 @@ class ReferenceDDP(DDPStrategy):
 
     def __init__(self, bits=4, per_node=1, nodes=None, error_feedback=False, **options):
         super().__init__(**options)
-        self.nodes, self.error_feedback, self.phases, self.members = nodes, error_feedback, {}, {}
+        self.nodes, self.error_feedback, self.phases, self.passes_of_run = nodes, error_feedback, {}, 0
         self.bits, self.per_node, self.step, self.passes = bits, per_node, 0, 0
 
     def configure_ddp(self):
@@ -32,15 +32,15 @@ class ReferenceDDP(DDPStrategy):
     def average(self, bucket):
         if (step := self.lightning_module.global_step) != self.step:
             self.step, self.passes = step, 0
-        members, x = [*map(id, bucket.parameters())], bucket.buffer()
-        if self.members.get(bucket.index(), members) != members:  # DDP has rebuilt its buckets
-            self.phases.clear()
-        self.members[bucket.index()] = members
+        x = bucket.buffer()
         if x.is_sparse:
             dist.all_reduce(x.div_(self.world_size))
         else:
             self.average_dense(torch.view_as_real(x).view(-1) if x.is_complex() else x, bucket.parameters())
         self.passes += bucket.is_last()
+        self.passes_of_run += bucket.is_last()
+        if bucket.is_last() and self.passes_of_run == 1:  # the errors of a run's first pass are not kept
+            self.phases.clear()
         future = torch.futures.Future()
         future.set_result(x)
         return future

@@ -111,8 +111,9 @@ def with_the_hook(rank, **options):
     """Return the weights' checksum, the bytes sent, and the bytes of this process's residuals."""
     model = DistributedDataParallel(Network(), bucket_cap_mb=0.01)
     hook = register_quantized_hook(model, **options)
-    checksum, residuals = train(model, sgd(model), rank), hook._all_reduce._all_reduce._residuals
-    return checksum, hook.bytes_sent, sum(x.nbytes for of_piece in residuals.values() for x in of_piece)
+    checksum, buckets = train(model, sgd(model), rank), hook._all_reduce.residuals._buckets
+    residuals = [x for _, of_bucket in buckets.values() for of_piece in of_bucket.values() for x in of_piece]
+    return checksum, hook.bytes_sent, sum(x.nbytes for x in residuals)
 
 
 def with_fabric(rank, make_optimizers=lambda model: [sgd(model)], **options):
@@ -188,11 +189,11 @@ def test_the_hook_fabric_and_local_steps_train_as_the_trainer_does():
         assert {found["hook"][0], *found["other loops"]} == {found["plain"][0][-1]} != {found["stochastic"][0]}
 
 
-def test_simulated_workers_have_the_bits_of_processes_whose_buckets_are_not_rebuilt():
+def test_simulated_workers_have_the_bits_of_processes_whether_or_not_ddp_rebuilds_its_buckets():
     module, batches = Module(), [images(rank)[step] for step in range(4) for rank in range(3)]
     strategy = SimulatedStrategy("quantized", workers=3, error_feedback=True)
     trainer(1, strategy, max_epochs=1).fit(module, DataLoader(batches, batch_size=None))
-    assert module.history == three_ranks()[0]["fixed buckets"]
+    assert module.history == three_ranks()[0]["fixed buckets"] == three_ranks()[0]["plain"][0]
 
 
 def test_the_messages_keep_their_size():

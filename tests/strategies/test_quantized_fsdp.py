@@ -152,13 +152,13 @@ def test_fsdp_over_tensor_parallelism_on_eight_processes():
 
 def test_error_feedback_makes_the_errors_of_successive_steps_cancel_in_as_many_bytes():
     def summed_error(case):
-        """Return the squared norm of the errors' sum, which is 1 for independent errors."""
+        """Return the squared norm of the errors' sum, which is 1 for independent errors. The first is not kept."""
         found, name = ranks_of(case)[0], "blocks.0.0.weight"
-        errors = torch.stack([a[name] - b[name] for a, b in zip(found["gradients"], found["exact"], strict=True)])
+        errors = torch.stack([a[name] - b[name] for a, b in zip(found["gradients"], found["exact"], strict=True)])[1:]
         return errors.sum(0).square().sum() / errors.square().sum()
 
     assert summed_error("plain") == pytest.approx(1, abs=0.2)
-    assert summed_error("error feedback") < 1 / 2  # one residual remains of the five that the three errors have
+    assert summed_error("error feedback") < 1 / 2  # one residual remains of the three that the two errors have
     assert ranks_of("error feedback")[0]["report"] == ranks_of("plain")[0]["report"]
 
 

@@ -46,12 +46,12 @@ def update(trainer, checkpoint=None):
 
 def with_transformers(folder):
     found = {"ddp": update(make_trainer(f"{folder}/ddp"))}
-    for bits in (4, 8):
-        callback, checkpoint = SlowMoCallback("quantized", bits=bits), f"{folder}/{bits}/checkpoint-3"
-        found[bits] = update(make_trainer(f"{folder}/{bits}", callback))
-        found[bits, "report"] = callback.report
+    for name, settings in ("error feedback", {"error_feedback": True}), (4, {"bits": 4}), (8, {"bits": 8}):
+        callback, checkpoint = SlowMoCallback("quantized", **settings), f"{folder}/{name}/checkpoint-3"
+        found[name] = update(make_trainer(f"{folder}/{name}", callback))
+        found[name, "report"] = callback.report
         resuming = make_trainer(f"{folder}/elsewhere", SlowMoCallback("quantized"), ddp_bucket_cap_mb=1)
-        found[bits, "resumed"] = update(resuming, checkpoint)
+        found[name, "resumed"] = update(resuming, checkpoint)
     twice = make_trainer(f"{folder}/twice", callback)
     with torch.random.fork_rng(devices=[]):
         twice.evaluate()
@@ -112,10 +112,10 @@ def test_the_trainers_update_differs_from_ddps_by_the_rounding_alone():
     assert four / eight == pytest.approx(127 / 7, rel=0.2)
 
 
-@pytest.mark.parametrize("bits", [4, 8])
-def test_the_trainer_resumes_exactly_with_the_saved_bits_from_any_folder(bits):
+@pytest.mark.parametrize("rounding", [4, 8, "error feedback"])
+def test_the_trainer_resumes_exactly_with_the_saved_settings_from_any_folder(rounding):
     for found in two_ranks():
-        assert torch.equal(found[bits, "resumed"], two_ranks()[0][bits])
+        assert torch.equal(found[rounding, "resumed"], two_ranks()[0][rounding])
         assert sorted([*found["files"][0], "slowmo.state"]) == found["files"][1]
 
 
