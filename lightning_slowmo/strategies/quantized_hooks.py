@@ -59,7 +59,6 @@ def register_quantized_hook(
         node: a name or number that the processes behind one slow link share, such as a site's. By default it is the
             hostname, together with the node's rank if torchrun or ``NODE_RANK`` gives one.
         error_feedback: whether to use error feedback instead of stochastic rounding, as Muon needs with 4 bits.
-            A resume is then not bit-exact.
 
     Raises:
         ValueError: if an argument, the device or a mode of DDP is not supported.
@@ -139,7 +138,6 @@ def register_quantized_fsdp_hook(
         allow_divergence: whether replicas may differ. They then keep weights that are set after this call, and a
             divergence is a warning.
         error_feedback: whether to use error feedback instead of stochastic rounding, as Muon needs with 4 bits.
-            A resume is then not bit-exact.
 
     Raises:
         ValueError: if an argument or a parameter is not supported, or the model has no replicas, or a hook already.

@@ -114,9 +114,9 @@ class Fits:
 
     def _check_error_feedback(self) -> None:
         """Collective: compare a fit of the hook with error feedback, in float64, with simulated workers."""
-        # With this option DDP does not rebuild its buckets, which would drop the first step's residuals.
-        options: dict[str, Any] = {"find_unused_parameters": True, "bucket_cap_mb": BUCKET_MB}
-        strategy = QuantizedStrategy(error_feedback=True, process_group_backend=self.job.backend, **options)
+        strategy = QuantizedStrategy(
+            error_feedback=True, process_group_backend=self.job.backend, bucket_cap_mb=BUCKET_MB
+        )
         module, ranks = (
             self.fit(strategy, precision="64-true"),
             ranks_by_worker(self.node_ranks, self._per_worker(HOOK)),
