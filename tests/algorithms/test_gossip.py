@@ -223,7 +223,7 @@ def test_rounds_reuse_their_vectors_and_no_message_in_flight_is_overwritten(work
 
 
 def test_a_configuration_is_immutable_and_compares_by_value():
-    graph = nx.karate_club_graph()
+    graph = nx.Graph(nx.karate_club_graph().edges)
     one, other = Gossip(graph, mixing="metropolis"), Gossip(graph.copy(), mixing="metropolis")
     assert one == other
     assert hash(one) == hash(other)
