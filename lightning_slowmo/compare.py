@@ -17,6 +17,7 @@ from statistics import fmean, stdev
 from typing import Any, Literal
 
 import lightning as L
+from tabulate import tabulate
 
 from lightning_slowmo.algorithms.all_reduce import AllReduce
 from lightning_slowmo.algorithms.quantized import Quantized
@@ -103,11 +104,13 @@ class Comparison:
 
     def __str__(self) -> str:
         """Return the table and the advice."""
-        lines = [f"{'':16}{self.monitor:>14}{'worse, %':>16}{'MB sent':>12}{'minutes':>12}"]
+        rows = []
         for name, result in self.results.items():
             mean, error = (100 * part for part in self.loss(name))
             loss = "" if name == "ddp" else f"{mean:.2f} ± {error:.2f}" if error else f"{mean:.2f}"
-            lines.append(f"{name:16}{result.value:14.4g}{loss:>16}{result.megabytes:12.4g}{result.minutes:12.3g}")
+            rows.append([name, f"{result.value:.4g}", loss, f"{result.megabytes:.4g}", f"{result.minutes:.3g}"])
+        head = "", self.monitor, "worse, %", "MB sent", "minutes"
+        table = tabulate(rows, head, "plain", disable_numparse=True, stralign="right", colalign=["left"])
         ddp, (as_good, may_be), more = self.results["ddp"], self._faster, "compare with more --steps or --seeds"
         faster = ddp.minutes / self.results[self.best].minutes
         if as_good:
@@ -122,9 +125,8 @@ class Comparison:
         if as_good and may_be and self.results[may_be[0]].minutes < self.results[self.best].minutes:
             advice += f" {may_be[0]} is faster, and may be as good: {more}."
         chance = " Only one seed was trained, so this may be chance." if len(ddp.values) == 1 else ""
-        return "\n".join(
-            [*lines, "", *([f"Minutes are estimated for {self.link}."] if self.link else []), advice + chance]
-        )
+        link = f"Minutes are estimated for {self.link}.\n" if self.link else ""
+        return f"{table}\n\n{link}{advice}{chance}"
 
     def plot(self, path: str) -> None:
         """Plot the monitored value against the estimated time on the link; needs matplotlib."""

@@ -196,9 +196,9 @@ def test_invalid_arguments_are_refused_with_the_fix(options, answer):
 @pytest.mark.parametrize(
     ("function", "answer"),
     [
-        ("tests.test_compare", "MODULE:FUNCTION, such as my_project.train:make or train.py:make"),
-        ("nowhere:make", "got 'nowhere:make'"),
-        ("tests.test_compare:mak", "tests.test_compare has no function 'mak'"),
+        ("tests.test_compare", "MODULE:FUNCTION, such as my.train:make or train.py:make"),
+        ("nowhere:make", "no function 'nowhere:make'"),
+        ("tests.test_compare:mak", "no function 'tests.test_compare:mak'"),
         ("tests/harness.py:busy", "tests/harness.py:busy must return your LightningModule and its data, got float"),
     ],
 )

@@ -429,14 +429,6 @@ def test_the_exchange_within_a_node_counts_only_for_whole_models_on_several_node
     assert pcie["interconnect"] is None
 
 
-def test_numbers_may_have_decimal_commas_and_thousands_separators(capsys):
-    main(["--params", "350.000", "--step-ms", "17,5", "--workers", "4", "--bandwidth", "2,5 Gbit/s", "--json"])
-    inputs = json.loads(capsys.readouterr().out)["inputs"]
-    assert inputs == pytest.approx(
-        {"params": 350_000, "step": 0.0175, "workers": 4, "bandwidth": 2.5e9, "latency": 2e-4}
-    )
-
-
 def test_a_link_may_have_no_latency(capsys):
     main([*COMMAND, "--latency", "0", "--json"])
     assert json.loads(capsys.readouterr().out)["inputs"]["latency"] == 0
@@ -449,6 +441,7 @@ def test_a_link_may_have_no_latency(capsys):
         ([*COMMAND, "--bandwidth", "1G"], "--bandwidth: must be a number above 0 with a unit, such as 100mbit"),
         ([*COMMAND, "--latency", "2"], "--latency: must be a number with a unit of us, ms or s, or 0, got '2'"),
         ([*COMMAND, "--params", "nan"], "--params: must be a number above 0"),
+        ([*COMMAND, "--bandwidth", "2,5 Gbit/s"], "--bandwidth: must have no comma"),
         ([*COMMAND, "--step-ms", "0"], "--step-ms: must be a number above 0"),
         ([*COMMAND, "--sync-every", "-1"], "--sync-every: "),
         (["--measure", "--params", "3M"], "--measure needs torchrun"),

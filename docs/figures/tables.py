@@ -8,6 +8,7 @@ from pathlib import Path
 from statistics import fmean
 
 from packaging.version import Version
+from tabulate import tabulate
 
 from benchmarks.result_rows import Row, grouped, read_rows
 from recipes.report.intervals import Difference, difference, half_interval
@@ -120,8 +121,8 @@ def with_interval(value: float, half: float | None, digits: int, sign: str = "-"
 
 def markdown(headings: Sequence[str], lines: Iterable[Sequence[object]], labels: int = 1) -> str:
     """Return a table whose first ``labels`` columns are aligned left, and the others right."""
-    rule = ["---"] * labels + ["---:"] * (len(headings) - labels)
-    return "\n".join(f"| {' | '.join(map(str, cells))} |" for cells in [headings, rule, *lines])
+    head, *cells = ([str(cell).replace("|", r"\|") for cell in line] for line in [headings, *lines])
+    return tabulate(cells, head, "pipe", disable_numparse=True, stralign="right", colalign=["left"] * labels)
 
 
 def stamped(table: str, rows: Sequence[Row]) -> str:

@@ -6,19 +6,19 @@ Every parser raises :class:`Unreadable`, whose message argparse prints unchanged
 from __future__ import annotations
 
 import argparse
+import pkgutil
 import re
 import sys
-import warnings
 from collections.abc import Callable
 from importlib import import_module
-from importlib.util import find_spec
 from math import inf
 from pathlib import Path
+from traceback import extract_tb
 from typing import Any
 from urllib.parse import urlsplit
 
-NUMBER = re.compile(r"([+-]?[.,]?\d(?:[\d_.,'\u2019]|\s(?=\d{3}))*(?:e[+-]?\d+)?)\s*(.*)", re.IGNORECASE)
-GROUPED = re.compile(r"[+-]?[1-9]\d{0,2}(?=(?P<separator>[.,'\u2019\s]))(?:(?P=separator)\d{2,3})*(?P=separator)\d{3}")
+NUMBER = re.compile(r"([+-]?(?:\d+(?:_\d+)*\.?\d*|\.\d+)(?:e[+-]?\d+)?)\s*(.*)", re.IGNORECASE)
+SEPARATOR = re.compile(r",|\d['\u2019\s]\d|\.\d+\.")
 RATE = re.compile(r"(?i:([kmgt]i?)?)(?:((?i:bits?|be)|b)|(?i:bytes?)|B)(?:/s|/sec|ps)?")
 COUNTS = {"": 1.0, "k": 1e3, "m": 1e6, "b": 1e9, "bn": 1e9, "t": 1e12}
 PREFIXES = {
@@ -39,22 +39,6 @@ class Unreadable(argparse.ArgumentTypeError, ValueError):
     """A text cannot be parsed; the message gives the expected form."""
 
 
-def parse_number(text: str, decimal: str = ".") -> float | None:
-    """Parse a number with optional thousands separators, or return None.
-
-    Args:
-        text: the number, such as ``1,234.5``, ``1.234,5``, ``1 234,5``, ``1'234.5`` or ``12,34,567``.
-        decimal: the decimal separator, ``"."`` or ``","``.
-    """
-    whole, point, fraction = text.replace("\u2212", "-").partition(decimal)
-    if grouped := GROUPED.fullmatch(whole):
-        whole = whole.replace(grouped["separator"], "")
-    try:
-        return None if "." in whole else float(f"{whole}.{fraction}" if point else whole)
-    except ValueError:
-        return None
-
-
 def bandwidth(text: str) -> float:
     """Parse bits per second: ``100mbit``, ``943 Mbits/sec``, ``12.5MB/s``, ``10GbE``. ``b`` is a bit, ``B`` a byte."""
 
@@ -70,25 +54,23 @@ def latency(text: str) -> float:
     wanted = "with a unit of us, ms or s, or 0"
     if text.strip() == "0":
         return 0.0
-    return _read(text, lambda unit: SECONDS.get(unit.lower()), wanted, zero=True, warn=False)  # ping prints 1.234 ms
+    return _read(text, lambda unit: SECONDS.get(unit.lower()), wanted, zero=True)
 
 
 def duration(text: str) -> float:
     """Parse a duration in seconds: ``170ms``, ``0.17s``, or ``170``, which means milliseconds."""
     units = SECONDS | {"": 1e-3}
     match = NUMBER.fullmatch(text.strip())
-    if match and not match[2] and 0 < min(_readings(match[1]), default=0) < 1:  # most likely seconds
+    if match and not match[2] and 0 < float(match[1]) < 1:  # most likely seconds
         raise Unreadable(f"must have a unit where it is below 1: {text.strip()}s or {text.strip()}ms")
     return _read(text, lambda unit: units.get(unit.lower()), "above 0, in milliseconds or with a unit of us, ms or s")
 
 
 def count(text: str) -> int:
-    """Parse a positive integer: ``32``, ``25.6M``, ``7B``, ``1e6``, ``25,600,000``."""
+    """Parse a positive integer: ``32``, ``25.6M``, ``7B``, ``1e6``."""
     wanted = "above 0 and whole, such as 32, 25.6e6, 25.6M or 7B"
-    grouped = GROUPED.fullmatch(text.strip())  # an integer has no fraction, so 350.000 is not ambiguous
-    digits = grouped[0].replace(grouped["separator"], "") if grouped else text
-    number = _read(digits, lambda unit: COUNTS.get(unit.lower()), wanted)
-    if abs(number - round(number)) > 1e-9 * number:
+    number = _read(text, lambda unit: COUNTS.get(unit.lower()), wanted)
+    if abs(number - round(number)) > 1e-9 * number or re.fullmatch(r"\+?\d{1,3}\.\d{3}", text.strip()):  # 350.000
         raise Unreadable(f"must be a number {wanted}, got {text!r}")
     return round(number)
 
@@ -108,44 +90,35 @@ def address(text: str) -> tuple[str, int]:
 def function(text: str) -> Callable[..., Any]:
     """Import a function from a module or a file: ``my_project.train:make``, ``train.py:make``."""
     place, _, name = text.strip().rpartition(":")
-    file = Path(place) if place.endswith(".py") else Path("module.py")
-    sys.path.insert(0, str(file.parent.resolve()))
-    module = file.stem if place.endswith(".py") else place
-    if not module or not find_spec(module.partition(".")[0]):
-        raise Unreadable(f"must be MODULE:FUNCTION, such as my_project.train:make or train.py:make, got {text!r}")
-    found = getattr(import_module(module), name, None)
+    sys.path.insert(0, str(Path(place).parent.resolve()))
+    try:
+        if place.endswith(".py"):  # a file's name need not be an identifier
+            found = getattr(import_module(Path(place).stem), name)
+        else:
+            found = pkgutil.resolve_name(f"{place}:{name}")
+    except (AttributeError, ImportError, ValueError) as error:
+        if any(frame.name == "<module>" for frame in extract_tb(error.__traceback__)):
+            raise  # the module exists, and its own code has failed
+        found = None
     if not callable(found):
-        raise Unreadable(f"{place} has no function {name!r}")
+        raise Unreadable(f"found no function {text!r}: give MODULE:FUNCTION, such as my.train:make or train.py:make")
     return found
 
 
-def _readings(digits: str) -> list[float]:
-    """Return the values that a number has with a decimal point or a decimal comma, in ascending order."""
-    return sorted({value for decimal in ".," if (value := parse_number(digits, decimal)) is not None})
-
-
-def _read(
-    text: str, factor: Callable[[str], float | None], wanted: str, zero: bool = False, warn: bool = True
-) -> float:
+def _read(text: str, factor: Callable[[str], float | None], wanted: str, zero: bool = False) -> float:
     """Parse a finite, positive number and multiply it by the factor of its unit.
-
-    ``1,500`` and ``1.500`` mean 1.5 in some countries and 1500 in others. The first is an error; the second is 1.5.
 
     Args:
         text: the number and its unit.
         factor: a function from a unit to its factor, or to None if the unit is unknown.
         wanted: the expected form, for the error message.
         zero: whether 0 is allowed.
-        warn: whether an ambiguous decimal point causes a warning.
     """
+    if SEPARATOR.search(text):
+        raise Unreadable(f"must have no comma or thousands separator: write a number like 1234.5, got {text!r}")
     match = NUMBER.fullmatch(text.strip())
-    values, times = (_readings(match[1]), factor(match[2])) if match else ([], None)
-    if not (match and values and times and (0 < values[0] * times < inf or (zero and values[0] == 0))):
-        raise Unreadable(f"must be a number {wanted}, got {text!r}")
-    if len(values) > 1:
-        fraction, thousands = (f"{value:g}{match[2]}" for value in values)
-        if "," in match[1]:
-            raise Unreadable(f"{text!r} is ambiguous: write {fraction} or {thousands}")
-        if warn:
-            warnings.warn(f"{text!r} is read as {fraction}. If you mean {thousands}, omit the point.", stacklevel=3)
-    return values[0] * times
+    if match and (times := factor(match[2])):
+        value = float(match[1]) * times
+        if 0 < value < inf or (zero and value == 0):
+            return value
+    raise Unreadable(f"must be a number {wanted}, got {text!r}")

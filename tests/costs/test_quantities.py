@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import sys
+
 import pytest
 
-from lightning_slowmo.costs.quantities import Unreadable, address, bandwidth, count, duration, latency
+from lightning_slowmo.costs.quantities import Unreadable, address, bandwidth, count, duration, function, latency
 
 SAME = {
     (
@@ -24,34 +26,25 @@ def test_the_same_quantity_is_read_from_all_its_spellings(read, value, texts):
     assert [read(text) for text in texts] == pytest.approx([value] * len(texts), rel=1e-12)
 
 
-@pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize(
-    ("read", "value", "texts"),
+    ("read", "texts"),
     [
-        (
-            count,
-            25_600_000,
-            "25,6M|25,600,000|25.600.000|25 600 000|25\u202f600\u202f000|25'600'000|2,56,00,000|2,56e7",
-        ),
-        (count, 350_000, "350.000|350,000|350\u00a0000|0,35 M"),
-        (bandwidth, 1.25e9, "1,25 Gbit/s|1 250 Mbit/s|1.250,0mbit|1,250.0mbit|156,25MB/s"),
-        (latency, 2e-4, "0,2ms|0,200 ms|,2ms"),
-        (latency, 1.234e-3, "1.234 ms"),
-        (duration, 1.2345, "1234,5|1.234,5|1,234.5 ms|1,2345s"),
+        (count, "25,6M|25,600,000|25.600.000|25 600 000|25\u202f600\u202f000|25'600'000|2,56e7|4,8,16|350\u00a0000"),
+        (bandwidth, "1,25 Gbit/s|1 250 Mbit/s|1.250,0mbit|1,250.0mbit|1,000mbit|1\u2019000mbit"),
+        (latency, "0,2ms|1,250 ms|,2ms"),
+        (duration, "0,17|1234,5|1.234,5|1,234.5 ms"),
     ],
 )
-def test_decimal_commas_and_thousands_separators_are_read(read, value, texts):
-    assert [read(text) for text in texts.split("|")] == pytest.approx([value] * len(texts.split("|")), rel=1e-12)
-
-
-def test_a_point_that_may_separate_thousands_is_a_decimal_point_with_a_warning():
-    with pytest.warns(UserWarning, match="read as 2.5Mbit/s. If you mean 2500Mbit/s, omit the point"):
-        assert bandwidth("2.500 Mbit/s") == 2.5e6
+def test_commas_and_thousands_separators_are_refused(read, texts):
+    for text in texts.split("|"):
+        with pytest.raises(Unreadable, match="no comma or thousands separator"):
+            read(text)
 
 
 def test_quantities_may_have_spaces_as_tools_print_them():
     assert bandwidth("943 Mbits/sec") == 943e6  # iperf3
     assert latency(" 0.031 ms ") == pytest.approx(31e-6)  # ping
+    assert latency("1.230 ms") == pytest.approx(1.23e-3)
 
 
 @pytest.mark.parametrize(
@@ -61,12 +54,7 @@ def test_quantities_may_have_spaces_as_tools_print_them():
         (bandwidth, "1e9", "with a unit"),
         (bandwidth, "0mbit", "above 0"),
         (bandwidth, "1e400gbit", "above 0"),
-        (bandwidth, "1,000mbit", "'1,000mbit' is ambiguous: write 1mbit or 1000mbit"),
-        (latency, "1,250 ms", "ambiguous: write 1.25ms or 1250ms"),
-        (count, "4,8,16", "got '4,8,16'"),
-        (count, "1.000,000.0", "above 0 and whole"),
-        (count, "10 20", "got '10 20'"),
-        (duration, "0,17", "must have a unit where it is below 1: 0,17s or 0,17ms"),
+        (count, "350.000", "whole, such as 32"),  # 350, or 350 thousand?
         (latency, "0.2", "with a unit of us, ms or s, or 0, got '0.2'"),
         (latency, "-1ms", "with a unit"),
         (duration, "0", "above 0"),
@@ -97,3 +85,17 @@ def test_addresses_are_parsed():
     ):
         with pytest.raises(ValueError, match=r"must be HOST:PORT, such as node0:29400, .* or \[::1\]:29400, got '"):
             address(text)
+
+
+def test_a_function_is_found_in_any_file_and_errors_of_its_module_keep_their_traceback(tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "2-layers.py").write_text("def make(): return 2")
+    (tmp_path / "lacks_a_package.py").write_text("import not_installed")
+    assert function("2-layers.py:make")() == 2
+    for text in "lacks_a_package:make", "lacks_a_package.py:make":
+        with pytest.raises(ModuleNotFoundError, match="not_installed"):
+            function(text)
+    for text in "2-layers.py:mak", "absent.py:make", "json.absent:make", "json:__name__", "json", ":", "":
+        with pytest.raises(Unreadable, match="found no function"):
+            function(text)
