@@ -5,6 +5,7 @@ from benchmarks.race import __main__ as command
 from benchmarks.race.report import draw, table
 from benchmarks.race.training import Point
 from docs.figures import race, tables
+from tests.docs.pages import unpadded
 
 LINKS = 1e8, 2.5e7
 
@@ -39,7 +40,7 @@ def test_the_manuals_table_follows_from_the_rows_that_the_race_appends(monkeypat
     (tmp_path / "speed").mkdir()
     raced(monkeypatch, tmp_path / "speed")
     monkeypatch.setattr(tables, "RESULTS", tmp_path)
-    assert "| quantized | 2.0 | 8.0 | 79.40 ± 0.00 | **-2.60 ± 2.48** | 1.000 | 10 |" in race.table()
+    assert "| quantized | 2.0 | 8.0 | 79.40 ± 0.00 | **-2.60 ± 2.48** | 1.000 | 10 |" in unpadded(race.table())
 
 
 def test_a_run_on_any_link_serves_as_an_untimed_one_and_not_as_one_on_another_link(monkeypatch, tmp_path):

@@ -136,3 +136,8 @@ def words_of(command: str) -> list[str]:
     while words and (words[0] in {"sudo", "nice"} or re.match(r"\w+=", words[0])):
         words = words[1:]
     return words
+
+
+def unpadded(text: str) -> str:
+    """Return a text with one space on each side of its tables' cells."""
+    return re.sub(r"(?<=\|)[^|\n]*(?=\|)", lambda cell: f" {cell[0].strip()} ", text)

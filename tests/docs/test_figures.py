@@ -14,7 +14,7 @@ from docs.figures.pictures import IMAGES, pictures
 from docs.figures.tables import load
 from lightning_slowmo import plan
 from lightning_slowmo.costs.model import PEAK
-from tests.docs.pages import PAGES, RESULT_PAGES, ROOT
+from tests.docs.pages import PAGES, RESULT_PAGES, ROOT, unpadded
 
 TEXTS = {page: page.read_text(encoding="utf-8") for page in PAGES + RESULT_PAGES}
 
@@ -98,7 +98,7 @@ def test_a_new_seed_enters_the_readmes_figures_and_outdates_its_picture(results)
     for name, loss in (("ddp", 3.0), ("lean", 4.0)):
         append_row(results / "accuracy/fine_tuning.jsonl", runs[name][0] | {"loss": loss, "seed": 99})
     gap = 100 * ((sum(own.values()) + 4) / (sum(ddp[seed] for seed in own) + 3) - 1)
-    assert re.search(rf"\| `lean` \|.* {re.escape(f'{gap:+.1f}')} ± ", overview.table())
+    assert re.search(rf"\| `lean` \|.* {re.escape(f'{gap:+.1f}')} ± ", unpadded(overview.table()))
     assert not pictures()[IMAGES / "overview.png"].is_in(results / "overview.png")
 
 
@@ -141,7 +141,12 @@ def test_a_caption_names_only_the_rows_that_its_table_shows(results):
 def test_a_pivot_names_only_the_last_row_of_each_cell():
     old = {"strategy": "ddp", "machine": None, "version": "0.8.0", "summary": True, "peak": 1}
     rows = [old, old | {"version": "0.14.0", "summary": False, "peak": 2}]
-    assert tables.pivot(rows, lambda _: "peak", "{peak}".format_map).endswith("| 2 |\n\n*Version 0.14.*")
+    assert tables.pivot(rows, lambda _: "peak", "{peak}".format_map).endswith(" 2 |\n\n*Version 0.14.*")
+
+
+def test_a_table_keeps_its_cells_as_written():
+    table = tables.markdown(["name", "rate"], [["a|b", "1e-3"], ["c", "0.10"]])
+    assert " ".join(table.split()).endswith(r"| a\|b | 1e-3 | | c | 0.10 |")
 
 
 def test_differences_are_paired_by_seed_before_they_are_rounded():

@@ -13,6 +13,7 @@ from recipes.configuration.composition import settings_of
 from recipes.configuration.tables import composed
 from recipes.report import __main__ as report
 from recipes.storage.record import Record
+from tests.docs.pages import unpadded
 from tests.recipes.data import write_tree
 from tests.recipes.small_runs import train_here
 
@@ -68,7 +69,8 @@ def test_a_sent_row_describes_its_run_and_appears_as_shortened(sent, results):
         recipe_rows.main([str(sent), "--out", str(file)])
     assert read_rows(file).count(row) == 1
     assert "**cifar10, shortened:** strided_cnn on 4 classes" in recipe_runs.contributed()
-    assert f"| local_sgd | optimizer.lr=0.01 | {row['value']:.2f} |  | not comparable |" in recipe_runs.contributed()
+    table = unpadded(recipe_runs.contributed())
+    assert f"| local_sgd | optimizer.lr=0.01 | {row['value']:.2f} |  | not comparable |" in table
     assert published() == before
 
 
@@ -76,7 +78,7 @@ def test_a_tuned_full_run_stands_beside_the_papers_figure(sent, results):
     row = of_a_full_run(sent, "cifar10/local_sgd", "optimizer.lr=0.8", inventory=ORIGINAL, value=91.0)
     assert (row["settings"], row["shortened"]) == ("", False)
     append_row(results / "papers/runs.jsonl", row)
-    assert "| local_sgd | optimizer.lr=0.8 | 91.00 |  | 91.73 |" in recipe_runs.contributed()
+    assert "| local_sgd | optimizer.lr=0.8 | 91.00 |  | 91.73 |" in unpadded(recipe_runs.contributed())
 
 
 @pytest.mark.parametrize(
