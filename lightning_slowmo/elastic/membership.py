@@ -99,8 +99,7 @@ class ElasticMembership(Membership):
         settings: Any = algorithm
         if is_dataclass(algorithm) and hasattr(algorithm, "fragments") and getattr(algorithm, "overlap", 0) != 0:
             settings = replace(settings, overlap=0, fragments=settings.fragments or 1)
-        scales = {name: 0.5 for name in ("sgd_lr_scale", "sgd_share") if vars(settings).get(name) == "auto"}
-        return replace(settings, **scales) if scales else settings
+        return replace(settings, sgd_share=0.5) if vars(settings).get("sgd_share") == "auto" else settings
 
     def attach(self, replica: Replica, weight: float) -> LastAverage:
         """Take charge of a replica. A diverged worker always leaves the run with an error, and the others continue."""
@@ -114,6 +113,7 @@ class ElasticMembership(Membership):
         replica.expect_changing_workers(order)
         for runtime in replica.all_runtimes():
             runtime.merge_progress(self.config.steps, runtime.steps_since_sync, runtime.period)
+            runtime.expect_workers(1)
         self.replica, self.weight, self.model = replica, weight, LastAverage(replica)
         self.joiner, self.schedules = Joiner(self.connection, replica), Schedules(replica.runtimes, self.config)
         self._adopt_step_counts()
@@ -429,6 +429,8 @@ class ElasticMembership(Membership):
         self.sync_id, self._previous_sync_id, self.run_id = sync_id, previous_sync_id, reply["run_id"]
         self.names, self.joined, self.connection.member, self.joiner.backoff = names, True, True, 1.0
         self._outage = None
+        for runtime in self.replica.all_runtimes():
+            runtime.expect_workers(len(names))
 
     def _follow_schedules(self, offsets: list[int | None]) -> None:
         self.schedules.follow(offsets)

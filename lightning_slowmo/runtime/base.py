@@ -364,6 +364,9 @@ class Runtime(ABC):
         """Adopt the step counts on which the workers have agreed: some may have taken fewer steps."""
         self.steps, self.steps_since_sync, self.period = steps, steps_since_sync, period
 
+    def expect_workers(self, count: int) -> None:
+        """Adopt the number of elastic workers that take the next steps, which is the same on all of them."""
+
     def merge_stepped(self, stepped: Iterable[Tensor], trained: Iterable[Tensor]) -> None:
         """Adopt the parameters that any worker has stepped. The others of ``trained`` stay local: they are idle."""
         self.stepped.update(map(id, stepped))

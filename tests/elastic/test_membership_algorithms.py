@@ -3,6 +3,7 @@
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import replace
 from itertools import count
 from threading import Event
@@ -18,6 +19,7 @@ from lightning_slowmo import (
     PRESETS,
     DiLoCo,
     Elastic,
+    Lean,
     LocalSGD,
     PostLocal,
     SlowMo,
@@ -99,6 +101,37 @@ def assert_like_fixed_workers(nets, algorithm, **options):
 def test_elastic_workers_in_lockstep_equal_fixed_workers(elastic_run, case):
     algorithm, options = CASES[case]
     assert_like_fixed_workers(elastic_run(algorithm, **options), algorithm, **options)
+
+
+def test_lean_shortens_the_steps_of_sgd_while_more_than_eight_workers_take_part(address, monkeypatch):
+    monkeypatch.setattr(RendezvousClient, "sync_due", lambda client, seconds, left: left <= 0)
+    lean = Lean(4, compressor=None, overlap=0)
+    gradients = torch.randn(9, 20, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+
+    def descend(worker, workers, leaves=False):
+        net, weights = torch.nn.Linear(20, 1, bias=False).double(), []
+        optimizer = torch.optim.SGD([torch.nn.init.zeros_(net.weight)], lr=1.0)
+        with suppress(InterruptedError), local_steps(net, optimizer, lean, workers):
+            if isinstance(workers, Elastic):  # nine start together, and eight may go on
+                workers.min_workers = 8
+            for step in range(12):
+                optimizer.zero_grad()
+                net(gradients[worker]).backward()
+                weights.append(net.weight.detach()[0].clone())
+                if leaves and step == 5:
+                    raise InterruptedError
+                optimizer.step()
+        return weights
+
+    def elastic(worker):
+        return descend(worker, Elastic(address, 9, 30 * busy(), run="nine"), leaves=worker == 8)
+
+    with ThreadPoolExecutor(9) as pool:
+        results = [result.result(100 * busy()) for result in [pool.submit(elastic, worker) for worker in range(9)]]
+    fixed = together(Workers.simulated(9), lambda workers: descend(workers.rank, workers))
+    for gradient, weights, expected in zip(gradients, results[:8], fixed, strict=False):
+        torch.testing.assert_close(weights[:8], expected[:8], rtol=1e-9, atol=1e-9)
+        torch.testing.assert_close(weights[9] - weights[10], gradient / 2)
 
 
 @pytest.mark.filterwarnings("ignore:sync_every=")

@@ -85,25 +85,24 @@ class LeanLoop(OuterLoop):
         self.period, self.fragments, _ = self.schedule.stage(0, 0, max(self.rates, default=0.0))
         self._has_outer_state = loop.outer_momentum != 0 or loop.outer_optimizer is not None
         self._plain_outer_step = loop.outer_lr == 1 and not self._has_outer_state
-        self.sgd_share = self._lr_scale()
+        self.sgd_share = self._lr_scale(workers.size)
         self.passive = workers.size == 1 and self._plain_outer_step
         self.last_rate, self.rising_until = 0.0, 0
         self._own_all_reduce = average  # an elastic worker that is alone syncs with another
 
-    def _shortens_steps(self) -> bool:
-        """Return whether SGD takes less than half of its rate, for which the progress rule has to make up."""
-        automatic = self.config.sgd_lr_scale == "auto" and self.config.match_progress and self._plain_outer_step
-        return automatic and self.workers.size > FEW_WORKERS
-
-    def _lr_scale(self) -> float:
-        return self._automatic_lr_scale() if self.config.sgd_lr_scale == "auto" else self.config.sgd_lr_scale
-
-    def _automatic_lr_scale(self) -> float:
-        if self._shortens_steps():
-            return max(1 / MAX_GAIN, self.workers.size**-0.5)
-        if self.workers.size > 1 and has_sgd_momentum(self.optimizer):
+    def _lr_scale(self, workers: int, elastic: bool = False) -> float:
+        """Return the factor on SGD's rate. It is below a half only where the progress rule can make up for that."""
+        if self.config.sgd_lr_scale != "auto":
+            return self.config.sgd_lr_scale
+        if workers > FEW_WORKERS and self.config.match_progress and self._plain_outer_step:
+            return max(1 / MAX_GAIN, workers**-0.5)
+        if elastic or (workers > 1 and has_sgd_momentum(self.optimizer)):
             return 0.5
-        return max(0.5, self.workers.size**-0.5)
+        return max(0.5, workers**-0.5)
+
+    def expect_workers(self, count: int) -> None:
+        """Scale SGD's next steps for that many workers, also if another optimizer takes over."""
+        self.sgd_share, self._inner_settings = self._lr_scale(count, elastic=True), ()
 
     def after_step(self) -> None:
         """Count an optimizer step, and note whether the learning rate has risen."""
@@ -123,7 +122,7 @@ class LeanLoop(OuterLoop):
             return None
         shares = self.workers.shares or [1.0] * self.workers.size
         lr_scale = self.sgd_share if proportional(self.optimizer) else None
-        max_base_gain = (0.5 / lr_scale) ** 0.5 if lr_scale and self._shortens_steps() else 1.0
+        max_base_gain = max(1.0, 0.5 / lr_scale) ** 0.5 if lr_scale and self.config.sgd_lr_scale == "auto" else 1.0
         period, rising = self.period * self.fragments, self.steps < self.rising_until
         return ProgressRule(period, inner_momentum(self.optimizer), shares, lr_scale, rising, max_base_gain)
 
