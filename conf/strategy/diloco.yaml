@@ -6,9 +6,9 @@ defaults:
 
 algorithm:
   _target_: lightning_slowmo.DiLoCo
-  sync_every: 500
+  sync_every: 30
   outer_lr: 0.7
-  outer_momentum: null  # 0.9 after 100 syncs
+  outer_momentum: null  # our warm-up, to the paper's 0.9 after 100 syncs
   outer_optimizer: null
   compressor: null
   overlap: 0  # steps during which an all-reduce is in flight

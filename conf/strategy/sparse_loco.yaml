@@ -10,4 +10,4 @@ algorithm:
   outer_lr: 1.0
   error_decay: 0.95
   seed: 0
-  divide_by: workers
+  divide_by: senders  # of each element, as in the authors' code; or workers, as in the paper

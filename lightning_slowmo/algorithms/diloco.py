@@ -34,10 +34,11 @@ class DiLoCo(Algorithm):
     changes. Over Muon it is MuLoCo (https://arxiv.org/abs/2505.23725).
 
     Args:
-        sync_every: optimizer steps between outer steps, the paper's H; or a schedule.
+        sync_every: optimizer steps between outer steps, the paper's H; or a schedule. The paper has 500, and its
+            authors' later one (https://arxiv.org/abs/2503.09799) has 30.
         outer_lr: learning rate of the outer SGD with Nesterov momentum.
-        outer_momentum: momentum of that SGD, in [0, 1), or a :class:`~lightning_slowmo.Ramp`, as in Pier. None is the
-            paper's 0.9, which is reached after 100 syncs.
+        outer_momentum: momentum of that SGD, in [0, 1), or a :class:`~lightning_slowmo.Ramp`, as in Pier. None is
+            this package's warm-up, which reaches the paper's 0.9 after 100 syncs.
         outer_optimizer: another outer optimizer: a callable that takes parameters, for example
             ``functools.partial(torch.optim.Adam, lr=1e-3)``. ``outer_lr`` and ``outer_momentum`` then do not apply.
         compressor: compressor of the pseudo-gradients, used with error feedback; None sends them uncompressed.
@@ -52,7 +53,7 @@ class DiLoCo(Algorithm):
 
     elementwise = True
 
-    sync_every: int | Schedule = 500
+    sync_every: int | Schedule = 30
     outer_lr: float = 0.7
     outer_momentum: float | Ramp | None = None
     outer_optimizer: OuterOptimizer | None = None

@@ -74,7 +74,7 @@ class SparseLoCo(Algorithm):
     With x the global parameters, D_i = x - x_i after the local steps of worker i, and Q a 2-bit quantizer of each
     chunk's largest elements::
 
-        e_i = beta e_i + D_i;    q_i = Q(TopK_chunk(e_i));    e_i = e_i - q_i;    x = x - eta mean_i q_i
+        e_i = beta e_i + D_i;    q_i = Q(TopK_chunk(e_i));    e_i = e_i - q_i;    x = x - eta sum_i q_i / m
 
     Args:
         sync_every: optimizer steps between outer steps, or a schedule, see :class:`~lightning_slowmo.LocalSGD`.
@@ -82,8 +82,8 @@ class SparseLoCo(Algorithm):
         error_decay: decay factor beta of the error-feedback residual per sync, in [0, 1].
         compressor: the compressor Q(TopK_chunk(.)).
         seed: seed of the compressor's randomness.
-        divide_by: what divides an element's sum of the q_i: the number of ``"workers"``, as in the paper, or of that
-            element's ``"senders"``, as in its authors' code. With 8 workers, the second step is about 5 times as long.
+        divide_by: m, which is the number of each element's ``"senders"``, as in the authors' code, or of all
+            ``"workers"``, as in the paper. With 8 workers, the first step is about 5 times as long.
 
     Raises:
         ValueError: if an argument is out of its range.
@@ -100,7 +100,7 @@ class SparseLoCo(Algorithm):
     error_decay: float = 0.95
     compressor: Compressor = field(default_factory=ChunkedTopK)
     seed: int = 0
-    divide_by: Literal["workers", "senders"] = "workers"
+    divide_by: Literal["workers", "senders"] = "senders"
 
     def __post_init__(self) -> None:
         check_sync_every(self.sync_every)

@@ -34,7 +34,7 @@ ROWS = {
     "local_sgd": (12, "all-reduce", 4.0, 0.0),
     "slowmo": (12, "all-reduce", 4.0, 2.0),
     "bmuf": (50, "all-reduce", 4.0, 2.0),
-    "diloco": (500, "all-reduce", 4.0, 2.0),
+    "diloco": (30, "all-reduce", 4.0, 2.0),
     "muloco": (30, "all-reduce", 4.0, 2.0),
     "iso_loco": (4, "two-shot", 0.508, 2.25),
     "lean": (24, "two-shot", 0.383, 2.83),

@@ -7,7 +7,7 @@ import lightning as L
 import pytest
 import torch
 
-from lightning_slowmo import PRESETS, DiLoCo, Engine, Sign, SignTopK, SQuARM, Workers
+from lightning_slowmo import PRESETS, DiLoCo, Engine, Sign, SignTopK, SparseLoCo, SQuARM, Workers
 from lightning_slowmo.engine.migrations.presets import OF_0_17, UP_TO, preset_of
 from lightning_slowmo.presets import SIMULATED
 from lightning_slowmo.runtime.settings import plain, rebuilt
@@ -38,7 +38,7 @@ class SaveLater(L.Callback):
         ("0.4", "lean", {}),
         ("0.5", "lean", {}),
         ("0.17", "diloco", {"outer_lr": 0.2}),
-        ("0.17", "sparse_loco", {"divide_by": "senders", "outer_lr": 0.5}),
+        ("0.17", "sparse_loco", {}),
     ],
 )
 def test_a_run_continues_through_two_resumes_after_its_preset_has_changed(
@@ -71,7 +71,11 @@ def test_a_run_of_0_11_keeps_its_sparse_signs_and_its_period_unless_others_are_p
     assert resumed_from("0.12.0", "squarm_sgd") == replace(then, sync_every=2, compressor=SignTopK(1.0))
 
 
-def test_an_object_wins_with_a_warning_if_a_default_that_it_has_was_another(monkeypatch):
-    monkeypatch.setitem(SIMULATED, "diloco", DiLoCo(7))
-    with pytest.warns(UserWarning, match=r"the defaults of version 0.17: sync_every=7 instead of 500\. "):
-        assert resumed_from("0.17.0", DiLoCo(7, outer_lr=0.5)) == DiLoCo(7, outer_lr=0.5)
+def test_a_run_of_0_17_keeps_the_period_of_diloco_and_the_divisor_of_sparse_loco():
+    assert resumed_from("0.17.0", "diloco") == DiLoCo(500) != PRESETS["diloco"]
+    assert resumed_from("0.17.0", "sparse_loco") == SparseLoCo(divide_by="workers") != PRESETS["sparse_loco"]
+
+
+def test_an_object_wins_with_a_warning_if_a_default_that_it_has_was_another():
+    with pytest.warns(UserWarning, match=r"the defaults of version 0.17: sync_every=30 instead of 500\. "):
+        assert resumed_from("0.17.0", DiLoCo(outer_lr=0.5)) == DiLoCo(30, outer_lr=0.5)

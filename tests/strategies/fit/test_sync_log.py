@@ -119,7 +119,7 @@ def short(rank):
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         trainer(2, "diloco").fit(Regression(), data(rank))
-    return sum("This fit has 16 steps and sync_every is 500" in str(warning.message) for warning in caught)
+    return sum("This fit has 16 steps and sync_every is 30" in str(warning.message) for warning in caught)
 
 
 @pytest.mark.processes
