@@ -34,15 +34,12 @@ from typing import Any
 
 from lightning_utilities.core.rank_zero import rank_zero_info
 
-from lightning_slowmo.checks import check_integer
-from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.checkpoints import worker_files
 from lightning_slowmo.checkpoints.checkpoint import KEY, broadcast_object
 from lightning_slowmo.checkpoints.checkpoint_io import after_pending_writes, writes_async
-from lightning_slowmo.checkpoints.file_names import name_in
-from lightning_slowmo.checkpoints.worker_files import worker_folder
 from lightning_slowmo.checkpoints.cleanup import Change, Cleanup, describe_leftovers
 from lightning_slowmo.checkpoints.fates import Fate, Findings, classify
+from lightning_slowmo.checkpoints.file_names import name_in
 from lightning_slowmo.checkpoints.search import (
     Copies,
     cached_name_in,
@@ -53,9 +50,8 @@ from lightning_slowmo.checkpoints.search import (
     names_of_worker_files,
     on_disk,
 )
-
-KEPT = 3
-"""The default of ``keep_vanished_checkpoints``."""
+from lightning_slowmo.checkpoints.worker_files import worker_folder
+from lightning_slowmo.communication.workers import Workers
 
 MOST_AT_ONCE = 3
 """If more checkpoints of earlier jobs, or more folders, vanish between two saves, their per-worker files all stay.
@@ -114,9 +110,7 @@ class CheckpointTracker:
         kept: the number of vanished checkpoints whose files stay; None for all.
     """
 
-    def __init__(self, kept: int | None = KEPT) -> None:
-        if kept is not None:
-            check_integer("keep_vanished_checkpoints, if not None,", kept, 0)
+    def __init__(self, kept: int | None) -> None:
         self._kept = kept
         self._saved: dict[Path, _Saved] = {}
         self._vanished: list[str] = []  # their names, the oldest first

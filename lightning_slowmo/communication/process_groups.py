@@ -7,6 +7,7 @@ NCCL's communicator, and hang.
 from __future__ import annotations
 
 import os
+import socket
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
@@ -148,6 +149,11 @@ def connect_to_first(lazy_group: Any, ranks: Sequence[int]) -> None:
             dist.recv(message, rank, lazy_group)
     else:
         dist.send(message, ranks[0], lazy_group)
+
+
+def this_machine() -> tuple[str, str | None]:
+    """Return what the processes of a machine have in common: its name, and the launcher's number for it."""
+    return socket.gethostname(), os.environ.get("GROUP_RANK", os.environ.get("NODE_RANK"))
 
 
 def ranks_by_worker(machines: Sequence[float], per_worker: int | Literal["all"]) -> list[list[int]]:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import socket
 import warnings
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from functools import partial
@@ -18,7 +16,7 @@ from torch.futures import Future
 
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.checksums import _digest
-from lightning_slowmo.communication.process_groups import SyncError
+from lightning_slowmo.communication.process_groups import SyncError, this_machine
 from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce, ResidualStore
 from lightning_slowmo.quantized.hook_transport import ThreadedTransport, Transport
 from lightning_slowmo.quantized.kernels.groups import GROUP
@@ -193,7 +191,7 @@ def _find_workers(group: Any, device: torch.device, config: QuantizedSettings, n
         ValueError: if DDP's group spans nodes with several processes, and lacks some processes of the job.
     """
     if node is None:
-        node = socket.gethostname(), os.environ.get("GROUP_RANK", os.environ.get("NODE_RANK"))
+        node = this_machine()
     table = torch.zeros(group.size(), 2, dtype=torch.int64, device="cpu")
     table[group.rank(), 0], table[group.rank(), 1] = _digest(node), _digest(config)
     table = table.to(device)

@@ -7,8 +7,7 @@ lives. That turns off its own communication between workers.
 from __future__ import annotations
 
 import atexit
-from datetime import timedelta
-from typing import Any, Literal
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -24,23 +23,22 @@ from typing_extensions import override
 from lightning_slowmo.checkpoints import checkpoint as checkpoints
 from lightning_slowmo.checkpoints import worker_files
 from lightning_slowmo.checkpoints.checkpoint_io import StreamsCheckpoints
-from lightning_slowmo.checkpoints.tracker import KEPT, CheckpointTracker
+from lightning_slowmo.checkpoints.tracker import CheckpointTracker
 from lightning_slowmo.communication.control_plane import ControlPlane
 from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings
 from lightning_slowmo.communication.startup import roll_call
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.engine.engine import check_options
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.saved_arguments import reading_retired_keys
 from lightning_slowmo.strategies.adapters.ddp_options import check_ddp_options, syncs_buffers
 from lightning_slowmo.strategies.adapters.ddp_wrappers import wrappers_in
 from lightning_slowmo.strategies.adapters.optimizer_steps import held_by
-from lightning_slowmo.strategies.base import as_timeout
 from lightning_slowmo.strategies.fabric_evaluation import Evaluations
-from lightning_slowmo.strategies.lightning.arguments import with_settings
+from lightning_slowmo.strategies.lightning.command_line import naming_options
 from lightning_slowmo.strategies.lightning.lightning_patches import fork_in_notebooks, require_internals
 from lightning_slowmo.strategies.lightning.small_messages import SmallMessages, place_of
+from lightning_slowmo.strategies.options import as_timeout, take_arguments
 from lightning_slowmo.strategies.plain_loop import LocalSteps
 
 
@@ -53,16 +51,8 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
 
     Args:
         algorithm: a configuration, or the name of a preset.
-        processes_per_worker: how many processes of a machine form one worker, with DDP between them: a number, or
-            ``"all"``.
-        on_nonfinite: what to do when a worker's parameters are NaN or infinite, as for
-            :class:`~lightning_slowmo.SlowMoStrategy`.
-        sync_timeout: how long a process waits for the others, in seconds or as a timedelta; None for ``timeout``.
-        offload_slow_state: as for :class:`~lightning_slowmo.SlowMoStrategy`.
-        save_worker_state: as for :class:`~lightning_slowmo.SlowMoStrategy`.
-        keep_vanished_checkpoints: as for :class:`~lightning_slowmo.SlowMoStrategy`.
-        track_skipped_steps: as for :class:`~lightning_slowmo.SlowMoStrategy`.
-        options: settings of the algorithm, such as ``sync_every=6``, and options of Fabric's DDPStrategy.
+        settings: the :class:`Options` of all loops, settings of the algorithm, such as ``sync_every=6``, and options of
+            Fabric's DDPStrategy.
 
     Example::
 
@@ -80,34 +70,17 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
     _watch: RemovableHandle | None = None  # of the hook on all optimizers, until one is set up
     _evaluations: Evaluations | None = None  # with the engine
     _has_warned = False
-    _tracks_skipped_steps = True
 
-    def __init__(
-        self,
-        algorithm: Algorithm | str = "slowmo",
-        processes_per_worker: int | Literal["all"] = 1,
-        on_nonfinite: Literal["raise", "skip"] = "raise",
-        *,
-        sync_timeout: timedelta | float | None = None,
-        offload_slow_state: Literal["cpu"] | None = None,
-        save_worker_state: bool = True,
-        keep_vanished_checkpoints: int | None = KEPT,
-        track_skipped_steps: bool = True,
-        **options: Any,
-    ) -> None:
-        takers = SlowMoFabricStrategy, DDPStrategy, DistributedDataParallel
-        self.algorithm = with_settings(type(self).__name__, algorithm, options, *takers)
-        check_options(on_nonfinite, offload_slow_state)
-        if sync_timeout is not None:
-            options["timeout"] = as_timeout("sync_timeout", sync_timeout)
-        check_ddp_options(options, hierarchical=processes_per_worker != 1)
-        self.processes_per_worker, self.on_nonfinite = processes_per_worker, on_nonfinite
-        self._engine_options = {"offload_slow_state": offload_slow_state, "save_worker_state": save_worker_state}
-        self._tracks_skipped_steps = track_skipped_steps
+    @naming_options("SlowMoFabricStrategy", "processes_per_worker on_nonfinite")
+    def __init__(self, algorithm: Algorithm | str = "slowmo", **settings: Any) -> None:
+        takers = DDPStrategy, DistributedDataParallel
+        self.algorithm, self.options = take_arguments("SlowMoFabricStrategy", algorithm, settings, *takers)
+        check_ddp_options(settings, hierarchical=self.options.per_worker != 1)
+        settings["timeout"] = as_timeout("timeout", settings.get("timeout") or self.options.timeout_or(None))
         LocalSteps.__init__(self)
-        DDPStrategy.__init__(self, **options)
+        DDPStrategy.__init__(self, **settings)
         require_internals(self)
-        self._tracker = CheckpointTracker(keep_vanished_checkpoints)
+        self._tracker = CheckpointTracker(self.options.keep_vanished_checkpoints)
         self._models: list[Module] = []
         self._optimizers: list[Optimizer] = []
 
@@ -131,10 +104,10 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
         with roll_call(self.cluster_environment, self._timeout or TIMEOUT, self.num_processes):
             super().setup_environment()
         self._workers = Workers.from_world(
-            self._timeout or TIMEOUT,
+            self.options.timeout_or(self._timeout),
             self.root_device,
             self.process_group_backend,
-            per_node=self.processes_per_worker,
+            per_node=self.options.per_worker,
             machine=self.node_rank,
         )
         if self._workers.node:
@@ -199,13 +172,9 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
 
     def _attach(self) -> None:
         """Collective: start the algorithm on all models and optimizers that have been set up."""
-        options: dict[str, Any] = {
-            "on_nonfinite": self.on_nonfinite,
-            "broadcast_buffers": syncs_buffers(self._ddp_kwargs),
-        }
-        options |= self._engine_options
+        options = self.options.of_engine | {"broadcast_buffers": syncs_buffers(self._ddp_kwargs)}
         self.attach(self._models, self._optimizers, self.algorithm, self._workers, shard_syncs=True, **options)
-        if self._tracks_skipped_steps:
+        if self.options.track_skipped_steps:
             self._track_skipped_steps()
         self._watch_for_join(wrappers_in(self._models))
         self._take_over_scaling(False)

@@ -36,9 +36,8 @@ from lightning_slowmo.algorithms.quantized import PASSES_PER_STEP, Quantized
 from lightning_slowmo.checkpoints import checkpoint as checkpoints
 from lightning_slowmo.checkpoints.checkpoint_io import StreamingCheckpointIO
 from lightning_slowmo.checkpoints.worker_files import with_earlier_suffix
-from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine.averaged_model import has_users_hook
-from lightning_slowmo.engine.engine import SyncReport, check_options
+from lightning_slowmo.engine.engine import SyncReport
 from lightning_slowmo.engine.migrations.presets import QUANTIZED_KEY, quantized_settings
 from lightning_slowmo.presets import configuration
 from lightning_slowmo.quantized.fsdp_hook import check_allow_divergence
@@ -46,7 +45,8 @@ from lightning_slowmo.quantized.model_mesh import is_sharded
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.settings import resumed, stored
 from lightning_slowmo.strategies import hugging_face_checkpoints
-from lightning_slowmo.strategies.adapters.quantized_loop import HookedSteps, algorithm_and_node, runs_as_hook
+from lightning_slowmo.strategies.adapters.ddp_within_workers import form_workers
+from lightning_slowmo.strategies.adapters.quantized_loop import HookedSteps, runs_as_hook, take_arguments_and_node
 from lightning_slowmo.strategies.adapters.quantized_options import check_known
 from lightning_slowmo.strategies.lightning.lightning_patches import Patches
 from lightning_slowmo.strategies.plain_loop import LocalSteps
@@ -88,7 +88,8 @@ class SlowMoCallback(LocalSteps):
 
     Args:
         algorithm: a configuration, or the name of a preset.
-        options: settings of the algorithm, such as ``sync_every=6``, and options of :class:`~lightning_slowmo.Engine`.
+        options: the :class:`Options` of all loops, settings of the algorithm, such as ``sync_every=6``, and other
+            arguments of :class:`~lightning_slowmo.Engine`.
             ``"quantized"`` takes ``bits``, ``seed``, ``error_feedback`` and ``node``, as
             :func:`~lightning_slowmo.register_quantized_hook`, and for a sharded model ``allow_divergence``, as
             :func:`~lightning_slowmo.register_quantized_fsdp_hook`.
@@ -111,9 +112,9 @@ class SlowMoCallback(LocalSteps):
         if isinstance(configuration(algorithm), Quantized):
             self._allow_divergence = options.pop("allow_divergence", False)
             check_allow_divergence(self._allow_divergence)
-        self.algorithm, self._node = algorithm_and_node("SlowMoCallback", algorithm, options)
-        self.options = options
-        check_options(**options)
+        self._arguments = dict(options)
+        self.algorithm, self.options, self._node = take_arguments_and_node("SlowMoCallback", algorithm, options)
+        self._of_engine = options
         self._patches = Patches()
         self._collectives, self._blocking_steps, self._warned_of_blocking = 0, 0, False
 
@@ -153,7 +154,7 @@ class SlowMoCallback(LocalSteps):
             self._remove_hooks_after_exception(trainer)
 
     def _register_hook(self, config: Quantized, args: Any, state: Any, optimizer: Any) -> None:
-        check_known("SlowMoCallback", self.options, ["node"])  # the constructor may precede the process group
+        check_known("SlowMoCallback", self._arguments, ["node"])  # the constructor may precede the process group
         if state.global_step:  # resumed. Each machine may have its own folder, and that of rank 0 decides.
             file = _file_to_resume(hugging_face_checkpoints.main_file(args, state))
             saved = [StreamingCheckpointIO().load_checkpoint(file) if _belongs_to(file, state) else {}]
@@ -164,14 +165,16 @@ class SlowMoCallback(LocalSteps):
 
     def _start_local_steps(self, args: Any, state: Any, model: Any, optimizer: Any, loader: Any) -> None:
         self._patches.set(args, "average_tokens_across_devices", False)  # or workers would wait at every step
-        workers = Workers.from_world(args.ddp_timeout_delta, args.device)
+        per_worker, timeout = self.options.per_worker, self.options.timeout_or(args.ddp_timeout_delta)
+        wrapped = model if per_worker == 1 else _calling_trainer(state).model_wrapped
+        workers = form_workers([wrapped], per_worker, timeout, args.device, self._patches)
         if workers.size > 1 and type(loader).__name__ == "DataLoaderDispatcher":
             rank_zero_warn(
                 "Rank 0 reads the stream for all workers and broadcasts each batch, so they wait for each other at "
                 'every step. Set TrainingArguments(accelerator_config={"dispatch_batches": False}).'
             )
-        options = {"broadcast_buffers": args.ddp_broadcast_buffers is not False} | self.options
-        self.attach([model], [optimizer.optimizer], self.algorithm, workers, **options)
+        options = {"broadcast_buffers": args.ddp_broadcast_buffers is not False} | self._of_engine
+        self.attach([model], [optimizer.optimizer], self.algorithm, workers, **self.options.of_engine, **options)
         if state.global_step:  # resumed
             file, io = _file_to_resume(hugging_face_checkpoints.main_file(args, state)), StreamingCheckpointIO()
             shared = io.load_checkpoint(file) if _belongs_to(file, state) else {}

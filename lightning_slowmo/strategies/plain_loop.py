@@ -47,7 +47,15 @@ from lightning_slowmo.strategies.adapters.ddp_options import (
     options_of,
     syncs_buffers,
 )
-from lightning_slowmo.strategies.adapters.ddp_wrappers import as_models, called_modules, other_wrappers, wrappers_in
+from lightning_slowmo.strategies.adapters.ddp_within_workers import form_workers
+from lightning_slowmo.strategies.adapters.ddp_wrappers import (
+    FIRST_BACKWARD_DONE,
+    as_models,
+    called_modules,
+    other_wrappers,
+    reset_reducer,
+    wrappers_in,
+)
 from lightning_slowmo.strategies.adapters.hooked_optimizer import HookedOptimizer
 from lightning_slowmo.strategies.adapters.optimizer_steps import (
     StepListener,
@@ -56,12 +64,12 @@ from lightning_slowmo.strategies.adapters.optimizer_steps import (
     is_hooked,
     with_wrapped,
 )
-from lightning_slowmo.strategies.adapters.quantized_loop import HookedSteps, algorithm_and_node, runs_as_hook
+from lightning_slowmo.strategies.adapters.quantized_loop import HookedSteps, runs_as_hook, take_arguments_and_node
 from lightning_slowmo.strategies.lightning.lightning_patches import Patches
 from lightning_slowmo.strategies.sharded import for_shards
 
-FIRST_BACKWARD_DONE = "_static_graph_delay_allreduce_enqueued"
-"""The attribute in which DDP records the first backward pass of a static graph."""
+OF_WORKERS = "sync_timeout", "processes_per_worker", "elastic"
+"""The options from which ``local_steps`` forms the workers, unless it is given them."""
 
 
 def hook_forward(model: Module, hook: Callable[[Module, Any], None]) -> ExitStack:
@@ -292,8 +300,7 @@ class LocalSteps:
             wrapper, done = self._wrappers.popitem()
             wrapper.require_backward_grad_sync = True
             if done is False and wrapper.process_group is dist.group.WORLD:
-                setattr(wrapper, FIRST_BACKWARD_DONE, False)
-                wrapper.__setstate__(wrapper.__getstate__())  # it has counted backward passes of a static graph
+                reset_reducer(wrapper)
             elif done is False:
                 rank_zero_warn("Wrap the model in DDP again: its static graph cannot be reset in a subgroup.")
 
@@ -353,8 +360,6 @@ def local_steps(
     optimizer: Optimizer | Sequence[Optimizer],
     algorithm: Algorithm | str = "slowmo",
     workers: Workers | Elastic | None = None,
-    *,
-    track_skipped_steps: bool = True,
     **options: Any,
 ) -> Iterator[LocalSteps]:
     """Train with local steps in this context; afterwards all workers have the averaged model.
@@ -367,13 +372,14 @@ def local_steps(
         optimizer: one optimizer or several. The steps of any other optimizer on the models count, too.
         algorithm: a configuration, or the name of a preset. ``"quantized"`` needs the models wrapped in DDP, and takes
             ``node``.
-        workers: the workers that train together; None makes every process a worker.
-        track_skipped_steps: as for :class:`~lightning_slowmo.SlowMoStrategy`.
-        options: settings of the algorithm, such as ``sync_every=6``, and options of :class:`~lightning_slowmo.Engine`.
+        workers: the workers that train together; None forms them of all processes.
+        options: the :class:`Options` of all loops, settings of the algorithm, such as ``sync_every=6``, and other
+            arguments of :class:`~lightning_slowmo.Engine`.
 
     Raises:
         RuntimeError: if ``torch.distributed`` is not initialized although there are several processes.
         ValueError: if DDP's wrapper has an option that is not supported.
+        TypeError: if an option is unknown, or ``workers`` determines it.
 
     Example::
 
@@ -385,11 +391,14 @@ def local_steps(
             with steps.consensus():
                 validate(model)
     """
+    if workers is not None and (given := [name for name in OF_WORKERS if options.get(name) is not None]):
+        raise TypeError(f"local_steps does not take {given[0]} beside workers, which determines it.")
+    algorithm, common, node = take_arguments_and_node("local_steps", algorithm, options, workers)
+    workers = workers or common.elastic
     # Kubeflow sets WORLD_SIZE in every pod, but an elastic worker consists of local processes only.
     sizes = ("WORLD_SIZE", "LOCAL_WORLD_SIZE") if isinstance(workers, Elastic) else ("WORLD_SIZE",)
     if not dist.is_initialized() and all(int(os.environ.get(name, 1)) > 1 for name in sizes):
         raise RuntimeError("Call torch.distributed.init_process_group() first, or the processes train alone.")
-    algorithm, node = algorithm_and_node("local_steps", algorithm, options, workers)
     optimizers = [optimizer] if not isinstance(optimizer, Iterable) else optimizer
     if runs_as_hook(algorithm, workers):
         with closing(HookedSteps(as_models(model), algorithm, node, optimizers=optimizers)) as hooked:
@@ -402,24 +411,25 @@ def local_steps(
     models = as_models(model)
     wrappers = wrappers_in(models)
     for wrapper in wrappers:
-        options = {"broadcast_buffers": syncs_buffers(given := options_of(wrapper, workers is None))} | options
-        check_ddp_options(given, hierarchical=isinstance(workers, Elastic) or bool(workers and workers.node))
+        options = {"broadcast_buffers": syncs_buffers(of_ddp := options_of(wrapper, workers is None))} | options
+        check_ddp_options(of_ddp, hierarchical=isinstance(workers, Elastic) or bool(workers and workers.node))
     optimizers = [vars(o)["optimizer"] if hasattr(o, "accelerator_state") else o for o in optimizers]  # Accelerate's
+    steps, patches = LocalSteps(), Patches()
     if isinstance(workers, Elastic):
         participants = processes_as_one_worker()
     else:
-        participants = workers or Workers.from_world(device=next(ModuleList(models).parameters()).device)
+        device = next(ModuleList(models).parameters()).device
+        participants = workers or form_workers(models, common.per_worker, common.timeout_or(None), device, patches)
     membership = ElasticMembership(workers, participants) if isinstance(workers, Elastic) else participants
-    steps = LocalSteps()
     try:
-        steps.attach(models, optimizers, algorithm, membership, **options)
-        if track_skipped_steps and is_listening():
+        steps.attach(models, optimizers, algorithm, membership, **common.of_engine, **options)
+        if common.track_skipped_steps and is_listening():
             warnings.warn(
                 "This local_steps is nested in another, so a step that one rank skips would deadlock their syncs. If "
                 f"your loop can skip one, pass all models and optimizers to a single local_steps. {SKIP_IDIOM}",
                 stacklevel=3,
             )
-        if track_skipped_steps:
+        if common.track_skipped_steps:
             steps._track_skipped_steps()
         steps._watch_for_join(wrappers)
         for wrapper in wrappers:
@@ -435,6 +445,7 @@ def local_steps(
         raise
     finally:
         steps.detach()
+        patches.undo()
         if isinstance(membership, ElasticMembership):
             membership.close()
         if participants is not workers:

@@ -27,7 +27,6 @@ from lightning_slowmo.runtime.report import SyncReport
 from lightning_slowmo.runtime.settings import resumed, stored
 from lightning_slowmo.strategies.adapters.quantized_loop import EqualModels, EqualModelsInALoop
 from lightning_slowmo.strategies.adapters.quantized_options import check_node, check_strategy_options, settings_of
-from lightning_slowmo.strategies.base import as_timeout
 from lightning_slowmo.strategies.fit.sync_log import _describe_link, describe_volume, gradient_bytes
 from lightning_slowmo.strategies.lightning import typed_bases
 from lightning_slowmo.strategies.lightning.lightning_patches import (
@@ -37,6 +36,7 @@ from lightning_slowmo.strategies.lightning.lightning_patches import (
     keep_strategy_in_advice,
     supports,
 )
+from lightning_slowmo.strategies.options import as_timeout
 from lightning_slowmo.strategies.quantized_hooks import _hook_in, quantized_with, register_quantized_hook
 from lightning_slowmo.strategies.trainer import return_report
 

@@ -32,11 +32,11 @@ from lightning_slowmo.quantized.fsdp_hook import QuantizedFSDPHook, check_allow_
 from lightning_slowmo.strategies.adapters.fsdp_arguments import refusing_fsdp1_arguments
 from lightning_slowmo.strategies.adapters.quantized_options import settings_of
 from lightning_slowmo.strategies.adapters.worker_mesh import WorkerMesh
-from lightning_slowmo.strategies.base import as_timeout
 from lightning_slowmo.strategies.fit.sync_log import _describe_link
 from lightning_slowmo.strategies.lightning import typed_bases
 from lightning_slowmo.strategies.lightning.lightning_patches import Patches, require_internals
 from lightning_slowmo.strategies.lightning.startup import StartupHooks
+from lightning_slowmo.strategies.options import as_timeout
 from lightning_slowmo.strategies.quantized import _QuantizedFit, _SavedPasses
 from lightning_slowmo.strategies.quantized_hooks import quantized_with, register_quantized_fsdp_hook
 from lightning_slowmo.strategies.sharded import _clip_across_meshes

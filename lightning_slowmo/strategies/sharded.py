@@ -34,11 +34,9 @@ from lightning_slowmo.checkpoints.checkpoint_io import inner_plugin
 from lightning_slowmo.checkpoints.sharded_checkpoint import ShardedCheckpoint, load_whole_weights
 from lightning_slowmo.checkpoints.sharded_folder import finish_save, folder_path, local_path, making_room
 from lightning_slowmo.checkpoints.sharded_reader import reading_folders, requested_weights_only
-from lightning_slowmo.checkpoints.tracker import KEPT
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.equal_tensors import broadcast_if_different
 from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings, new_group
-from lightning_slowmo.elastic.configuration import Elastic
 from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.presets import PRESETS, configuration
 from lightning_slowmo.quantized.repeated_data import batch_digest, check_first_batches
@@ -48,12 +46,12 @@ from lightning_slowmo.runtime.saved_arguments import reading_retired_keys
 from lightning_slowmo.strategies.adapters.ddp_options import refuse_sync_batchnorm
 from lightning_slowmo.strategies.adapters.fsdp_arguments import refusing_fsdp1_arguments
 from lightning_slowmo.strategies.adapters.worker_mesh import WorkerMesh
-from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
+from lightning_slowmo.strategies.base import EngineStrategy
 from lightning_slowmo.strategies.fit.unsharded_layers import UnshardedLayers
 from lightning_slowmo.strategies.lightning import typed_bases
-from lightning_slowmo.strategies.lightning.arguments import with_settings
-from lightning_slowmo.strategies.lightning.command_line import naming_settings
+from lightning_slowmo.strategies.lightning.command_line import naming_options
 from lightning_slowmo.strategies.lightning.lightning_patches import Patches, require_internals
+from lightning_slowmo.strategies.options import as_timeout, take_arguments
 from lightning_slowmo.strategies.qsdp import QSDP
 
 # Per-worker files of FSDP2 over tensor parallelism contain this placement, which torch 2.10 does not allow to load.
@@ -140,19 +138,10 @@ class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy
         tensor_parallel_size: processes that share each tensor-parallel layer.
         save_distributed_checkpoint: whether a checkpoint is a folder to which worker 0's processes write their
             shards, or one file with whole tensors.
-        sync_timeout: as for :class:`~lightning_slowmo.SlowMoStrategy`.
-        on_nonfinite: as for :class:`~lightning_slowmo.SlowMoStrategy`.
-        offload_slow_state: as for :class:`~lightning_slowmo.SlowMoStrategy`.
-        log_syncs: as for :class:`~lightning_slowmo.SlowMoStrategy`.
         qsdp: quantizes FSDP2's collectives, such as ``QSDP(weight_bits=8, gradient_bits=8)``.
-        elastic: configuration of elastic training, as for :class:`~lightning_slowmo.SlowMoStrategy`.
         process_group_backend: as for ModelParallelStrategy.
         timeout: timeout of Lightning's own process group, in seconds or as a timedelta.
-        save_worker_state: as for :class:`~lightning_slowmo.SlowMoStrategy`.
-        keep_vanished_checkpoints: as for :class:`~lightning_slowmo.SlowMoStrategy`.
-        track_skipped_steps: as for :class:`~lightning_slowmo.SlowMoStrategy`.
-        equal_streams: as for :class:`~lightning_slowmo.SlowMoStrategy`.
-        settings: settings of the algorithm, such as ``sync_every=24`` beside its name.
+        settings: the :class:`Options` of all loops, and settings of the algorithm, such as ``sync_every=24``.
 
     Raises:
         ValueError: if an option is invalid, or the algorithm does not support shards.
@@ -174,7 +163,10 @@ class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy
     _unsharded: UnshardedLayers  # during a fit
     _has_had_batch = False
 
-    @naming_settings()
+    @naming_options(
+        "SlowMoModelParallelStrategy",
+        "sync_timeout on_nonfinite offload_slow_state log_syncs qsdp elastic process_group_backend timeout",
+    )
     @refusing_fsdp1_arguments
     def __init__(
         self,
@@ -183,36 +175,23 @@ class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy
         data_parallel_size: int | Literal["auto"] = "auto",
         tensor_parallel_size: int = 1,
         save_distributed_checkpoint: bool = True,
-        sync_timeout: timedelta | float | None = None,
-        on_nonfinite: Literal["raise", "skip"] = "raise",
-        offload_slow_state: Literal["cpu"] | None = None,
-        log_syncs: bool = True,
+        *,
         qsdp: QSDP | None = None,
-        elastic: Elastic | None = None,
         process_group_backend: str | None = None,
         timeout: timedelta | float = TIMEOUT,
-        *,
-        save_worker_state: bool = True,
-        keep_vanished_checkpoints: int | None = KEPT,
-        track_skipped_steps: bool = True,
-        equal_streams: bool = False,
         **settings: Any,
     ) -> None:
-        algorithm = for_shards(with_settings(type(self).__name__, algorithm, settings, ShardedMixin))
+        algorithm, options = take_arguments("SlowMoModelParallelStrategy", algorithm, settings, ShardedMixin)
         if not isinstance(qsdp, QSDP | None):
             raise ValueError(
                 f"qsdp must be a QSDP, such as QSDP(weight_bits=8, gradient_bits=8), or None, got {qsdp!r}."
             )
         limit = as_timeout("timeout", timeout)
-        self.sizes = workers, data_parallel_size, tensor_parallel_size
-        options: Any = (*self.sizes[1:], save_distributed_checkpoint, process_group_backend, limit)
-        super().__init__(*options)
+        self.sizes, self.qsdp = (workers, data_parallel_size, tensor_parallel_size), qsdp
+        arguments: Any = (*self.sizes[1:], save_distributed_checkpoint, process_group_backend, limit)
+        super().__init__(*arguments)
         self._single_file = not save_distributed_checkpoint
-        self.sync_timeout = limit if sync_timeout is None else as_timeout("sync_timeout", sync_timeout)
-        engine: dict[str, Any] = {"on_nonfinite": on_nonfinite, "offload_slow_state": offload_slow_state, "qsdp": qsdp}
-        self._tracks_skipped_steps, self._vanished_kept = track_skipped_steps, keep_vanished_checkpoints
-        self._equal_streams = equal_streams
-        self._configure(algorithm, log_syncs, elastic=elastic, save_worker_state=save_worker_state, **engine)
+        self._configure(for_shards(algorithm), options)
 
     # Set-up -----------------------------------------------------------------------------------------------------------
 
@@ -231,8 +210,8 @@ class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy
         """Set up model and optimizers as ModelParallelStrategy does, then the engine."""
         super().setup(trainer)
         if trainer.state.fn != "fit":
-            if qsdp := self.engine_options["qsdp"]:
-                qsdp._apply_to_weights(trainer.lightning_module)
+            if self.qsdp:
+                self.qsdp._apply_to_weights(trainer.lightning_module)
             return
         require_internals(trainer, feature="FSDP")
         self._check_destinations(trainer)
@@ -247,7 +226,7 @@ class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy
         self._has_had_batch = False
         self._unsharded.equalize(frozen=True)
         broadcast_if_different(self.workers, tensors)
-        self.make_engine(trainer, self.workers, kind=ShardedEngine)
+        self.make_engine(trainer, self.workers, kind=ShardedEngine, qsdp=self.qsdp)
         _clip_across_meshes(self.precision_plugin, self._patches)
 
     # Training ---------------------------------------------------------------------------------------------------------

@@ -18,12 +18,9 @@ from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 from typing_extensions import override
 
-from lightning_slowmo.checkpoints.tracker import KEPT
-from lightning_slowmo.checks import check_integer
 from lightning_slowmo.communication.equal_tensors import broadcast_if_different
 from lightning_slowmo.communication.node_split import split_over_node
 from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings
-from lightning_slowmo.elastic.configuration import Elastic
 from lightning_slowmo.engine.averaged_model import require_equal
 from lightning_slowmo.engine.engine import SyncReport
 from lightning_slowmo.runtime.base import Algorithm
@@ -37,11 +34,11 @@ from lightning_slowmo.strategies.adapters.ddp_options import (
     refuse_sync_batchnorm,
     syncs_buffers,
 )
-from lightning_slowmo.strategies.base import EngineStrategy, as_timeout
+from lightning_slowmo.strategies.base import EngineStrategy
 from lightning_slowmo.strategies.lightning import typed_bases
-from lightning_slowmo.strategies.lightning.arguments import with_settings
-from lightning_slowmo.strategies.lightning.command_line import Constructor, naming_settings
+from lightning_slowmo.strategies.lightning.command_line import Constructor, naming_options
 from lightning_slowmo.strategies.lightning.lightning_patches import fork_in_notebooks, require_internals
+from lightning_slowmo.strategies.options import as_timeout, take_arguments
 
 
 def refusing_a_period_as_timeout(constructor: Constructor) -> Constructor:
@@ -67,19 +64,7 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
 
     Args:
         algorithm: a configuration such as ``SlowMo(sync_every=24)``, or the name of a preset.
-        sync_timeout: how long a worker waits for the others, in seconds or as a timedelta; None for ``timeout``.
-        on_nonfinite: what to do when a worker's parameters are NaN or infinite at a sync: ``"raise"``, or ``"skip"``
-            that worker and reset it to the average of the others.
-        processes_per_worker: how many processes of a machine form one worker, with DDP between them: a number, or
-            ``"all"``. None makes every process a worker.
-        ddp_kwargs: options of that DistributedDataParallel.
-        offload_slow_state: ``"cpu"`` to keep the global parameters, the slow momentum and the error-feedback residuals
-            in CPU memory, and the local weights during a validation.
-        log_syncs: whether to log the syncs' metrics every ``log_every_n_steps`` steps, and a line after the fit.
-        local_metrics: whether metrics that are logged in training steps with ``sync_dist=True`` stay local,
-            which avoids a blocking all-reduce per step.
-        elastic: configuration of fault-tolerant elastic training, see :class:`~lightning_slowmo.Elastic`. All processes
-            of this Trainer form one elastic worker.
+        ddp_kwargs: options of the DistributedDataParallel within a worker, with ``processes_per_worker``.
         accelerator: as for DDPStrategy.
         parallel_devices: as for DDPStrategy.
         cluster_environment: as for DDPStrategy.
@@ -88,18 +73,9 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
         process_group_backend: as for DDPStrategy.
         timeout: timeout of Lightning's own process group, in seconds or as a timedelta.
         start_method: how processes are started, as for DDPStrategy; in a notebook they are forked.
-        weight: this worker's weight in the average, such as its number of samples.
         sync_every: steps between two syncs, or a schedule, overriding the algorithm's setting.
-        save_worker_state: whether a checkpoint includes a file per process. Without these, training resumes from the
-            averaged model, with the slow momentum and the first worker's optimizer state.
-        keep_vanished_checkpoints: how many checkpoints keep their per-worker files after they were deleted, compressed
-            or moved out of their folder by anything but Lightning; None for all.
-        track_skipped_steps: whether the ranks meet before each collective of a module that can skip an optimizer step.
-            With False, nothing in ``torch.distributed`` is wrapped, and a step that one rank skips may deadlock.
-        equal_streams: whether all ranks get equally many batches from a dataloader without a length, as DDP requires.
-            The ranks then do not wait for each other at the end of an epoch, and unequal streams may hang.
-        settings: other settings of the algorithm, such as ``outer_lr=1.0`` beside ``"lean"``, and options of
-            DDPStrategy, such as ``broadcast_buffers=False``.
+        settings: the :class:`Options` of all loops, other settings of the algorithm, such as ``outer_lr=1.0`` beside
+            ``"lean"``, and options of DDPStrategy, such as ``broadcast_buffers=False``.
 
     Raises:
         ValueError: if an option is invalid.
@@ -120,19 +96,19 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
         6
     """
 
-    @naming_settings(DDP_OPTION_TYPES)
     @refusing_a_period_as_timeout
+    @naming_options(
+        "SlowMoStrategy",
+        "sync_timeout on_nonfinite processes_per_worker ddp_kwargs offload_slow_state log_syncs local_metrics elastic "
+        "accelerator parallel_devices cluster_environment checkpoint_io precision_plugin process_group_backend timeout "
+        "start_method",
+        DDP_OPTION_TYPES,
+    )
     def __init__(
         self,
         algorithm: Algorithm | str = "slowmo",
-        sync_timeout: timedelta | float | None = None,
-        on_nonfinite: Literal["raise", "skip"] = "raise",
-        processes_per_worker: int | Literal["all"] | None = None,
+        *,
         ddp_kwargs: dict[str, Any] | None = None,
-        offload_slow_state: Literal["cpu"] | None = None,
-        log_syncs: bool = True,
-        local_metrics: bool = False,
-        elastic: Elastic | None = None,
         accelerator: Any = None,
         parallel_devices: list[torch.device] | None = None,
         cluster_environment: Any = None,
@@ -141,24 +117,15 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
         process_group_backend: str | None = None,
         timeout: timedelta | float = TIMEOUT,
         start_method: Literal["popen", "spawn", "fork", "forkserver"] = "popen",
-        *,
-        weight: float = 1.0,
         sync_every: int | Schedule | Literal["auto"] | None = None,
-        save_worker_state: bool = True,
-        keep_vanished_checkpoints: int | None = KEPT,
-        track_skipped_steps: bool = True,
-        equal_streams: bool = False,
         **settings: Any,
     ) -> None:
         settings |= {} if sync_every is None else {"sync_every": sync_every}
         ddp_options = {name: settings.pop(name) for name in DDP_OPTIONS & settings.keys()}
-        check_ddp_options(ddp_options, hierarchical=processes_per_worker not in (None, 1) or elastic is not None)
-        algorithm = with_settings(type(self).__name__, algorithm, settings, SlowMoMixin)
-        if processes_per_worker not in (None, "all"):
-            check_integer("processes_per_worker, if not 'all',", processes_per_worker)
-        if ddp_kwargs and not processes_per_worker:
+        algorithm, options = take_arguments("SlowMoStrategy", algorithm, settings, SlowMoMixin)
+        check_ddp_options(ddp_options, hierarchical=options.per_worker != 1 or options.elastic is not None)
+        if ddp_kwargs and not options.processes_per_worker:
             raise ValueError("ddp_kwargs configure DDP within a worker, so they need processes_per_worker.")
-        limit = as_timeout("timeout", timeout)
         super().__init__(
             accelerator=accelerator,
             parallel_devices=parallel_devices,
@@ -166,18 +133,11 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
             checkpoint_io=checkpoint_io,
             precision_plugin=precision_plugin,
             process_group_backend=process_group_backend,
-            timeout=limit,
+            timeout=as_timeout("timeout", timeout),
             start_method=start_method,
             **{name: value for name, value in ddp_options.items() if value is not None} | (ddp_kwargs or {}),
         )
-        self.sync_timeout = limit if sync_timeout is None else as_timeout("sync_timeout", sync_timeout)
-        self.processes_per_worker = processes_per_worker or 1
-        options: dict[str, Any] = {"on_nonfinite": on_nonfinite, "offload_slow_state": offload_slow_state}
-        options |= {"weight": weight} if weight != 1 else {}
-        options |= {} if save_worker_state else {"save_worker_state": False}
-        self._tracks_skipped_steps, self._vanished_kept = track_skipped_steps, keep_vanished_checkpoints
-        self._equal_streams = equal_streams
-        self._configure(algorithm, log_syncs, local_metrics, elastic, **options)
+        self._configure(algorithm, options)
 
     @override
     def __getstate__(self) -> dict[str, Any]:
@@ -222,7 +182,7 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
                 f"{self.world_size}. Call torch.distributed.destroy_process_group() before it."
             )
         backend = self.process_group_backend
-        self._find_workers(backend=backend, per_node=self.processes_per_worker, machine=self.node_rank)
+        self._find_workers(backend=backend, per_node=self.options.per_worker, machine=self.node_rank)
         if any(isinstance(value, self.package.plugins.LayerSync) for value in vars(self).values()):
             require_internals(self, feature="sync_batchnorm")
         layers, self._layer_sync = getattr(self, "_layer_sync", None), None

@@ -25,7 +25,7 @@ def test_a_whole_file_loads_with_the_value_of_a_renamed_key(file, tmp_path):
     text = file.read_text().replace("workers_per_node: null", "workers_per_node: all")
     strategy = reading(text, tmp_path).trainer.strategy
     assert strategy.algorithm == SlowMo(sync_every=12, slow_momentum=0.5)
-    assert (strategy.engine_options["on_nonfinite"], strategy.processes_per_worker) == ("skip", "all")
+    assert (strategy.options.on_nonfinite, strategy.options.processes_per_worker) == ("skip", "all")
 
 
 @pytest.mark.parametrize("index", range(5))

@@ -132,7 +132,7 @@ def test_flags_yaml_and_hydra_give_a_sharded_strategy_its_qsdp(tmp_path):
     }
     for qsdp, strategy in made.items():
         assert type(strategy) is SlowMoModelParallelStrategy
-        assert strategy.engine_options["qsdp"] == qsdp
+        assert strategy.qsdp == qsdp
 
 
 def test_yaml_of_lightning_cli_gives_the_nested_algorithm_and_trains(tmp_path):
@@ -172,7 +172,7 @@ def test_hydra_instantiates_the_strategy_with_its_nested_algorithm():
 @pytest.mark.parametrize(
     ("arguments", "named", "answer"),
     [
-        (("allreduce",), {"sync_every": 12}, "sync_every=12. Allowed are algorithm, .* settings of AllReduce"),
+        (("allreduce",), {"sync_every": 12}, "sync_every=12. Allowed are .*algorithm, .* settings of AllReduce"),
         (
             ("lean",),
             {"bits": 4},
@@ -182,7 +182,7 @@ def test_hydra_instantiates_the_strategy_with_its_nested_algorithm():
         (("lean",), {"num_nodes": 2}, r"beside the strategy: Trainer\(strategy=..., num_nodes=2\)"),
         ((), {"sync_timout": 3}, "Did you mean sync_timeout"),
         ((), {"momentum": 0.5}, "Did you mean slow_momentum"),
-        ((), {"zeal": 3}, "zeal=3. Allowed are algorithm, sync_timeout, .* settings of SlowMo: base, sync_every"),
+        ((), {"zeal": 3}, "zeal=3. Allowed are sync_timeout, .*algorithm, .* settings of SlowMo: base, sync_every"),
         (("lean", 6), {}, "sync_every=6 for steps between syncs, or sync_timeout=6 for seconds"),
     ],
 )

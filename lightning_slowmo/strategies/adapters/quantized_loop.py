@@ -18,9 +18,9 @@ from lightning_slowmo.quantized.fsdp_hook import QuantizedFSDPHook
 from lightning_slowmo.quantized.model_mesh import is_sharded
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.report import SyncReport
-from lightning_slowmo.strategies.adapters.ddp_wrappers import wrappers_in
+from lightning_slowmo.strategies.adapters.ddp_wrappers import outside_ddp, wrappers_in
 from lightning_slowmo.strategies.adapters.quantized_options import arguments_of, check_known, check_node, settings_of
-from lightning_slowmo.strategies.lightning.arguments import with_settings
+from lightning_slowmo.strategies.options import Options, options_of_loop, take_arguments
 from lightning_slowmo.strategies.quantized_hooks import register_quantized_fsdp_hook, register_quantized_hook
 
 
@@ -61,9 +61,7 @@ class HookedSteps(EqualModelsInALoop):
         allow_divergence: bool = False,
         optimizers: Iterable[Any] = (),
     ) -> None:
-        wrappers = [*dict.fromkeys(wrappers_in(models))]
-        wrapped = {p for wrapper in wrappers for p in wrapper.parameters()}
-        unwrapped = [model for model in models if any(p.requires_grad and p not in wrapped for p in model.parameters())]
+        wrappers, unwrapped = [*dict.fromkeys(wrappers_in(models))], outside_ddp(models)
         for model in unwrapped:
             if not is_sharded(model):
                 raise ValueError(
@@ -109,17 +107,18 @@ def runs_as_hook(algorithm: Algorithm, workers: Any = None) -> TypeGuard[Quantiz
     return isinstance(algorithm, Quantized) and workers is None and processes > 1
 
 
-def algorithm_and_node(
+def take_arguments_and_node(
     caller: str, algorithm: Algorithm | str, options: dict[str, Any], workers: Any = None
-) -> tuple[Algorithm, Hashable]:
-    """Take the algorithm's settings and the hook's ``node`` out of a loop's options, which leaves the engine's.
+) -> tuple[Algorithm, Options, Hashable]:
+    """Take the algorithm's settings, the options and the hook's ``node`` out of a loop's keyword arguments.
 
     Raises:
         TypeError: if an option is unknown, or does not apply to the algorithm.
     """
     algorithm, node = configuration(algorithm), None
     if isinstance(algorithm, Quantized) and workers is None:
-        check_known(caller, options, ["node"] if runs_as_hook(algorithm) else ["node", *arguments_of(Engine)])
+        of_engine = [] if runs_as_hook(algorithm) else [*options_of_loop(caller), *arguments_of(Engine)]
+        check_known(caller, options, ["node", *of_engine])
         node = options.pop("node", None)
         check_node(node)
-    return with_settings(caller, algorithm, options, Engine), node
+    return *take_arguments(caller, algorithm, options, Engine), node

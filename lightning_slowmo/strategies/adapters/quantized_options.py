@@ -13,21 +13,11 @@ from lightning_slowmo.checks import check
 from lightning_slowmo.strategies.adapters.ddp_options import DDP_OPTIONS
 from lightning_slowmo.strategies.lightning.arguments import advice
 from lightning_slowmo.strategies.lightning.command_line import setting_types
+from lightning_slowmo.strategies.options import NAMES
 
 OWN_HOOK_OPTIONS = "ddp_comm_state", "ddp_comm_hook", "ddp_comm_wrapper"
 
 SETTINGS = ["bits", "seed", "error_feedback"]
-
-OF_LOCAL_STEPS = (
-    "on_nonfinite",
-    "offload_slow_state",
-    "save_worker_state",
-    "local_metrics",
-    "equal_streams",
-    "elastic",
-    "weight",
-)
-"""The options of the other strategies that have no counterpart."""
 
 COUNTERPARTS = {
     "processes_per_worker": "Each node is one worker already; to group the processes otherwise, pass node=.",
@@ -62,7 +52,7 @@ def check_known(caller: str, options: Mapping[str, Any], known: list[str]) -> No
 def _advice(name: str, value: Any, known: list[str]) -> str:
     if name in COUNTERPARTS:
         return COUNTERPARTS[name]
-    if name in OF_LOCAL_STEPS or name in setting_types():
+    if name in NAMES or name in setting_types():
         return "It belongs to other strategies, such as 'lean'; 'quantized' all-reduces at every step, so remove it."
     if name in DDP_OPTIONS:
         return "It is set where the model is wrapped in DDP, so remove it here."

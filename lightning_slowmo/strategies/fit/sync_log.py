@@ -88,7 +88,7 @@ class SyncLog:
         step, every = trainer.fit_loop.epoch_loop._batches_that_stepped - final, trainer.log_every_n_steps
         due = every and (step + 1) % every == 0 and not trainer.fit_loop._should_accumulate()
         news = step >= 0 and total != logged if final else due and total.count > logged.count
-        if self._strategy.log_syncs and every and news:
+        if self._strategy.options.log_syncs and every and news:
             before = {name: value for name, value in logged.metrics().items() if name not in NOT_SUMMED}
             metrics = {name: value - before.get(name, 0.0) for name, value in total.metrics().items()}
             own = {name: value for runtime in self._engine.runtimes for name, value in runtime.metrics().items()}
@@ -98,7 +98,7 @@ class SyncLog:
 
     def log_summary(self, steps: list[int], seconds: float) -> None:
         """Log the communication volume and time of a fit, given the step counts at its start and its duration."""
-        if not self._strategy.log_syncs or self._strategy.workers.size == 1 or not self._strategy.is_global_zero:
+        if not (self._strategy.options.log_syncs and self._strategy.workers.size > 1 and self._strategy.is_global_zero):
             return
         runtimes = self._engine.runtimes
         taken = [runtime.steps - before for runtime, before in zip(runtimes, steps, strict=True)]

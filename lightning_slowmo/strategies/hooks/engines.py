@@ -9,11 +9,10 @@ from types import ModuleType
 from typing import Any, ClassVar, cast
 
 from lightning_slowmo.checkpoints.checkpoint_io import StreamsCheckpoints
-from lightning_slowmo.checkpoints.tracker import KEPT, CheckpointTracker
+from lightning_slowmo.checkpoints.tracker import CheckpointTracker
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.elastic.configuration import Elastic
-from lightning_slowmo.engine.engine import Engine, SyncReport, check_options
-from lightning_slowmo.presets import configuration
+from lightning_slowmo.engine.engine import Engine, SyncReport
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.strategies.adapters.optimizer_steps import StepInParts
 from lightning_slowmo.strategies.fit.clocks import Clocks
@@ -27,6 +26,7 @@ from lightning_slowmo.strategies.lightning.lightning_patches import (
 )
 from lightning_slowmo.strategies.lightning.startup import StartupHooks
 from lightning_slowmo.strategies.lightning.typed_bases import Trainer
+from lightning_slowmo.strategies.options import Options
 
 
 class HoldsEngines(StreamsCheckpoints, StartupHooks):
@@ -37,14 +37,8 @@ class HoldsEngines(StreamsCheckpoints, StartupHooks):
 
     # The options, from the constructor.
     algorithm: Algorithm
-    log_syncs: bool
-    local_metrics: bool
-    engine_options: dict[str, Any]
-    sync_timeout: timedelta  # only strategies with several processes have one
+    options: Options = Options()
     elastic: Elastic | None = None
-    _equal_streams = False  # whether the user vouches for the lengths of dataloaders that have none
-    _tracks_skipped_steps = True
-    _vanished_kept: int | None = KEPT
 
     # What every hook may use, also in a test, validation or prediction without a fit.
     workers: Workers
@@ -69,15 +63,9 @@ class HoldsEngines(StreamsCheckpoints, StartupHooks):
     _batch_begun = False  # whether the strategy's callback has begun this batch
     _synced: bool  # whether this step had a sync; if syncs are streamed, the last of a period
 
-    def _configure(
-        self, algorithm: Any, log_syncs: bool, local_metrics: bool = False, elastic: Any = None, **engine: Any
-    ) -> None:
+    def _configure(self, algorithm: Algorithm, options: Options) -> None:
         require_internals(self)
-        check_options(**engine)
-        if not isinstance(elastic, Elastic | None):
-            raise ValueError(f"elastic must be an Elastic, such as Elastic('host:29400'), or None, got {elastic!r}.")
-        self.algorithm, self.log_syncs, self.local_metrics = configuration(algorithm), log_syncs, local_metrics
-        self.elastic, self.engine_options = elastic, engine
+        self.algorithm, self.options, self.elastic = algorithm, options, options.elastic
         self._reset()
 
     def _reset(self) -> None:
@@ -85,12 +73,17 @@ class HoldsEngines(StreamsCheckpoints, StartupHooks):
         self._patches = Patches()
         self._stepping = set()
         self._averaged_for_checkpoint, self._checkpoint_path = False, None
-        self._tracker = CheckpointTracker(self._vanished_kept)
+        self._tracker = CheckpointTracker(self.options.keep_vanished_checkpoints)
 
     @property
     def _trainer(self) -> Trainer:
         """The Trainer; None until the strategy is connected to a module."""
         return cast(Trainer, self.lightning_module._trainer if self.lightning_module is not None else None)
+
+    @property
+    def sync_timeout(self) -> timedelta:
+        """How long a worker waits for the others."""
+        return self.options.timeout_or(getattr(self, "_timeout", None))
 
     @property
     def engine(self) -> Engine:

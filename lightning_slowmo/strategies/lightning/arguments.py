@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from collections.abc import Sequence
 from dataclasses import fields, is_dataclass, replace
 from typing import Any
 
@@ -14,7 +15,9 @@ from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.settings import overridden
 
 
-def with_settings(caller: str, algorithm: Algorithm | str, given: dict[str, Any], *consumers: Any) -> Algorithm:
+def with_settings(
+    caller: str, algorithm: Algorithm | str, given: dict[str, Any], *consumers: Any, options: Sequence[str] = ()
+) -> Algorithm:
     """Return the algorithm's configuration, overridden by the hyperparameters among a call's keyword arguments.
 
     Args:
@@ -22,6 +25,7 @@ def with_settings(caller: str, algorithm: Algorithm | str, given: dict[str, Any]
         algorithm: a configuration, or the name of a preset.
         given: the call's keyword arguments; the algorithm's hyperparameters are removed from it.
         consumers: the functions and classes that receive the remaining arguments.
+        options: the names of the caller's further arguments, for suggestions.
 
     Raises:
         TypeError: if an argument is unknown; the message suggests a fix.
@@ -34,7 +38,7 @@ def with_settings(caller: str, algorithm: Algorithm | str, given: dict[str, Any]
     known = [p.name for p in parameters if p.kind not in (p.VAR_KEYWORD, p.VAR_POSITIONAL) and p.name != "sync_every"]
     for name, value in given.items():
         if name not in known:
-            suggestion = advice(chosen, hyperparameters, known, name, value)
+            suggestion = advice(chosen, hyperparameters, [*dict.fromkeys([*options, *known])], name, value)
             raise TypeError(f"{caller} got an unexpected argument {name}={value!r}. {suggestion}")
     return overridden(chosen, settings)
 

@@ -110,7 +110,7 @@ def test_flags_give_settings_and_the_saved_file_has_no_others(tmp_path):
     assert "slow_momentum" not in file.read_text()
     for made in (first, cli(f"--config={file}")):
         assert made.trainer.strategy.algorithm == type(PRESETS["lean"])(sync_every=24, outer_lr=0.5)
-        assert made.trainer.strategy.engine_options["qsdp"] == QSDP(weight_bits=4)
+        assert made.trainer.strategy.qsdp == QSDP(weight_bits=4)
 
 
 def test_a_setting_of_another_algorithm_is_refused():
