@@ -1,4 +1,4 @@
-# MuLoCo: DiLoCo over torch.optim.Muon for matrices and AdamW for the rest.
+# MuLoCo: DiLoCo over Muon. The recipes' models get optimizer=muon with it, unless you select another optimizer.
 defaults:
   - _base
   - _self_

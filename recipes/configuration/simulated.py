@@ -8,6 +8,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from recipes.configuration import environment
 from recipes.configuration.arguments import set_by_user, unread
+from recipes.configuration.inner_optimizer import with_muon
 from recipes.configuration.machines import number_of, share_out
 from recipes.configuration.project import normalize
 from recipes.configuration.replaced import use_ddp_for_baseline, with_replaced_strategy
@@ -83,7 +84,7 @@ def resolved(config: DictConfig) -> DictConfig:
         ValueError: as :func:`simulated` and :func:`recipes.configuration.machines.share_out`, or if the run's folder
             is named after a credential.
     """
-    config = with_replaced_strategy(config)
+    config = with_muon(with_replaced_strategy(config))
     if unnamed := [
         group for group in ("data", "model", "strategy") if config.run.get(group, "") is None
     ]:  # not from a file

@@ -20,7 +20,7 @@ TARGETS = {
     "data.text": {"recipes.translation.RawText"},
     "model": {"recipes.images.ImageClassifier", "recipes.text.LanguageModel", "recipes.translation.Translation"},
     "model.network": {*(f"recipes.images.networks.{name}" for name in _NETWORKS), "torchvision.models.resnet50"},
-    "optimizer": {f"torch.optim.{name}" for name in ("Adam", "AdamW", "SGD")},
+    "optimizer": {*(f"torch.optim.{name}" for name in ("Adam", "AdamW", "SGD")), "recipes.training.muon.Muon"},
     "schedule": {f"recipes.training.schedules.{name}" for name in ("constant", "cosine", "inverse_sqrt", "milestones")},
 }
 """The targets of ``conf/`` that an evaluation builds, by their place in the configuration."""

@@ -13,6 +13,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.optim import Optimizer
 
 from recipes.training.metrics import batch_weight
+from recipes.training.muon import optimizer_of
 from recipes.training.schedules import scheduled
 
 
@@ -135,5 +136,5 @@ class LanguageModel(L.LightningModule):
 
     def configure_optimizers(self) -> Any:
         """Return the optimizer and a schedule that spans the whole run."""
-        optimizer = self.make_optimizer(self.parameters())
+        optimizer = optimizer_of(self.make_optimizer, self, hidden=self.network.blocks.parameters())
         return scheduled(self.trainer, optimizer, self.make_schedule)

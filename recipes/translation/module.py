@@ -23,6 +23,7 @@ from fairseq.dataclass.configs import GenerationConfig
 from fairseq.models import ARCH_MODEL_REGISTRY
 from fairseq.tasks.translation import TranslationTask
 
+from recipes.training.muon import optimizer_of
 from recipes.training.schedules import scheduled
 from recipes.translation.data import TranslationData, translation_config
 from recipes.translation.languages import corpus_bleu
@@ -116,7 +117,8 @@ class Translation(L.LightningModule):
 
     def configure_optimizers(self) -> Any:
         """Return the optimizer and a schedule that spans the whole run."""
-        optimizer = self.optimizer(self.parameters())
+        hidden = (p for name, p in self.named_parameters() if ".layers." in name)
+        optimizer = optimizer_of(self.optimizer, self, hidden)
         if self.schedule is None:
             return optimizer
         return scheduled(self.trainer, optimizer, self.schedule)

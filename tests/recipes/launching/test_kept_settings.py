@@ -151,6 +151,16 @@ def test_a_value_that_follows_from_a_changed_override_follows_it(tmp_path):
     assert now == had | {"data.batch_size": 2}
 
 
+@pytest.mark.parametrize(
+    ("strategy", "then"),
+    [("diloco", f"{PERIOD}=500"), ("sparse_loco", "~strategy.algorithm.divide_by"), ("muloco", "optimizer=sgd")],
+)
+def test_an_unfinished_run_of_0_17_keeps_what_its_preset_meant(strategy, then, tmp_path):
+    typed = ("experiment=digits/ddp", f"strategy={strategy}")
+    had = interrupted(tmp_path / "old", typed, [then])
+    assert settings_in(tmp_path / "old", *typed) == had != settings_in(tmp_path / "new", *typed)
+
+
 def test_the_users_own_files_count_as_typed(tmp_path):
     file, run = tmp_path / "mine/experiment/own.yaml", tmp_path / "run"
     file.parent.mkdir(parents=True)
