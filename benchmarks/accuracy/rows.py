@@ -81,8 +81,9 @@ FEW: dict[str, Algorithm] = {
     "lean": PRESETS["lean"],
     "lean, every 2": replace(PRESETS["lean"], sync_every=2),
     "quantized": Quantized(),
-    "quantized, error feedback": Quantized(error_feedback=True),
-    "quantized, 8 bits": Quantized(8),
+    "quantized, 4 bits": Quantized(4, error_feedback=False),
+    "quantized, error feedback": Quantized(4, error_feedback=True),
+    "quantized, 8 bits": Quantized(8, error_feedback=False),
     "slowmo": PRESETS["slowmo"],
 }
 """The strategies that most users choose between."""

@@ -3,9 +3,9 @@ defaults:
   - /compressor@algorithm.compressor: null  # none; lets it replace the strategy of an experiment that selects one
 
 _target_: lightning_slowmo.QuantizedStrategy
-bits: 4  # or 8
+bits: null  # 4 or 8; with null, the optimizer decides
 seed: 0  # of the rounding
-error_feedback: false  # true for Muon
+error_feedback: null  # true or false; with null, the optimizer decides
 log_syncs: true
 timeout:
   _target_: datetime.timedelta

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
+from lightning_utilities.core.rank_zero import rank_zero_info
 from torch import Tensor
 from torch.optim import Optimizer
 from typing_extensions import override
@@ -17,8 +18,10 @@ from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.costs.model import EXCHANGES, HIDDEN
 from lightning_slowmo.quantized.advice import warn_if_mostly_vectors
 from lightning_slowmo.quantized.all_reduce import PASSES_PER_STEP, QuantizedAllReduce, ResidualStore
+from lightning_slowmo.quantized.precision import classify, describe, is_elementwise
 from lightning_slowmo.quantized.settings import QuantizedSettings
 from lightning_slowmo.runtime.base import Runtime
+from lightning_slowmo.runtime.model_tensors import embedding_tables
 
 
 @dataclass(frozen=True)
@@ -41,10 +44,12 @@ class Quantized(QuantizedSettings):
     configuration is for simulated workers, which compute the same bits.
 
     Args:
-        bits: the bits per element, 4 or 8.
+        bits: the bits per element, 4 or 8. None is 4 under SGD, Adam and the other optimizers that are known to be
+            elementwise, with 8 for embedding tables that no dense layer shares, and 8 under any other optimizer.
         seed: the seed of the rounding, which is independent between workers, steps and the two phases.
-        error_feedback: whether to use error feedback instead of stochastic rounding, as Muon needs with 4 bits. The
-            residuals take up to 3 bytes per parameter. A save sets them to zero, so that a resume is bit-exact.
+        error_feedback: whether to use error feedback instead of stochastic rounding. None uses it unless the optimizer
+            is known to be elementwise. The residuals take up to 3 bytes per parameter. A save sets them to zero, so
+            that a resume is bit-exact.
 
     References:
         Alistarh et al. 2017 (arXiv 1610.02132) for stochastic rounding, and Tang et al. 2019 (arXiv 1905.05957) for
@@ -95,9 +100,7 @@ class _SimulatedHook(AveragedGradients):
         self._config, self._node, self._peers = config, _SimulatedPeers(Workers()), _SimulatedPeers(workers)
         self._all_reduce: QuantizedAllReduce | None = None
         self._residuals = ResidualStore()
-        self._advises = workers.size > 1 and workers.rank == 0
-        if self._advises:
-            config._warn_of([optimizer])
+        self._chosen_for: list[Optimizer] = []
 
     def after_backward(self) -> None:
         """All-reduce the gradients."""
@@ -106,13 +109,11 @@ class _SimulatedHook(AveragedGradients):
         used = [p for group in dense_gradients(self.workers, self.optimizer) for p in group]
         in_model = [p for p in self.module.parameters() if p.requires_grad] if self.module else []
         trained = {id(p): p for p in (*in_model, *self.trained_parameters())}
-        if self._all_reduce is None or self._all_reduce.first_group.keys() != trained.keys():
-            self._all_reduce = QuantizedAllReduce(self._config, [*trained.values()])
-            self._residuals.restart()
-            if self._advises:
-                warn_if_mostly_vectors([*trained.values()])
+        all_reduce, optimizers = self._all_reduce, [*self.given_optimizers, self.optimizer]
+        if not all_reduce or self._chosen_for != optimizers or all_reduce.first_group.keys() != trained.keys():
+            all_reduce = self._all_reduce = self._new_all_reduce([*trained.values()], optimizers)
         # Residuals need the same bucket in every step, so unused parameters then send zeros, as they do under DDP.
-        all_reduce, sent = self._all_reduce, self.trained_parameters() if self._config.error_feedback else used
+        sent = self.trained_parameters() if all_reduce.precision.error_feedback else used
         self._residuals.begin_pass()
         for dtype, device in dict.fromkeys((p.dtype, p.device) for p in sent):
             parameters = [p for p in sent if (p.dtype, p.device) == (dtype, device)]
@@ -123,6 +124,18 @@ class _SimulatedHook(AveragedGradients):
             all_reduce.average(bucket, all_reduce.spans(parameters), words, self._node, self._peers, residuals)
             means = bucket.split([gradient.numel() for gradient in gradients])
             torch._foreach_copy_(gradients, [mean.view_as(g) for mean, g in zip(means, gradients, strict=True)])
+
+    def _new_all_reduce(self, parameters: list[Tensor], optimizers: list[Optimizer]) -> QuantizedAllReduce:
+        """Return an all-reduce with the precision for all of the model's optimizers, and log that."""
+        self._chosen_for, kinds = optimizers, classify(optimizers)
+        tables = embedding_tables(self.module) if self.module else set()
+        all_reduce = QuantizedAllReduce(self._config, parameters, tables, is_elementwise(kinds))
+        self._residuals.restart()
+        if self.workers.rank == 0 and self.optimizer is optimizers[0]:
+            what, why = describe(self._config, kinds, bool(all_reduce.table_groups))
+            rank_zero_info(f"Quantized all-reduce in {what} on {self.workers.size} simulated workers, {why}")
+            warn_if_mostly_vectors(parameters)
+        return all_reduce
 
     @override
     def state_dict(self, names: Mapping[Tensor, str], replicated: bool) -> dict[str, Any]:

@@ -84,6 +84,7 @@ class Ownership:
         for optimizer in self.optimizers:
             taken = _held(optimizer) & set().union(*map(_owned, self.runtimes))
             self.runtimes.append(bind(algorithm, optimizer, workers, excluded=taken, module=self.module))
+            self.runtimes[-1].given_optimizers = self.optimizers
             if taken:
                 self._allow_sharing(self.runtimes[-1], taken)
 

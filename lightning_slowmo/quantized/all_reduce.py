@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Iterator, Sequence
+from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
 from typing import Protocol
 
 import torch
@@ -15,6 +15,7 @@ from lightning_slowmo.quantized.kernels import cpu_kernels
 from lightning_slowmo.quantized.kernels.groups import GROUP
 from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Residuals, Span
 from lightning_slowmo.quantized.kernels.piece_check import checked_kernels
+from lightning_slowmo.quantized.precision import choose_precision
 from lightning_slowmo.quantized.settings import QuantizedSettings
 
 PASSES_PER_STEP = 2**20
@@ -74,23 +75,36 @@ class QuantizedAllReduce:
     Args:
         config: the bits and the kind of rounding.
         parameters: the trained parameters, in the same order on all ranks.
+        tables: the embedding tables that no dense layer shares.
+        elementwise: whether all optimizers are known to be elementwise.
     """
 
-    def __init__(self, config: QuantizedSettings, parameters: Sequence[Tensor]) -> None:
+    def __init__(
+        self,
+        config: QuantizedSettings,
+        parameters: Sequence[Tensor],
+        tables: Collection[Tensor] = frozenset(),
+        elementwise: bool = True,
+    ) -> None:
         quantizer, self._fused = cpu_kernels(parameters)
-        self.seed, self.quantizer = config.seed, quantizer(config.bits)
+        self.seed, self.precision = config.seed, choose_precision(config, elementwise)
+        self.quantizer, self._table_quantizer = quantizer(self.precision.bits), quantizer(self.precision.table_bits)
         self.groups, self.first_group = 0, dict[int, int]()
         for p in parameters:
             self.first_group[id(p)] = self.groups
             self.groups += _groups_of(p)
+        apart = [p for p in parameters if p in tables and self.precision.table_bits != self.precision.bits]
+        self.table_groups = [range(self.first_group[id(p)], self.first_group[id(p)] + _groups_of(p)) for p in apart]
         self._worker_sizes: tuple[int, ...] = ()
         self._pieces: dict[Hashable, Piece] = {}
-        self._error_feedback = config.error_feedback
 
     def _prepare(self, place: Placement, device: torch.device, dtypes: Iterable[torch.dtype]) -> None:
         """Set the sizes of the workers, which otherwise count as equal, and compile and check a GPU's kernels."""
         self._worker_sizes = place.worker_sizes
-        self._fused |= checked_kernels(device, dtypes, self.quantizer.bits, place, self._error_feedback)
+        bits, table_bits, error_feedback = self.precision
+        fused = checked_kernels(device, dtypes, bits, place, error_feedback)
+        if fused and (not self.table_groups or checked_kernels(device, dtypes, table_bits, place, error_feedback)):
+            self._fused |= fused
 
     def spans(self, parameters: Iterable[Tensor]) -> list[Span]:
         """Return the spans of a bucket with these parameters' gradients: a matrix's whole groups, and the rest."""
@@ -104,12 +118,20 @@ class QuantizedAllReduce:
             start += length
         return [span for span in spans if span.length]
 
+    def by_bits(self, spans: Sequence[Span]) -> list[list[Span]]:
+        """Set apart the spans of the tables that have other bits than the rest. A piece has one number of bits."""
+        parts = [[span for span in spans if self._in_table(span) == wanted] for wanted in (False, True)]
+        return [part for part in parts if part]
+
+    def _in_table(self, span: Span) -> bool:
+        return span.group is not None and any(span.group in groups for groups in self.table_groups)
+
     def draw(self, backward_pass: int, worker: int, device: torch.device) -> Tensor:
         """Return the words of :class:`Noise` for a pass: a row for this worker's gradient, and one for the mean.
 
         With error feedback, which has no noise, the rows are empty.
         """
-        if self._error_feedback:
+        if self.precision.error_feedback:
             return torch.empty(2, 0, dtype=torch.int32, device=device)
         words = torch.empty(2, self.groups + GROUP, dtype=torch.int32, device=device)
         for row, rank in zip(words, (worker, -1), strict=True):
@@ -146,7 +168,7 @@ class QuantizedAllReduce:
         Returns:
             The bytes that this worker has sent to the others, with all its processes.
         """
-        return sum(self._stages(bucket, spans, words, node, workers, residuals))
+        return sum(sum(self._stages(bucket, part, words, node, workers, residuals)) for part in self.by_bits(spans))
 
     def _stages(
         self,
@@ -157,14 +179,14 @@ class QuantizedAllReduce:
         workers: Peers,
         residuals: dict[Piece, Residuals] | None = None,
     ) -> Iterator[int]:
-        """Collective: do as :meth:`average`, and yield the bytes sent before and after the exchanges between workers.
+        """Collective: average a piece, and yield the bytes sent before and after the exchanges between workers.
 
         On a GPU those exchanges run on a stream of their own, so ``sent`` and ``means`` must live until the end.
         """
         piece = self._piece(spans, bucket.dtype, node, workers)
         gradients = _scatter_shards(piece.split(bucket), node) if piece.hierarchical else bucket  # 1.
         residuals = {} if residuals is None else residuals
-        if self._error_feedback and node.rank < piece.shards and piece not in residuals:
+        if self.precision.error_feedback and node.rank < piece.shards and piece not in residuals:
             residuals[piece] = piece.new_residuals(bucket.device)
         rounding = residuals.get(piece, words)
         sent = piece.encode(gradients, rounding) if node.rank < piece.shards else None  # 2.
@@ -182,7 +204,8 @@ class QuantizedAllReduce:
         place = Placement(self._worker_sizes or (node.size,) * workers.size, node.size, node.rank, workers.rank)
         key = tuple(spans), dtype, place
         if key not in self._pieces:
-            self._pieces[key] = self._fused.get(dtype, Piece)(spans, dtype, place, self.quantizer)
+            quantizer = self._table_quantizer if self._in_table(spans[0]) else self.quantizer
+            self._pieces[key] = self._fused.get(dtype, Piece)(spans, dtype, place, quantizer)
         return self._pieces[key]
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Hashable, Iterable, Iterator, Sequence
+from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from functools import partial
 from math import gcd
 from typing import Any
@@ -21,6 +21,7 @@ from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce, ResidualSt
 from lightning_slowmo.quantized.hook_transport import ThreadedTransport, Transport
 from lightning_slowmo.quantized.kernels.groups import GROUP
 from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Span
+from lightning_slowmo.quantized.precision import describe, is_elementwise
 from lightning_slowmo.quantized.settings import QuantizedSettings
 
 PIECES = 16
@@ -31,7 +32,7 @@ PIECE_LIMITS = {"cpu": (2**18, 2**21), "cuda": (2**21, 2**23)}
 
 
 class BucketAllReduce:
-    """Collective: connect the processes that average the gradients of some parameters, and choose the kernels.
+    """Collective: connect the processes that average the gradients of some parameters.
 
     Args:
         config: the bits and the kind of rounding.
@@ -45,18 +46,24 @@ class BucketAllReduce:
     """
 
     def __init__(self, config: QuantizedSettings, parameters: Sequence[Tensor], group: Any, node: Hashable) -> None:
-        self._device = _device_of(parameters)
+        self._config, self._parameters, self._device = config, parameters, _device_of(parameters)
         self._all_reduce, self.residuals = QuantizedAllReduce(config, parameters), ResidualStore()
         self.workers = _find_workers(group, self._device, config, node)
         kind = ThreadedTransport if self._device.type == "cpu" else Transport
         self._transport = kind(group, self.workers, self._device)
         self._dtypes = {dtype.to_real() for p in parameters for dtype in (p.dtype, p.grad_dtype) if dtype}
-        if group.size() > 1:
-            own = next(ranks for ranks in self.workers if group.rank() in ranks)
-            place = Placement(tuple(map(len, self.workers)), len(own))
-            self._all_reduce._prepare(place, self._device, self._dtypes)
+        own = next(ranks for ranks in self.workers if group.rank() in ranks)
+        self._place = Placement(tuple(map(len, self.workers)), len(own)) if group.size() > 1 else None
         self._piece = piece_numel(parameters)
         self._pieces: dict[int, tuple[list[int], list[list[Span]]]] = {}
+
+    def choose(self, kinds: Mapping[str, bool], tables: Collection[Tensor]) -> None:
+        """Take the precision for some kinds of optimizers, and check its kernels. This precedes the first pass."""
+        self._all_reduce = QuantizedAllReduce(self._config, self._parameters, tables, is_elementwise(kinds))
+        if self._place:
+            self._all_reduce._prepare(self._place, self._device, self._dtypes)
+        self._pieces.clear()
+        self.residuals.restart()
 
     @property
     def bytes_sent(self) -> int:
@@ -96,7 +103,8 @@ class BucketAllReduce:
         """
         members, pieces = self._pieces.get(index, ([], []))
         if members != [*map(id, parameters)]:
-            pieces = [*cut(self._all_reduce.spans(parameters), self._piece)]
+            parts = self._all_reduce.by_bits(self._all_reduce.spans(parameters))
+            pieces = [piece for part in parts for piece in cut(part, self._piece)]
             self._pieces[index] = [*map(id, parameters)], pieces
         vector = gradients.detach()
         vector = torch.view_as_real(vector).view(-1) if vector.is_complex() else vector
@@ -116,22 +124,25 @@ class BucketAllReduce:
         self._transport.close()
         self._pieces.clear()
         self.residuals.restart()
+        self._parameters = []
         vars(self).pop("_words", None)
 
 
-def log_first_line(config: QuantizedSettings, sizes: Sequence[int], all_reduces: Iterable[BucketAllReduce]) -> None:
-    """Say on the job's first process that the all-reduce is quantized, given the processes of each worker."""
+def log_first_line(
+    config: QuantizedSettings, kinds: Mapping[str, bool], sizes: Sequence[int], all_reduces: Collection[BucketAllReduce]
+) -> None:
+    """Say on the job's first process how the all-reduce rounds and why, given the processes of each worker."""
     if dist.get_rank() != 0:
         return
     if len(sizes) == 1:
         rank_zero_info("Quantized all-reduce on 1 worker: no gradient is sent or rounded")
         return
     each = " or ".join(map(str, sorted(set(sizes))))
-    feedback = " with error feedback" if config.error_feedback else ""
+    what, why = describe(config, kinds, any(all_reduce._all_reduce.table_groups for all_reduce in all_reduces))
     kernels = sorted({name for all_reduce in all_reduces for name in all_reduce.kernels})
     rank_zero_info(
-        f"Quantized all-reduce in {config.bits} bits{feedback} on {len(sizes)} workers of {each} "
-        f"{'process' if each == '1' else 'processes'}{''.join(f'; {name} kernels' for name in kernels)}"
+        f"Quantized all-reduce in {what} on {len(sizes)} workers of {each} "
+        f"{'process' if each == '1' else 'processes'}, {why}{''.join(f'; {name} kernels' for name in kernels)}"
     )
 
 

@@ -25,8 +25,10 @@ from lightning_slowmo.quantized.bucket_all_reduce import (
     log_first_line,
     piece_numel,
 )
+from lightning_slowmo.quantized.precision import OptimizerWatch
 from lightning_slowmo.quantized.saved_state import ResumableHook
 from lightning_slowmo.quantized.settings import QuantizedSettings
+from lightning_slowmo.runtime.model_tensors import embedding_tables
 from lightning_slowmo.runtime.report import SyncReport
 
 SMALLEST_BUCKET = {"cpu": 2**15, "cuda": 2**20}
@@ -63,11 +65,25 @@ class QuantizedHook(ResumableHook):
         self._all_reduce = BucketAllReduce(config, parameters, self._group, node)
         if self._rounds:
             warn_if_mostly_vectors(parameters)
-        log_first_line(config, [len(ranks) for ranks in self._all_reduce.workers], [self._all_reduce])
+        self._optimizers = OptimizerWatch(parameters)
         self._model = weakref.ref(model, lambda _: self._close())
         self._previous_bucket: int | None = None
         self._sparse_bytes = self._count = 0
         self._closed = False
+        self._choose_if_given()
+
+    @override
+    def _apply_choice(self) -> None:
+        ddp: Any = self._model()
+        all_reduce, kinds = self._all_reduce, self._optimizers.kinds
+        all_reduce.choose(kinds, embedding_tables(ddp.module))
+        log_first_line(self._config, kinds, [len(ranks) for ranks in all_reduce.workers], [all_reduce])
+
+    @override
+    def _maximum(self, value: int) -> int:
+        values = torch.tensor([value], device=self._all_reduce._device)
+        dist.all_reduce(values, dist.ReduceOp.MAX, self._group)
+        return int(values)
 
     def _close(self) -> None:
         """Release the threads and the memory. Any further backward pass takes DDP's exact all-reduce."""
@@ -75,6 +91,7 @@ class QuantizedHook(ResumableHook):
             self._closed = True
             self._all_reduce.close()
             self._accumulation.release()
+            self._optimizers.close()
 
     @override
     def _rebuild(self) -> None:
@@ -96,8 +113,8 @@ class QuantizedHook(ResumableHook):
         return self._all_reduce.bytes_sent + self._sparse_bytes
 
     @property
+    @override
     def _rounds(self) -> bool:
-        """Whether there are several workers. A single one rounds nothing."""
         return len(self._all_reduce.workers) > 1
 
     @property
@@ -126,6 +143,7 @@ class QuantizedHook(ResumableHook):
     def _begin_pass(self) -> None:
         self._divisor = self._find_divisor()
         if not self._closed:
+            self._choose()
             static_graph = getattr(self._model(), "static_graph", False)
             self._all_reduce.begin_pass(self.passes, passes_before_rebuild=2 if static_graph else 1)
             self.passes += 1

@@ -40,8 +40,10 @@ from lightning_slowmo.quantized.model_mesh import (
     fsdp_parameters,
     replicated_modules,
 )
+from lightning_slowmo.quantized.precision import OptimizerWatch, choose_precision, is_elementwise
 from lightning_slowmo.quantized.saved_state import ResumableHook
 from lightning_slowmo.quantized.settings import QuantizedSettings
+from lightning_slowmo.runtime.model_tensors import embedding_tables
 from lightning_slowmo.runtime.report import SyncReport
 
 _hooks: WeakKeyDictionary[Module, QuantizedFSDPHook] = WeakKeyDictionary()
@@ -87,7 +89,8 @@ class QuantizedFSDPHook(ResumableHook):
         averaged = fsdp_parameters(self._replicated) or set(model.parameters())
         floats = ((name, p) for name, p in model.named_parameters() if p.is_floating_point() or p.is_complex())
         self._names = {p: name for name, p in floats if p in averaged}
-        self._known = set(model.parameters())
+        self._known, self._tables = set(model.parameters()), embedding_tables(model)
+        self._optimizers = OptimizerWatch(self._names)
         self._within_worker: WeakSet[Module] = WeakSet()  # the modules whose FSDP2 does not see the other workers
         if self._replicas.across.size() > 1 and not self._replicated:
             self._within_worker.update(module for module in model.modules() if isinstance(module, FSDPModule))
@@ -110,8 +113,7 @@ class QuantizedFSDPHook(ResumableHook):
         self._warn_if_idle(model, found_mesh=mesh is None)
         if self._rounds:
             warn_if_mostly_vectors([*self._trained])
-        workers = self._replicas.across.size()
-        log_first_line(config, [dist.get_world_size() // workers] * workers, self._all_reduces)
+        self._choose_if_given()
 
     @property
     def bytes_sent(self) -> int:
@@ -119,8 +121,8 @@ class QuantizedFSDPHook(ResumableHook):
         return self._report.bytes_sent
 
     @property
+    @override
     def _rounds(self) -> bool:
-        """Whether there are several workers. A single one rounds nothing."""
         return self._replicas.across.size() > 1
 
     @contextmanager
@@ -151,11 +153,28 @@ class QuantizedFSDPHook(ResumableHook):
         self._counted_bytes = 0
 
     @override
+    def _apply_choice(self) -> None:
+        self._set_precision()
+        workers = self._replicas.across.size()
+        sizes = [dist.get_world_size() // workers] * workers
+        log_first_line(self._config, self._optimizers.kinds, sizes, self._all_reduces)
+
+    def _set_precision(self) -> None:
+        for all_reduce in self._all_reduces:
+            all_reduce.choose(self._optimizers.kinds, self._tables)
+
+    @override
+    def _maximum(self, value: int) -> int:
+        return self._replicas.maximum([value])[0]
+
+    @override
     def _rebuild(self) -> None:
         for all_reduce in self._all_reduces:
             all_reduce.close()
         if self._handles:  # not closed
             self._plan(self._trained)
+            self._optimizers = OptimizerWatch(self._names)
+            self._choose_if_given()
 
     @override
     def _restart(self) -> None:
@@ -195,6 +214,7 @@ class QuantizedFSDPHook(ResumableHook):
     def _close(self) -> None:
         """Remove the hook from its model, and release the threads and the parameters."""
         self._guard.close()
+        self._optimizers.close()
         while self._replicated:
             self._replicated.pop().set_custom_all_reduce(None)
         for handle in self._handles:
@@ -219,7 +239,8 @@ class QuantizedFSDPHook(ResumableHook):
             self._task = task
         if not self._arrivals:
             check_divide_factors(self._within_worker)
-            self._begin_pass(self._usage.expected(self._buckets))
+            if not self._optimizers.due:
+                self._begin_pass(self._usage.expected(self._buckets))
         self._arrivals[p] += 1
         if p.is_cuda:  # FSDP2 calls this on its reduce-scatter stream, of which each root module has one
             self._streams.add(torch.cuda.current_stream(p.device))
@@ -271,7 +292,8 @@ class QuantizedFSDPHook(ResumableHook):
     def _finish_pass(self) -> None:
         """Collective: complete the all-reduce at the end of a backward pass.
 
-        1. Launch the remaining buckets of those that the pass was expected to use.
+        1. Launch the remaining buckets of those that the pass was expected to use. All remain if the precision has yet
+           to be chosen: earlier, a rank that waited for the others could hold up a collective of FSDP2.
         2. While they are in flight, agree on the status of each parameter.
         3. Send the buckets with unexpected or late gradients, or new buckets if parameters have been unfrozen.
         4. Write the means. A parameter that no rank has used keeps its gradient, usually None.
@@ -280,6 +302,9 @@ class QuantizedFSDPHook(ResumableHook):
         if not self._arrivals:  # each nested pass has queued a call
             return
         # 1.
+        if self._optimizers.due:
+            self._choose()
+            self._begin_pass(self._usage.expected(self._buckets))
         self._wait_for_gradients()
         while self._waiting:
             self._launch_next()
@@ -295,6 +320,7 @@ class QuantizedFSDPHook(ResumableHook):
         if unfrozen:
             self._add_to_report(count=0)
             self._plan(self._trained | unfrozen)
+            self._set_precision()
             self._begin_pass(self._buckets)
         while self._waiting:
             self._launch_next()
@@ -319,7 +345,7 @@ class QuantizedFSDPHook(ResumableHook):
         A wrong prediction changes the residuals of error feedback, so the passes before a save must not count. They are
         forgotten only here, after the ranks have agreed on it, since a script may save on one rank.
         """
-        if self._restarted and self._config.error_feedback:
+        if self._restarted and choose_precision(self._config, is_elementwise(self._optimizers.kinds)).error_feedback:
             self._expected, self._usage, self._buckets = {}, Usage(self._units), [*map(copy, self._unsplit)]
         self._restarted = False
         self._expected |= self._arrivals

@@ -1,32 +1,35 @@
-"""What the hooks of DDP and of FSDP2 save, and how they resume."""
+"""How the hooks of DDP and of FSDP2 get their precision, what they save, and how they resume."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
+from lightning_slowmo.quantized.precision import OptimizerWatch, leaves_choice
 from lightning_slowmo.quantized.settings import QuantizedSettings
 from lightning_slowmo.runtime.settings import resumed, stored
 
 
 class ResumableHook(ABC):
-    """A hook whose rounding follows from its settings and its number of backward passes."""
+    """A hook whose rounding follows from its settings, its optimizers and its number of backward passes."""
 
     passes: int
     _config: QuantizedSettings
+    _optimizers: OptimizerWatch
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the settings and the number of backward passes, as plain data for a checkpoint.
+        """Return the settings, the kinds of optimizers and the number of backward passes, as plain data.
 
         This sets the residuals of error feedback to zero. Call it on all ranks, and a resume is bit-exact.
         """
         self._restart()
-        return {"passes": self.passes, "settings": stored(self._config)}
+        return {"passes": self.passes, "settings": stored(self._config), "optimizers": dict(self._optimizers.kinds)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Collective: restore the result of :meth:`state_dict`, except the settings that were passed explicitly."""
         self._use(resumed(self._config, state["settings"]))
+        self._optimizers.resume(state["optimizers"])
         self.passes = state["passes"]
         self._restart()
 
@@ -35,6 +38,34 @@ class ResumableHook(ABC):
         before, self._config = self._config, config
         if config != before:
             self._rebuild()
+
+    def _choose(self, optimizers: Iterable[Any] = ()) -> None:
+        """Collective: choose the precision and log it, if that is due. A loop shows the optimizers that it knows."""
+        if self._optimizers.due:
+            if self._rounds and leaves_choice(self._config):
+                self._optimizers.look(optimizers, self._maximum)
+            else:
+                self._optimizers.close()
+            self._optimizers.due = False
+            self._apply_choice()
+
+    def _choose_if_given(self) -> None:
+        """Take a precision that no optimizer affects at once, and leave any other to the first backward pass."""
+        if not (self._rounds and leaves_choice(self._config)):
+            self._choose()
+
+    @property
+    @abstractmethod
+    def _rounds(self) -> bool:
+        """Whether there are several workers. A single one rounds nothing."""
+
+    @abstractmethod
+    def _maximum(self, value: int) -> int:
+        """Collective: return the highest value of all ranks."""
+
+    @abstractmethod
+    def _apply_choice(self) -> None:
+        """Give the all-reduces the precision for the optimizers, and log it."""
 
     @abstractmethod
     def _restart(self) -> None:

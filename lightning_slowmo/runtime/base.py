@@ -197,6 +197,9 @@ class Runtime(ABC):
     module: Module | None = None
     """The model, if the engine was given one."""
 
+    given_optimizers: Sequence[Optimizer] = ()
+    """All optimizers that the engine was given."""
+
     previous_phase: Any = None
     """The runtime that ran before this one, as with ``PostLocal``. Loading a checkpoint may return to it."""
 

@@ -1,14 +1,24 @@
-"""The tensors of a model that DDP would keep equal, and those that it is set to ignore."""
+"""The tensors of a model that DDP would keep equal, those that it is set to ignore, and the embedding tables."""
 
 from __future__ import annotations
 
 import torch
 from torch import Tensor
-from torch.nn import Module
+from torch.nn import Embedding, EmbeddingBag, Module
 from torch.nn.parameter import is_lazy
 
 from lightning_slowmo.communication.packed_weights import as_stored
 from lightning_slowmo.runtime.tensor_names import by_name
+
+
+def embedding_tables(module: Module) -> set[Tensor]:
+    """Return the weights of embedding layers, except those tied to another kind of layer, whose gradient is dense."""
+    tables, others = set[Tensor](), set[Tensor]()
+    for layer in module.modules():
+        for name, p in layer.named_parameters(recurse=False):
+            is_table = isinstance(layer, (Embedding, EmbeddingBag)) and name == "weight" and p.is_floating_point()
+            (tables if is_table else others).add(p)
+    return tables - others
 
 
 def ignored_names(module: Module) -> set[str]:

@@ -38,7 +38,7 @@ from lightning_slowmo.checkpoints.checkpoint_io import StreamingCheckpointIO
 from lightning_slowmo.checkpoints.worker_files import with_earlier_suffix
 from lightning_slowmo.engine.averaged_model import has_users_hook
 from lightning_slowmo.engine.engine import SyncReport
-from lightning_slowmo.engine.migrations.presets import QUANTIZED_KEY, quantized_settings
+from lightning_slowmo.engine.migrations.presets import OPTIMIZERS_KEY, QUANTIZED_KEY, quantized_settings
 from lightning_slowmo.presets import configuration
 from lightning_slowmo.quantized.fsdp_hook import check_allow_divergence
 from lightning_slowmo.quantized.model_mesh import is_sharded
@@ -155,13 +155,14 @@ class SlowMoCallback(LocalSteps):
 
     def _register_hook(self, config: Quantized, args: Any, state: Any, optimizer: Any) -> None:
         check_known("SlowMoCallback", self._arguments, ["node"])  # the constructor may precede the process group
+        saved: list[dict[str, Any]] = [{}]
         if state.global_step:  # resumed. Each machine may have its own folder, and that of rank 0 decides.
             file = _file_to_resume(hugging_face_checkpoints.main_file(args, state))
             saved = [StreamingCheckpointIO().load_checkpoint(file) if _belongs_to(file, state) else {}]
             dist.broadcast_object_list(saved)
             self.algorithm = config = resumed(config, quantized_settings(saved[0], config))
-        wrapped = _calling_trainer(state).model_wrapped
-        self._hooked = HookedSteps([wrapped], config, self._node, self._allow_divergence, [optimizer])
+        wrapped, kinds = _calling_trainer(state).model_wrapped, saved[0].get(OPTIMIZERS_KEY)
+        self._hooked = HookedSteps([wrapped], config, self._node, self._allow_divergence, [optimizer], kinds)
 
     def _start_local_steps(self, args: Any, state: Any, model: Any, optimizer: Any, loader: Any) -> None:
         self._patches.set(args, "average_tokens_across_devices", False)  # or workers would wait at every step
@@ -347,7 +348,8 @@ class SlowMoCallback(LocalSteps):
             hook._restart()
         if args.should_save:  # on each machine, with save_on_each_node
             file = hugging_face_checkpoints.main_file(args, state)
-            StreamingCheckpointIO().save_checkpoint({QUANTIZED_KEY: stored(self.algorithm)}, file)
+            saved = {QUANTIZED_KEY: stored(self.algorithm), OPTIMIZERS_KEY: self._hooked.hooks[0]._optimizers.kinds}
+            StreamingCheckpointIO().save_checkpoint(saved, file)
 
     def on_train_end(self, *_: Any, **__: Any) -> None:
         """Leave the averaged model on all workers."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, ClassVar, Protocol, cast
 
 import lightning.fabric.strategies
@@ -20,9 +20,10 @@ from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.checkpoints.checkpoint_io import StreamsCheckpoints
 from lightning_slowmo.communication.byte_counts import all_reduce_bytes
 from lightning_slowmo.communication.interfaces import name_interface
-from lightning_slowmo.engine.migrations.presets import QUANTIZED_KEY, quantized_settings
+from lightning_slowmo.engine.migrations.presets import OPTIMIZERS_KEY, QUANTIZED_KEY, quantized_settings
 from lightning_slowmo.quantized.all_reduce import PASSES_PER_STEP
 from lightning_slowmo.quantized.ddp_hook import QuantizedHook, bucket_cap_mb
+from lightning_slowmo.quantized.precision import OptimizerWatch, choose_precision, is_elementwise
 from lightning_slowmo.runtime.report import SyncReport
 from lightning_slowmo.runtime.settings import resumed, stored
 from lightning_slowmo.strategies.adapters.quantized_loop import EqualModels, EqualModelsInALoop
@@ -51,12 +52,12 @@ class _Hook(Protocol):
     """What a strategy needs of the hook of DDP or of FSDP2."""
 
     passes: int
+    _optimizers: OptimizerWatch
 
     @property
     def bytes_sent(self) -> int: ...
 
-    @property
-    def _rounds(self) -> bool: ...
+    def _choose(self, optimizers: Iterable[Any] = ()) -> None: ...
 
     def _use(self, config: Quantized) -> None: ...
 
@@ -119,6 +120,8 @@ class _QuantizedFit(EqualModels, typed_bases.Strategy):
     algorithm: Quantized
     log_syncs: bool
     _hook: _Hook | None = None
+    _saved_kinds: Mapping[str, bool] = {}  # the optimizers of the run that is about to resume
+    _final_kinds: Mapping[str, bool] = {}  # those of the latest fit, for a checkpoint that follows it
     _report: SyncReport | None = None
     _earlier: SyncReport  # the report of this fit's earlier hooks
     _earlier_ddp_bytes: float  # what DDP would have sent in their place
@@ -170,7 +173,8 @@ class _QuantizedFit(EqualModels, typed_bases.Strategy):
             return checkpoint
         if self._hook:
             self._hook._restart()
-        return checkpoint | {QUANTIZED_KEY: stored(self.algorithm)}
+        kinds = self._hook._optimizers.kinds if self._hook else self._final_kinds
+        return checkpoint | {QUANTIZED_KEY: stored(self.algorithm), OPTIMIZERS_KEY: dict(kinds)}
 
     @override
     def load_checkpoint(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
@@ -182,15 +186,17 @@ class _QuantizedFit(EqualModels, typed_bases.Strategy):
     def _resume_settings(self, checkpoint: dict[str, Any]) -> None:
         if self._trainer.state.fn == "fit":
             self.algorithm = resumed(self.algorithm, quantized_settings(checkpoint, self.algorithm))
+            self._saved_kinds = checkpoint.get(OPTIMIZERS_KEY, {})
             if self._hook:  # a sharded model is set up first
                 self._hook._use(self.algorithm)
 
     @override
     def on_train_start(self) -> None:
-        """Warn if an optimizer needs error feedback or more bits."""
+        """Choose the precision for the optimizers."""
         super().on_train_start()
-        if self._hook and self._hook._rounds:
-            self.algorithm._warn_of(self.optimizers)
+        if self._hook:
+            self._hook._optimizers.resume(self._saved_kinds)
+            self._hook._choose(self.optimizers)
 
     @override
     def pre_backward(self, closure_loss: Tensor) -> None:
@@ -226,19 +232,21 @@ class _QuantizedFit(EqualModels, typed_bases.Strategy):
         """Log the remaining bytes, and a line with the volume of the fit."""
         super().on_train_end()
         self._log_volume(max(0, self._logging_step - 1))
-        if self.log_syncs and self.is_global_zero and self._report and self._report.count:
+        if self.log_syncs and self.is_global_zero and self._hook and self._report and self._report.count:
+            bits = choose_precision(self.algorithm, is_elementwise(self._hook._optimizers.kinds)).bits
             of_ddp = self._earlier_ddp_bytes + (self._report.count - self._earlier.count) * self._ddp_bytes()
             volume = describe_volume(self._report.bytes_sent, of_ddp)
             logging.getLogger(self.package.__name__).info(
-                f"{self._report.count} all-reduces in {self.algorithm.bits} bits, {volume}; {self._link}"
+                f"{self._report.count} all-reduces in {bits} bits, {volume}; {self._link}"
             )
 
     @override
     def teardown(self) -> None:
         """Release the hook and its threads."""
         if self._hook:
+            self._final_kinds = self._hook._optimizers.kinds
             self._hook._close()
-        self._hook = None
+        self._hook, self._saved_kinds = None, {}
         super().teardown()
 
 
@@ -249,13 +257,13 @@ class QuantizedMixin(_HookedDDP, _QuantizedFit, typed_bases.DDPStrategy):
     DDP's. So are the checkpoints, which also store the settings.
 
     Args:
-        bits: the bits per element, 4 or 8. None, here and for ``seed`` and ``error_feedback``, is the default of
-            :class:`Quantized`, and in a resumed run the saved value.
+        bits: the bits per element, 4 or 8. With None, here and for ``error_feedback``, the optimizer decides, as
+            :class:`Quantized` describes. In a resumed run, None is the saved value, also for ``seed``.
         seed: the seed of the rounding.
         node: a name or number that the processes behind one slow link share: a site's, or the machine's if each GPU has
             a pod of its own. By default it is Lightning's node rank.
         log_syncs: whether to log the communication volume every ``log_every_n_steps`` steps, and a line after the fit.
-        error_feedback: whether to use error feedback instead of stochastic rounding, as Muon needs with 4 bits.
+        error_feedback: whether to use error feedback instead of stochastic rounding.
         options: arguments of DDPStrategy and of DistributedDataParallel. ``bucket_cap_mb`` follows the model's size.
 
     Raises:
@@ -329,34 +337,24 @@ class _SavedPasses(EqualModelsInALoop, lightning.fabric.strategies.Strategy):
     """Keeps the hooks of a Fabric strategy, and their settings and numbers of backward passes in its checkpoints."""
 
     algorithm: Quantized
-    _has_warned = False
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.hooks: list[Any] = []
         self._resumed_passes: list[int] = []
+        self._saved_kinds: list[dict[str, bool]] = []
 
     @property
     def report(self) -> SyncReport:
         """The all-reduces and the bytes of this worker, for all models."""
         return sum((hook._report for hook in self.hooks), SyncReport(count=0))
 
-    @property
-    def _workers_round(self) -> bool:
-        """Whether there are several workers. Optimizers may be set up before any model has a hook."""
-        raise NotImplementedError
-
-    @override
-    def setup_optimizer(self, optimizer: Optimizer) -> Optimizer:
-        """Warn of the first optimizer that needs error feedback or more bits."""
-        if self._workers_round and not self._has_warned:
-            self._has_warned = self.algorithm._warn_of([optimizer])
-        return super().setup_optimizer(optimizer)
-
     def _add_hook(self, hook: _Hook) -> None:
         self.hooks.append(hook)
         if self._resumed_passes:  # the checkpoint was loaded first
             hook.passes = self._resumed_passes.pop(0)
+        if self._saved_kinds:
+            hook._optimizers.resume(self._saved_kinds.pop(0))
 
     def _hook_of(self, model: Module) -> _Hook | None:
         """Return the hook of a model in a state. Without one, only the order of the set-up identifies the model."""
@@ -372,6 +370,7 @@ class _SavedPasses(EqualModelsInALoop, lightning.fabric.strategies.Strategy):
         """Save a state; if it has an optimizer, with the hooks' settings and numbers of backward passes."""
         if any(isinstance(entry, Optimizer) for entry in state.values()):
             state = state | {PASSES_KEY: [hook.passes for hook in self.hooks], QUANTIZED_KEY: stored(self.algorithm)}
+            state[OPTIMIZERS_KEY] = [dict(hook._optimizers.kinds) for hook in self.hooks]
             if named := self._hooks_by_name(state):
                 state[_NAMED_PASSES_KEY] = {name: hook.passes for name, hook in named.items()}
             for hook in self.hooks:
@@ -388,7 +387,12 @@ class _SavedPasses(EqualModelsInALoop, lightning.fabric.strategies.Strategy):
             for hook in self.hooks:
                 hook._use(self.algorithm)
                 hook._restart()
+            kinds = remainder.get(OPTIMIZERS_KEY, [])
+            for hook, saved in zip(self.hooks, kinds, strict=False):
+                hook._optimizers.resume(saved)
+            self._saved_kinds = kinds[len(self.hooks) :]
         remainder.pop(QUANTIZED_KEY, None)
+        remainder.pop(OPTIMIZERS_KEY, None)
         passes, named = remainder.pop(PASSES_KEY, []), remainder.pop(_NAMED_PASSES_KEY, {})
         for hook, count in zip(self.hooks, passes, strict=False):
             hook.passes = count
@@ -405,12 +409,12 @@ class QuantizedFabricStrategy(_HookedDDP, _SavedPasses, lightning.fabric.strateg
     resume rounds as the uninterrupted run does.
 
     Args:
-        bits: the bits per element, 4 or 8. None, here and for ``seed`` and ``error_feedback``, is the default of
-            :class:`Quantized`, and in a resumed run the saved value.
+        bits: the bits per element, 4 or 8. With None, here and for ``error_feedback``, the optimizer decides, as
+            :class:`Quantized` describes. In a resumed run, None is the saved value, also for ``seed``.
         seed: the seed of the rounding.
         node: a name or number that the processes behind one slow link share: a site's, or the machine's if each GPU has
             a pod of its own. By default it is Lightning's node rank.
-        error_feedback: whether to use error feedback instead of stochastic rounding, as Muon needs with 4 bits.
+        error_feedback: whether to use error feedback instead of stochastic rounding.
         options: arguments of Fabric's DDPStrategy and of DistributedDataParallel.
 
     Attributes:
@@ -437,11 +441,6 @@ class QuantizedFabricStrategy(_HookedDDP, _SavedPasses, lightning.fabric.strateg
         ddp, hook = self._wrap_and_hook(super().setup_module, module, self.node_rank)
         self._add_hook(hook)
         return ddp
-
-    @property
-    @override
-    def _workers_round(self) -> bool:
-        return self.world_size > 1
 
     @override
     def _hook_of(self, model: Module) -> QuantizedHook | None:

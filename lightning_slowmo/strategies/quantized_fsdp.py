@@ -84,8 +84,8 @@ class QuantizedShardedMixin(
     ``self.device_mesh``, which has the processes of this worker alone. The checkpoints are that strategy's, too.
 
     Args:
-        bits: the bits per element, 4 or 8. None, here and for ``seed`` and ``error_feedback``, is the default of
-            :class:`Quantized`, and in a resumed run the saved value.
+        bits: the bits per element, 4 or 8. With None, here and for ``error_feedback``, the optimizer decides, as
+            :class:`Quantized` describes. In a resumed run, None is the saved value, also for ``seed``.
         seed: the seed of the rounding.
         workers: the number of replicas; None for one on each machine. Each has consecutive ranks.
         tensor_parallel_size: the processes that share each tensor-parallel layer. FSDP2 gets the rest of a worker.
@@ -95,7 +95,7 @@ class QuantizedShardedMixin(
         timeout: how long to wait for other workers, in seconds or as a timedelta.
         allow_divergence: whether replicas may differ. They then keep weights that hooks set before the first step, and
             a divergence is a warning instead of a SyncError.
-        error_feedback: whether to use error feedback instead of stochastic rounding, as Muon needs with 4 bits.
+        error_feedback: whether to use error feedback instead of stochastic rounding.
 
     Raises:
         ValueError: if an option is invalid.
@@ -215,8 +215,8 @@ class QuantizedModelParallelFabricStrategy(
     Args:
         parallelize_fn: a function that gets a model and this worker's device mesh, and returns the sharded model.
             Without one, shard the model over ``fabric.strategy.device_mesh`` before ``fabric.setup``.
-        bits: the bits per element, 4 or 8. None, here and for ``seed`` and ``error_feedback``, is the default of
-            :class:`Quantized`, and in a resumed run the saved value.
+        bits: the bits per element, 4 or 8. With None, here and for ``error_feedback``, the optimizer decides, as
+            :class:`Quantized` describes. In a resumed run, None is the saved value, also for ``seed``.
         seed: the seed of the rounding.
         workers: as for :class:`QuantizedModelParallelStrategy`.
         tensor_parallel_size: as for :class:`QuantizedModelParallelStrategy`.
@@ -291,11 +291,6 @@ class QuantizedModelParallelFabricStrategy(
         """Load as ModelParallelStrategy does, with ``weights_only`` for all parts of a folder."""
         with reading_folders(weights_only):
             return super().load_checkpoint(finish_save(Path(self.broadcast(path))), state, strict, weights_only)
-
-    @property
-    @override
-    def _workers_round(self) -> bool:
-        return self._whole_mesh.size(0) > 1
 
     @override
     def _hook_of(self, model: Module) -> QuantizedFSDPHook | None:

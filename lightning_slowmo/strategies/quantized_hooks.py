@@ -46,19 +46,18 @@ def register_quantized_hook(
 ) -> QuantizedHook:
     """Collective: let DDP all-reduce its gradients in 4 or 8 bits, and return the hook's state.
 
-    The hook does not see the optimizer, and so cannot warn of one that magnifies rounding errors. With Muon, choose
-    ``error_feedback=True`` or ``bits=8``. With SOAP or Shampoo, choose ``bits=8``.
+    The hook finds the model's optimizers in the first backward pass, and chooses its precision for them.
 
     Args:
         model: the DDP model, on a CPU or a CUDA GPU, or a wrapper of it from ``torch.compile``, Accelerate, Fabric or
             Ray Train. Small buckets let more of the all-reduce overlap with the backward pass: give DDP a
             ``bucket_cap_mb`` of about a thirtieth of the gradients, between 0.5 and 16.
-        bits: the bits per element, 4 or 8. None, here and for ``seed`` and ``error_feedback``, is the default of
-            :class:`Quantized`, and in a resumed run the saved value.
+        bits: the bits per element, 4 or 8. With None, here and for ``error_feedback``, the optimizer decides, as
+            :class:`Quantized` describes. In a resumed run, None is the saved value, also for ``seed``.
         seed: the seed of the rounding.
         node: a name or number that the processes behind one slow link share, such as a site's. By default it is the
             hostname, together with the node's rank if torchrun or ``NODE_RANK`` gives one.
-        error_feedback: whether to use error feedback instead of stochastic rounding, as Muon needs with 4 bits.
+        error_feedback: whether to use error feedback instead of stochastic rounding.
 
     Raises:
         ValueError: if an argument, the device or a mode of DDP is not supported.
@@ -125,19 +124,18 @@ def register_quantized_fsdp_hook(
     All workers start from worker 0's weights, also from trained ones that are set before the first forward pass.
     Samples of the parameters are compared every 100 steps, and ``backward`` raises a SyncError if they have diverged.
 
-    The hook does not see the optimizer, and so cannot warn of one that magnifies rounding errors. With Muon, choose
-    ``error_feedback=True`` or ``bits=8``. With SOAP or Shampoo, choose ``bits=8``.
+    The hook finds the model's optimizers in the first backward pass, and chooses its precision for them.
 
     Args:
         model: a model on a CPU or a CUDA GPU, sharded over a (workers, shards) mesh, or within each worker.
         mesh: needed only if the model is sharded within each worker: the mesh that hybrid sharding would use. A third
             dimension is for tensor parallelism, whose ranks get the same data.
-        bits: the bits per element, 4 or 8. None, here and for ``seed`` and ``error_feedback``, is the default of
-            :class:`Quantized`, and in a resumed run the saved value.
+        bits: the bits per element, 4 or 8. With None, here and for ``error_feedback``, the optimizer decides, as
+            :class:`Quantized` describes. In a resumed run, None is the saved value, also for ``seed``.
         seed: the seed of the rounding.
         allow_divergence: whether replicas may differ. They then keep weights that are set after this call, and a
             divergence is a warning.
-        error_feedback: whether to use error feedback instead of stochastic rounding, as Muon needs with 4 bits.
+        error_feedback: whether to use error feedback instead of stochastic rounding.
 
     Raises:
         ValueError: if an argument or a parameter is not supported, or the model has no replicas, or a hook already.

@@ -53,7 +53,7 @@ def with_the_trainer(rank, path, make):
 
 def from_0_17(rank, path):
     checkpoint = torch.load(path, weights_only=True)
-    del checkpoint["quantized_settings"]
+    del checkpoint["quantized_settings"], checkpoint["quantized_optimizers"]
     torch.save(checkpoint, f"{path}.{rank}")
     with with_other_defaults():
         return fit(rank, "quantized", 2, f"{path}.{rank}")

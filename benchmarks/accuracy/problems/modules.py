@@ -13,7 +13,7 @@ from torch.func import functional_call, vmap
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from benchmarks.accuracy.problems.problem import Split
-from lightning_slowmo.algorithms.lean.embeddings import embedding_tables
+from lightning_slowmo.runtime.model_tensors import embedding_tables
 
 RATED_AT_ONCE = 512
 """Batch size for evaluation."""

@@ -14,7 +14,7 @@ def warn_of_muon(optimizer: Optimizer) -> None:
     if found:
         rank_zero_warn(
             f"{type(found[-1]).__name__} orthogonalizes each worker's updates, and lean orthogonalizes their mean "
-            "again, which can raise the final loss well above DDP's: use the quantized strategy with "
-            "error_feedback=True, or on the slowest links compare lean with the algorithm "
+            "again, which can raise the final loss well above DDP's: use the quantized strategy, or on the slowest "
+            "links compare lean with the algorithm "
             "SlowMo(compressor=Uniform(3, fit_range=True)), which lost less only in short runs."
         )

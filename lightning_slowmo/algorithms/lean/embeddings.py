@@ -1,4 +1,4 @@
-"""Finds a model's embedding tables, and reads their second moments from the inner optimizer.
+"""Reads the second moments of a model's embedding tables from the inner optimizer.
 
 The embedding step applies to the weights of ``nn.Embedding`` and ``nn.EmbeddingBag`` of any width, if the compressor is
 ``Uniform``. A weight that is tied to another kind of layer has dense gradients, and counts as a matrix. An ``Engine``
@@ -13,7 +13,7 @@ width of 16.
 from __future__ import annotations
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_slowmo.communication.buckets import Bucket
@@ -22,16 +22,6 @@ from lightning_slowmo.runtime.packed_state import unpacked
 
 SECOND_MOMENTS = "exp_avg_sq", "sum", "square_avg"
 """State keys of the second moment: of Adam and its variants, including SparseAdam; of Adagrad; of RMSprop."""
-
-
-def embedding_tables(module: nn.Module) -> set[Tensor]:
-    """Return the weights of embedding layers, except those tied to another kind of layer, whose gradient is dense."""
-    tables, others = set[Tensor](), set[Tensor]()
-    for layer in module.modules():
-        for name, p in layer.named_parameters(recurse=False):
-            is_table = isinstance(layer, (nn.Embedding, nn.EmbeddingBag)) and name == "weight" and p.is_floating_point()
-            (tables if is_table else others).add(p)
-    return tables - others
 
 
 def undo_elementwise_scaling(optimizer: Optimizer, bucket: Bucket, update: Tensor) -> Tensor:

@@ -23,7 +23,7 @@ from lightning_slowmo.algorithms.lean.advice import warn_of_muon
 from lightning_slowmo.algorithms.lean.all_reduce import BlockMean, OuterStep
 from lightning_slowmo.algorithms.lean.blocks import BLOCKS
 from lightning_slowmo.algorithms.lean.damping import dense_momenta, prepare_damping
-from lightning_slowmo.algorithms.lean.embeddings import embedding_tables, undo_elementwise_scaling
+from lightning_slowmo.algorithms.lean.embeddings import undo_elementwise_scaling
 from lightning_slowmo.algorithms.lean.plan import Views
 from lightning_slowmo.algorithms.lean.progress import MAX_GAIN, PROGRESS_KEYS, ProgressRule, inner_momentum
 from lightning_slowmo.algorithms.lean.schedule import Stage
@@ -34,6 +34,7 @@ from lightning_slowmo.compression import Identity, Uniform
 from lightning_slowmo.kernels import PLAIN, Kernels, kernels_for
 from lightning_slowmo.runtime.all_reduce.residuals import first_residual
 from lightning_slowmo.runtime.base import learning_rates
+from lightning_slowmo.runtime.model_tensors import embedding_tables
 from lightning_slowmo.runtime.optimizer_probes import has_sgd_momentum, proportional
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.packed_state import editing

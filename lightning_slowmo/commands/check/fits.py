@@ -115,7 +115,7 @@ class Fits:
     def _check_error_feedback(self) -> None:
         """Collective: compare a fit of the hook with error feedback, in float64, with simulated workers."""
         strategy = QuantizedStrategy(
-            error_feedback=True, process_group_backend=self.job.backend, bucket_cap_mb=BUCKET_MB
+            8, error_feedback=True, process_group_backend=self.job.backend, bucket_cap_mb=BUCKET_MB
         )
         module, ranks = (
             self.fit(strategy, precision="64-true"),

@@ -19,13 +19,16 @@ from lightning_slowmo.quantized.kernels.piece_check import require_equal, run_al
 GROUPS = {"cpu": 2**11, "cuda": 2**17}
 """The size of the sample, which is that of a piece."""
 
+ROUNDINGS = (4, False), (8, True)
+"""The bits and the error feedback under elementwise optimizers, and under all others."""
+
 PLACES = {"4 workers": Placement((1, 1, 1, 1), 1), "2 nodes of 4": Placement((4, 4), 4)}
 
 
 def check_kernels(monitor: Monitor) -> None:
     """Collective: compare and time both sets of kernels on each rank's device, and print the slowest rank's times."""
-    for error_feedback, (name, place) in product((False, True), PLACES.items()):
-        config = Quantized(error_feedback=error_feedback)
+    for (bits, error_feedback), (name, place) in product(ROUNDINGS, PLACES.items()):
+        config = Quantized(bits, error_feedback=error_feedback)
         what = f"quantized{' with error feedback' if error_feedback else ''}, kernels for {name}"
         with monitor.step(what, IN_FLOAT32, TRAINING_PATIENCE):
             fused, plain = zip(*monitor.gather(_compare_and_time(config, monitor.job.device, place)), strict=True)
@@ -42,7 +45,7 @@ def _compare_and_time(config: Quantized, device: torch.device, place: Placement)
     spans = all_reduce.spans(parameters)
     all_reduce._prepare(place, device, [bucket.dtype])
     kind = all_reduce._fused.get(bucket.dtype, Piece)
-    plain = Piece(spans, bucket.dtype, place, GroupQuantizer(config.bits))
+    plain = Piece(spans, bucket.dtype, place, GroupQuantizer(all_reduce.precision.bits))
     rounding = sample_residuals(plain, device) if config.error_feedback else all_reduce.draw(0, 0, device)
     if kind is Piece:
         return None, _seconds(plain, bucket, rounding)

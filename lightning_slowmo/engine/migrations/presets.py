@@ -18,6 +18,9 @@ Release = tuple[int, int]
 QUANTIZED_KEY = "quantized_settings"
 """The entry of a checkpoint of DDP or FSDP2 with the settings of the quantized all-reduce."""
 
+OPTIMIZERS_KEY = "quantized_optimizers"
+"""The entry beside it with the kinds of optimizers for which the precision was chosen; in Fabric, for each model."""
+
 
 def _of(kind: str, **values: Any) -> dict[str, Any]:
     return {"class": kind, **values}
@@ -131,5 +134,10 @@ def settings_of(release: Release, given: Algorithm) -> dict[str, Any] | None:
 
 
 def quantized_settings(checkpoint: Mapping[str, Any], given: Algorithm) -> dict[str, Any] | None:
-    """Return the settings of the quantized all-reduce in a checkpoint of DDP or FSDP2; up to 0.17 it had none."""
+    """Return the settings of the quantized all-reduce in a checkpoint of DDP or FSDP2; None in another algorithm's.
+
+    Up to 0.17 it stored none, so the Trainers' checkpoints of plain DDP cannot be told from its own.
+    """
+    if checkpoint.get("slowmo", {}).get("algorithm", "Quantized") != "Quantized":
+        return None
     return checkpoint.get(QUANTIZED_KEY) or settings_of((0, 17), given)

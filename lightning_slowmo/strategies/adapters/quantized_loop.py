@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Hashable, Iterable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeGuard
 
@@ -60,6 +60,7 @@ class HookedSteps(EqualModelsInALoop):
         node: Hashable,
         allow_divergence: bool = False,
         optimizers: Iterable[Any] = (),
+        saved_kinds: Mapping[str, bool] | None = None,
     ) -> None:
         wrappers, unwrapped = [*dict.fromkeys(wrappers_in(models))], outside_ddp(models)
         for model in unwrapped:
@@ -71,15 +72,15 @@ class HookedSteps(EqualModelsInALoop):
                 )
             if node is not None:
                 raise ValueError("The device mesh of a sharded model determines its workers: remove node.")
-        settings = settings_of(config)
+        settings, optimizers = settings_of(config), [*optimizers]
         self.hooks: list[QuantizedHook | QuantizedFSDPHook] = [
             register_quantized_fsdp_hook(model, allow_divergence=allow_divergence, **settings) for model in unwrapped
         ]
         self.hooks += [register_quantized_hook(each, node=node, **settings) for each in wrappers]
         for hook in self.hooks:
             hook._use(config)  # which knows the settings that the user has passed
-        if any(hook._rounds for hook in self.hooks):
-            config._warn_of(optimizers)
+            hook._optimizers.resume(saved_kinds or {})
+            hook._choose(optimizers)
         self._final_report: SyncReport | None = None
 
     @property

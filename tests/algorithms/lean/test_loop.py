@@ -11,8 +11,8 @@ from torch import nn
 
 from lightning_slowmo import Engine, Identity, Lean, Stages, Uniform
 from lightning_slowmo.algorithms.lean import blocks as lean_blocks
-from lightning_slowmo.algorithms.lean.embeddings import embedding_tables
 from lightning_slowmo.communication import buckets
+from lightning_slowmo.runtime.model_tensors import embedding_tables
 from tests.algorithms.training import CHANGING, MOMENTUM, Training, assert_resumes_bit_exactly, same, train
 from tests.on_workers import on_workers, simulate, taking_turns
 
