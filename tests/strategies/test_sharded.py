@@ -108,6 +108,7 @@ def numbers(module):
 SLOWMO = SlowMo(sync_every=3)
 LIKE_WHOLE_MODELS = {
     "SGD": {"save": "folder"},
+    "weighted": {"weights": (1, 3), "local_metrics": True},
     "gossip": {"algorithm": SlowMo(Gossip(overlap=1), sync_every=4)},
     "three periods": {"algorithm": DESLOC(2, first_every=4, second_every=8), "optimizer": ADAM},
     "two dimensions": {"sizes": (1, 2, 2), "optimizer": ADAM, "save": "file", "save_distributed_checkpoint": False},
@@ -126,13 +127,13 @@ OTHERS = {
 FITS = LIKE_WHOLE_MODELS | OTHERS
 
 
-def on_whole_models(algorithm=SLOWMO, optimizer=SGD, sizes=(2, 2, 1), **_):
+def on_whole_models(algorithm=SLOWMO, optimizer=SGD, sizes=(2, 2, 1), weights=(1, 1), **_):
     """What workers with whole models and whole batches do, in a plain loop."""
 
     def one(workers):
         module = Module(optimizer, workers.rank)
         steps = module.configure_optimizers()
-        engine = Engine(algorithm, [steps], workers, module, defer_outer_step=True)
+        engine = Engine(algorithm, [steps], workers, module, defer_outer_step=True, weight=weights[workers.rank])
         for step in range(2 * BATCHES):
             engine.before_batch()
             module.on_train_batch_start()
@@ -163,13 +164,16 @@ def fit(
     at="step=5",
     batches=(BATCHES,) * 4,
     poisoned=False,
+    weights=(1, 1),
     **options,
 ):
     worker, place = divmod(rank, sizes[1] * sizes[2])
     module = Module(optimizer, worker + 100 * place)
     module.poisoned = poisoned and rank == 2
     place, places = place // sizes[2], sizes[1]
-    strategy = SlowMoModelParallelStrategy(algorithm, *sizes, sync_timeout=60 * busy(), **options)
+    strategy = SlowMoModelParallelStrategy(
+        algorithm, *sizes, sync_timeout=60 * busy(), weight=weights[worker], **options
+    )
     saving = [ModelCheckpoint(f"{folder}/{save}", "{step}", save_top_k=-1, every_n_train_steps=BATCHES)] if save else []
     fitting = trainer(4, strategy, callbacks=saving, enable_checkpointing=bool(save), gradient_clip_val=CLIP)
     loaders = [
