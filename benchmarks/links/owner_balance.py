@@ -18,7 +18,7 @@ from benchmarks.accuracy.problems.images import Images
 from benchmarks.links.sizes import MODELS
 from benchmarks.printed_table import printed_table
 from benchmarks.result_rows import add_out_argument, append_row
-from lightning_slowmo.algorithms.lean.blocks import BLOCKS, assign_owners
+from lightning_slowmo.algorithms.lean.blocks import assign_owners, blocks_of
 from lightning_slowmo.compression import Uniform
 from lightning_slowmo.compression.owner_messages import owner_messages
 
@@ -26,7 +26,7 @@ from lightning_slowmo.compression.owner_messages import owner_messages
 def imbalance(shapes: Sequence[Sequence[int]], workers: int) -> float:
     """Return the busiest worker's bytes over the mean, for parameters of these shapes."""
     parameters = [torch.empty(shape, device="meta") for shape in shapes]
-    lengths = tuple(len(block) * p[0].numel() for p in parameters for block in BLOCKS.of(p))
+    lengths = tuple(len(block) * p[0].numel() for p in parameters for block in blocks_of(p))
     sizes = owner_messages(Uniform(3), lengths, assign_owners(lengths, workers), workers, torch.float32).sizes
     sent = [sum(sizes) - own + (workers - 1) * own for own in sizes]  # the reduce-scatter, and the all-gather
     return max(sent) / fmean(sent)

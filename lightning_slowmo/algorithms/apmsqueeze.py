@@ -108,7 +108,6 @@ class SqueezedAdam(GradientExchange):
 
     _kernels: Kernels
     _replaces_step = True
-    _saves_before_update = False  # only an engine announces updates
 
     def __init__(self, config: APMSqueeze, optimizer: Optimizer, workers: Workers) -> None:
         super().__init__(optimizer, workers)
@@ -125,7 +124,7 @@ class SqueezedAdam(GradientExchange):
         self.compressed: list[tuple[Bucket, Tensor]] = []
 
     def after_backward(self) -> None:
-        """Average the gradients during the warm-up; afterwards, save x."""
+        """Average the gradients during the warm-up; afterwards, make room for x."""
         groups, below = self.trained_groups(), self.config.uncompressed_below
         gradients = [p.grad for group in groups for p in group if p.grad is not None]
         finite = gather_gradient_summary(self.workers, 0, finiteness(gradients)).isfinite().all()
@@ -144,15 +143,9 @@ class SqueezedAdam(GradientExchange):
             self._vectors.recycle(x)
         self.exact = [(bucket, self._vectors.take_for(bucket)) for bucket in buckets(small)]
         self.compressed = [(bucket, self._vectors.take_for(bucket)) for bucket in buckets(large)]
-        if not self._saves_before_update:
-            self._save_x()
 
     def _before_update(self) -> None:
         """Save x: hooks may have changed the weights since the backward pass, and a step need not follow one."""
-        self._saves_before_update = True
-        self._save_x()
-
-    def _save_x(self) -> None:
         for bucket, x in (*self.exact, *self.compressed):
             bucket.of().read_into(x)
 

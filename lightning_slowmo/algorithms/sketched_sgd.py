@@ -34,8 +34,9 @@ from lightning_slowmo.algorithms.all_reduce import (
 from lightning_slowmo.checks import check, check_fraction, check_integer, check_number
 from lightning_slowmo.communication.buckets import Bucket, copy_each, wait_for
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.compression import seeded_generator, top_indices
+from lightning_slowmo.compression import seeded_generator
 from lightning_slowmo.compression.segments import joined
+from lightning_slowmo.compression.sparsifiers import top_indices
 from lightning_slowmo.compression.table import tile_numel
 from lightning_slowmo.runtime.base import Algorithm, Runtime, average
 

@@ -16,10 +16,6 @@ from torch import Tensor
 from torch.nn import Parameter
 from torch.optim import Optimizer
 
-from lightning_slowmo.communication.buckets import local_tensor
-from lightning_slowmo.communication.checksums import norms
-from lightning_slowmo.communication.sharding import is_sharded, with_plain_shards
-from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.checkpoints import worker_files
 from lightning_slowmo.checkpoints.checkpoint_io import is_local
 from lightning_slowmo.checkpoints.file_names import find_worker_file, make_name
@@ -27,12 +23,16 @@ from lightning_slowmo.checkpoints.node_files import omit_duplicates, restore_dup
 from lightning_slowmo.checkpoints.optimizer_state import has_packed_state, load_optimizer, without_main_file
 from lightning_slowmo.checkpoints.saving import Save, gather_objects
 from lightning_slowmo.checkpoints.worker_files import worker_file
-from lightning_slowmo.engine.tensors.edits import changed, fingerprints, whole_fingerprint
-from lightning_slowmo.runtime.tensor_names import without_wrappers
-from lightning_slowmo.engine.tensors.state import parameter_order, reorder_parameters, shared_tensors
+from lightning_slowmo.communication.buckets import local_tensor
+from lightning_slowmo.communication.checksums import norms
+from lightning_slowmo.communication.sharding import is_sharded, with_plain_shards
+from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.engine.migrations.files import FORMAT, Reader, SavedFiles, norm_as_saved, saved_files
 from lightning_slowmo.engine.migrations.files import KEY as KEY
+from lightning_slowmo.engine.migrations.states import without_wrappers
+from lightning_slowmo.engine.tensors.edits import changed, fingerprints, whole_fingerprint
+from lightning_slowmo.engine.tensors.state import parameter_order, reorder_parameters, shared_tensors
 
 
 def broadcast_object(workers: Workers, local: Any) -> Any:
@@ -199,7 +199,7 @@ def load(
             rank_zero_warn(f"The checkpoint was saved by {saved_by}: resuming from its weights, without slow state.")
         return {}
     prepare(engine, checkpoint)
-    engine.load_shared_state(shared["state"])
+    engine.load_state(shared["state"])
     local = None
     if change := _change_of_workers(engine, shared):
         rank_zero_warn(f"The checkpoint was {change}: resuming from the averaged model.")
@@ -212,7 +212,7 @@ def load(
         for index, optimizer in enumerate(optimizers[: len(local["optimizers"])]):
             saved_prints = shared["optimizers"][index] if shared["optimizers"] else None
             load_optimizer(optimizer, local["optimizers"][index], saved_prints)
-        engine.load_local_state(local["state"])
+        engine.load_state(local["state"])
         extra = deepcopy(local["extra"])
     elif shared.get("packed_shards") and not has_packed_state(optimizers):
         rank_zero_warn(

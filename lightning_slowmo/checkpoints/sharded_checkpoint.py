@@ -23,12 +23,13 @@ from torch.nn import Module
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
-from lightning_slowmo.communication.layout import local_shard
 from lightning_slowmo.checkpoints.checkpoint import KEY
-from lightning_slowmo.runtime.tensor_names import by_name, listed, without_wrappers
+from lightning_slowmo.checkpoints.sharded_folder import allocate_whole, nested_dicts, read_folder, write_folder
+from lightning_slowmo.communication.layout import local_shard
+from lightning_slowmo.engine.migrations.states import without_wrappers
 from lightning_slowmo.engine.tensors.state import parameter_names
 from lightning_slowmo.runtime.packed_state import is_packed, unpacked
-from lightning_slowmo.checkpoints.sharded_folder import allocate_whole, nested_dicts, read_folder, write_folder
+from lightning_slowmo.runtime.tensor_names import by_name, listed
 
 SLOW_STATE = "slow_state"
 """The key of the slow state's tensors in a folder: by the runtime's index, and then by the parameter's name."""

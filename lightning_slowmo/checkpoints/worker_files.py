@@ -76,11 +76,6 @@ def exists(path: str) -> bool:
     return bool(_files_in(path))
 
 
-def with_earlier_suffix(file: str) -> str:
-    """Return the name that one of our files had up to format 5."""
-    return f"{file.removesuffix(SUFFIX)}.ckpt"
-
-
 def checkpoint_at(path: Any) -> Any:
     """Return the checkpoint that a script means by a path, which may have a spare, or be a per-worker folder.
 

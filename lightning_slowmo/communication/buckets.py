@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_slowmo.communication.layout import WHOLE, Slices, local_numel, local_shard
+from lightning_slowmo.communication.layout import WHOLE, Slices, consecutive, local_numel, local_shard
 from lightning_slowmo.communication.sharding import sharding_of
 
 T = TypeVar("T")
@@ -230,16 +230,9 @@ def buckets(
             if (slices is None or p in slices) and local_numel(p):
                 kinds.setdefault((p.dtype, p.device, sharding_of(p)), []).append(p)
         for parameters in kinds.values():
-            taken: list[Tensor] = []
-            size = 0
-            for p in parameters:
-                numel = local_numel(p, slices[p] if slices else WHOLE)
-                if taken and size + numel > (most or LARGEST):
-                    yield Bucket(taken, index, slices=slices)
-                    taken, size = [], 0
-                taken.append(p)
-                size += numel
-            yield Bucket(taken, index, slices=slices)
+            lengths = [local_numel(p, slices[p] if slices else WHOLE) for p in parameters]
+            for run in consecutive(lengths, most or LARGEST):
+                yield Bucket(parameters[run.start : run.stop], index, slices=slices)
 
 
 def cut_rows(bucket: Bucket, most: int) -> list[Bucket]:
@@ -257,12 +250,12 @@ def wait_for(launched: Callable[[], T]) -> T:
     return launched()
 
 
-def pipeline(transfers: Iterable[Callable[[], None]], depth: int = 2) -> None:
-    """Keep up to ``depth`` transfers in flight. Iterating launches a transfer, and calling it waits for it."""
+def pipeline(transfers: Iterable[Callable[[], None]]) -> None:
+    """Keep up to two transfers in flight. Iterating launches a transfer, and calling it waits for it."""
     in_flight: deque[Callable[[], None]] = deque()
     for wait in transfers:
         in_flight.append(wait)
-        if len(in_flight) == depth:
+        if len(in_flight) == 2:
             wait_for(in_flight.popleft())
     for wait in in_flight:
         wait()

@@ -84,13 +84,7 @@ def _weighted_sum(line: Tensor, first: int) -> Tensor:
 
 def norms(tensors: Iterable[Tensor], order: int = 1) -> Tensor:
     """Return the norm of each tensor, a cheap test for non-finite values and for differences between workers."""
-    return wait_for(launch_norms(tensors, order))
-
-
-def launch_norms(tensors: Iterable[Tensor], order: int = 1) -> Callable[[], Tensor]:
-    """Launch the computation of :func:`norms`, and return a function that waits for them."""
-    wait = _launch_norm_list(tensors, order)
-    return lambda: torch.tensor(wait(), dtype=torch.float64, device="cpu")
+    return torch.tensor(wait_for(_launch_norm_list(tensors, order)), dtype=torch.float64, device="cpu")
 
 
 def launch_finite_check(tensors: Sequence[Tensor]) -> Callable[[], bool]:

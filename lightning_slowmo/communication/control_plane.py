@@ -140,20 +140,6 @@ class ControlPlane(Connections):
 
     # Agreement through the store, without a collective ----------------------------------------------------------------
 
-    def propose(self, name: int | str, value: int) -> int:
-        """Propose a value under a name, and return the value of the first process that has done so."""
-        if self.control is None:
-            return value
-        with self._using_store() as store:
-            return int(store.compare_set(str(name), "", str(value)))
-
-    def proposed(self, name: int) -> int | None:
-        """Return the value that was proposed under a name; None if there is none yet."""
-        if self.control is None:
-            return None
-        with self._using_store() as store:
-            return int(store.get(str(name))) if store.check([str(name)]) else None
-
     def _compare_and_set(self, name: str, expected: str, desired: str) -> str:
         """Replace the value under a name if it is the expected one, which at first is "", and return the new value."""
         if self.control is None:
@@ -170,7 +156,7 @@ class ControlPlane(Connections):
             while arrived < self.processes and time.monotonic() < deadline and not store.check([name]):
                 time.sleep(0.01)
                 arrived = store.add(f"{name}/arrived", 0)
-        return bool(self.propose(name, int(arrived >= self.processes)))
+        return self._compare_and_set(name, "", "all" if arrived >= self.processes else "some") == "all"
 
     @contextmanager
     def _using_store(self) -> Iterator[BoundedStore]:

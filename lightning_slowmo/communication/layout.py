@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from itertools import pairwise
 from math import prod
 
 from torch import Tensor
@@ -36,3 +38,20 @@ def local_numel(p: Tensor, rows: slice = WHOLE) -> int:
     if rows == WHOLE:
         return local_shard(p).numel()
     return (rows.stop - rows.start) * matrix_shape(p)[1]
+
+
+def consecutive(lengths: Sequence[int], most: int) -> list[range]:
+    """Group segments, by their indices, into runs of at most ``most`` elements. A longer segment stays alone.
+
+    Example:
+        >>> consecutive((2, 1, 5, 3), 4)
+        [range(0, 2), range(2, 3), range(3, 4)]
+    """
+    firsts: list[int] = []
+    size = 0
+    for index, length in enumerate(lengths):
+        if not firsts or size + length > most:
+            firsts.append(index)
+            size = 0
+        size += length
+    return [range(*bounds) for bounds in pairwise([*firsts, len(lengths)])]

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from typing import Any
 
 import torch
@@ -15,6 +16,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from lightning_slowmo.communication.buckets import LARGEST
+from lightning_slowmo.communication.layout import consecutive
 from lightning_slowmo.communication.workers import Workers
 
 
@@ -64,12 +66,7 @@ def _receive_object(workers: Workers, peer: int) -> Any:
 
 def _buckets(state: Any) -> Iterator[Sequence[Tensor]]:
     """Group a state's tensors by dtype and size alone: their devices differ between sender and receiver."""
-    bucket, numel = list[Tensor](), 0
-    for t in (leaf for leaf in tree_leaves(state) if isinstance(leaf, Tensor) and leaf.numel()):
-        if bucket and (t.dtype != bucket[0].dtype or numel + t.numel() > LARGEST):
-            yield bucket
-            bucket, numel = [], 0
-        bucket.append(t)
-        numel += t.numel()
-    if bucket:
-        yield bucket
+    tensors = (leaf for leaf in tree_leaves(state) if isinstance(leaf, Tensor) and leaf.numel())
+    for _, group in groupby(tensors, key=lambda t: t.dtype):
+        alike = [*group]
+        yield from (alike[run.start : run.stop] for run in consecutive([t.numel() for t in alike], LARGEST))

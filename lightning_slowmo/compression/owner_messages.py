@@ -92,28 +92,15 @@ class RowUniform(Uniform):
     """The quantizer of an embedding table, whose ``bucket`` is one row. Step sizes are sent as :data:`ROW_HEADER`.
 
     A step size that a row shared with rows of zeros would clip the few rows that were updated.
-
-    Attributes:
-        base: the quantizer of all other tensors, which does the arithmetic.
     """
-
-    base: Uniform = Uniform()  # noqa: RUF009  (it is frozen)
 
     def __post_init__(self) -> None:
         """Accept rows of any length."""
 
-    @classmethod
-    def of(cls, base: Uniform, width: int) -> RowUniform:
-        """Return the quantizer for rows of some length."""
-        return cls(base.bits, width, base.fit_range, base)
-
-    def _codes(self, rows: Tensor, sqrt_lengths: Tensor, out: Tensor | None = None) -> tuple[Tensor, Tensor]:
-        w, codes = self.base._codes(rows, sqrt_lengths, out)
-        return w.to(ROW_HEADER).to(w.dtype), codes
-
-    def values(self, w: Tensor, codes: Tensor, out: Tensor | None = None) -> Tensor:
+    def codes(self, rows: Tensor, sqrt_lengths: Tensor, out: Tensor | None = None) -> tuple[Tensor, Tensor]:
         """See :class:`Uniform`."""
-        return self.base.values(w, codes, out)
+        w, codes = super().codes(rows, sqrt_lengths, out)
+        return w.to(ROW_HEADER).to(w.dtype), codes
 
 
 class UniformMessages(OwnerMessages):

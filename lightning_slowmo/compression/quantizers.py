@@ -147,7 +147,7 @@ class Uniform(Compressor):
 
     def _encode(self, x: Tensor, segments: Sequence[int], seed: int | None) -> Sequence[Tensor]:
         rows = to_rows(x, segments, self.bucket)
-        w, codes = self._codes(rows, sqrt_row_lengths((tuple(segments),), self.bucket, 0, x.device))
+        w, codes = self.codes(rows, sqrt_row_lengths((tuple(segments),), self.bucket, 0, x.device))
         return w, pack(from_rows(codes, segments), self.bits)
 
     def _decode(self, parts: Sequence[Tensor], segments: Sequence[int]) -> Tensor:
@@ -155,18 +155,8 @@ class Uniform(Compressor):
         codes = to_rows(unpack(packed, sum(segments), self.bits), segments, self.bucket)
         return from_rows(self.values(w, codes), segments)
 
-    def codes(self, rows: Tensor, sqrt_lengths: Tensor) -> tuple[Tensor, Tensor]:
+    def codes(self, rows: Tensor, sqrt_lengths: Tensor, out: Tensor | None = None) -> tuple[Tensor, Tensor]:
         """Return the step size and codes of each row, overwriting ``rows``; ``sqrt_lengths`` excludes padding."""
-        return self._nearest_levels(rows, sqrt_lengths, None)
-
-    def _codes(self, rows: Tensor, sqrt_lengths: Tensor, out: Tensor | None = None) -> tuple[Tensor, Tensor]:
-        """Return :meth:`codes`, which a subclass may have overridden, with the codes in ``out`` if it is given."""
-        if type(self).codes is Uniform.codes:
-            return self._nearest_levels(rows, sqrt_lengths, out)
-        w, codes = self.codes(rows, sqrt_lengths)
-        return w, codes if out is None else out.copy_(codes)
-
-    def _nearest_levels(self, rows: Tensor, sqrt_lengths: Tensor, out: Tensor | None) -> tuple[Tensor, Tensor]:
         w = torch.linalg.vector_norm(rows, dim=-1).div_(sqrt_lengths).mul_(WIDTHS[self.bits - 1])
         if self.fit_range:  # two reductions are faster than allocating the absolute values
             w = torch.minimum(w, torch.maximum(rows.amax(-1), -rows.amin(-1)).div_(self._zero))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import lru_cache
-from itertools import accumulate, pairwise
+from itertools import accumulate
 
 import torch
 from torch import Tensor
@@ -22,23 +22,6 @@ def slice_segments(segments: Sequence[int], start: int, stop: int) -> tuple[int,
     ends = accumulate(segments)
     cut = (min(end, stop) - max(end - length, start) for length, end in zip(segments, ends, strict=True))
     return tuple(length for length in cut if length > 0)
-
-
-def consecutive(lengths: Sequence[int], most: int) -> list[range]:
-    """Group segments, by their indices, into runs of at most ``most`` elements. A longer segment stays alone.
-
-    Example:
-        >>> consecutive((2, 1, 5, 3), 4)
-        [range(0, 2), range(2, 3), range(3, 4)]
-    """
-    firsts: list[int] = []
-    size = 0
-    for index, length in enumerate(lengths):
-        if not firsts or size + length > most:
-            firsts.append(index)
-            size = 0
-        size += length
-    return [range(*bounds) for bounds in pairwise([*firsts, len(lengths)])]
 
 
 def joined(parts: Sequence[Tensor], dim: int = 0) -> Tensor:

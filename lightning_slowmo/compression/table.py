@@ -76,7 +76,7 @@ class Table:
         w, codes = x.new_empty(chunks * height), x.new_empty(chunks * height, width, dtype=torch.uint8)
         for rows, elements, padding in self._tiles(x):
             tile = padding.apply(x[elements], copy=True).view(-1, width)
-            w[rows], _ = self.compressor._codes(tile, sqrt_lengths[rows], out=codes[rows])
+            w[rows], _ = self.compressor.codes(tile, sqrt_lengths[rows], out=codes[rows])
             if keep_residual:
                 x[elements].sub_(padding.undo(self.compressor.values(w[rows], codes[rows], out=tile).view(-1)))
         return w, codes
@@ -100,10 +100,7 @@ class Table:
 
     def decode_segments(self, messages: Tensor, dtype: torch.dtype) -> Iterator[Tensor]:
         """Decode several messages for a table of one chunk, as one [messages, elements] tensor per segment."""
-        return self.dequantize_segments(*self._unpack(messages, dtype))
-
-    def dequantize_segments(self, w: Tensor, codes: Tensor) -> Iterator[Tensor]:
-        """Return the values of stacked results of :meth:`quantize`, as :meth:`decode_segments` does."""
+        w, codes = self._unpack(messages, dtype)
         lengths = self.parts[0] or [0]
         if not codes.is_cpu:
             return iter(self.dequantize(w, codes, w.new_empty(len(w), sum(lengths))).split(lengths, 1))

@@ -11,8 +11,9 @@ import torch
 from torch import Tensor
 
 from lightning_slowmo.communication.buckets import Bucket
-from lightning_slowmo.compression import WIDTHS, Compressor
+from lightning_slowmo.compression import Compressor
 from lightning_slowmo.compression.owner_messages import OwnerMessages, UniformMessages
+from lightning_slowmo.compression.quantizers import WIDTHS
 from lightning_slowmo.kernels import codec_loops, lean_loops
 from lightning_slowmo.kernels.addresses import addresses_of, are_plain_arrays, is_in_host_memory
 from lightning_slowmo.kernels.codec import Codec

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from torch import Tensor
 
+from lightning_slowmo.communication.layout import consecutive
 from lightning_slowmo.compression.owner_messages import OwnerMessages
-from lightning_slowmo.compression.segments import consecutive
 from lightning_slowmo.kernels.orthogonalize import BLOCK_ROWS
 
 BATCH, GPU_BATCH = 1, 2**31

@@ -25,15 +25,11 @@ def orthogonalized_mean(deltas: Tensor, shares: Sequence[float] = (), heights: S
     return in_blocks(orthogonalized, deltas.mean(0), heights)
 
 
-def row_norms(deltas: Tensor, shares: Sequence[float]) -> tuple[Tensor, Tensor]:
+def _target_norms(norms: Tensor, shares: Sequence[float]) -> tuple[Tensor, Tensor]:
     """Return each row's norm-weighted mean of the workers' norms, and the effective number of workers behind it.
 
     A worker that has not updated a row has the norm 0, and so no weight.
     """
-    return _target_norms(torch.linalg.vector_norm(deltas, dim=-1), shares)
-
-
-def _target_norms(norms: Tensor, shares: Sequence[float]) -> tuple[Tensor, Tensor]:
     squares, total, tiny = norms.square(), norms.sum(0), torch.finfo(norms.dtype).tiny
     for index, share in enumerate(shares):
         squares[index].div_(share or 1.0)
@@ -76,5 +72,6 @@ def embedding_step(deltas: Tensor, rms: Tensor, shares: Sequence[float] = ()) ->
     weighted = torch.stack([row * share for row, share in zip(rms, shares, strict=True)]) if shares else rms
     ddp_rms = torch.linalg.vector_norm(weighted, dim=0) / len(deltas)
     step = (deltas * (rms / ddp_rms.clamp(min=tiny))[..., None]).mean(0)
-    limit, norms = row_norms(deltas, shares)[0], torch.linalg.vector_norm(step, dim=-1)
+    limit, _ = _target_norms(torch.linalg.vector_norm(deltas, dim=-1), shares)
+    norms = torch.linalg.vector_norm(step, dim=-1)
     return step.mul_(torch.where(norms > limit, limit / norms, 1)[:, None])

@@ -110,7 +110,7 @@ class BucketAllReduce:
         vector = torch.view_as_real(vector).view(-1) if vector.is_complex() else vector
         residuals = self.residuals.of(index, parameters)
         jobs = [partial(self._all_reduce._stages, vector, spans, self._words, residuals=residuals) for spans in pieces]
-        future = self._transport._launch_in_stages(jobs, gradients)
+        future = self._transport.launch(jobs, gradients)
         if flush:
             self.flush()
         return future

@@ -93,11 +93,8 @@ class _Shared:
 
 _shared: WeakKeyDictionary[Any, _Shared] = WeakKeyDictionary()
 
-Job = Callable[[CollectivePeers, CollectivePeers], int]
-"""An all-reduce, as a function of the processes of this node and of one process per worker. It returns its bytes."""
-
-_StagedJob = Callable[[CollectivePeers, CollectivePeers], Stages]
-"""An all-reduce of the same arguments, which pauses between its stages."""
+Job = Callable[[CollectivePeers, CollectivePeers], Stages]
+"""An all-reduce in stages, as a function of the processes of this node and of one process per worker."""
 
 
 class Transport:
@@ -137,28 +134,25 @@ class Transport:
         self._abandon()
 
     def launch(self, jobs: Sequence[Job], result: Tensor) -> Future[Tensor]:
-        """Queue jobs on a side stream, after the current stream's work. Waiting for the future makes a stream wait."""
+        """Queue jobs on a side stream, after the current stream's work. Waiting for the future makes a stream wait.
+
+        If all ranks allow that, the exchanges within a node overlap with those between nodes. The future then
+        completes only in the next call that has a job, or in :meth:`_flush`.
+        """
         node, across = CollectivePeers(self._node), CollectivePeers(self._across)
-        (stream, _), future = hook_streams(self._device), Future[Tensor](devices=[self._device])
+        future = Future[Tensor](devices=[self._device])
+        if self._overlaps and jobs:
+            self._pipeline = self._pipeline or Pipeline(self._device)
+            for job in jobs:
+                self.sent += self._pipeline.submit(job(node, across))
+            self._pipeline.then(partial(future.set_result, result))
+            return future
+        stream, _ = hook_streams(self._device)
         stream.wait_stream(torch.cuda.current_stream(self._device))
         with torch.cuda.stream(stream):
             for job in jobs:
-                self.sent += job(node, across)
+                self.sent += sum(job(node, across))
             future.set_result(result)
-        return future
-
-    def _launch_in_stages(self, jobs: Sequence[_StagedJob], result: Tensor) -> Future[Tensor]:
-        """Do as :meth:`launch`, and overlap the exchanges within a node with those between nodes, if all allow that.
-
-        The future then completes only in the next call that has a job, or in :meth:`_flush`.
-        """
-        if not self._overlaps or not jobs:
-            return self.launch([partial(_run_all_stages, job) for job in jobs], result)
-        node, across = CollectivePeers(self._node), CollectivePeers(self._across)
-        future, self._pipeline = Future[Tensor](devices=[self._device]), self._pipeline or Pipeline(self._device)
-        for job in jobs:
-            self.sent += self._pipeline.submit(job(node, across))
-        self._pipeline.then(partial(future.set_result, result))
         return future
 
     def _flush(self) -> None:
@@ -179,10 +173,6 @@ def _all_allow_overlap(group: Any, device: torch.device) -> bool:
     refusals = torch.tensor([int(not allows_overlap())], device="cpu").to(device)
     dist.all_reduce(refusals, group=group)
     return not refusals.item()
-
-
-def _run_all_stages(job: _StagedJob, node: CollectivePeers, across: CollectivePeers) -> int:
-    return sum(job(node, across))
 
 
 class ThreadedTransport(Transport):
@@ -212,14 +202,10 @@ class ThreadedTransport(Transport):
 
         return torch.futures.collect_all(futures).then(result_or_error)
 
-    def _launch_in_stages(self, jobs: Sequence[_StagedJob], result: Tensor) -> Future[Tensor]:
-        """Do as :meth:`launch`, whose threads overlap the stages already."""
-        return self.launch([partial(_run_all_stages, job) for job in jobs], result)
-
     def _run(self, job: Job, tag: int, future: Future[None]) -> None:
         node, across = TaggedPeers(self._node, tag), TaggedPeers(self._across, tag)
         try:
-            sent = job(node, across)
+            sent = sum(job(node, across))
         except Exception as error:
             for peers in (node, across):
                 _disconnect(peers)

@@ -6,7 +6,7 @@ A parameter's slow state has them under ``anchor``, and the optimizer's state un
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -21,7 +21,7 @@ from lightning_slowmo.communication.buckets import (
     precise,
     rows_of,
 )
-from lightning_slowmo.communication.layout import WHOLE, Slices, local_numel
+from lightning_slowmo.communication.layout import WHOLE, Slices, consecutive, local_numel
 from lightning_slowmo.runtime.base import Runtime, learning_rates
 
 
@@ -74,26 +74,15 @@ def step(runtime: Runtime, outer: Optimizer, slices: Slices, momentum: float | N
             continue
         # SlowMomentum keeps a group's previous learning rate with the first parameter that it is given.
         rate = runtime.state[parameters[0]].get("outer", {}).get("inner_lr")
-        for index, bucket in enumerate(_consecutive(parameters, slices)):
+        lengths = [local_numel(p, slices[p]) for p in parameters]
+        for index, run in enumerate(consecutive(lengths, bucket_numel([parameters]))):  # whatever their dtypes
+            bucket = parameters[run.start : run.stop]
             first = runtime.state[bucket[0]].setdefault("outer", {})
             if rate is not None:
                 first["inner_lr"] = rate
             _step(runtime, outer, {p: slices[p] for p in bucket}, momentum, staged=runtime._offload)
             if index:
                 first.pop("inner_lr", None)
-
-
-def _consecutive(parameters: Sequence[Tensor], slices: Slices) -> Iterator[list[Tensor]]:
-    """Split parameters into runs of a bucket's size, whatever their dtypes."""
-    most, taken, size = bucket_numel([parameters]), list[Tensor](), 0
-    for p in parameters:
-        numel = local_numel(p, slices[p])
-        if taken and size + numel > most:
-            yield taken
-            taken, size = [], 0
-        taken.append(p)
-        size += numel
-    yield taken
 
 
 def _step(runtime: Runtime, outer: Optimizer, slices: Slices, momentum: float | None, staged: bool) -> None:

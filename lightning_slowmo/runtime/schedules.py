@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
@@ -67,23 +67,6 @@ class Schedule(ABC):
     def longest(self) -> int:
         """The largest of :attr:`lengths`."""
         return max(self.lengths)
-
-    def periods(self, rates: Sequence[float], steps_per_epoch: int | None = None) -> list[int]:
-        """Return the lengths of all periods of a run; the last one ends with the run.
-
-        Args:
-            rates: learning rate of each optimizer step.
-            steps_per_epoch: optimizer steps of an epoch, for stages by epoch.
-
-        Example:
-            >>> Stages({0: 1, 3: 4}).periods([0.1] * 10)
-            [1, 1, 1, 4, 3]
-        """
-        lengths: list[int] = []
-        while (step := sum(lengths)) < len(rates):
-            epoch = step // steps_per_epoch if steps_per_epoch else 0
-            lengths.append(min(self.period(step, rates[step], epoch), len(rates) - step))
-        return lengths
 
 
 @dataclass(frozen=True)

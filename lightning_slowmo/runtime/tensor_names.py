@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from typing import Any
 
 from torch import Tensor
 
@@ -20,19 +19,3 @@ def by_name(tensors: Iterable[tuple[str, Tensor]]) -> dict[str, Tensor]:
 def listed(names: Sequence[str]) -> str:
     """Return the first few names, and the number of the others, for a message."""
     return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if names[3:] else "")
-
-
-def without_wrappers(state: Any) -> Any:
-    """Return a nested state without the wrappers in its names, which versions up to 0.8 have saved.
-
-    Example:
-        >>> without_wrappers({"net._orig_mod.bias": 1, "synced": ["_orig_mod.0._checkpoint_wrapped_module.weight"]})
-        {'net.bias': 1, 'synced': ['0.weight']}
-    """
-    if type(state) is str:
-        return WRAPPERS.sub("", state)
-    if type(state) is dict:
-        return {without_wrappers(key): without_wrappers(value) for key, value in state.items()}
-    if type(state) in (list, tuple):
-        return type(state)(map(without_wrappers, state))
-    return state

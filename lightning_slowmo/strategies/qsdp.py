@@ -24,8 +24,8 @@ from lightning_slowmo.checks import check_integer
 from lightning_slowmo.communication.buckets import on_device
 from lightning_slowmo.communication.process_groups import _backend_of, _new_all_to_all_subgroup
 from lightning_slowmo.communication.workers import all_gather
-from lightning_slowmo.compression import QSGD, Compressor, Identity, Layout, seeded_generator
-from lightning_slowmo.compression.base import compute_dtype, draw_seed
+from lightning_slowmo.compression import QSGD, Compressor, Identity, seeded_generator
+from lightning_slowmo.compression.base import Layout, compute_dtype, draw_seed
 from lightning_slowmo.compression.packing import pack, packed_bytes, unpack
 from lightning_slowmo.compression.segments import from_rows, joined, row_counts, to_rows
 from lightning_slowmo.quantized.hook_transport import _timeout_of
@@ -140,11 +140,11 @@ class QSDP:
         self._apply_to_weights(model)
         generator = seeded_generator(self.seed, next(iter(groups.values())).mesh_info.shard_mesh_rank)
         if self.gradient_bits:
-            report_gradient_shards(_GradientScatter)
+            report_gradient_shards(ReduceScatter)
             compressor = QSGD(self.gradient_bits, bucket=self.bucket, norm="max")
             twins = _all_to_all_twins(shard_groups(groups.values())) if on_all_ranks else {}
             for module in groups:
-                module.set_custom_reduce_scatter(_GradientScatter(compressor, generator, twins))
+                module.set_custom_reduce_scatter(ReduceScatter(compressor, generator, twins))
         return generator
 
     def _apply_to_weights(self, model: Module) -> None:
@@ -152,7 +152,7 @@ class QSDP:
         if self.weight_bits:
             compressor = ShiftedGrid(self.weight_bits, self.bucket)
             for module, group in parameter_groups(model).items():
-                module.set_custom_all_gather(_WeightGather(compressor, group.fsdp_params))
+                module.set_custom_all_gather(AllGather(compressor, group.fsdp_params))
 
 
 class Message:
@@ -163,18 +163,15 @@ class Message:
 
     Args:
         compressor: the quantizer.
-        shards: length of each shard, and whether it is quantized. As in the paper, norms and biases are not.
         generator: source of the compressor's randomness.
+
+    Attributes:
+        shards: length of each shard, and whether it is quantized. As in the paper, norms and biases are not.
     """
 
-    def __init__(
-        self,
-        compressor: Compressor,
-        shards: Sequence[Shard | tuple[int, bool]],
-        generator: torch.Generator | None = None,
-    ) -> None:
+    def __init__(self, compressor: Compressor, generator: torch.Generator | None = None) -> None:
         self.compressor, self.generator = compressor, generator
-        self.shards = [Shard(*shard) for shard in shards]
+        self.shards: Sequence[Shard] = ()
 
     def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
         """Allocate a communication buffer; FSDP2 requires this method."""
@@ -235,10 +232,15 @@ def _batches(ranks: int, length: int) -> list[slice]:
 
 
 class AllGather(Message):
-    """A quantized all-gather of weights."""
+    """A quantized all-gather of weights, whose layout depends on the current state of the module's parameters."""
+
+    def __init__(self, compressor: Compressor, parameters: Sequence[Any]) -> None:
+        super().__init__(compressor)
+        self._parameters = parameters
 
     def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, async_op: bool = False) -> None:
         """Fill the output with the quantized shards of all ranks. With one rank, it is already filled."""
+        self.shards = weight_shards(self._parameters, input_tensor)
         if group.size() == 1:
             return
         if self._is_exact:
@@ -251,21 +253,12 @@ class AllGather(Message):
             self.decode(received[batch], shards[batch])
 
 
-class _WeightGather(AllGather):
-    """The all-gather of a ``fully_shard`` module, whose layout depends on the current state of its parameters."""
-
-    def __init__(self, compressor: Compressor, parameters: Sequence[Any]) -> None:
-        super().__init__(compressor, ())
-        self._parameters = parameters
-
-    @override
-    def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, async_op: bool = False) -> None:
-        self.shards = weight_shards(self._parameters, input_tensor)
-        super().__call__(output_tensor, input_tensor, group, async_op)
-
-
 class ReduceScatter(Message):
-    """A quantized reduce-scatter of gradients."""
+    """A quantized reduce-scatter of gradients, whose layout :func:`report_gradient_shards` keeps current."""
+
+    def __init__(self, compressor: Compressor, generator: torch.Generator, twins: Mapping[Any, Any]) -> None:
+        super().__init__(compressor, generator)
+        self._twins = twins
 
     def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, op: Any, **_: Any) -> None:
         """Fill the output with the sum or mean of all ranks' gradients for this rank's shards; its own is exact."""
@@ -281,7 +274,7 @@ class ReduceScatter(Message):
         sent = joined([self._encode(shards.index_select(0, rows[b]), seeds[peers[b.start]]) for b in batches])
         sent = sent.new_empty(size, sent.shape[1]).index_copy_(0, rows, sent)  # this rank's row is never read
         received = torch.empty_like(sent)
-        dist.all_to_all_single(received, sent, group=group)
+        dist.all_to_all_single(received, sent, group=self._twins.get(group, group))
         total = shards[rank].to(torch.promote_types(shards.dtype, torch.float32), copy=True)
         for batch in batches:
             messages = received.index_select(0, rows[batch])
@@ -293,18 +286,6 @@ class ReduceScatter(Message):
         if self.generator is None or self._is_exact:
             return [None] * size
         return torch.randint(2**62, (size,), generator=self.generator, device=self.generator.device).tolist()
-
-
-class _GradientScatter(ReduceScatter):
-    """The reduce-scatter of a ``fully_shard`` module, whose layout :func:`report_gradient_shards` keeps current."""
-
-    def __init__(self, compressor: Compressor, generator: torch.Generator, twins: Mapping[Any, Any]) -> None:
-        super().__init__(compressor, (), generator)
-        self._twins = twins
-
-    @override
-    def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, op: Any, **_: Any) -> None:
-        super().__call__(output_tensor, input_tensor, self._twins.get(group, group), op)
 
 
 def _all_to_all_twins(devices: Mapping[Any, torch.device]) -> dict[Any, Any]:

@@ -101,9 +101,9 @@ class ShardedEngine(Engine):
         return {"own": super().local_state(), "noise": self.noise.get_state()}
 
     @override
-    def load_local_state(self, state: Mapping[str, Any]) -> None:
-        """Restore the state that :meth:`local_state` returned."""
-        self.load_state(state["own"])
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        """Restore the result of :meth:`shared_state`, or after that the result of :meth:`local_state`."""
+        super().load_state(state.get("own", state))
         self.noise.set_state(state.get("noise", self.noise.get_state()))
 
 
@@ -253,7 +253,7 @@ class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy
 
     @override
     def on_train_end(self) -> None:
-        """Equalize unsharded layers once more: a checkpoint of 0.13 or earlier has a state of them for each process."""
+        """Equalize unsharded layers once more: a checkpoint may have a state of them for each process."""
         super().on_train_end()
         self._unsharded.equalize()
 

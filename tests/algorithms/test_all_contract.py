@@ -101,7 +101,7 @@ def test_another_number_of_workers_resumes_from_the_averaged_model_with_the_shar
 
     def go_on(workers):
         run = training(workers, name, replace(CHANGING, rates=CHANGING.rates[:18]), start=start)
-        run.engine.load_shared_state(shared)
+        run.engine.load_state(shared)
         run.steps = 9
         rows = run.trajectory()
         run.engine.finish()
@@ -122,7 +122,7 @@ def test_workers_that_resume_from_the_averaged_model_have_equal_global_parameter
     with run.engine.consensus():
         start, (shared, *_) = run.values(), saved(run)
     run = training(workers, case, start=start)
-    run.engine.load_shared_state(shared)
+    run.engine.load_state(shared)
     run.steps = 6
     run.trajectory()
     anchors = [t for entries in run.engine.runtimes[0].state.values() for t in entries["anchor"].flatten()]
@@ -388,8 +388,8 @@ def assert_resumes_in(workers, name, dtype, others):
     for other in others:
         run = training(workers, name, problem, other, start)
         run.optimizer.load_state_dict(deepcopy(inner))
-        run.engine.load_shared_state(shared)
-        run.engine.load_local_state(local)
+        run.engine.load_state(shared)
+        run.engine.load_state(local)
         run.steps = 9
         rows = run.trajectory()
         run.engine.finish()

@@ -10,7 +10,9 @@ import torch
 from lightning_slowmo import SensedSGD, SketchedSGD, Workers
 from lightning_slowmo.algorithms.sensed_sgd import Sensing, largest
 from lightning_slowmo.algorithms.sketched_sgd import CountSketch
-from lightning_slowmo.compression import index_bytes, seeded_generator, top_indices
+from lightning_slowmo.compression import seeded_generator
+from lightning_slowmo.compression.packing import index_bytes
+from lightning_slowmo.compression.sparsifiers import top_indices
 from tests.algorithms.training import CHANGING, STEPS, Training, assert_resumes_bit_exactly, differ, same, train
 from tests.on_workers import taking_turns
 

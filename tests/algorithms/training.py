@@ -180,8 +180,8 @@ def assert_resumes_bit_exactly(
     with torch.no_grad():
         torch._foreach_copy_(resumed.parameters, model)
     resumed.optimizer.load_state_dict(inner)
-    resumed.engine.load_shared_state(shared)
-    resumed.engine.load_local_state(local)
+    resumed.engine.load_state(shared)
+    resumed.engine.load_state(local)
     resumed.steps = at
     np.testing.assert_array_equal(resumed.values(), whole.values())
     rows = expected[at:] if expected is not None else whole.trajectory()

@@ -69,8 +69,6 @@ def call_a_frozen_store(rank):
         time.sleep(0.01)
     workers.timeout = timedelta(seconds=0.2)
     for call in (
-        lambda: workers.proposed(0),
-        lambda: workers.propose(0, 1),
         lambda: workers._compare_and_set("lease", "", "1"),
         lambda: workers.timed_barrier("stop", 0.1),
     ):

@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 
 from lightning_slowmo.compression import (
     QSGD,
-    WIDTHS,
     Bins,
     Cast,
     ChunkedTopK,
@@ -24,8 +23,6 @@ from lightning_slowmo.compression import (
     TopK,
     Uniform,
     seeded_generator,
-    slice_segments,
-    top_indices,
 )
 from lightning_slowmo.compression.packing import (
     decode_indices,
@@ -35,6 +32,9 @@ from lightning_slowmo.compression.packing import (
     packed_bytes,
     unpack,
 )
+from lightning_slowmo.compression.quantizers import WIDTHS
+from lightning_slowmo.compression.segments import slice_segments
+from lightning_slowmo.compression.sparsifiers import top_indices
 from lightning_slowmo.strategies.qsdp import ShiftedGrid
 from tests.compression.cases import COMPRESSORS, vector
 

@@ -3,7 +3,8 @@
 import pytest
 import torch
 
-from lightning_slowmo.compression import Table, Uniform, table
+from lightning_slowmo.compression import Uniform, table
+from lightning_slowmo.compression.table import Table
 
 PARTS = [(40, 3, 17), (), (100,), (1, 16, 8)]
 

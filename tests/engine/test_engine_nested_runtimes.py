@@ -17,7 +17,8 @@ def take_step(engine, optimizer, step, loss_scale=1.0):
     engine.before_batch()
     for p in engine.module:
         p.grad = loss_scale * (p.detach() + normal(*p.shape, seed=100 * step + engine.workers.rank))
-    engine.before_step(0, optimizer)
+    engine.replica.ownership.replace(0, optimizer)
+    engine.before_step(optimizer)
     engine.after_backward(loss_scale)
     for p in engine.module:
         p.grad /= loss_scale

@@ -15,7 +15,8 @@ from benchmarks.emulated_gpu.device import CARD, Pretend, tf32
 from lightning_slowmo import Lean, Uniform, Workers, local_steps, together
 from lightning_slowmo.commands.check.comparisons import ROUNDED, distance, limit_against_cpu, train_without_syncs
 from lightning_slowmo.communication.checksums import checksums, norms
-from lightning_slowmo.compression import Table, table
+from lightning_slowmo.compression import table
+from lightning_slowmo.compression.table import Table
 from lightning_slowmo.engine.tensors.overwrites import WeightOverwriteDetector
 from lightning_slowmo.kernels.orthogonalize import orthogonal_factor
 from lightning_slowmo.kernels.row_rules import norm_matched_mean, orthogonalized_mean

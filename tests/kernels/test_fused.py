@@ -40,7 +40,7 @@ def wires(draw):
     lengths = tuple(count * (width or 1) for count in draw(st.lists(counts, min_size=1, max_size=6)))
     owners = tuple(draw(st.integers(0, WORKERS - 1)) for _ in lengths)
     quantizer = draw(quantizers)
-    quantizer = RowUniform.of(quantizer, width) if width else quantizer
+    quantizer = RowUniform(quantizer.bits, width, quantizer.fit_range) if width else quantizer
     return owner_messages(quantizer, lengths, owners, WORKERS, torch.float32)
 
 
@@ -207,20 +207,6 @@ def test_the_batches_and_tiles_of_a_gpu_give_the_results_of_single_blocks(match_
     monkeypatch.setattr(owned_blocks, "BATCH", owned_blocks.GPU_BATCH)
     monkeypatch.setattr(owned_blocks, "FREE_PADDING", free_padding)
     same(run(), expected)
-
-
-@pytest.mark.parametrize("as_tables", [False, True])
-def test_a_subclass_of_uniform_keeps_its_own_rounding(as_tables):
-    class Silent(Uniform):
-        def codes(self, rows, sqrt_lengths):
-            return super().codes(rows.zero_(), sqrt_lengths)
-
-    def run(workers):
-        lean, problem = Lean(2, compressor=Silent(), overlap=0), Problem((((9, 4),),), ((0.01,),) * 4)
-        training = Training(workers, lean, problem, ADAM, torch.float32, as_tables=as_tables)
-        same(training.values(), training.trajectory()[-1], 0)
-
-    simulate(2, run)
 
 
 def test_parameters_of_a_tensor_subclass_sync_with_the_plain_kernels():

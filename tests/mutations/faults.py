@@ -192,7 +192,7 @@ FAULTS = {
     ),
     "a_resume_loses_the_per_worker_state": Fault(
         "lightning_slowmo/checkpoints/checkpoint.py",
-        '        engine.load_local_state(local["state"])\n',
+        '        engine.load_state(local["state"])\n',
         "",
         "tests/test_end_to_end.py::test_a_resumed_fit_ends_with_the_weights_of_the_whole_one[lean]",
     ),
@@ -291,7 +291,7 @@ FAULTS = {
     ),
     "a_timed_barrier_gives_ranks_different_answers": Fault(
         "lightning_slowmo/communication/control_plane.py",
-        "return bool(self.propose(name, int(arrived >= self.processes)))",
+        'return self._compare_and_set(name, "", "all" if arrived >= self.processes else "some") == "all"',
         "return arrived >= self.processes",
         "tests/strategies/fit/test_stopping.py::test_a_timed_barrier_gives_the_same_answer_to_a_straggler",
     ),

@@ -57,8 +57,8 @@ class Run:
             for parameter, value in zip(self.parameters, values, strict=True):
                 parameter.copy_(value)
         self.optimizer.load_state_dict(optimizer)
-        self.engine.load_shared_state(shared)
-        self.engine.load_local_state(local)
+        self.engine.load_state(shared)
+        self.engine.load_state(local)
 
 
 def far(run):

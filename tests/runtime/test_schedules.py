@@ -104,14 +104,22 @@ def test_the_outer_momentum_grows_over_the_first_hundred_syncs():
     assert momentum_warmup(0.9, PostLocal(2000, 10)) == Ramp({2000: 0.0, 3000: 0.9})
 
 
+def periods(schedule, rates):
+    """Return the lengths of all periods of a run; the last one ends with the run."""
+    lengths = []
+    while (step := sum(lengths)) < len(rates):
+        lengths.append(min(schedule.period(step, rates[step]), len(rates) - step))
+    return lengths
+
+
 def test_qsr_is_the_papers_equation():
     for rates in (cosine(400, 0.008), step_decay(400, 0.008)):
-        *whole, last = QSR(4, 0.0175).periods(rates)  # the run may end in the middle of the last one
+        *whole, last = periods(QSR(4, 0.0175), rates)  # the run may end in the middle of the last one
         *expected, longest = rule(rates, 4, 0.0175)
         assert whole == expected
         assert last == 400 - sum(whole) <= longest
-        assert QSR(4, 0.0175).periods(rates)[0] == 4  # at the paper's peak rate (0.0175 / 0.008)² is 4.8
-    assert QSR(3, 0.0).periods([0.1] * 9) == [3, 3, 3]  # no coefficient: a constant period
+        assert periods(QSR(4, 0.0175), rates)[0] == 4  # at the paper's peak rate (0.0175 / 0.008)² is 4.8
+    assert periods(QSR(3, 0.0), [0.1] * 9) == [3, 3, 3]  # no coefficient: a constant period
     assert QSR(2, 0.2).period(0, 0.1) == 4
     assert QSR(2, 0.2).period(0, 0.05) == 4 * QSR(2, 0.2).period(0, 0.1)  # half the rate: four times the period
     assert QSR(2, 0.2).period(0, 0.0) == NEVER
@@ -164,8 +172,8 @@ def test_loading_an_earlier_state_returns_to_the_first_phase_and_repeats_the_run
     with torch.no_grad():
         torch._foreach_copy_(run.parameters, weights)
     run.optimizer.load_state_dict(inner)
-    run.engine.load_shared_state(shared)
-    run.engine.load_local_state(own)
+    run.engine.load_state(shared)
+    run.engine.load_state(own)
     run.steps = 3
     np.testing.assert_array_equal(run.trajectory(), went)
 
@@ -237,8 +245,8 @@ def test_another_period_applies_from_the_next_one_on_after_a_resume(workers):
     first, second = (Training(workers, SlowMo(sync_every=every), CHANGING) for every in (4, 6))
     for _ in range(8):
         first.step()
-    second.engine.load_shared_state(first.engine.shared_state())
-    second.engine.load_local_state(first.engine.local_state())
+    second.engine.load_state(first.engine.shared_state())
+    second.engine.load_state(first.engine.local_state())
     for _ in range(12):
         second.step()
     assert second.engine.total.count == 2

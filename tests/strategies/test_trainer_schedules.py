@@ -86,11 +86,11 @@ def fit(schedule, epochs, folder=None, ckpt=None, save_at=None):
 def test_qsr_takes_the_rate_of_a_periods_first_step_and_resumes_within_a_period(tmp_path):
     schedule = QSR(2, 0.06, warmup_steps=5)
     seen, module = fit(schedule, 4, tmp_path, save_at=16)
-    expected, end = [], 0
-    for length in schedule.periods(seen.rates):
-        end += length
-        expected.append(end)
-    assert len({*schedule.periods(seen.rates)}) > 3
+    expected, lengths, end = [], set(), 0
+    while end < len(seen.rates):
+        lengths.add(length := min(schedule.period(end, seen.rates[end]), len(seen.rates) - end))
+        expected.append(end := end + length)
+    assert len(lengths) > 3
     assert seen.steps == expected[: len(seen.steps)]
     assert len(expected) - len(seen.steps) <= 1  # the last may be cut by the end of training
     assert 16 not in seen.steps  # so the checkpoint is of the middle of a period

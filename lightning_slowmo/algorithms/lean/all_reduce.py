@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from lightning_slowmo.algorithms.lean.blocks import BLOCKS
+from lightning_slowmo.algorithms.lean.blocks import block_owners
 from lightning_slowmo.algorithms.lean.embeddings import undo_elementwise_scaling
 from lightning_slowmo.algorithms.lean.plan import BucketPlan, ExchangePlan, Owners, plan_exchanges
 from lightning_slowmo.algorithms.lean.progress import ProgressState
@@ -98,7 +98,7 @@ class BlockMean(FragmentMean["LeanLoop"]):
         if owners_key != self._owners_key:
             self._owners, self._owners_key, self._plans = {}, owners_key, {}
             for alike in by_sharding(p for group in groups for p in group if p not in loop.tables):
-                self._owners |= BLOCKS.owners(alike, workers.size)
+                self._owners |= block_owners(alike, workers.size)
         key = _key_of(slices)
         if key not in self._plans:
             buckets = [BucketPlan(loop, bucket, self._owners, self.compressor) for bucket in loop._buckets(slices)]

@@ -80,77 +80,76 @@ def assign_owners(sizes: tuple[int, ...], workers: int) -> tuple[int, ...]:
     return tuple(owners)
 
 
-class Blocks:
-    """The division of parameters into blocks."""
+def block_shape(p: Tensor) -> BlockShape:
+    """Return the matrices of a parameter: usually one, and for a tensor like [experts, out, in] one per expert."""
+    rows, width = matrix_shape(p)
+    if _is_stack(p) and 0 < (columns := local_shard(p).shape[-1]) <= LARGEST_BLOCK:
+        return BlockShape(rows, width // columns, columns)
+    if width > LARGEST_BLOCK:  # each row is cut like a vector
+        return BlockShape(rows, width, 1)
+    return BlockShape(1, rows, width)
 
-    def shape(self, p: Tensor) -> BlockShape:
-        """Return the matrices of a parameter: usually one, and for a tensor like [experts, out, in] one per expert."""
-        rows, width = matrix_shape(p)
-        if _is_stack(p) and 0 < (columns := local_shard(p).shape[-1]) <= LARGEST_BLOCK:
-            return BlockShape(rows, width // columns, columns)
-        if width > LARGEST_BLOCK:  # each row is cut like a vector
-            return BlockShape(rows, width, 1)
-        return BlockShape(1, rows, width)
 
-    def of(self, p: Tensor, rows: slice = WHOLE) -> Sequence[range]:
-        """Return the blocks within a range of a parameter's first dimension, as rows of its concatenated matrices."""
-        if not local_numel(p):
-            return ()
-        matrices, height, width = self.shape(p)
-        blocks = block_rows(height, width, LARGEST_BLOCK)
-        if matrices > 1:
-            offsets = range(0, matrices * height, height)[rows]
-            return [range(offset + block.start, offset + block.stop) for offset in offsets for block in blocks]
-        if rows == WHOLE or self._are_within_rows(p):
-            return blocks
-        first, end = (bisect_left(blocks, row, key=attrgetter("start")) for row in (rows.start, rows.stop))
-        return blocks[first:end]
+def blocks_of(p: Tensor, rows: slice = WHOLE) -> Sequence[range]:
+    """Return the blocks within a range of a parameter's first dimension, as rows of its concatenated matrices."""
+    if not local_numel(p):
+        return ()
+    matrices, height, width = block_shape(p)
+    blocks = block_rows(height, width, LARGEST_BLOCK)
+    if matrices > 1:
+        offsets = range(0, matrices * height, height)[rows]
+        return [range(offset + block.start, offset + block.stop) for offset in offsets for block in blocks]
+    if rows == WHOLE or _are_within_rows(p):
+        return blocks
+    first, end = (bisect_left(blocks, row, key=attrgetter("start")) for row in (rows.start, rows.stop))
+    return blocks[first:end]
 
-    def owners(self, parameters: Sequence[Tensor], workers: int) -> dict[Tensor, dict[int, int]]:
-        """Return for each parameter the owners of its blocks, by their first row."""
-        blocks = {p: self.of(p) for p in parameters}
-        sizes: list[int] = []
-        for p in parameters:
-            width = self.shape(p).width
-            sizes += [len(block) * width for block in blocks[p]]
-        owners = iter(assign_owners(tuple(sizes), workers))
-        return {p: {block.start: next(owners) for block in blocks[p]} for p in parameters}
 
-    def snap(self, fragment: Slices, tables: Container[Tensor] = ()) -> Slices:
-        """Return the blocks whose middle row is in a fragment. Embedding tables have no blocks, and keep their rows."""
-        snapped = {}
-        for p, rows in fragment.items():
-            if rows == WHOLE or p in tables or self._are_within_rows(p):
-                snapped[p] = rows
-                continue
-            every = self.of(p)
-            if blocks := [block for block in every if rows.start <= block[len(block) // 2] < rows.stop]:
-                snapped[p] = WHOLE if len(blocks) == len(every) else slice(blocks[0].start, blocks[-1].stop)
-        return snapped
+def block_owners(parameters: Sequence[Tensor], workers: int) -> dict[Tensor, dict[int, int]]:
+    """Return for each parameter the owners of its blocks, by their first row."""
+    blocks = {p: blocks_of(p) for p in parameters}
+    sizes: list[int] = []
+    for p in parameters:
+        width = block_shape(p).width
+        sizes += [len(block) * width for block in blocks[p]]
+    owners = iter(assign_owners(tuple(sizes), workers))
+    return {p: {block.start: next(owners) for block in blocks[p]} for p in parameters}
 
-    def cut(self, bucket: Bucket, most: int) -> Iterator[Bucket]:
-        """Cut a bucket of one large tensor into buckets of whole blocks, with about ``most`` elements at most."""
-        p, x = bucket.parameters[0], bucket.tensors[0]
-        if x.numel() <= most:
-            yield bucket
-            return
-        if self._are_within_rows(p):
-            yield from cut_rows(bucket, most)
-            return
-        blocks = self.of(p, bucket.slices.get(p, WHOLE))
-        count = min(len(blocks), -(-x.numel() // most))
-        for first, end in pairwise(len(blocks) * index // count for index in range(count + 1)):
-            yield Bucket([p], bucket.group, slices={p: slice(blocks[first].start, blocks[end - 1].stop)})
 
-    def _are_within_rows(self, p: Tensor) -> bool:
-        """Return whether each index of the first dimension has its own blocks, so that a cut may follow any of them."""
-        return self.shape(p).width != matrix_shape(p)[1]
+def snap_to_blocks(fragment: Slices, tables: Container[Tensor] = ()) -> Slices:
+    """Return the blocks whose middle row is in a fragment. Embedding tables have no blocks, and keep their rows."""
+    snapped = {}
+    for p, rows in fragment.items():
+        if rows == WHOLE or p in tables or _are_within_rows(p):
+            snapped[p] = rows
+            continue
+        every = blocks_of(p)
+        if blocks := [block for block in every if rows.start <= block[len(block) // 2] < rows.stop]:
+            snapped[p] = WHOLE if len(blocks) == len(every) else slice(blocks[0].start, blocks[-1].stop)
+    return snapped
+
+
+def cut_between_blocks(bucket: Bucket, most: int) -> Iterator[Bucket]:
+    """Cut a bucket of one large tensor into buckets of whole blocks, with about ``most`` elements at most."""
+    p, x = bucket.parameters[0], bucket.tensors[0]
+    if x.numel() <= most:
+        yield bucket
+        return
+    if _are_within_rows(p):
+        yield from cut_rows(bucket, most)
+        return
+    blocks = blocks_of(p, bucket.slices.get(p, WHOLE))
+    count = min(len(blocks), -(-x.numel() // most))
+    for first, end in pairwise(len(blocks) * index // count for index in range(count + 1)):
+        yield Bucket([p], bucket.group, slices={p: slice(blocks[first].start, blocks[end - 1].stop)})
+
+
+def _are_within_rows(p: Tensor) -> bool:
+    """Return whether each index of the first dimension has its own blocks, so that a cut may follow any of them."""
+    return block_shape(p).width != matrix_shape(p)[1]
 
 
 def _is_stack(p: Tensor) -> bool:
     if p.dim() < 3 or len(p) == 1 or p.shape[-2] == 1:
         return False
     return p.shape[-1] >= STACKED_COLUMNS and p.shape[1:].numel() >= STACKED_ELEMENTS
-
-
-BLOCKS = Blocks()

@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 
 from lightning_slowmo.algorithms.lean.advice import warn_of_muon
 from lightning_slowmo.algorithms.lean.all_reduce import BlockMean, OuterStep
-from lightning_slowmo.algorithms.lean.blocks import BLOCKS
+from lightning_slowmo.algorithms.lean.blocks import block_shape, cut_between_blocks, snap_to_blocks
 from lightning_slowmo.algorithms.lean.damping import dense_momenta, prepare_damping
 from lightning_slowmo.algorithms.lean.embeddings import undo_elementwise_scaling
 from lightning_slowmo.algorithms.lean.plan import Views
@@ -77,7 +77,7 @@ class LeanLoop(OuterLoop):
     def __init__(self, config: Lean, optimizer: Optimizer, workers: Workers) -> None:
         loop = config.outer_loop()
         held = [p for group in optimizer.param_groups for p in group["params"]]
-        self._kernels = kernels_for(held) if type(loop.compressor) is Uniform else PLAIN  # a subclass may differ
+        self._kernels = kernels_for(held) if isinstance(loop.compressor, Uniform) else PLAIN
         average = BlockMean(loop.compressor or Identity(), config.match_row_norms, self._kernels)
         arguments: dict[str, Any] = loop.loop_arguments() | {"average": average}
         super().__init__(optimizer, workers, **arguments)
@@ -176,7 +176,7 @@ class LeanLoop(OuterLoop):
         self._own_all_reduce.release()
 
     def _divide_rows(self, parameters: Sequence[Tensor], count: int) -> list[Slices]:
-        return [BLOCKS.snap(fragment, self.tables) for fragment in super()._divide_rows(parameters, count)]
+        return [snap_to_blocks(fragment, self.tables) for fragment in super()._divide_rows(parameters, count)]
 
     def _average(self, slices: Slices, restarted: Slices, uncompressed: bool) -> PendingSync:
         if restarted:  # they leave gaps in a fragment, whose plans would pile up
@@ -203,10 +203,10 @@ class LeanLoop(OuterLoop):
         groups, most, regroup = self.trained_groups(), self.bucket_limit(), self._may_regroup()
         of_blocks = [[p for p in group if p not in self.tables] for group in groups]
         if regroup:  # a GPU reduces neighbours of one width together
-            of_blocks = [sorted(chain(*of_blocks), key=lambda p: BLOCKS.shape(p).width)]
+            of_blocks = [sorted(chain(*of_blocks), key=lambda p: block_shape(p).width)]
         for bucket in buckets(of_blocks, most, slices):
             cut = self.row_fragments and (regroup or not _is_half_precision(bucket.parameters[0]))
-            yield from BLOCKS.cut(bucket, most) if cut else [bucket]
+            yield from cut_between_blocks(bucket, most) if cut else [bucket]
         for bucket in buckets([[p for p in group if p in self.tables] for group in groups], 1, slices):
             cut = self.row_fragments and not _is_half_precision(bucket.parameters[0])
             yield from cut_rows(bucket, self.bucket_numel) if cut else [bucket]

@@ -13,13 +13,12 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from torch import Tensor
 
-from lightning_slowmo.algorithms.lean.blocks import BLOCKS
+from lightning_slowmo.algorithms.lean.blocks import block_shape, blocks_of
 from lightning_slowmo.communication.buckets import Bucket, precise
-from lightning_slowmo.communication.layout import WHOLE, local_shard
+from lightning_slowmo.communication.layout import WHOLE, consecutive, local_shard
 from lightning_slowmo.compression import Compressor, Uniform
 from lightning_slowmo.compression.owner_messages import ROW_HEADER, RowUniform, owner_messages
 from lightning_slowmo.compression.rearrangement import Rearrangement
-from lightning_slowmo.compression.segments import consecutive
 from lightning_slowmo.kernels.owned_blocks import OwnedBlocks
 from lightning_slowmo.runtime.all_reduce.owned_ranges import OwnedRanges, Ownership
 from lightning_slowmo.runtime.all_reduce.residuals import ERRORS, first_residual
@@ -75,8 +74,8 @@ class BucketPlan:
             if self.is_table:
                 width, blocks = x.shape[1], _equal_shares(rows.start or 0, len(x), workers.size)
             else:
-                width = BLOCKS.shape(p).width * (2 if p.is_complex() else 1)
-                blocks = [(block, owners[p][block.start]) for block in BLOCKS.of(p, rows)]
+                width = block_shape(p).width * (2 if p.is_complex() else 1)
+                blocks = [(block, owners[p][block.start]) for block in blocks_of(p, rows)]
             lengths += [len(block) * width for block, _ in blocks]
             ranks += [owner for _, owner in blocks]
             owned = {block.start * width: len(block) * width for block, owner in blocks if owner == workers.rank}
@@ -84,7 +83,7 @@ class BucketPlan:
             widths += [width if p.dim() > 1 and len(p) > 1 else 1] * len(owned)  # a matrix of one row is a vector
         self.bucket, self.ranges = bucket, OwnedRanges(ownerships)
         if self.is_table and isinstance(compressor, Uniform):
-            compressor = RowUniform.of(compressor, width)
+            compressor = RowUniform(compressor.bits, width, compressor.fit_range)
         dtype = precise(bucket.tensors[0].dtype)
         self.wire = owner_messages(compressor, tuple(lengths), tuple(ranks), workers.size, dtype)
         self.owned = OwnedBlocks(self.wire.of_owner(workers.rank), widths) if widths else None

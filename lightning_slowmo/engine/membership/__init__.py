@@ -1,6 +1,6 @@
 """How fixed workers agree on a sync, with or without gossip.
 
-Of ``engine``, these modules may import ``_monitors``, and what that folder may import.
+Of ``engine``, these modules may import ``monitors``, and what that folder may import.
 
 Fixed workers sync and agree after the same batch. That holds under these events:
 

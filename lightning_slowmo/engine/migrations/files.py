@@ -22,9 +22,10 @@ from lightning_slowmo.engine.migrations.nested_states import NestedState, listed
 from lightning_slowmo.engine.migrations.presets import settings_of
 from lightning_slowmo.engine.migrations.run import Run
 from lightning_slowmo.engine.migrations.shards import PART, joined_states
+from lightning_slowmo.engine.migrations.states import without_wrappers
 from lightning_slowmo.runtime.model_tensors import shared_tensors
 from lightning_slowmo.runtime.settings import resumed
-from lightning_slowmo.runtime.tensor_names import by_name, without_wrappers
+from lightning_slowmo.runtime.tensor_names import by_name
 
 KEY, FORMAT = "slowmo", 8
 """The key of the shared state in Lightning's file, and the format that this version writes."""
@@ -81,6 +82,11 @@ def norm_as_saved(shared: Mapping[str, Any], tensors: Iterable[Tensor]) -> float
     if shared.get("format", 3) > 5:
         return float(norms(tensors).sum())
     return sum(float(norms([t.to(precise(t.dtype)) if t.is_floating_point() else t])) for t in tensors)
+
+
+def with_earlier_suffix(file: str) -> str:
+    """Return the name that one of our files had up to format 5."""
+    return f"{file.removesuffix('.state')}.ckpt"
 
 
 class SavedFiles:

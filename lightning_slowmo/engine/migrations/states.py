@@ -22,7 +22,7 @@ from lightning_slowmo.runtime.all_reduce.residuals import ERRORS
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.fragments import whole_tensors
 from lightning_slowmo.runtime.schedules import PostLocal, as_schedule
-from lightning_slowmo.runtime.tensor_names import without_wrappers
+from lightning_slowmo.runtime.tensor_names import WRAPPERS
 
 BUCKET_NUMEL = 2**22
 """The size of buckets in the releases that did not store it."""
@@ -69,6 +69,22 @@ def upgraded_state(state: Mapping[str, Any], run: Run) -> Mapping[str, Any]:
                 unit["counters"].pop(name, None)
             unit = unit.get("base")
     return upgraded
+
+
+def without_wrappers(state: Any) -> Any:
+    """Return a nested state without the wrappers in its names, which versions up to 0.8 have saved.
+
+    Example:
+        >>> without_wrappers({"net._orig_mod.bias": 1, "synced": ["_orig_mod.0._checkpoint_wrapped_module.weight"]})
+        {'net.bias': 1, 'synced': ['0.weight']}
+    """
+    if type(state) is str:
+        return WRAPPERS.sub("", state)
+    if type(state) is dict:
+        return {without_wrappers(key): without_wrappers(value) for key, value in state.items()}
+    if type(state) in (list, tuple):
+        return type(state)(map(without_wrappers, state))
+    return state
 
 
 def _convert_gossip_messages(unit: dict[str, Any], index: int, run: Run) -> None:

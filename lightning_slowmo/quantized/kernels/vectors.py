@@ -35,7 +35,7 @@ class _Model(models.PrimitiveModel):
         super().__init__(manager, kind, ir.VectorType(manager.lookup(kind.element).get_value_type(), GROUP))
 
 
-FLOATS, DOUBLES, INTEGERS, MASK = map(Vector, (types.float32, types.float64, types.int32, types.boolean))
+FLOATS, INTEGERS, MASK = map(Vector, (types.float32, types.int32, types.boolean))
 
 
 def _is_unsigned(element: Any) -> bool:

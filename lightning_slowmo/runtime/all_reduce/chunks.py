@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from bisect import bisect
 from collections.abc import Callable, Iterable, Sequence
-from inspect import signature
 from itertools import accumulate, pairwise
 from math import ceil, log2
 from typing import Any
@@ -14,7 +13,8 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.compression import Compressor, Uniform, slice_segments
+from lightning_slowmo.compression import Compressor, Uniform
+from lightning_slowmo.compression.segments import slice_segments
 from lightning_slowmo.compression.table import tables
 from lightning_slowmo.kernels import PLAIN, Kernels
 from lightning_slowmo.kernels.codec import Decoded
@@ -83,7 +83,7 @@ class Chunks:
         if reduce_fn is None or not self.rows:
             return self._mean(messages, scratch)
         pairs = zip(self.decode_segments(messages), self.rows, strict=True)
-        if messages.is_cuda and "heights" in signature(reduce_fn).parameters:
+        if messages.is_cuda:
             return reduce_by_width([*pairs], reduce_fn)
         return torch.cat([reduce_fn(x.unflatten(1, (-1, row))).flatten() if row > 1 else x.mean(0) for x, row in pairs])
 

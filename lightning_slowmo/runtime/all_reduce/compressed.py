@@ -103,9 +103,9 @@ def bucket_generator(seed: int, runtime: Runtime, bucket: Bucket) -> torch.Gener
 def two_shots(
     chunks: Chunks,
     x: Tensor,
-    errors: tuple[Bucket, Tensor] | None = None,
-    reduce_fn: Callable[[Tensor], Tensor] | None = None,
-    device: torch.device | None = None,
+    errors: tuple[Bucket, Tensor] | None,
+    reduce_fn: Callable[[Tensor], Tensor] | None,
+    device: torch.device,
 ) -> Callable[[], Callable[[], Tensor]]:
     """Launch the reduce-scatter of a two-shot all-reduce, and return a function that launches its all-gather.
 
@@ -114,9 +114,9 @@ def two_shots(
         x: this worker's values, which the result overwrites.
         errors: error-feedback residuals of the two phases, updated in place.
         reduce_fn: reduction of matrix rows, see :class:`CompressedMean`.
-        device: the device that computes, if ``x`` is offloaded.
+        device: the device that computes, which is not that of ``x`` if it is offloaded.
     """
-    workers, device = chunks.workers, device or x.device
+    workers = chunks.workers
     values = errors[0].add_to(x.to(device)) if errors else x.to(device)
     incoming = workers.all_to_all(chunks.encode_all(values, keep_residual=bool(errors)))
     if errors:
@@ -134,7 +134,7 @@ def two_shots(
     return reduce_and_gather
 
 
-def ring(chunks: Chunks, x: Tensor, device: torch.device | None = None) -> Callable[[], Tensor]:
+def ring(chunks: Chunks, x: Tensor, device: torch.device) -> Callable[[], Tensor]:
     """Return a function that runs a ring all-reduce, recompressing each chunk's partial sum at every hop.
 
     The arguments are those of :func:`two_shots`; ``x`` is overwritten. The error grows with the number of workers.
@@ -145,7 +145,7 @@ def ring(chunks: Chunks, x: Tensor, device: torch.device | None = None) -> Calla
         return wait_for(workers.send(message, [(rank + 1) % n], [(rank - 1) % n]))[0]
 
     def result() -> Tensor:
-        values = x.to(device or x.device).div_(n)
+        values = x.to(device).div_(n)
         mine = chunks.of(values)
         owner = (rank - 1) % n  # after n - 1 hops this worker has the whole sum of its own chunk
         message = chunks.encode(mine[owner], owner)

@@ -6,7 +6,7 @@ each. SAM's ``second_step`` calls only the inner one, and a container may have o
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from threading import Lock
 from typing import Any
 
@@ -25,9 +25,9 @@ def held_by(optimizer: Optimizer) -> set[Tensor]:
     return {p for group in optimizer.param_groups for p in group["params"]}
 
 
-def with_wrapped(optimizer: Optimizer, excluded: Collection[int] = ()) -> list[Optimizer]:
-    """Return an optimizer, and those at any depth inside it that train its parameters, except for these ``id()``."""
-    trained = {p for group in trainable(optimizer, excluded) for p in group}
+def with_wrapped(optimizer: Optimizer) -> list[Optimizer]:
+    """Return an optimizer, and those at any depth inside it that train its parameters."""
+    trained = {p for group in trainable(optimizer) for p in group}
     return with_members([optimizer], lambda inner: not trained.isdisjoint(held_by(inner)))
 
 

@@ -21,7 +21,6 @@ SETTINGS = ["bits", "seed", "error_feedback"]
 
 COUNTERPARTS = {
     "processes_per_worker": "Each node is one worker already; to group the processes otherwise, pass node=.",
-    "workers_per_node": "Each node is one worker already; to group the processes otherwise, pass node=.",
     "sync_timeout": "The all-reduce has the timeout of DDP's process group, which a strategy takes as timeout=.",
     "ddp_kwargs": "Pass DDP's options directly, such as find_unused_parameters=True.",
     "algorithm": "Pass bits=, seed= and error_feedback= directly.",

@@ -1,8 +1,8 @@
 """Keeps a rank's optimizers and schedulers within ``max_steps``, when its ``global_step`` has followed other ranks'.
 
 A scheduler follows an adopted step if its ``last_epoch`` equals its optimizer's steps, and its ``step()`` needs no
-argument. Its errors are tolerated for only as many steps as it has adopted. Checkpoints of 0.15 and earlier do not
-record that count, so after a resume from one of them, any of the steps before it may have been adopted.
+argument. Its errors are tolerated for only as many steps as it has adopted. After a resume from a checkpoint
+without that count, any of the steps before it may have been adopted.
 
 Patches ``step`` of the optimizers and schedulers through their classes' ``__getattribute__``, so that copies are
 unaffected. That lasts for the rest of a fit, once a rank has reached ``max_steps`` before the others, or a scheduler
@@ -84,7 +84,7 @@ class StepLimit:
             scheduler: one of the Trainer's.
             count: the steps that this rank has just adopted.
             resumed_at: the ``global_step`` at which this fit began. Any of those steps may have been adopted, unless
-                the checkpoint has a count of them. Those of 0.15 and earlier never have one.
+                the checkpoint has a count of them.
         """
         if id(scheduler) not in self._spare_steps:
             self._guard(scheduler, resumed_at)

@@ -10,12 +10,12 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
-from torch.distributed.tensor import DTensor
 
 from lightning_slowmo.communication.buckets import on_device
 from lightning_slowmo.communication.equal_tensors import broadcast_if_different
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.quantized.fsdp_buckets import Bucket
+from lightning_slowmo.quantized.fsdp_replicas import _ranks_of
 from lightning_slowmo.quantized.model_mesh import fsdp_parameters
 from lightning_slowmo.runtime.model_tensors import ignored_names
 
@@ -67,7 +67,3 @@ class UnshardedLayers:
         counts = on_device(own, parameters[0].device).clone()
         dist.all_reduce(counts, group=self._group)
         return [p for p, count in zip(parameters, own if all(own) else counts.tolist(), strict=True) if count]
-
-
-def _ranks_of(p: Tensor) -> list[int]:
-    return p.device_mesh.mesh.flatten().tolist() if isinstance(p, DTensor) else []

@@ -159,7 +159,3 @@ class StepHooks(HoldsEngines):
             self._sync_log.warn_of_blocking_steps(runtime)
         if self.elastic:  # each elastic worker follows its own clock
             self._clocks.due = self._synced
-
-    def _receive_requests(self) -> None:
-        """Tell the Trainer if the workers have agreed to end the fit."""
-        self._stopping.receive_stop()

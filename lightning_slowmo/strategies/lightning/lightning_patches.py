@@ -56,7 +56,6 @@ LIGHTNING_INTERNALS = {
         ("fit_loop._should_reload_train_dl", "detects a reloaded dataloader", "no strategy starts"),
         ("fit_loop._data_fetcher", "gets the padded loader", "no strategy starts"),
         ("fit_loop._should_accumulate", "detects gradient accumulation", "no worker steps"),
-        ("fit_loop.epoch_loop._num_ready_batches_reached", "finds the last step of an epoch", "no worker steps"),
         ("fit_loop.epoch_loop._batches_that_stepped", "numbers metrics as Lightning does", "syncs are not logged"),
         ("_signal_connector.received_sigterm", "stops all workers on SIGTERM", "a rank may exit alone"),
         ("_logger_connector._first_loop_iter", "detects metrics logged in a step", "sync_dist always waits"),

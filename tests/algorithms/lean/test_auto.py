@@ -127,5 +127,5 @@ def test_workers_agree_on_a_schedule_that_reproduces_the_run(workers):
     assert sum("can cost accuracy" in str(warning.message) for warning in caught) == (workers.rank == 0)
     same(train(workers, written(f"Lean({runtime.summary().partition(': ')[2]})"), problem, MOMENTUM), measured, 0)
     resumed = Training(workers, PRESETS["lean_auto"], problem, MOMENTUM)
-    resumed.engine.load_shared_state(training.engine.shared_state())
+    resumed.engine.load_state(training.engine.shared_state())
     assert resumed.engine.runtimes[0].summary() == runtime.summary()

@@ -10,7 +10,14 @@ from torch import nn
 
 from benchmarks.links.sizes import MODELS
 from lightning_slowmo import Engine, Lean, Stages, Workers
-from lightning_slowmo.algorithms.lean.blocks import BLOCKS, LARGEST_BLOCK, block_rows
+from lightning_slowmo.algorithms.lean.blocks import (
+    LARGEST_BLOCK,
+    block_owners,
+    block_rows,
+    block_shape,
+    blocks_of,
+    snap_to_blocks,
+)
 from lightning_slowmo.communication.buckets import ON_GPU
 from lightning_slowmo.communication.layout import matrix_shape
 from lightning_slowmo.runtime.fragments import equal_slices
@@ -135,10 +142,10 @@ def test_an_oscillation_gets_no_gain_between_its_turning_points(table):
 @pytest.mark.parametrize("workers", [2, 8, 32])
 def test_owners_have_equal_shares_of_gpt2_and_each_block_is_in_one_fragment(workers):
     model = [torch.empty(shape, device="meta") for shape in MODELS["gpt2"]]
-    owners, loads = BLOCKS.owners(model, workers), np.zeros((12, workers))
+    owners, loads = block_owners(model, workers), np.zeros((12, workers))
     for load, fragment in zip(loads, equal_slices(model, 12), strict=True):
-        for p, rows in BLOCKS.snap(fragment).items():
-            for block in BLOCKS.of(p, rows):
+        for p, rows in snap_to_blocks(fragment).items():
+            for block in blocks_of(p, rows):
                 load[owners[p].pop(block.start)] += len(block) * p.numel() // len(p)
     assert not any(owners.values())
     assert np.ptp(loads.sum(0)) <= 32 * 3072  # the largest block
@@ -151,9 +158,9 @@ def test_owners_have_equal_shares_of_gpt2_and_each_block_is_in_one_fragment(work
 )
 def test_blocks_cover_a_tensor_with_long_rows_and_have_a_bounded_size(shape):
     p = torch.empty(shape, device="meta")
-    width = BLOCKS.shape(p).width
-    pieces = [rows for fragment in equal_slices([p], 3) for rows in BLOCKS.snap(fragment).values()]
-    blocks = [block for rows in pieces for block in BLOCKS.of(p, rows)]
+    width = block_shape(p).width
+    pieces = [rows for fragment in equal_slices([p], 3) for rows in snap_to_blocks(fragment).values()]
+    blocks = [block for rows in pieces for block in blocks_of(p, rows)]
     assert [0, *(block.stop for block in blocks)] == [*(block.start for block in blocks), p.numel() // width]
     assert max(map(len, blocks)) * width <= LARGEST_BLOCK
 
@@ -171,7 +178,7 @@ def test_blocks_cover_a_tensor_with_long_rows_and_have_a_bounded_size(shape):
 )
 def test_convolutions_and_ordinary_matrices_are_not_cut_further(shape):
     p = torch.empty(shape, device="meta")
-    assert BLOCKS.of(p) == block_rows(*matrix_shape(p), 2**62)
+    assert blocks_of(p) == block_rows(*matrix_shape(p), 2**62)
 
 
 @taking_turns(3)

@@ -1,8 +1,7 @@
 """QSDP rounds exactly the matrices in FSDP2's buffers, whatever else these hold, and for all ranks at once."""
 
 from functools import partial
-from types import SimpleNamespace
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 import torch
@@ -204,14 +203,19 @@ def test_a_module_with_several_meshes_is_refused_by_name():
 
 # All ranks at once ----------------------------------------------------------------------------------------------------
 
-SHARDS = [(131, True), (3, False), (0, True), (70, True)]
-LENGTH = sum(length for length, _ in SHARDS)
+SHARDS = [qsdp.Shard(131, True), qsdp.Shard(3, False), qsdp.Shard(0, True), qsdp.Shard(70, True)]
+LENGTH = sum(shard.length for shard in SHARDS)
+
+
+def with_shards(message):
+    message.shards = SHARDS
+    return message
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
 @pytest.mark.parametrize("compressor", [qsdp.ShiftedGrid(5, 64), QSGD(3, bucket=64), QSGD(11, bucket=64, norm="max")])
 def test_a_batch_of_ranks_has_the_messages_and_values_of_each_rank_alone(compressor, dtype):
-    codec, x = qsdp.Message(compressor, SHARDS), torch.randn(5, LENGTH, generator=seeded_generator(0)).to(dtype)
+    codec, x = with_shards(qsdp.Message(compressor)), torch.randn(5, LENGTH, generator=seeded_generator(0)).to(dtype)
     messages = codec.encode(x)
     for row, message, values in zip(x, messages, codec.decode(messages, torch.empty_like(x)), strict=True):
         assert message.equal(codec.encode(row))
@@ -220,7 +224,7 @@ def test_a_batch_of_ranks_has_the_messages_and_values_of_each_rank_alone(compres
 
 def test_a_buffer_of_an_unknown_layout_is_refused():
     with pytest.raises(RuntimeError, match=f"QSDP expects {LENGTH} elements per rank, but .* sends 7"):
-        qsdp.Message(qsdp.ShiftedGrid(), SHARDS).encode(torch.ones(7))
+        with_shards(qsdp.Message(qsdp.ShiftedGrid())).encode(torch.ones(7))
 
 
 class Operations(TorchDispatchMode):
@@ -234,12 +238,13 @@ class Operations(TorchDispatchMode):
 def test_the_operations_per_block_are_equal_at_2_and_32_ranks(monkeypatch):
     monkeypatch.setattr(qsdp, "all_gather", lambda out, own, group: out.view(group.size(), -1).copy_(own))
     monkeypatch.setattr(dist, "all_to_all_single", lambda out, own, group: out.copy_(own))
+    monkeypatch.setattr(qsdp, "weight_shards", lambda *_: SHARDS)
 
     def count(size):
-        group, own = SimpleNamespace(size=lambda: size, rank=lambda: 1), torch.ones(LENGTH)
-        scatter, whole = qsdp.ReduceScatter(QSGD(8), SHARDS, torch.Generator()), torch.ones(size * LENGTH)
+        group, own = Mock(size=lambda: size, rank=lambda: 1), torch.ones(LENGTH)
+        scatter, whole = with_shards(qsdp.ReduceScatter(QSGD(8), torch.Generator(), {})), torch.ones(size * LENGTH)
         with Operations() as operations:
-            qsdp.AllGather(qsdp.ShiftedGrid(), SHARDS)(whole, own, group)
+            qsdp.AllGather(qsdp.ShiftedGrid(), parameters=())(whole, own, group)
             scatter(own, whole, group, dist.ReduceOp.AVG)
         return operations.count
 
