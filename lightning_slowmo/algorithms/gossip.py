@@ -321,7 +321,7 @@ class PushSum(GossipRuntime):
         for w_increment, messages in saved.get("on_their_way", ()):
             arrived = {tuple(parameters[name] for name in members): x for members, x in messages}
             delayed: Messages = {
-                members: x.to(local_tensor(members[0]).device, precise(members[0].dtype)).detach
+                members: x.to(local_tensor(members[0]).device, precise(members[0].dtype), copy=True).detach
                 for members, x in arrived.items()
             }
             self.in_flight.append((np.array(w_increment), delayed))

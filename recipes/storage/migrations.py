@@ -61,13 +61,18 @@ def configuration(saved: Mapping[str, Any]) -> dict[str, Any]:
 def settings(saved: Mapping[str, Any], version: str | None) -> dict[str, Any]:
     """Return the settings that a version has saved, by their dotted keys, in today's terms."""
     nested: dict[str, Any] = {}
+    parents = {key[: dot.start()] for key in saved for dot in re.finditer(r"\.", key)}
+    beside_children = {key: value for key, value in saved.items() if key in parents}  # as optimizer and optimizer.lr
     for key, value in saved.items():
+        if key in beside_children:
+            continue
         *sections, name = key.split(".")
         node = nested
         for section in sections:
             node = node.setdefault(section, {})
         node[name] = value
-    return {key: value for key, value in flattened(_upgraded(nested, _release(version))) if value is not None}
+    upgraded = beside_children | dict(flattened(_upgraded(nested, _release(version))))
+    return {key: value for key, value in upgraded.items() if value is not None}
 
 
 def history_of_run(saved: Mapping[str, Any]) -> dict[str, Any]:
