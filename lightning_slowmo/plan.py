@@ -10,30 +10,25 @@ from __future__ import annotations
 import argparse
 import ast
 import json
-import operator
 import os
 import pkgutil
 import re
 from collections.abc import Iterable, Sequence
-from statistics import fmean
 from typing import Any, Literal
 
 from lightning_slowmo.costs.model import (
     _GPUS_PER_NODE,
     _INTERCONNECTS,
     BY_ACCURACY,
-    FREE,
     IN_BACKGROUND,
     KEPT,
     PEAK,
     RECOMMENDED,
+    RESIDUALS,
     Cost,
-    _hook_arguments,
     _hook_cost,
-    _slowdown_of_8_bits,
     costs_on,
     plan,
-    seconds,
 )
 from lightning_slowmo.costs.quantities import bandwidth, count, duration, latency
 
@@ -43,37 +38,37 @@ LARGE = 1e10
 _GPU_MEMORY = 80e9
 """The bytes of DDP's peak above which the command advises sharding over the GPUs of a node."""
 
-_NO_SLOWER = 1.02
-"""The step time with 8 bits over that with 4, up to which the command advises 8."""
+OPTIMIZERS = {"sgd": 4, "adam": 4, "adamw": 4, "muon": 8, "soap": 8, "shampoo": 8, "scion": 8, "other": 8}
+"""The bits that ``quantized`` chooses: 4 under elementwise optimizers, and otherwise 8 with error feedback."""
 
 MANY_WORKERS = 32
 """From this many workers on, DDP's best learning rate was too high for local steps in some benchmarks."""
 
-SOURCES = {"gpu": "estimated for a GPU", "cpu": "as measured on one core of a 2 GHz CPU"}
+SOURCES = {"gpu": "estimated for a GPU", "cpu": "estimated from measurements on one CPU core"}
 """Where the cost of the syncs' computation comes from, without ``--measure``."""
 
 NEED_WHOLE_TENSORS = "iso_loco", "choco_sgd", "sparq_sgd", "squarm_sgd", "apmsqueeze", "sketched_sgd", "sensed_sgd"
 """The presets that do not work on shards."""
 
 
-def advise(rows: dict[str, dict[str, float]]) -> tuple[str, str]:
-    """Return the most accurate of ``ddp``, ``quantized`` and ``lean`` within a tenth of their fastest, and why."""
-    steps = {name: rows[name]["step"] for name in BY_ACCURACY if name in rows}
+def advise(rows: dict[str, dict[str, float]], elementwise: bool = True) -> tuple[str, str]:
+    """Return the most accurate of ``ddp``, ``quantized`` and ``lean`` within a tenth of their fastest, and why.
+
+    ``lean`` is advised only over an elementwise optimizer.
+    """
+    steps = {name: rows[name]["step"] for name in BY_ACCURACY if elementwise or name != RECOMMENDED}
     fastest = min(steps, key=steps.__getitem__)
     name = next(name for name, step in steps.items() if step <= 1.1 * steps[fastest])
+    if name == RECOMMENDED:
+        slower = f"takes {steps['quantized'] / steps[name]:.1f} times as long"
+        return name, f"Use {name}, at DDP's learning rate. quantized matches DDP's result more reliably, and {slower}."
+    text = "Stay with DDP" if name == "ddp" else "Use quantized, with DDP's settings"
+    if not elementwise and (faster := steps[name] / rows[RECOMMENDED]["step"]) > 1.1:
+        why = "but is advised only over elementwise optimizers: over Muon it ended well above DDP's loss"
+        return name, f"{text}. {RECOMMENDED} would be {faster:.1f} times as fast, {why}."
     if name == fastest == "ddp":
-        return name, f"Stay with DDP: it is faster than {RECOMMENDED}, whose syncs compute more than they save."
-    if name == "ddp":
-        return name, f"Stay with DDP: {fastest} would save less than a tenth of the time."
-    if name == "quantized":
-        return name, f"Use quantized, with DDP's settings: {RECOMMENDED} would save less than a tenth of the time."
-    text = f"Use {name}, at DDP's learning rate."
-    if "quantized" in steps:
-        slower = steps["quantized"] / steps[name]
-        text += f" quantized matches DDP's result more reliably, and takes {slower:.1f} times as long."
-    elif min(row["step"] for row in rows.values()) < 0.99 * steps[name]:
-        text += " Faster presets were less accurate."
-    return name, text
+        return name, f"{text}: the others' syncs compute more than they save."
+    return name, f"{text}: {fastest if name == 'ddp' else RECOMMENDED} would save less than a tenth of the time."
 
 
 def written(text: str) -> Any:
@@ -104,90 +99,6 @@ def described(text: str) -> str:
     except (SyntaxError, TypeError, ValueError) as error:
         raise argparse.ArgumentTypeError(str(error)) from error
     return text
-
-
-def try_out(algorithm: Any) -> tuple[float, float]:
-    """Measure an algorithm's communication volume and state by training a small model on four simulated workers.
-
-    Returns:
-        The bytes that a worker sends per step and parameter, and its state in float32 copies of the model.
-    """
-    import torch
-    from torch.utils._pytree import tree_leaves
-
-    from lightning_slowmo.commands.sync_cost import engine_for
-    from lightning_slowmo.communication.simulated import together
-    from lightning_slowmo.communication.workers import Workers
-
-    every = getattr(algorithm, "sync_every", 1)
-    steps = -(-8 // every) * every  # whole periods
-
-    def train(workers: Workers) -> tuple[float, float]:
-        parameters = [torch.nn.Parameter(torch.ones(128, 256)) for _ in range(16)]
-        engine = engine_for(algorithm, parameters, workers)
-        optimizer = engine.runtimes[0].optimizer
-        before = most = 0
-        for step in range(2 * steps):
-            before = workers.sent if step == steps else before
-            for p in parameters:
-                p.grad = (2 * workers.rank - 1) * p.detach()
-            engine.after_backward()
-            optimizer.step()
-            engine.after_step()
-            kept = [(runtime.state, getattr(runtime, "in_flight", ())) for runtime in engine.replica.all_runtimes()]
-            most = max(most, sum(t.nbytes for t in tree_leaves(kept) if isinstance(t, torch.Tensor)))
-        count = sum(p.numel() for p in parameters)
-        return (workers.sent - before) / steps / count, most / 4 / count
-
-    sent, kept = zip(*together(Workers.simulated(4), train), strict=True)
-    return fmean(sent), fmean(kept)
-
-
-def plan_of(
-    algorithm: Any,
-    params: float,
-    step: float,
-    workers: int,
-    bandwidth: float,
-    latency: float,
-    at_first: bool = False,
-    cost: Cost = FREE,
-    *,
-    node_bandwidth: float | None = None,
-) -> dict[str, float]:
-    """Return the estimate of :func:`plan` for any configuration, with its state in float32 copies of the model."""
-    from lightning_slowmo.algorithms.quantized import Quantized
-    from lightning_slowmo.runtime.schedules import fragment_count, with_constant_period
-
-    algorithm = with_constant_period(algorithm, at_first)
-    (sent, kept), (messages, payloads) = try_out(algorithm), algorithm.messages(workers)
-    sent *= params * payloads / algorithm.messages(4)[1]
-    every = getattr(getattr(algorithm, "base", None) or algorithm, "sync_every", 1)  # the base exchanges more often
-    link = params, workers, bandwidth, latency
-    between = every // fragment_count(every, getattr(algorithm, "fragments", 1))
-    fragments = None
-    if getattr(algorithm, "streamed", False):
-        between, fragments, _ = algorithm.schedule().stage(0, 0)
-    computing = step + (cost if workers > 1 else FREE).per_step(params, every, between)
-    hook = _hook_arguments(params, sent, workers, node_bandwidth) if isinstance(algorithm, Quantized) else {}
-    return {
-        "step": seconds(computing, sent, messages, between, algorithm.overlap_steps, *link, fragments, **hook),
-        "sent": sent,
-        "kept": kept,
-    }
-
-
-def _most_like(algorithm: Any) -> str:
-    """Return the name of the preset that is most like a configuration."""
-    from lightning_slowmo.presets import SIMULATED
-
-    def kind(each: Any) -> tuple[type, ...]:
-        return type(each), type(getattr(each, "base", None)), type(getattr(each, "compressor", None))
-
-    def likeness(name: str) -> tuple[bool, ...]:
-        return SIMULATED[name] == algorithm, *map(operator.is_, kind(SIMULATED[name]), kind(algorithm))
-
-    return max(SIMULATED, key=likeness)
 
 
 def own_device(wanted: str | None) -> str:
@@ -242,11 +153,12 @@ def measure(given: argparse.Namespace) -> int:
 
 
 def plan_over_both_links(
-    blocking: dict[str, Any], background: dict[str, Any], **options: Any
+    given: argparse.Namespace, blocking: dict[str, Any], background: dict[str, Any], **options: Any
 ) -> dict[str, dict[str, float]]:
     """Return the rows of :func:`plan`, each with the inputs of the path that its preset's messages take."""
-    overlapped = plan(**background, **options)
-    rows = plan(**blocking, **options) | {name: overlapped[name] for name in IN_BACKGROUND}
+    options |= {"sync_every": given.sync_every, "bits": OPTIMIZERS[given.optimizer], "pretrained": given.pretrained}
+    overlapped, rows = plan(**background, **options), plan(**blocking, **options)
+    rows |= {name: overlapped[name] for name in IN_BACKGROUND if name != RECOMMENDED or not given.pretrained}
     return dict(sorted(rows.items(), key=lambda row: row[1]["step"]))
 
 
@@ -262,6 +174,9 @@ def parse(arguments: Sequence[str] | None) -> tuple[argparse.ArgumentParser, arg
         help="measured throughput of a worker's link, as iperf3 shows it, and not its nominal rate; "
         "such as 940mbit, 4.1gbit or 12.5MB/s (B is a byte)")  # fmt: skip
     add("--latency", type=latency, help="round-trip time as ping shows it, such as 50us or 0 (default: 0.2ms)")
+    add("--optimizer", type=str.lower, choices=OPTIMIZERS, default="adam",
+        help="sgd and adam stand for all elementwise optimizers (default: adam)")  # fmt: skip
+    add("--pretrained", action="store_true", help="you fine-tune a pretrained model")
     add("--interconnect", type=str.lower, choices=_INTERCONNECTS, default="pcie",
         help="what connects the GPUs within a node (default: pcie)")  # fmt: skip
     add("--device", choices=SOURCES, help="what computes the syncs (default: gpu; with --measure, what is there)")
@@ -285,48 +200,39 @@ def _device_kind(given: argparse.Namespace) -> Literal["cpu", "gpu"]:
 
 def find_costs(given: argparse.Namespace, shown: Sequence[str]) -> tuple[dict[str, Cost], str]:
     """Return the cost of each preset and configuration, and where it comes from. Only shown rows are measured."""
-    kind, shards = _device_kind(given), getattr(given, "shards", 1)
-    model = getattr(given, "params", 1) / shards, shards > 1
+    kind, model = _device_kind(given), (given.params / given.shards, given.shards > 1, given.step)
     costs = costs_on(kind, *model)
+    if not given.measure and not given.algorithm:
+        return costs, SOURCES[kind]
+    from lightning_slowmo.commands.plan_configuration import most_like
+
     if not given.measure:
-        return costs | {own: costs[_most_like(written(own))] for own in given.algorithm}, SOURCES[kind]
+        return costs | {own: costs[most_like(written(own))] for own in given.algorithm}, SOURCES[kind]
     device = own_device(given.device)
     for name, cost in measure_costs(shown, device).items():
-        if name != "ddp" and _most_like(written(name)) == "quantized":
+        if name != "ddp" and most_like(written(name)) == "quantized":
             # Simulated workers run only its kernels, and on a GPU the plain ones instead of Triton's.
-            cost = _hook_cost(kind, *model, kernels=cost.per_parameter if kind == "cpu" else None)
+            cost = _hook_cost(kind, *model, kernels=cost.per_parameter)
         costs[name] = cost
     estimated = "the buckets of quantized" if kind == "cpu" else "quantized"
     rows = " for the default rows" if given.json and not given.all else ""
     return costs, f"measured on {device}{rows}, with an estimate for {estimated}"
 
 
-def _for_shards(name: str, text: str) -> tuple[str, str]:
-    """Return the code of a recommended strategy for a sharded model, and the advice in its terms."""
+def _for_shards(name: str, text: str) -> str:
+    """Return the advice in the terms of a sharded model."""
     text = re.sub(r"\b(quantized|lean)\b", r"\1_fsdp", text)
-    if name == "ddp":
-        return "ModelParallelStrategy()", text.replace("DDP", "FSDP2's hybrid sharding")
-    return f'"{name}_fsdp"', text.replace("DDP", "FSDP2")
+    return text.replace("DDP", "FSDP2's hybrid sharding" if name == "ddp" else "FSDP2")
 
 
-def _advised_bits(
-    name: str, inputs: dict[str, Any], costs: dict[str, Cost], device: Literal["cpu", "gpu"]
-) -> int | None:
-    """Return 8 if they are as fast as 4, and None if the recommended strategy is not ``quantized``."""
-    if name != "quantized":
-        return None
-    return 8 if _slowdown_of_8_bits(inputs, costs, device) <= _NO_SLOWER else 4
-
-
-def _with_8_bits(sharded: bool) -> str:
-    return "QuantizedModelParallelStrategy(bits=8)" if sharded else "QuantizedStrategy(bits=8)"
-
-
-def _line_to_copy(strategy: str, bits: int | None, sharded: bool) -> str:
-    """Return the Trainer's call with the advised setting, given the code of the strategy with its defaults."""
-    if bits == 8:
-        strategy = f"lightning_slowmo.{_with_8_bits(sharded)}"
-    return f"    Trainer(strategy={strategy})"
+def _code_of(name: str, sharded: bool, pretrained: bool, *options: str) -> str:
+    """Return the code of a recommended strategy, with further ``options`` for ``lean``."""
+    if name == RECOMMENDED and (arguments := ["overlap=0"] * pretrained + [*options]):
+        kind = "SlowMoModelParallelStrategy" if sharded else "SlowMoStrategy"
+        return f'lightning_slowmo.{kind}("{name}", {", ".join(arguments)})'
+    if not sharded:
+        return f'"{name}"'
+    return "ModelParallelStrategy()" if name == "ddp" else f'"{name}_fsdp"'
 
 
 def _per_process(inputs: dict[str, Any], shards: int) -> dict[str, Any]:
@@ -360,26 +266,24 @@ def _advice_to_shard(given: argparse.Namespace, inputs: dict[str, Any]) -> str:
         return f"{problem}, nor {_GPUS_PER_NODE} of them. Plan again with --shards and a worker's GPUs.\n\n{otherwise}"
     blocking, background = (_per_process(each, _GPUS_PER_NODE) for each in (inputs, inputs | given.background))
     costs = costs_on("gpu", blocking["params"], sharded=True)
-    rows = plan_over_both_links(blocking, background, sync_every=given.sync_every, costs=costs)
-    name, text = advise(rows)
-    strategy, _ = _for_shards(name, text)
-    line = _line_to_copy(strategy, _advised_bits(name, blocking, costs, "gpu"), sharded=True)
+    name, _ = advise(plan_over_both_links(given, blocking, background, costs=costs), OPTIMIZERS[given.optimizer] == 4)
     return (
         f"{problem}. For {_GPUS_PER_NODE} GPUs per node, --shards {_GPUS_PER_NODE} shows the times and peaks of\n\n"
-        f"{line}\n\n{otherwise}"
+        f"    Trainer(strategy={_code_of(name, True, given.pretrained)})\n\n{otherwise}"
     )
 
 
 def _print_table(rows: dict[str, dict[str, float]], names: Iterable[str]) -> None:
     """Print the estimates of some rows."""
-    times = f"{'ms/step':>10}{'at start':>10}{'speed-up':>10}"
-    print(f"{'':14}{times}{'MB sent/step':>16}{'state, GB':>10}{'peak, GB':>10}")
-    for row in names:
-        step, sent, begins, more = (rows[row][column] for column in ("step", "sent", "first", "kept"))
-        numbers = f"{1e3 * step:10.0f}{1e3 * begins:10.0f}{rows['ddp']['step'] / step:10.1f}{sent / 1e6:16.2f}"
-        if len(row) > 13:
-            print(row)
-        print(f"{row if len(row) < 14 else '':14}{numbers}{more / 1e9:10.3g}{rows[row]['peak'] / 1e9:10.3g}")
+    from tabulate import tabulate
+
+    lines = []
+    for name in names:
+        step, first, sent, kept, peak = (rows[name][column] for column in ("step", "first", "sent", "kept", "peak"))
+        times = f"{1e3 * step:.0f}", f"{1e3 * first:.0f}", f"{rows['ddp']['step'] / step:.1f}"
+        lines.append([name, *times, f"{sent / 1e6:.2f}", f"{kept / 1e9:.3g}", f"{peak / 1e9:.3g}"])
+    head = "", "ms/step", "at start", "speed-up", "MB sent/step", "state, GB", "peak, GB"
+    print(tabulate(lines, head, "plain", disable_numparse=True, stralign="right", colalign=["left"]))
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -398,31 +302,32 @@ def main(arguments: Sequence[str] | None = None) -> None:
         of_process["node_bandwidth"] = in_background["node_bandwidth"] = _INTERCONNECTS[interconnect][1]
     shown = [*(KEPT if given.all else ["ddp", "quantized", "slowmo", RECOMMENDED]), *given.algorithm]
     costs, source = find_costs(given, shown)
-    rows = plan_over_both_links(of_process, in_background, sync_every=given.sync_every, costs=costs)
-    first = plan_over_both_links(of_process, in_background, sync_every=given.sync_every, at_first=True, costs=costs)
-    if given.shards > 1:
+    rows = plan_over_both_links(given, of_process, in_background, costs=costs)
+    first = plan_over_both_links(given, of_process, in_background, at_first=True, costs=costs)
+    bits, sharded = OPTIMIZERS[given.optimizer], given.shards > 1
+    if sharded:
         rows = {row: found for row, found in rows.items() if row not in NEED_WHOLE_TENSORS}
-    name, text = advise(rows)
+    name, text = advise(rows, elementwise=bits == 4)
     without_computation: dict[str, Any] = {**of_process, "step": 0.0}
     all_reduce_steps = plan(**without_computation)["allreduce"]["step"] / given.step
     if name == RECOMMENDED and first[name]["step"] > rows["ddp"]["step"]:
         text += " At the start it is slower than DDP, so keep DDP for short runs."
     if name == RECOMMENDED and inputs["workers"] >= MANY_WORKERS:
         text += " With this many workers, also try half the rate."
-    strategy, text = _for_shards(name, text) if given.shards > 1 else (f'"{name}"', text)
-    bits = _advised_bits(name, of_process, costs, _device_kind(given))
-    if bits == 8:
-        text += f"\nOn this link 8 bits are as fast as 4, and more accurate: prefer {_with_8_bits(given.shards > 1)}."
-    text = _advice_to_shard(given, inputs) + text
-    kept = dict(KEPT)  # by the row's name
+    strategy = _code_of(name, sharded, given.pretrained)
+    text = _advice_to_shard(given, inputs) + (_for_shards(name, text) if sharded else text)
+    kept = KEPT | {"quantized": RESIDUALS if bits == 8 else 0.0}  # by the row's name
     for own in given.algorithm:
+        from lightning_slowmo.commands.plan_configuration import plan_of
+
         path = in_background if written(own).overlap_steps >= 1 else of_process
-        rows[own] = plan_of(written(own), **path, cost=costs[own])
-        first[own] = plan_of(written(own), **path, at_first=True, cost=costs[own])
+        rows[own] = plan_of(written(own), **path, cost=costs[own], elementwise=bits == 4)
+        first[own] = plan_of(written(own), **path, at_first=True, cost=costs[own], elementwise=bits == 4)
         kept[own] = max(rows[own]["kept"], first[own]["kept"])
     for row, found in rows.items():
+        like = row if row in PEAK else "slowmo"
         found |= {"first": first[row]["step"], "kept": 4 * kept[row] * of_process["params"]}
-        found["peak"] = 4 * PEAK.get(row, PEAK["slowmo"] - KEPT["slowmo"] + kept[row]) * of_process["params"]
+        found["peak"] = 4 * (PEAK[like] - KEPT[like] + kept[row]) * of_process["params"]
         found["sent"] *= given.shards
     if given.json:
         advice = {"recommended": name, "strategy": strategy, "bits": bits, "recommendation": text}
@@ -432,19 +337,19 @@ def main(arguments: Sequence[str] | None = None) -> None:
         return
     _print_table(rows, rows if given.all else [row for row in shown if row in rows])
     print(f"\nThe times include the syncs' computation, {source}.")
-    if _device_kind(given) == "cpu":
-        print("That can be far too high for quantized, with a large model on a fast CPU.")
+    precision = "4 bits" if bits == 4 else "8 bits with error feedback"
+    lean = "With --pretrained, lean has overlap=0." if given.pretrained else "To fine-tune, pass --pretrained."
+    print(f"With --optimizer {given.optimizer}, quantized chooses {precision}. {lean}")
     if interconnect:
         print(_describe_interconnect(interconnect))
     print("Bandwidth and bytes are those of the link between one worker, which is a node or a site, and the others.")
     print(f"A float32 all-reduce takes {all_reduce_steps:,.{1 if all_reduce_steps >= 1 else 2}f} steps on this link.")
-    print(f"\n{text}\n\n{_line_to_copy(strategy, bits, given.shards > 1)}")
-    if rows[name]["kept"] > LARGE:
-        needs = rows[name]["kept"] / 1e9
-        kind = "SlowMoModelParallelStrategy" if given.shards > 1 else "SlowMoStrategy"
+    print(f"\n{text}\n\n    Trainer(strategy={strategy})")
+    if name == RECOMMENDED and rows[name]["kept"] > LARGE:
+        offloading = _code_of(name, sharded, given.pretrained, 'offload_slow_state="cpu"')
         print(
-            f"\n{name} keeps {needs:.0f} GB in addition to weights, gradients and optimizer state. With\n"
-            f'{kind}("{name}", offload_slow_state="cpu") they move to CPU memory, and the peak is about that of ddp.'
+            f"\n{name} keeps {rows[name]['kept'] / 1e9:.0f} GB in addition to weights, gradients and optimizer state. "
+            f"With\n{offloading} they move to CPU memory, and the peak is about that of ddp."
         )
 
 

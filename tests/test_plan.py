@@ -7,6 +7,7 @@ import subprocess
 import sys
 from argparse import Namespace
 from dataclasses import replace
+from itertools import permutations
 from statistics import fmean, median
 from unittest.mock import DEFAULT, patch
 
@@ -19,9 +20,11 @@ from benchmarks.compute.sync_cost import passes
 from benchmarks.result_rows import grouped
 from benchmarks.step_time.estimates import estimate
 from benchmarks.step_time.report import timings_of
+from docs.figures import fine_tuning
 from docs.figures.tables import load
 from lightning_slowmo import PRESETS, Engine, Stages, Workers, together
 from lightning_slowmo.commands import link, sync_cost
+from lightning_slowmo.commands.plan_configuration import most_like, plan_of
 from lightning_slowmo.costs.model import (
     _HOOK_ON_GPU,
     _PAYLOAD_OF_8_BITS,
@@ -37,7 +40,7 @@ from lightning_slowmo.costs.model import (
     hook_buckets,
     plan,
 )
-from lightning_slowmo.plan import _most_like, advise, find_costs, main, parse, plan_of, written
+from lightning_slowmo.plan import advise, find_costs, main, parse, written
 from lightning_slowmo.presets import SIMULATED
 from lightning_slowmo.quantized.ddp_hook import bucket_cap_mb
 from lightning_slowmo.runtime.schedules import fragment_count
@@ -206,7 +209,7 @@ def test_the_table_has_the_passes_of_the_plain_kernels(name):
     ],
 )
 def test_a_configuration_costs_as_much_as_the_preset_that_is_most_like_it(text, preset):
-    assert costs_on("cpu")[_most_like(written(text))] == costs_on("cpu")[preset]
+    assert costs_on("cpu")[most_like(written(text))] == costs_on("cpu")[preset]
 
 
 def test_a_cost_is_split_into_what_every_sync_and_every_parameter_takes(monkeypatch):
@@ -225,8 +228,8 @@ def test_a_cost_is_split_into_what_every_sync_and_every_parameter_takes(monkeypa
 def test_ddp_is_recommended_where_the_syncs_compute_more_than_they_save(capsys):
     main(["--params", "1e4", "--step-ms", "5", "--workers", "2", "--bandwidth", "10gbit", "--device", "cpu"])
     printed = capsys.readouterr().out
-    assert "Stay with DDP: it is faster than lean" in printed
-    assert "computation, as measured on one core" in printed
+    assert "Stay with DDP: the others' syncs compute more" in printed
+    assert "computation, estimated from measurements on one CPU core" in printed
 
 
 def test_ddp_overlaps_the_backward_pass_after_its_first_bucket():
@@ -315,37 +318,69 @@ def lines_to_copy(capsys, arguments):
 
 
 @pytest.mark.parametrize(
-    ("arguments", "strategy", "bits"),
+    ("arguments", "strategy"),
     [
-        ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 100gbit", "ddp", None),
-        ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 10gbit", "quantized", 8),
-        ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 2.5gbit", "quantized", 4),
-        ("--params 25.6e6 --step-ms 170 --workers 2 --bandwidth 100mbit --latency 30ms", "lean", None),
-        ("--params 124e6 --step-ms 300 --workers 4 --bandwidth 10gbit", "quantized", 8),
-        ("--params 1e6 --step-ms 50 --workers 4 --bandwidth 1gbit", "quantized", 4),  # one bucket hides nothing
-        ("--params 7e9 --step-ms 3000 --workers 2 --shards 8 --bandwidth 50gbit", "quantized_fsdp", 8),
-        ("--params 7e9 --step-ms 3000 --workers 2 --shards 8 --bandwidth 25gbit", "quantized_fsdp", 4),
-        ("--params 7e9 --step-ms 3000 --workers 2 --shards 8 --bandwidth 1gbit", "lean_fsdp", None),
+        ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 100gbit", "ddp"),
+        ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 100gbit --optimizer muon", "ddp"),
+        ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 10gbit", "quantized"),
+        ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 10gbit --optimizer SOAP --pretrained", "quantized"),
+        ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 2.5gbit", "quantized"),
+        ("--params 25.6e6 --step-ms 170 --workers 2 --bandwidth 100mbit --latency 30ms", "lean"),
+        ("--params 124e6 --step-ms 300 --workers 4 --bandwidth 10gbit", "quantized"),
+        ("--params 1e6 --step-ms 50 --workers 4 --bandwidth 1gbit", "quantized"),
+        ("--params 7e9 --step-ms 3000 --workers 2 --shards 8 --bandwidth 25gbit", "quantized_fsdp"),
+        ("--params 7e9 --step-ms 3000 --workers 2 --shards 8 --bandwidth 1gbit", "lean_fsdp"),
     ],
 )
-def test_common_setups_get_the_manuals_advice_and_8_bits_where_they_are_free(arguments, strategy, bits, capsys):
-    advice = planned(capsys, arguments)
-    assert (advice["strategy"], advice["bits"]) == (f'"{strategy}"', bits)
-    assert strategy in advice["recommendation"].lower()
-    assert ("(bits=8)" in advice["recommendation"]) == (bits == 8)
-    copied = eval(lines_to_copy(capsys, arguments)[-1], {"Trainer": dict, "lightning_slowmo": lightning_slowmo})[
-        "strategy"
-    ]
-    if bits == 8:
-        assert (copied.algorithm.bits, isinstance(copied, ModelParallelStrategy)) == (8, "--shards" in arguments)
-    else:
-        assert copied == strategy
+def test_common_setups_get_the_manuals_advice_without_any_setting(arguments, strategy, capsys):
+    assert strategy in planned(capsys, arguments)["recommendation"].lower()
+    assert lines_to_copy(capsys, arguments) == [f'Trainer(strategy="{strategy}")']
 
 
-@pytest.mark.parametrize(("device", "doubted"), [("cpu", True), ("gpu", False)])
-def test_only_the_estimate_for_cpus_says_that_quantized_can_be_far_faster(device, doubted, capsys):
-    main(f"--params 134.5e6 --step-ms 1940 --workers 2 --bandwidth 1gbit --device {device}".split())
-    assert ("far too high for quantized" in capsys.readouterr().out) == doubted
+SLOW_LINK = "--params 7e9 --step-ms 3000 --workers 2 --bandwidth 1gbit"
+
+
+@pytest.mark.parametrize("optimizer", ["Muon", "soap", "shampoo", "scion", "other"])
+def test_lean_is_advised_only_over_elementwise_optimizers(optimizer, capsys):
+    lines = lines_to_copy(capsys, f"{SLOW_LINK} --optimizer {optimizer}")
+    assert lines == ['Trainer(strategy="quantized_fsdp")', 'Trainer(strategy="quantized")']
+
+
+@pytest.mark.parametrize(("optimizer", "bits", "feedback"), [("sgd", 4, False), ("adamw", 4, False), ("muon", 8, True)])
+def test_quantized_is_priced_at_the_precision_that_it_chooses(optimizer, bits, feedback, capsys):
+    explicit = f"Quantized({bits},error_feedback={feedback})"
+    printed = planned(capsys, f"{SLOW_LINK} --optimizer {optimizer} --algorithm Quantized() --algorithm {explicit}")
+    rows = printed["predicted"]
+    assert (printed["bits"], rows["quantized"]["kept"] > 0) == (bits, feedback)
+    assert rows["Quantized()"] == rows[explicit]
+    for column in "step", "sent", "kept":
+        assert rows["quantized"][column] == pytest.approx(rows[explicit][column], rel=0.01)
+
+
+@pytest.mark.parametrize("shards", [1, 8])
+def test_a_pretrained_model_gets_lean_without_overlap_and_its_price(shards, capsys):
+    arguments = f"{SLOW_LINK} --latency 30ms --pretrained --shards {shards}"
+    printed = planned(capsys, f"{arguments} --algorithm Lean(overlap=0)")
+    strategy = eval(printed["strategy"], {"lightning_slowmo": lightning_slowmo})
+    assert strategy.algorithm == lightning_slowmo.Lean(overlap=0)
+    assert isinstance(strategy, ModelParallelStrategy) == (shards > 1)
+    for column in "step", "first":
+        rows = printed["predicted"]
+        assert rows["lean"][column] == pytest.approx(rows["Lean(overlap=0)"][column], rel=0.01)
+    main(arguments.split())
+    shown = [line for line in capsys.readouterr().out.splitlines() if "Strategy(" in line]
+    assert ["overlap=0" in line for line in shown] == [True] * (3 if shards == 1 else 1)  # also to shard and offload
+
+
+@pytest.mark.parametrize("file", ["speed/fine_tuning", "speed/fine_tuning_allocators"])
+def test_the_estimates_for_cpus_agree_with_the_stored_times_of_the_fine_tune(file, capsys):
+    for rows in grouped(load(file), "machine", "allocator", "rate").values():
+        times = {name: fine_tuning.step_seconds(own) for name, own in grouped(rows, "strategy").items()}
+        setting = f"--step-ms {times[fine_tuning.ALONE]}s --workers 2 --bandwidth {rows[0]['rate']}bit"
+        estimates = planned(capsys, f"--device cpu --params {fine_tuning.PARAMETERS} {setting}")["predicted"]
+        assert estimates["quantized"]["step"] == pytest.approx(times["quantized"], rel=0.2)
+        for one, other in permutations(times.keys() & estimates.keys(), 2):
+            assert times[one] > times[other] / 2 or estimates[one]["step"] < estimates[other]["step"]
 
 
 def test_8_bits_send_what_is_planned():
@@ -390,7 +425,7 @@ def test_the_estimate_for_quantized_is_within_a_fifth_of_the_stored_times_of_the
 def test_measuring_quantized_replaces_only_the_time_of_its_kernels_for_cpus(monkeypatch):
     measured = Cost(1e-3, COMPUTATION["quantized"][1] / 1e9 + 7e-9)
     monkeypatch.setattr(sync_cost, "measure_cost", lambda *_: measured)
-    _, given = parse([*COMMAND, "--measure", "--device", "cpu"])
+    _, given = parse([*COMMAND, "--step-ms", "10s", "--measure", "--device", "cpu"])
     costs, _ = find_costs(given, ["ddp", "quantized", "Quantized(8)"])
     per_sync, per_parameter = costs_on("cpu", given.params)["quantized"]
     assert costs["quantized"] == costs["Quantized(8)"] == pytest.approx((per_sync, per_parameter + 7e-9))

@@ -23,7 +23,7 @@ def estimate(run: Run, alone: float) -> float | None:
     if run.model not in MODELS:
         return None
     sharing = run.hosts / run.cores
-    per_core = costs_on("cpu", parameter_count(run.model))
+    per_core = costs_on("cpu", parameter_count(run.model), step=alone / sharing)
     costs = {name: Cost(sharing * each.per_sync, sharing * each.per_parameter) for name, each in per_core.items()}
     link = run.hosts, run.rate or LOOPBACK, LATENCY
     rows = plan(parameter_count(run.model), alone, *link, at_first=run.row == "lean_at_first", costs=costs)

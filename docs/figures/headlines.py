@@ -60,7 +60,8 @@ def planner_error(statistic: str) -> float:
 def fine_tuning_planner_error(strategy: str) -> float:
     """Return the step time that ``slowmo-plan --device cpu`` estimates at 1 Gbit/s, divided by the measured one."""
     runs = grouped(fine_tuning.timed(), "strategy")
-    alone, costs = fine_tuning.step_seconds(runs[fine_tuning.ALONE]), costs_on("cpu", fine_tuning.PARAMETERS)
+    alone = fine_tuning.step_seconds(runs[fine_tuning.ALONE])
+    costs = costs_on("cpu", fine_tuning.PARAMETERS, step=alone)
     estimates = plan(fine_tuning.PARAMETERS, alone, 2, fine_tuning.GIGABIT, LATENCY, at_first=True, costs=costs)
     return estimates[strategy]["step"] / fine_tuning.step_seconds(runs[strategy])
 

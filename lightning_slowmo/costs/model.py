@@ -13,7 +13,7 @@ communication, a step takes::
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from math import log2
+from math import inf, log2
 from typing import Any, Literal, NamedTuple
 
 from lightning_slowmo.costs.period_tuner import Timing, choose, sync_interval
@@ -116,15 +116,19 @@ _GPUS_PER_NODE = 8
 _BUCKET_COPIES = 16
 """The bytes of memory traffic per parameter for copying the gradients into their buckets and back."""
 
-_HOOK_ON_CPU = 1e-3, 22e-9
-"""The seconds per bucket and per parameter that ``quantized`` takes beyond its kernels, for copies, threads, gloo and
-the wait for the slower host. They are fitted to the rows of ``benchmarks.step_time.breakdown`` on a 2 GHz Xeon."""
+_HOOK_ON_CPU = 2e-3, 10e-9, 0.42
+"""The seconds per bucket and per parameter that ``quantized`` takes beyond its kernels on a 2 GHz Xeon, and the largest
+share of a step that its passes over the parameters take: a step makes such passes too, so a short one shows a fast CPU.
+They are fitted to the step times of three machines in ``recipes/results/speed``."""
 
 _HOOK_BUCKET = {"cpu": (2**15, 2**20), "gpu": (2**20, 2**22)}
 """The fewest and the most elements at which a bucket of ``quantized`` is closed."""
 
 _PAYLOAD_OF_8_BITS = 66 / 64
 """The bytes per parameter of ``Quantized(bits=8)``: 64 elements share a scale of two bytes."""
+
+RESIDUALS = 0.75
+"""The most memory that error feedback adds to ``quantized``, in float32 copies of the parameters."""
 
 PEAK = {"ddp": 5.0, "quantized": 5.2, "slowmo": 7.6, "lean": 9.7}
 """A GPU's peak over a whole run in copies of the parameters, from ``benchmarks.memory``: float32, Adam, two workers."""
@@ -177,29 +181,33 @@ class Cost(NamedTuple):
 FREE = Cost(0.0, 0.0)
 
 
-def costs_on(device: Literal["cpu", "gpu"], params: float = 1, sharded: bool = False) -> dict[str, Cost]:
+def costs_on(
+    device: Literal["cpu", "gpu"], params: float = 1, sharded: bool = False, step: float = inf
+) -> dict[str, Cost]:
     """Return each preset's cost: measured for a CPU, and estimated for a GPU. DDP gets that of ``allreduce``.
 
-    The cost of ``quantized`` depends on the number of a process's parameters, and on whether they are shards.
+    The cost of ``quantized`` depends on the number of a process's parameters, on whether they are shards, and on a
+    CPU also on the seconds of a step.
     """
     costs = {
         name: Cost(ms / 1e3, ns / 1e9 if device == "cpu" else 4 * passes / GPU_BYTES_PER_SECOND)
         for name, (ms, ns, passes) in COMPUTATION.items()
     }
-    return {"ddp": costs["allreduce"], **costs, "quantized": _hook_cost(device, params, sharded)}
+    return {"ddp": costs["allreduce"], **costs, "quantized": _hook_cost(device, params, sharded, step)}
 
 
-def _hook_cost(device: Literal["cpu", "gpu"], params: float, sharded: bool, kernels: float | None = None) -> Cost:
-    """Return the cost of ``quantized``, optionally with the measured seconds per parameter of its ``kernels``."""
-    if device == "cpu":
-        per_bucket, per_parameter = _HOOK_ON_CPU
-        expected = COMPUTATION["quantized"][1] / 1e9
-    else:
+def _hook_cost(
+    device: Literal["cpu", "gpu"], params: float, sharded: bool, step: float, kernels: float | None = None
+) -> Cost:
+    """Return the cost of ``quantized``; on a CPU optionally with its ``kernels``' measured seconds per parameter."""
+    per_sync, buckets = COMPUTATION["allreduce"][0] / 1e3, hook_buckets(params, device)
+    if device == "gpu":
         launches, collectives, traffic = _HOOK_ON_GPU["shards" if sharded else "nodes"]
         per_bucket = launches * _LAUNCH + collectives * _COLLECTIVE
-        per_parameter, expected = _BUCKET_COPIES / GPU_BYTES_PER_SECOND, traffic / GPU_BYTES_PER_SECOND
-    per_sync = COMPUTATION["allreduce"][0] / 1e3 + per_bucket * hook_buckets(params, device)
-    return Cost(per_sync, per_parameter + (expected if kernels is None else kernels))
+        return Cost(per_sync + per_bucket * buckets, (_BUCKET_COPIES + traffic) / GPU_BYTES_PER_SECOND)
+    (per_bucket, rest, share), expected = _HOOK_ON_CPU, COMPUTATION["quantized"][1] / 1e9
+    scale = min(1.0, share * step / ((rest + expected) * params))
+    return Cost(per_sync + per_bucket * buckets, scale * rest + (scale * expected if kernels is None else kernels))
 
 
 def hidden_by_ddp(params: float) -> float:
@@ -236,7 +244,8 @@ def seconds(
     workers: int,
     bandwidth: float,
     latency: float,
-    fragments: float | None = None,
+    fragments: float = 1,
+    streamed: bool = False,
     *,
     waves: float | None = None,
     within_node: float = 0.0,
@@ -253,18 +262,19 @@ def seconds(
         workers: number of workers.
         bandwidth: bandwidth of each worker's link, in bits per second.
         latency: round-trip time, in seconds.
-        fragments: the number of fragments of a streamed algorithm, which does not wait for control messages.
+        fragments: the number of fragments, of which an exchange sends one.
+        streamed: whether the algorithm is streamed, and so does not wait for control messages.
         waves: the parts of an exchange that follow one another; by default, two of the engine's buckets are one part.
         within_node: the seconds of an exchange within a node, whose waves overlap with those between the nodes.
     """
-    waves = waves or -(-params // (fragments or 1) // 2**23)
+    waves = waves or -(-params // fragments // 2**23)
     connections = max(1, workers - 1) if messages == 2 else 1  # a two-shot all-reduce sends to all workers at once
     per_connection, sending = sent * every / connections, 8 * sent / bandwidth
     exchange = max(every * sending + waves * messages * latency, per_connection / LARGEST_WINDOW * latency)
     if every > 1 and messages:
         window = min(per_connection / messages, bandwidth / 8 * latency / connections, LARGEST_WINDOW)
         slow_start = log2(max(1.0, window / INITIAL_WINDOW))  # the window doubles in each round trip
-        control = 0 if fragments else 1
+        control = 0 if streamed else 1
         exchange += (slow_start + control) * latency
     exchange = max(exchange, within_node) + min(exchange, within_node) / waves
     return max(step + max(0.0, exchange - hidden * step) / every, sending)
@@ -282,6 +292,8 @@ def plan(
     costs: Mapping[str, Cost] | None = None,
     *,
     node_bandwidth: float | None = None,
+    bits: int = 4,
+    pretrained: bool = False,
 ) -> dict[str, dict[str, float]]:
     """Estimate each preset's step time and bytes sent per worker and step, fastest first.
 
@@ -289,7 +301,8 @@ def plan(
     ones, and ``at_first`` uses the initial periods. ``costs``, such as those of :func:`costs_on`, are added to
     ``step``; leave them out if that contains the syncs' computation. With a ``node_bandwidth``, workers are nodes of
     eight GPUs, each of which sends that many bits per second to the others. It counts only for ``quantized``: DDP's
-    all-reduce within a node is a part of ``step``. See :func:`seconds` for the other arguments.
+    all-reduce within a node is a part of ``step``. ``bits`` are those of ``quantized``, and with ``pretrained``,
+    ``lean`` has ``overlap=0``. See :func:`seconds` for the other arguments.
 
     Example:
         >>> plan(1e6, step=0.1, workers=2, bandwidth=32e6, latency=0)["slowmo"]
@@ -304,23 +317,18 @@ def plan(
         between = max(1, default // PARTS[name]) if name in PARTS else every  # the same in all stages
         hidden = hidden_by_ddp(params) if name == "ddp" else HIDDEN.get(name, 0)
         cost = costs[name] if costs and workers > 1 else FREE
-        if name == "lean_auto":
+        streamed = name.startswith("lean")
+        if name == "quantized" and bits == 8:
+            payload = _PAYLOAD_OF_8_BITS
+        elif name == "lean" and pretrained:
+            between, hidden, streamed = min(every, AT_FIRST[name][0]), 0, False
+        elif name == "lean_auto":
             transfer = seconds(0, payloads * payload * params, messages, 1, 0, *link)
             every, hidden = choose([Timing(step, transfer, cost.per_step(params, 1, 1), messages * latency)], 0, 0)
             between = sync_interval(every, hidden)
         sent = (counted or {}).get(name, payloads * payload * params / every)
-        fragments = every / between if name.startswith("lean") else None
         computing = step + cost.per_step(params, every, between)
         hook = _hook_arguments(params, sent, workers, node_bandwidth) if name == "quantized" else {}
-        estimate = seconds(computing, sent, messages, between, hidden, *link, fragments, **hook)
+        estimate = seconds(computing, sent, messages, between, hidden, *link, every / between, streamed, **hook)
         rows[name] = {"step": estimate, "sent": sent}
     return dict(sorted(rows.items(), key=lambda row: row[1]["step"]))
-
-
-def _slowdown_of_8_bits(inputs: Mapping[str, Any], costs: Mapping[str, Cost], device: Literal["cpu", "gpu"]) -> float:
-    """Return the step time of ``quantized`` with 8 bits over that with 4, given the arguments of :func:`plan`."""
-    four = plan(**inputs, costs=costs)["quantized"]
-    sent = four["sent"] * _PAYLOAD_OF_8_BITS / TRAFFIC["quantized"][2]
-    eight = plan(**inputs, counted={"quantized": sent}, costs=costs)["quantized"]
-    last_bucket = 8 * (sent - four["sent"]) / inputs["bandwidth"] / hook_buckets(inputs["params"], device)
-    return max(eight["step"], four["step"] + last_bucket) / four["step"]  # nothing overlaps with the last bucket

@@ -46,7 +46,7 @@ class Network:
         if megabytes is None:
             megabytes = (group.average("mb_sent") if group.payload_mb is None else group.payload_mb) / record.steps
         link = self.bandwidth, self.latency, record.sync_every
-        costs = None if self.step is None else costs_on(device_of(record), record.parameters)
+        costs = None if self.step is None else costs_on(device_of(record), record.parameters, step=step)
         rows = plan(record.parameters, step, record.workers, *link, {record.label: 1e6 * megabytes}, costs=costs)
         return rows[record.label]["step"]
 
