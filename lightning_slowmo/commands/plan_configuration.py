@@ -16,6 +16,7 @@ from lightning_slowmo.communication.simulated import together
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.costs.model import FREE, RESIDUALS, Cost, _hook_arguments, seconds
 from lightning_slowmo.presets import SIMULATED
+from lightning_slowmo.quantized.precision import choose_precision
 from lightning_slowmo.runtime.schedules import fragment_count, with_constant_period
 
 
@@ -67,7 +68,8 @@ def plan_of(
     ``elementwise`` says whether the optimizer is, from which ``Quantized`` chooses its precision.
     """
     if quantized := isinstance(algorithm, Quantized):
-        algorithm = replace(algorithm, bits=algorithm.bits or (4 if elementwise else 8))
+        precision = choose_precision(algorithm, elementwise)
+        algorithm = replace(algorithm, bits=precision.bits, error_feedback=precision.error_feedback)
     algorithm = with_constant_period(algorithm, at_first)
     (sent, kept), (messages, payloads) = try_out(algorithm), algorithm.messages(workers)
     sent *= params * payloads / algorithm.messages(4)[1]
