@@ -17,7 +17,7 @@ from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.report import SyncReport
 
-REQUESTS = "stop", "terminate", "save", "validate", "clock"
+REQUESTS: tuple[str, ...] = "stop", "terminate", "save", "validate", "clock"
 """Actions that all workers take once one of them requests it: end training, exit after SIGTERM, save, validate, or run
 the callbacks whose time is up."""
 
