@@ -125,7 +125,7 @@ def rows(sync_every: int = 12, warmup: int = 2) -> dict[str, Row]:
         "ddp_powersgd_rank_4": Row(partial(powersgd, 4)),
         "ddp_noop": Row(partial(HookedDDP, lambda: (None, noop_hook))),  # DDP's own work, the floor of any hook
         "quantized": Row(QuantizedStrategy),
-        "quantized_error_feedback": Row(partial(QuantizedStrategy, error_feedback=True)),
+        "quantized_error_feedback": Row(partial(QuantizedStrategy, 4, error_feedback=True)),
         "quantized_8_bits": Row(partial(QuantizedStrategy, 8)),
         **{name: ours(algorithm, sync_every, warmup) for name, algorithm in PRESETS.items()},
         "lean_at_first": ours(with_constant_period(PRESETS["lean"], first=True), sync_every),

@@ -110,7 +110,9 @@ class _HookedDDP(StreamsCheckpoints):
         finally:
             patches.undo()
         node = node_rank if self._node is None else self._node
-        return ddp, register_quantized_hook(ddp, node=node, **settings_of(self.algorithm))
+        hook = register_quantized_hook(ddp, node=node, **settings_of(self.algorithm))
+        hook._use(self.algorithm)  # in which a saved None is not today's default
+        return ddp, hook
 
 
 class _QuantizedFit(EqualModels, typed_bases.Strategy):

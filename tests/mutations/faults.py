@@ -94,10 +94,16 @@ FAULTS = {
         "True",
         "tests/quantized/test_saved_state_feedback.py::test_a_resume_is_exact",
     ),
+    "quantized_trusts_a_subclass_with_a_step_of_its_own": Fault(
+        "lightning_slowmo/quantized/precision.py",
+        " and unwrap(kind.step) is step",
+        "",
+        "tests/quantized/test_precision.py::test_only_known_steps_are_elementwise_also_within_wrappers",
+    ),
     "quantized_fsdp_predicts_from_passes_before_a_save": Fault(
         "lightning_slowmo/quantized/fsdp_hook.py",
-        "if self._restarted and self._config.error_feedback:",
-        "if False:",
+        "if self._restarted and choose_precision(",
+        "if False and choose_precision(",
         "tests/quantized/test_saved_state_feedback.py::test_a_resume_is_exact",
     ),
     "error_feedback_loses_a_residual_when_its_owner_changes": Fault(

@@ -27,9 +27,12 @@ def sharded(features=()):
     return Network(features).shard(hybrid_mesh()["shard"])
 
 
-def hooked(features=()):
+STOCHASTIC = {"bits": 4, "error_feedback": False}  # for the passes that have no optimizer
+
+
+def hooked(features=(), **settings):
     model = sharded(features)
-    return model, register_quantized_fsdp_hook(model, hybrid_mesh())
+    return model, register_quantized_fsdp_hook(model, hybrid_mesh(), **settings)
 
 
 def sgd(model):
@@ -74,7 +77,7 @@ def in_plain_pytorch(rank, use_no_sync=True, **options):
 
 def launches_before_the_last_block(rank):
     """Return for two passes how many buckets are launched when the backward pass reaches its last block."""
-    (model, _), counts = hooked(["reversed"]), []
+    (model, _), counts = hooked(["reversed"], **STOCHASTIC), []
     with patch.object(BucketAllReduce, "launch", autospec=True, side_effect=BucketAllReduce.launch) as launch:
         model.blocks[2][1].register_full_backward_hook(lambda *_: counts.append(launch.call_count))
         for tokens in batches(2, rank):
@@ -86,7 +89,7 @@ def launches_before_the_last_block(rank):
 
 def errors_of_means(rank):
     """Return a matrix's error after one pass, and that of its mean over 16 passes with the same batch."""
-    (model, _), exact, (tokens,), found = hooked(), Network().shard(hybrid_mesh()), batches(1, rank), []
+    (model, _), exact, (tokens,), found = hooked(**STOCHASTIC), Network().shard(hybrid_mesh()), batches(1, rank), []
     exact(tokens).backward()
     for _ in range(16):
         model.zero_grad()
@@ -114,7 +117,7 @@ def with_a_separate_head(rank, split):
     model = nn.ModuleList([nn.Sequential(nn.Linear(32, 32), nn.Linear(32, 32)), nn.Linear(32, 16)])
     trunk, head = (fully_shard(part, mesh=hybrid_mesh()["shard"]) for part in model)
     with patch.dict(SMALLEST_BUCKET, cpu=2**15):
-        hook = register_quantized_fsdp_hook(model, hybrid_mesh())
+        hook = register_quantized_fsdp_hook(model, hybrid_mesh(), **STOCHASTIC)
     steps = []
     for x in torch.randn(3, 4, 32, generator=torch.Generator().manual_seed(rank)):
         model.zero_grad()

@@ -194,7 +194,7 @@ def test_a_resume_is_exact_and_checkpoints_move_to_and_from_ddp():
     for found in three_ranks():
         (history, keys), (from_ddp, ddp_keys), (to_ddp, _) = found["resumed"], found["from ddp"], found["to ddp"]
         assert history == found["history"][4:]
-        assert {*keys} == {*ddp_keys, "quantized_settings"}
+        assert {*keys} == {*ddp_keys, "quantized_settings", "quantized_optimizers"}
         assert len({*history, *from_ddp, *to_ddp}) == 12
         assert (from_ddp, to_ddp) == (three_ranks()[0]["from ddp"][0], three_ranks()[0]["to ddp"][0])
 
@@ -283,8 +283,8 @@ def test_pods_with_the_same_node_act_as_one_and_the_closing_line_names_the_link(
 def test_the_first_process_says_once_per_fit_that_the_all_reduce_is_quantized():
     first, *others = ([line for line in found["pods"][2] if line.startswith("Quantized")] for found in four_ranks())
     assert first == [
-        "Quantized all-reduce in 4 bits on 4 workers of 1 process; fused kernels",
-        "Quantized all-reduce in 4 bits on 2 workers of 2 processes; fused kernels",
+        "Quantized all-reduce in 4 bits on 4 workers of 1 process, because SGD is elementwise; fused kernels",
+        "Quantized all-reduce in 4 bits on 2 workers of 2 processes, because SGD is elementwise; fused kernels",
     ]
     assert not any(others)
 
@@ -331,7 +331,7 @@ def test_every_name_is_registered_for_both_packages_and_for_fabric():
     [
         (partial(QuantizedStrategy, ddp_comm_hook=fp16_compress_hook), "remove ddp_comm_hook"),
         (partial(QuantizedFabricStrategy, bits=2), "bits must be 4 or 8"),
-        (partial(trainer, 1, Quantized(8)), r"strategy=QuantizedStrategy\(bits=8, seed=0, error_feedback=False\)"),
+        (partial(trainer, 1, Quantized(8)), r"strategy=QuantizedStrategy\(bits=8, seed=0, error_feedback=None\)"),
         (partial(register_quantized_hook, torch.nn.Linear(1, 1)), r"pass DistributedDataParallel\(Linear"),
     ],
 )

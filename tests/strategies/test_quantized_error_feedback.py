@@ -2,7 +2,7 @@
 
 import os
 import warnings
-from functools import cache, partial
+from functools import cache
 from tempfile import TemporaryDirectory
 
 import pytest
@@ -45,11 +45,6 @@ class TakesTurns(Module):
 
     def configure_optimizers(self):
         return [torch.optim.SGD(each.parameters(), 0.02) for each in (self.network, self.other)]
-
-
-class OverMuon(Module):
-    def configure_optimizers(self):
-        return torch.optim.Muon([self.network.head.weight])
 
 
 class Grows(Module):
@@ -116,22 +111,18 @@ def with_the_hook(rank, **options):
     return checksum, hook.bytes_sent, sum(x.nbytes for x in residuals)
 
 
-def with_fabric(rank, make_optimizers=lambda model: [sgd(model)], **options):
+def with_fabric(rank, **options):
     fabric, network = Fabric(strategy=QuantizedFabricStrategy(**options), accelerator="cpu", devices=3), Network()
     fabric.launch()
-    model, optimizer, *_ = fabric.setup(network, *make_optimizers(network))
+    model, optimizer = fabric.setup(network, sgd(network))
     return train(model, optimizer, rank)
 
 
-def with_local_steps(rank, make_optimizers=lambda model: [sgd(model)], **options):
+def with_local_steps(rank, **options):
     network = Network()
-    model, optimizers = DistributedDataParallel(network), make_optimizers(network)
-    with local_steps(model, optimizers, "quantized", **options):
-        return train(model, optimizers[0], rank)
-
-
-def two_muons(network):
-    return [sgd(network), *(torch.optim.Muon([layer.weight]) for layer in (network.head, network.hidden))]
+    model, optimizer = DistributedDataParallel(network), sgd(network)
+    with local_steps(model, optimizer, "quantized", **options):
+        return train(model, optimizer, rank)
 
 
 def warnings_of(function, *arguments, **options):
@@ -142,11 +133,6 @@ def warnings_of(function, *arguments, **options):
 
 
 def scenarios(rank, folder):
-    loops = {
-        "Trainer": lambda **options: fit(QuantizedStrategy(**options), OverMuon, limit_train_batches=1),
-        "Fabric": partial(with_fabric, rank, two_muons),
-        "local_steps": partial(with_local_steps, rank, two_muons),
-    }
     found = {name: beside_the_reference(rank, **options) for name, options in CASES.items()}
     flat = DistributedDataParallel(nn.ParameterList([torch.zeros(1_000_000), torch.zeros(64, 64)]))
     with pytest.raises(SyncError, match=r"Rank 1 .* differs in error_feedback"):
@@ -158,7 +144,6 @@ def scenarios(rank, folder):
         "hook on nodes": with_the_hook(rank, error_feedback=True, node=rank // 2),
         "stochastic": with_the_hook(rank),
         "other loops": [loop(rank, error_feedback=True) for loop in (with_fabric, with_local_steps)],
-        "warnings": {name: [warnings_of(loop), warnings_of(loop, error_feedback=True)] for name, loop in loops.items()},
         "flat": warnings_of(register_quantized_hook, flat),
         "reports": [fit("quantized", kind).trainer.strategy.report for kind in (Module, Grows)],
     }
@@ -180,7 +165,7 @@ def test_all_ranks_have_the_bits_of_the_reference_after_every_step(case):
 def test_checkpoints_stay_ddps_and_a_resume_starts_without_residuals():
     for found in three_ranks():
         (of_ddp, ours), (history, of_new_residuals) = found["resumed"]
-        assert {*ours} == {*of_ddp, "quantized_settings"}
+        assert {*ours} == {*of_ddp, "quantized_settings", "quantized_optimizers"}
         assert history == of_new_residuals
 
 
@@ -206,14 +191,6 @@ def test_the_residuals_of_a_node_take_at_most_three_bytes_per_parameter_after_dd
     assert 2.9 < first + second <= 3
     assert 2.9 < alone <= 3
     assert three_ranks()[0]["stochastic"][2] == 0
-
-
-@pytest.mark.parametrize("loop", ["Trainer", "Fabric", "local_steps"])
-def test_muon_gets_one_warning_on_the_first_rank_unless_it_has_error_feedback(loop):
-    ((warning,), with_remedy), *others = (found["warnings"][loop] for found in three_ranks())
-    assert warning.startswith("Muon orthogonalizes")
-    assert "error_feedback=True or bits=8" in warning
-    assert [with_remedy, *others] == [[], [[], []], [[], []]]
 
 
 def test_a_large_model_of_flat_parameters_gets_a_warning():

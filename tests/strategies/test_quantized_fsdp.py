@@ -243,7 +243,7 @@ def test_pytorch_lightning_gets_its_own_class():
 
     strategy = pytorch_lightning.Trainer(strategy="quantized_fsdp", accelerator="cpu", devices=2, logger=False).strategy
     assert isinstance(strategy, pytorch_lightning.strategies.ModelParallelStrategy)
-    assert strategy.algorithm.bits == 4
+    assert strategy.algorithm.bits is None
 
 
 def state_of(fitted, module):

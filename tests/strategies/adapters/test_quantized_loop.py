@@ -1,7 +1,6 @@
 """``quantized`` under transformers' Trainer and under Accelerate, with the real libraries."""
 
 import os
-import warnings
 from functools import cache
 from importlib.util import find_spec
 from tempfile import TemporaryDirectory
@@ -63,15 +62,13 @@ def with_transformers(folder):
 
 
 def over_muon(folder, **options):
-    """Return the update of one step of Muon, and the warnings that name it."""
+    """Return the update of one step of Muon."""
     trainer = make_trainer(folder, SlowMoCallback("quantized", **options))
     trainer.args.max_steps, trainer.optimizer = (
         1,
         torch.optim.Muon(p for p in trainer.model.parameters() if p.dim() == 2),
     )
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        return update(trainer), [str(each.message) for each in caught if "Muon" in str(each.message)]
+    return update(trainer)
 
 
 def train_with_hook(model, rank):
@@ -96,7 +93,8 @@ def with_accelerate(rank):
 
 
 def scenarios(rank, folder):
-    muon = [over_muon(f"{folder}/muon", error_feedback=each) for each in (False, True)]
+    settings = {}, {"bits": 8, "error_feedback": True}, {"error_feedback": False}
+    muon = [over_muon(f"{folder}/muon", **each) for each in settings]
     return with_transformers(folder) | {"muon": muon, "accelerate": with_accelerate(rank)}
 
 
@@ -130,14 +128,10 @@ def test_the_callback_reports_one_all_reduce_per_step_of_the_latest_training():
     assert found[4, "report"].bytes_sent < found[8, "report"].bytes_sent < STEPS * found["ddp"].nbytes / 3
 
 
-def test_the_callback_warns_of_muon_unless_it_takes_error_feedback():
-    ((stochastic, (warning,)), (with_feedback, none)), (_, (of_other_rank, _)) = (
-        found["muon"] for found in two_ranks()
-    )
-    assert "error_feedback=True or bits=8" in warning
-    assert not none
-    assert torch.equal(with_feedback, of_other_rank)
-    assert not torch.equal(with_feedback, stochastic)
+def test_the_callback_gives_muon_eight_bits_with_error_feedback():
+    for by_default, with_feedback, stochastic in (found["muon"] for found in two_ranks()):
+        assert torch.equal(by_default, with_feedback)
+        assert not torch.equal(by_default, stochastic)
 
 
 def test_the_hook_finds_ddp_in_what_accelerate_returns():
