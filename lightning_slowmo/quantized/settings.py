@@ -16,6 +16,8 @@ class QuantizedSettings(Algorithm):
     seed: int = 0
     error_feedback: bool | None = None
 
+    _left_open = "bits", "error_feedback"
+
     def __post_init__(self) -> None:
         check("bits", self.bits, isinstance(self.bits, int | None) and self.bits in (4, 8, None), "4 or 8")
         check_integer("seed", self.seed, 0)

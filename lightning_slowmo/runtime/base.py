@@ -54,6 +54,7 @@ class Algorithm(ABC):
     _works_on_shards = False  # whether it may treat each shard as a tensor of its own, although it is not elementwise
     _preset: str | None = None  # the name by which the user has asked for it
     _keywords: tuple[str, ...] = ()  # the settings that were passed beside that name
+    _left_open: tuple[str, ...] = ()  # the settings whose None leaves the value to the run, and so to its checkpoint
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
         """Name the right argument if a paper's symbol is given, as in ``SlowMo(tau=12)``, or another library's name."""

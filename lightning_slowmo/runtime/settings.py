@@ -111,9 +111,13 @@ def resumed(given: Configuration, saved: Mapping[str, Any] | None, report: bool 
     chosen = given
     if given._preset and saved["preset"] in (given._preset, None):
         chosen = _marked(_with_values(given, saved["values"]), given._preset, given._keywords)
+    elif given._left_open and saved["values"]["class"] == type(given).__name__:
+        kept = {name: saved["values"][name] for name in given._left_open if getattr(given, name) is None}
+        chosen = overridden(given, kept)
     before, now = stored(given)["values"], stored(chosen)["values"]
-    if report and (kept := _differences(now, before)):
-        rank_zero_info(f"{given._preset!r} resumes with the settings with which its run was saved: {kept}.")
+    if report and (taken := _differences(now, before)):
+        name = given._preset or type(given).__name__
+        rank_zero_info(f"{name!r} resumes with the settings with which its run was saved: {taken}.")
     if report and (changed := _differences(now, saved["values"], given._keywords)):
         source = f"the defaults of version {saved['defaults_of']}" if "defaults_of" in saved else "the checkpoint's"
         rank_zero_warn(f"The run resumes with other settings than {source}: {changed}. To keep those, pass them.")

@@ -265,7 +265,7 @@ def in_four_pods(rank):
         module, _ = fit(QuantizedStrategy(node=machine), **pods)
     fabric = Fabric(strategy=QuantizedFabricStrategy(node=machine), accelerator="cpu", **pods)
     fabric.launch()
-    model = fabric.setup(Network())
+    model, _ = fabric.setup(network := Network(), torch.optim.SGD(network.parameters()))
     fabric.backward(model(images(rank)[0]))
     return module.history, fabric.strategy.report.bytes_sent, [call.args[0] for call in info.call_args_list]
 

@@ -207,3 +207,12 @@ def test_further_seeds_of_a_row_get_the_settings_of_the_version_that_started_it(
     assert not differing(Record.read(first).settings, settings_in(first.with_name("seed_2"), *typed))
     with pytest.raises(SystemExit, match="seed_1 has a run with"):  # a search compares only runs of equal defaults
         assert Job("", first, typed).done
+
+
+@pytest.mark.parametrize("where", [[], ["trainer=simulated"]])
+def test_a_quantized_run_of_0_17_continues_with_four_bits_everywhere(tmp_path, where):
+    typed = ["experiment=digits/ddp", "strategy=quantized", *where]
+    interrupted(tmp_path, typed, ["strategy.bits=4", "strategy.error_feedback=false"])
+    strategy = continued(tmp_path, *typed).strategy
+    algorithm = strategy.get("algorithm") or strategy
+    assert (algorithm.bits, algorithm.error_feedback) == (4, False)
