@@ -40,7 +40,7 @@ def in_many_pieces(rank, nodes, left_out=None):
         patch.dict(bucket_all_reduce.PIECE_LIMITS, cuda=(450, 450)),
     ):
         model, exchange, calls = Reducer([torch.zeros(s, device=CARD) for s in SHAPES]), dist.all_to_all_single, []
-        register_quantized_hook(model, node=nodes[rank])
+        register_quantized_hook(model, node=nodes[rank], bits=4, error_feedback=False)
         names = dict(zip([*pipeline.hook_streams(CARD), card.current], ("node", "link", "training"), strict=True))
 
         def recording(received, sent, *splits, group, **options):
@@ -62,7 +62,7 @@ def after_an_interrupted_pass(rank):
     """Return the result of a pass that follows one of which only the first bucket was launched, and that bucket."""
     with PretendWithStreams() as card:
         model = Reducer([torch.zeros(shape, device=CARD) for shape in SHAPES])
-        register_quantized_hook(model, node=NODES[0][rank])
+        register_quantized_hook(model, node=NODES[0][rank], bits=4, error_feedback=False)
         first = torch.full([64 * 20], float(rank), device=CARD)
         model.launch(0, first, [3], last=False)
         result = model.backward([g.to(CARD) for g in gradients_of(rank, 1)], BUCKETS)

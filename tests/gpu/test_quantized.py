@@ -37,7 +37,7 @@ def on_emulated_gpus(rank):
         for per_node in (1, 2, 3):
             model = Reducer([torch.zeros(shape, device=CARD) for shape in SHAPES])
             with patch.object(distributed_c10d, "new_group", wraps=distributed_c10d.new_group) as new_group:
-                register_quantized_hook(model, node=rank // per_node)
+                register_quantized_hook(model, node=rank // per_node, bits=4, error_feedback=False)
             options = [call.kwargs["pg_options"] for call in new_group.call_args_list]
             gradients = [[g.to(CARD) for g in gradients_of(rank, step)] for step in range(3)]
             with patch.object(threading.Thread, "start") as start:
@@ -59,7 +59,7 @@ def on_emulated_gpus(rank):
 def with_error_feedback(rank, device):
     """Return the results of four steps on nodes of two, with new buckets from the second step on."""
     model = Reducer([torch.zeros(shape, device=device) for shape in SHAPES])
-    register_quantized_hook(model, node=rank // 2, error_feedback=True)
+    register_quantized_hook(model, node=rank // 2)  # which finds no optimizer, and so takes error feedback
     gradients = [[g.to(device) for g in gradients_of(rank, step)] for step in range(4)]
     results = [model.backward(gradients[0], [range(5)])]
     results += [model.backward(each, [(4, 3), (2, 1, 0)]) for each in gradients[1:]]
@@ -109,7 +109,11 @@ def on_unequal_nodes(rank):
     found = {}
     for nodes in UNEQUAL_NODES:
         model = Reducer([torch.zeros(shape) for shape in SHAPES])
-        hook, send, crossed = register_quantized_hook(model, node=nodes[rank]), dist.ProcessGroup.send, []
+        hook, send, crossed = (
+            register_quantized_hook(model, node=nodes[rank], bits=4, error_feedback=False),
+            dist.ProcessGroup.send,
+            [],
+        )
 
         def counting(group, tensors, peer, tag, nodes=nodes, send=send, crossed=crossed):
             crossed.append(tensors[0].nbytes * (nodes[dist.get_global_rank(group, peer)] != nodes[rank]))

@@ -111,7 +111,7 @@ def all_reduce_shards(rank):
     ):
         for layer in layers:
             layer.weight = nn.Parameter(DTensor(local_shard(weight).to(CARD), weight._spec, requires_grad=False))
-        register_quantized_fsdp_hook(layers, mesh, bits=8)
+        register_quantized_fsdp_hook(layers, mesh, bits=8, error_feedback=False)
         streams, (first, *later) = [torch.cuda.Stream(CARD) for _ in layers], own.to(CARD)
         means = [backward_as_fsdp(layers, first, streams)]  # which copies a constant to the GPU
         card.waits = nccl.launched = 0

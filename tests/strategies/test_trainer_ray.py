@@ -31,7 +31,7 @@ def train(config):
     from lightning_slowmo import register_quantized_hook
 
     model, rank = prepare_model(torch.nn.Linear(128, 128, bias=False)), ray.train.get_context().get_world_rank()
-    hook = register_quantized_hook(model)
+    hook = register_quantized_hook(model, bits=4)
     model(torch.full((128,), rank + 1.0)).sum().backward()
     torch.save((model.module.weight.grad, hook.bytes_sent), f"{config['folder']}/{rank}.pt")
 
