@@ -6,10 +6,10 @@ import traceback
 import warnings
 from functools import cache
 from itertools import combinations
+from unittest.mock import patch
 
 import pytest
 import torch
-from lightning import Fabric
 from lightning.pytorch.callbacks import LambdaCallback
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.plugins import MixedPrecision
@@ -77,24 +77,20 @@ def fit_cases(rank, cases, per_node=2):
 
 
 class Shampoo(torch.optim.SGD):
-    """Has the name of a preconditioner."""
+    def step(self, closure=None):
+        return super().step(closure)
 
 
-def warnings_of_a_preconditioner():
-    """Return the warnings of a fit, and of Fabric's set-up."""
-    module, strategy = Module(), QuantizedModelParallelFabricStrategy()
+def first_lines_under_an_unknown_optimizer():
+    module = Module()
     module.configure_optimizers = lambda: Shampoo(module.parameters())
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with patch("lightning_slowmo.quantized.bucket_all_reduce.rank_zero_info") as info:
         on_two_nodes("quantized_fsdp", max_steps=1).fit(module, loader())
-        fabric = Fabric(strategy=strategy, accelerator="cpu", devices=2, num_nodes=2)
-        fabric.launch()
-        fabric.setup_optimizers(module.configure_optimizers())
-    return [str(each.message) for each in caught if "Shampoo" in str(each.message)]
+    return [call.args[0] for call in info.call_args_list]
 
 
 def fit_quick_cases(rank):
-    return fit_cases(rank, QUICK) | {"warnings": warnings_of_a_preconditioner()}
+    return fit_cases(rank, QUICK) | {"first lines": first_lines_under_an_unknown_optimizer()}
 
 
 @cache
@@ -162,8 +158,10 @@ def test_error_feedback_makes_the_errors_of_successive_steps_cancel_in_as_many_b
     assert ranks_of("error feedback")[0]["report"] == ranks_of("plain")[0]["report"]
 
 
-def test_the_trainer_and_fabric_warn_of_a_preconditioner_on_the_first_rank():
-    assert [len(found["warnings"]) for found in fits(True)] == [2, 0, 0, 0]
+def test_the_first_rank_says_that_an_unknown_optimizer_gets_eight_bits_with_error_feedback():
+    (line,), *others = (found["first lines"] for found in fits(True))
+    assert "8 bits with error feedback on 2 workers of 2 processes, because Shampoo is not known" in line
+    assert not any(others)
 
 
 def test_accumulation_sends_no_more_bytes():
