@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from benchmarks.result_rows import Row
 from docs.figures.accuracy import as_code, task_rows
-from docs.figures.tables import in_percent, markdown, mean, paired, sources, stamped, versus
+from docs.figures.tables import by_seed, in_percent, load, markdown, mean, paired, sources, stamped, versus
 
 SETTINGS = {
     "8 workers": ("pretraining", 1),
@@ -16,12 +16,22 @@ SETTINGS = {
 
 STRATEGIES = "quantized", "lean", "slowmo"
 
+OUTER_STEPS = {
+    "diloco, every 30": "`diloco`",
+    "sparse_loco, senders": "`sparse_loco`",
+    "sparse_loco, workers": '`sparse_loco` with `divide_by="workers"`',
+}
+"""The label of each row of ``outer_steps.jsonl``. Those runs had another CPU, so the file has DDP's runs on it too."""
+
 
 def above_ddp(strategy: str, task: str = "pretraining", factor: float = 1) -> tuple[list[Row], list[Row]]:
     """Return a strategy's runs and DDP's at its best rate, with their losses in percent of DDP's.
 
     DDP's weights depend only on the total batch, so its runs with 8 workers also stand for 32.
     """
+    if (task, factor) == ("pretraining", 1) and strategy in OUTER_STEPS:
+        runs, ddp = (load("accuracy/outer_steps", strategy=name) for name in (strategy, "ddp"))
+        return in_percent(runs, ddp, "value")
     ddp = task_rows(task, strategy="ddp") or task_rows("pretraining", strategy="ddp")
     return in_percent(task_rows(task, factor, strategy=strategy), ddp, "value")
 
@@ -38,3 +48,15 @@ def table() -> str:
     sent = (mean(task_rows("pretraining", strategy=name), "mb_sent", 0, interval=False) for name in STRATEGIES)
     lines.append(("MB sent by each of 8 workers", *sent, ""))
     return stamped(markdown(("setting", *map(as_code, STRATEGIES), "seeds"), lines), shown)
+
+
+def outer_steps() -> str:
+    """Return the loss and the bytes of ``diloco``, and of both rules of ``sparse_loco``."""
+    lines, shown = [], []
+    for name, label in {"ddp": "`ddp`", **OUTER_STEPS}.items():
+        runs = load("accuracy/outer_steps", strategy=name)
+        losses = ", ".join(f"{loss:.3f}" for _, loss in sorted(by_seed(runs, "value").items()))
+        gap = versus(*above_ddp(name), "value", 1) if name in OUTER_STEPS else ""
+        lines.append((label, losses, gap, mean(runs, "mb_sent", 0, interval=False)))
+        shown += runs
+    return stamped(markdown(("strategy", "loss of each seed", "above DDP, %", "MB sent per worker"), lines), shown)
