@@ -687,3 +687,15 @@ def test_a_diverged_model_is_scored_without_an_error(scale, perplexity, folder):
     (metrics,) = trainer.test(module, datamodule=data, verbose=False)
     assert metrics["test/perplexity"] == pytest.approx(perplexity, nan_ok=True)
     assert metrics["test/bleu"] < 1
+
+
+def test_muon_trains_the_layers_matrices_and_leaves_the_tied_embedding_to_adamw(folder):
+    from recipes.training.muon import Muon
+
+    network, data, trainer = build(str(folder), "auto", {"val_beam": None}, devices=1, max_steps=2, limit_val_batches=0)
+    network.optimizer = Muon
+    trainer.fit(network, datamodule=data)
+    state = trainer.optimizers[0].state
+    assert {p for p in network.parameters() if "momentum_buffer" in state[p]} == {
+        p for p in network.parameters() if p.dim() == 2 and p is not network.network.encoder.embed_tokens.weight
+    }
