@@ -1,5 +1,7 @@
 from . import compression as compression
 from . import pl as pl
+from . import presets as presets
+from . import runtime as runtime
 from . import topology as topology
 from .algorithms.all_reduce import AllReduce as AllReduce
 from .algorithms.apmsqueeze import APMSqueeze as APMSqueeze

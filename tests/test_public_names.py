@@ -1,5 +1,7 @@
 """Nothing becomes public by accident."""
 
+import subprocess
+import sys
 from dataclasses import dataclass
 
 import pytest
@@ -26,6 +28,13 @@ def test_every_public_name_argument_and_flag_is_listed_on_purpose():
 def test_every_listed_name_still_exists():
     listed = entries(public_names.LISTED.read_text().splitlines())
     assert not sorted(listed - entries(public_names.lines())), "Users' programs may have these names."
+
+
+@pytest.mark.processes
+def test_the_paths_of_the_reference_resolve_after_a_bare_import():
+    paths = "runtime.base.Runtime runtime.outer_loop.OuterLoop presets.PRESETS topology.make compression.Sign"
+    program = "import lightning_slowmo\n" + "\n".join(f"lightning_slowmo.{path}" for path in paths.split())
+    subprocess.run([sys.executable, "-c", program], check=True, cwd=public_names.ROOT, timeout=200)
 
 
 def test_a_new_export_argument_flag_and_documented_member_are_found(monkeypatch, tmp_path):

@@ -52,6 +52,7 @@ class Module(L.LightningModule):
     def __init__(self, optimizer=SGD, number=0):
         super().__init__()
         self.optimizer, self.number, self.validated, self.poisoned = optimizer, number, [], False
+        self.reduces, self.reduced = False, set()
         self.words, self.norm = nn.Embedding(WORDS, WIDTH), nn.LayerNorm(WIDTH)
         self.up, self.down = nn.Linear(WIDTH, 6), nn.Linear(6, WIDTH)
         self.score, self.out = nn.Linear(WIDTH, 1), nn.Linear(WIDTH, WORDS)
@@ -81,6 +82,8 @@ class Module(L.LightningModule):
         return loss + (self.score(hidden) * self.scale.sum() - 1).square().mean()
 
     def training_step(self, tokens, _):
+        if self.reduces:
+            self.reduced.add(float(self.trainer.strategy.reduce(torch.tensor(float(self.global_rank)))))
         return self(tokens) * (float("nan") if self.poisoned and self.trainer.global_step == 5 else 1)
 
     def on_train_start(self):
@@ -169,7 +172,7 @@ def fit(
 ):
     worker, place = divmod(rank, sizes[1] * sizes[2])
     module = Module(optimizer, worker + 100 * place)
-    module.poisoned = poisoned and rank == 2
+    module.poisoned, module.reduces = poisoned and rank == 2, "local_metrics" in options
     place, places = place // sizes[2], sizes[1]
     strategy = SlowMoModelParallelStrategy(
         algorithm, *sizes, sync_timeout=60 * busy(), weight=weights[worker], **options
@@ -183,6 +186,7 @@ def fit(
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         fitting.fit(module, *loaders, ckpt_path=f"{folder}/{resume}/{at}.ckpt" if resume else None)
+    assert module.reduced == ({rank} if module.reduces else set())
     if save:
         fitting.save_checkpoint(f"{folder}/{save}/ended.ckpt")
     texts = [str(warning.message) for warning in caught]

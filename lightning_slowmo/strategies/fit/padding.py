@@ -160,8 +160,7 @@ class Padding:
         if len(rows) == 1 or fetcher is None:
             return
         lengths, streams, exhausted = zip(*rows, strict=True)
-        are_equal = self._strategy.options.equal_streams and len(set(lengths)) == 1
-        self._has_streams, self._padded = any(streams) and not are_equal, None
+        self._has_streams, self._padded = any(streams) and not self._strategy.options.equal_streams, None
         repeats, self._resumed_repeats = self._resumed_repeats if loop.restarting else 0, 0
         if fetcher.done and not all(exhausted):  # a loader with a state may have resumed after its last batch
             repeats += 1
