@@ -25,7 +25,7 @@ from docs.figures.tables import (
 
 OVER_ADAM = "allreduce_adam", "apmsqueeze"
 QUANTIZED = "quantized", "quantized, 8 bits"
-ROUNDINGS = "quantized", "quantized, error feedback", "quantized, 8 bits"
+ROUNDINGS = "quantized", "quantized, 4 bits", "quantized, 8 bits"
 
 
 # The end of training --------------------------------------------------------------------------------------------------
@@ -121,7 +121,7 @@ def over_muon() -> str:
         "`burgers_muon`, a quarter of the rate": task_rows("burgers_muon", 0.25),
         "`burgers_spikes`, over Adam": task_rows("burgers_spikes"),
     }
-    strategies, lines, shown = (*ROUNDINGS, "lean", "slowmo", "slowmo, 3 bits"), [], []
+    strategies, lines, shown = (*ROUNDINGS, "quantized, error feedback", "lean", "slowmo", "slowmo, 3 bits"), [], []
     for label, rows in settings.items():
         runs = grouped(rows, "strategy")
         gaps = (versus(*in_percent(runs.get(name, []), runs["ddp"], "value"), "value", 1) for name in strategies)

@@ -162,11 +162,6 @@ def task_lead(task: str, strategy: str) -> float:
     return -task_gap(task, strategy)
 
 
-def costly_tasks() -> int:
-    """Count the tasks in which ``quantized`` is at least 1 % worse than DDP."""
-    return sum(task_gap(task) >= 1 for task in TEN)
-
-
 def tasks_of_lean(side: str) -> int:
     """Count the tasks in which ``lean`` is measurably ``ahead`` of DDP, or ``behind`` it."""
     gaps = {task: _gap(accuracy.task_rows(task), "lean") for task in TEN}

@@ -39,7 +39,9 @@ def figures() -> list[Row]:
     for name in ADVICE:
         gaps = {
             "fine-tuning": paired(*fine_tuning.above_ddp(name), "loss"),
-            "pretraining": paired(*pretraining.above_ddp(name), "value"),
+            "pretraining": paired(
+                *pretraining.above_ddp("quantized, 4 bits" if name == "quantized" else name), "value"
+            ),
         }
         losses = {task: gap and (_rounded(gap.mean), _rounded(gap.half)) for task, gap in gaps.items()}
         rows.append({"strategy": name, "slowdown": _rounded(slowdowns[name]), **losses})

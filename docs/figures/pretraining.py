@@ -14,7 +14,7 @@ SETTINGS = {
 }
 """Each setting's task, and the factor on its learning rate."""
 
-STRATEGIES = "quantized", "lean", "slowmo"
+STRATEGIES = "quantized, 4 bits", "lean", "slowmo"
 
 OUTER_STEPS = {
     "diloco, every 30": "`diloco`",
