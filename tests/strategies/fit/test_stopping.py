@@ -77,7 +77,7 @@ def test_all_workers_act_at_the_same_step(tmp_path):
     assert first["metrics"] == second["metrics"] in [(20, [step], "") for step in until_the_sync]
     assert first["SIGTERM"] == second["SIGTERM"] in [(step, [], "SIGTERMException") for step in until_the_sync]
     assert "slowmo" in torch.load(tmp_path / "SIGTERM" / f"step={first['SIGTERM'][0]}.ckpt", weights_only=True)
-    assert first["clock"][0] == 20
+    assert first["clock"][0] == second["clock"][0] == 23  # the batches of the longer loader
     assert first["error"] == (4, [], "ValueError")
     assert second["error"][2] == "SyncError"
 
