@@ -53,7 +53,7 @@ ALGORITHMS = {name: shortened(name) for name in ls.PRESETS} | {
     "over local steps": ls.SlowMo(ls.LocalSGD(2), 6, compressor=ls.Uniform(4)),
     "over all-reduce": ls.SlowMo(ls.AllReduce(), 4),
     "over SQuARM": ls.SlowMo(ls.SQuARM(sync_every=2), 6),
-    "quantized": ls.Quantized(),
+    "quantized": ls.Quantized(4),
     "without average": ls.SlowMo(ls.Gossip(), 4, average=False),
 }
 IN_EVERY_LOOP = "slowmo", "slowmo_osgp", "lean in stages", "lean over Adam", "post-local", "apmsqueeze"
