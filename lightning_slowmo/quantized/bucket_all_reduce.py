@@ -41,16 +41,17 @@ class BucketAllReduce:
         node: a name or number that the processes behind one link share; None for the machine.
 
     Attributes:
+        device: the device of the gradients.
         workers: the ranks of each worker in ``group``.
         residuals: the residuals of error feedback.
     """
 
     def __init__(self, config: QuantizedSettings, parameters: Sequence[Tensor], group: Any, node: Hashable) -> None:
-        self._config, self._parameters, self._device = config, parameters, _device_of(parameters)
+        self._config, self._parameters, self.device = config, parameters, _device_of(parameters)
         self._all_reduce, self.residuals = QuantizedAllReduce(config, parameters), ResidualStore()
-        self.workers = _find_workers(group, self._device, config, node)
-        kind = ThreadedTransport if self._device.type == "cpu" else Transport
-        self._transport = kind(group, self.workers, self._device)
+        self.workers = _find_workers(group, self.device, config, node)
+        kind = ThreadedTransport if self.device.type == "cpu" else Transport
+        self._transport = kind(group, self.workers, self.device)
         self._dtypes = {dtype.to_real() for p in parameters for dtype in (p.dtype, p.grad_dtype) if dtype}
         own = next(ranks for ranks in self.workers if group.rank() in ranks)
         self._place = Placement(tuple(map(len, self.workers)), len(own)) if group.size() > 1 else None
@@ -61,7 +62,7 @@ class BucketAllReduce:
         """Take the precision for some kinds of optimizers, and check its kernels. This precedes the first pass."""
         self._all_reduce = QuantizedAllReduce(self._config, self._parameters, tables, is_elementwise(kinds))
         if self._place:
-            self._all_reduce._prepare(self._place, self._device, self._dtypes)
+            self._all_reduce._prepare(self._place, self.device, self._dtypes)
         self._pieces.clear()
         self.residuals.restart()
 
@@ -89,7 +90,7 @@ class BucketAllReduce:
             )
         self._transport._abandon()
         self.residuals.begin_pass(passes_before_rebuild)
-        self._words = self._all_reduce.draw(number, self._transport.worker, self._device)
+        self._words = self._all_reduce.draw(number, self._transport.worker, self.device)
 
     def launch(self, index: int, parameters: Sequence[Tensor], gradients: Tensor, flush: bool = True) -> Future[Tensor]:
         """Collective: start to overwrite a bucket with its mean. All ranks must launch their buckets in one order.

@@ -81,7 +81,7 @@ class QuantizedHook(ResumableHook):
 
     @override
     def _maximum(self, value: int) -> int:
-        values = torch.tensor([value], device=self._all_reduce._device)
+        values = torch.tensor([value], device=self._all_reduce.device)
         dist.all_reduce(values, dist.ReduceOp.MAX, group=self._group)
         return int(values)
 

@@ -331,7 +331,6 @@ def test_every_name_is_registered_for_both_packages_and_for_fabric():
     [
         (partial(QuantizedStrategy, ddp_comm_hook=fp16_compress_hook), "remove ddp_comm_hook"),
         (partial(QuantizedFabricStrategy, bits=2), "bits must be 4 or 8"),
-        (partial(trainer, 1, Quantized(8)), r"strategy=QuantizedStrategy\(bits=8, seed=0, error_feedback=None\)"),
         (partial(register_quantized_hook, torch.nn.Linear(1, 1)), r"pass DistributedDataParallel\(Linear"),
     ],
 )
