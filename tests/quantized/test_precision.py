@@ -1,9 +1,9 @@
 """``quantized`` chooses its precision from the optimizers in every loop, and a resume keeps that choice."""
 
-import logging
 import weakref
 from functools import cache, partial
 from tempfile import TemporaryDirectory
+from unittest.mock import patch
 
 import lightning as L
 import pytest
@@ -259,10 +259,10 @@ def simulated(config, kinds):
 
 
 @pytest.mark.core
-def test_simulated_workers_choose_for_all_optimizers_and_say_why(caplog):
-    with caplog.at_level(logging.INFO):
+def test_simulated_workers_choose_for_all_optimizers_and_say_why():
+    with patch("lightning_slowmo.algorithms.quantized.rank_zero_info") as info:
         over_adam, over_muon = simulated(Quantized(), (Adam, Adam)), simulated(Quantized(), (Adam, Muon))
-    assert [message for message in caplog.messages if message.startswith("Quantized")] == [
+    assert [call.args[0] for call in info.call_args_list] == [
         "Quantized all-reduce in 4 bits (8 for embedding tables) on 2 simulated workers, because Adam is elementwise",
         "Quantized all-reduce in 8 bits with error feedback on 2 simulated workers, because Muon is not known to be "
         "elementwise",

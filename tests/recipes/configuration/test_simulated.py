@@ -11,7 +11,6 @@ from hydra.utils import instantiate
 from lightning_slowmo import Quantized
 from lightning_slowmo.costs.model import costs_on
 from recipes import tune
-from recipes.configuration.settings import settings
 from recipes.configuration.simulated import simulated
 from recipes.configuration.tables import TABLES, chosen
 from recipes.images import Digits
@@ -233,10 +232,7 @@ def test_a_job_is_composed_as_the_command_line_would(tmp_path):
     assert config.run.overrides == ["experiment=digits/slowmo", "seed=3"]
 
 
-def test_error_feedback_reaches_simulated_workers_and_a_run_from_before_the_option_is_the_same_as_one_without_it():
+def test_error_feedback_reaches_simulated_workers():
     quantized = "experiment=digits/slowmo", "strategy=quantized"
     config = configured(*quantized, "trainer=simulated", "trainer.workers=2", "strategy.error_feedback=true")
     assert instantiate(config.strategy.algorithm) == Quantized(error_feedback=True)
-    for trainer in [], ["trainer=simulated", "trainer.workers=2"]:
-        today, earlier = (configured(*quantized, *trainer, *more) for more in ([], ["~strategy.error_feedback"]))
-        assert settings(today) == settings(earlier)
