@@ -540,7 +540,7 @@ def test_hugging_faces_trainer_trains_evaluates_and_resumes(tmp_path):
     pytest.importorskip("accelerate")
     results = run_trainers(2, train_language_model, str(tmp_path))
     for found, written in results:
-        assert written == ["checkpoint-5"]  # all ranks have asked for it
+        assert written == ["checkpoint-5"]  # at the evaluation, where all hear of it
         assert distance(found["allreduce"][0], found["ddp"][0]) < 1e-5
         assert found["whole"] == found["resumed"]
         for name, (weights, losses, loss) in found.items():

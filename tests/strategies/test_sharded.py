@@ -304,9 +304,10 @@ def test_nan_in_one_worker_is_skipped_by_all_of_its_processes(trained):
 
 @pytest.mark.processes
 def test_workers_may_have_different_numbers_of_batches(trained):
-    found = [found["fewer batches for a worker"] for found in trained[1]]
-    assert all(each[:3] == found[0][:3] for each in found)
-    assert all(other["fewer batches for a process"][:3] == found[0][:3] for other in trained[1])
+    for name in "fewer batches for a worker", "fewer batches for a process":
+        found = [found[name] for found in trained[1]]
+        assert all(each[:3] == found[0][:3] for each in found)
+        assert found[0][0] != trained[1][0]["SGD"][0]  # the shorter loaders repeat their own batches
 
 
 @pytest.mark.processes

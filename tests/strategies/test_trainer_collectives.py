@@ -69,11 +69,11 @@ def test_64_steps_of_which_every_16th_syncs_cost_4_syncs_plus_start_and_end():
             # At the start the workers compare buffers and parameters, and at the end they wait for one another and
             # compare them again. Each sync is one header, and one mean as the model fits one bucket. The first sync
             # gathers two objects, and the guard one at syncs 1, 2 and 4 and at the end.
-            # One more ends the start-up checks.
+            # One more ends the start-up checks, and three compare the parameters outside the model.
             # Nothing else: Lightning's broadcast of its SIGTERM flag before every batch would be 64 more.
-            assert counts == {"gather": 2 + 4 + 5 + (2 + 4) + 1, "allreduce": 4}, counts
+            assert counts == {"gather": 2 + 4 + 5 + (2 + 4) + 1 + 3, "allreduce": 4}, counts
             for step, (before, after) in enumerate(pairwise(at_batches), start=2):
-                gathers = {16: 4, 32: 2, 48: 1, 64: 2}.get(step, 0)
+                gathers = {16: 5, 32: 2, 48: 1, 64: 2}.get(step, 0)
                 assert after - before == Counter(gather=gathers, allreduce=step % SYNC_EVERY == 0), step
             assert len(at_batches) == STEPS
             assert not left

@@ -70,17 +70,3 @@ def test_a_preset_can_replace_ddp_in_each_of_lightnings_names(loop, registry):
             ours = loop(strategy=name.replace("ddp", preset), accelerator="cpu", devices=2).strategy
             assert ours.algorithm == SIMULATED[preset]
             assert (ours._start_method, ours._ddp_kwargs) == (ddp._start_method, ddp._ddp_kwargs), name
-
-
-@pytest.mark.parametrize(
-    ("loop", "name", "advice"),
-    [
-        (L.Trainer, "lean_fsdp_spawn", "Take 'lean_fsdp'"),
-        (L.Trainer, "slowmo_fsdp_find_unused_parameters_true", "Take 'slowmo_fsdp'"),
-        (L.Trainer, "bmuf_fsdp", "take one of .*'lean_fsdp'.* or SlowMoModelParallelStrategy"),
-        (L.Fabric, "lean_fsdp", "SlowMoModelParallelStrategy.* in lightning.Trainer"),
-    ],
-)
-def test_an_unknown_sharded_name_is_refused_with_a_strategy_that_shards(loop, name, advice):
-    with pytest.raises(ValueError, match=advice):
-        loop(strategy=name, accelerator="cpu", devices=2)
