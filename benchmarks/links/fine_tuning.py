@@ -35,8 +35,12 @@ TORCH_HOOKS: dict[str, Callable[[], tuple[Any, Callable]]] = {
     "ddp_fp16": lambda: (None, fp16_compress_hook),
     "ddp_powersgd": lambda: (PowerSGDState(None, matrix_approximation_rank=4, start_powerSGD_iter=2), powerSGD_hook),
 }
-BITS = {"quantized": 4, "quantized_8_bits": 8}
-EVERY_STEP = "ddp", *TORCH_HOOKS, *BITS
+QUANTIZED: dict[str, dict[str, Any]] = {
+    "quantized": {},
+    "quantized_8_bits": {"bits": 8},
+    "quantized_8_bits_error_feedback": {"bits": 8, "error_feedback": True},
+}
+EVERY_STEP = "ddp", *TORCH_HOOKS, *QUANTIZED
 """The strategies that run within DDP. Any other name is a preset or a configuration of local steps."""
 
 ONE_BUCKET_MB = 100_000
@@ -170,8 +174,8 @@ def make_trainer(run: Run, steps: int) -> transformers.Trainer:
     model = transformers.AutoModelForCausalLM.from_pretrained(run.folder, local_files_only=True)
     trainer = transformers.Trainer(model, arguments, train_dataset=data[:split], eval_dataset=data[split:])
     trainer.remove_callback(transformers.PrinterCallback)
-    if run.strategy in BITS:
-        trainer.add_callback(SlowMoCallback("quantized", bits=BITS[run.strategy], seed=run.seed))
+    if run.strategy in QUANTIZED:
+        trainer.add_callback(SlowMoCallback("quantized", seed=run.seed, **QUANTIZED[run.strategy]))
     elif run.strategy in TORCH_HOOKS:
         trainer.add_callback(TorchHook(trainer, run.strategy))
     elif run.strategy != "ddp":
