@@ -79,7 +79,7 @@ def fit(kind, features, strategy, folder):
     checkpoint, options = None, {"find_unused_parameters": True, "gradient_as_bucket_view": "bucket view" in features}
     options |= {"broadcast_buffers": False} if "local buffers" in features else {}
     for epochs in (1, 2) if "resume" in features else (2,):
-        model = kind(features, dist.get_rank(), steps=2, even=True)
+        model = kind(features, dist.get_rank(), steps=2, for_ddp=True)
         settings = {"accumulate_grad_batches": model.accumulation, "limit_val_batches": int("validation" in features)}
         if "scaler" in features:
             settings["plugins"] = [MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", init_scale=4.0))]
@@ -105,9 +105,10 @@ def search(rank, seeds, folder):
         narrow = {name: value for name, value in draw(seed).items() if name != "max_norm"}  # its table fills a group
         wide = draw_wide(seed)
         bits = 8 if "8 bits" in wide else 4
+        quantized = partial(QuantizedStrategy, bits, error_feedback=False)  # also under an optimizer of its own
         comparisons = (
             (Model, narrow, DDPStrategy, QuantizedStrategy),
-            (WideModel, wide, partial(ReferenceDDP, bits), partial(QuantizedStrategy, bits, bucket_cap_mb=0.001)),
+            (WideModel, wide, partial(ReferenceDDP, bits), partial(quantized, bucket_cap_mb=0.001)),
         )
         for comparison in comparisons:
             if names := differences(*comparison, folder):
