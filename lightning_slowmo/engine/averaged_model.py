@@ -20,7 +20,7 @@ from lightning_slowmo.communication.equal_tensors import broadcast_if_different,
 from lightning_slowmo.communication.layout import local_shard
 from lightning_slowmo.communication.workers import SyncError, Workers
 from lightning_slowmo.engine.merged_adapters import MergedAdapters
-from lightning_slowmo.engine.moving_averages import FRAMEWORKS, moving_averages
+from lightning_slowmo.engine.moving_averages import FRAMEWORKS, moving_averages, resembles_weights
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.single_writer import save_replicas_from_lowest_rank
 from lightning_slowmo.engine.tensors.frozen import FrozenWeights
@@ -150,16 +150,19 @@ class AveragedModel:
         if self.owners:
             self.average_copies(self.owners)
 
-    @torch.no_grad()
     def include(self, owners: Sequence[Any]) -> None:
         """Average the moving averages that these objects keep, whenever the average is loaded."""
         self.owners = owners
 
+    @torch.no_grad()
     def average_copies(self, owners: Iterable[Any]) -> None:
         """Collective: average the copies of the weights that these objects keep on all ranks. They stay averaged."""
         copies = moving_averages(self.replica, owners)
-        rows = self.workers.gather_objects({path: [[*t.shape] for t in copy] for path, copy in copies.items()})
+        own = {path: [[*t.shape] for t in copy] for path, copy in copies.items()}
+        similar = [path for path, copy in copies.items() if resembles_weights(self.replica, copy)]
+        rows, similar_by_rank = zip(*self.workers.gather_objects((own, similar)), strict=True)
         paths = [path for path, shapes in rows[0].items() if all(row.get(path) == shapes for row in rows)]
+        paths = [path for path in paths if any(path in each for each in similar_by_rank)]
         if not paths:
             return
         groups = [self._differing([*dict.fromkeys(t for path in paths for t in copies[path])])]

@@ -4,7 +4,8 @@ Under DDP such a copy is the same on all ranks. It is linear in the weights, so 
 copy that the averaged model would have given.
 
 A copy is a module, a dictionary or a list whose tensors all have the shapes of the model's, and which covers more than
-half of what an optimizer trains. A single tensor of such a shape is not one: it may be a rank's own data.
+half of what an optimizer trains. A single tensor of such a shape is not one: it may be a rank's own data. Nor are
+tensors that do not correlate with the weights, such as recorded gradients or masks.
 """
 
 from __future__ import annotations
@@ -14,9 +15,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from types import ModuleType
 from typing import Any
 
+import torch
 from torch import Size, Tensor
 from torch.nn import Module, Parameter
 
+from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.engine.replica import Replica
 
 DEPTH, BREADTH = 4, 64
@@ -24,6 +27,9 @@ DEPTH, BREADTH = 4, 64
 
 FRAMEWORKS = {"lightning", "lightning_fabric", "pytorch_lightning", "lightning_slowmo", "torch", "transformers"}
 """The packages whose objects, such as a Trainer or an optimizer, are not searched."""
+
+SAMPLE, LEAST_COSINE = 4096, 0.1
+"""The elements of each tensor that are compared with the weights, and the correlation from which they are a copy."""
 
 _OF_EVERY_MODULE = vars(Module()).keys()
 
@@ -36,6 +42,22 @@ def moving_averages(replica: Replica, owners: Iterable[Any]) -> dict[str, list[T
             if copy := _as_copy(replica, tensors):
                 found[path] += copy
     return found
+
+
+def resembles_weights(replica: Replica, copy: Iterable[Tensor]) -> bool:
+    """Return whether tensors in any order correlate with the weights; True if their shards cannot be compared."""
+    ours, theirs = _sums_by_shape(replica.parameters()), _sums_by_shape(copy)
+    if not (shapes := [shape for shape in theirs if shape in ours]):
+        return True
+    first, second = (torch.cat([sums[shape] for shape in shapes]) for sums in (ours, theirs))
+    return bool(torch.cosine_similarity(first, second, dim=0) > LEAST_COSINE)
+
+
+def _sums_by_shape(tensors: Iterable[Tensor]) -> dict[Size, Tensor]:
+    sums: dict[Size, Tensor] = {}
+    for t in (local_tensor(t.detach()) for t in tensors if t.is_floating_point()):
+        sums[t.shape] = sums.get(t.shape, 0) + t.flatten()[:SAMPLE].float()
+    return {shape: total.cpu() for shape, total in sums.items()}
 
 
 def _attributes(owner: Any) -> Mapping[Any, Any]:

@@ -1,6 +1,7 @@
 """A model with the features of large ones, its fit under ``quantized_fsdp``, and exact HSDP's gradients beside it."""
 
 import os
+from collections import deque
 from functools import cache
 
 import torch
@@ -105,7 +106,8 @@ class Module(L.LightningModule):
 
     def __init__(self, features=(), seed=0):
         super().__init__()
-        self.net, self.batches, self.weights, self.gradients = Network(features, seed), {}, [], []
+        self.net, self.batches, self.gradients = Network(features, seed), {}, []
+        self.weights = deque()  # in a list, they would be averaged as copies of the weights
 
     def configure_model(self):
         if isinstance(self.net, FSDPModule):

@@ -46,6 +46,14 @@ class EMA(Callback):
         self.weights = state
 
 
+class Recorder(Callback):
+    """Keeps its rank's own tensors, which have the shapes of the weights."""
+
+    def on_train_start(self, trainer, module):
+        self.gradients = [-(1 + trainer.global_rank) * p.detach() for p in module.parameters()]
+        self.first = [t.tolist() for t in self.gradients]
+
+
 def listed(tensors):
     return [t.double().flatten().tolist() for t in tensors.values()]
 
@@ -73,6 +81,8 @@ def export(rank, folder):
     fit(rank, Regression(), resumed := EMA(), ModelCheckpoint(f"{folder}/b"), resume=f"{folder}/epoch=0.ckpt")
     found["emas"] = listed(ema.weights), listed(resumed.weights)
     fit(rank, module := Adapted(), validates=True)
+    fit(rank, Regression(), recorder := Recorder(), validates=True)
+    found["recorded"] = recorder.first, [t.tolist() for t in recorder.gradients]
     found["damage"] = module.net[0].damage()
     found["saved"] = [torch.load(f"{folder}/epoch={epoch}.ckpt") for epoch in range(3)]
     found["saved"] = [(listed(each["state_dict"]), listed(each["callbacks"]["EMA"])) for each in found["saved"]]
@@ -108,6 +118,10 @@ def test_a_callbacks_moving_average_is_that_of_the_averaged_model_and_resumes_ex
     fit(None, Regression(), expected := Averaged())
     assert distance(found["saved"][-1][1], listed(expected.weights)) < 1e-6
     assert found["emas"][0] == found["emas"][1]
+
+
+def test_tensors_that_only_have_the_shapes_of_the_weights_stay_each_ranks_own(found):
+    assert found["recorded"][0] == found["recorded"][1]
 
 
 def test_validating_a_layer_that_merges_its_adapter_keeps_its_frozen_weights(found):
