@@ -16,7 +16,7 @@ from lightning_slowmo.algorithms.all_reduce import AveragedGradients, dense_grad
 from lightning_slowmo.communication.buckets import local_tensor, wait_for
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.costs.model import EXCHANGES, HIDDEN
-from lightning_slowmo.quantized.advice import warn_if_mostly_vectors
+from lightning_slowmo.quantized.advice import warn_if_mostly_vectors, warn_of_four_bits
 from lightning_slowmo.quantized.all_reduce import PASSES_PER_STEP, QuantizedAllReduce, ResidualStore
 from lightning_slowmo.quantized.precision import classify, describe, is_elementwise
 from lightning_slowmo.quantized.settings import QuantizedSettings
@@ -135,6 +135,7 @@ class _SimulatedHook(AveragedGradients):
             what, why = describe(self._config, kinds, bool(all_reduce.table_groups))
             rank_zero_info(f"Quantized all-reduce in {what} on {self.workers.size} simulated workers, {why}")
             warn_if_mostly_vectors(parameters)
+            warn_of_four_bits(self._config.bits, kinds)
         return all_reduce
 
     @override

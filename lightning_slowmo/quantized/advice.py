@@ -1,14 +1,23 @@
-"""Warns at the start of training where the quantized all-reduce would save few bytes."""
+"""Warns at the start of training where the quantized all-reduce would save few bytes, or may cost loss."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch import Tensor
 
 LARGE_MODEL = 1_000_000
 """The number of trained parameters from which it matters that most of them are sent exactly."""
+
+
+def warn_of_four_bits(bits: int | None, elementwise: Mapping[str, bool]) -> None:
+    """Warn if the user or a resumed run has set 4 bits, although an optimizer is not known to be elementwise."""
+    if bits == 4 and (name := next((name for name, known in elementwise.items() if not known), None)):
+        rank_zero_warn(
+            f"This run has bits=4, which raises the final loss if {name} orthogonalizes or preconditions matrices, as "
+            "Muon and SOAP do: in that case, pass bits=8 and error_feedback=True."
+        )
 
 
 def warn_if_mostly_vectors(parameters: Sequence[Tensor]) -> None:

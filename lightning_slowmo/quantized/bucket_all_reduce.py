@@ -17,6 +17,7 @@ from torch.futures import Future
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.checksums import _digest
 from lightning_slowmo.communication.process_groups import SyncError, this_machine
+from lightning_slowmo.quantized.advice import warn_of_four_bits
 from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce, ResidualStore
 from lightning_slowmo.quantized.hook_transport import ThreadedTransport, Transport
 from lightning_slowmo.quantized.kernels.groups import GROUP
@@ -145,6 +146,7 @@ def log_first_line(
         f"Quantized all-reduce in {what} on {len(sizes)} workers of {each} "
         f"{'process' if each == '1' else 'processes'}, {why}{''.join(f'; {name} kernels' for name in kernels)}"
     )
+    warn_of_four_bits(config.bits, kinds)
 
 
 def piece_numel(parameters: Sequence[Tensor]) -> int:

@@ -270,3 +270,10 @@ def test_simulated_workers_choose_for_all_optimizers_and_say_why():
     four, eight, careful = (simulated(Quantized(**settings), (Adam, Adam)) for settings in (FOUR, EIGHT, CAREFUL))
     assert over_adam == [eight[0], *four[1:]]
     assert over_muon == careful
+
+
+def test_only_four_bits_under_an_unknown_optimizer_get_a_warning(recwarn):
+    for config, kinds in (Quantized(), (Adam, Muon)), (Quantized(4), (Adam, Adam)), (Quantized(4), (Adam, Muon)):
+        simulated(config, kinds)
+    (warning,) = (str(each.message) for each in recwarn if "bits=4" in str(each.message))
+    assert "if Muon orthogonalizes" in warning

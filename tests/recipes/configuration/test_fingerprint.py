@@ -10,7 +10,7 @@ import lightning as L
 import numpy as np
 import pytest
 
-from recipes.configuration import fingerprint as _fingerprint
+from recipes.configuration import fingerprint as fingerprints
 from recipes.configuration.fingerprint import Digest, data_identity
 from recipes.images import MNIST, Cifar10, Digits, ImageNet
 from recipes.text import TextFile
@@ -75,7 +75,7 @@ def test_one_other_pixel_changes_the_fingerprint_of_mnist():
 
 
 def test_data_that_are_only_sampled_must_also_keep_their_name(monkeypatch):
-    monkeypatch.setattr(_fingerprint, "MOST_FILES", 2)
+    monkeypatch.setattr(fingerprints, "MOST_FILES", 2)
     write_tree(Path("a/images"), train=2, held_out=1, size=8)
     for root in ("b/images", "a/altered"):
         shutil.copytree("a/images", root)
@@ -84,8 +84,8 @@ def test_data_that_are_only_sampled_must_also_keep_their_name(monkeypatch):
 
 
 def test_a_large_array_is_sampled_over_its_whole_length(monkeypatch):
-    monkeypatch.setattr(_fingerprint, "BLOCK_BYTES", 4)
-    monkeypatch.setattr(_fingerprint, "MOST_BYTES", 16)
+    monkeypatch.setattr(fingerprints, "BLOCK_BYTES", 4)
+    monkeypatch.setattr(fingerprints, "MOST_BYTES", 16)
 
     def digest(changed):
         made = Digest()
@@ -134,7 +134,7 @@ def test_other_labels_and_a_file_of_another_size_outside_the_sample_change_the_f
     a, copy, *others = (fingerprint(object(), root=f"{place}/pets") for place in ("a", "copy", "noisy", "longer"))
     assert a == copy
     assert len({a, *others}) == 3
-    assert {each.partition(_fingerprint.DETAILS)[0] for each in (a, *others)} == {OF_0_16}
+    assert {each.partition(fingerprints.DETAILS)[0] for each in (a, *others)} == {OF_0_16}
 
 
 OF_0_16 = "folder:791f956a8e7cbe25"
@@ -142,7 +142,7 @@ OF_0_16 = "folder:791f956a8e7cbe25"
 
 
 def test_an_image_of_another_size_outside_the_sample_changes_the_fingerprint_of_a_tree(monkeypatch):
-    monkeypatch.setattr(_fingerprint, "MOST_FILES", 2)
+    monkeypatch.setattr(fingerprints, "MOST_FILES", 2)
     write_tree(Path("a/images"), train=2, held_out=1, size=8)
     shutil.copytree("a", "b")
     with open("b/images/train/cat/0001.jpg", "ab") as file:
@@ -162,9 +162,9 @@ def test_on_a_slow_file_system_the_hash_that_runs_out_of_time_is_left_out(second
 
         return slowed
 
-    monkeypatch.setattr(_fingerprint, "time", SimpleNamespace(monotonic=lambda: clock[0]))
+    monkeypatch.setattr(fingerprints, "time", SimpleNamespace(monotonic=lambda: clock[0]))
     monkeypatch.setattr(os, "stat", slow(os.stat))
     monkeypatch.setattr(os, "fstat", slow(os.fstat))
     with pytest.warns(UserWarning, match="Reading pets took more than 60 s"):
         assert fingerprint(object(), root="pets") == left
-    assert clock[0] < _fingerprint.MOST_SECONDS + 2
+    assert clock[0] < fingerprints.MOST_SECONDS + 2

@@ -25,6 +25,7 @@ from recipes.configuration.hydra_context import _as_current, hydra_job, with_cur
 from recipes.configuration.tables import compose_train
 from recipes.images import Digits
 from recipes.launching import processes, sweeps
+from recipes.launching.search import check_choice
 from recipes.storage.lines import read_numbers
 from recipes.storage.record import Record
 from recipes.training.ranks import started_outside
@@ -217,7 +218,7 @@ def test_the_direction_of_nevergrad_and_ax_is_checked(sweeper, fix):
     with open_dict(config):
         config.hydra.mode, config.hydra.sweeper = "MULTIRUN", {"_target_": "plugin.Sweeper", **sweeper}
     with pytest.raises(ValueError, match=f"Set hydra.sweeper.{fix}"):
-        sweeps.check_choice(config, config.hydra)
+        check_choice(config, config.hydra)
 
 
 def test_missing_data_of_a_later_job_are_named_before_the_first():

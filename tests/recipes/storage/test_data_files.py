@@ -82,7 +82,7 @@ def test_the_code_and_the_runs_in_a_projects_folder_are_no_data():
 def test_the_times_of_sampled_files_show_an_edit_but_do_not_count_for_a_fresh_copy(data, name, monkeypatch):
     monkeypatch.setattr(data_files, "WHOLE_BYTES", 4)
     for limit, value in {"MOST_FILES": 2, "MOST_BYTES": 2, "BLOCK_BYTES": 1}.items():
-        monkeypatch.setattr(data_files._fingerprint, limit, value)
+        monkeypatch.setattr(data_files.fingerprint, limit, value)
     assert is_edit(data, lambda: write(f"pets/train/{name}.jpg", f"iMage {name}"))
     assert not is_edit(data, copy_anew)
 
@@ -114,4 +114,4 @@ def test_an_edit_during_training_is_not_taken_for_the_modules():
 
 def test_a_slow_file_system_gives_a_warning_and_no_verdict(monkeypatch):
     with pytest.warns(UserWarning, match="an edit may go unnoticed"):
-        assert not is_edit(FOLDER, lambda: monkeypatch.setattr(data_files._fingerprint, "MOST_SECONDS", -1))
+        assert not is_edit(FOLDER, lambda: monkeypatch.setattr(data_files.fingerprint, "MOST_SECONDS", -1))
