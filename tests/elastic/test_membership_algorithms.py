@@ -112,12 +112,12 @@ def test_lean_shortens_the_steps_of_sgd_while_more_than_eight_workers_take_part(
         net, weights = torch.nn.Linear(20, 1, bias=False).double(), []
         optimizer = torch.optim.SGD([torch.nn.init.zeros_(net.weight)], lr=1.0)
         with suppress(InterruptedError), local_steps(net, optimizer, lean, workers):
-            if isinstance(workers, Elastic):  # nine start together, and eight may go on
-                workers.min_workers = 8
             for step in range(12):
                 optimizer.zero_grad()
                 net(gradients[worker]).backward()
                 weights.append(net.weight.detach()[0].clone())
+                if isinstance(workers, Elastic) and step == 5:  # nine have started together, and eight may go on
+                    workers.min_workers = 8
                 if leaves and step == 5:
                     raise InterruptedError
                 optimizer.step()

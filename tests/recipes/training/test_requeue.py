@@ -229,7 +229,9 @@ def test_checkpoints_are_replaced_by_renaming_a_file_beside_them(tmp_path, monke
     monkeypatch.setattr(os, "replace", record)
     train_here(tmp_path, "callbacks=checkpoint", "trainer.max_epochs=2")
     files = [*tmp_path.rglob("*.ckpt"), *tmp_path.rglob("*.state")]
-    assert sorted(renamed.count((path.parent, path)) for path in files) == [1, 2, 2, 2]  # the final weights once
+    counts = {path.name: renamed.count((path.parent, path)) for path in files}
+    assert (counts.pop("last.ckpt"), counts.pop("weights.ckpt")) == (2, 1)
+    assert [*counts.values()] == [1, 1]  # each save gives the per-worker files new names
 
 
 def test_the_training_time_leaves_out_validations_and_checkpoint_writes(tmp_path, monkeypatch):
