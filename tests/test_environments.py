@@ -1,6 +1,7 @@
 """The package beside old or broken libraries, and on systems other than Linux, which these tests imitate."""
 
 import subprocess
+import sys
 
 import pytest
 
@@ -73,6 +74,17 @@ for loop in lightning.Trainer, lightning.Fabric, pytorch_lightning.Trainer:
 """
     result = subprocess.run([python(), "-c", program], capture_output=True, text=True, timeout=240)
     assert [line.split(".")[-1] for line in result.stdout.split()] == ["trainer", "fabric", "pl"], result.stderr
+
+
+def test_a_program_without_lightning_gets_the_packages_warnings():
+    program = """
+import torch
+from lightning_slowmo import Lean, Workers
+optimizer = torch.optim.Muon([torch.ones(4, 4, requires_grad=True)])
+Lean().bind(optimizer, Workers.simulated(2)[0]).after_step()
+"""
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=240, cwd=ROOT)
+    assert (result.returncode, "Muon" in result.stderr) == (0, True), result.stderr
 
 
 OF_ANOTHER_PROJECT = """

@@ -32,7 +32,7 @@ BRANCHES = {
     "commands/check/comparisons.py": "test_engine.py: it only delays the streams",
     "commands/check/ranks.py": "tests/commands/check/test_command_on_emulated_gpus.py",
     "commands/check/syncs.py": "tests/commands/check/test_command_on_emulated_gpus.py",
-    "sync_cost.py": "tests/test_plan.py: it only chooses the size of a model",
+    "commands/sync_cost.py": "tests/test_plan.py: it only chooses the size of a model",
     "kernels/owned_blocks.py": "test_blocks_and_tables_take_the_lengthened_outer_steps_of_the_cpu",
     "kernels/plain.py": "tests/kernels/test_fused.py runs a GPU's batches on the CPU",
     "kernels/orthogonalize.py": "test_newton_schulz_gives_singular_values_of_at_most_one",

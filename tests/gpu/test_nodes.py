@@ -108,6 +108,7 @@ def test_the_processes_of_a_node_report_the_same_payload_at_each_sync(ranks, nam
 def fail_on_rank_1(rank):
     """Rank 0 waits in NCCL, as in DDP's all-reduce. Return what had happened whenever an NCCL group was destroyed."""
     logging.getLogger("lightning.pytorch").addHandler(log := BufferingHandler(100))
+    log.setLevel(logging.WARNING)
     watchdog.POLL_SECONDS = watchdog.GRACE_SECONDS = 0.05
     destroy, seen = dist.destroy_process_group, []
 
