@@ -166,7 +166,7 @@ def faulty(launch, fault):
 
 def fits_with_faults_on_rank_1(rank, device, kernels, nodes, faults):
     if device.type == "cpu":  # the interpreter takes seconds for the large samples, which test_triton_check.py has
-        vars(piece_check).update(MATRICES=4, VECTORS=4, GROUPS_PER_OWNER=4, ELEMENTS_PER_OWNER=5)
+        vars(piece_check).update(MATRICES=5, VECTORS=4, GROUPS_PER_OWNER=4, ELEMENTS_PER_OWNER=5)
     with patch.dict(os.environ, {SWITCH: "plain"}):
         found = {"plain": fit(rank, device, kernels, kernels.launch, nodes)}
     for fault in None, *faults:
