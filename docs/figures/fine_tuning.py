@@ -95,6 +95,21 @@ def times() -> str:
     return per_machine(load("speed/fine_tuning", allocator="tcmalloc"), table)
 
 
+def precisions() -> str:
+    """Return the step of ``quantized`` at each of its default precisions, beside the float16 hook's."""
+    labels = {
+        "quantized": "`quantized`, 4 bits",
+        "quantized_8_bits_error_feedback": "`quantized`, 8 bits with error feedback",
+        "ddp_fp16": LABELS["ddp_fp16"],
+    }
+    rows, lines = timed("fine_tuning_precisions"), []
+    for name, label in labels.items():
+        own = grouped(rows, "strategy")[name]
+        sent, peak = per_step(own, "bytes_sent") / 1e6, max(row["peak_bytes"] for row in own) / 1e9
+        lines.append((label, f"{step_seconds(own):.2f}", f"{sent:.0f}", f"{peak:.1f}"))
+    return stamped(markdown(("strategy", "seconds at 1 Gbit/s", "MB sent", "peak GB"), lines), rows)
+
+
 def breakdown() -> str:
     """Return where the time of a step goes at 1 Gbit/s, with each allocator."""
     rows, lines = load("speed/fine_tuning_allocators"), []

@@ -211,11 +211,6 @@ def quantized_step_time(statistic: str, baseline: str) -> float:
     return STATISTICS[statistic](_step_time_ratios(load("speed/quantized"), "quantized", baseline))
 
 
-def error_feedback_step_time() -> float:
-    """Return the step time with error feedback over that with stochastic rounding."""
-    return median(_step_time_ratios(load("speed/error_feedback"), "quantized_error_feedback", "quantized"))
-
-
 def node_megabytes(strategy: str, processes: str) -> float:
     """Return the MB that leave a host with a number of processes."""
     return load("speed/node_bytes", strategy=strategy, processes=int(processes))[-1]["interface_mb"]
