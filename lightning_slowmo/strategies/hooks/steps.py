@@ -73,7 +73,7 @@ class StepHooks(HoldsEngines):
             return super().optimizer_step(optimizer, closure, model, **kwargs)
         with untoggled(self.lightning_module):
             self._adopt_optimizers()
-            self.engine.before_step(optimizer)
+            self._before_step(optimizer)
 
         def training_step() -> Any:  # hooks inside the closure see the user's learning rate
             output = closure()
@@ -100,6 +100,10 @@ class StepHooks(HoldsEngines):
         ownership = self.engine.replica.ownership
         for index, optimizer in enumerate(self.optimizers[: len(ownership.optimizers)]):
             ownership.replace(index, optimizer)
+
+    def _before_step(self, optimizer: Optimizer) -> None:
+        """Tell the engine that an optimizer is about to step."""
+        self.engine.before_step(optimizer)
 
     def _before_update(self, after_closure: Callable[..., None], *args: Any) -> None:
         """Run the last hooks before an optimizer changes the weights, then look for weights that were overwritten."""
@@ -132,7 +136,7 @@ class StepHooks(HoldsEngines):
             if self._skipping:
                 self._skipping.before_update()
             with untoggled(self.lightning_module):
-                self.engine.before_step(step[0])
+                self._before_step(step[0])
             self.engine.prepare_step(step[0])
             self.engine.before_update()
 
