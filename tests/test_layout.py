@@ -3,6 +3,7 @@
 import ast
 import pkgutil
 import re
+import subprocess
 from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -159,3 +160,11 @@ def test_the_base_strategy_declares_every_attribute_that_it_sets():
 def stored(tree):
     """Return the targets of all assignments in a syntax tree."""
     return [node for node in ast.walk(tree) if isinstance(getattr(node, "ctx", None), ast.Store)]
+
+
+def test_git_ignores_no_source_file():
+    """The wheel and ruff leave out what ``.gitignore`` matches, such as a package that is named like a run's folder."""
+    root = Path(__file__).parents[1]
+    if not (root / ".git").exists():
+        pytest.skip("needs a clone")
+    assert not subprocess.check_output(["git", "ls-files", "--cached", "--ignored", "--exclude-standard"], cwd=root)

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from lightning_slowmo.checkpoints.file_names import name_in
 from lightning_slowmo.checkpoints.mounts import move
-from lightning_slowmo.checkpoints.worker_files import SUFFIX, _remove_link, worker_folder
 from lightning_slowmo.checkpoints.search import entries, is_absent, size_of, worker_files_of
+from lightning_slowmo.checkpoints.worker_files import SUFFIX, _remove_link, worker_folder
 
 
 @dataclass(frozen=True)

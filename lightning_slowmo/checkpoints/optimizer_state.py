@@ -10,8 +10,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
-from lightning_slowmo.communication.sharding import bind_to_live_meshes, from_plain_shards
 from lightning_slowmo.checkpoints.node_files import identities, is_plain_tensor, leaves_by_path, with_leaves
+from lightning_slowmo.communication.sharding import bind_to_live_meshes, from_plain_shards
 from lightning_slowmo.engine.tensors.edits import fingerprints, with_edits
 from lightning_slowmo.runtime.packed_state import copied, is_packed
 

@@ -23,10 +23,10 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
-from lightning_slowmo.communication.process_groups import new_group
-from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.checkpoints import worker_files
 from lightning_slowmo.checkpoints.checkpoint_io import after_pending_writes, inner_plugin, writes_async
+from lightning_slowmo.communication.process_groups import new_group
+from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.runtime.packed_state import copied
 
 _background_groups: WeakKeyDictionary[Workers, Any] = WeakKeyDictionary()

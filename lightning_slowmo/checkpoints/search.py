@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from lightning_slowmo.checkpoints.checkpoint_io import is_local
+from lightning_slowmo.checkpoints.exports import lacks_optimizers
 from lightning_slowmo.checkpoints.file_names import name_in
 from lightning_slowmo.checkpoints.spares import PARTIAL, is_spare
 from lightning_slowmo.checkpoints.worker_files import EXTENSION, HIDDEN, SUFFIX, worker_folder
-from lightning_slowmo.checkpoints.exports import lacks_optimizers
 
 MOST_ENTRIES = 5000
 """The number of entries of subfolders after which a search ends: a checkpoint's folder may also hold a data set."""

@@ -28,8 +28,8 @@ from torch.distributed.checkpoint.filesystem import FileSystem
 
 from lightning_slowmo.checkpoints import mounts
 from lightning_slowmo.checkpoints.checkpoint_io import after_pending_writes
-from lightning_slowmo.checkpoints.spares import PARTIAL, is_whole, partial_of, whole_version
 from lightning_slowmo.checkpoints.sharded_reader import FolderReader
+from lightning_slowmo.checkpoints.spares import PARTIAL, is_whole, partial_of, whole_version
 
 COMMITTED = ".committed"
 """The name of a complete folder whose files have yet to be moved."""

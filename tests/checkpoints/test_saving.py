@@ -22,10 +22,10 @@ from lightning_slowmo.checkpoints.saving import Save
 from lightning_slowmo.checkpoints.worker_files import worker_file, worker_folder
 from lightning_slowmo.strategies.hooks import checkpoints as hooks
 from tests.buckets import bucket
+from tests.checkpoints.saving import INEXACT, LEFTOVERS, fit, weights
 from tests.harness import busy, run_trainers
 from tests.kills import killed_at_any_moment
 from tests.runtime.low_bits import in_8_bits, needs_torchao
-from tests.checkpoints.saving import INEXACT, LEFTOVERS, fit, weights
 from tests.strategies.models import Regression, data, trainer
 
 pytestmark = [

@@ -16,10 +16,9 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
 
 from lightning_slowmo import Lean, QuantizedModelParallelStrategy, SlowMo, SlowMoStrategy
-from lightning_slowmo.checkpoints import checkpoint
+from lightning_slowmo.checkpoints import checkpoint, sharded_folder
 from lightning_slowmo.checkpoints.checkpoint_io import StreamingCheckpointIO
 from lightning_slowmo.checkpoints.worker_files import worker_folder
-from lightning_slowmo.checkpoints import sharded_folder
 from recipes.storage import checkpoints
 from tests.buckets import bucket
 from tests.harness import run, run_trainers

@@ -17,12 +17,12 @@ from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO
 from lightning_utilities.core import rank_zero
 
 from lightning_slowmo import SimulatedStrategy, SlowMo, SlowMoCallback, SlowMoFabricStrategy
+from lightning_slowmo.checkpoints import search as checkpoint_search
 from lightning_slowmo.checkpoints import worker_files
 from lightning_slowmo.checkpoints.worker_files import worker_folder
-from lightning_slowmo.checkpoints import search as checkpoint_search
+from tests.checkpoints.saving import INEXACT, LEFTOVERS, fit, owners, weights
 from tests.harness import busy, run_trainers
 from tests.strategies import sharded_fits
-from tests.checkpoints.saving import INEXACT, LEFTOVERS, fit, owners, weights
 from tests.strategies.models import Regression, data, numbers, trainer
 
 pytestmark = pytest.mark.filterwarnings(f"error:{INEXACT}", f"error:{LEFTOVERS}")

@@ -19,8 +19,8 @@ from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 
 from lightning_slowmo import SlowMo, SlowMoFabricStrategy, SlowMoStrategy
 from lightning_slowmo.checkpoints import search as checkpoint_search
-from tests.harness import run_trainers
 from tests.checkpoints.saving import INEXACT, LEFTOVERS, fit, owners, weights
+from tests.harness import run_trainers
 from tests.strategies.models import Regression, data, trainer
 
 pytestmark = pytest.mark.filterwarnings(f"error:{INEXACT}", f"error:{LEFTOVERS}")
