@@ -15,7 +15,7 @@ from tests.harness import busy
 ROOT = Path(lightning_slowmo.__file__).parents[1]
 
 MISTAKES = [  # a file in strategies/, a text in it, its misspelling, and the name that mypy must report
-    ("base.py", "def on_validation_end(", "def on_validation_ended(", "on_validation_ended"),
+    ("hooks/averaged_model.py", "def on_validation_end(", "def on_validation_ended(", "on_validation_ended"),
     ("base.py", "super().on_train_batch_start(", "super().on_train_batch_begin(", "on_train_batch_begin"),
     ("base.py", "self.lr_scheduler_configs", "self.lr_schedulers_config", "lr_schedulers_config"),
     ("trainer.py", "self._ddp_comm_wrapper", "self._ddp_com_wrapper", "_ddp_com_wrapper"),
