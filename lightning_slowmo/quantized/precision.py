@@ -48,9 +48,10 @@ def choose_precision(config: QuantizedSettings, elementwise: bool) -> Precision:
     """Return the precision under optimizers that are all known to be elementwise, or under any others.
 
     Example:
-        >>> choose_precision(QuantizedSettings(), elementwise=True)
+        >>> from lightning_slowmo import Quantized
+        >>> choose_precision(Quantized(), elementwise=True)
         Precision(bits=4, table_bits=8, error_feedback=False)
-        >>> choose_precision(QuantizedSettings(bits=4), elementwise=False)
+        >>> choose_precision(Quantized(bits=4), elementwise=False)
         Precision(bits=4, table_bits=4, error_feedback=True)
     """
     error_feedback = not elementwise if config.error_feedback is None else config.error_feedback

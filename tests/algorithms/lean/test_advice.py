@@ -36,7 +36,7 @@ def warnings_of(algorithm, kinds, size=2):
 def test_muon_beside_adam_gets_one_warning_whose_remedies_get_none():
     (warning,) = warnings_of(Lean(), [AdamW, Muon])
     assert warning.startswith("Muon orthogonalizes")
-    assert "error_feedback=True" in warning
+    assert "use the quantized strategy" in warning
     local_steps = written(re.search(r"SlowMo\(.*\)", warning)[0])
     assert warnings_of(local_steps, [AdamW, Muon]) == warnings_of(Quantized(error_feedback=True), [AdamW, Muon]) == []
 
