@@ -18,9 +18,11 @@ from torch.utils._pytree import tree_map_only
 from benchmarks.compute.launches import SilentWorkers
 from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.communication.transfer import side_stream
+from lightning_slowmo.presets import configuration
 from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
 from lightning_slowmo.quantized.bucket_all_reduce import cut, piece_numel
 from lightning_slowmo.strategies.base import EngineStrategy
+from lightning_slowmo.strategies.options import Options
 
 
 class AmongStandIns(SilentWorkers):
@@ -45,7 +47,7 @@ class OneWorker(EngineStrategy, SingleDeviceStrategy):
     def __init__(self, device: torch.device, algorithm: Any, size: int, **options: Any) -> None:
         super().__init__(device)
         self.size = size
-        self._configure(algorithm, log_syncs=False, **options)
+        self._configure(configuration(algorithm), Options(log_syncs=False, **options))
 
     def setup(self, trainer: Any) -> None:
         super().setup(trainer)
