@@ -18,6 +18,8 @@ class Shadow:
 @taking_turns(2)
 def test_only_copies_of_the_weights_that_all_workers_keep_are_averaged(workers):
     model = nn.Sequential(nn.Linear(3, 4), nn.Linear(4, 2))
+    for p in model.parameters():
+        nn.init.ones_(p)  # so that the constant copies correlate with the weights
     model.register_parameter("own", nn.Parameter(torch.zeros(7)))
     model._ddp_params_and_buffers_to_ignore = ["own"]
     engine = Engine("slowmo", [torch.optim.SGD(model.parameters())], workers, model)

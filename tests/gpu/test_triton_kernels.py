@@ -132,7 +132,7 @@ def fit(rank, device, kernels, launch, nodes):
     if rank == 1:  # only its kernels change
         piece_check._load_triton.cache_clear()
     module, launched = Regression(), set()
-    module.on_train_start = launched.clear
+    module.on_train_batch_start = lambda _, index: None if index else launched.clear()  # forgets the check
 
     def recording(function, *arguments):
         launched.add(function.fn.__name__)
