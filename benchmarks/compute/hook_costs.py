@@ -172,15 +172,14 @@ def main(arguments: Sequence[str] | None = None) -> None:
     add_out_argument(parser, "hook_costs")
     given = parser.parse_args(arguments)
     torch.set_num_threads(1)
-    kinds = [*KINDS]
     with printed_table(
         ["model", "GPUs", "kernels"], ["launches", "collectives", "bytes per parameter", "Python ms"]
     ) as print_row:
         for name, layout in product(given.models, LAYOUTS):
             counts = {}
-            for kind in kinds:
+            for kind in KINDS:
                 counts[kind], pieces = count(name, layout, kind)
-            for kind, seconds in python_seconds(pieces, layout, kinds).items():
+            for kind, seconds in python_seconds(pieces, layout, KINDS).items():
                 append_row(
                     given.out,
                     {"model": name, "gpus": layout, "kernels": kind, **counts[kind], "python_seconds": seconds},

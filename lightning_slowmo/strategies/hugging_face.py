@@ -32,7 +32,7 @@ from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch.distributed.tensor import DTensor
 from typing_extensions import override
 
-from lightning_slowmo.algorithms.quantized import PASSES_PER_STEP, Quantized
+from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.checkpoints import checkpoint as checkpoints
 from lightning_slowmo.checkpoints.checkpoint_io import StreamingCheckpointIO
 from lightning_slowmo.engine.averaged_model import has_users_hook
@@ -40,6 +40,7 @@ from lightning_slowmo.engine.engine import SyncReport
 from lightning_slowmo.engine.migrations.files import with_earlier_suffix
 from lightning_slowmo.engine.migrations.presets import OPTIMIZERS_KEY, QUANTIZED_KEY, quantized_settings
 from lightning_slowmo.presets import configuration
+from lightning_slowmo.quantized.all_reduce import PASSES_PER_STEP
 from lightning_slowmo.quantized.fsdp_hook import check_allow_divergence
 from lightning_slowmo.quantized.model_mesh import is_sharded
 from lightning_slowmo.runtime.base import Algorithm
