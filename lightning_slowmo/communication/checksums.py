@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache, reduce
-from hashlib import sha256
+from hashlib import sha256, shake_128
 from math import isfinite
 from typing import Any
 
@@ -20,6 +20,12 @@ from lightning_slowmo.communication.packed_weights import stored_parts
 
 TILE, TILE_ON_GPU = 2**18, 2**22
 """The number of elements that are converted at once."""
+
+HASHED_BYTES = 2**22
+"""The bytes that are hashed at once. It is the same on all devices, because the checksum depends on it."""
+
+ODD = 0x5851F42D4C957F2D
+"""The base in which the hashes of a tensor's tiles are the digits of its checksum."""
 
 WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 """Integer dtypes by size in bytes."""
@@ -40,14 +46,28 @@ def launch_numbers(scalars: Sequence[Tensor]) -> Callable[[], list[Any]]:
 
 
 def checksums(tensors: Iterable[Tensor]) -> Tensor:
-    """Return a checksum of each tensor, which changes if a bit flips or elements are swapped."""
+    """Return a checksum of each tensor's elements, whatever its device and memory layout.
+
+    It is a multilinear hash: the sum of all 32-bit words, each times a pseudo-random number, modulo 2^64. So tensors
+    that differ collide only by chance, however alike they are, and a GPU computes it without a copy to the host.
+    """
     wait = launch_checksums(tensors)
     return wait()
 
 
 def launch_checksums(tensors: Iterable[Tensor]) -> Callable[[], Tensor]:
     """Launch the computation of :func:`checksums`, and return a function that waits for them."""
-    wait = launch_numbers([_checksum(t) for t in tensors])
+    return _launch_folded([_checksum(t) for t in tensors])
+
+
+def stored_checksums(tensors: Iterable[Tensor]) -> Tensor:
+    """Return the checksums that checkpoints store. They depend only on the sums of rows and of columns."""
+    wait = _launch_folded([_stored_checksum(t) for t in tensors])
+    return wait()
+
+
+def _launch_folded(totals: Sequence[Tensor]) -> Callable[[], Tensor]:
+    wait = launch_numbers(totals)
 
     def result() -> Tensor:
         sums = torch.tensor(wait(), dtype=torch.int64)
@@ -56,9 +76,9 @@ def launch_checksums(tensors: Iterable[Tensor]) -> Callable[[], Tensor]:
     return result
 
 
-def _tiles(x: Tensor) -> Iterator[tuple[Tensor, int, int]]:
+def _tiles(x: Tensor, most: int | None = None) -> Iterator[tuple[Tensor, int, int]]:
     """Cut a tensor, as a matrix, into tiles; yield each with its first row and column. A vector is one row."""
-    most = TILE_ON_GPU if x.is_cuda else TILE
+    most = most or (TILE_ON_GPU if x.is_cuda else TILE)
     x = x.reshape(1, x.numel()) if x.dim() < 2 or not x.numel() else x
     height = max(1, most // max(1, x.shape[1:].numel()))
     for row, band in enumerate(x.split(height)):
@@ -67,6 +87,29 @@ def _tiles(x: Tensor) -> Iterator[tuple[Tensor, int, int]]:
 
 
 def _checksum(t: Tensor) -> Tensor:
+    parts = (x.view(WORDS[x.itemsize]) for x in stored_parts(t))
+    hashes = (_hash(tile) for x in parts for tile, _, _ in _tiles(x, HASHED_BYTES // x.itemsize))
+    return reduce(lambda total, digit: digit.add(total, alpha=ODD), hashes)
+
+
+def _hash(tile: Tensor) -> Tensor:
+    """Return the dot product of a tile's 32-bit words with the multipliers."""
+    raw = tile.contiguous().as_strided([tile.numel()], [1]).view(torch.uint8)
+    if len(raw) % 4 or raw.storage_offset() % 4:
+        raw = torch.cat([raw, raw.new_zeros(-len(raw) % 4)])
+    words = raw.view(torch.int32).long()
+    multipliers = _multipliers(1 << max(len(words) - 1, 0).bit_length(), words.device)[: len(words)]
+    return words.dot(multipliers) if words.is_cpu else words.mul_(multipliers).sum()  # cuBLAS has no integers
+
+
+@cache
+def _multipliers(count: int, device: torch.device) -> Tensor:
+    """Return odd pseudo-random numbers, which do not depend on the version of any library."""
+    stream = bytearray(shake_128(b"slowmo").digest(8 * count))
+    return (torch.frombuffer(stream, dtype=torch.int64) | 1).to(device)
+
+
+def _stored_checksum(t: Tensor) -> Tensor:
     """Return the sum of all elements, reinterpreted as integers and weighted by their position."""
     sums = []
     for x in stored_parts(t):

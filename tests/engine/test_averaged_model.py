@@ -83,7 +83,7 @@ def test_only_weights_that_differ_are_sent(workers):
 
 def test_a_checksum_depends_on_the_order_of_elements_and_not_on_the_memory_layout():
     tensors = [torch.randperm(100, generator=torch.Generator().manual_seed(seed)) for seed in range(5)]
-    tensors += [tensors[0].view(10, 10), tensors[0].view(10, 10).T, torch.tensor(1.0), torch.tensor(True)]
+    tensors += [tensors[0].view(10, 10).T, torch.tensor(1.0), torch.tensor(True)]
     assert len(set(checksums(tensors).tolist())) == len(tensors)
     image = torch.randn(2, 3, 4, 5)
     assert len(set(checksums([image, image.contiguous(memory_format=torch.channels_last)]).tolist())) == 1

@@ -14,7 +14,7 @@ import lightning_slowmo
 from benchmarks.emulated_gpu.device import CARD, Pretend, tf32
 from lightning_slowmo import Lean, Uniform, Workers, local_steps, together
 from lightning_slowmo.commands.check.comparisons import ROUNDED, distance, limit_against_cpu, train_without_syncs
-from lightning_slowmo.communication.checksums import checksums, norms
+from lightning_slowmo.communication.checksums import checksums, norms, stored_checksums
 from lightning_slowmo.compression import table
 from lightning_slowmo.compression.table import Table
 from lightning_slowmo.engine.tensors.overwrites import WeightOverwriteDetector
@@ -167,8 +167,8 @@ def test_norms_and_drift_are_those_of_the_cpu(name, arithmetic):
 def test_a_tensor_of_several_tiles_has_the_checksum_and_norm_of_the_cpu(dtype):
     x = normal(700, 900).abs().round().to(dtype)  # small integers, whose sum is exact
     with Pretend():
-        found = checksums([x.to(CARD)]).item(), norms([x.to(CARD)]).item()
-    assert found == (checksums([x]).item(), norms([x]).item())
+        found = [measure([x.to(CARD)]).item() for measure in (checksums, stored_checksums, norms)]
+    assert found == [measure([x]).item() for measure in (checksums, stored_checksums, norms)]
 
 
 @every_arithmetic

@@ -284,8 +284,8 @@ FAULTS = {
     ),
     "a_checksum_ignores_the_order_of_elements": Fault(
         "lightning_slowmo/communication/checksums.py",
-        "sums.append(8190 * columns + rows)",
-        "sums.append(8190 * words.sum() + rows)",
+        "return words.dot(multipliers) if",
+        "return words.sum() if",
         "tests/engine/test_averaged_model.py::"
         "test_a_checksum_depends_on_the_order_of_elements_and_not_on_the_memory_layout",
     ),

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves, tree_map
 
-from lightning_slowmo.communication.checksums import checksums
+from lightning_slowmo.communication.checksums import checksums, stored_checksums
 
 
 def fingerprints(state: Any) -> Any:
@@ -23,7 +23,7 @@ def fingerprints(state: Any) -> Any:
     Float64 tensors are hashed as float32, because Lightning loads weights before it converts the model to double.
     """
     tensors = [leaf for leaf in tree_leaves(state) if isinstance(leaf, Tensor)]
-    sums = iter(checksums(t.float() if t.dtype == torch.float64 else t for t in tensors).tolist())
+    sums = iter(stored_checksums(t.float() if t.dtype == torch.float64 else t for t in tensors).tolist())
     return tree_map(lambda leaf: f"{leaf.dtype} {next(sums)}" if isinstance(leaf, Tensor) else repr(leaf), state)
 
 

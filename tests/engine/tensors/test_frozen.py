@@ -25,7 +25,7 @@ def test_checksums_and_norms_do_not_depend_on_the_tiles(shape, monkeypatch):
     x = x.to(memory_format=torch.channels_last) if x.dim() == 4 else x
     words = x.view(torch.int16).numpy().reshape((len(x), -1) if x.dim() > 1 and x.numel() else (1, x.numel()))
     total = sum(int(word) * (8190 * (2 * j + 1) + 2 * i + 1) for (i, j), word in np.ndenumerate(words))
-    assert sums.checksums([x]).item() == (total ^ total >> 32) % 2**52  # checkpoints store these
+    assert sums.stored_checksums([x]).item() == (total ^ total >> 32) % 2**52  # checkpoints store these
     for order in (1, 2):
         assert sums.norms([x], order).item() == pytest.approx(np.linalg.norm(x.double().flatten(), order), rel=1e-6)
 
@@ -33,9 +33,10 @@ def test_checksums_and_norms_do_not_depend_on_the_tiles(shape, monkeypatch):
 @pytest.mark.parametrize("kind", QUANTIZERS)
 def test_no_comparison_widens_a_whole_tensor(kind, monkeypatch):
     monkeypatch.setattr(sums, "TILE", 2**10)
+    monkeypatch.setattr(sums, "HASHED_BYTES", 2**12)
     base = QUANTIZERS[kind](torch.randn(256, 256))
     with profile(profile_memory=True) as recorded:
-        sums.norms([base]), fingerprints([base])
+        sums.norms([base]), sums.checksums([base]), fingerprints([base])
     assert 0 < max(event.self_cpu_memory_usage for event in recorded.events()) <= 8 * 2**10
 
 
