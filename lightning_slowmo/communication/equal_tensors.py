@@ -2,29 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TypeVar
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
+from tqdm import tqdm
 
 from lightning_slowmo.communication.buckets import buckets, wait_for
 from lightning_slowmo.communication.checksums import checksums
 from lightning_slowmo.communication.packed_weights import stored_parts
 from lightning_slowmo.communication.workers import Workers
 
+T = TypeVar("T")
+
+LARGE_BYTES, QUIET_SECONDS = 2**25, 3.0
+"""Work on more bytes gets a progress bar, once it has taken that long."""
+
 
 def differing_tensors(workers: Workers, tensors: Sequence[Tensor]) -> list[Tensor]:
     """Collective: compare checksums, and return the tensors that are not identical on all workers."""
     if workers.size == 1 or not tensors:
         return []
-    rows = wait_for(workers.all_gather(checksums(tensors).to(tensors[0].device)))
+    sums = checksums(_with_progress(workers, "Comparing the weights", [(t, _nbytes([t])) for t in tensors]))
+    rows = wait_for(workers.all_gather(sums.to(tensors[0].device)))
     return [t for t, differs in zip(tensors, (rows != rows[0]).any(0).tolist(), strict=True) if differs]
 
 
 @torch.no_grad()
 def broadcast(workers: Workers, tensors: Sequence[Tensor]) -> None:
     """Collective: overwrite tensors with worker 0's values."""
-    for bucket in buckets([[x for t in tensors for x in stored_parts(t)]]):
+    sized = [(each, _nbytes(each.tensors)) for each in buckets([[x for t in tensors for x in stored_parts(t)]])]
+    for bucket in _with_progress(workers, "Sending the weights that differ", sized):
         x = torch.cat([t.reshape(-1) for t in bucket.tensors])
         wait_for(workers.broadcast(x.view(torch.uint8)))  # as bytes: backends lack bool and int16
         bucket.write(x)
@@ -34,6 +44,22 @@ def broadcast_if_different(workers: Workers, tensors: Sequence[Tensor]) -> None:
     """Collective: overwrite tensors with worker 0's values, sending only the tensors that differ."""
     with workers.overhead():
         broadcast(workers, differing_tensors(workers, tensors))
+
+
+def _nbytes(tensors: Iterable[Tensor]) -> int:
+    return sum(x.nbytes for t in tensors for x in stored_parts(t))
+
+
+def _with_progress(workers: Workers, description: str, sized: Sequence[tuple[T, int]]) -> Iterator[T]:
+    """Yield some items, which are given with their bytes. The first process shows the progress if it is slow."""
+    total = sum(size for _, size in sized)
+    if total < LARGE_BYTES or workers.rank or (dist.is_initialized() and dist.get_rank()):
+        yield from (item for item, _ in sized)
+        return
+    with tqdm(desc=description, total=total, unit="B", unit_scale=True, delay=QUIET_SECONDS) as bar:
+        for item, size in sized:
+            yield item
+            bar.update(size)
 
 
 class DivergenceWarning(UserWarning):

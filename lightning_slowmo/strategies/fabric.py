@@ -33,6 +33,7 @@ from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.saved_arguments import reading_retired_keys
 from lightning_slowmo.strategies.adapters.ddp_options import check_ddp_options, syncs_buffers
 from lightning_slowmo.strategies.adapters.ddp_wrappers import wrappers_in
+from lightning_slowmo.strategies.adapters.equal_weights import sending_only_differences
 from lightning_slowmo.strategies.adapters.optimizer_steps import held_by
 from lightning_slowmo.strategies.fabric_evaluation import Evaluations
 from lightning_slowmo.strategies.lightning.command_line import naming_options
@@ -126,6 +127,7 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
         return self._processes.gather_objects(value)
 
     @override
+    @sending_only_differences()
     def setup_module(self, module: Module) -> DistributedDataParallel:
         """Wrap a model in DDP, so that its training methods are called as under ``ddp``."""
         if not self._optimizers and self._watch is None:

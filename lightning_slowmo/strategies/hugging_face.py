@@ -1,17 +1,14 @@
 """Runs the algorithms in the Trainer of Hugging Face's transformers.
 
-Patches these during training:
+Patches ``Trainer.train`` for good, since a callback gets no event before the model is wrapped in DDP, and none after an
+exception. That has no effect on a Trainer without the callback. During training it also patches these:
 
 * ``average_tokens_across_devices`` and the handler of SIGTERM, since workers would wait at each step, and one would
   save alone;
-* the methods that evaluate, save and send events, so that the order of the callbacks does not matter;
-* the methods that the Trainer's loop calls, to remove our hooks after an exception, for which it has no event.
+* the methods that evaluate, save, log and send events, so that the order of the callbacks does not matter.
 
-It also removes Accelerate's mark from a model that was prepared for an evaluation, so that a later ``train()`` still
-wraps the model in DDP.
-
-An exception goes unseen in another callback's ``on_train_begin``, in a subclass's own training loop, or, with
-transformers 4, in the optimizer's step. The patches and hooks are then removed only at the next ``train()``.
+It removes Accelerate's mark from a model that was prepared for an evaluation, so that a later ``train()`` still wraps
+the model in DDP.
 """
 
 from __future__ import annotations
@@ -21,13 +18,15 @@ import json
 import signal
 import sys
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial, wraps
 from pathlib import Path
 from traceback import walk_stack
+from types import ModuleType
 from typing import Any
 
 import torch.distributed as dist
+import wrapt
 from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch.distributed.tensor import DTensor
 from typing_extensions import override
@@ -47,32 +46,18 @@ from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.settings import resumed, stored
 from lightning_slowmo.strategies import hugging_face_checkpoints
 from lightning_slowmo.strategies.adapters.ddp_within_workers import form_workers
-from lightning_slowmo.strategies.adapters.quantized_loop import HookedSteps, runs_as_hook, take_arguments_and_node
+from lightning_slowmo.strategies.adapters.ddp_wrappers import wrappers_in
+from lightning_slowmo.strategies.adapters.equal_weights import sending_only_differences
+from lightning_slowmo.strategies.adapters.quantized_loop import (
+    HookedSteps,
+    options_of_hook,
+    runs_as_hook,
+    take_arguments_and_node,
+)
 from lightning_slowmo.strategies.adapters.quantized_options import check_known
+from lightning_slowmo.strategies.hugging_face_log import TrainerLog
 from lightning_slowmo.strategies.lightning.lightning_patches import Patches
 from lightning_slowmo.strategies.plain_loop import LocalSteps
-
-_CALLED_BY_THE_LOOP = (
-    "_run_epoch",
-    "_finalize_training",
-    "_evaluate",
-    "get_batch_samples",  # without _run_epoch, the loop calls these three itself
-    "training_step",
-    "_maybe_log_save_evaluate",
-)
-"""The methods in which the Trainer's loop does its work."""
-
-_SENT_BY_THE_LOOP = (
-    "on_epoch_begin",
-    "on_step_begin",  # without _run_epoch, the loop also sends this event and the following ones itself
-    "on_substep_end",
-    "on_pre_optimizer_step",
-    "on_optimizer_step",
-    "on_step_end",
-    "on_epoch_end",
-    "on_train_end",
-)
-"""The events in which the Trainer's loop runs the callbacks."""
 
 _READ_THE_MODEL = "_evaluate", "evaluation_loop", "_save_checkpoint"
 """The methods in which all ranks evaluate or save, whoever has asked for it."""
@@ -82,7 +67,8 @@ class SlowMoCallback(LocalSteps):
     """The quantized all-reduce or local steps in the Trainer of transformers and its subclasses, such as trl's.
 
     Start the script with torchrun. Evaluation, checkpoints, ``on_epoch_end`` and the model after training use the
-    averaged model, and ``resume_from_checkpoint`` resumes exactly from a folder of any name.
+    averaged model, and ``resume_from_checkpoint`` resumes exactly from a folder of any name. The
+    Trainer's logs of the training loss get the ``sync/`` metrics.
 
     With ``"quantized"``, the callback only gives the hook to the Trainer's model, which is wrapped in DDP or
     hybrid-sharded by FSDP2. Checkpoints only get a small file with the settings, and resume exactly from any folder.
@@ -92,8 +78,8 @@ class SlowMoCallback(LocalSteps):
         options: the :class:`Options` of all loops, settings of the algorithm, such as ``sync_every=6``, and other
             arguments of :class:`~lightning_slowmo.Engine`.
             ``"quantized"`` takes ``bits``, ``seed``, ``error_feedback`` and ``node``, as
-            :func:`~lightning_slowmo.register_quantized_hook`, and for a sharded model ``allow_divergence``, as
-            :func:`~lightning_slowmo.register_quantized_fsdp_hook`.
+            :func:`~lightning_slowmo.register_quantized_hook`, ``log_syncs``, and for a sharded model
+            ``allow_divergence``, as :func:`~lightning_slowmo.register_quantized_fsdp_hook`.
 
     Example::
 
@@ -101,6 +87,7 @@ class SlowMoCallback(LocalSteps):
     """
 
     _hooked: HookedSteps | None = None  # takes the place of the engine under "quantized"
+    _log: TrainerLog | None = None
     _node: Any = None
     _allow_divergence = False
     _has_saved = False  # whether the checkpoint that the next on_save reports has our files already
@@ -138,7 +125,7 @@ class SlowMoCallback(LocalSteps):
             ValueError: with DeepSpeed or FSDP1, or with a sharded model that takes local steps or has no replicas.
         """
         _check_distribution(str(optimizer.accelerator_state.distributed_type.value), model, self.algorithm)
-        self._remove_hooks()  # an exception that this callback cannot see may have ended the previous train()
+        self._remove_hooks()  # the Trainer may start again within train(), or a loop of the user's has failed
         try:
             if runs_as_hook(self.algorithm):
                 self._register_hook(self.algorithm, args, state, optimizer)
@@ -147,15 +134,20 @@ class SlowMoCallback(LocalSteps):
         except BaseException:
             self._remove_hooks()
             raise
+        self._log = TrainerLog(self._hooked or self.engine, model, state) if self.options.log_syncs else None
         with suppress(RuntimeError):  # a loop of the user's sends the events
             trainer = _calling_trainer(state)
             self._wrap(trainer, "_save_checkpoint", partial(self._with_our_files, trainer))
             if not self._hooked:
                 self._show_average(trainer)
-            self._remove_hooks_after_exception(trainer)
+                for wrapper in wrappers_in([trainer.model_wrapped]):
+                    self.disable_ddp_sync(wrapper)  # before its first forward pass broadcasts the buffers
+            if self._log:
+                self._wrap(trainer, "log", self._log.adding_metrics)
 
     def _register_hook(self, config: Quantized, args: Any, state: Any, optimizer: Any) -> None:
-        check_known("SlowMoCallback", self._arguments, ["node"])  # the constructor may precede the process group
+        name = "SlowMoCallback"
+        check_known(name, self._arguments, options_of_hook(name))  # the constructor may precede the process group
         saved: list[dict[str, Any]] = [{}]
         if state.global_step:  # resumed. Each machine may have its own folder, and that of rank 0 decides.
             file = _file_to_resume(hugging_face_checkpoints.main_file(args, state))
@@ -229,14 +221,6 @@ class SlowMoCallback(LocalSteps):
         """Collective: load the exact average once, for the code that saves or replaces the final weights."""
         if self.engine.final_checksums is None:
             self.engine.expose_final_average()
-
-    def _remove_hooks_after_exception(self, trainer: Any) -> None:
-        """Wrap the methods that the Trainer's loop calls, because no event follows an exception."""
-        methods = [(trainer, name) for name in _CALLED_BY_THE_LOOP]
-        methods += [(trainer.callback_handler, name) for name in _SENT_BY_THE_LOOP]
-        for owner, name in methods:
-            if hasattr(owner, name):
-                self._wrap(owner, name, partial(_with_clean_up, clean_up=self._remove_hooks))
 
     def _wrap(self, owner: Any, name: str, wrap: Callable[[Any], Callable[..., Any]]) -> None:
         """Wrap a method until the hooks are removed. If a user's code replaces or deletes the wrapper, that lasts."""
@@ -353,14 +337,16 @@ class SlowMoCallback(LocalSteps):
             StreamingCheckpointIO().save_checkpoint(saved, file)
 
     def on_train_end(self, *_: Any, **__: Any) -> None:
-        """Leave the averaged model on all workers."""
+        """Leave the averaged model on all workers, and log the bytes that they have sent."""
         if self._hooked:
             self._hooked.compare_replicas()
             self._remove_hooks()
-            return
-        self._patches.undo()
-        self.finish()
-        self.engine.workers.close()
+        else:
+            self._patches.undo()
+            self.finish()
+            self.engine.workers.close()
+        if self._log:
+            self._log.log_summary()
 
 
 def _preceded_by(first: Callable[[], None], method: Callable[..., Any]) -> Callable[..., Any]:
@@ -374,24 +360,21 @@ def _preceded_by(first: Callable[[], None], method: Callable[..., Any]) -> Calla
     return wrapper
 
 
-def _with_clean_up(method: Callable[..., Any], clean_up: Callable[[], None]) -> Callable[..., Any]:
-    """Wrap a method, so that an exception calls ``clean_up`` if it ends the Trainer's loop.
+def _around_training(train: Callable[..., Any], trainer: Any, args: Any, kwargs: Any) -> Any:
+    """Run a Trainer. With our callback, keep equal weights off the link, and remove the hooks after an exception."""
+    callbacks = [each for each in trainer.callback_handler.callbacks if isinstance(each, SlowMoCallback)]
+    try:
+        with sending_only_differences() if callbacks else nullcontext():
+            return train(*args, **kwargs)
+    except BaseException:
+        for callback in callbacks:
+            callback._remove_hooks()
+        raise
 
-    That is certain only if transformers' own loop is the caller. A subclass may catch the exception and continue.
-    """
 
-    @wraps(method)
-    def wrapper(*args: Any, **kwargs: Any) -> Any:
-        try:
-            return method(*args, **kwargs)
-        except BaseException:
-            caller = sys._getframe(1)
-            in_transformers = caller.f_globals.get("__name__") == "transformers.trainer"
-            if in_transformers and caller.f_code.co_name == "_inner_training_loop":
-                clean_up()
-            raise
-
-    return wrapper
+@wrapt.when_imported("transformers.trainer")
+def _patch_trainer(module: ModuleType) -> None:
+    wrapt.wrap_function_wrapper(module, "Trainer.train", _around_training)
 
 
 def _check_distribution(kind: str, model: Any, algorithm: Algorithm) -> None:

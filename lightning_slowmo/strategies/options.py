@@ -46,7 +46,7 @@ class Options:
             0 it only receives the others' progress. Gossip does not support it.
         elastic: configuration of fault-tolerant training, see :class:`~lightning_slowmo.Elastic`. All processes of
             this job form one worker.
-        log_syncs: whether to log the syncs' metrics every ``log_every_n_steps`` steps, and a line after the fit.
+        log_syncs: whether to log the syncs' metrics at the Trainer's logging steps, and a line after training.
         local_metrics: whether metrics that are logged in training steps with ``sync_dist=True`` stay local,
             which avoids a blocking all-reduce per step.
         save_worker_state: whether a checkpoint includes a file per process. Without these, training resumes from the
@@ -101,11 +101,11 @@ class Options:
 
 NAMES = [field.name for field in fields(Options)]
 
-_WITHOUT_A_TRAINER = {
-    "log_syncs": "only Lightning's Trainer logs the syncs, and `report` has their totals",
+_WITHOUT_LIGHTNINGS_TRAINER = {
     "local_metrics": "only Lightning's Trainer has sync_dist=True",
     "equal_streams": "only Lightning's Trainer pads streams",
 }
+_WITHOUT_A_TRAINER = _WITHOUT_LIGHTNINGS_TRAINER | {"log_syncs": "it has no logger, and `report` has the totals"}
 
 REFUSED: dict[str, dict[str, str]] = {
     "SlowMoStrategy": {},
@@ -118,9 +118,10 @@ REFUSED: dict[str, dict[str, str]] = {
     "SlowMoFabricStrategy": _WITHOUT_A_TRAINER
     | {"elastic": "it restarts the algorithm for each optimizer, and a worker joins only once, so use local_steps"},
     "local_steps": _WITHOUT_A_TRAINER | {"keep_vanished_checkpoints": "it writes no checkpoints"},
-    "SlowMoCallback": _WITHOUT_A_TRAINER
+    "SlowMoCallback": _WITHOUT_LIGHTNINGS_TRAINER
     | {
-        "elastic": "transformers' Trainer cannot continue at the step of a running worker",
+        "elastic": "transformers' Trainer derives its data and saves from its own step count, which a joining worker "
+        "cannot set, so use Lightning's Trainer or local_steps",
         "keep_vanished_checkpoints": "the per-worker files are in the checkpoint's folder, and vanish with it",
         "track_skipped_steps": "transformers' Trainer takes every step on all ranks",
     },

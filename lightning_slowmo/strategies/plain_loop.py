@@ -242,9 +242,9 @@ class LocalSteps:
             self._steps = SkippedSteps(self.engine, only_in_join=True)
 
     def disable_ddp_sync(self, wrapper: DistributedDataParallel | None) -> None:
-        """Disable DDP's gradient all-reduce between workers, as its ``no_sync()`` does, until :meth:`detach`."""
+        """Disable DDP's communication between workers, as its ``no_sync()`` does, until :meth:`detach`."""
         if wrapper is not None and self.engine.workers.node is None:
-            wrapper.require_backward_grad_sync = False
+            wrapper.require_backward_grad_sync = wrapper.require_forward_param_sync = False
             self._wrappers.setdefault(wrapper, getattr(wrapper, FIRST_BACKWARD_DONE, None))
             if wrapper.static_graph:  # or its first backward pass would wait for an exchange
                 setattr(wrapper, FIRST_BACKWARD_DONE, True)

@@ -26,9 +26,10 @@ from lightning_slowmo.quantized.ddp_hook import QuantizedHook, bucket_cap_mb
 from lightning_slowmo.quantized.precision import OptimizerWatch, choose_precision, is_elementwise
 from lightning_slowmo.runtime.report import SyncReport
 from lightning_slowmo.runtime.settings import resumed, stored
+from lightning_slowmo.strategies.adapters.equal_weights import sending_only_differences
 from lightning_slowmo.strategies.adapters.quantized_loop import EqualModels, EqualModelsInALoop
 from lightning_slowmo.strategies.adapters.quantized_options import check_node, check_strategy_options, settings_of
-from lightning_slowmo.strategies.fit.sync_log import _describe_link, describe_volume, gradient_bytes
+from lightning_slowmo.strategies.fit.sync_log import _describe_link, describe_volume, gradient_bytes, volume_metrics
 from lightning_slowmo.strategies.lightning import typed_bases
 from lightning_slowmo.strategies.lightning.lightning_patches import (
     USE_TESTED_VERSION,
@@ -106,7 +107,8 @@ class _HookedDDP(StreamsCheckpoints):
         elif not (given.get("bucket_cap_mb") or given.get("bucket_cap_mb_list")):
             patches.set(self, "_ddp_kwargs", given | {"bucket_cap_mb": bucket_cap_mb(model)})
         try:
-            ddp = wrap(model)
+            with sending_only_differences():
+                ddp = wrap(model)
         finally:
             patches.undo()
         node = node_rank if self._node is None else self._node
@@ -224,10 +226,9 @@ class _QuantizedFit(EqualModels, typed_bases.Strategy):
         report = self._report
         if not (self.log_syncs and self._trainer.log_every_n_steps and report and report != self._logged):
             return
-        sent, self._logged = float(report.bytes_sent - self._logged.bytes_sent), report
-        metrics = dict.fromkeys(("sync/bytes_sent", "sync/bytes_received", "sync/payload_bytes"), sent)
+        metrics, self._logged = volume_metrics(report, self._logged), report
         for logger in self._trainer.loggers:
-            logger.log_metrics(metrics=metrics | {"sync/count": float(report.count)}, step=step)
+            logger.log_metrics(metrics=metrics, step=step)
 
     @override
     def on_train_end(self) -> None:
@@ -304,7 +305,8 @@ class QuantizedMixin(_HookedDDP, _QuantizedFit, typed_bases.DDPStrategy):
         Raises:
             RuntimeError: if a fit's model has been wrapped without the hook.
         """
-        super().setup(trainer)
+        with sending_only_differences():  # also before an evaluation
+            super().setup(trainer)
         if trainer.state.fn == "fit" and self._hook is None and _hook_in(cast(Module, self.model)) is None:
             raise RuntimeError(
                 "No gradient would be quantized, because the model was not wrapped by QuantizedStrategy._setup_model. "

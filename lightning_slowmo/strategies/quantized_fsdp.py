@@ -29,6 +29,7 @@ from lightning_slowmo.communication.byte_counts import all_reduce_bytes
 from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.communication.process_groups import TIMEOUT
 from lightning_slowmo.quantized.fsdp_hook import QuantizedFSDPHook, check_allow_divergence, hooks_of
+from lightning_slowmo.strategies.adapters.equal_weights import sending_only_differences
 from lightning_slowmo.strategies.adapters.fsdp_arguments import refusing_fsdp1_arguments
 from lightning_slowmo.strategies.adapters.quantized_options import settings_of
 from lightning_slowmo.strategies.adapters.worker_mesh import WorkerMesh
@@ -178,7 +179,7 @@ class QuantizedShardedMixin(
     def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> dict[str, Any]:
         """Load as ModelParallelStrategy does, with ``weights_only`` for all parts of a folder."""
         weights_only = requested_weights_only(self._trainer, weights_only)
-        with reading_folders(weights_only):
+        with reading_folders(weights_only), sending_only_differences():
             return super().load_checkpoint(finish_save(Path(self.broadcast(checkpoint_path))), weights_only)
 
     @override
@@ -289,7 +290,7 @@ class QuantizedModelParallelFabricStrategy(
         self, path: Any, state: Any = None, strict: bool = True, weights_only: bool | None = None
     ) -> dict[str, Any]:
         """Load as ModelParallelStrategy does, with ``weights_only`` for all parts of a folder."""
-        with reading_folders(weights_only):
+        with reading_folders(weights_only), sending_only_differences():
             return super().load_checkpoint(finish_save(Path(self.broadcast(path))), state, strict, weights_only)
 
     @override

@@ -23,6 +23,7 @@ from lightning_slowmo.quantized.fsdp_hook import (
 )
 from lightning_slowmo.runtime.settings import as_preset, overridden
 from lightning_slowmo.strategies.adapters.ddp_wrappers import wrappers_in
+from lightning_slowmo.strategies.adapters.equal_weights import equalize_parameters
 from lightning_slowmo.strategies.adapters.quantized_options import check_mode
 
 
@@ -46,7 +47,8 @@ def register_quantized_hook(
 ) -> QuantizedHook:
     """Collective: let DDP all-reduce its gradients in 4 or 8 bits, and return the hook's state.
 
-    The hook finds the model's optimizers in the first backward pass, and chooses its precision for them.
+    Parameters that differ between the ranks are copied from the first, so DDP can be given ``init_sync=False``. The
+    hook finds the model's optimizers in the first backward pass, and chooses its precision for them.
 
     Args:
         model: the DDP model, on a CPU or a CUDA GPU, or a wrapper of it from ``torch.compile``, Accelerate, Fabric or
@@ -62,15 +64,16 @@ def register_quantized_hook(
     Raises:
         ValueError: if an argument, the device or a mode of DDP is not supported.
         RuntimeError: if the model has a communication hook already.
-        SyncError: if the ranks have different bits, seeds or kinds of rounding.
+        SyncError: if the ranks have different models, bits, seeds or kinds of rounding.
 
     Example::
 
-        model = DistributedDataParallel(model)
+        model = DistributedDataParallel(model, init_sync=False)
         lightning_slowmo.register_quantized_hook(model)
     """
     ddp, config = _ddp_in(model), quantized_with(bits, seed, error_feedback)
     check_mode(ddp)
+    equalize_parameters(ddp)
     hook = _hook_in(ddp)
     if hook is not None and hook._closed:  # DDP can neither remove nor replace a hook
         hook._open(ddp, config, node)

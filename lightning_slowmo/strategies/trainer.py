@@ -34,6 +34,7 @@ from lightning_slowmo.strategies.adapters.ddp_options import (
     refuse_sync_batchnorm,
     syncs_buffers,
 )
+from lightning_slowmo.strategies.adapters.equal_weights import sending_only_differences
 from lightning_slowmo.strategies.base import EngineStrategy
 from lightning_slowmo.strategies.lightning import typed_bases
 from lightning_slowmo.strategies.lightning.command_line import Constructor, naming_options
@@ -166,6 +167,7 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
             super().setup_environment()
 
     @override
+    @sending_only_differences()  # before an evaluation, and within a worker
     def setup(self, trainer: Trainer) -> None:
         """Set up model and optimizers as DDP does, then the engine."""
         if trainer.state.fn != "fit":

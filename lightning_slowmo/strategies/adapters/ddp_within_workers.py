@@ -19,6 +19,7 @@ from lightning_slowmo.communication.process_groups import this_machine
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.quantized.model_mesh import is_sharded
 from lightning_slowmo.strategies.adapters.ddp_wrappers import outside_ddp, reset_reducer, wrappers_in
+from lightning_slowmo.strategies.adapters.equal_weights import equalize_parameters
 from lightning_slowmo.strategies.lightning.lightning_patches import Patches
 
 
@@ -43,6 +44,7 @@ def form_workers(
     for wrapper in wrappers:
         wrapper._update_process_group(workers.node)
         undo.on_undo(partial(_return_to_world, wrapper))
+        equalize_parameters(wrapper)
     return workers
 
 

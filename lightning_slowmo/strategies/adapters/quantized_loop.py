@@ -88,6 +88,12 @@ class HookedSteps(EqualModelsInALoop):
         """The all-reduces and the bytes of this worker."""
         return self._final_report or sum((hook._report for hook in self.hooks), SyncReport(count=0))
 
+    @property
+    def workers(self) -> int:
+        """The number of replicas between which DDP or FSDP2 would all-reduce."""
+        hook = self.hooks[0]
+        return (hook._replicas.across if isinstance(hook, QuantizedFSDPHook) else hook._group).size()
+
     def compare_replicas(self) -> None:
         """Collective: raise a SyncError if the replicas of a sharded model have diverged."""
         for hook in self.hooks:
@@ -108,6 +114,11 @@ def runs_as_hook(algorithm: Algorithm, workers: Any = None) -> TypeGuard[Quantiz
     return isinstance(algorithm, Quantized) and workers is None and processes > 1
 
 
+def options_of_hook(caller: str) -> list[str]:
+    """Return the options that a loop takes beside the settings, where ``"quantized"`` runs as a hook."""
+    return ["node", *(name for name in options_of_loop(caller) if name == "log_syncs")]
+
+
 def take_arguments_and_node(
     caller: str, algorithm: Algorithm | str, options: dict[str, Any], workers: Any = None
 ) -> tuple[Algorithm, Options, Hashable]:
@@ -119,7 +130,7 @@ def take_arguments_and_node(
     algorithm, node = configuration(algorithm), None
     if isinstance(algorithm, Quantized) and workers is None:
         of_engine = [] if runs_as_hook(algorithm) else [*options_of_loop(caller), *arguments_of(Engine)]
-        check_known(caller, options, ["node", *of_engine])
+        check_known(caller, options, [*options_of_hook(caller), *of_engine])
         node = options.pop("node", None)
         check_node(node)
     return *take_arguments(caller, algorithm, options, Engine), node

@@ -89,12 +89,9 @@ class SyncLog:
         due = every and (step + 1) % every == 0 and not trainer.fit_loop._should_accumulate()
         news = step >= 0 and total != logged if final else due and total.count > logged.count
         if self._strategy.options.log_syncs and every and news:
-            before = {name: value for name, value in logged.metrics().items() if name not in NOT_SUMMED}
-            metrics = {name: value - before.get(name, 0.0) for name, value in total.metrics().items()}
-            own = {name: value for runtime in self._engine.runtimes for name, value in runtime.metrics().items()}
-            self._logged = total
+            metrics, self._logged = sync_metrics(self._engine, logged), total
             for logger in trainer.loggers:
-                logger.log_metrics(metrics=metrics | own, step=step)
+                logger.log_metrics(metrics=metrics, step=step)
 
     def log_summary(self, steps: list[int], seconds: float) -> None:
         """Log the communication volume and time of a fit, given the step counts at its start and its duration."""
@@ -104,9 +101,7 @@ class SyncLog:
         taken = [runtime.steps - before for runtime, before in zip(runtimes, steps, strict=True)]
         count = max([self._ddp_all_reduces, *taken])  # a module may call backward() without the strategy
         ddp = count * all_reduce_bytes(gradient_bytes(self._trainer.lightning_module), self._engine.workers.size)
-        fragments = max((getattr(runtime, "fragments", 1) for runtime in runtimes), default=1)
-        lines = [describe(self._engine.total, ddp, seconds, fragments), *(runtime.summary() for runtime in runtimes)]
-        logging.getLogger(self._strategy.package.__name__).info("\n".join(filter(None, lines)))
+        logging.getLogger(self._strategy.package.__name__).info(describe_syncs(self._engine, ddp, seconds))
 
     def warn_of_blocking_steps(self, runtime: Runtime) -> None:
         """Warn once if most steps of a period ran a blocking collective."""
@@ -118,6 +113,27 @@ class SyncLog:
             )
             self._warned = True
         self.blocking_steps.clear()
+
+
+def sync_metrics(engine: Engine, logged: SyncReport) -> dict[str, float]:
+    """Return the metrics of an engine's syncs since it had these totals."""
+    before = {name: value for name, value in logged.metrics().items() if name not in NOT_SUMMED}
+    metrics = {name: value - before.get(name, 0.0) for name, value in engine.total.metrics().items()}
+    return metrics | {name: value for runtime in engine.runtimes for name, value in runtime.metrics().items()}
+
+
+def volume_metrics(total: SyncReport, logged: SyncReport) -> dict[str, float]:
+    """Return the metrics of the quantized all-reduce: the bytes between two totals, and the count so far."""
+    sent = float(total.bytes_sent - logged.bytes_sent)
+    metrics = dict.fromkeys(("sync/bytes_sent", "sync/bytes_received", "sync/payload_bytes"), sent)
+    return metrics | {"sync/count": float(total.count)}
+
+
+def describe_syncs(engine: Engine, ddp_bytes: float, seconds: float) -> str:
+    """Return the line of :func:`describe` for an engine, followed by what its runtimes have to add."""
+    fragments = max((getattr(runtime, "fragments", 1) for runtime in engine.runtimes), default=1)
+    lines = [describe(engine.total, ddp_bytes, seconds, fragments), *(each.summary() for each in engine.runtimes)]
+    return "\n".join(filter(None, lines))
 
 
 def gradient_bytes(module: Module) -> int:
