@@ -159,20 +159,26 @@ class Meter(transformers.TrainerCallback):
         return totals | {"step_seconds": each, "peak_bytes": 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss}
 
 
-def make_trainer(run: Run, steps: int) -> transformers.Trainer:
-    """Return a Trainer that takes so many steps."""
+def load_model(folder: Path) -> Any:
+    """Load the model that the benchmark has stored, and silence transformers."""
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
-    data = [{"input_ids": row, "labels": row} for row in torch.load(run.folder / "tokens.pt")]
-    split = len(data) * 4 // 5
+    return transformers.AutoModelForCausalLM.from_pretrained(folder, local_files_only=True)
+
+
+def load_examples(folder: Path) -> list[dict[str, torch.Tensor]]:
+    """Load the sequences of tokens that the benchmark has stored."""
+    return [{"input_ids": row, "labels": row} for row in torch.load(folder / "tokens.pt")]
+
+
+def trainer_of(run: Run, model: Any, data: Any, held_out: Any, **settings: Any) -> transformers.Trainer:
+    """Return a Trainer with a run's strategy. The settings are further ``TrainingArguments``."""
     arguments = transformers.TrainingArguments(
-        str(run.folder), max_steps=steps, per_device_train_batch_size=BATCH, per_device_eval_batch_size=BATCH,
         learning_rate=run.learning_rate, seed=run.seed, ddp_find_unused_parameters=False, ddp_broadcast_buffers=False,
         ddp_bucket_cap_mb=ONE_BUCKET_MB if run.strategy == "ddp_powersgd" else None,
-        use_cpu=True, save_strategy="no", report_to="none", disable_tqdm=True,
+        use_cpu=True, save_strategy="no", report_to="none", disable_tqdm=True, **settings,
     )  # fmt: skip
-    model = transformers.AutoModelForCausalLM.from_pretrained(run.folder, local_files_only=True)
-    trainer = transformers.Trainer(model, arguments, train_dataset=data[:split], eval_dataset=data[split:])
+    trainer = transformers.Trainer(model, arguments, train_dataset=data, eval_dataset=held_out)
     trainer.remove_callback(transformers.PrinterCallback)
     if run.strategy in QUANTIZED:
         trainer.add_callback(SlowMoCallback("quantized", seed=run.seed, **QUANTIZED[run.strategy]))
@@ -181,6 +187,13 @@ def make_trainer(run: Run, steps: int) -> transformers.Trainer:
     elif run.strategy != "ddp":
         trainer.add_callback(SlowMoCallback(written(run.strategy)))
     return trainer
+
+
+def make_trainer(run: Run, steps: int) -> transformers.Trainer:
+    """Return a Trainer that takes so many steps."""
+    data, batches = load_examples(run.folder), {f"per_device_{kind}_batch_size": BATCH for kind in ("train", "eval")}
+    split, model = len(data) * 4 // 5, load_model(run.folder)
+    return trainer_of(run, model, data[:split], data[split:], output_dir=str(run.folder), max_steps=steps, **batches)
 
 
 def evaluate(hosts: Hosts, rank: int, run: Run) -> float:

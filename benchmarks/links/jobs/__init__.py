@@ -1,0 +1,1 @@
+"""Whole fine-tuning jobs on two hosts, timed by phase."""
