@@ -65,6 +65,9 @@ PRESETS: dict[str, Algorithm] = {
 SIMULATED: dict[str, Algorithm] = PRESETS | {"quantized": Quantized()}
 """The names that simulated workers take. ``quantized`` is no preset of the engine: processes run it within DDP."""
 
+_MAIN = "quantized", "slowmo", "lean", "diloco", "local_sgd"
+"""The names that a list shows first."""
+
 SHARDED_PRESETS = "lean", "lean_auto", "slowmo", "local_sgd", "diloco"
 """The presets that are registered with the suffix ``_fsdp``."""
 
@@ -85,6 +88,6 @@ def configuration(algorithm: Algorithm | str) -> Algorithm:
         hint = f" Did you mean {nearest(name, known)!r}?" if nearest(name, known) else ""
         raise ValueError(
             f"Unknown algorithm {algorithm!r}.{hint} Give a configuration such as SlowMo(), or one of these names: "
-            f"{', '.join(known)}."
+            f"{', '.join(dict.fromkeys([*_MAIN, *known]))}."
         )
     return as_preset(known[name], name)

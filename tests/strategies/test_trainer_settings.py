@@ -261,7 +261,10 @@ def test_a_large_positional_number_is_the_timeout():
 @pytest.mark.parametrize(
     ("arguments", "answer"),
     [
-        ({"algorithm": "slomo"}, "Did you mean 'slowmo'.* one of these names: allreduce, local_sgd"),
+        (
+            {"algorithm": "slomo"},
+            "Did you mean 'slowmo'.* one of these names: quantized, slowmo, lean, diloco, local_sgd, all",
+        ),
         ({"algorithm": DiLoCo}, r"not a class: write DiLoCo\(\)"),
         ({"algorithm": 3}, "Unknown algorithm 3"),
         ({"offload_slow_state": True}, "offload_slow_state must be 'cpu' or None"),
