@@ -26,11 +26,6 @@ def _gap(rows: list[Row], strategy: str, baseline: str = "ddp") -> Estimate:
 # Fine-tuning and pretraining ------------------------------------------------------------------------------------------
 
 
-def fine_tuning_gap(strategy: str) -> float:
-    """Return by how many percent a strategy's loss exceeds DDP's, at DDP's best rate."""
-    return paired(*fine_tuning.above_ddp(strategy), "loss").mean
-
-
 def fine_tuning_gap_at(strategy: str, rate: str) -> float:
     """Return by how many percent a strategy's loss exceeds DDP's, where both have another learning rate."""
     runs = grouped(load("accuracy/fine_tuning", lr=float(rate)), "strategy")
@@ -40,11 +35,6 @@ def fine_tuning_gap_at(strategy: str, rate: str) -> float:
 def fine_tuning_trial(rate: str) -> float:
     """Return the loss of DDP's first seed at a learning rate."""
     return estimate(load("accuracy/fine_tuning", strategy="ddp", seed=1, lr=float(rate)), "loss").mean
-
-
-def fine_tuning_slowdown(strategy: str) -> float:
-    """Return a strategy's step time at 1 Gbit/s over that of training alone."""
-    return fine_tuning.slowdowns()[strategy]
 
 
 def older_cpus_slowdown(strategy: str) -> float:

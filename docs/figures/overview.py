@@ -16,13 +16,13 @@ from lightning_slowmo.colours import COLOURS
 from recipes.report.plots import STYLE
 
 ADVICE = {
+    "quantized": "**try first**: Ethernet within a site, such as 10 Gbit/s",
+    "slowmo": "to use the SlowMo paper's method",
+    "lean": "the slowest links: 1 Gbit/s or less, or between sites",
+    "Lean(overlap=0)": "`lean`'s setting for pretrained models",
     "ddp": "fast links, such as 100 Gbit/s",
     "ddp_fp16": "",
     "ddp_powersgd": "",
-    "quantized": "**try first**: Ethernet within a site, such as 10 Gbit/s",
-    "lean": "the slowest links: 1 Gbit/s or less, or between sites",
-    "Lean(overlap=0)": "`lean`'s setting for pretrained models",
-    "slowmo": "to use the SlowMo paper's method",
 }
 """The strategies that are shown, and when to take each."""
 

@@ -38,24 +38,6 @@ def _beside_baseline(rows: list[Row], name: str, baseline: str, digits: int = 2)
     return own, *_compared(rows, name, baseline, digits)
 
 
-def overview() -> str:
-    """Return the manual's table of SlowMo against its base algorithms."""
-    comparisons = [
-        ("CIFAR-10, accuracy", "cifar10_small_network", "local_sgd"),
-        ("CIFAR-10, accuracy", "cifar10_small_network", "sgp"),
-        ("Tiny ImageNet, accuracy", "imagenet_scaled", "local_sgd"),
-        ("Tiny ImageNet, accuracy", "imagenet_scaled", "sgp"),
-        ("Multi30k, BLEU", "multi30k_long", "local_adam"),
-        ("MNIST, accuracy", "mnist_slowmo", "local_sgd"),
-    ]
-    names = {"local_sgd": "Local SGD", "sgp": "SGP", "local_adam": "Local Adam"}
-    lines = [
-        (task, names[base], *_beside_baseline(_runs(table), f"slowmo_{base}", base)[:2])
-        for task, table, base in comparisons
-    ]
-    return markdown(("task", "baseline", "its result", "with SlowMo"), lines, labels=2)
-
-
 def other_methods() -> str:
     """Return each other paper's method against its baseline."""
     long, captions = published("accuracy/cifar10_long", settings=""), task_rows("captions")

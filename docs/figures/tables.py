@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean
 
-from packaging.version import Version
 from tabulate import tabulate
 
 from benchmarks.result_rows import Row, grouped, read_rows
@@ -126,13 +125,12 @@ def markdown(headings: Sequence[str], lines: Iterable[Sequence[object]], labels:
 
 
 def stamped(table: str, rows: Sequence[Row]) -> str:
-    """Return a table with a line that names the versions and machines of its rows, and says if any is a summary."""
-    releases = sorted({Version(each).release[:2] for row in rows for each in row["version"].split(" or ")})
-    parts = ["Version " + ", ".join(f"{major}.{minor}" for major, minor in releases)]
-    parts += dict.fromkeys(row["machine"] for row in rows if row["machine"])
+    """Return a table with a caption that names the known machines of its rows, and says if any row is a summary."""
+    parts = [*dict.fromkeys(row["machine"] for row in rows if row["machine"])]
     if summaries := sum(row.get("summary", False) for row in rows):
         parts.append("from summaries" if summaries == len(rows) else "partly from summaries")
-    return f"{table}\n\n*{'; '.join(parts)}.*"
+    caption = "; ".join(parts)
+    return f"{table}\n\n*{caption[0].upper()}{caption[1:]}.*" if caption else table
 
 
 def per_machine(rows: Sequence[Row], table: Callable[[list[Row]], str]) -> str:

@@ -133,15 +133,15 @@ def test_a_caption_names_only_the_rows_that_its_table_shows(results):
     for name, (row, *_) in grouped(summaries, "strategy").items():
         settings = {key: row[key] for key in ("task", "workers", "steps", "held_out", "lr")}
         for seed in range(1, 4):
-            run = {"strategy": name, "value": 50.0 + seed, "version": "0.99.0", "machine": None}
+            run = {"strategy": name, "value": 50.0 + seed, "machine": "8 × H100"}
             append_row(results / "accuracy/tasks.jsonl", settings | run, seed)
-    assert accuracy.disjoint_classes().endswith("\n\n*Version 0.99.*")
+    assert accuracy.disjoint_classes().endswith("\n\n*8 × H100.*")
 
 
 def test_a_pivot_names_only_the_last_row_of_each_cell():
-    old = {"strategy": "ddp", "machine": None, "version": "0.8.0", "summary": True, "peak": 1}
-    rows = [old, old | {"version": "0.14.0", "summary": False, "peak": 2}]
-    assert tables.pivot(rows, lambda _: "peak", "{peak}".format_map).endswith(" 2 |\n\n*Version 0.14.*")
+    old = {"strategy": "ddp", "machine": "8 × H100", "summary": True, "peak": 1}
+    rows = [old, old | {"summary": False, "peak": 2}]
+    assert tables.pivot(rows, lambda _: "peak", "{peak}".format_map).endswith(" 2 |\n\n*8 × H100.*")
 
 
 def test_a_table_keeps_its_cells_as_written():

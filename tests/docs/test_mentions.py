@@ -95,6 +95,17 @@ def test_the_menu_of_the_site_has_every_page_once():
     assert not [page for page in elsewhere if not (ROOT / page).exists()]
 
 
+def test_user_pages_link_to_no_code_but_the_examples():
+    contributors = {"CONTRIBUTING.md", "docs/architecture.md"}
+    links = [
+        (str(page.relative_to(ROOT)), (page.parent / path).resolve().relative_to(ROOT.resolve()))
+        for page in PAGES + RESULT_PAGES
+        for path, _ in LINK.findall(prose(page))
+    ]
+    code = [(page, target) for page, target in links if target.suffix == ".py" and target.parts[0] != "examples"]
+    assert not [(page, target) for page, target in code if page not in contributors]
+
+
 def test_every_preset_is_among_the_algorithms():
     index = (ROOT / "docs" / "algorithms" / "index.md").read_text()
     cells = re.findall(r"^\| \[(`.+?`)\]", index, flags=re.M)

@@ -55,7 +55,8 @@ def of_a_full_run(sent, experiment, *overrides, **fields):
 
 
 def published():
-    return papers.overview() + papers.other_methods(), accuracy.end_of_training(), accuracy.other_settings()
+    of_papers = papers.slow_momentum("cifar10_small_network") + papers.other_methods()
+    return of_papers, accuracy.end_of_training(), accuracy.other_settings()
 
 
 def test_a_sent_row_describes_its_run_and_appears_as_shortened(sent, results):

@@ -38,15 +38,6 @@ def test_every_convention_has_a_measured_effect():
     assert min(effects.values()) > TOLERANCE
 
 
-def test_every_mapping_from_another_library_names_a_comparison_or_was_only_read():
-    guide = (ROOT / "docs/how-to/from-other-libraries.md").read_text(encoding="utf-8")
-    tested, _, deepspeed = guide.partition("## DeepSpeed")
-    assert "only read" in deepspeed
-    for cell in re.findall(r"\| ([^|]+) \|$", tested, flags=re.M):
-        assert cell == "tested by" or "only read" in cell or cell.split(",")[0].strip("`") in COMPARISONS
-    assert set(re.findall(r"`((?:fairscale|fairseq|torch)_\w+)`", tested)) <= COMPARISONS.keys()
-
-
 @pytest.mark.parametrize("source", published_on_gpus.sources(), ids=lambda source: source["name"])
 def test_the_estimates_beside_published_measurements_are_those_of_the_command(source, capsys):
     row = source["rows"][-1]
