@@ -57,12 +57,14 @@ def checksums(tensors: Iterable[Tensor]) -> Tensor:
 
 def launch_checksums(tensors: Iterable[Tensor]) -> Callable[[], Tensor]:
     """Launch the computation of :func:`checksums`, and return a function that waits for them."""
-    return _launch_folded([_checksum(t) for t in tensors])
+    widen = _Widener()
+    return _launch_folded([_checksum(t, widen) for t in tensors])
 
 
 def stored_checksums(tensors: Iterable[Tensor]) -> Tensor:
     """Return the checksums that checkpoints store. They depend only on the sums of rows and of columns."""
-    wait = _launch_folded([_stored_checksum(t) for t in tensors])
+    widen = _Widener()
+    wait = _launch_folded([_stored_checksum(t, widen) for t in tensors])
     return wait()
 
 
@@ -86,18 +88,30 @@ def _tiles(x: Tensor, most: int | None = None) -> Iterator[tuple[Tensor, int, in
             yield tile, row * height, column * most
 
 
-def _checksum(t: Tensor) -> Tensor:
+class _Widener:
+    """Converts one tile after another to int64 in the same memory, since page faults take longer than a hash."""
+
+    def __init__(self) -> None:
+        self._memory: Tensor | None = None
+
+    def __call__(self, tile: Tensor) -> Tensor:
+        if self._memory is None or len(self._memory) < tile.numel() or self._memory.device != tile.device:
+            self._memory = tile.new_empty(tile.numel(), dtype=torch.int64)
+        return self._memory[: tile.numel()].view(tile.shape).copy_(tile)
+
+
+def _checksum(t: Tensor, widen: _Widener) -> Tensor:
     parts = (x.view(WORDS[x.itemsize]) for x in stored_parts(t))
-    hashes = (_hash(tile) for x in parts for tile, _, _ in _tiles(x, HASHED_BYTES // x.itemsize))
+    hashes = (_hash(tile, widen) for x in parts for tile, _, _ in _tiles(x, HASHED_BYTES // x.itemsize))
     return reduce(lambda total, digit: digit.add(total, alpha=ODD), hashes)
 
 
-def _hash(tile: Tensor) -> Tensor:
+def _hash(tile: Tensor, widen: _Widener) -> Tensor:
     """Return the dot product of a tile's 32-bit words with the multipliers."""
     raw = tile.contiguous().as_strided([tile.numel()], [1]).view(torch.uint8)
     if len(raw) % 4 or raw.storage_offset() % 4:
         raw = torch.cat([raw, raw.new_zeros(-len(raw) % 4)])
-    words = raw.view(torch.int32).long()
+    words = widen(raw.view(torch.int32))
     multipliers = _multipliers(1 << max(len(words) - 1, 0).bit_length(), words.device)[: len(words)]
     return words.dot(multipliers) if words.is_cpu else words.mul_(multipliers).sum()  # cuBLAS has no integers
 
@@ -109,12 +123,12 @@ def _multipliers(count: int, device: torch.device) -> Tensor:
     return (torch.frombuffer(stream, dtype=torch.int64) | 1).to(device)
 
 
-def _stored_checksum(t: Tensor) -> Tensor:
+def _stored_checksum(t: Tensor, widen: _Widener) -> Tensor:
     """Return the sum of all elements, reinterpreted as integers and weighted by their position."""
     sums = []
     for x in stored_parts(t):
         for tile, row, column in _tiles(x.view(WORDS[x.itemsize])):
-            words = tile.long()
+            words = widen(tile)
             columns, rows = _weighted_sum(words.sum(0), column), _weighted_sum(words.sum(1), row)
             sums.append(8190 * columns + rows)  # each element's weight is odd, so no bit is lost
     return reduce(torch.add, sums)
