@@ -65,6 +65,8 @@ class Setting:
 class Phases(L.Callback):
     """Saves a checkpoint after the first epoch, and attributes the meter's peaks to the phases."""
 
+    _reads_weights = False  # or each epoch would end with the averaged model, a phase that this benchmark lacks
+
     def __init__(self, meter: Any, path: Path, peaks: dict[str, int], first: str) -> None:
         self.meter, self.path, self.peaks, self.phase = meter, path, peaks, first
 

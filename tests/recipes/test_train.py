@@ -167,11 +167,13 @@ def test_each_run_of_a_sweep_has_its_folder_and_nothing_else(sweep):
         assert {path.name for path in (sweep / folder).iterdir()} == {
             ".hydra",
             ".lock",
+            "checkpoints",
             "csv",
             "resolved_config.yaml",
             "result.json",
             "train.log",
         }
+        assert [path.name for path in (sweep / folder / "checkpoints").iterdir()] == ["weights.ckpt"]
     assert not (sweep.parent / "outputs").exists()
 
 
