@@ -15,14 +15,16 @@ On such a mount:
 from __future__ import annotations
 
 import errno
+import io
 import os
 import shutil
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from secrets import token_hex
 from tempfile import gettempdir
-from typing import IO
+from typing import IO, Any
 
 from lightning_slowmo.checkpoints.spares import is_whole, spare_of
 
@@ -32,9 +34,27 @@ UNSUPPORTED = {errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP}
 REFUSED = UNSUPPORTED | {errno.EXDEV, errno.EPERM, errno.EACCES, errno.EBUSY, errno.EMFILE}
 """The errors of a rename after which a copy may succeed. A bucket may answer the rename of a folder with the last."""
 
-COPY_BYTES = 2**20
+COPY_BYTES, WRITE_BEHIND_BYTES = 2**20, 2**23
 
 _without_rename: set[int] = set()  # the devices that rename no file
+
+
+class _WriteBehind(io.BufferedWriter):
+    """A file that goes to the disk while it is written, and leaves the page cache once it is there.
+
+    Otherwise a checkpoint first takes its size in fresh memory, and the disk starts only at the final flush.
+    """
+
+    _since_advice = 0
+
+    def write(self, data: Any) -> int:
+        written = super().write(data)
+        self._since_advice += written
+        if self._since_advice >= WRITE_BEHIND_BYTES and sys.platform == "linux":
+            self._since_advice = 0
+            with suppress(OSError):  # a mount need not take advice
+                os.posix_fadvise(self.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        return written
 
 
 @contextmanager
@@ -49,7 +69,7 @@ def replacing(path: Path) -> Iterator[IO[bytes]]:
     # Lightning takes any name that contains "hpc_ckpt_" for a checkpoint. Several nodes may write to one path.
     partial = folder / f"{path.stem.replace('ckpt', '')[:40]}.{token_hex(4)}.part"
     try:
-        with partial.open("xb") as file:
+        with _WriteBehind(io.FileIO(partial, "x")) as file:
             yield file
             _flush(file)
         if not rename(partial, path):
