@@ -20,7 +20,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, Trainer, TrainingA
 
 from lightning_slowmo import SlowMoCallback
 
-BATCH, LENGTH, HELD_OUT = 8, 64, 64
+BATCH, LENGTH, HELD_OUT = 4, 64, 64
 SETTINGS = {"quantized": {}, "lean": {"overlap": 0}}  # lean's setting for pretrained models
 
 

@@ -73,7 +73,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--resume", action="store_true", help="also time a resume")
     add("--text", type=Path, default=TEXT, help="a text file")
     add("--steps", type=count, default=48)
-    add("--batch", type=count, default=8, help=f"sequences of {LENGTH} tokens per host and step")
+    add("--batch", type=count, default=4, help=f"sequences of {LENGTH} tokens per host and step")
     add("--held-out", type=count, default=64, help="sequences that are only evaluated")
     add("--learning-rate", type=float, help="default: 1e-3 with --lora, and otherwise 1e-4")
     add("--seed", type=int, default=1)
