@@ -3,6 +3,7 @@
 import re
 import shutil
 import tarfile
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -70,7 +71,7 @@ def edit_conf(tmp_path, monkeypatch):
     run_folder.defaults_digest.cache_clear()
 
 
-@pytest.mark.parametrize(("version", "row"), [("0.7", "diloco"), ("0.17", "diloco"), ("0.17", "lean")])
+@pytest.mark.parametrize(("version", "row"), [("0.7", "diloco"), *product(["0.17", "0.18"], ["diloco", "lean"])])
 def test_a_frozen_run_ends_as_its_own_version_ended_it_under_other_defaults(version, row, tmp_path, edit_conf):
     """A change of what null or an absent key means fails here, until it is in ``migrations.EARLIER_DEFAULTS``."""
     extract(f"runs_of_{version}", tmp_path)
