@@ -67,6 +67,7 @@ nav:
   - Limits: limits.md
   - Guides:
       - Coming from DDP: how-to/from-ddp.md
+      - Fine-tuning on two hosts: how-to/fine-tuning.md
       - Checkpoint files: how-to/checkpoints.md
       - Coming from other libraries: how-to/from-other-libraries.md
       - Multi-node training: how-to/cluster.md

@@ -10,7 +10,7 @@ from benchmarks.accuracy.rows import TEN
 from benchmarks.result_rows import Row, grouped
 from benchmarks.step_time.estimates import LATENCY
 from benchmarks.step_time.timing import ALONE
-from docs.figures import accuracy, fine_tuning, parity, pretraining, race, speed
+from docs.figures import accuracy, fine_tuning, jobs, parity, pretraining, race, speed
 from docs.figures.recipe_runs import published
 from docs.figures.tables import Estimate, estimate, in_percent, load, paired
 from lightning_slowmo.costs.model import costs_on, plan
@@ -35,6 +35,12 @@ def fine_tuning_gap_at(strategy: str, rate: str) -> float:
 def fine_tuning_trial(rate: str) -> float:
     """Return the loss of DDP's first seed at a learning rate."""
     return estimate(load("accuracy/fine_tuning", strategy="ddp", seed=1, lr=float(rate)), "loss").mean
+
+
+def differing_start(strategy: str) -> float:
+    """Return a strategy's time to the first step over DDP's, where all tensors differ between the hosts."""
+    own, of_ddp = load("speed/lora_job", strategy=strategy, differing=True), load("speed/lora_job", strategy="ddp")
+    return jobs.typical(own, "start_seconds") / jobs.typical(of_ddp, "start_seconds")  # DDP sends all in any case
 
 
 def older_cpus_slowdown(strategy: str) -> float:

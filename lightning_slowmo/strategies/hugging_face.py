@@ -67,8 +67,8 @@ class SlowMoCallback(LocalSteps):
     """The quantized all-reduce or local steps in the Trainer of transformers and its subclasses, such as trl's.
 
     Start the script with torchrun. Evaluation, checkpoints, ``on_epoch_end`` and the model after training use the
-    averaged model, and ``resume_from_checkpoint`` resumes exactly from a folder of any name. The
-    Trainer's logs of the training loss get the ``sync/`` metrics.
+    averaged model, and ``resume_from_checkpoint`` resumes exactly from a folder of any name. The Trainer's logs of the
+    training loss get the ``sync/`` metrics.
 
     With ``"quantized"``, the callback only gives the hook to the Trainer's model, which is wrapped in DDP or
     hybrid-sharded by FSDP2. Checkpoints only get a small file with the settings, and resume exactly from any folder.

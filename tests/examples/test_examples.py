@@ -4,13 +4,19 @@ import json
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
+import time
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
+import torch
 
 from benchmarks.hosts.network import Network, Unavailable, check
+from tests.docs.pages import blocks_of
+from tests.harness import free_port
 from tests.preloaded import python, search_path
 
 pytestmark = pytest.mark.examples
@@ -140,6 +146,65 @@ def test_hugging_faces_trainer_learns_with_one_callback(tmp_path: Path):
         assert losses[name] == sorted(losses[name], reverse=True)
     for name in ("quantized", "local_sgd"):
         assert losses[name][-1] < 1.1 * losses["ddp"][-1]
+
+
+@contextmanager
+def two_hosts(folder: Path, *arguments: str):
+    """Run the commands of the guide to fine-tuning, each in a folder of its own."""
+    guide, port = EXAMPLES.parent / "docs" / "how-to" / "fine-tuning.md", free_port()
+    commands = next(block for block in blocks_of(guide) if "lora_on_two_hosts.py" in block.body).commands()
+    environment = {**os.environ, "PYTHONPATH": str(EXAMPLES.parent), "PATH": search_path()}
+    with ExitStack() as stack:
+        hosts = []
+        for rank, (command, _) in enumerate(commands):
+            *launcher, script = command.split()
+            words = [*launcher, f"--master-port={port}", str(EXAMPLES.parent / script), "--cpu", *arguments]
+            (own := folder / str(rank)).mkdir(parents=True, exist_ok=True)
+            log = stack.enter_context((own / "log").open("w"))
+            hosts.append(stack.enter_context(subprocess.Popen(words, cwd=own, env=environment, stdout=log, stderr=log)))
+            stack.callback(hosts[-1].terminate)
+        yield hosts
+
+
+@pytest.mark.parametrize("strategy", ["quantized", "lean"])
+def test_lora_on_two_hosts_stops_resumes_and_exports(strategy: str, tmp_path: Path):
+    transformers, peft = pytest.importorskip("transformers"), pytest.importorskip("peft")
+    transformers.set_seed(0)
+    narrow = transformers.LlamaConfig(49152, 32, 64, 2, 2)
+    transformers.LlamaForCausalLM(narrow).save_pretrained(base := tmp_path / "base")
+    transformers.AutoTokenizer.from_pretrained("HuggingFaceTB/SmolLM2-135M").save_pretrained(base)
+    arguments, out = ("--model", str(base), "--strategy", strategy, "--steps", "30"), Path("outputs", "lora")
+
+    def finish(name: str) -> Path:
+        with two_hosts(tmp_path / name, *arguments) as hosts:
+            assert [host.wait(LIMIT) for host in hosts] == [0, 0], (tmp_path / name / "0" / "log").read_text()
+        return tmp_path / name
+
+    with two_hosts(tmp_path / "stopped", *arguments) as hosts:
+        saved = [tmp_path / "stopped" / rank / out / "checkpoint-24" / "trainer_state.json" for rank in "01"]
+        deadline = time.monotonic() + LIMIT
+        while not all(file.exists() for file in saved):
+            assert time.monotonic() < deadline
+            assert hosts[0].poll() is None, (tmp_path / "stopped" / "0" / "log").read_text()
+            time.sleep(0.01)
+        hosts[1].send_signal(signal.SIGINT)
+        assert all(host.wait(LIMIT) for host in hosts)
+    saved[1].unlink()  # as if the second host had been stopped during that save
+    whole, resumed = finish("whole"), finish("stopped")
+    adapters = [file.read_bytes() for job in (whole, resumed) for file in job.glob(f"*/{out}/adapter/*.safetensors")]
+    assert adapters == [adapters[0]] * 4
+    of_ddp = [
+        numbers(re.search("DDP would have sent.*", (job / "0/log").read_text())[0])[0] for job in (whole, resumed)
+    ]
+    assert of_ddp[1] / of_ddp[0] == pytest.approx(18 / 30, rel=0.01)
+
+    load, tokens = transformers.AutoModelForCausalLM.from_pretrained, torch.arange(16)[None]
+    merged, adapted = (
+        load(whole / "1" / out / "model"),
+        peft.PeftModel.from_pretrained(load(base), whole / "1" / out / "adapter"),
+    )
+    torch.testing.assert_close(merged(tokens).logits, adapted(tokens).logits)
+    assert not torch.allclose(merged(tokens).logits, load(base)(tokens).logits, atol=1e-3)
 
 
 def test_a_pretrained_network_learns_in_120_steps(tmp_path: Path):

@@ -17,6 +17,7 @@ from lightning_slowmo import (
     local_steps,
     register_quantized_hook,
 )
+from tests.docs.pages import ROOT, blocks_of
 from tests.harness import run, run_trainers
 from tests.strategies import hybrid_fits
 from tests.strategies.hugging_face_fits import needs_transformers, trainer_of
@@ -26,6 +27,7 @@ from tests.traffic import count_tcp_bytes, needs_tcp_counters
 
 pytestmark = [pytest.mark.processes, needs_tcp_counters]
 
+GUIDE = ROOT / "docs" / "how-to" / "other-loops.md"
 ROWS = [{"x": x} for x in torch.ones(16, 64)]
 LARGE_BYTES = 4 * 64 * 4096
 
@@ -101,9 +103,21 @@ def hugging_face(model, name, folder):
     fitting.train()
 
 
+def accelerate(model, name, folder):
+    from accelerate import Accelerator
+
+    exec(
+        next(block.body for block in blocks_of(GUIDE) if "ddp_handler" in block.body),
+        of_guide := {"__name__": __name__},
+    )
+    of_guide["skip_the_first_broadcast"](accelerator := Accelerator(cpu=True))
+    register_quantized_hook(wrapper := accelerator.prepare(model))
+    wrapper(**ROWS[0])
+
+
 LOOPS = [(loop, name) for loop in (fit, validate, fabric, plain_loop) for name in ("lean", "quantized")]
 LOOPS += [(hook, "quantized")]
-HUGGING_FACE = [(hugging_face, "lean"), (hugging_face, "quantized")]
+HUGGING_FACE = [(hugging_face, "lean"), (hugging_face, "quantized"), (accelerate, "quantized")]
 
 
 def start_in_each_loop(rank, loops, folder):
@@ -126,7 +140,7 @@ def starts(with_transformers):
     ("loop", "name"), [*LOOPS, *(pytest.param(*each, marks=needs_transformers) for each in HUGGING_FACE)]
 )
 def test_only_a_tensor_that_differs_crosses_the_link(loop, name):
-    first, second = starts(loop is hugging_face)
+    first, second = starts((loop, name) in HUGGING_FACE)
     for changed in (None, "trained", "frozen"):
         (sent, _), (_, tensors) = first[loop, name, changed], second[loop, name, changed]
         assert sent / LARGE_BYTES == pytest.approx(1 if changed else 0, abs=0.1)
