@@ -9,6 +9,7 @@ from functools import wraps
 from typing import Any
 
 from torch.nn import Module
+from tqdm import tqdm
 
 from lightning_slowmo.communication.byte_counts import all_reduce_bytes
 from lightning_slowmo.engine.engine import Engine
@@ -73,4 +74,5 @@ class TrainerLog:
         else:
             report = source.report
             summary = f"{report.count} quantized all-reduces, {describe_volume(report.bytes_sent, of_ddp)}"
-        logging.getLogger("lightning.pytorch").info(summary)
+        with tqdm.external_write_mode():  # the Trainer's progress bar is still open
+            logging.getLogger("lightning.pytorch").info(summary)
