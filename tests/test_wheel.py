@@ -22,7 +22,7 @@ import torch
 
 from recipes.storage import checkpoints
 from recipes.training.job import versions
-from tests.docs.pages import SCRIPTS, blocks_of
+from tests.docs.pages import SCRIPTS, blocks_of, unpadded
 from tests.recipes.small_runs import TINY, train_here
 
 pytestmark = pytest.mark.slow
@@ -129,7 +129,7 @@ def test_a_run_from_the_wheel_records_the_commit_of_its_build(installed: Path, t
 
 def test_the_wheel_has_its_typing_markers_licence_and_corpus(installed: Path) -> None:
     [packages] = installed.parent.glob("lib/python*/site-packages")
-    assert len(list(packages.glob("lightning_slowmo*/py.typed"))) == 2
+    assert (packages / "lightning_slowmo/py.typed").is_file()
     assert list(packages.glob("lightning_slowmo-*.dist-info/licenses/LICENSE"))
     assert (packages / "lightning_slowmo/bundled/recipes/text/coriolanus.txt").is_file()
 
@@ -193,7 +193,8 @@ def test_lightnings_demo_classes_are_swept_with_one_file_and_two_commands(instal
     run(installed / "slowmo-train", *given, folder=tmp_path)
     report = run(installed / "slowmo-report", "multirun", folder=tmp_path).stdout
     assert report.startswith("# demo\n\n## DemoModel on BoringDataModule")
-    assert len(re.findall(r"^\| demo, learning_rate=.* \| 64 \| 2 \| 1 \|$", report, re.MULTILINE)) == 2  # sharded
+    rows = re.findall(r"^\| demo, learning_rate=.* \| 64 \| 2 \| 1 \|$", unpadded(report), re.MULTILINE)
+    assert len(rows) == 2  # sharded
     assert len(list(tmp_path.glob("multirun/*/*/*/wandb/offline-run-*"))) == 2
 
 

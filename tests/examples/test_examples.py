@@ -170,7 +170,8 @@ def two_hosts(folder: Path, *arguments: str):
 def test_lora_on_two_hosts_stops_resumes_and_exports(strategy: str, tmp_path: Path):
     transformers, peft = pytest.importorskip("transformers"), pytest.importorskip("peft")
     transformers.set_seed(0)
-    narrow = transformers.LlamaConfig(49152, 32, 64, 2, 2)
+    sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2, "num_attention_heads": 2}
+    narrow = transformers.LlamaConfig(vocab_size=49152, **sizes)
     transformers.LlamaForCausalLM(narrow).save_pretrained(base := tmp_path / "base")
     transformers.AutoTokenizer.from_pretrained("HuggingFaceTB/SmolLM2-135M").save_pretrained(base)
     arguments, out = ("--model", str(base), "--strategy", strategy, "--steps", "30"), Path("outputs", "lora")
@@ -193,10 +194,9 @@ def test_lora_on_two_hosts_stops_resumes_and_exports(strategy: str, tmp_path: Pa
     whole, resumed = finish("whole"), finish("stopped")
     adapters = [file.read_bytes() for job in (whole, resumed) for file in job.glob(f"*/{out}/adapter/*.safetensors")]
     assert adapters == [adapters[0]] * 4
-    of_ddp = [
-        numbers(re.search("DDP would have sent.*", (job / "0/log").read_text())[0])[0] for job in (whole, resumed)
-    ]
-    assert of_ddp[1] / of_ddp[0] == pytest.approx(18 / 30, rel=0.01)
+    logs = [(job / "0" / "log").read_text() for job in (whole, resumed)]
+    syncs = [int(re.search(r"(\d+) (syncs|quantized all-reduces), .* would have sent", log)[1]) for log in logs]
+    assert syncs == ([30, 18] if strategy == "quantized" else [5, 3])  # from step 12
 
     load, tokens = transformers.AutoModelForCausalLM.from_pretrained, torch.arange(16)[None]
     merged, adapted = (
