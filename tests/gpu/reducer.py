@@ -21,6 +21,7 @@ class Reducer(DistributedDataParallel):
 
     def __init__(self, parameters):
         nn.Module.__init__(self)
+        self.parameters_to_ignore = set()
         self.module, self.process_group = nn.ParameterList(parameters), dist.group.WORLD
 
     def register_comm_hook(self, state, hook):
