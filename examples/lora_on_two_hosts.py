@@ -74,11 +74,12 @@ def main():
 
     loss = trainer.evaluate()["eval_loss"]
     trainer.save_model(given.out / "adapter")
-    if trainer.is_local_process_zero():
+    exports = trainer.is_local_process_zero()
+    dist.destroy_process_group()  # or transformers would save the merged model on the first host only
+    if exports:
         model.merge_and_unload().save_pretrained(given.out / "model")
         tokenizer.save_pretrained(given.out / "model")
         print(f"held-out loss {loss:.4f}; the model is in {given.out / 'model'}")
-    dist.destroy_process_group()
 
 
 if __name__ == "__main__":
