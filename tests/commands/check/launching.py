@@ -41,6 +41,7 @@ class PretendDDP(DistributedDataParallel):
     def __init__(self, module, process_group=None, **_):
         torch.nn.Module.__init__(self)
         self.module, self.process_group, self.hook = module, process_group or dist.group.WORLD, None
+        self.parameters_to_ignore = set()
         for p in module.parameters():
             p.register_post_accumulate_grad_hook(self._average)
 
