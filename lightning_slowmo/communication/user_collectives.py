@@ -70,6 +70,17 @@ own_groups: WeakSet[Any] = WeakSet()
 """The process groups in which this package communicates."""
 
 
+@contextmanager
+def borrowing(group: Any) -> Iterator[None]:
+    """Let this package communicate in a user's group in this context. Listeners hear of its later collectives again."""
+    was_own = group in own_groups
+    try:
+        yield
+    finally:
+        if not was_own:
+            own_groups.discard(group)
+
+
 class Listener(Protocol):
     """What is called for a collective with a method's name, in a process group."""
 

@@ -23,6 +23,7 @@ from torch.nn.parallel import DistributedDataParallel
 from lightning_slowmo.communication.buckets import wait_for
 from lightning_slowmo.communication.checksums import _digest, checksums
 from lightning_slowmo.communication.equal_tensors import broadcast_if_different
+from lightning_slowmo.communication.user_collectives import borrowing
 from lightning_slowmo.communication.workers import SyncError, Workers
 from lightning_slowmo.strategies.lightning.lightning_patches import Patches
 
@@ -62,13 +63,15 @@ def _equalize(group: Any, tensors: Sequence[Tensor]) -> None:
     if not tensors:
         return
     workers, layout = Workers(group), _digest([(t.shape, t.dtype) for t in tensors])
-    layouts = wait_for(workers.all_gather(torch.tensor(layout, device=tensors[0].device))).tolist()
-    if rank := next((rank for rank, other in enumerate(layouts) if other != layouts[0]), None):
-        raise SyncError(
-            f"The model's tensors have other shapes or dtypes on rank {dist.get_global_rank(group, rank)} than on rank "
-            f"{dist.get_global_rank(group, 0)}. Build the same model on all ranks."
-        )
-    broadcast_if_different(workers, tensors)
+    with borrowing(group):
+        layouts = wait_for(workers.all_gather(torch.tensor(layout, device=tensors[0].device))).tolist()
+        if rank := next((rank for rank, other in enumerate(layouts) if other != layouts[0]), None):
+            first, other = dist.get_global_rank(group, 0), dist.get_global_rank(group, rank)
+            raise SyncError(
+                f"The model's tensors have other shapes or dtypes on rank {other} than on rank {first}. Build the same "
+                "model on all ranks."
+            )
+        broadcast_if_different(workers, tensors)
 
 
 def _is_dense(value: Any) -> bool:
