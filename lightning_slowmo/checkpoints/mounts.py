@@ -69,7 +69,7 @@ def replacing(path: Path) -> Iterator[IO[bytes]]:
     # Lightning takes any name that contains "hpc_ckpt_" for a checkpoint. Several nodes may write to one path.
     partial = folder / f"{path.stem.replace('ckpt', '')[:40]}.{token_hex(4)}.part"
     try:
-        with _WriteBehind(io.FileIO(partial, "x")) as file:
+        with _WriteBehind(partial.open("xb", buffering=0)) as file:
             yield file
             _flush(file)
         if not rename(partial, path):

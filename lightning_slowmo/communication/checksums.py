@@ -6,7 +6,7 @@ torch converts a whole tensor before it reduces it in a wider dtype, so such red
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cache, reduce
+from functools import cache, partial, reduce
 from hashlib import sha256, shake_128
 from math import isfinite
 from typing import Any
@@ -57,8 +57,8 @@ def checksums(tensors: Iterable[Tensor]) -> Tensor:
 
 def launch_checksums(tensors: Iterable[Tensor]) -> Callable[[], Tensor]:
     """Launch the computation of :func:`checksums`, and return a function that waits for them."""
-    widen = _Widener()
-    return _launch_folded([_checksum(t, widen) for t in tensors])
+    widen, multipliers = _Widener(), cache(_multipliers_on)  # neither stays on a GPU
+    return _launch_folded([_checksum(t, partial(_hash, widen, multipliers)) for t in tensors])
 
 
 def stored_checksums(tensors: Iterable[Tensor]) -> Tensor:
@@ -100,27 +100,31 @@ class _Widener:
         return self._memory[: tile.numel()].view(tile.shape).copy_(tile)
 
 
-def _checksum(t: Tensor, widen: _Widener) -> Tensor:
+def _checksum(t: Tensor, hash_of: Callable[[Tensor], Tensor]) -> Tensor:
     parts = (x.view(WORDS[x.itemsize]) for x in stored_parts(t))
-    hashes = (_hash(tile, widen) for x in parts for tile, _, _ in _tiles(x, HASHED_BYTES // x.itemsize))
+    hashes = (hash_of(tile) for x in parts for tile, _, _ in _tiles(x, HASHED_BYTES // x.itemsize))
     return reduce(lambda total, digit: digit.add(total, alpha=ODD), hashes)
 
 
-def _hash(tile: Tensor, widen: _Widener) -> Tensor:
+def _hash(widen: _Widener, multipliers_on: Callable[[torch.device, int], Tensor], tile: Tensor) -> Tensor:
     """Return the dot product of a tile's 32-bit words with the multipliers."""
     raw = tile.contiguous().as_strided([tile.numel()], [1]).view(torch.uint8)
     if len(raw) % 4 or raw.storage_offset() % 4:
         raw = torch.cat([raw, raw.new_zeros(-len(raw) % 4)])
     words = widen(raw.view(torch.int32))
-    multipliers = _multipliers(1 << max(len(words) - 1, 0).bit_length(), words.device)[: len(words)]
+    multipliers = multipliers_on(words.device, 1 << max(len(words) - 1, 0).bit_length())[: len(words)]
     return words.dot(multipliers) if words.is_cpu else words.mul_(multipliers).sum()  # cuBLAS has no integers
 
 
+def _multipliers_on(device: torch.device, count: int) -> Tensor:
+    return _multipliers(count).to(device, non_blocking=True)
+
+
 @cache
-def _multipliers(count: int, device: torch.device) -> Tensor:
+def _multipliers(count: int) -> Tensor:
     """Return odd pseudo-random numbers, which do not depend on the version of any library."""
     stream = bytearray(shake_128(b"slowmo").digest(8 * count))
-    return (torch.frombuffer(stream, dtype=torch.int64) | 1).to(device)
+    return torch.frombuffer(stream, dtype=torch.int64) | 1
 
 
 def _stored_checksum(t: Tensor, widen: _Widener) -> Tensor:

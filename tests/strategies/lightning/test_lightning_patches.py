@@ -295,7 +295,7 @@ def taken_from_other_objects():
 
 
 NAMESAKES = {
-    *("_step", "_start", "_records", "_handles", "_optimizers"),
+    *("_step", "_start", "_records", "_handles", "_optimizers", "_group"),
     *("_version", "_spec", "_save_checkpoint", "_ddp_params_and_buffers_to_ignore"),
 }
 """Attributes of this package's, torch's or transformers' objects. An object of Lightning has one of the same name."""
