@@ -36,7 +36,7 @@ class Outcome(NamedTuple):
 class PretendDDP(DistributedDataParallel):
     """Stands for DDP on the emulated GPU. Each gradient is a bucket, which goes to the hook if there is one."""
 
-    static_graph, bucket_bytes_cap = True, 0  # with the first, Lightning asks for no statistics
+    static_graph, bucket_bytes_cap = False, 0
 
     def __init__(self, module, process_group=None, **_):
         torch.nn.Module.__init__(self)
@@ -44,6 +44,9 @@ class PretendDDP(DistributedDataParallel):
         self.parameters_to_ignore = set()
         for p in module.parameters():
             p.register_post_accumulate_grad_hook(self._average)
+
+    def _get_ddp_logging_data(self):
+        return {}
 
     def register_comm_hook(self, state, hook):
         self.hook = partial(hook, state)
