@@ -50,6 +50,17 @@ def ordinary_python(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(preloaded.VARIABLE, sys.executable)
 
 
+@pytest.fixture(scope="session")
+def network_rights() -> None:
+    """Skip a test where hosts cannot be made of network namespaces."""
+    from benchmarks.hosts.network import Unavailable, check
+
+    try:
+        check()
+    except Unavailable as reason:
+        pytest.skip(str(reason))
+
+
 @pytest.fixture
 def unknown_mounts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep what a test's imitated bucket teaches the package from other tests, whose folders are on the same device."""

@@ -6,24 +6,16 @@ from pathlib import Path
 
 import pytest
 
-transformers = pytest.importorskip("transformers")
+pytest.importorskip("transformers")
 pytest.importorskip("peft")
 
-from benchmarks.hosts.network import Unavailable, check  # noqa: E402
-from benchmarks.result_rows import grouped, read_rows  # noqa: E402
-
-MODEL_BYTES = 4 * 1_238_016
+from benchmarks.result_rows import grouped, read_rows
+from tests.benchmarks.narrow_gpt2 import MODEL_BYTES, save_model
 
 
 @pytest.mark.slow
-def test_ddp_sends_the_model_at_its_start_and_resume_and_lean_at_its_end(tmp_path):
-    try:
-        check()
-    except Unavailable as reason:
-        pytest.skip(str(reason))
-    transformers.set_seed(0)
-    transformers.GPT2LMHeadModel(transformers.GPT2Config(n_embd=24, n_layer=1)).save_pretrained(tmp_path)
-    transformers.AutoTokenizer.from_pretrained("distilbert/distilgpt2").save_pretrained(tmp_path)
+def test_ddp_sends_the_model_at_its_start_and_resume_and_lean_at_its_end(network_rights, tmp_path):
+    save_model(tmp_path)
     command = [sys.executable, "-m", "benchmarks.links.jobs", "--model", tmp_path, "--out", tmp_path / "rows.jsonl"]
     options = "--rate 1gbit --steps 5 --batch 1 --held-out 2 --resume --loops lightning fabric transformers"
     words = [*command, *options.split(), "--strategies", "alone", "ddp", "lean"]

@@ -79,14 +79,6 @@ def test_every_preset_is_a_row_under_the_common_period():
 # With rights ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.fixture(scope="module")
-def rights():
-    try:
-        check()
-    except Unavailable as reason:
-        pytest.skip(str(reason))
-
-
 def alive(process: int) -> list[str]:
     """The namespaces of a process."""
     folder = network.NAMESPACES
@@ -100,7 +92,7 @@ def crash(rank: int, namespaces: list[str]) -> None:
     raise RuntimeError("a crash")
 
 
-def test_the_network_and_stale_namespaces_are_removed_when_a_worker_crashes(rights):
+def test_the_network_and_stale_namespaces_are_removed_when_a_worker_crashes(network_rights):
     gone = subprocess.Popen(["true"])
     gone.wait()
     subprocess.run(["ip", "netns", "add", f"{network.PREFIX}-{gone.pid}-0"], check=True)
@@ -131,14 +123,14 @@ def ping(rank: int, namespaces: list[str], listening: Path) -> float:
         return time.monotonic() - start
 
 
-def test_a_round_trip_time_delays_messages_and_leaves_them_intact(rights, tmp_path):
+def test_a_round_trip_time_delays_messages_and_leaves_them_intact(network_rights, tmp_path):
     with Network(2, 1e9, round_trip=0.1) as made:
         assert run_trainers(2, ping, [made.name(0), made.name(1)], tmp_path / "listening", limit=30)[1] > 0.1
 
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_sigterm_removes_the_network_of_a_running_benchmark(rights, tmp_path):
+def test_sigterm_removes_the_network_of_a_running_benchmark(network_rights, tmp_path):
     options = "--models tiny_gpt --rate 1gbit --strategies ddp --steps 100000"
     command = [sys.executable, "-m", "benchmarks.step_time", *options.split(), "--out", str(tmp_path / "out")]
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
@@ -158,7 +150,7 @@ def test_sigterm_removes_the_network_of_a_running_benchmark(rights, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_the_race_times_whole_runs_over_the_limited_link_and_reuses_them(rights, tmp_path):
+def test_the_race_times_whole_runs_over_the_limited_link_and_reuses_them(network_rights, tmp_path):
     options = "--epochs 2 --width 4 --batch 250 --trials 1 --trial-epochs 1 --trial-width 2 --rate 1mbit --seed 1"
     command = [sys.executable, "-m", "benchmarks.race", *options.split(), "--out", str(tmp_path)]
     command += ["--methods", "ddp, accumulate 4", "lean"]
@@ -179,7 +171,7 @@ def test_the_race_times_whole_runs_over_the_limited_link_and_reuses_them(rights,
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_the_timed_steps_with_real_compute_cross_the_limited_link(rights, tmp_path):
+def test_the_timed_steps_with_real_compute_cross_the_limited_link(network_rights, tmp_path):
     options = "--models tiny_gpt --rate 20mbit --strategies ddp slowmo lean_at_first --steps 6 --rounds 1"
     command = [sys.executable, "-m", "benchmarks.step_time", *options.split(), "--out", str(tmp_path / "out")]
     done = subprocess.run(command, capture_output=True, text=True, timeout=900)
@@ -193,6 +185,6 @@ def test_the_timed_steps_with_real_compute_cross_the_limited_link(rights, tmp_pa
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_a_node_of_two_processes_sends_one_copy_and_reports_it(rights):
+def test_a_node_of_two_processes_sends_one_copy_and_reports_it(network_rights):
     (alone, _), (sent, reported) = (node_bytes.measure(processes, ["lean"])[0] for processes in (1, 2))
     assert reported < sent < 1.1 * min(alone, reported)

@@ -5,7 +5,6 @@ import json
 import numpy as np
 import pytest
 
-from benchmarks.hosts import network
 from benchmarks.result_rows import read_rows
 from benchmarks.stragglers import extend, report
 from benchmarks.stragglers.__main__ import main, save
@@ -50,11 +49,7 @@ def test_the_published_rows_survive_a_save_and_give_a_report(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_a_short_measurement_counts_one_model_per_step_and_writes_its_report(tmp_path):
-    try:
-        network.check()
-    except network.Unavailable as error:
-        pytest.skip(str(error))
+def test_a_short_measurement_counts_one_model_per_step_and_writes_its_report(network_rights, tmp_path):
     main(["--time", "2", "--bytes", "2", "3", "--strategies", "sgp", "--steps", "8", "--out", str(tmp_path)])
     results = json.loads((tmp_path / "measurements.json").read_text())
     assert results["bytes"]["by_workers"]["3"]["sgp"] == pytest.approx(4 * (785 * 128 + 129 * 10), rel=0.1)

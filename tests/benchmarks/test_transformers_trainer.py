@@ -5,13 +5,14 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
 
-transformers = pytest.importorskip("transformers")
+pytest.importorskip("transformers")
 
-from benchmarks.hosts.network import Unavailable, check  # noqa: E402
-from benchmarks.links.fine_tuning import Run  # noqa: E402
-from benchmarks.links.transformers_trainer import ALL, parse  # noqa: E402
-from benchmarks.result_rows import read_rows  # noqa: E402
+from benchmarks.links.fine_tuning import Run
+from benchmarks.links.transformers_trainer import ALL, parse
+from benchmarks.result_rows import read_rows
+from tests.benchmarks.narrow_gpt2 import MODEL_BYTES, save_model
 
 ROOT = Path(__file__).parents[2]
 
@@ -36,15 +37,9 @@ def test_a_misspelt_strategy_is_refused_before_the_download(capsys):
 
 
 @pytest.fixture
-def benchmark(tmp_path):
+def benchmark(network_rights, tmp_path):
     """Return a function that runs the command on a narrow model that was saved in bfloat16, and returns its rows."""
-    try:
-        check()
-    except Unavailable as reason:
-        pytest.skip(str(reason))
-    transformers.set_seed(0)
-    transformers.GPT2LMHeadModel(transformers.GPT2Config(n_embd=24, n_layer=1)).bfloat16().save_pretrained(tmp_path)
-    transformers.AutoTokenizer.from_pretrained("distilbert/distilgpt2").save_pretrained(tmp_path)
+    save_model(tmp_path, torch.bfloat16)
 
     def run(*arguments):
         command = [sys.executable, "-m", "benchmarks.links.transformers_trainer", "--model", tmp_path, "--float32"]
@@ -52,9 +47,6 @@ def benchmark(tmp_path):
         return read_rows(tmp_path / "rows.jsonl")
 
     return run
-
-
-MODEL_BYTES = 4 * 1_238_016
 
 
 @pytest.mark.slow

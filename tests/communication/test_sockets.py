@@ -10,7 +10,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from benchmarks.hosts.network import Network, Unavailable, check, enter
+from benchmarks.hosts.network import Network, enter
 from lightning_slowmo import Engine, SyncError, Workers
 from lightning_slowmo.communication.scheduling import LANES
 from lightning_slowmo.communication.sockets import KEEPALIVE_SECONDS, OPEN_FILES, SLOW_START_AFTER_IDLE, open_sockets
@@ -86,11 +86,7 @@ def warns_of_slow_start(rank, network):
 
 
 @pytest.mark.parametrize("round_trip", [0.0, 0.02])
-def test_only_a_distant_host_that_restarts_slow_start_warns(round_trip):
-    try:
-        check()
-    except Unavailable as error:
-        pytest.skip(str(error))
+def test_only_a_distant_host_that_restarts_slow_start_warns(network_rights, round_trip):
     with Network(hosts=2, rate=1e9, round_trip=round_trip) as network:
         environment = {"MASTER_ADDR": network.address(0), "GLOO_SOCKET_IFNAME": "eth0"}
         assert run_trainers(2, warns_of_slow_start, network, environment=environment) == [False, round_trip > 0]

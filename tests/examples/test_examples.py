@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from benchmarks.hosts.network import Network, Unavailable, check
+from benchmarks.hosts.network import Network
 from tests.docs.pages import blocks_of
 from tests.harness import free_port
 from tests.preloaded import python, search_path
@@ -85,12 +85,8 @@ def test_elastic_training_survives_failures_and_plots_them(tmp_path: Path):
     assert (tmp_path / "elastic.png").exists()
 
 
-def test_two_machines_train_together(tmp_path: Path):
+def test_two_machines_train_together(network_rights, tmp_path: Path):
     """With networks of their own, where this machine's name leads each to itself."""
-    try:
-        check()
-    except Unavailable as reason:
-        pytest.skip(str(reason))
     with Network(hosts=2, rate=1e9) as network:
         usual = {name: value for name, value in os.environ.items() if name != "GLOO_SOCKET_IFNAME"}
         usual |= {"MASTER_ADDR": network.address(0), "MASTER_PORT": "29500"}
@@ -241,11 +237,7 @@ def test_the_custom_algorithm_reduces_to_local_sgd(tmp_path: Path):
     assert numbers(printed.splitlines()[0])[-1] > 0
 
 
-def test_diloco_sends_a_fraction_of_ddps_bytes_over_a_slow_link(tmp_path: Path):
-    try:
-        check()
-    except Unavailable as reason:
-        pytest.skip(str(reason))
+def test_diloco_sends_a_fraction_of_ddps_bytes_over_a_slow_link(network_rights, tmp_path: Path):
     rows = run(tmp_path, "diloco_over_slow_links.py").splitlines()
     megabytes = {row.split()[0]: numbers(row)[1] for row in rows[1:]}
     assert 0 < megabytes["diloco"] < 0.25 * megabytes["ddp"]

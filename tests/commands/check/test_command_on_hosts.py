@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from benchmarks.hosts.network import Network, Unavailable, check, enter
+from benchmarks.hosts.network import Network, enter
 from tests.commands.check.launching import FAILED, PASSED, run_check
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -19,11 +19,7 @@ CLONE_NEWNS = 0x20000
 
 
 @pytest.fixture
-def network():
-    try:
-        check()
-    except Unavailable as reason:
-        pytest.skip(str(reason))
+def network(network_rights):
     with Network(hosts=2, rate=100e6) as made:
         yield made
 
