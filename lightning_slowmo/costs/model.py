@@ -75,7 +75,7 @@ COMPUTATION = {
     "muloco": (10.2, 13, 29),
     "iso_loco": (15.1, 55, 129),
     "noloco": (6.9, 27, 37),
-    "sparse_loco": (11.1, 74, 66),
+    "sparse_loco": (11.1, 105, 83),  # 74 ns with divide_by="workers", times 1.4 as measured on another CPU
     "des_loc": (5.3, 6, 18),
     "sgp": (3.3, 4, 9),
     "osgp": (3.1, 6, 13),
