@@ -1,9 +1,11 @@
 """The files that LightningCLI has saved with earlier versions give the same strategies."""
 
+from inspect import signature
 from pathlib import Path
 
 import pytest
 import yaml
+from torch.nn.parallel import DistributedDataParallel
 
 from lightning_slowmo import Lean, SlowMo
 from lightning_slowmo.runtime.saved_arguments import RETIRED_KEYS
@@ -13,6 +15,9 @@ HERE = Path(__file__).parent
 
 STRATEGIES = (HERE / "cli_strategies_of_0.17.yaml").read_text()
 """What 0.17 has saved of each strategy of the Trainer, with ``Lean(sync_every=6)`` where it takes an algorithm."""
+
+OF_NEWER_TORCH = {"bucket_cap_mb_list", "batched_grad_copy", "forward_sync_buffers", "lazy_bucket_allocation"}
+"""The arguments of DDP that are in that file, and that the oldest supported torch would not have saved."""
 
 
 def reading(text, folder):
@@ -31,6 +36,8 @@ def test_a_whole_file_loads_with_the_value_of_a_renamed_key(file, tmp_path):
 @pytest.mark.parametrize("index", range(5))
 def test_each_strategy_of_0_17_loads(index, tmp_path):
     saved = yaml.safe_load(STRATEGIES.replace("as_far: null", "as_far: false"))[index]
+    for key in OF_NEWER_TORCH - signature(DistributedDataParallel).parameters.keys():
+        saved["init_args"].pop(key, None)
     strategy = reading(yaml.safe_dump({"trainer": {"strategy": saved}}), tmp_path).trainer.strategy
     assert f"lightning_slowmo.{type(strategy).__name__}" == saved["class_path"]
     if "algorithm" in saved["init_args"]:
