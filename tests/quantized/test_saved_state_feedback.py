@@ -29,10 +29,10 @@ STEPS = 4
 """The steps before a save, and those after it."""
 
 
-class Layers(nn.ModuleList):
+class Layers(nn.Sequential):
     def __init__(self):
         torch.manual_seed(0)
-        super().__init__(nn.Linear(16, 16) for _ in range(3))
+        super().__init__(*(nn.Linear(16, 16) for _ in range(3)))
 
     def forward(self, x, skipped=None):
         for index, layer in enumerate(self):
