@@ -9,7 +9,6 @@ from typing import Any, ClassVar, Protocol, cast
 import lightning.fabric.strategies
 import lightning.pytorch
 from lightning.pytorch import strategies
-from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch import Tensor
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
@@ -36,7 +35,7 @@ from lightning_slowmo.strategies.lightning.lightning_patches import (
     Patches,
     fork_in_notebooks,
     keep_strategy_in_advice,
-    supports,
+    require_internals,
 )
 from lightning_slowmo.strategies.options import as_timeout
 from lightning_slowmo.strategies.quantized_hooks import _hook_in, quantized_with, register_quantized_hook
@@ -98,13 +97,9 @@ class _HookedDDP(StreamsCheckpoints):
         """Wrap a model in DDP, with the bucket size that suits the hook unless the user has chosen one."""
         if any(p.is_mps for p in model.parameters()):
             raise ValueError("Strategies of several processes do not run on Apple's GPU (MPS): set accelerator='cpu'.")
-        given, patches = getattr(self, "_ddp_kwargs", None), Patches()
-        if given is None:
-            rank_zero_warn(
-                "Lightning has no DDPStrategy._ddp_kwargs, so the bucket size is not adapted to the model. "
-                f"{USE_TESTED_VERSION}"
-            )
-        elif not (given.get("bucket_cap_mb") or given.get("bucket_cap_mb_list")):
+        require_internals(self)
+        given, patches = self._ddp_kwargs, Patches()
+        if not (given.get("bucket_cap_mb") or given.get("bucket_cap_mb_list")):
             patches.set(self, "_ddp_kwargs", given | {"bucket_cap_mb": bucket_cap_mb(model)})
         try:
             with sending_only_differences():
@@ -147,11 +142,7 @@ class _QuantizedFit(EqualModels, typed_bases.Strategy):
             self._report = self._logged = SyncReport(count=0)
             self._earlier_ddp_bytes = 0.0
         self._hook, self._link, self._earlier, self._first_ddp_bytes = hook, link, self._report, self._ddp_bytes()
-        if self.log_syncs and not supports(self._trainer, "logging the syncs"):
-            rank_zero_warn(
-                "Lightning has no Trainer.fit_loop.epoch_loop._batches_that_stepped, so the communication volume is "
-                f"logged by global_step. {USE_TESTED_VERSION}"
-            )
+        require_internals(self._trainer)
 
     def _ddp_bytes(self) -> float:
         """Return the bytes that an exact all-reduce sends over the same link."""
@@ -164,7 +155,7 @@ class _QuantizedFit(EqualModels, typed_bases.Strategy):
     @property
     def _logging_step(self) -> int:
         """The step under which Lightning logs the metrics of this batch."""
-        return getattr(self._trainer.fit_loop.epoch_loop, "_batches_that_stepped", self._trainer.global_step)
+        return self._trainer.fit_loop.epoch_loop._batches_that_stepped
 
     @override
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:

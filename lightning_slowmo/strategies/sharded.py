@@ -50,7 +50,7 @@ from lightning_slowmo.strategies.base import EngineStrategy
 from lightning_slowmo.strategies.fit.unsharded_layers import UnshardedLayers
 from lightning_slowmo.strategies.lightning import typed_bases
 from lightning_slowmo.strategies.lightning.command_line import naming_options
-from lightning_slowmo.strategies.lightning.lightning_patches import Patches, require_internals
+from lightning_slowmo.strategies.lightning.lightning_patches import Patches
 from lightning_slowmo.strategies.options import as_timeout, take_arguments
 from lightning_slowmo.strategies.qsdp import QSDP
 
@@ -213,7 +213,6 @@ class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy
             if self.qsdp:
                 self.qsdp._apply_to_weights(trainer.lightning_module)
             return
-        require_internals(trainer, feature="FSDP")
         self._check_destinations(trainer)
         module = trainer.lightning_module
         if getattr(self, "_layer_sync", None):

@@ -38,7 +38,7 @@ from lightning_slowmo.strategies.adapters.equal_weights import sending_only_diff
 from lightning_slowmo.strategies.base import EngineStrategy
 from lightning_slowmo.strategies.lightning import typed_bases
 from lightning_slowmo.strategies.lightning.command_line import Constructor, naming_options
-from lightning_slowmo.strategies.lightning.lightning_patches import fork_in_notebooks, require_internals
+from lightning_slowmo.strategies.lightning.lightning_patches import fork_in_notebooks
 from lightning_slowmo.strategies.options import as_timeout, take_arguments
 
 
@@ -185,9 +185,7 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
             )
         backend = self.process_group_backend
         self._find_workers(backend=backend, per_node=self.options.per_worker, machine=self.node_rank)
-        if any(isinstance(value, self.package.plugins.LayerSync) for value in vars(self).values()):
-            require_internals(self, feature="sync_batchnorm")
-        layers, self._layer_sync = getattr(self, "_layer_sync", None), None
+        layers, self._layer_sync = self._layer_sync, None
         if layers and self.workers.node:
             self.model = torch.nn.SyncBatchNorm.convert_sync_batchnorm(self.model, process_group=self.workers.node)
         elif layers and (self.workers.size > 1 or self.elastic):
@@ -205,7 +203,6 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
         senders = split_over_node(self.workers, self.workers.node) if self.workers.node else self.workers
         broadcast_if_different(senders, list(tensors.values()))
         if self.workers.node:
-            require_internals(self, feature="DDP within a worker")
             self._patches.set(self, "_ddp_kwargs", {**self._ddp_kwargs, "process_group": self.workers.node})
             self.model = self._setup_model(cast(Module, self.model))
             self._register_hook(self._ddp_comm_state, self._ddp_comm_hook, self._ddp_comm_wrapper)

@@ -39,7 +39,6 @@ from lightning_slowmo.strategies.lightning.lightning_patches import (
     Patches,
     before_batch_is_completed,
     is_in_step,
-    supports,
     untoggled,
 )
 from lightning_slowmo.strategies.lightning.typed_bases import Trainer
@@ -78,10 +77,9 @@ class Skipping:
             patches.on_undo(steps.close)
         patches.set(loop, "on_advance_end", partial(self._stop_at_step, loop.on_advance_end))
         for each in self._trainer.callbacks:
-            is_saver = isinstance(each, strategy.package.callbacks.ModelCheckpoint)
-            if is_saver and supports(each, "aligning checkpoints after a skipped step"):
+            if isinstance(each, strategy.package.callbacks.ModelCheckpoint):
                 patches.set(each, "on_train_epoch_end", partial(self._save_at_epoch, each, each.on_train_epoch_end))
-                if getattr(each, "_every_n_train_steps", 0):
+                if each._every_n_train_steps:
                     self._savers.append(saver := StepSaver(each, self._trainer))
                     patches.set(each, "on_train_batch_end", partial(self._save_at_step, saver, each.on_train_batch_end))
         patches.on_undo(self._forget_batch)
@@ -237,11 +235,10 @@ class Skipping:
     def _agree_on_last_validation(self, batches: Any) -> None:
         """Collective: validate if any rank would. The ranks may have reached ``max_steps`` in different batches."""
         loop = self._trainer.fit_loop.epoch_loop
-        if supports(self._trainer, "aligning timed validations"):
-            is_due = not self._trainer.should_stop and loop._should_check_val_fx(batches)  # a stop is aligned later
-            validates = self._strategy.workers.gather_objects(is_due)
-            if any(validates) and not all(validates):
-                self._patches.set(loop, "_should_check_val_fx", lambda _: True)
+        is_due = not self._trainer.should_stop and loop._should_check_val_fx(batches)  # a stop is aligned later
+        validates = self._strategy.workers.gather_objects(is_due)
+        if any(validates) and not all(validates):
+            self._patches.set(loop, "_should_check_val_fx", lambda _: True)
 
     def _overdue_savers(self) -> list[StepSaver]:
         return [saver for saver in self._savers if self._has_missed_save and saver.hook and saver.is_overdue]

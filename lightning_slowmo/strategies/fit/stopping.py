@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.runtime.base import Runtime
-from lightning_slowmo.strategies.lightning.lightning_patches import Patches, at_end_of_previous_batch, supports
+from lightning_slowmo.strategies.lightning.lightning_patches import Patches, at_end_of_previous_batch
 from lightning_slowmo.strategies.lightning.typed_bases import Trainer
 
 if TYPE_CHECKING:
@@ -55,11 +55,9 @@ class Stopping:
             for each_loop in (loop, loop.epoch_loop):
                 patches.set(each_loop, "on_advance_end", partial(self._with_stop_checks, each_loop.on_advance_end))
         patches.set(loop.epoch_loop, "_broadcast_sigterm_tensor", lambda: None)  # sent as a request instead
-        if supports(trainer, "stopping together on SIGTERM"):
-            patches.set(trainer._signal_connector, "_sigterm_notifier_fn", self._on_sigterm)
-        if supports(trainer, "saving together on SLURM's signal"):
-            self.requeue = trainer._signal_connector._slurm_sigusr_handler_fn
-            patches.set(trainer._signal_connector, "_slurm_sigusr_handler_fn", self._on_slurm)
+        patches.set(trainer._signal_connector, "_sigterm_notifier_fn", self._on_sigterm)
+        self.requeue = trainer._signal_connector._slurm_sigusr_handler_fn
+        patches.set(trainer._signal_connector, "_slurm_sigusr_handler_fn", self._on_slurm)
 
     @property
     def _engine(self) -> Engine:

@@ -13,7 +13,6 @@ from lightning_slowmo.communication.byte_counts import all_reduce_bytes
 from lightning_slowmo.engine.engine import Engine, SyncReport
 from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.runtime.schedules import shortest
-from lightning_slowmo.strategies.lightning.lightning_patches import supports
 from lightning_slowmo.strategies.lightning.typed_bases import Trainer
 
 if TYPE_CHECKING:
@@ -83,8 +82,6 @@ class SyncLog:
     def log_syncs(self, final: bool) -> None:
         """Log the sums since the last entry: after every ``log_every_n_steps`` steps with a sync, and after the fit."""
         trainer, total, logged = self._trainer, self._engine.total, self._logged
-        if not supports(trainer, "logging the syncs"):
-            return
         step, every = trainer.fit_loop.epoch_loop._batches_that_stepped - final, trainer.log_every_n_steps
         due = every and (step + 1) % every == 0 and not trainer.fit_loop._should_accumulate()
         news = step >= 0 and total != logged if final else due and total.count > logged.count

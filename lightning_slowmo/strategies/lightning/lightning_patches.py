@@ -6,7 +6,6 @@ Patches the epoch loop's counters during a requested save, which belongs to the 
 
 from __future__ import annotations
 
-import os
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -17,7 +16,6 @@ from importlib import import_module
 from typing import Any
 
 from lightning.pytorch import Trainer
-from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch.nn import Module
 
 TESTED_VERSIONS = ("2.6.6",)
@@ -109,46 +107,6 @@ LIGHTNING_INTERNALS = {
 }
 """The private attributes of Lightning that the strategies patch or read, by the object at which each path starts."""
 
-OPTIONAL_FEATURES = {
-    "skipping the broadcast of SIGTERM": ("fit_loop.epoch_loop._broadcast_sigterm_tensor",),
-    "stopping together on SIGTERM": ("_signal_connector._sigterm_notifier_fn", "_signal_connector.received_sigterm"),
-    "saving together on SLURM's signal": ("_signal_connector._slurm_sigusr_handler_fn",),
-    "aligning timed validations": (
-        "fit_loop.epoch_loop._should_check_val_fx",
-        "fit_loop.epoch_loop._should_check_val_epoch",
-        "_val_check_time_interval",
-    ),
-    "aligning checkpoints after a skipped step": (
-        "_every_n_train_steps",
-        "_should_skip_saving_checkpoint",
-        "_should_save_on_train_epoch_end",
-        "_defer_save_until_validation",
-    ),
-    "aligning timed checkpoints": ("_train_time_interval", "_last_time_checked"),
-    "logging the syncs": ("fit_loop.epoch_loop._batches_that_stepped",),
-    "keeping metrics local": ("_logger_connector._first_loop_iter",),
-    "imitating DDP's wrapper": ("_model",),
-    "reporting from spawned processes": ("_configure_launcher",),
-}
-"""What training can do without, and the paths that only it needs. If one is missing, it is off, with a warning."""
-
-REQUESTED_FEATURES = {
-    "simulated workers": (
-        "lightning_module._call_batch_hook",
-        "fit_loop.epoch_loop.automatic_optimization.run",
-        "fit_loop.epoch_loop.manual_optimization.run",
-        "lightning_module._current_fx_name",
-        "_logger_connector.should_reset_tensors",
-        "strategy._lightning_optimizers",
-        "_on_before_step",
-        "_on_after_step",
-    ),
-    "DDP within a worker": ("_setup_model", "_ddp_comm_state", "_ddp_comm_hook", "_ddp_comm_wrapper"),
-    "sync_batchnorm": ("_layer_sync",),
-    "FSDP": ("precision_plugin.clip_grad_by_norm",),
-}
-"""What a user asks for, and the paths that only it needs. If one is missing, only a fit that asks for it is refused."""
-
 
 def missing(kind: str, owner: Any) -> list[tuple[str, str, str]]:
     """Return the rows of :data:`LIGHTNING_INTERNALS` that the installed Lightning lacks.
@@ -165,51 +123,23 @@ def _has(owner: Any, where: str) -> bool:
     return hasattr(reduce(lambda holder, step: getattr(holder, step, None), path, owner), name)
 
 
-def supports(owner: Any, feature: str) -> bool:
-    """Return whether an object of Lightning has all that one of the :data:`OPTIONAL_FEATURES` needs."""
-    return all(_has(owner, where) for where in OPTIONAL_FEATURES[feature])
-
-
-def require_internals(*owners: Any, feature: str | None = None) -> None:
+def require_internals(*owners: Any) -> None:
     """Check that Lightning's objects, such as a Trainer and its callbacks, have the private attributes in use.
-
-    Args:
-        owners: the objects.
-        feature: one of the :data:`REQUESTED_FEATURES`. None checks what every fit needs, and warns of each of the
-            :data:`OPTIONAL_FEATURES` that is off.
 
     Raises:
         RuntimeError: with all missing attributes, and the versions of Lightning that have them.
     """
-    feature_of = {where: name for name, paths in (OPTIONAL_FEATURES | REQUESTED_FEATURES).items() for where in paths}
-    absent, package = dict[str | None, list[str]](), "lightning"
     for owner in owners:
         for cls in type(owner).__mro__:
-            top = cls.__module__.partition(".")[0]
+            package = cls.__module__.partition(".")[0]
             kind = f"Fabric's {cls.__name__}" if ".fabric." in cls.__module__ else cls.__name__
-            if top in ("lightning", "pytorch_lightning") and kind in LIGHTNING_INTERNALS:
-                package = top
-                for where, _, without in missing(kind, owner):
-                    absent.setdefault(feature_of.get(where), []).append(f"{kind}.{where} (without it, {without})")
-    lacks = f"{package} {import_module(package).__version__} has no"
-    fix = (
-        f"lightning-slowmo is tested with {', '.join(TESTED_VERSIONS)}: upgrade it, or run "
-        f"`pip install {package}=={TESTED_VERSIONS[-1]}`."
-    )
-    if feature in absent:
-        raise RuntimeError(f"{lacks} {', '.join(absent[feature])}. {fix}")
-    for name, paths in absent.items():
-        if feature is None and name in OPTIONAL_FEATURES and _may_be_used(name, owners[0]):
-            rank_zero_warn(f"{lacks} {', '.join(paths)}, so training continues without {name}. {fix}")
-
-
-def _may_be_used(feature: str, owner: Any) -> bool:
-    """Return False if public settings show that a fit has no use for one of the :data:`OPTIONAL_FEATURES`."""
-    if feature == "saving together on SLURM's signal":
-        return "SLURM_NTASKS" in os.environ or "SLURM_JOB_ID" in os.environ
-    if feature == "aligning timed validations":
-        return not isinstance(getattr(owner, "val_check_interval", None), int | float)
-    return True
+            is_listed = package in ("lightning", "pytorch_lightning") and kind in LIGHTNING_INTERNALS
+            if is_listed and (rows := missing(kind, owner)):
+                absent = ", ".join(f"{kind}.{where} (without it, {without})" for where, _, without in rows)
+                raise RuntimeError(
+                    f"{package} {import_module(package).__version__} has no {absent}. lightning-slowmo is tested with "
+                    f"{', '.join(TESTED_VERSIONS)}: upgrade it, or run `pip install {package}=={TESTED_VERSIONS[-1]}`."
+                )
 
 
 def keep_strategy_in_advice(exception: BaseException, strategy: str) -> None:
@@ -224,8 +154,8 @@ def keep_strategy_in_advice(exception: BaseException, strategy: str) -> None:
 
 
 def is_in_step(trainer: Trainer) -> bool:
-    """Return whether a batch is being processed, and not the end of an epoch; False if Lightning does not tell."""
-    return supports(trainer, "keeping metrics local") and trainer._logger_connector._first_loop_iter is not None
+    """Return whether a batch is being processed, and not the end of an epoch."""
+    return trainer._logger_connector._first_loop_iter is not None
 
 
 def time_is_up(callback: Any) -> bool:
@@ -312,7 +242,7 @@ def at_end_of_previous_batch(trainer: Trainer) -> Iterator[None]:
     for counts in (rewound.total, rewound.current):
         counts.ready -= 1
         counts.completed -= 1
-    if supports(trainer, "logging the syncs") and not trainer.fit_loop._should_accumulate():
+    if not trainer.fit_loop._should_accumulate():
         patches.set(loop, "_batches_that_stepped", loop._batches_that_stepped - 1)
     try:
         yield
@@ -346,5 +276,5 @@ def untoggled(module: Any) -> Iterator[None]:
 
 def fork_in_notebooks(strategy: Any) -> None:
     """Switch a strategy to the fork start method in interactive sessions, which have no script to rerun."""
-    if getattr(strategy, "_start_method", None) == "popen" and hasattr(sys, "ps1"):
+    if strategy._start_method == "popen" and hasattr(sys, "ps1"):
         strategy._start_method = "fork"

@@ -2,11 +2,8 @@
 
 import ast
 import inspect
-import os
 import re
-import signal
 import sys
-from contextlib import ExitStack, nullcontext
 from datetime import timedelta
 from functools import cache, reduce
 from pathlib import Path
@@ -19,11 +16,8 @@ from lightning.fabric.strategies import DDPStrategy as FabricDDPStrategy
 from lightning.fabric.strategies import ModelParallelStrategy as FabricModelParallelStrategy
 from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 from lightning.pytorch.core.optimizer import LightningOptimizer
-from lightning.pytorch.loops import _TrainingEpochLoop
 from lightning.pytorch.plugins import AsyncCheckpointIO
 from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
-from lightning.pytorch.trainer.connectors.signal_connector import _SignalConnector
-from lightning.pytorch.utilities.exceptions import SIGTERMException
 
 import lightning_slowmo
 from lightning_slowmo import QuantizedModelParallelFabricStrategy, SimulatedStrategy, SlowMoStrategy
@@ -31,11 +25,8 @@ from lightning_slowmo.communication.relay import RelayedGather
 from lightning_slowmo.communication.transfer import Job
 from lightning_slowmo.strategies.lightning.lightning_patches import (
     LIGHTNING_INTERNALS,
-    OPTIONAL_FEATURES,
-    REQUESTED_FEATURES,
     missing,
 )
-from tests.harness import run_trainers
 from tests.strategies.models import Regression, data, numbers, trainer
 
 KINDS = {
@@ -118,44 +109,18 @@ def fit(folder, strategy=None, **options):
     return numbers(module)
 
 
-@pytest.fixture(scope="module")
-def usual_weights(tmp_path_factory):
-    return fit(tmp_path_factory.mktemp("usual"))
-
-
-@pytest.mark.parametrize("where", ["fit_loop.setup_data", "lightning_module._trainer"])
-def test_a_missing_attribute_that_every_fit_needs_is_an_error_with_the_tested_versions(where, tmp_path):
-    message = rf"has no \S+{where} .* tested with 2\.6\.6.*pip install lightning=="
-    with without(where), pytest.raises(RuntimeError, match=message):
-        fit(tmp_path)
-
-
 @pytest.mark.parametrize(
-    ("feature", "where"),
+    ("strategy", "where"),
     [
-        (feature, where)
-        for feature, paths in OPTIONAL_FEATURES.items()
-        for where in paths
-        if where != "_configure_launcher"  # the strategy defines it itself
+        *(("slowmo", where) for where in ("fit_loop.setup_data", "lightning_module._trainer", "_layer_sync")),
+        *(("slowmo", where) for where in ("_signal_connector.received_sigterm", "_last_time_checked")),
+        *(("quantized", where) for where in ("_ddp_kwargs", "fit_loop.epoch_loop._batches_that_stepped")),
     ],
 )
-def test_a_missing_attribute_of_an_optional_feature_is_a_warning(feature, where, usual_weights, tmp_path, monkeypatch):
-    monkeypatch.setenv("SLURM_JOB_ID", "1")
-    interval = timedelta(hours=1) if feature == "aligning timed validations" else None
-    with without(where), pytest.warns(UserWarning, match=rf"has no \S+{where} .* continues without {feature}"):
-        assert fit(tmp_path, val_check_interval=interval) == usual_weights
-
-
-UNUSED = [OPTIONAL_FEATURES[name] for name in ("saving together on SLURM's signal", "aligning timed validations")]
-
-
-@pytest.mark.parametrize("where", [where for paths in (*REQUESTED_FEATURES.values(), *UNUSED) for where in paths])
-def test_a_missing_attribute_of_a_feature_that_is_not_requested_changes_nothing(
-    where, usual_weights, tmp_path, recwarn
-):
-    with without(where):
-        assert fit(tmp_path) == usual_weights
-    assert not [warning for warning in recwarn if "has no" in str(warning.message)]
+def test_a_missing_attribute_is_an_error_with_the_tested_versions(strategy, where, tmp_path):
+    message = rf"has no \S+{where} .* tested with 2\.6\.6.*pip install lightning=="
+    with without(where), pytest.raises(RuntimeError, match=message):
+        fit(tmp_path, strategy)
 
 
 @pytest.mark.parametrize("where", ["lightning_module._call_batch_hook", "_on_before_step"])
@@ -175,71 +140,12 @@ def test_fabrics_quantized_fsdp_is_refused_without_the_control_of_accumulation()
         QuantizedModelParallelFabricStrategy()
 
 
-def test_sync_batchnorm_is_refused_without_its_attribute(tmp_path):
-    with without("_layer_sync"), pytest.raises(RuntimeError, match=r"has no \S+_layer_sync"):
-        fit(tmp_path, sync_batchnorm=True)
-
-
-def test_a_fit_does_without_the_signal_connector(usual_weights, tmp_path):
-    with hidden(lightning.Trainer, "_signal_connector"), pytest.warns(UserWarning, match="on SIGTERM"):
-        assert fit(tmp_path) == usual_weights
-
-
-@pytest.mark.parametrize("where", ["_ddp_kwargs", "fit_loop.epoch_loop._batches_that_stepped"])
-def test_quantized_warns_of_a_missing_attribute_and_trains(where, tmp_path):
-    usual = fit(tmp_path, "quantized")
-    with without(where), without("_start_method"), pytest.warns(UserWarning, match=rf"has no \S+{where}"):
-        assert fit(tmp_path, "quantized") == usual
-
-
 def test_quantized_refuses_a_model_that_lightning_has_wrapped_without_the_hook(tmp_path):
     def configure_ddp(strategy):
         strategy.model = DDPStrategy._setup_model(strategy, strategy.model)
 
     with patch.object(DDPStrategy, "configure_ddp", configure_ddp), pytest.raises(RuntimeError, match="_setup_model"):
         fit(tmp_path, "quantized")
-
-
-def train_without_signal_internals(rank):
-    """Train with a Lightning that lacks the broadcast of SIGTERM and both handlers, and then also ``_setup_model``."""
-
-    def weights(**options):
-        module = Regression()
-        trainer(2, SlowMoStrategy("slowmo", sync_every=3, **options)).fit(module, data(rank))
-        return numbers(module)
-
-    usual = weights()
-    with ExitStack() as stack:
-        stack.enter_context(patch.object(_SignalConnector, "register_signal_handlers"))
-        for name in ("_sigterm_notifier_fn", "_slurm_sigusr_handler_fn"):
-            stack.enter_context(hidden(_SignalConnector, name))
-        stack.enter_context(hidden(_TrainingEpochLoop, "_broadcast_sigterm_tensor"))
-        with pytest.warns(UserWarning, match="continues without") if rank == 0 else nullcontext():
-            assert weights() == usual
-    with hidden(DDPStrategy, "_setup_model"), pytest.raises(RuntimeError, match=r"has no \S+_setup_model"):
-        weights(processes_per_worker=2)
-    return usual
-
-
-@pytest.mark.processes
-def test_two_processes_train_as_usual_without_lightnings_signal_internals():
-    first, second = run_trainers(2, train_without_signal_internals)
-    assert first == second
-
-
-class Terminated(Regression):
-    def on_train_batch_start(self, batch, batch_idx):
-        if batch_idx == 2:
-            os.kill(os.getpid(), signal.SIGTERM)
-
-
-@pytest.mark.parametrize("where", OPTIONAL_FEATURES["stopping together on SIGTERM"])
-def test_sigterm_is_left_to_lightning_without_the_attributes_for_stopping_together(where):
-    fitting = trainer(1, "slowmo")
-    with without(where), pytest.warns(UserWarning, match="on SIGTERM"), pytest.raises(SIGTERMException):
-        fitting.fit(Terminated(), data(0))
-    assert fitting.global_step == 3
-    assert not fitting.strategy.engine.has_agreed("terminate")
 
 
 def test_background_threads_do_not_enter_a_wrapper_of_inference_mode():
@@ -250,12 +156,6 @@ def test_background_threads_do_not_enter_a_wrapper_of_inference_mode():
         RelayedGather(lambda: ran.append("relay")).run(None)
     assert ran == ["transfer", "relay"]
     wrapper.assert_not_called()
-
-
-def test_each_feature_names_rows_of_the_table_that_no_other_needs():
-    paths = [where for paths in (OPTIONAL_FEATURES | REQUESTED_FEATURES).values() for where in paths]
-    assert len(set(paths)) == len(paths)
-    assert set(paths) <= {row[0] for rows in LIGHTNING_INTERNALS.values() for row in rows}
 
 
 def private_names(source):
@@ -285,7 +185,7 @@ def taken_from_other_objects():
     """Return the private names that the package uses on objects besides ``self``, or gives as strings."""
     found = set()
     for file in Path(lightning_slowmo.__file__).parent.rglob("*.py"):
-        source = re.sub(r"(?ms)^(LIGHTNING_INTERNALS|\w+_FEATURES) = {.*?^}", "", file.read_text())
+        source = re.sub(r"(?ms)^LIGHTNING_INTERNALS = {.*?^}", "", file.read_text())
         for node in ast.walk(ast.parse(source)):
             if isinstance(node, ast.Constant):
                 found.add(node.value)
