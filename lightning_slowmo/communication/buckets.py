@@ -119,8 +119,8 @@ def is_local(tensor: Tensor) -> bool:
     return hasattr(tensor, "_ddp_ignored")
 
 
-def trainable(optimizer: Optimizer, excluded: Collection[int] = ()) -> list[list[Tensor]]:
-    """Return the parameters that an optimizer currently trains, by group, except those that stay local.
+def shared_groups(optimizer: Optimizer, excluded: Collection[int] = ()) -> list[list[Tensor]]:
+    """Return an optimizer's parameters by group, except those that stay local.
 
     Args:
         optimizer: the inner optimizer.
@@ -128,10 +128,15 @@ def trainable(optimizer: Optimizer, excluded: Collection[int] = ()) -> list[list
     """
     seen, groups = set(excluded), []  # hashing a tensor takes several times as long as hashing its id
     for group in optimizer.param_groups:
-        new = [p for p in group["params"] if p.requires_grad and id(p) not in seen and not is_local(p)]
+        new = [p for p in group["params"] if id(p) not in seen and not is_local(p)]
         seen.update(map(id, new))
         groups.append(new)
     return groups
+
+
+def trainable(optimizer: Optimizer, excluded: Collection[int] = ()) -> list[list[Tensor]]:
+    """Return the parameters of :func:`shared_groups` that require gradients now, on this rank."""
+    return [[p for p in group if p.requires_grad] for group in shared_groups(optimizer, excluded)]
 
 
 def rows_of(x: Tensor, rows: slice) -> Tensor:
