@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import IO, Any
@@ -17,6 +18,12 @@ from lightning_slowmo.checkpoints.spares import whole_version
 def is_local(path: Any) -> bool:
     """Return whether a path is on a mounted file system, and no URL."""
     return "://" not in str(path)
+
+
+def weights_only_by_default(given: bool | None) -> bool:
+    """Return True unless the user has passed False, or has set torch's variable. Lightning may take None for False."""
+    is_forced = os.environ.get("TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD", "").lower() in ("1", "y", "yes", "true")
+    return not is_forced if given is None else given
 
 
 def writes_async(io: Any) -> bool:
@@ -59,7 +66,7 @@ class StreamingCheckpointIO(TorchCheckpointIO):
 
     def load_checkpoint(self, path: Any, map_location: Any = "cpu", weights_only: bool | None = None) -> dict[str, Any]:
         """Read a checkpoint into CPU memory. With Lightning's default ``map_location``, tensor subclasses fail."""
-        return super().load_checkpoint(whole_version(path), map_location, weights_only)
+        return super().load_checkpoint(whole_version(path), map_location, weights_only_by_default(weights_only))
 
 
 def _write(checkpoint: dict[str, Any], file: IO[bytes]) -> None:
@@ -88,3 +95,9 @@ class StreamsCheckpoints:
     @checkpoint_io.setter
     def checkpoint_io(self, io: Any) -> None:
         self._checkpoint_io = io
+
+    def load_checkpoint(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
+        """Read a checkpoint, by default with ``weights_only=True`` under any plugin."""
+        if "weights_only" in kwargs or len(args) == 1:
+            kwargs["weights_only"] = weights_only_by_default(kwargs.get("weights_only"))
+        return super().load_checkpoint(*args, **kwargs)  # type: ignore[misc]

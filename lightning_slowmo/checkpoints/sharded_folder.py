@@ -2,7 +2,7 @@
 
 A kill during a save never damages a checkpoint. A new folder is written under another name, and renamed. No rename can
 replace an existing folder, so its new files are written to a subfolder, committed by renaming that, and then moved up.
-The next save or load finishes moves that were interrupted. A link is replaced, as it is by a file, and never followed.
+The next save or resume finishes interrupted moves. A link is replaced, as it is by a file, and never followed.
 
 On a mount that cannot rename folders, the files are copied one by one, and the written folder stays as the spare.
 
@@ -28,11 +28,8 @@ from torch.distributed.checkpoint.filesystem import FileSystem
 
 from lightning_slowmo.checkpoints import mounts
 from lightning_slowmo.checkpoints.checkpoint_io import after_pending_writes
-from lightning_slowmo.checkpoints.sharded_reader import FolderReader
+from lightning_slowmo.checkpoints.sharded_reader import COMMITTED, FolderReader
 from lightning_slowmo.checkpoints.spares import PARTIAL, is_whole, partial_of, whole_version
-
-COMMITTED = ".committed"
-"""The name of a complete folder whose files have yet to be moved."""
 
 
 def nested_dicts() -> Any:
@@ -69,6 +66,15 @@ def folder_path(path: Any) -> Path:
             "save_distributed_checkpoint=False to save one file."
         )
     return local
+
+
+def destinations(trainer: Any) -> list[Any]:
+    """Return the places to which a Trainer's callbacks, and SLURM's signal, will save."""
+    places = [
+        getattr(each, "dirpath", None) or getattr(each, "ckpt_path", ".") for each in trainer.checkpoint_callbacks
+    ]
+    requeues = getattr(trainer.strategy.cluster_environment, "auto_requeue", False)
+    return [*places, trainer.default_root_dir] if requeues else places
 
 
 def is_folder(path: Path) -> bool:
@@ -179,7 +185,7 @@ def _remove(path: Path) -> None:
 
 def finish_save(path: Path) -> Path:
     """Move a checkpoint's committed files into place, and return the path to read. Processes may do so at once."""
-    for file in sorted((path / COMMITTED).glob("*")):
+    for file in sorted((path / COMMITTED).glob("*")) if is_folder(path / COMMITTED) else ():
         with suppress(FileNotFoundError):
             file.replace(path / file.name)
     with suppress(OSError):

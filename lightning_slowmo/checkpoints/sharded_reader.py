@@ -2,12 +2,12 @@
 
 torch's own reader unpickles a folder's ``.metadata``, and its values that are not tensors, without restriction.
 
-Patches ``torch.distributed.checkpoint.load`` while Lightning reads a folder, since Lightning takes no reader.
+Patches ``torch.distributed.checkpoint.load`` while Lightning reads a folder, since Lightning takes no reader, and the
+Trainer's restoring of a module, since it passes no ``weights_only`` to a strategy that loads after its set-up.
 """
 
 from __future__ import annotations
 
-import inspect
 import pickle
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -16,7 +16,6 @@ from enum import EnumMeta
 from functools import partial
 from io import BytesIO
 from pathlib import Path, PurePath
-from traceback import walk_stack
 from typing import Any
 
 import torch
@@ -24,6 +23,9 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint import filesystem, load, metadata
 from torch.distributed.checkpoint._traverse import set_element
 from typing_extensions import override
+
+COMMITTED = ".committed"
+"""The name of a complete subfolder whose files have yet to be moved up."""
 
 _METADATA_GLOBALS = {
     **{("torch", name): value for name, value in vars(torch).items() if isinstance(value, torch.dtype)},
@@ -52,8 +54,13 @@ class _MetadataUnpickler(pickle.Unpickler):
         return _METADATA_GLOBALS[module, name]
 
 
+def newest_file(folder: Path, name: str) -> Path:
+    """Return the path of a folder's file, which a killed save may have committed without moving it into place."""
+    return committed if (committed := folder / COMMITTED / name).is_file() else folder / name
+
+
 class FolderReader(dcp.FileSystemReader):
-    """Reads a folder's ``.metadata`` at once, and then any of its entries.
+    """Reads a folder's ``.metadata`` at once, and then any of its entries. It changes no file.
 
     Args:
         path: the folder.
@@ -66,8 +73,10 @@ class FolderReader(dcp.FileSystemReader):
     def __init__(self, path: Path, weights_only: bool | None) -> None:
         super().__init__(path)
         self._weights_only = weights_only
-        with Path(path, ".metadata").open("rb") as file:
+        with newest_file(path, ".metadata").open("rb") as file:
             self.metadata = pickle.load(file) if weights_only is False else _MetadataUnpickler(file).load()
+        for stored in self.metadata.storage_data.values() if (path / COMMITTED).is_dir() else ():
+            stored.relative_path = str(newest_file(path, stored.relative_path).relative_to(path))
 
     @override
     def read_metadata(self, *_: Any, **__: Any) -> dcp.Metadata:
@@ -109,14 +118,24 @@ def reading_folders(weights_only: bool | None) -> Iterator[None]:
 
 
 def _load_for_lightning(weights_only: bool | None, state: dict[str, Any], checkpoint_id: Path) -> None:
-    FolderReader(checkpoint_id, weights_only).load(state)
+    FolderReader(Path(checkpoint_id), weights_only).load(state)
 
 
-def requested_weights_only(trainer: Any, given: bool | None) -> bool | None:
-    """Return the ``weights_only`` of the call that loads a checkpoint.
+class LoadsAfterSetup:
+    """Lets the Trainer restore the module before the set-up, and postpones that call with its ``weights_only``."""
 
-    The Trainer does not pass it to a strategy that loads after its set-up, so it is then read from the call stack.
-    """
-    frames = (frame for frame, _ in walk_stack(inspect.currentframe()) if frame.f_code.co_name == "_run")
-    calls = (frame.f_locals for frame in frames if frame.f_locals.get("self") is trainer)
-    return next(calls, {}).get("weights_only") if given is None else given
+    restore_checkpoint_after_setup: Any = True
+
+    def connect(self, model: Any) -> None:
+        """Take the module at the start of each call of the Trainer."""
+        super().connect(model)  # type: ignore[misc]
+        if model._trainer:
+            connector, self.restore_checkpoint_after_setup = model._trainer._checkpoint_connector, False
+            connector._restore_modules_and_callbacks = partial(self._postpone, connector)
+
+    def _postpone(self, connector: Any, *args: Any, **kwargs: Any) -> None:
+        def restore(*_: Any, **__: Any) -> None:
+            del connector._restore_modules_and_callbacks
+            connector._restore_modules_and_callbacks(*args, **kwargs)
+
+        connector._restore_modules_and_callbacks, self.restore_checkpoint_after_setup = restore, True

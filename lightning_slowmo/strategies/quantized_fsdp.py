@@ -20,9 +20,9 @@ from torch.nn import Module
 from typing_extensions import override
 
 from lightning_slowmo.algorithms.quantized import Quantized
-from lightning_slowmo.checkpoints.checkpoint_io import StreamsCheckpoints
-from lightning_slowmo.checkpoints.sharded_folder import finish_save, making_room, staged
-from lightning_slowmo.checkpoints.sharded_reader import reading_folders, requested_weights_only
+from lightning_slowmo.checkpoints.checkpoint_io import StreamsCheckpoints, weights_only_by_default
+from lightning_slowmo.checkpoints.sharded_folder import destinations, finish_save, local_path, making_room, staged
+from lightning_slowmo.checkpoints.sharded_reader import LoadsAfterSetup, reading_folders
 from lightning_slowmo.checkpoints.spares import is_whole, whole_version
 from lightning_slowmo.checks import check, check_integer
 from lightning_slowmo.communication.byte_counts import all_reduce_bytes
@@ -41,6 +41,13 @@ from lightning_slowmo.strategies.options import as_timeout
 from lightning_slowmo.strategies.quantized import _QuantizedFit, _SavedPasses
 from lightning_slowmo.strategies.quantized_hooks import quantized_with, register_quantized_fsdp_hook
 from lightning_slowmo.strategies.sharded import _clip_across_meshes
+
+
+def _mounted(path: Any) -> Path:
+    """Return a checkpoint's path, or raise a ValueError for a URL, which Lightning would take for a relative path."""
+    if (local := local_path(path)) is None:
+        raise ValueError(f"quantized_fsdp cannot save or load at a URL, got {path}. Use a mounted file system.")
+    return local
 
 
 class _HookedShards(WorkerMesh):
@@ -77,7 +84,7 @@ class _HookedShards(WorkerMesh):
 
 
 class QuantizedShardedMixin(
-    _HookedShards, _QuantizedFit, StreamsCheckpoints, StartupHooks, typed_bases.ModelParallelStrategy
+    _HookedShards, _QuantizedFit, LoadsAfterSetup, StreamsCheckpoints, StartupHooks, typed_bases.ModelParallelStrategy
 ):
     """Hybrid sharding with an all-reduce of 4 or 8 bits between the workers, which overlaps with the backward pass.
 
@@ -143,6 +150,8 @@ class QuantizedShardedMixin(
         """Set up the model and the optimizers as ModelParallelStrategy does, and for a fit the all-reduce."""
         super().setup(trainer)
         if trainer.state.fn == "fit":
+            for path in destinations(trainer):
+                _mounted(path)
             self._check_peers()
             hook = self._register_hook(self.lightning_module, self.precision_plugin)
             hook._guard.expect_batches()
@@ -165,7 +174,7 @@ class QuantizedShardedMixin(
         """Compare the replicas, unless an exception has stopped the fit, and save as ModelParallelStrategy does."""
         if self._hook and not self._trainer.interrupted:
             self._hook.compare_replicas()
-        path = Path(self.broadcast(filepath))
+        path = _mounted(self.broadcast(filepath))
         if not self._single_file:
             with staged(path) as staging:
                 super().save_checkpoint(checkpoint, staging, storage_options)
@@ -178,9 +187,9 @@ class QuantizedShardedMixin(
     @override
     def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> dict[str, Any]:
         """Load as ModelParallelStrategy does, with ``weights_only`` for all parts of a folder."""
-        weights_only = requested_weights_only(self._trainer, weights_only)
+        path = finish_save(_mounted(self.broadcast(checkpoint_path)))
         with reading_folders(weights_only), sending_only_differences():
-            return super().load_checkpoint(finish_save(Path(self.broadcast(checkpoint_path))), weights_only)
+            return super().load_checkpoint(path, weights_only=weights_only)
 
     @override
     @contextmanager
@@ -279,7 +288,7 @@ class QuantizedModelParallelFabricStrategy(
         for entry in state.values():
             if isinstance(entry, Module) and (hook := self._hook_of(entry)):
                 hook.compare_replicas()
-        path = Path(self.broadcast(path))
+        path = _mounted(self.broadcast(path))
         if self._single_file and path.is_dir() and not is_whole(whole_version(path)):
             raise IsADirectoryError(f"The checkpoint's path {path} is a folder with other content: choose another.")
         with staged(path) as staging:
@@ -290,8 +299,9 @@ class QuantizedModelParallelFabricStrategy(
         self, path: Any, state: Any = None, strict: bool = True, weights_only: bool | None = None
     ) -> dict[str, Any]:
         """Load as ModelParallelStrategy does, with ``weights_only`` for all parts of a folder."""
+        path = finish_save(_mounted(self.broadcast(path)))
         with reading_folders(weights_only), sending_only_differences():
-            return super().load_checkpoint(finish_save(Path(self.broadcast(path))), state, strict, weights_only)
+            return super().load_checkpoint(path, state, strict, weights_only_by_default(weights_only))
 
     @override
     def _hook_of(self, model: Module) -> QuantizedFSDPHook | None:

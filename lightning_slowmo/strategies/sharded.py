@@ -32,8 +32,8 @@ from typing_extensions import override
 from lightning_slowmo.checkpoints import checkpoint as checkpoints
 from lightning_slowmo.checkpoints.checkpoint_io import inner_plugin
 from lightning_slowmo.checkpoints.sharded_checkpoint import ShardedCheckpoint, load_whole_weights
-from lightning_slowmo.checkpoints.sharded_folder import finish_save, folder_path, local_path, making_room
-from lightning_slowmo.checkpoints.sharded_reader import reading_folders, requested_weights_only
+from lightning_slowmo.checkpoints.sharded_folder import destinations, finish_save, folder_path, local_path, making_room
+from lightning_slowmo.checkpoints.sharded_reader import LoadsAfterSetup, reading_folders
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.equal_tensors import broadcast_if_different
 from lightning_slowmo.communication.process_groups import TIMEOUT, nccl_settings, new_group
@@ -125,7 +125,7 @@ def _clip_across_meshes(plugin: Any, patches: Patches) -> None:
 
 
 @reading_retired_keys("bucket_cap_mb")
-class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy):
+class ShardedMixin(WorkerMesh, LoadsAfterSetup, EngineStrategy, typed_bases.ModelParallelStrategy):
     """Train workers of several processes, with FSDP2 and tensor parallelism inside, and an algorithm between them.
 
     Write the LightningModule as for Lightning's ``ModelParallelStrategy``: its ``configure_model`` shards it over
@@ -283,12 +283,8 @@ class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy
 
     def _check_destinations(self, trainer: Trainer) -> None:
         """Raise ValueError before training if a callback, or SLURM's signal, would save a folder to a URL."""
-        if self._single_file:
-            return
-        for callback in trainer.checkpoint_callbacks:
-            folder_path(getattr(callback, "dirpath", None) or getattr(callback, "ckpt_path", "."))
-        if getattr(self.cluster_environment, "auto_requeue", False):
-            folder_path(trainer.default_root_dir)
+        for path in () if self._single_file else destinations(trainer):
+            folder_path(path)
 
     @override
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
@@ -323,11 +319,6 @@ class ShardedMixin(WorkerMesh, EngineStrategy, typed_bases.ModelParallelStrategy
             raise TypeError("A sharded checkpoint does not use the CheckpointIO plugin: remove storage_options.")
         else:
             self._sharded_checkpoint().save_folder(checkpoint, folder_path(self.broadcast(filepath)))
-
-    @override
-    def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> dict[str, Any]:
-        """Read a checkpoint, with ``weights_only`` for all parts of a folder and for the per-worker files."""
-        return super().load_checkpoint(checkpoint_path, requested_weights_only(self._trainer, weights_only))
 
     @override
     def _read_checkpoint(self, *args: Any, **kwargs: Any) -> dict[str, Any]:

@@ -11,7 +11,9 @@ from typing import Any
 import torch
 from torch.distributed.checkpoint import CheckpointException
 
-from lightning_slowmo.checkpoints.sharded_folder import finish_save, read_folder
+from lightning_slowmo.checkpoints.sharded_folder import read_folder
+from lightning_slowmo.checkpoints.sharded_reader import newest_file
+from lightning_slowmo.checkpoints.spares import whole_version
 from recipes.storage.safe_loading import load_safely
 
 AVERAGED = "averaged_steps"
@@ -36,6 +38,8 @@ TRAINING_STATE = (
 def load(path: Path, tensors: bool = True, weights_only: bool = True) -> dict[str, Any]:
     """Load a checkpoint on the CPU. A file is memory-mapped, so its tensors are read only when they are used.
 
+    Nothing is written, since the checkpoint may be someone else's.
+
     Args:
         path: checkpoint file, or the directory of a sharded checkpoint.
         tensors: whether to consolidate the weights of a directory; False returns its metadata only.
@@ -45,14 +49,14 @@ def load(path: Path, tensors: bool = True, weights_only: bool = True) -> dict[st
         FileNotFoundError: if the path does not exist.
         ValueError: if the checkpoint is damaged.
     """
-    path = finish_save(path)
+    path = whole_version(path)
     if not path.exists():
         raise FileNotFoundError(f"The checkpoint {path} does not exist.")
-    read: Any = load_safely if weights_only else partial(torch.load, weights_only=False)
+    read: Any = partial(torch.load, weights_only=False) if weights_only is False else load_safely
     try:
         if not path.is_dir():
             return _mapped_if_possible(partial(read, path, map_location="cpu"))
-        rest = read(path / "meta.pt", map_location="cpu")
+        rest = read(newest_file(path, "meta.pt"), map_location="cpu")
         return rest | read_folder(path, ["state_dict"], weights_only=weights_only) if tensors else rest
     except pickle.UnpicklingError as error:
         raise ValueError(

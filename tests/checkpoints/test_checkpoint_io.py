@@ -1,13 +1,18 @@
-"""A CheckpointIO that writes somewhere else than the path says, as those for object storage do."""
+"""Checkpoints that are not on a disk: behind a CheckpointIO, as for object storage, or on a web server."""
 
 import io
+import pickle
+from fractions import Fraction
+from functools import partial
+from http.server import HTTPServer, SimpleHTTPRequestHandler
+from threading import Thread
 
 import pytest
 import torch
 from lightning.pytorch.callbacks import ModelCheckpoint
-from lightning.pytorch.plugins import CheckpointIO
+from lightning.pytorch.plugins import CheckpointIO, TorchCheckpointIO
 
-from lightning_slowmo import SimulatedStrategy, SlowMo
+from lightning_slowmo import QuantizedFabricStrategy, QuantizedStrategy, SimulatedStrategy, SlowMo, SlowMoFabricStrategy
 from tests.strategies.models import Regression, data, trainer
 
 
@@ -35,3 +40,26 @@ def test_old_per_worker_files_are_removed_through_the_plugin(tmp_path, weights_o
     trainer(1, strategy, callbacks=[saving], enable_checkpointing=True, max_steps=6).fit(Regression(), data(0))
     forms = ["{}", *(f".slowmo/workers/{{}}.slowmo/rank{rank}.state" for rank in (0, 1) if not weights_only)]
     assert set(plugin.files) == {f"{tmp_path}/{form.format(f'step={n}.ckpt')}" for n in (5, 6) for form in forms}
+
+
+@pytest.mark.parametrize("plugin", [None, TorchCheckpointIO()])
+@pytest.mark.parametrize("make", [SimulatedStrategy, QuantizedStrategy, SlowMoFabricStrategy, QuantizedFabricStrategy])
+def test_a_checkpoint_at_a_url_is_unpickled_only_if_the_user_asks_for_it(make, plugin, tmp_path, monkeypatch):
+    torch.save(content := {"share": Fraction(1, 3)}, tmp_path / "last.ckpt")
+    monkeypatch.setattr(torch.hub, "get_dir", lambda: str(tmp_path / "hub"))
+    strategy = make(checkpoint_io=plugin, **({"workers": 2} if make is SimulatedStrategy else {}))
+    if "Fabric" not in make.__name__:
+        module = Regression()
+        module.trainer = trainer(1, strategy)
+        strategy.connect(module)
+    with HTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=tmp_path)) as server:
+        Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
+        load = partial(strategy.load_checkpoint, f"http://127.0.0.1:{server.server_port}/last.ckpt")
+        try:
+            with pytest.raises(pickle.UnpicklingError, match="Fraction"):
+                load(weights_only=None)  # as the Trainer and Fabric call it
+            assert load(weights_only=False) == content
+            monkeypatch.setenv("TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD", "1")
+            assert load(weights_only=None) == content
+        finally:
+            server.shutdown()
