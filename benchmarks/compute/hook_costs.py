@@ -33,11 +33,12 @@ from benchmarks.result_rows import add_out_argument, append_row
 from lightning_slowmo import Quantized
 from lightning_slowmo.kernels import SWITCH
 from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
-from lightning_slowmo.quantized.bucket_all_reduce import cut, piece_numel
+from lightning_slowmo.quantized.bucket_all_reduce import piece_numel
 from lightning_slowmo.quantized.ddp_hook import bucket_cap_mb
 from lightning_slowmo.quantized.kernels.groups import GROUP
 from lightning_slowmo.quantized.kernels.piece import Span
 from lightning_slowmo.quantized.kernels.triton_piece import TritonPiece
+from lightning_slowmo.quantized.spans import cut
 
 LAYOUTS = {"1×4": (1, 4), "4×8": (8, 4)}
 """For nodes × GPUs: the processes of a worker, and the workers."""

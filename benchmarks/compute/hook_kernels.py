@@ -28,8 +28,9 @@ from benchmarks.printed_table import printed_table
 from benchmarks.result_rows import add_out_argument, append_row, grouped
 from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
-from lightning_slowmo.quantized.bucket_all_reduce import cut, piece_numel
+from lightning_slowmo.quantized.bucket_all_reduce import piece_numel
 from lightning_slowmo.quantized.kernels.piece import Placement
+from lightning_slowmo.quantized.spans import cut
 
 ROOT = Path(__file__).parents[2]
 MATRICES, SHAPE, STEPS = 10, (1000, 1024), 9

@@ -12,4 +12,4 @@ from lightning_slowmo.quantized.kernels import cpu_kernels
 
 torch.set_num_threads(1)
 kernels_for([torch.zeros(1)])  # imports numba, and compiles if its cache is empty
-cpu_kernels([torch.zeros(1)])
+cpu_kernels([torch.zeros(1)], [4])

@@ -20,7 +20,8 @@ from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.communication.transfer import side_stream
 from lightning_slowmo.presets import configuration
 from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
-from lightning_slowmo.quantized.bucket_all_reduce import cut, piece_numel
+from lightning_slowmo.quantized.bucket_all_reduce import piece_numel
+from lightning_slowmo.quantized.spans import cut
 from lightning_slowmo.strategies.base import EngineStrategy
 from lightning_slowmo.strategies.options import Options
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
+from itertools import accumulate
 from typing import Protocol
 
 import torch
@@ -10,13 +11,14 @@ from torch import Tensor
 
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.compression.base import seeded_generator
-from lightning_slowmo.quantized.advice import is_matrix
 from lightning_slowmo.quantized.kernels import cpu_kernels
-from lightning_slowmo.quantized.kernels.groups import GROUP
+from lightning_slowmo.quantized.kernels.groups import GROUP, GroupQuantizer, padded, scatter
 from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Residuals, Span
 from lightning_slowmo.quantized.kernels.piece_check import checked_kernels
+from lightning_slowmo.quantized.kernels.tiles import TILE_BITS
 from lightning_slowmo.quantized.precision import choose_precision
 from lightning_slowmo.quantized.settings import QuantizedSettings
+from lightning_slowmo.quantized.spans import groups_of, spans_of
 
 PASSES_PER_STEP = 2**20
 """The backward passes of one optimizer step that get noise of their own. Step t starts at pass ``t * 2**20``."""
@@ -86,15 +88,17 @@ class QuantizedAllReduce:
         tables: Collection[Tensor] = frozenset(),
         elementwise: bool = True,
     ) -> None:
-        quantizer, self._fused = cpu_kernels(parameters)
         self.seed, self.precision = config.seed, choose_precision(config, elementwise)
-        self.quantizer, self._table_quantizer = quantizer(self.precision.bits), quantizer(self.precision.table_bits)
+        self._group_bits = max(self.precision.bits, 4)  # beside tiles, of the edges and the thin matrices
+        widths = {self.precision.bits, self._group_bits, self.precision.table_bits}
+        self._quantizers, self._fused = cpu_kernels(parameters, widths)
+        self.quantizer = self._quantizers[self.precision.bits]
         self.groups, self.first_group = 0, dict[int, int]()
         for p in parameters:
             self.first_group[id(p)] = self.groups
-            self.groups += _groups_of(p)
+            self.groups += groups_of(p)
         apart = [p for p in parameters if p in tables and self.precision.table_bits != self.precision.bits]
-        self.table_groups = [range(self.first_group[id(p)], self.first_group[id(p)] + _groups_of(p)) for p in apart]
+        self.table_groups = [range(self.first_group[id(p)], self.first_group[id(p)] + groups_of(p)) for p in apart]
         self._worker_sizes: tuple[int, ...] = ()
         self._pieces: dict[Hashable, Piece] = {}
 
@@ -102,29 +106,45 @@ class QuantizedAllReduce:
         """Set the sizes of the workers, which otherwise count as equal, and compile and check a GPU's kernels."""
         self._worker_sizes = place.worker_sizes
         bits, table_bits, error_feedback = self.precision
-        fused = checked_kernels(device, dtypes, bits, place, error_feedback)
-        if fused and (not self.table_groups or checked_kernels(device, dtypes, table_bits, place, error_feedback)):
-            self._fused |= fused
+        fused = {}
+        for each in dict.fromkeys([bits, self._group_bits, table_bits if self.table_groups else bits]):
+            if not (fused := checked_kernels(device, dtypes, each, place, error_feedback)):
+                break
+        self._fused |= fused
 
     def spans(self, parameters: Iterable[Tensor]) -> list[Span]:
-        """Return the spans of a bucket with these parameters' gradients: a matrix's whole groups, and the rest."""
-        spans, start = [], 0
+        """Return the spans of a bucket with these parameters' gradients."""
+        spans, start = list[Span](), 0
         for p in parameters:
-            length, quantized = local_tensor(p).numel(), GROUP * _groups_of(p)
-            spans += [
-                Span(start, quantized, self.first_group[id(p)]),
-                Span(start + quantized, length - quantized, None),
-            ]
-            start += length
+            group = self.first_group[id(p)]
+            spans += spans_of(p, start, group, tiled=self.precision.bits == TILE_BITS and not self._in_table(group))
+            start += local_tensor(p).numel()
         return [span for span in spans if span.length]
 
     def by_bits(self, spans: Sequence[Span]) -> list[list[Span]]:
-        """Set apart the spans of the tables that have other bits than the rest. A piece has one number of bits."""
-        parts = [[span for span in spans if self._in_table(span) == wanted] for wanted in (False, True)]
-        return [part for part in parts if part]
+        """Divide spans into those of tiles, of groups and of tables. A piece has one number of bits.
 
-    def _in_table(self, span: Span) -> bool:
-        return span.group is not None and any(span.group in groups for groups in self.table_groups)
+        The exact elements join the tiles if there are any, and otherwise the groups.
+        """
+        parts: dict[int, list[Span]] = {bits: [] for bits in sorted(self._quantizers)}
+        of_exact = TILE_BITS if any(span.is_tiled for span in spans) else self._group_bits
+        for span in spans:
+            parts[of_exact if span.group is None else self._quantizer_of(span).bits].append(span)
+        return [part for part in parts.values() if part]
+
+    def bits_of(self, parameters: Iterable[Tensor]) -> float:
+        """Return the bits of some parameters' gradients in messages, with their scales, and 32 for an exact element."""
+        return sum(
+            span.length * (32 if span.group is None else 8 * self._quantizer_of(span).record_bytes / GROUP)
+            for span in self.spans(parameters)
+        )
+
+    def _quantizer_of(self, span: Span) -> GroupQuantizer:
+        bits = self.precision.table_bits if self._in_table(span.group) else self._group_bits
+        return self._quantizers[TILE_BITS if span.is_tiled else bits]
+
+    def _in_table(self, group: int | None) -> bool:
+        return group is not None and any(group in groups for groups in self.table_groups)
 
     def draw(self, backward_pass: int, worker: int, device: torch.device) -> Tensor:
         """Return the words of :class:`Noise` for a pass: a row for this worker's gradient, and one for the mean.
@@ -183,6 +203,14 @@ class QuantizedAllReduce:
 
         On a GPU those exchanges run on a stream of their own, so ``sent`` and ``means`` must live until the end.
         """
+        if any(0 < span.width < GROUP for span in spans):  # the groups of an edge are consecutive only in a copy
+            views = [span.of(bucket) for span in spans]
+            *starts, length = accumulate((span.length for span in spans), initial=0)
+            copy = padded(views, length)
+            packed = [Span(start, span.length, span.group) for start, span in zip(starts, spans, strict=True)]
+            yield from self._stages(copy, packed, words, node, workers, residuals)
+            scatter(copy, views)
+            return
         piece = self._piece(spans, bucket.dtype, node, workers)
         gradients = _scatter_shards(piece.split(bucket), node) if piece.hierarchical else bucket  # 1.
         residuals = {} if residuals is None else residuals
@@ -204,7 +232,7 @@ class QuantizedAllReduce:
         place = Placement(self._worker_sizes or (node.size,) * workers.size, node.size, node.rank, workers.rank)
         key = tuple(spans), dtype, place
         if key not in self._pieces:
-            quantizer = self._table_quantizer if self._in_table(spans[0]) else self.quantizer
+            quantizer = self._quantizer_of(next((span for span in spans if span.group is not None), spans[0]))
             self._pieces[key] = self._fused.get(dtype, Piece)(spans, dtype, place, quantizer)
         return self._pieces[key]
 
@@ -216,11 +244,6 @@ def _fill_with_words(row: Tensor, generator: torch.Generator) -> None:
         row.bitwise_xor_(-(2**31))
     else:
         row.random_(-(2**31), 2**31, generator=generator)
-
-
-def _groups_of(p: Tensor) -> int:
-    """Return the whole groups of a matrix, or 0 for a vector, whatever dimensions of size 1 it has."""
-    return local_tensor(p).numel() // GROUP if is_matrix(p) else 0
 
 
 def _scatter_shards(rows: Tensor, node: Peers) -> Tensor:

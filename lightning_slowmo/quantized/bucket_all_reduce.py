@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Hashable, Mapping, Sequence
 from functools import partial
 from math import gcd
 from typing import Any
@@ -20,10 +20,10 @@ from lightning_slowmo.communication.process_groups import SyncError, this_machin
 from lightning_slowmo.quantized.advice import warn_of_four_bits
 from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce, ResidualStore
 from lightning_slowmo.quantized.hook_transport import ThreadedTransport, Transport
-from lightning_slowmo.quantized.kernels.groups import GROUP
 from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Span
 from lightning_slowmo.quantized.precision import describe, is_elementwise
 from lightning_slowmo.quantized.settings import QuantizedSettings
+from lightning_slowmo.quantized.spans import cut
 
 PIECES = 16
 """The pieces in which a model is all-reduced. The plain kernels need temporary memory of three times a piece."""
@@ -157,31 +157,6 @@ def piece_numel(parameters: Sequence[Tensor]) -> int:
 
 def _local_numel(p: Tensor) -> int:
     return local_tensor(p).numel() // (1 + p.is_complex())
-
-
-def cut(spans: Sequence[Span], most: int) -> Iterator[list[Span]]:
-    """Cut a bucket between groups, into the fewest pieces of nearly equal sizes up to about ``most`` elements.
-
-    DDP does not cut a large tensor, and puts the whole model into one bucket in the first step.
-
-    Example:
-        >>> [[tuple(span) for span in piece] for piece in cut([Span(0, 4, None), Span(4, 512, 7)], 300)]
-        [[(0, 4, None), (4, 256, 7)], [(260, 256, 11)]]
-    """
-    total = sum(span.length for span in spans)
-    size = room = total / max(1, -(-total // most))
-    piece: list[Span] = []
-    for start, length, group in spans:
-        while length:
-            taken = min(length, GROUP * int(-(-room // GROUP)))
-            piece.append(Span(start, taken, group))
-            start, length, room = start + taken, length - taken, room - taken
-            group = None if group is None else group + taken // GROUP
-            if room <= 0:
-                yield piece
-                piece, room = [], size
-    if piece:
-        yield piece
 
 
 def _device_of(parameters: Sequence[Tensor]) -> torch.device:

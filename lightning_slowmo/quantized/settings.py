@@ -19,6 +19,6 @@ class QuantizedSettings(Algorithm):
     _left_open = "bits", "error_feedback"
 
     def __post_init__(self) -> None:
-        check("bits", self.bits, isinstance(self.bits, int | None) and self.bits in (4, 8, None), "4 or 8")
+        check("bits", self.bits, isinstance(self.bits, int | None) and self.bits in (2, 4, 8, None), "2, 4 or 8")
         check_integer("seed", self.seed, 0)
         check("error_feedback", self.error_feedback, isinstance(self.error_feedback, bool | None), "True or False")

@@ -1,5 +1,7 @@
 """The quantized all-reduce in numpy: a function of all workers' gradients, without buckets, owners or messages."""
 
+from functools import reduce
+
 import numpy as np
 import torch
 
@@ -55,6 +57,30 @@ def averaged_with_feedback(gradients, groups, phases):
         total = sum(each.astype(np.float64) for each in sent)
         result[: groups * GROUP] = of_owners(total * (1 / len(gradients))).ravel()
     return result
+
+
+HADAMARD = reduce(np.kron, [np.array([[1.0, 1], [1, -1]])] * 6)
+
+
+def quantize_tile(x, words):
+    """Return what a tile decodes to, and each element's distance from the nearest other level, in root mean squares.
+
+    This is the method in float64, with a product of matrices and with exact sums except for the columns' weights.
+    """
+    x = x.astype(np.float64)
+    largest = np.maximum(np.abs(x).max(1, keepdims=True), 2.0**-100)
+    squares = (x / largest) ** 2
+    weights = 2**24 / (np.floor(squares * 2**24) + 1).sum(0)
+    sizes = (squares * weights).mean(1, keepdims=True) * (largest / largest.max()) ** 2
+    mantissa, exponent = np.frexp(sizes)
+    octaves, quarters = np.divmod(np.maximum(2 * exponent + (mantissa >= 0.75) - 2, -126), 4)
+    rows = np.where(sizes > 0, np.ldexp(1 + quarters / 4, octaves), 0) * np.where(words < 0, -1, 1)[:, None]
+    y = HADAMARD @ np.divide(x, rows, np.zeros_like(x), where=rows != 0)
+    root = np.sqrt((y * y).mean(0))
+    levels = np.where(y > 0, 1, -1) * np.where(np.abs(y) > root, 10, 3)
+    columns = (y * y).sum(0) / np.maximum((y * levels).sum(0), 1e-300)
+    margins = np.minimum(np.abs(y), np.abs(np.abs(y) - root)) / np.maximum(root, 1e-300)
+    return rows * (HADAMARD @ levels) / GROUP * columns, margins
 
 
 def whole_groups(shape, elements):

@@ -18,9 +18,10 @@ from benchmarks.memory.stand_ins import SilentPeers
 from lightning_slowmo import Quantized, register_quantized_hook
 from lightning_slowmo.quantized import hook_transport
 from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
-from lightning_slowmo.quantized.bucket_all_reduce import cut, piece_numel
+from lightning_slowmo.quantized.bucket_all_reduce import piece_numel
 from lightning_slowmo.quantized.kernels.groups import GroupQuantizer
 from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Span
+from lightning_slowmo.quantized.spans import cut
 from tests.gpu.nccl import FutureOnStreams, PretendNCCL
 from tests.gpu.reducer import SHAPES, Reducer, draw_on_the_cpu, gradients_of, reference
 from tests.harness import run

@@ -17,9 +17,9 @@ triton = pytest.importorskip("triton")
 
 from benchmarks.compute.absent_gpu import TARGETS, compiling_for, registers_and_spills  # noqa: E402
 from benchmarks.compute.hook_costs import count  # noqa: E402
-from lightning_slowmo.quantized.kernels.groups import GroupQuantizer  # noqa: E402
 from lightning_slowmo.quantized.kernels.piece import Placement, Span  # noqa: E402
 from lightning_slowmo.quantized.kernels.piece_check import DTYPES, run_alone, samples  # noqa: E402
+from lightning_slowmo.quantized.kernels.tiles import plain_quantizer  # noqa: E402
 from lightning_slowmo.quantized.kernels.triton_cache import private_cache  # noqa: E402
 from lightning_slowmo.quantized.kernels.triton_piece import TritonPiece  # noqa: E402
 from tests.pairwise import pairwise  # noqa: E402
@@ -29,39 +29,42 @@ QUICK = [
     ("sm_70", torch.float16, 4, FOUR_NODES),
     ("sm_75", torch.bfloat16, 4, ONE_NODE),
     ("sm_80", torch.bfloat16, 4, FOUR_NODES),
+    ("sm_80", torch.float32, 2, ONE_NODE),
     ("sm_89", torch.float16, 8, ONE_NODE),
     ("sm_90", torch.float32, 4, ONE_NODE),
     ("sm_120", torch.bfloat16, 8, ONE_NODE),
     ("gfx942", torch.float32, 4, FOUR_NODES),
 ]
-OPTIONS = TARGETS, sorted(DTYPES, key=str), (4, 8), (ONE_NODE, FOUR_NODES)
+OPTIONS = TARGETS, sorted(DTYPES, key=str), (2, 4, 8), (ONE_NODE, FOUR_NODES)
 MARKS = dict.fromkeys(pairwise(*OPTIONS, given=QUICK), pytest.mark.slow) | dict.fromkeys(QUICK, ())
 CASES = [pytest.param(*case, marks=MARKS.get(case, pytest.mark.exhaustive)) for case in product(*OPTIONS)]
 
 
 def launch_all(spans, bucket, words, bits, place):
-    list(run_alone(TritonPiece(spans, bucket.dtype, place, GroupQuantizer(bits)), bucket, words))
+    list(run_alone(TritonPiece(spans, bucket.dtype, place, plain_quantizer(bits)), bucket, words))
 
 
 @pytest.mark.parametrize(("target", "dtype", "bits", "place"), CASES)
 def test_the_check_at_start_up_compiles_every_variant_and_none_spills(target, dtype, bits, place):
     with compiling_for(target) as variants:
-        for spans, bucket, words in samples(torch.device("cpu"), dtype, place):
+        for spans, bucket, words in samples(torch.device("cpu"), dtype, place, bits):
             launch_all(spans, bucket, words, bits, place)
         at_start = set(variants)
         huge = torch.empty(2**31 + 2**20, dtype=dtype, device="meta")
         for start, length, group, vector in product((0, 3, 2**31), (64, 2**16), (0, None), (huge, bucket[1:])):
-            launch_all([Span(start, length, group)], vector, words[:, 1:], bits, place._replace(worker=1))
+            span = Span(start, 64 * length, 0, 64, 68) if (bits, group) == (2, 0) else Span(start, length, group)
+            launch_all([span], vector, words[:, 1:], bits, place._replace(worker=1))
         assert variants == at_start
         spills = sorted(registers_and_spills(variant)[1] for variant in variants)
         assert spills == [0] * (5 if place is ONE_NODE else 6)
 
 
-def test_aligned_gradients_take_128_bit_accesses_and_nothing_is_approximated():
-    large = [sample for sample in samples(torch.device("cpu"), torch.float32, ONE_NODE) if len(sample[0]) > 1]
+@pytest.mark.parametrize("bits", [pytest.param(2, marks=pytest.mark.slow), 4])
+def test_aligned_gradients_take_128_bit_accesses_and_nothing_is_approximated(bits):
+    large = [sample for sample in samples(torch.device("cpu"), torch.float32, ONE_NODE, bits) if len(sample[0]) > 1]
     for sample, aligned in zip(large, (True, False), strict=True):
         with compiling_for("sm_90") as variants:
-            launch_all(*sample, 4, ONE_NODE)
+            launch_all(*sample, bits, ONE_NODE)
         code = {variant.name: variant.asm["ptx"] for variant in variants}
         assert ("ld.global.v4.b32" in code["encode"]) == ("st.global.v4.b32" in code["decode"]) == aligned
         assert not [word for word in (".approx", "div.full", "fma.") for ptx in code.values() if word in ptx]

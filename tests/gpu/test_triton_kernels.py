@@ -18,6 +18,7 @@ from lightning_slowmo.kernels import SWITCH
 from lightning_slowmo.quantized.kernels import piece_check
 from lightning_slowmo.quantized.kernels.groups import GROUP, GroupQuantizer
 from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Span
+from lightning_slowmo.quantized.kernels.tiles import plain_quantizer
 from tests.gpu.interpreter import on_processes
 from tests.gpu.on_one_card import needs_a_gpu
 from tests.quantized.kernels.random_pieces import random_case
@@ -59,16 +60,16 @@ def guarding(kernels):
         yield
 
 
-def compare_random_pieces(rank, device, kernels, seeds):
-    variants = [*product(DTYPES, (4, 8))]
+def compare_random_pieces(rank, device, kernels, seeds, bits_of_variants=(4, 8)):
+    variants = [*product(DTYPES, bits_of_variants)]
     with guarding(kernels):
         for seed in seeds:
             dtype, bits = variants[seed % len(variants)]
-            spans, place, bucket, offset, words = random_case(seed, dtype)
-            arguments = spans, dtype, place, GroupQuantizer(bits)
+            spans, place, bucket, offset, words = random_case(seed, dtype, bits)
+            arguments = spans, dtype, place, plain_quantizer(bits)
             plain = Piece(*arguments)
             roundings = [(words.to(device), words)]
-            if seed // len(variants) % 3 == 1:  # each variant also gets error feedback
+            if bits > 2 and seed // len(variants) % 3 == 1:  # each variant also gets error feedback
                 roundings.append([piece_check.sample_residuals(plain, each) for each in (device, bucket.device)])
             for on_device, on_cpu in roundings:
                 gradients = bucket.to(device, copy=True)[offset:]
@@ -92,6 +93,12 @@ def test_the_random_pieces_reach_what_real_models_do():
 @pytest.mark.parametrize("seeds", [range(18), pytest.param(range(18, 120), marks=pytest.mark.slow)], ids=str)
 def test_random_pieces_have_the_bytes_of_the_plain_kernels_and_leave_their_guards(device, seeds):
     on_processes(1, device, compare_random_pieces, seeds)
+
+
+@on_both
+@pytest.mark.parametrize("seeds", [range(9), pytest.param(range(9, 60), marks=pytest.mark.slow)], ids=str)
+def test_random_tiles_have_the_bytes_of_the_plain_kernels_and_leave_their_guards(device, seeds):
+    on_processes(1, device, compare_random_pieces, seeds, [2])
 
 
 def compare_far_into_a_bucket(rank, device, kernels):

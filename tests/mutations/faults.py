@@ -158,10 +158,10 @@ FAULTS = {
         "tests/test_end_to_end.py::test_a_resumed_fit_ends_with_the_weights_of_the_whole_one[quantized]",
     ),
     "quantized_pieces_restart_their_groups": Fault(
-        "lightning_slowmo/quantized/bucket_all_reduce.py",
+        "lightning_slowmo/quantized/spans.py",
         "else group + taken // GROUP",
         "else group",
-        "lightning_slowmo/quantized/bucket_all_reduce.py::lightning_slowmo.quantized.bucket_all_reduce.cut",
+        "lightning_slowmo/quantized/spans.py::lightning_slowmo.quantized.spans.cut",
     ),
     "fsdp_sums_unsharded_gradients_within_a_node": Fault(
         "lightning_slowmo/quantized/fsdp_buckets.py",
@@ -191,8 +191,8 @@ FAULTS = {
     ),
     "triton_truncates_to_bfloat16": Fault(
         "lightning_slowmo/quantized/kernels/triton_groups.py",
-        "(_bits(x) + 0x7FFF + ((_bits(x) >> 16) & 1)) >> 16",
-        "_bits(x) >> 16",
+        "(bits + 0x7FFF + ((bits >> 16) & 1)) >> 16",
+        "bits >> 16",
         "tests/gpu/test_triton_kernels.py::"
         "test_random_pieces_have_the_bytes_of_the_plain_kernels_and_leave_their_guards",
     ),

@@ -330,7 +330,7 @@ def test_every_name_is_registered_for_both_packages_and_for_fabric():
     ("mistake", "message"),
     [
         (partial(QuantizedStrategy, ddp_comm_hook=fp16_compress_hook), "remove ddp_comm_hook"),
-        (partial(QuantizedFabricStrategy, bits=2), "bits must be 4 or 8"),
+        (partial(QuantizedFabricStrategy, bits=3), "bits must be 2, 4 or 8"),
         (partial(register_quantized_hook, torch.nn.Linear(1, 1)), r"pass DistributedDataParallel\(Linear"),
     ],
 )

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from lightning_slowmo.kernels.addresses import are_plain_arrays, is_in_host_memory
-from lightning_slowmo.quantized.kernels import group_loops
+from lightning_slowmo.quantized.kernels.fused_groups import loops_for
 from lightning_slowmo.quantized.kernels.groups import GROUP, GroupQuantizer
 from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Residuals, Rounding, Span
 from lightning_slowmo.quantized.kernels.runs import NO_ROUNDING, NO_ROWS, NONE, Run, divided, table
@@ -22,11 +22,10 @@ class FusedPiece(Piece):
 
     def __init__(self, spans: Sequence[Span], dtype: torch.dtype, place: Placement, quantizer: GroupQuantizer) -> None:
         super().__init__(spans, dtype, place, quantizer)
-        self._end = max((span.start + span.length for span in spans), default=0)
+        self._loops, self._end = loops_for(quantizer.bits), max((span.end for span in spans), default=0)
         messages = [owner * self.message_bytes for owner in range(self.owners)]
         records = [message + 4 * self.elements for message in messages]
-        matrices = [(4 * start, length // GROUP, group or 0) for start, length, group in self.matrices]
-        quantized = [*divided(matrices, records, self.groups, 4 * GROUP, quantizer.record_bytes)]
+        quantized = [*divided(_stretches(self.matrices), records, self.groups, quantizer.record_bytes)]
         self._of_bucket = table(quantized), table(_exact_runs(self.vectors, messages, self.elements))
         self._of_mean = table(self._sent_to(quantized, place.rank * self.workers + place.worker, 1))
         if self.hierarchical:
@@ -39,7 +38,7 @@ class FusedPiece(Piece):
             return super().split(bucket)
         rows = bucket.new_empty(self.shards, self.shard_length)
         source, target = bucket.data_ptr(), rows.data_ptr()
-        group_loops.encode(*self._of_split, source, NO_ROWS, NO_ROUNDING, target, self.quantizer.bits)
+        self._loops.encode(*self._of_split, source, NO_ROWS, NO_ROUNDING, target, self.quantizer.bits)
         return rows
 
     def encode(self, gradients: Tensor, rounding: Rounding) -> Tensor:
@@ -52,7 +51,7 @@ class FusedPiece(Piece):
         if not _has_floats(gradients, length):
             return super().encode(gradients, rounding)
         sent, addresses = self._messages(self.workers), _addresses(rounding, phase=0)
-        group_loops.encode(*tables, gradients.data_ptr(), rows, addresses, sent.data_ptr(), self.quantizer.bits)
+        self._loops.encode(*tables, gradients.data_ptr(), rows, addresses, sent.data_ptr(), self.quantizer.bits)
         return sent
 
     def average(self, received: Tensor, rounding: Rounding) -> Tensor:
@@ -61,7 +60,7 @@ class FusedPiece(Piece):
             return super().average(received, rounding)
         mean, addresses = self._messages(1), _addresses(rounding, phase=1)
         rows = self.workers, received.stride(0), 1 / self.workers
-        group_loops.average(
+        self._loops.average(
             self._of_mean, self.elements, received.data_ptr(), rows, addresses, mean.data_ptr(), self.quantizer.bits
         )
         return mean.expand(self.workers, -1)
@@ -69,7 +68,7 @@ class FusedPiece(Piece):
     def decode(self, means: Tensor, bucket: Tensor) -> None:
         """Overwrite the spans with the messages of all owners."""
         if _has_floats(bucket, self._end) and means.is_contiguous():
-            group_loops.decode(*self._of_bucket, means.data_ptr(), bucket.data_ptr(), self.quantizer.bits)
+            self._loops.decode(*self._of_bucket, means.data_ptr(), bucket.data_ptr(), self.quantizer.bits)
         else:
             super().decode(means, bucket)
 
@@ -83,27 +82,42 @@ class FusedPiece(Piece):
         return [run._replace(place=run.place - begin) for run in runs if begin <= run.place < end]
 
     def _split_tables(self) -> tuple[np.ndarray, np.ndarray]:
-        """Return the tables that copy the bucket into the shards' rows, as exact elements."""
+        """Return the tables that copy the bucket into the shards' rows: tiles, and all else as exact elements."""
         grouped, exact = self.workers * self.groups * GROUP, self.workers * self.elements
-        runs, column = list[Run](), 0
+        tiles, runs, column = list[Run](), list[Run](), 0
         for spans, each in (self.matrices, grouped), (self.vectors, exact), ([], self.shard_length - grouped - exact):
-            runs += _exact_runs(spans, [4 * (shard * self.shard_length + column) for shard in range(self.shards)], each)
+            places = [4 * (shard * self.shard_length + column) for shard in range(self.shards)]
+            if spans and spans[0].is_tiled:
+                tiles += divided(_stretches(spans), places, each // GROUP, 4 * GROUP)
+            else:
+                runs += _exact_runs(spans, places, each)
             column += each
-        return table(), table(runs)
+        return table(tiles), table(runs)
 
     def _shard_tables(self, quantized: Sequence[Run]) -> tuple[np.ndarray, np.ndarray]:
         """Return the tables that encode a row of :meth:`split`, given the runs of its groups in the bucket."""
         runs, start = [], 0
         for run in quantized:
-            runs.append(run._replace(start=4 * start))
+            runs.append(run._replace(start=4 * start, stride=4 * GROUP))
             start += run.length * GROUP
         messages = [worker * self.message_bytes for worker in range(self.workers)]
         exact = _exact_runs([Span(start, self.workers * self.elements, None)], messages, self.elements)
         return table(runs), table(exact)
 
 
+def _stretches(spans: Sequence[Span]) -> Iterator[tuple[int, int, int, int]]:
+    """Yield the stretches of equidistant groups, as :func:`divided` takes them: each tile, and each other span."""
+    for start, length, group, width, stride in spans:
+        if not width:
+            yield 4 * start, length // GROUP, group or 0, 4 * GROUP
+            continue
+        for first in range(0, length // GROUP, GROUP):
+            band, left = divmod(first, width)
+            yield 4 * (start + band * GROUP * stride + left), GROUP, (group or 0) + first, 4 * stride
+
+
 def _exact_runs(spans: Sequence[Span], places: Sequence[int], each: int) -> list[Run]:
-    return [*divided([(4 * span.start, span.length, NONE) for span in spans], places, each, 4, 4)]
+    return [*divided([(4 * span.start, span.length, NONE, 4) for span in spans], places, each, 4)]
 
 
 def _has_floats(x: Tensor, length: int) -> bool:

@@ -1,7 +1,7 @@
 """The loops of the quantized all-reduce for float32 on a CPU. They pass over memory once, and give the plain bits.
 
 Each follows two tables, one of groups and one of exact elements. A row is a *run*, whose groups or elements are
-consecutive both among the values and in one message. ``runs.py`` defines its four columns. All other arguments that
+consecutive both among the values and in one message. ``runs.py`` defines its columns. All other arguments that
 name memory are addresses. They compute on a whole group at once, as a vector of ``vectors.py``.
 """
 
@@ -21,7 +21,7 @@ from lightning_slowmo.quantized.kernels.groups import GROUP, SCALE_BYTES, STALE
 
 INFINITY = float32(np.inf)
 
-TILE = 16
+BLOCK = 16
 """The groups that get their scales before any gets its codes. One alone would wait for its maximum and its inverse."""
 
 Vector = Any
@@ -31,6 +31,10 @@ Rows = tuple[int, int, float]
 
 Rounding = tuple[int, int, int]
 """The addresses of the groups' words of noise and of the columns' words, or else that of the residual. Others are 0."""
+
+ENCODE = "void(i8[:, ::1], i8[:, ::1], i8, Tuple((i8, i8, f8)), UniTuple(i8, 3), i8, i8)"
+AVERAGE = "void(i8[:, ::1], i8, i8, Tuple((i8, i8, f8)), UniTuple(i8, 3), i8, i8)"
+DECODE = "void(i8[:, ::1], i8[:, ::1], i8, i8, i8)"
 
 _words_at, _doubles_at = _pointer_to(numba.int32), _pointer_to(numba.float64)
 
@@ -108,11 +112,16 @@ def _with_residual(x: Vector, residual: int, bits: int) -> Vector:
 
 
 @_inlined
+def _nearest_bfloat16(x: Vector) -> Vector:
+    """Return the bits of the nearest numbers in bfloat16, with ties to even."""
+    exact = v.bitcast(x, int32)
+    return v.convert((exact + 0x7FFF + ((exact >> 16) & 1)) >> 16, uint16)
+
+
+@_inlined
 def _write_residual(error: Vector, residual: int) -> None:
-    """Write the finite errors in bfloat16, rounded to the nearest and with ties to even."""
-    exact = v.bitcast(error, int32)
-    nearest = v.convert((exact + 0x7FFF + ((exact >> 16) & 1)) >> 16, uint16)
-    v.store(residual, v.where(v.magnitudes(error) < INFINITY, nearest, v.load(residual, uint16)))
+    """Write the finite errors in bfloat16."""
+    v.store(residual, v.where(v.magnitudes(error) < INFINITY, _nearest_bfloat16(error), v.load(residual, uint16)))
 
 
 @_inlined
@@ -121,34 +130,36 @@ def _mean_of_records(first: int, rows: Rows, bits: int) -> Vector:
     (messages, stride, share), total = rows, v.zeros(float64)
     for message in range(messages):
         record = first + message * stride
-        v.prefetch(record + TILE * _record_bytes(bits), uint8)
+        v.prefetch(record + BLOCK * _record_bytes(bits), uint8)
         total = total + v.convert(_read_levels(record, bits), float64) * _scale(record)
     return v.convert(total * share, float32)
 
 
-# A tile of groups -----------------------------------------------------------------------------------------------------
+# A block of groups ----------------------------------------------------------------------------------------------------
 
 
-@intrinsic
-def _scratch(_: Any) -> Any:
-    """Return the address of room for a tile of float32 on the caller's stack."""
+def _stack_room(floats: int) -> Any:
+    """Return a function that returns the address of room for so many float32 on its caller's stack."""
 
     def generate(context: Any, builder: Any, *_: Any) -> Any:
-        room = cgutils.alloca_once(builder, context.get_value_type(numba.float32), TILE * GROUP)
+        room = cgutils.alloca_once(builder, context.get_value_type(numba.float32), floats)
         room.align = 64
         return builder.ptrtoint(room, context.get_value_type(numba.int64))
 
-    return numba.int64(), generate
+    return intrinsic(lambda _: (numba.int64(), generate))
+
+
+_scratch = _stack_room(BLOCK * GROUP)
 
 
 @inner()
 def _quantize(values: int, groups: int, words: int, columns: int, records: int, bits: int) -> None:
-    """Write the records of at most a tile of groups. If ``words`` is 0, the groups are padding, which has no noise."""
+    """Write the records of at most a block of groups. If ``words`` is 0, the groups are padding, which has no noise."""
     size, inverses = _record_bytes(bits), floats_at(_scratch())
     for group in range(groups):
         inverses[group] = _write_scale(v.load(values + 4 * GROUP * group, float32), records + size * group, bits)
     for group in range(groups):
-        v.prefetch(values + 4 * GROUP * (TILE + group), float32)  # so memory works while the core computes
+        v.prefetch(values + 4 * GROUP * (BLOCK + group), float32)  # so memory works while the core computes
         hashes = v.load(columns, int32) * (_words_at(words)[group] if words else int32(0))
         noise = v.convert(hashes >> 16, float32) * 2.0**-16
         _write_codes(v.load(values + 4 * GROUP * group, float32), inverses[group], noise, records + size * group, bits)
@@ -163,8 +174,8 @@ def _quantize_with_feedback(values: int, groups: int, residuals: int, records: i
         v.store(corrected + 4 * GROUP * group, x)
         inverses[group] = _write_scale(x, records + size * group, bits)
     for group in range(groups):
-        v.prefetch(values + 4 * GROUP * (TILE + group), float32)
-        v.prefetch(residuals + 2 * GROUP * (TILE + group), uint16)
+        v.prefetch(values + 4 * GROUP * (BLOCK + group), float32)
+        v.prefetch(residuals + 2 * GROUP * (BLOCK + group), uint16)
         x, record = v.load(corrected + 4 * GROUP * group, float32), records + size * group
         codes = _write_codes(x, inverses[group], v.zeros(float32), record, bits)
         _write_residual(x - _levels(codes, bits) * _scale(record), residuals + 2 * GROUP * group)
@@ -172,7 +183,7 @@ def _quantize_with_feedback(values: int, groups: int, residuals: int, records: i
 
 @_inlined
 def _round(values: int, groups: int, rounding: Rounding, word: int, slot: int, records: int, bits: int) -> None:
-    """Quantize a tile, given its first group's word of noise, or -1 for padding, and its slot among the residuals."""
+    """Quantize a block, given its first group's word of noise, or -1 for padding, and its slot among the residuals."""
     words, columns, residuals = rounding
     if residuals:
         _quantize_with_feedback(values, groups, residuals + 2 * GROUP * slot, records, bits)
@@ -193,8 +204,8 @@ def _copy(source: int, length: int, target: int) -> None:
 def _scaled_sum(source: int, length: int, rows: Rows, target: int) -> None:
     """Sum some rows in float64, and write a multiple of that in float32."""
     (count, stride, factor), total = rows, _doubles_at(_scratch())
-    for start in range(0, length, TILE * GROUP // 2):  # so many fit in float64
-        part = min(TILE * GROUP // 2, length - start)
+    for start in range(0, length, BLOCK * GROUP // 2):  # so many fit in float64
+        part = min(BLOCK * GROUP // 2, length - start)
         for i in range(part):
             total[i] = 0
         for row in range(count):
@@ -208,62 +219,72 @@ def _scaled_sum(source: int, length: int, rows: Rows, target: int) -> None:
 
 
 @inner()
-def _run(table: ndarray, row: int) -> tuple[int, int, int, int]:
-    return table[row, 0], table[row, 1], table[row, 2], table[row, 3]
+def _run(table: ndarray, row: int) -> tuple[int, int, int, int, int]:
+    return table[row, 0], table[row, 1], table[row, 2], table[row, 3], table[row, 4]
 
 
-@entry("void(i8[:, ::1], i8[:, ::1], i8, Tuple((i8, i8, f8)), UniTuple(i8, 3), i8, i8)")
-def encode(
-    quantized: ndarray, exact: ndarray, values: int, rows: Rows, rounding: Rounding, messages: int, bits: int
-) -> None:
-    """Write runs into messages: of the values if there are no ``rows``, and otherwise of the rows' scaled sum."""
-    tile, slot = _scratch(), 0
-    for row in range(len(quantized)):
-        start, place, count, word = _run(quantized, row)
-        for first in range(0, count, TILE):
-            groups, source = min(TILE, count - first), values + start + 4 * GROUP * first
-            if rows[0] or start < 0:  # the sum of no rows is the padding's zeros
-                _scaled_sum(source, groups * GROUP, rows, tile)
-                source = tile
-            records = messages + place + _record_bytes(bits) * first
-            _round(source, groups, rounding, word + first if word >= 0 else word, slot + first, records, bits)
-        slot += count
+@inner()
+def _encode_exact(exact: ndarray, values: int, rows: Rows, messages: int) -> None:
     for row in range(len(exact)):
-        start, place, count, _ = _run(exact, row)
+        start, place, count, _, _ = _run(exact, row)
         if rows[0] or start < 0:
             _scaled_sum(values + start, count, rows, messages + place)
         else:
             _copy(values + start, count, messages + place)
 
 
-@entry("void(i8[:, ::1], i8, i8, Tuple((i8, i8, f8)), UniTuple(i8, 3), i8, i8)")
+@inner()
+def _decode_exact(exact: ndarray, messages: int, values: int) -> None:
+    for row in range(len(exact)):
+        start, place, count, _, _ = _run(exact, row)
+        if start >= 0:
+            _copy(messages + place, count, values + start)
+
+
+@entry(ENCODE)
+def encode(
+    quantized: ndarray, exact: ndarray, values: int, rows: Rows, rounding: Rounding, messages: int, bits: int
+) -> None:
+    """Write runs into messages: of the values if there are no ``rows``, and otherwise of the rows' scaled sum."""
+    block, slot = _scratch(), 0
+    for row in range(len(quantized)):
+        start, place, count, word, _ = _run(quantized, row)
+        for first in range(0, count, BLOCK):
+            groups, source = min(BLOCK, count - first), values + start + 4 * GROUP * first
+            if rows[0] or start < 0:  # the sum of no rows is the padding's zeros
+                _scaled_sum(source, groups * GROUP, rows, block)
+                source = block
+            records = messages + place + _record_bytes(bits) * first
+            _round(source, groups, rounding, word + first if word >= 0 else word, slot + first, records, bits)
+        slot += count
+    _encode_exact(exact, values, rows, messages)
+
+
+@entry(AVERAGE)
 def average(
     quantized: ndarray, elements: int, received: int, rows: Rows, rounding: Rounding, mean: int, bits: int
 ) -> None:
     """Write the mean of the received messages, which start with so many exact ``elements``, as one message."""
     _scaled_sum(received, elements, rows, mean)
-    tile, size, slot = _scratch(), _record_bytes(bits), 0
+    block, size, slot = _scratch(), _record_bytes(bits), 0
     for row in range(len(quantized)):
-        _, place, count, word = _run(quantized, row)
-        for first in range(0, count, TILE):
-            groups, offset = min(TILE, count - first), place + size * first
+        _, place, count, word, _ = _run(quantized, row)
+        for first in range(0, count, BLOCK):
+            groups, offset = min(BLOCK, count - first), place + size * first
             for group in range(groups):
-                v.store(tile + 4 * GROUP * group, _mean_of_records(received + offset + size * group, rows, bits))
-            _round(tile, groups, rounding, word + first if word >= 0 else word, slot + first, mean + offset, bits)
+                v.store(block + 4 * GROUP * group, _mean_of_records(received + offset + size * group, rows, bits))
+            _round(block, groups, rounding, word + first if word >= 0 else word, slot + first, mean + offset, bits)
         slot += count
 
 
-@entry("void(i8[:, ::1], i8[:, ::1], i8, i8, i8)")
+@entry(DECODE)
 def decode(quantized: ndarray, exact: ndarray, messages: int, values: int, bits: int) -> None:
     """Overwrite the values of all runs but the padding."""
     for row in range(len(quantized)):
-        start, place, count, _ = _run(quantized, row)
+        start, place, count, _, _ = _run(quantized, row)
         if start >= 0:
             for group in range(count):
                 record = messages + place + _record_bytes(bits) * group
-                v.prefetch(values + start + 4 * GROUP * (TILE + group), float32)
+                v.prefetch(values + start + 4 * GROUP * (BLOCK + group), float32)
                 v.store(values + start + 4 * GROUP * group, _read_levels(record, bits) * _scale(record))
-    for row in range(len(exact)):
-        start, place, count, _ = _run(exact, row)
-        if start >= 0:
-            _copy(messages + place, count, values + start)
+    _decode_exact(exact, messages, values)

@@ -40,14 +40,16 @@ class Noise(NamedTuple):
 
 
 def padded(tensors: Sequence[Tensor], length: int) -> Tensor:
-    """Concatenate vectors, and append zeros up to a length."""
-    return torch.cat([*tensors, tensors[0].new_zeros(length - sum(map(len, tensors)))])
+    """Concatenate the elements of some tensors, and append zeros up to a length."""
+    vectors = [t.flatten() for t in tensors]
+    return torch.cat([*vectors, vectors[0].new_zeros(length - sum(map(len, vectors)))])
 
 
 def scatter(x: Tensor, tensors: Sequence[Tensor]) -> None:
-    """Invert :func:`padded`: overwrite the vectors with consecutive parts of ``x``."""
-    lengths = [len(t) for t in tensors]
-    torch._foreach_copy_(list(tensors), list(x[: sum(lengths)].to(tensors[0].dtype).split(lengths)))
+    """Invert :func:`padded`: overwrite the tensors with consecutive parts of ``x``."""
+    lengths = [t.numel() for t in tensors]
+    parts = x[: sum(lengths)].to(tensors[0].dtype).split(lengths)
+    torch._foreach_copy_(list(tensors), [part.view_as(t) for part, t in zip(parts, tensors, strict=True)])
 
 
 def mean_of_rows(rows: Tensor) -> Tensor:
@@ -67,6 +69,9 @@ class GroupQuantizer:
     Args:
         bits: the bits per element, 4 or 8.
     """
+
+    together = 1
+    """The consecutive groups that are quantized together, and so must have one owner."""
 
     def __init__(self, bits: int) -> None:
         self.bits, self.s = bits, 2 ** (bits - 1) - 1

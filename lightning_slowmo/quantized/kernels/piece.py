@@ -22,17 +22,41 @@ ALIGNMENT = 16
 
 
 class Span(NamedTuple):
-    """Consecutive elements of one gradient in a bucket.
+    """Consecutive elements of one gradient in a bucket, or a rectangle of a multiple of 64 rows.
+
+    A rectangle of whole tiles has them in reading order, each with its rows as groups. A narrower one is an *edge*.
 
     Attributes:
         start: the position of the first element in the bucket.
         length: the number of elements.
         group: the index of the first group among all groups of the model; None if the elements are sent exactly.
+        width: the columns of a rectangle; 0 for consecutive elements.
+        stride: the elements from one row of a rectangle to the next.
     """
 
     start: int
     length: int
     group: int | None
+    width: int = 0
+    stride: int = 0
+
+    @property
+    def is_tiled(self) -> bool:
+        """Whether the span consists of whole tiles."""
+        return self.width >= GROUP
+
+    @property
+    def end(self) -> int:
+        """The position after the last element."""
+        return self.start + ((self.length // self.width - 1) * self.stride + self.width if self.width else self.length)
+
+    def of(self, bucket: Tensor) -> Tensor:
+        """Return a view of the elements, in the order in which they are sent."""
+        elements = bucket[self.start : self.end]
+        if not self.width:
+            return elements
+        rows = elements.unfold(0, self.width, self.stride)
+        return rows.unfold(0, GROUP, GROUP).unfold(1, GROUP, GROUP) if self.is_tiled else rows
 
 
 class Placement(NamedTuple):
@@ -89,7 +113,8 @@ class Piece:
         self.workers, self.shards = len(place.worker_sizes), min(place.worker_sizes)
         self.hierarchical, self.share = max(place.worker_sizes) > 1, self.workers / sum(place.worker_sizes)
         self.owners = self.shards * self.workers
-        self.groups = -(-sum(span.length for span in self.matrices) // (GROUP * self.owners))
+        groups = sum(span.length for span in self.matrices) // GROUP
+        self.groups = _next_multiple(groups, self.owners * quantizer.together) // self.owners
         self.elements = -(-sum(span.length for span in self.vectors) // self.owners)
         self.shard_length = _next_multiple(self.workers * (self.groups * GROUP + self.elements), GROUP)
         content = self.elements * self._exact_dtype.itemsize + self.groups * quantizer.record_bytes
@@ -173,7 +198,7 @@ class Piece:
 
 
 def _views(bucket: Tensor, spans: Sequence[Span]) -> list[Tensor]:
-    return [bucket[start : start + length] for start, length, _ in spans]
+    return [span.of(bucket) for span in spans]
 
 
 def _next_multiple(number: int, unit: int) -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import warnings
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
 from functools import cache
 from itertools import pairwise, zip_longest
@@ -16,6 +16,7 @@ from torch import Tensor
 from lightning_slowmo.kernels.plain import SWITCH
 from lightning_slowmo.quantized.kernels.groups import GROUP, GroupQuantizer
 from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Residuals, Rounding, Span
+from lightning_slowmo.quantized.kernels.tiles import TILE_BITS, plain_quantizer
 
 DTYPES = frozenset({torch.float32, torch.bfloat16, torch.float16})
 
@@ -27,6 +28,9 @@ MATRICES, VECTORS = 48, 256
 
 GROUPS_PER_OWNER, ELEMENTS_PER_OWNER = 34, 2100
 """The size of a large sample. A piece of ResNet-50 has up to 1,824 exact elements per owner."""
+
+TILES_PER_OWNER = 5
+"""With two owners, that gives a matrix of three bands of two tiles, and three further tiles."""
 
 
 def checked_kernels(
@@ -66,13 +70,14 @@ def _load_triton(
 
 
 @cache
-def passes_on_cpu(kind: type[Piece], quantizer: type[GroupQuantizer]) -> bool:
+def passes_on_cpu(kind: type[Piece], quantizer: Callable[[int], GroupQuantizer], tiled: bool = False) -> bool:
     """Return whether a CPU's kernels give the plain bytes for each pair of options; warn if they do not."""
     cpu, single, nodes = torch.device("cpu"), Placement((1, 1), 1), Placement((2, 2), 2)
+    cases = [(4, single, False), (4, nodes, True), (8, nodes, False), (8, single, True)]
     try:
-        for bits, place, error_feedback in (4, single, False), (4, nodes, True), (8, nodes, False), (8, single, True):
-            spans, bucket, words = next(samples(cpu, torch.float32, place))
-            plain = Piece(spans, bucket.dtype, place, GroupQuantizer(bits))
+        for bits, place, error_feedback in cases + [(TILE_BITS, single, False), (TILE_BITS, nodes, False)] * tiled:
+            spans, bucket, words = next(samples(cpu, torch.float32, place, bits))
+            plain = Piece(spans, bucket.dtype, place, plain_quantizer(bits))
             fused = kind(spans, bucket.dtype, place, quantizer(bits))
             require_equal(fused, plain, bucket, sample_residuals(plain, cpu) if error_feedback else words)
     except Exception as error:
@@ -104,24 +109,32 @@ def _check(
     """Compare all samples: the large ones as the last rank of the last worker, and the others as the first."""
     first = place._replace(rank=0, worker=0)
     last = place._replace(rank=min(place.worker_sizes) - 1, worker=len(place.worker_sizes) - 1)
-    for spans, bucket, words in samples(device, dtype, place):
-        arguments = spans, dtype, last if len(spans) > 1 else first, GroupQuantizer(bits)
+    for spans, bucket, words in samples(device, dtype, place, bits):
+        arguments = spans, dtype, last if len(spans) > 1 else first, plain_quantizer(bits)
         plain = Piece(*arguments)
         require_equal(kind(*arguments), plain, bucket, sample_residuals(plain, device) if error_feedback else words)
 
 
-def samples(device: torch.device, dtype: torch.dtype, place: Placement) -> Iterator[tuple[list[Span], Tensor, Tensor]]:
+def samples(
+    device: torch.device, dtype: torch.dtype, place: Placement, bits: int = 4
+) -> Iterator[tuple[list[Span], Tensor, Tensor]]:
     """Yield spans, a bucket and words for every variant of the kernels: with aligned groups, and with others.
 
     Each variant gets a large piece of many spans, and a part of one matrix. In one of them each owner has an even
     number of groups, and in the other an odd one. The last sample has no groups. The last owner always gets padding.
+    With 2 bits, the same holds for tiles.
     """
     owners, generator = min(place.worker_sizes) * len(place.worker_sizes), torch.Generator("cpu").manual_seed(0)
     for offset in 0, 1:
-        matrices = _parts((GROUPS_PER_OWNER + offset) * owners - 1, MATRICES)
         vectors = _parts((ELEMENTS_PER_OWNER + offset) * owners - 1, VECTORS)
-        yield _sample(_spans(matrices, vectors, offset), generator, device, dtype)
-        yield _sample(_spans([(3 + offset) * owners - 1], [], offset), generator, device, dtype)
+        if bits == TILE_BITS:
+            large = _tiled_spans((TILES_PER_OWNER + offset) * owners - 1, vectors, offset)
+            small = _tiled_spans(1, [], offset)
+        else:
+            large = _spans(_parts((GROUPS_PER_OWNER + offset) * owners - 1, MATRICES), vectors, offset)
+            small = _spans([(3 + offset) * owners - 1], [], offset)
+        yield _sample(large, generator, device, dtype)
+        yield _sample(small, generator, device, dtype)
     yield _sample(_spans([], [5 * owners - 1], 0), generator, device, dtype)
 
 
@@ -154,21 +167,36 @@ def _spans(matrices: Sequence[int], vectors: Sequence[int], offset: int) -> list
     return spans
 
 
+def _tiled_spans(tiles: int, vectors: Sequence[int], offset: int) -> list[Span]:
+    """Return exact spans, and then so many tiles in matrices whose rows have gaps. The first is two tiles wide."""
+    spans, group = _spans([], vectors, offset), tiles * GROUP
+    while group:
+        width = 2 * GROUP if group == tiles * GROUP > 2 * GROUP else GROUP
+        groups, start = min(3 * width, group // width * width), 8 * (spans[-1].end // 8 + 1) if spans else GROUP
+        group -= groups
+        spans.append(Span(start + offset, groups * GROUP, group, width, width + 8 + offset))
+    return spans
+
+
 def _sample(
     spans: list[Span], generator: torch.Generator, device: torch.device, dtype: torch.dtype
 ) -> tuple[list[Span], Tensor, Tensor]:
-    """Return spans with random gradients and words. If there are enough groups, the first six are difficult ones."""
-    length, limits = spans[-1].start + spans[-1].length + GROUP, torch.finfo(dtype)
-    bucket = torch.randn(length, generator=generator, dtype=torch.float32, device="cpu")
-    groups = [x for span in spans if span.group is not None for x in bucket[span.start :][: span.length].split(GROUP)]
-    if len(groups) > MATRICES:
-        zero, tiny, huge, infinite, undefined, masked = groups[:6]
+    """Return spans with random gradients and words. If there are enough groups or tiles, six are difficult ones."""
+    limits, matrices = torch.finfo(dtype), [span for span in spans if span.group is not None]
+    bucket = torch.randn(spans[-1].end + GROUP, generator=generator, dtype=torch.float32, device="cpu")
+    units: list[Tensor] = []
+    for span in matrices:
+        units += [tile for band in span.of(bucket) for tile in band] if span.is_tiled else span.of(bucket).split(GROUP)
+    groups = sum(span.length for span in matrices) // GROUP
+    if groups > MATRICES and len(units) > 6:
+        zero, tiny, huge, infinite, undefined, masked = units[:6]
         zero.zero_()
         masked[::2] *= 0  # with both signs
+        masked[..., 7] = 0
         tiny.mul_(limits.tiny)
         huge.mul_(limits.max / 16)
         infinite[5], undefined[40] = -torch.inf, torch.nan
-    shape = 2, len(groups) + GROUP
+    shape = 2, groups + GROUP
     words = torch.randint(-(2**31), 2**31, shape, generator=generator, dtype=torch.int32, device="cpu")
     return spans, bucket.to(device, dtype), words.to(device)
 

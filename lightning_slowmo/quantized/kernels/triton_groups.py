@@ -1,4 +1,4 @@
-"""The quantizer of ``groups.py`` in Triton, for a tile of [groups, 64] elements in a program's registers.
+"""The quantizer of ``groups.py`` in Triton, for a block of [groups, 64] elements in a program's registers.
 
 Each operation rounds as its plain counterpart does. Approximate roots and quotients would be cheaper, but a resume
 would then be exact only with the same kernels, and the check at start-up could not demand equal bytes.
@@ -116,9 +116,13 @@ def load_float32(pointers: tl.tensor, mask: tl.tensor) -> tl.tensor:
 def store_rounded(pointers: tl.tensor, x: tl.tensor, mask: tl.tensor) -> None:
     """Write float32 values in the pointers' dtype, rounded to the nearest and with ties to even."""
     if pointers.dtype.element_ty == tl.bfloat16:
-        nearest = (_bits(x) + 0x7FFF + ((_bits(x) >> 16) & 1)) >> 16
-        x = tl.where(x == x, nearest, 0x7FC0).to(tl.int16).to(tl.bfloat16, bitcast=True)
+        x = tl.where(x == x, _nearest_bfloat16(_bits(x)), 0x7FC0).to(tl.int16).to(tl.bfloat16, bitcast=True)
     tl.store(pointers, x, mask)
+
+
+@triton.jit
+def _nearest_bfloat16(bits: tl.tensor) -> tl.tensor:
+    return (bits + 0x7FFF + ((bits >> 16) & 1)) >> 16
 
 
 @triton.jit

@@ -1,8 +1,8 @@
 """The four methods of ``piece.py`` as one Triton kernel each, for float32, bfloat16 and float16.
 
-The first axis of a grid has a program for each tile of an owner's groups, followed by programs for its exact elements.
-The second axis counts owners. *Slots* number a piece's groups and then its exact elements, both with their padding, and
-a program finds a slot's place in the bucket by bisecting a table with one row per span.
+The first axis of a grid has a program for each block of an owner's groups, which with 2 bits is a tile, followed by
+programs for its exact elements. The second axis counts owners. *Slots* number a piece's groups and then its exact
+elements, both with their padding, and a program finds a slot's place in the bucket by bisecting a table of the spans.
 
 A kernel's ``rounding`` points to words of noise, or to its phase's error-feedback residual. Their dtypes differ, and so
 select the variant.
@@ -33,9 +33,13 @@ from lightning_slowmo.quantized.kernels.triton_groups import (
     store_records,
     store_rounded,
 )
+from lightning_slowmo.quantized.kernels.triton_tiles import TILE_BITS, TILE_BYTES, load_tile, quantize_tile, store_tile
 
-TILE, EXACT_TILE = tl.constexpr(16), tl.constexpr(256)
+BLOCK, EXACT_BLOCK = tl.constexpr(16), tl.constexpr(256)
 """The groups of one program, or its exact elements."""
+
+COLUMNS = tl.constexpr(5)
+"""The length of a row of the table of spans."""
 
 VECTOR = tl.constexpr(4)
 """The gradients that a thread accesses at once, where all groups are aligned to as many."""
@@ -63,16 +67,16 @@ class TritonPiece(Piece):
     def __init__(self, spans: Sequence[Span], dtype: torch.dtype, place: Placement, quantizer: GroupQuantizer) -> None:
         super().__init__(spans, dtype, place, quantizer)
         self._table = self._span_table()
-        self._aligned = all(span.start % VECTOR.value == 0 for span in self.matrices)
-        self._programs = triton.cdiv(self.groups, TILE.value) + triton.cdiv(self.elements, EXACT_TILE.value)
+        self._aligned = all(span.start % VECTOR.value == span.stride % VECTOR.value == 0 for span in self.matrices)
+        block = max(BLOCK.value, quantizer.together)
+        self._programs = triton.cdiv(self.groups, block) + triton.cdiv(self.elements, EXACT_BLOCK.value)
         self._sizes = len(self._table), self.groups, self.elements
 
     def split(self, bucket: Tensor) -> Tensor:
         """Return a row for each shard, with its groups and then its exact elements."""
         rows = self._empty((self.shards, self.shard_length), bucket.dtype, bucket.device)
-        self._launch(
-            split, self.owners, bucket, rows, self.shard_length, self.owners, self.workers, self._is_aligned(bucket)
-        )
+        constants = self.workers, self._is_aligned(bucket), self.quantizer.bits
+        self._launch(split, self.owners, bucket, rows, self.shard_length, self.owners, *constants)
         return rows
 
     def encode(self, gradients: Tensor, rounding: Rounding) -> Tensor:
@@ -105,13 +109,13 @@ class TritonPiece(Piece):
         self._launch(decode, self.owners, means, bucket, self.message_bytes, self.owners, *constants)
 
     def _span_table(self) -> Tensor:
-        """Return each span's first slot, start and first group, in a power of two of rows. Padding starts at -1."""
+        """Return each span's first slot, start, group, width and stride, in 2**n rows. Padding starts at -1."""
         rows = []
         for spans, slot, unit in (self.matrices, 0, GROUP.value), (self.vectors, self.groups * self.owners, 1):
-            for start, length, group in spans:
-                rows.append((slot, start, group or 0))
+            for start, length, group, width, stride in spans:
+                rows.append((slot, start, group or 0, width, stride))
                 slot += length // unit
-            rows.append((slot, -1, 0))
+            rows.append((slot, -1, 0, 0, 0))
         rows += rows[-1:] * (triton.next_power_of_2(len(rows)) - len(rows))
         return torch.tensor(rows, dtype=torch.int64, device="cpu")
 
@@ -163,18 +167,18 @@ def kernel(function: Callable[..., None]) -> Any:
 def split(
     table: tl.tensor, spans: int, groups: int, elements: int,
     bucket: tl.tensor, rows: tl.tensor, shard_length: int, owners: int,
-    WORKERS: tl.constexpr, ALIGNED: tl.constexpr,
+    WORKERS: tl.constexpr, ALIGNED: tl.constexpr, BITS: tl.constexpr,
 ) -> None:  # fmt: skip
     """Copy each owner's groups and exact elements into the row of its shard."""
     owner = tl.program_id(1)
     row, worker = rows + owner // WORKERS * shard_length, owner % WORKERS
-    if tl.program_id(0) * TILE < groups:
-        group = _groups_of_program()
-        start, _, real = _find(table, spans, owner * groups + group, group < groups, GROUP)
-        x = tl.load(_tile(bucket + start, ALIGNED), real[:, None], 0.0)
-        tl.store(_tile(row + (worker * groups + group) * GROUP, True), x, (group < groups)[:, None])
+    if tl.program_id(0) < _programs_with_groups(groups, BITS):
+        group = _groups_of_program(BITS)
+        start, _, real = _find(table, spans, owner * groups + group, group < groups, BITS)
+        x = tl.load(_block(bucket + start, ALIGNED), real[:, None], 0.0)
+        tl.store(_block(row + (worker * groups + group) * GROUP, True), x, (group < groups)[:, None])
     else:
-        i = _elements_of_program(groups)
+        i = _elements_of_program(groups, BITS)
         place, exists = _find_exact(table, spans, owners * groups + owner * elements + i, i < elements)
         tl.store(
             row + WORKERS * groups * GROUP + worker * elements + i, tl.load(bucket + place, exists, 0.0), i < elements
@@ -196,23 +200,23 @@ def encode(
     message = sent + worker * message_bytes
     if tl.program_id(0) == 0:
         _pad(message, message_bytes, groups, elements, BITS)
-    if tl.program_id(0) * TILE < groups:
-        group = _groups_of_program()
-        start, index, real = _find(table, spans, (shard * WORKERS + worker) * groups + group, group < groups, GROUP)
+    if tl.program_id(0) < _programs_with_groups(groups, BITS):
+        group = _groups_of_program(BITS)
+        start, index, real = _find(table, spans, (shard * WORKERS + worker) * groups + group, group < groups, BITS)
         if ROWS == 0:
-            x = load_float32(_tile(gradients + start, ALIGNED), real[:, None])
+            x = load_float32(_block(gradients + start, ALIGNED), real[:, None])
         else:
-            first_row = _tile(gradients + (worker * groups + group) * GROUP, ALIGNED)
+            first_row = _block(gradients + (worker * groups + group) * GROUP, ALIGNED)
             stride = shard_length // GROUP * GROUP  # the same number, but known to keep the alignment
             x = _scaled_sum(first_row, (group < groups)[:, None], stride, ROWS, SHARE)
         if rounding.dtype.element_ty == tl.bfloat16:
-            residuals = _tile(rounding + (worker * groups + group) * GROUP, True)
-            scale, codes = quantize_with_feedback(x, residuals, (group < groups)[:, None], BITS)
+            residuals = _block(rounding + (worker * groups + group) * GROUP, True)
+            parts = quantize_with_feedback(x, residuals, (group < groups)[:, None], BITS)
         else:
-            scale, codes = quantize(x, tl.load(rounding + index, real, 0), _columns(rounding, word_count), BITS)
-        store_records(message + 4 * elements, group, groups, scale, codes, BITS)
+            parts = _quantize(x, tl.load(rounding + index, real, 0), rounding, word_count, BITS)
+        _store(message + 4 * elements, group, groups, parts, BITS)
     else:
-        i = _elements_of_program(groups)
+        i = _elements_of_program(groups, BITS)
         if ROWS == 0:
             place, exists = _find_exact(table, spans, WORKERS * groups + worker * elements + i, i < elements)
             exact = load_float32(gradients + place, exists)
@@ -232,23 +236,23 @@ def average(
     if tl.program_id(0) == 0:
         for worker in range(WORKERS):
             _pad(means + worker * message_bytes, message_bytes, groups, elements, BITS)
-    if tl.program_id(0) * TILE < groups:
-        group = _groups_of_program()
-        total = tl.zeros((TILE, GROUP), tl.float64)
+    if tl.program_id(0) < _programs_with_groups(groups, BITS):
+        group = _groups_of_program(BITS)
+        total = tl.zeros((group.shape[0], GROUP), tl.float64)
         for worker in range(WORKERS):
-            total += load_values(received + worker * message_bytes + 4 * elements, group, groups, tl.float64, BITS)
+            total += _load(received + worker * message_bytes + 4 * elements, group, groups, tl.float64, BITS)
         x = _scaled(total, 1 / WORKERS)
         if rounding.dtype.element_ty == tl.bfloat16:
-            residuals = _tile(rounding + group * GROUP, True)
-            scale, codes = quantize_with_feedback(x, residuals, (group < groups)[:, None], BITS)
+            residuals = _block(rounding + group * GROUP, True)
+            parts = quantize_with_feedback(x, residuals, (group < groups)[:, None], BITS)
         else:
             words = rounding + word_count  # the mean's noise is the second row
-            _, index, real = _find(table, spans, owner * groups + group, group < groups, GROUP)
-            scale, codes = quantize(x, tl.load(words + index, real, 0), _columns(words, word_count), BITS)
+            _, index, real = _find(table, spans, owner * groups + group, group < groups, BITS)
+            parts = _quantize(x, tl.load(words + index, real, 0), words, word_count, BITS)
         for worker in range(WORKERS):
-            store_records(means + worker * message_bytes + 4 * elements, group, groups, scale, codes, BITS)
+            _store(means + worker * message_bytes + 4 * elements, group, groups, parts, BITS)
     else:
-        i = _elements_of_program(groups)
+        i = _elements_of_program(groups, BITS)
         exact = _scaled_sum(_exact(received) + i, i < elements, message_bytes // 4, WORKERS, 1 / WORKERS)
         for worker in range(WORKERS):
             tl.store(_exact(means + worker * message_bytes) + i, exact, i < elements)
@@ -263,47 +267,92 @@ def decode(
     """Overwrite each owner's part of the bucket with its message."""
     owner = tl.program_id(1)
     message = means + owner * message_bytes
-    if tl.program_id(0) * TILE < groups:
-        group = _groups_of_program()
-        x = load_values(message + 4 * elements, group, groups, tl.float32, BITS)
-        start, _, real = _find(table, spans, owner * groups + group, group < groups, GROUP)
-        store_rounded(_tile(bucket + start, ALIGNED), x, real[:, None])
+    if tl.program_id(0) < _programs_with_groups(groups, BITS):
+        group = _groups_of_program(BITS)
+        x = _load(message + 4 * elements, group, groups, tl.float32, BITS)
+        start, _, real = _find(table, spans, owner * groups + group, group < groups, BITS)
+        store_rounded(_block(bucket + start, ALIGNED), x, real[:, None])
     else:
-        i = _elements_of_program(groups)
+        i = _elements_of_program(groups, BITS)
         place, exists = _find_exact(table, spans, owners * groups + owner * elements + i, i < elements)
         store_rounded(bucket + place, tl.load(_exact(message) + i, exists, 0.0), exists)
 
 
 @triton.jit
-def _groups_of_program() -> tl.tensor:
-    return tl.program_id(0) * TILE + tl.arange(0, TILE)
+def _programs_with_groups(groups: int, BITS: tl.constexpr) -> tl.tensor:
+    return tl.cdiv(groups, GROUP if BITS == TILE_BITS else BLOCK)
 
 
 @triton.jit
-def _elements_of_program(groups: int) -> tl.tensor:
-    return (tl.program_id(0) - tl.cdiv(groups, TILE)) * EXACT_TILE + tl.arange(0, EXACT_TILE)
+def _groups_of_program(BITS: tl.constexpr) -> tl.tensor:
+    count: tl.constexpr = GROUP if BITS == TILE_BITS else BLOCK
+    return tl.program_id(0) * count + tl.arange(0, count)
 
 
 @triton.jit
-def _find(table: tl.tensor, spans: int, slot: tl.tensor, mask: tl.tensor, UNIT: tl.constexpr) -> tuple:
-    """Return each slot's start in the bucket, its group in the model, and the mask without the padding."""
+def _elements_of_program(groups: int, BITS: tl.constexpr) -> tl.tensor:
+    return (tl.program_id(0) - _programs_with_groups(groups, BITS)) * EXACT_BLOCK + tl.arange(0, EXACT_BLOCK)
+
+
+@triton.jit
+def _quantize(x: tl.tensor, own: tl.tensor, words: tl.tensor, word_count: int, BITS: tl.constexpr) -> tuple:
+    """Return the parts of a block's records, given its groups' ``own`` words of noise, and the row of all words."""
+    if BITS == TILE_BITS:
+        parts = quantize_tile(x, own)
+    else:
+        parts = quantize(x, own, tl.load(words + word_count - GROUP + tl.arange(0, GROUP)), BITS)
+    return parts
+
+
+@triton.jit
+def _store(records: tl.tensor, group: tl.tensor, groups: int, parts: tl.tuple, BITS: tl.constexpr) -> None:
+    if BITS == TILE_BITS:
+        store_tile(records + tl.program_id(0) * TILE_BYTES, parts)
+    else:
+        store_records(records, group, groups, parts[0], parts[1], BITS)
+
+
+@triton.jit
+def _load(records: tl.tensor, group: tl.tensor, groups: int, dtype: tl.constexpr, BITS: tl.constexpr) -> tl.tensor:
+    if BITS == TILE_BITS:
+        values = load_tile(records + tl.program_id(0) * TILE_BYTES).to(dtype)
+    else:
+        values = load_values(records, group, groups, dtype, BITS)
+    return values
+
+
+@triton.jit
+def _span_of(table: tl.tensor, spans: int, slot: tl.tensor) -> tuple:
+    """Return pointers to the rows of some slots' spans, and the slots' numbers within those."""
     row = tl.zeros(slot.shape, tl.int32)
     step = spans >> 1
     while step > 0:
-        row += tl.where(tl.load(table + 3 * (row + step)) <= slot, step, 0)
+        row += tl.where(tl.load(table + COLUMNS * (row + step)) <= slot, step, 0)
         step = step >> 1
-    within, start = slot - tl.load(table + 3 * row), tl.load(table + 3 * row + 1)
-    return start + within * UNIT, tl.load(table + 3 * row + 2) + within, mask & (start >= 0)
+    return table + COLUMNS * row, slot - tl.load(table + COLUMNS * row)
+
+
+@triton.jit
+def _find(table: tl.tensor, spans: int, slot: tl.tensor, mask: tl.tensor, BITS: tl.constexpr) -> tuple:
+    """Return each group's start in the bucket, its index in the model, and the mask without the padding."""
+    span, within = _span_of(table, spans, slot)
+    start, offset = tl.load(span + 1), within * GROUP
+    if BITS == TILE_BITS:  # a band has as many groups as columns
+        number, width = within.to(tl.int32), tl.maximum(tl.load(span + 3).to(tl.int32), GROUP)
+        offset = (number // width * GROUP + number % GROUP) * tl.load(span + 4) + number % width // GROUP * GROUP
+    return start + offset, tl.load(span + 2) + within, mask & (start >= 0)
 
 
 @triton.jit
 def _find_exact(table: tl.tensor, spans: int, slot: tl.tensor, mask: tl.tensor) -> tuple:
-    place, _, exists = _find(table, spans, slot, mask, 1)
-    return place, exists
+    """Return each exact element's place in the bucket, and the mask without the padding."""
+    span, within = _span_of(table, spans, slot)
+    start = tl.load(span + 1)
+    return start + within, mask & (start >= 0)
 
 
 @triton.jit
-def _tile(starts: tl.tensor, ALIGNED: tl.constexpr) -> tl.tensor:
+def _block(starts: tl.tensor, ALIGNED: tl.constexpr) -> tl.tensor:
     """Point to all elements of the groups that begin at some pointers."""
     pointers = starts[:, None] + tl.arange(0, GROUP)[None, :]
     if ALIGNED:
@@ -320,13 +369,9 @@ def _exact(message: tl.tensor) -> tl.tensor:
 @triton.jit
 def _pad(message: tl.tensor, message_bytes: int, groups: int, elements: int, BITS: tl.constexpr) -> None:
     """Write the zeros that follow a message's records."""
-    place = 4 * elements + groups * (SCALE_BYTES + GROUP * BITS // 8) + tl.arange(0, PADDING)
+    record_bytes: tl.constexpr = TILE_BYTES // GROUP if BITS == TILE_BITS else SCALE_BYTES + GROUP * BITS // 8
+    place = 4 * elements + groups * record_bytes + tl.arange(0, PADDING)
     tl.store(message + place, 0, place < message_bytes)
-
-
-@triton.jit
-def _columns(words: tl.tensor, word_count: int) -> tl.tensor:
-    return tl.load(words + word_count - GROUP + tl.arange(0, GROUP))
 
 
 @triton.jit

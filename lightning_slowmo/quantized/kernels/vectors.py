@@ -1,4 +1,4 @@
-"""A numba type for the 64 elements of a group, on which the loops of ``group_loops.py`` compute in registers.
+"""A numba type for the 64 elements of a group, on which the loops of groups and of tiles compute in registers.
 
 Each operation is one vector instruction of LLVM, which divides it among the registers that the CPU has. It rounds as
 the same operation on numbers does. A number beside a vector is converted to the vector's type of element.
@@ -126,14 +126,17 @@ def copysign(_: Any, magnitude: Any, sign: Any) -> Any:
     return FLOATS(FLOATS, FLOATS), generate
 
 
-@intrinsic
-def maximum(_: Any, x: Any) -> Any:
-    """Return the largest of some integers."""
+def _over_integers(name: str) -> Any:
+    def typed(_: Any, x: Any) -> Any:
+        def generate(context: Any, builder: Any, _: Any, arguments: Any) -> Any:
+            return _call(builder, f"llvm.vector.reduce.{name}.v{GROUP}i32", ir.IntType(32), *arguments)
 
-    def generate(context: Any, builder: Any, _: Any, arguments: Any) -> Any:
-        return _call(builder, f"llvm.vector.reduce.smax.v{GROUP}i32", ir.IntType(32), *arguments)
+        return types.int32(INTEGERS), generate
 
-    return types.int32(INTEGERS), generate
+    return intrinsic(typed)
+
+
+maximum, total = map(_over_integers, ("smax", "add"))
 
 
 @intrinsic
@@ -158,6 +161,8 @@ _CONVERSIONS = {
     (types.float64, types.float32): "fptrunc",
     (types.float32, types.int32): "fptosi",
     (types.int32, types.float32): "sitofp",
+    (types.int16, types.float32): "sitofp",
+    (types.uint8, types.int16): "zext",
     (types.uint8, types.int32): "zext",
     (types.uint16, types.int32): "zext",
     (types.int32, types.uint8): "trunc",
