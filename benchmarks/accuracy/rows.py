@@ -81,6 +81,7 @@ FEW: dict[str, Algorithm] = {
     "lean": PRESETS["lean"],
     "lean, every 2": replace(PRESETS["lean"], sync_every=2),
     "quantized": Quantized(),
+    "quantized, 2 bits": Quantized(2),
     "quantized, 4 bits": Quantized(4, error_feedback=False),
     "quantized, error feedback": Quantized(4, error_feedback=True),
     "quantized, 8 bits": Quantized(8, error_feedback=False),
@@ -182,9 +183,9 @@ OVER_MUON = {
 """Two tasks in which every strategy runs over Muon. The first has four times the batch of ``characters``."""
 
 
-def pretraining(inner: str, rate: float, workers: int) -> Table:
-    """Return a table that pretrains a GPT of 0.36 million parameters on 8.2 million characters, in batches of 32."""
-    problem = partial(Text, length=64, layers=3, width=96, evaluated=3000)
+def pretraining(inner: str, rate: float, workers: int, layers: int = 3, width: int = 96) -> Table:
+    """Return a table that pretrains a GPT of 0.4 million parameters on 8.2 million characters, in batches of 32."""
+    problem = partial(Text, length=64, layers=layers, width=width, evaluated=3000)
     table = of_minutes(problem, inner, rate, Training(workers, 32 // workers, 4000, 200), "corpus")
     return replace(table, tuning=(101,))
 
@@ -193,10 +194,12 @@ PRETRAINING = {
     "pretraining": with_row(pretraining("AdamW", 0.008, workers=8), "diloco", PRESETS["diloco"]),
     "pretraining_32_workers": pretraining("AdamW", 0.008, workers=32),
     "pretraining_muon": with_quantized_slowmo(pretraining("Nesterov Muon", 0.04, workers=8)),
+    "pretraining_wide": pretraining("AdamW", 0.004, workers=8, layers=2, width=128),
+    "pretraining_wide_32_workers": pretraining("AdamW", 0.004, workers=32, layers=2, width=128),
 }
 """Runs of the usual length, about 20 tokens per parameter. In a corpus of 11 MB or more, each token is seen once.
 
-Each learning rate is ``ddp``'s best of four.
+Each learning rate is ``ddp``'s best of four. The wide model consists of whole tiles, and its rate was not searched.
 """
 
 TABLES = {
@@ -204,6 +207,7 @@ TABLES = {
     **LONG,
     **OVER_MUON,
     **PRETRAINING,
+    "burgers": of_minutes(lambda _: Burgers(), "Adam", 0.064, Training(2, 128, 300, 15)),
     "burgers_spikes": of_minutes(lambda _: Burgers(), "Adam", 0.064, Training(2, 128, 300, 15, spike_every=50)),
     "images_sorted": replace(TEN["images_adamw"], training=Training(10, 8, 600, 30, sorted_shards=10)),
     "distilgpt2": of_minutes(DistilGPT2, "AdamW", 5e-5, Training(4, 4, 96, 5), "text"),

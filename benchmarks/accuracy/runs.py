@@ -13,7 +13,9 @@ from benchmarks.accuracy.problems import Problem
 from benchmarks.accuracy.rows import Table, inner_of
 from benchmarks.accuracy.stacked import train
 from benchmarks.result_rows import append_row
-from lightning_slowmo import AllReduce
+from lightning_slowmo import AllReduce, Quantized
+from lightning_slowmo.quantized.kernels.tiles import TILE_BITS
+from lightning_slowmo.quantized.spans import spans_of
 from recipes.storage.record import Record
 from recipes.training.job import versions
 from recipes.tune import beyond
@@ -110,6 +112,8 @@ class Runs:
         run |= {"strategy": name, "lr": rate, "value": record.value, "mb_sent": record.mb_sent}
         if outcome.drifts:
             run |= {"median_drift": median(outcome.drifts), "largest_drift": max(outcome.drifts)}
+        if isinstance(algorithm, Quantized) and algorithm.bits == TILE_BITS:
+            run["in_tiles"] = share_in_tiles(self.problem)
         append_row(self.out / "tasks.jsonl", run, seed)
         result = f"{record.value:.{measure.digits}f}, {record.mb_sent:.4g} MB"
         print(f"{kind}/{self.task}/{folder.name}: {result}", flush=True)
@@ -139,6 +143,13 @@ class Runs:
             return self.base_rate(name)
         scores = self.search(name)
         return max(scores, key=lambda rate: scores[rate])
+
+
+def share_in_tiles(problem: Problem) -> float:
+    """Return the share of a problem's trained elements that are sent in 2 bits. Embedding tables have none."""
+    values, tables = problem.initial(0), getattr(problem, "tables", ())
+    spans = [span for i, value in enumerate(values) for span in spans_of(value.contiguous(), 0, 0, i not in tables)]
+    return sum(span.length for span in spans if span.is_tiled) / sum(span.length for span in spans)
 
 
 _versions = cache(versions)

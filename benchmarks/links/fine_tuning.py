@@ -37,6 +37,7 @@ TORCH_HOOKS: dict[str, Callable[[], tuple[Any, Callable]]] = {
 }
 QUANTIZED: dict[str, dict[str, Any]] = {
     "quantized": {},
+    "quantized_2bit": {"bits": 2},
     "quantized_8_bits": {"bits": 8},
     "quantized_8_bits_error_feedback": {"bits": 8, "error_feedback": True},
 }
@@ -58,6 +59,7 @@ class Run:
         learning_rate: the first learning rate of AdamW, which falls linearly to zero.
         seed: the seed of the batches' order and of the rounding.
         rate: the link's bits per second.
+        batch: the sequences of each host in a step.
     """
 
     folder: Path
@@ -66,6 +68,7 @@ class Run:
     learning_rate: float
     seed: int
     rate: float = FAST
+    batch: int = BATCH
 
     @property
     def period(self) -> int:
@@ -191,7 +194,8 @@ def trainer_of(run: Run, model: Any, data: Any, held_out: Any, **settings: Any) 
 
 def make_trainer(run: Run, steps: int) -> transformers.Trainer:
     """Return a Trainer that takes so many steps."""
-    data, batches = load_examples(run.folder), {f"per_device_{kind}_batch_size": BATCH for kind in ("train", "eval")}
+    data = load_examples(run.folder)
+    batches = {f"per_device_{kind}_batch_size": run.batch for kind in ("train", "eval")}
     split, model = len(data) * 4 // 5, load_model(run.folder)
     return trainer_of(run, model, data[:split], data[split:], output_dir=str(run.folder), max_steps=steps, **batches)
 

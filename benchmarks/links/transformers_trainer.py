@@ -52,7 +52,7 @@ def download(given: argparse.Namespace, folder: Path) -> int:
     """Store the model and the tokens in a folder, since the hosts reach only each other. Return the model's bytes."""
     tokenizer = transformers.AutoTokenizer.from_pretrained(given.model)
     tokens = tokenizer(given.text.read_text(encoding="utf-8"), verbose=False)["input_ids"]
-    if len(tokens) < (fewest := 5 * HOSTS * BATCH * LENGTH):
+    if len(tokens) < (fewest := 5 * HOSTS * given.batch * LENGTH):
         raise SystemExit(f"error: {given.text} has {len(tokens)} tokens; give a text of at least {fewest}.")
     torch.save(torch.tensor(tokens).unfold(0, LENGTH, LENGTH), folder / "tokens.pt")
     model = transformers.AutoModelForCausalLM.from_pretrained(given.model)
@@ -124,6 +124,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--float32", action="store_true", help="train in float32, whatever dtype the model was saved in")
     add("--text", type=Path, default=TEXT, help="a text file")
     add("--steps", type=int, default=10)
+    add("--batch", type=count, default=BATCH, help=f"sequences of {LENGTH} tokens per host and step")
     add("--learning-rate", type=float, default=1e-4)
     add("--seed", type=int, default=1)
     add("--rate", type=bandwidth, help="bandwidth of the link, such as 300mbit, instead of the calibrated one")
@@ -143,11 +144,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     preload("benchmarks.links.preload_transformers")
     with running(network) as folder:
         model_bytes, hosts = download(given, folder), Hosts(HOSTS, network, own_cores=True)
-        run = Run(folder, "ddp", given.steps, given.learning_rate, given.seed)
+        run = Run(folder, "ddp", given.steps, given.learning_rate, given.seed, batch=given.batch)
         setting = {"rate": given.rate} if given.rate else calibrate(hosts, run, model_bytes)
         run = replace(run, rate=setting["rate"])
         setting |= {"model": given.model, "float32": given.float32, "text": given.text.name, "lr": given.learning_rate}
-        setting["allocator"] = allocator()
+        setting |= {"batch": given.batch, "allocator": allocator()}
         if given.rounds:
             measured = timed_in_rounds(hosts, run, given.strategies, given.rounds)
         else:
