@@ -79,6 +79,11 @@ class QuantizedHook(ResumableHook):
         all_reduce.choose(kinds, embedding_tables(ddp.module))
         log_first_line(self._config, kinds, [len(ranks) for ranks in all_reduce.workers], [all_reduce])
 
+    @property
+    @override
+    def _ranks(self) -> int:
+        return self._group.size()
+
     @override
     def _maximum(self, value: int) -> int:
         values = torch.tensor([value], device=self._all_reduce.device)
@@ -143,6 +148,7 @@ class QuantizedHook(ResumableHook):
     def _begin_pass(self) -> None:
         self._divisor = self._find_divisor()
         if not self._closed:
+            self._optimizers.begin_pass()
             self._choose()
             static_graph = getattr(self._model(), "static_graph", False)
             self._all_reduce.begin_pass(self.passes, passes_before_rebuild=2 if static_graph else 1)

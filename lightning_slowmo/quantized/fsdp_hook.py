@@ -163,6 +163,11 @@ class QuantizedFSDPHook(ResumableHook):
         for all_reduce in self._all_reduces:
             all_reduce.choose(self._optimizers.kinds, self._tables)
 
+    @property
+    @override
+    def _ranks(self) -> int:
+        return dist.get_world_size()
+
     @override
     def _maximum(self, value: int) -> int:
         return self._replicas.maximum([value])[0]
@@ -239,6 +244,7 @@ class QuantizedFSDPHook(ResumableHook):
             self._task = task
         if not self._arrivals:
             check_divide_factors(self._within_worker)
+            self._optimizers.begin_pass()
             if not self._optimizers.due:
                 self._begin_pass(self._usage.expected(self._buckets))
         self._arrivals[p] += 1

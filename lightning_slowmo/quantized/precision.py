@@ -9,29 +9,35 @@ from __future__ import annotations
 
 import gc
 import re
+import secrets
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from inspect import unwrap
 from typing import Any, NamedTuple
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from lightning_slowmo.communication.process_groups import TIMEOUT
+from lightning_slowmo.communication.store import BoundedStore
 from lightning_slowmo.quantized.settings import QuantizedSettings
 from lightning_slowmo.runtime.wrapped_optimizers import members, with_members
 
 ELEMENTWISE = re.compile(
-    r"(torch|torchao|apex|bitsandbytes|deepspeed|lion_pytorch|optimi|pytorch_optimizer|schedulefree|timm|transformers)"
-    r"\.(Fused|Paged|Sparse|Stable|_)?"
-    r"(A?SGDW?|[NR]?Adam(W|ax)?|AdaBelief|Adadelta|Adafactor|Adagrad|Adan|AdEMAMix|Lion|RMSprop|Rprop)"
-    r"(\d+bit|Fp8|Legacy|ScheduleFree|TF)?"
+    r"(torch|torchao|torchdistx|apex|bitsandbytes|deepspeed|lion_pytorch|optimi|pytorch_optimizer|schedulefree|timm"
+    r"|transformers)\.(AnyPrecision|Fused|Paged|ScheduleFree|Sparse|Stable|_)?"
+    r"(A?SGDW?|[NR]?Adam(W|ax)?|AdaBelief|Adadelta|Adafactor|Adagrad|Adan|AdEMAMix|Adopt|Lion|MADGRAD|RMSprop|Rprop)"
+    r"(\d+bit|Fp8|Legacy|ScheduleFree(Closure|Paper|Reference)?|TF)?",
+    re.IGNORECASE,
 )
 """The packages and names of the known optimizers. Elsewhere, a class called AdamW may project its gradients."""
 
 WRAPPERS = re.compile(
-    r"\w+\.((Accelerated|_Fabric|Lightning|PostLocalSGD|ZeroRedundancy)Optimizer|Lookahead|SAM|ScheduleFreeWrapper)"
+    r"\w+\.((Accelerated|CPUOffload|_Fabric|Lightning|PostLocalSGD|ZeroRedundancy)Optimizer"
+    r"|Lookahead|SAM|ScheduleFreeWrapper)"
 )
 """The wrappers that leave a gradient's directions to the optimizers within them."""
 
@@ -100,17 +106,28 @@ def describe(config: QuantizedSettings, kinds: Mapping[str, bool], tables_differ
     return what, f"because {', and '.join(reasons)}"
 
 
+def _strictness(kinds: Mapping[str, bool]) -> int:
+    """Return 0 without an optimizer, 1 with known ones alone, and 2 with any other."""
+    return max((2 - known for known in kinds.values()), default=0)
+
+
 class OptimizerWatch:
     """Finds the optimizers of some parameters: those that exist before the first step, and any that steps them later.
 
+    A later one may exist on one rank alone, so it starts no collective. Each rank that sees it votes in the store, and
+    it counts if all have voted between the same two passes. No rank waits for that: an all-reduce needs all ranks, so
+    the votes are complete once the next pass has ended.
+
     Attributes:
         kinds: the result of :func:`classify` for all of them, which a checkpoint stores.
-        due: whether the precision must be chosen before the next all-reduce.
+        due: whether the precision must be chosen before the next all-reduce. All ranks agree on this.
     """
 
     def __init__(self, parameters: Iterable[Tensor]) -> None:
         self.kinds, self.due = dict[str, bool](), True
-        self._ids, self._seen = {*map(id, parameters)}, weakref.WeakSet[Optimizer]()
+        devices, self._seen = {id(p): p.device for p in parameters}, weakref.WeakSet[Optimizer]()
+        self._ids, self._gpus = {*devices}, {device for device in devices.values() if device.type == "cuda"}
+        self._passes, self._votes = 0, dict[tuple[int, int], dict[str, bool]]()  # by pass and strictness
         reference = weakref.ref(self)
 
         def before_step(optimizer: Optimizer, *_: Any) -> None:
@@ -119,8 +136,8 @@ class OptimizerWatch:
 
         self.close = weakref.finalize(self, register_optimizer_step_pre_hook(before_step).remove)
 
-    def look(self, shown: Iterable[Any], maximum: Callable[[int], int]) -> None:
-        """Collective: add the optimizers that a loop knows, and agree on the strictest finding of all ranks.
+    def look(self, shown: Iterable[Any], maximum: Callable[[int], int], ranks: int) -> None:
+        """Collective: add the optimizers that a loop knows, and agree on the strictest finding of so many ranks.
 
         A parameter has no link to its optimizer, so without any the garbage collector's objects are searched, once.
         """
@@ -129,28 +146,41 @@ class OptimizerWatch:
             gc.collect()  # or a discarded optimizer would count by chance
             existing = [each for each in gc.get_objects() if issubclass(type(each), Optimizer)]
             self._add(classify(filter(self._holds_parameters, existing)))
-        if (strictest := maximum(self._strictness)) > self._strictness:
+        strictest, name = divmod(maximum(_strictness(self.kinds) * 2**28 + secrets.randbelow(2**28)), 2**28)
+        if strictest > _strictness(self.kinds):
             self._add({"another rank's optimizer": strictest == 1})
+        self._store = BoundedStore(dist.distributed_c10d._get_default_store(), f"slowmo/optimizers/{name}", TIMEOUT)
+        self._ranks, self._votes = ranks, {}
 
     def resume(self, kinds: Mapping[str, bool]) -> None:
         """Add the findings of a saved run."""
         self._add(kinds)
 
-    @property
-    def _strictness(self) -> int:
-        """0 without an optimizer, 1 with known ones alone, and 2 with any other."""
-        return max((2 - known for known in self.kinds.values()), default=0)
-
     def _add(self, kinds: Mapping[str, bool]) -> None:
-        before = self._strictness
+        before = _strictness(self.kinds)
         self.kinds |= {name: known and self.kinds.get(name, True) for name, known in kinds.items()}
-        self.due |= self._strictness != before
+        self.due |= _strictness(self.kinds) != before
+
+    def begin_pass(self) -> None:
+        """Add the optimizers for which all ranks have voted before the previous pass."""
+        for vote in [vote for vote in self._votes if vote[0] < self._passes]:
+            for device in self._gpus:  # the host may be ahead of that pass
+                torch.cuda.synchronize(device)
+            kinds = self._votes.pop(vote)
+            if self._store.add(str(vote), 0) == self._ranks:
+                self._add(kinds)
+        self._passes += 1
 
     def _notice(self, optimizer: Optimizer) -> None:
-        if optimizer not in self._seen:
-            self._seen.add(optimizer)
-            if self._holds_parameters(optimizer):
-                self._add(classify([optimizer]))
+        if optimizer in self._seen:
+            return
+        self._seen.add(optimizer)
+        kinds = classify([optimizer]) if self._holds_parameters(optimizer) else {}
+        if self.due or _strictness(kinds) <= _strictness(self.kinds):
+            self._add(kinds)
+        elif (vote := (self._passes, _strictness(kinds))) not in self._votes:
+            self._votes[vote] = kinds
+            self._store.add(str(vote), 1)
 
     def _holds_parameters(self, optimizer: Optimizer) -> bool:
         return any(id(p) in self._ids for group in getattr(optimizer, "param_groups", ()) for p in group["params"])

@@ -43,7 +43,7 @@ class ResumableHook(ABC):
         """Collective: choose the precision and log it, if that is due. A loop shows the optimizers that it knows."""
         if self._optimizers.due:
             if self._rounds and leaves_choice(self._config):
-                self._optimizers.look(optimizers, self._maximum)
+                self._optimizers.look(optimizers, self._maximum, self._ranks)
             else:
                 self._optimizers.close()
             self._optimizers.due = False
@@ -58,6 +58,11 @@ class ResumableHook(ABC):
     @abstractmethod
     def _rounds(self) -> bool:
         """Whether there are several workers. A single one rounds nothing."""
+
+    @property
+    @abstractmethod
+    def _ranks(self) -> int:
+        """The number of processes that all-reduce together."""
 
     @abstractmethod
     def _maximum(self, value: int) -> int:

@@ -27,7 +27,6 @@ from lightning_slowmo import (
     together,
 )
 from lightning_slowmo.communication.layout import local_shard
-from lightning_slowmo.engine.migrations.presets import quantized_settings
 from lightning_slowmo.quantized.precision import classify, is_elementwise
 from tests.harness import run_trainers
 
@@ -73,6 +72,29 @@ def holding(outer, inner):
 )
 def test_only_known_steps_are_elementwise_also_within_wrappers(make, expected):
     assert is_elementwise(classify([make([nn.Parameter(torch.zeros(8, 8))])])) == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        *((f"pytorch_optimizer.{name}", True) for name in ("AdaFactor", "AdaMax", "AdaDelta", "ScheduleFreeAdamW")),
+        *((name, True) for name in ("schedulefree.AdamWScheduleFreeClosure", "torchdistx.AnyPrecisionAdamW")),
+        *((name, True) for name in ("timm.Adopt", "timm.MADGRAD")),
+        *((name, False) for name in ("timm.AdamP", "timm.Muon", "pytorch_optimizer.SOAP", "own.Adopt")),
+    ],
+)
+def test_other_libraries_optimizers_are_known_by_package_and_name(name, expected):
+    package, name = name.split(".")
+    kind = type(name, (Unknown,), {"__module__": f"{package}.optim", "step": lambda self: None})
+    assert is_elementwise(classify([kind([nn.Parameter(torch.zeros(8, 8))])])) == expected
+
+
+@pytest.mark.parametrize("inner", [Adam, Muon])
+def test_the_offloaded_optimizer_decides(inner):
+    kind = pytest.importorskip("torchao.optim").CPUOffloadOptimizer
+    optimizer, p = kind.__new__(kind), nn.Parameter(torch.zeros(8, 8))  # its constructor needs a GPU
+    optimizer.optim_dict = {p: inner([p])}
+    assert is_elementwise(classify([optimizer])) == (inner is Adam)
 
 
 class Network(nn.Module):
@@ -152,25 +174,29 @@ def with_the_trainer(rank, kind, tied=True, epochs=1, resume=None, save=None, **
     return weights(module)
 
 
-def from_0_17(rank, path):
-    """Resume a run over Muon with an untied table from a checkpoint that has only DDP's entries."""
+def without_a_precision(rank, path):
+    """Resume a run over Muon from a checkpoint that has only DDP's entries."""
     fit = partial(with_the_trainer, rank, Muon, tied=False)
-    fit(save=path, **FOUR)
+    fit(save=path)
     checkpoint = torch.load(path, weights_only=True)
     torch.save({key: value for key, value in checkpoint.items() if "quantized" not in key}, f"{path}{rank}")
-    return fit(epochs=2, resume=f"{path}{rank}"), fit(epochs=2, **FOUR)
+    return [fit(epochs=2, resume=f"{path}{rank}", **settings) for settings in ({}, CAREFUL, FOUR)]
 
 
-def bytes_per_step(rank, kinds, saved=None):
+def bytes_per_step(rank, kinds, saved=None, sharded=False):
     """Return the bytes of steps that each have a new optimizer, and the hook's state."""
-    model, sent = DistributedDataParallel(Network()), []
-    hook = register_quantized_hook(model)
+    if sharded:
+        mesh = dist.init_device_mesh("cpu", (2, 1), mesh_dim_names=("replicate", "shard"))
+        hook = register_quantized_fsdp_hook(model := fully_shard(Network(), mesh=mesh["shard"]), mesh)
+    else:
+        hook = register_quantized_hook(model := DistributedDataParallel(Network()))
     if saved:
         hook.load_state_dict(saved)
+    sent = []
     for kind in kinds:
         before = hook.bytes_sent
         model(batches(rank)[0]).backward()
-        kind(model.parameters(), 0.1).step()
+        kind(model.parameters(), 0.0).step()
         sent.append(hook.bytes_sent - before)
     return sent, hook.state_dict()
 
@@ -188,9 +214,12 @@ def scenarios(rank, folder):
     found["trainer"] = [with_the_trainer(rank, Adam, **FOUR), with_the_trainer(rank, Unknown, **CAREFUL)]
     found["explicit"] = with_the_hook(rank, Unknown, **FOUR), with_the_hook(rank, SGD)
     found["differing"] = with_the_hook(rank, (SGD, Unknown)[rank])
-    found["late"], saved = bytes_per_step(rank, [Adam, Adam, Muon, Adam])
-    found["resumed"], _ = bytes_per_step(rank, [Adam, Adam], saved)
-    found["0.17"] = from_0_17(rank, f"{folder}/old.ckpt")
+    for sharded in False, True:
+        found["late", sharded], saved = bytes_per_step(rank, [Adam, Adam, Unknown, Adam, Adam], None, sharded)
+        found["resumed", sharded], _ = bytes_per_step(rank, [Adam, Adam], saved, sharded)
+        in_turns = [(Unknown, Adam)[(rank + step) % 2] for step in range(4)]
+        found["alone", sharded], _ = bytes_per_step(rank, [Adam, *in_turns, Adam], None, sharded)
+    found["ddp"] = without_a_precision(rank, f"{folder}/old.ckpt")
     return found
 
 
@@ -227,19 +256,23 @@ class TestProcesses:
     def test_all_ranks_take_the_strictest_choice(self):
         assert all(found["differing"] == found["with_the_hook", Unknown] for found in two_ranks())
 
-    def test_a_later_optimizer_changes_the_precision_and_a_resume_keeps_it(self):
-        found = two_ranks()[0]
-        without_any, over_adam, still_over_adam, after_muon = found["late"]
-        assert over_adam == still_over_adam < 0.6 * without_any
-        assert [after_muon] * 2 == found["resumed"] == [without_any] * 2
+    @pytest.mark.parametrize("sharded", [False, True])
+    def test_a_later_optimizer_changes_the_precision_and_a_resume_keeps_it(self, sharded):
+        for found in two_ranks():
+            eight, _, four, *_ = sent = found["late", sharded]
+            assert four < 0.6 * eight
+            assert sent == [eight, eight, four, four, eight]
+            assert found["resumed", sharded] == [eight] * 2
 
-    def test_a_checkpoint_of_0_17_resumes_with_four_bits_everywhere(self):
-        resumed, whole = two_ranks()[0]["0.17"]
-        assert resumed == whole
+    @pytest.mark.parametrize("sharded", [False, True])
+    def test_an_optimizer_that_one_rank_alone_creates_changes_nothing(self, sharded):
+        for found in two_ranks():
+            eight, _, four, *_ = found["late", sharded]
+            assert found["alone", sharded] == [eight, eight, four, four, four, four]
 
-
-def test_a_checkpoint_of_local_steps_is_not_taken_for_one_of_0_17():
-    assert quantized_settings({"slowmo": {"algorithm": "Lean"}}, Quantized()) is None
+    def test_a_checkpoint_without_a_precision_gets_that_of_a_new_run(self):
+        by_default, careful, four = two_ranks()[0]["ddp"]
+        assert by_default == careful != four
 
 
 def simulated(config, kinds):

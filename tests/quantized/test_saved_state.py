@@ -55,8 +55,7 @@ def from_0_17(rank, path):
     checkpoint = torch.load(path, weights_only=True)
     del checkpoint["quantized_settings"], checkpoint["quantized_optimizers"]
     torch.save(checkpoint, f"{path}.{rank}")
-    with with_other_defaults():
-        return fit(rank, "quantized", 2, f"{path}.{rank}")
+    return fit(rank, "quantized", 2, f"{path}.{rank}")
 
 
 def steps(model, optimizer, batches, backward=torch.Tensor.backward):
@@ -129,6 +128,6 @@ def test_a_resume_is_exact_after_the_defaults_have_changed_unless_the_user_passe
         assert whole not in with_eight_bits
 
 
-def test_a_checkpoint_without_settings_has_the_defaults_of_0_17():
+def test_a_checkpoint_of_0_17_resumes_exactly_where_a_new_run_takes_four_bits():
     for found in two_ranks():
         assert found["0.17"] == found["trainer"][0]
