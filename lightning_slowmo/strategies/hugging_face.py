@@ -1,7 +1,8 @@
 """Runs the algorithms in the Trainer of Hugging Face's transformers.
 
-Patches ``Trainer.train`` for good, since a callback gets no event before the model is wrapped in DDP, and none after an
-exception. That has no effect on a Trainer without the callback. During training it also patches these:
+Patches ``Trainer.train`` and its inner loop for good, since a callback gets no event before the model is wrapped in
+DDP, none after an exception, and neither the Trainer nor the folder that it resumes. That has no effect on a Trainer
+without the callback. During training it also patches these:
 
 * ``average_tokens_across_devices`` and the handler of SIGTERM, since workers would wait at each step, and one would
   save alone;
@@ -13,15 +14,13 @@ the model in DDP.
 
 from __future__ import annotations
 
-import inspect
-import json
 import signal
 import sys
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from functools import partial, wraps
+from inspect import signature
 from pathlib import Path
-from traceback import walk_stack
 from types import ModuleType
 from typing import Any
 
@@ -32,11 +31,9 @@ from torch.distributed.tensor import DTensor
 from typing_extensions import override
 
 from lightning_slowmo.algorithms.quantized import Quantized
-from lightning_slowmo.checkpoints import checkpoint as checkpoints
 from lightning_slowmo.checkpoints.checkpoint_io import StreamingCheckpointIO
 from lightning_slowmo.engine.averaged_model import has_users_hook
 from lightning_slowmo.engine.engine import SyncReport
-from lightning_slowmo.engine.migrations.files import with_earlier_suffix
 from lightning_slowmo.engine.migrations.presets import OPTIMIZERS_KEY, QUANTIZED_KEY, quantized_settings
 from lightning_slowmo.presets import configuration
 from lightning_slowmo.quantized.all_reduce import PASSES_PER_STEP
@@ -61,6 +58,9 @@ from lightning_slowmo.strategies.plain_loop import LocalSteps
 
 _READ_THE_MODEL = "_evaluate", "evaluation_loop", "_save_checkpoint"
 """The methods in which all ranks evaluate or save, whoever has asked for it."""
+
+_running: list[tuple[Any, Any]] = []
+"""The Trainers that are training, the innermost first, each with its ``resume_from_checkpoint``."""
 
 
 class SlowMoCallback(LocalSteps):
@@ -123,44 +123,50 @@ class SlowMoCallback(LocalSteps):
 
         Raises:
             ValueError: with DeepSpeed or FSDP1, or with a sharded model that takes local steps or has no replicas.
+            RuntimeError: if DDP's wrapper is needed, and no Trainer has sent the event.
         """
         _check_distribution(str(optimizer.accelerator_state.distributed_type.value), model, self.algorithm)
         self._remove_hooks()  # the Trainer may start again within train(), or a loop of the user's has failed
+        trainer, folder = next((each for each in _running if each[0].state is state), (None, None))
+        if trainer is None and (runs_as_hook(self.algorithm) or self.options.per_worker != 1):
+            raise RuntimeError("SlowMoCallback was not called by a Trainer: use local_steps on your DDP model.")
+        wrapped = trainer.model_wrapped if trainer else model
+        file = hugging_face_checkpoints.file_to_resume(args, state, folder)
+        saved = StreamingCheckpointIO().load_checkpoint(file) if state.global_step and Path(file).exists() else {}
         try:
             if runs_as_hook(self.algorithm):
-                self._register_hook(self.algorithm, args, state, optimizer)
+                self._register_hook(self.algorithm, wrapped, optimizer, saved if state.global_step else None)
             else:
-                self._start_local_steps(args, state, model, optimizer, more.get("train_dataloader"))
+                if isinstance(self.algorithm, Quantized):
+                    self.algorithm = resumed(self.algorithm, saved.get(QUANTIZED_KEY))
+                self._start_local_steps(args, model, wrapped, optimizer, more.get("train_dataloader"))
+                if state.global_step:
+                    hugging_face_checkpoints.load(self.engine, saved, args, file, optimizer.optimizer)
         except BaseException:
             self._remove_hooks()
             raise
         self._log = TrainerLog(self._hooked or self.engine, model, state) if self.options.log_syncs else None
-        with suppress(RuntimeError):  # a loop of the user's sends the events
-            trainer = _calling_trainer(state)
+        if trainer:  # else a loop of the user's sends the events
             self._wrap(trainer, "_save_checkpoint", partial(self._with_our_files, trainer))
             if not self._hooked:
                 self._show_average(trainer)
-                for wrapper in wrappers_in([trainer.model_wrapped]):
+                for wrapper in wrappers_in([wrapped]):
                     self.disable_ddp_sync(wrapper)  # before its first forward pass broadcasts the buffers
             if self._log:
                 self._wrap(trainer, "log", self._log.adding_metrics)
 
-    def _register_hook(self, config: Quantized, args: Any, state: Any, optimizer: Any) -> None:
-        name = "SlowMoCallback"
+    def _register_hook(self, config: Quantized, wrapped: Any, optimizer: Any, saved: dict[str, Any] | None) -> None:
+        name, kinds = "SlowMoCallback", None
         check_known(name, self._arguments, options_of_hook(name))  # the constructor may precede the process group
-        saved: list[dict[str, Any]] = [{}]
-        if state.global_step:  # resumed. Each machine may have its own folder, and that of rank 0 decides.
-            file = _file_to_resume(hugging_face_checkpoints.main_file(args, state))
-            saved = [StreamingCheckpointIO().load_checkpoint(file) if _belongs_to(file, state) else {}]
-            dist.broadcast_object_list(saved)
-            self.algorithm = config = resumed(config, quantized_settings(saved[0], config))
-        wrapped, kinds = _calling_trainer(state).model_wrapped, saved[0].get(OPTIMIZERS_KEY)
+        if saved is not None:  # each machine may have its own folder, and that of rank 0 decides
+            dist.broadcast_object_list(entries := [quantized_settings(saved), saved.get(OPTIMIZERS_KEY)])
+            self.algorithm = config = resumed(config, entries[0])
+            kinds = entries[1]
         self._hooked = HookedSteps([wrapped], config, self._node, self._allow_divergence, [optimizer], kinds)
 
-    def _start_local_steps(self, args: Any, state: Any, model: Any, optimizer: Any, loader: Any) -> None:
+    def _start_local_steps(self, args: Any, model: Any, wrapped: Any, optimizer: Any, loader: Any) -> None:
         self._patches.set(args, "average_tokens_across_devices", False)  # or workers would wait at every step
         per_worker, timeout = self.options.per_worker, self.options.timeout_or(args.ddp_timeout_delta)
-        wrapped = model if per_worker == 1 else _calling_trainer(state).model_wrapped
         workers = form_workers([wrapped], per_worker, timeout, args.device, self._patches)
         if workers.size > 1 and type(loader).__name__ == "DataLoaderDispatcher":
             rank_zero_warn(
@@ -169,11 +175,6 @@ class SlowMoCallback(LocalSteps):
             )
         options = {"broadcast_buffers": args.ddp_broadcast_buffers is not False} | self._of_engine
         self.attach([model], [optimizer.optimizer], self.algorithm, workers, **self.options.of_engine, **options)
-        if state.global_step:  # resumed
-            file, io = _file_to_resume(hugging_face_checkpoints.main_file(args, state)), StreamingCheckpointIO()
-            shared = io.load_checkpoint(file) if _belongs_to(file, state) else {}
-            shared = shared if shared and checkpoints.matches_weights(self.engine, shared) else {}
-            checkpoints.load(self.engine, shared, args.process_index, file, io, [optimizer.optimizer])
         handler: Any = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)  # with enable_jit_checkpoint
         if hasattr(handler, "is_checkpoint_requested"):  # otherwise this rank would save and stop alone
             self._patches.set(handler, "_enable_checkpoint", lambda: self.engine.request("save", "stop"))
@@ -363,6 +364,8 @@ def _preceded_by(first: Callable[[], None], method: Callable[..., Any]) -> Calla
 def _around_training(train: Callable[..., Any], trainer: Any, args: Any, kwargs: Any) -> Any:
     """Run a Trainer. With our callback, keep equal weights off the link, and remove the hooks after an exception."""
     callbacks = [each for each in trainer.callback_handler.callbacks if isinstance(each, SlowMoCallback)]
+    given = signature(train).bind(*args, **kwargs).arguments | kwargs
+    _running.insert(0, entry := (trainer, given.get("resume_from_checkpoint")))
     try:
         with sending_only_differences() if callbacks else nullcontext():
             return train(*args, **kwargs)
@@ -370,11 +373,14 @@ def _around_training(train: Callable[..., Any], trainer: Any, args: Any, kwargs:
         for callback in callbacks:
             callback._remove_hooks()
         raise
+    finally:
+        _running.remove(entry)
 
 
 @wrapt.when_imported("transformers.trainer")
 def _patch_trainer(module: ModuleType) -> None:
-    wrapt.wrap_function_wrapper(module, "Trainer.train", _around_training)
+    for name in ("train", "_inner_training_loop"):  # a subclass may replace either
+        wrapt.wrap_function_wrapper(module, f"Trainer.{name}", _around_training)
 
 
 def _check_distribution(kind: str, model: Any, algorithm: Algorithm) -> None:
@@ -392,19 +398,6 @@ def _check_distribution(kind: str, model: Any, algorithm: Algorithm) -> None:
         )
 
 
-def _calling_trainer(state: Any) -> Any:
-    """Return the Trainer that has sent an event. It passes neither itself nor its DDP wrapper to callbacks.
-
-    Raises:
-        RuntimeError: if no Trainer with this state is among the callers.
-    """
-    for frame, _ in walk_stack(inspect.currentframe()):
-        caller: Any = frame.f_locals.get("self")
-        if hasattr(caller, "model_wrapped") and getattr(caller, "state", None) is state:
-            return caller
-    raise RuntimeError("SlowMoCallback was not called by a Trainer: call register_quantized_hook on your DDP model.")
-
-
 def _count_collectives() -> int:
     """Return the number of collectives so far on the default process group, which the engine does not use."""
     world: Any = dist.group.WORLD
@@ -413,23 +406,3 @@ def _count_collectives() -> int:
         if hasattr(world, "_get_sequence_number_for_group") and world.size() > 1
         else 0
     )
-
-
-def _file_to_resume(as_saved: str) -> str:
-    """Return our file in the folder that the Trainer resumes from, or else at the path to which it was saved.
-
-    The Trainer neither keeps ``resume_from_checkpoint`` nor passes it to callbacks, so it is read from the call stack.
-    """
-    key, files = "resume_from_checkpoint", [as_saved]
-    for frame, _ in walk_stack(inspect.currentframe()):
-        if key in frame.f_code.co_varnames and isinstance(folder := frame.f_locals.get(key), str | Path):
-            files.insert(0, str(Path(folder, Path(as_saved).name)))
-            break
-    existing = (name for file in files for name in (file, with_earlier_suffix(file)) if Path(name).exists())
-    return next(existing, as_saved)
-
-
-def _belongs_to(file: str, state: Any) -> bool:
-    """Whether a file is in the checkpoint from which the Trainer resumed, and not in another run's."""
-    trainer_state = Path(file).with_name("trainer_state.json")
-    return Path(file).exists() and json.loads(trainer_state.read_text())["log_history"] == state.log_history

@@ -6,6 +6,7 @@ import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
+from os import PathLike
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from lightning_slowmo.checkpoints.checkpoint_io import StreamingCheckpointIO
 from lightning_slowmo.checkpoints.saving import gather_objects
 from lightning_slowmo.checkpoints.worker_files import SUFFIX
 from lightning_slowmo.engine.engine import Engine
+from lightning_slowmo.engine.migrations.files import with_earlier_suffix
 
 TRAINER_STATE = "trainer_state.json"
 """The file that transformers writes last, and without which it refuses to resume."""
@@ -23,6 +25,14 @@ TRAINER_STATE = "trainer_state.json"
 def main_file(args: Any, state: Any) -> str:
     """Return the path of the shared state in this step's checkpoint, below this process's ``output_dir``."""
     return f"{args.output_dir}/checkpoint-{state.global_step}/slowmo{SUFFIX}"
+
+
+def file_to_resume(args: Any, state: Any, folder: Any) -> str:
+    """Return the path of the shared state in the folder from which the Trainer resumes, by default this step's."""
+    file = main_file(args, state)
+    if isinstance(folder, str | PathLike):
+        file = str(Path(folder, Path(file).name))
+    return file if Path(file).exists() else with_earlier_suffix(file)
 
 
 def is_resumable(args: Any, state: Any) -> bool:
@@ -39,11 +49,17 @@ def save(engine: Engine, args: Any, state: Any) -> None:
     checkpoints.save(engine, shared, file, args.process_index, io, write_main)
 
 
+def load(engine: Engine, saved: dict[str, Any], args: Any, file: str, optimizer: Any) -> None:
+    """Collective: resume from the content of our file, unless an earlier run has left it in the folder."""
+    shared = saved if checkpoints.KEY in saved and checkpoints.matches_weights(engine, saved) else {}
+    checkpoints.load(engine, shared, args.process_index, file, StreamingCheckpointIO(), [optimizer])
+
+
 @contextmanager
 def keeping_previous(trainer: Any) -> Iterator[None]:
-    """Collective: keep a folder that the Trainer overwrites in place as ``previous-checkpoint-N`` in this context."""
+    """Collective: keep a folder that the Trainer overwrites in place as ``_previous-checkpoint-N`` in this context."""
     writes, folder = trainer.args.should_save, Path(main_file(trainer.args, trainer.state)).parent
-    previous = folder.with_name(f"previous-{folder.name}")
+    previous = folder.with_name(f"_previous-{folder.name}")  # the Trainer pushes no such name to the Hub
     if writes and (folder / TRAINER_STATE).exists():
         _copy_folder(folder, previous)
     trainer.accelerator.wait_for_everyone()

@@ -180,7 +180,7 @@ class _QuantizedFit(EqualModels, typed_bases.Strategy):
 
     def _resume_settings(self, checkpoint: dict[str, Any]) -> None:
         if self._trainer.state.fn == "fit":
-            self.algorithm = resumed(self.algorithm, quantized_settings(checkpoint, self.algorithm))
+            self.algorithm = resumed(self.algorithm, quantized_settings(checkpoint))
             self._saved_kinds = checkpoint.get(OPTIMIZERS_KEY, {})
             if self._hook:  # a sharded model is set up first
                 self._hook._use(self.algorithm)
@@ -378,7 +378,7 @@ class _SavedPasses(EqualModelsInALoop, lightning.fabric.strategies.Strategy):
         remainder = super().load_checkpoint(path, state, *args, **kwargs)
         entries = state.values() if isinstance(state, dict) else [state]
         if PASSES_KEY in remainder and any(entry is None or isinstance(entry, Optimizer) for entry in entries):
-            self.algorithm = resumed(self.algorithm, quantized_settings(remainder, self.algorithm))
+            self.algorithm = resumed(self.algorithm, quantized_settings(remainder))
             for hook in self.hooks:
                 hook._use(self.algorithm)
                 hook._restart()

@@ -189,7 +189,7 @@ class Save(L.Callback):
             trainer.save_checkpoint(self.path)
 
 
-def fit(case, save=None, resume=None, workers=2, callbacks=(), rendezvous="127.0.0.1:29400"):
+def fit(case, save=None, resume=None, workers=2, callbacks=(), rendezvous="127.0.0.1:29400", **settings):
     """Train; returns the loss of each worker at each step, and the weights at the end."""
     make, kind = (CASES | HIERARCHICAL).get(case, CASES["lean" if case == LEAN_SHARDS else "slowmo"])
     sharded = case in (SHARDS, LEAN_SHARDS)
@@ -200,7 +200,7 @@ def fit(case, save=None, resume=None, workers=2, callbacks=(), rendezvous="127.0
         lean = ls.Lean(sync_every=3, outer_lr=0.9)
         place = {"devices": 1, "strategy": ls.SlowMoStrategy(lean, elastic=ls.Elastic(rendezvous))}
     elif case == QUANTIZED:
-        place = {"devices": 2, "strategy": ls.QuantizedStrategy()}
+        place = {"devices": 2, "strategy": ls.QuantizedStrategy(**settings)}
     elif case == SCALED:
         scaling = MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", init_scale=8.0))
         place = {"devices": 2, "strategy": strategy(ls.SlowMoStrategy, make()), "plugins": scaling}
@@ -211,7 +211,7 @@ def fit(case, save=None, resume=None, workers=2, callbacks=(), rendezvous="127.0
     elif (save and case in OPTIONS) or not hasattr(ls, "SimulatedStrategy"):
         place = {"devices": 2, "strategy": strategy(ls.SlowMoStrategy, make(), **OPTIONS.get(case, {}))}
     else:
-        place = {"devices": 1, "strategy": strategy(ls.SimulatedStrategy, make(), workers=workers)}
+        place = {"devices": 1, "strategy": strategy(ls.SimulatedStrategy, make(), workers=workers, **settings)}
     quiet = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
     trainer = L.Trainer(accelerator="cpu", max_steps=STEPS, callbacks=[Save(save), *callbacks], **place, **quiet)
     # Sample i is for worker i % 2, and says so. An elastic worker shuffles its samples, so they are all the same.

@@ -92,6 +92,8 @@ def folders(tmp_path_factory):
 
 def resume(folder, version, case, **options):
     """Resume a checkpoint, which must not fall back to the averaged model, and return the results of the fit."""
+    if "quantized" in case and Version(version) < Version("0.18"):
+        options["bits"] = 4  # these versions store no precision, and a new run gives the table 8 bits
     with warnings.catch_warnings(record=True) as caught, with_the_rate_of(version):
         warnings.simplefilter("always")
         resumed = runs.fit(case, resume=f"{folder}/{case}.ckpt", **options)

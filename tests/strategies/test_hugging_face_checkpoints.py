@@ -29,7 +29,7 @@ def test_a_kill_leaves_a_finished_folder_with_all_its_files_even_if_only_one_is_
         complete = [each for each in finished if (each / "slowmo.state").exists() and [*each.rglob("rank0*.state")]]
         assert complete, sorted(copy.rglob("*"))
         versions |= {each.name: each for each in complete if each.name not in versions}
-    assert train(tmp_path / "again", versions["previous-checkpoint-3"]) == whole
+    assert train(tmp_path / "again", versions["_previous-checkpoint-3"]) == whole
 
 
 def resume_on_own_disks(rank, folder):

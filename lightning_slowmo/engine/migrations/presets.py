@@ -81,7 +81,7 @@ OF_0_17 = {
     | {"seed": 0, "floor": 0.1},
     "sketched_sgd": _of("SketchedSGD", k=0.02, rows=5, columns=0.02, candidates=2, momentum_masking=True, **_SPARSE),
     "sensed_sgd": _of("SensedSGD", measurements=0.1, sparsity=0.02, iterations=3, block=4096, **_SPARSE),
-    "quantized": _of("Quantized", bits=4, seed=0, error_feedback=False),
+    "quantized": _of("Quantized", bits=None, seed=0, error_feedback=None),  # it had 4 bits, which harm some optimizers
 }
 """Every setting of every preset in the last release that stored none."""
 
@@ -133,11 +133,8 @@ def settings_of(release: Release, given: Algorithm) -> dict[str, Any] | None:
     return {"preset": None, "values": values | then, "defaults_of": "{}.{}".format(*release)}
 
 
-def quantized_settings(checkpoint: Mapping[str, Any], given: Algorithm) -> dict[str, Any] | None:
-    """Return the settings of the quantized all-reduce in a checkpoint of DDP or FSDP2; None in another algorithm's.
-
-    Up to 0.17 it stored none, so the Trainers' checkpoints of plain DDP cannot be told from its own.
-    """
-    if checkpoint.get("slowmo", {}).get("algorithm", "Quantized") != "Quantized":
-        return None
-    return checkpoint.get(QUANTIZED_KEY) or settings_of((0, 17), given)
+def quantized_settings(checkpoint: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return the settings of the quantized all-reduce that a hook or an engine has saved; None if there are none."""
+    shared = checkpoint.get("slowmo", {})
+    of_engine = shared.get("state", {}).get("settings") if shared.get("algorithm") == "Quantized" else None
+    return checkpoint.get(QUANTIZED_KEY, of_engine)
