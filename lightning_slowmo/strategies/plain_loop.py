@@ -52,10 +52,10 @@ from lightning_slowmo.strategies.adapters.ddp_wrappers import (
     FIRST_BACKWARD_DONE,
     as_models,
     called_modules,
-    other_wrappers,
     reset_reducer,
     wrappers_in,
 )
+from lightning_slowmo.strategies.adapters.equal_weights import complete_constructor
 from lightning_slowmo.strategies.adapters.hooked_optimizer import HookedOptimizer
 from lightning_slowmo.strategies.adapters.optimizer_steps import (
     StepListener,
@@ -135,6 +135,8 @@ class LocalSteps:
                     "the optimizer that it wraps."
                 )
         self.detach()
+        for wrapper in wrappers_in(models):
+            complete_constructor(wrapper)
         inner = [model.module if isinstance(model, DistributedDataParallel) else model for model in models]
         module = inner[0] if len(inner) == 1 else ModuleList(inner)
         tensors = list(initial_tensors(module, options).values())
@@ -333,28 +335,6 @@ class LocalSteps:
 
 
 @contextmanager
-def _reporting_other_wrappers(models: Sequence[Module], workers: Workers) -> Iterator[None]:
-    """Warn once of each further DDP wrapper that all-reduces gradients between workers in this context."""
-    unreported = set(other_wrappers(called_modules(models)) if workers.control is not None else ())
-
-    @torch.compiler.disable
-    def report(wrapper: Any, _: Any) -> None:
-        all_reduces = torch.is_grad_enabled() and wrapper.require_backward_grad_sync
-        if wrapper in unreported and all_reduces and wrapper.process_group.size() > workers.processes // workers.size:
-            unreported.remove(wrapper)
-            rank_zero_warn(
-                f"The DDP wrapper of {type(wrapper.module).__name__} still all-reduces its gradients at every step. "
-                "Pass all models and their optimizers: local_steps([first, second], ...)."
-            )
-
-    with ExitStack() as hooks:
-        for wrapper in unreported:
-            if not vars(wrapper._forward_pre_hooks):  # else an enclosing local_steps has hooked it
-                hooks.enter_context(hook_forward(wrapper, report))
-        yield
-
-
-@contextmanager
 def local_steps(
     model: Module | Sequence[Module],
     optimizer: Optimizer | Sequence[Optimizer],
@@ -434,8 +414,7 @@ def local_steps(
         steps._watch_for_join(wrappers)
         for wrapper in wrappers:
             steps.disable_ddp_sync(wrapper)  # before its first forward pass, which DDP counts
-        with _reporting_other_wrappers(models, participants):
-            yield steps
+        yield steps
         steps.finish()
         for each in dict.fromkeys([*optimizers, *(runtime.optimizer for runtime in steps.engine.runtimes)]):
             average_state(participants, each, trainable(each), required=False)  # the loop may continue with DDP

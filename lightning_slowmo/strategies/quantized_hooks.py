@@ -47,7 +47,7 @@ def register_quantized_hook(
 ) -> QuantizedHook:
     """Collective: let DDP all-reduce its gradients in 4 or 8 bits, and return the hook's state.
 
-    Parameters that differ between the ranks are copied from the first, so DDP can be given ``init_sync=False``. The
+    DDP can be given ``init_sync=False``: this compares the models, and copies what differs from the first rank. The
     hook finds the model's optimizers in the first backward pass, and chooses its precision for them.
 
     Args:

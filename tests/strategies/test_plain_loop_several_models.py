@@ -49,10 +49,9 @@ def test_several_models_train_as_one_without_ddps_all_reduce(workers, case):
 
 
 @on_workers(2)
-def test_a_wrapper_that_was_not_passed_is_reported_once(workers):
-    _, all_reduces, messages = train(workers, lambda models: models[0])
+def test_a_wrapper_that_was_not_passed_keeps_all_reducing(workers):
+    _, all_reduces, _ = train(workers, lambda models: models[0])
     assert all_reduces == 10
-    assert workers.rank or sum("wrapper of Linear still all-reduces" in message for message in messages) == 1
 
 
 def test_an_optimizer_without_hooks_is_refused_with_the_fix():

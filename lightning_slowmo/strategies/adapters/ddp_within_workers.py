@@ -19,7 +19,7 @@ from lightning_slowmo.communication.process_groups import this_machine
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.quantized.model_mesh import is_sharded
 from lightning_slowmo.strategies.adapters.ddp_wrappers import outside_ddp, reset_reducer, wrappers_in
-from lightning_slowmo.strategies.adapters.equal_weights import equalize_parameters
+from lightning_slowmo.strategies.adapters.equal_weights import complete_constructor, equalize_parameters
 from lightning_slowmo.strategies.lightning.lightning_patches import Patches
 
 
@@ -42,6 +42,7 @@ def form_workers(
     dist.all_gather_object(machines, this_machine())
     workers = Workers.from_world(timeout, device, per_node=per_worker, machine=machines.index(this_machine()))
     for wrapper in wrappers:
+        complete_constructor(wrapper)
         wrapper._update_process_group(workers.node)
         undo.on_undo(partial(_return_to_world, wrapper))
         equalize_parameters(wrapper)

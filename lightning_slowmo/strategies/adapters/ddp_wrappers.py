@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Iterable, Sequence
 
 from torch.nn import Module, ModuleDict, ModuleList
@@ -50,10 +49,3 @@ def called_modules(models: Iterable[Module]) -> list[Module]:
         else:
             called += [getattr(model, "_orig_mod", model), *wrappers_in([model])]
     return [*dict.fromkeys(called)]
-
-
-def other_wrappers(called: Iterable[Module]) -> list[DistributedDataParallel]:
-    """Return the DDP wrappers of this process that contain none of these modules. torch keeps no list of them."""
-    known = set(called)
-    wrappers = (each for each in gc.get_objects() if DistributedDataParallel in type(each).__mro__)
-    return [each for each in wrappers if hasattr(each, "reducer") and known.isdisjoint(each.modules())]

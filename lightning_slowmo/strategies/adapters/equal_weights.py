@@ -7,13 +7,14 @@ sends everything, to the same result.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 import torch
 import torch.distributed as dist
+from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch import Tensor
 from torch.distributed import _state_dict_utils, utils
 from torch.distributed.checkpoint import state_dict
@@ -25,16 +26,41 @@ from lightning_slowmo.communication.checksums import _digest, checksums
 from lightning_slowmo.communication.equal_tensors import broadcast_if_different
 from lightning_slowmo.communication.user_collectives import borrowing
 from lightning_slowmo.communication.workers import SyncError, Workers
+from lightning_slowmo.strategies.adapters.ddp_constructor import SKIPPED
 from lightning_slowmo.strategies.lightning.lightning_patches import Patches
 
 
-def equalize_parameters(wrapper: DistributedDataParallel) -> None:
-    """Collective: copy the parameters that differ from the wrapper's first rank, as ``init_sync=False`` may leave them.
+def complete_constructor(wrapper: DistributedDataParallel) -> None:
+    """Collective: compare the parameters and copy the buffers, once, if ``init_sync=False`` has skipped that.
 
-    DDP broadcasts the buffers in its forward pass.
+    Raises:
+        SyncError: if the ranks' gradients would not match in DDP's buckets.
     """
-    named = wrapper.module.named_parameters()
-    _equalize(wrapper.process_group, [p for name, p in named if name not in wrapper.parameters_to_ignore])
+    group, skipped, SKIPPED[wrapper] = wrapper.process_group, SKIPPED.get(wrapper), "nothing"
+    if skipped == "nothing":
+        return
+    parameters = _of_ddp(wrapper, wrapper.module.named_parameters())
+    buffers = [*filter(_is_dense, _of_ddp(wrapper, wrapper.module.named_buffers()))]
+    _require_equal(group, "shapes or dtypes", [(p.shape, p.dtype) for p in parameters], wrapper.device)
+    _require_equal(group, "values of requires_grad", [p.requires_grad for p in parameters], wrapper.device)
+    _require_equal(group, "strides", [p.stride() for p in parameters if p.requires_grad], wrapper.device)
+    if wrapper.broadcast_buffers or skipped == "parameters and buffers":
+        _equalize(group, buffers)
+    elif skipped is None and _other_rank(group, checksums(buffers).tolist(), wrapper.device):
+        rank_zero_warn(
+            "The ranks have different buffers, and keep them. To start from rank 0's, pass forward_sync_buffers=False "
+            "and init_sync=True to DDP, or import lightning_slowmo before you wrap the model."
+        )
+
+
+def equalize_parameters(wrapper: DistributedDataParallel) -> None:
+    """Collective: do what DDP's constructor has skipped, and copy the parameters that differ from the first rank."""
+    complete_constructor(wrapper)
+    _equalize(wrapper.process_group, _of_ddp(wrapper, wrapper.module.named_parameters()))
+
+
+def _of_ddp(wrapper: DistributedDataParallel, named: Iterable[tuple[str, Tensor]]) -> list[Tensor]:
+    return [t for name, t in named if name not in wrapper.parameters_to_ignore]
 
 
 @contextmanager
@@ -60,18 +86,27 @@ def _equalize(group: Any, tensors: Sequence[Tensor]) -> None:
     Raises:
         SyncError: if the ranks have other shapes or dtypes.
     """
-    if not tensors:
-        return
-    workers, layout = Workers(group), _digest([(t.shape, t.dtype) for t in tensors])
+    if tensors:
+        _require_equal(group, "shapes or dtypes", [(t.shape, t.dtype) for t in tensors], tensors[0].device)
+        with borrowing(group):
+            broadcast_if_different(Workers(group), tensors)
+
+
+def _require_equal(group: Any, what: str, value: Any, device: torch.device) -> None:
+    """Collective: raise a SyncError unless all ranks of a group have the same description of their tensors."""
+    if rank := _other_rank(group, value, device):
+        first, other = dist.get_global_rank(group, 0), dist.get_global_rank(group, rank)
+        raise SyncError(
+            f"The model's tensors have other {what} on rank {other} than on rank {first}. Build the same model on all "
+            "ranks."
+        )
+
+
+def _other_rank(group: Any, value: Any, device: torch.device) -> int:
+    """Collective: return the first rank of a group whose value differs from its first rank's; 0 if there is none."""
     with borrowing(group):
-        layouts = wait_for(workers.all_gather(torch.tensor(layout, device=tensors[0].device))).tolist()
-        if rank := next((rank for rank, other in enumerate(layouts) if other != layouts[0]), None):
-            first, other = dist.get_global_rank(group, 0), dist.get_global_rank(group, rank)
-            raise SyncError(
-                f"The model's tensors have other shapes or dtypes on rank {other} than on rank {first}. Build the same "
-                "model on all ranks."
-            )
-        broadcast_if_different(workers, tensors)
+        digests = wait_for(Workers(group).all_gather(torch.tensor(_digest(value), device=device))).tolist()
+    return next((rank for rank, other in enumerate(digests) if other != digests[0]), 0)
 
 
 def _is_dense(value: Any) -> bool:
