@@ -20,6 +20,7 @@ from lightning_slowmo.costs.model import (
     _GPUS_PER_NODE,
     _INTERCONNECTS,
     BY_ACCURACY,
+    HOOKS,
     IN_BACKGROUND,
     KEPT,
     PEAK,
@@ -51,16 +52,36 @@ NEED_WHOLE_TENSORS = "iso_loco", "choco_sgd", "sparq_sgd", "squarm_sgd", "apmsqu
 """The presets that do not work on shards."""
 
 
+TWO_BITS = "quantized_2bit"
+
+
+def two_bits_pay(rows: dict[str, dict[str, float]]) -> bool:
+    """Return whether 2 bits save a fifth of the time of 4 bits and of DDP, as they can only where those wait."""
+    return TWO_BITS in rows and rows[TWO_BITS]["step"] <= 0.8 * min(rows["quantized"]["step"], rows["ddp"]["step"])
+
+
 def advise(rows: dict[str, dict[str, float]], elementwise: bool = True) -> tuple[str, str]:
     """Return the most accurate of ``ddp``, ``quantized`` and ``lean`` within a tenth of their fastest, and why.
 
-    ``lean`` is advised only over an elementwise optimizer.
+    ``lean`` is advised only over an elementwise optimizer. Where 2 bits pay, they take the place of ``quantized``, and
+    are also named beside ``lean``, with the peaks of both.
     """
     steps = {name: rows[name]["step"] for name in BY_ACCURACY if elementwise or name != RECOMMENDED}
+    if two_bits_pay(rows):
+        tiled, lean = rows[TWO_BITS], rows[RECOMMENDED]
+        saving = f"saves {1 - tiled['step'] / steps['quantized']:.0%} of the time of 4 bits"
+        if tiled["step"] <= 1.1 * lean["step"]:
+            return TWO_BITS, f"Use {TWO_BITS}, with DDP's settings: it {saving}, and lean would save little more."
+        return RECOMMENDED, (
+            f"Use {TWO_BITS} if memory is short: it {saving}, with a peak of {tiled['peak'] / 1e9:.3g} GB. Otherwise "
+            f"use lean, which is {tiled['step'] / lean['step']:.1f} times as fast and needs {lean['peak'] / 1e9:.3g} "
+            "GB. Both take DDP's learning rate."
+        )
     fastest = min(steps, key=steps.__getitem__)
     name = next(name for name, step in steps.items() if step <= 1.1 * steps[fastest])
     if name == RECOMMENDED:
         slower = f"takes {steps['quantized'] / steps[name]:.1f} times as long"
+        slower += f", or {rows[TWO_BITS]['step'] / steps[name]:.1f} with bits=2" if TWO_BITS in rows else ""
         return name, f"Use {name}, at DDP's learning rate. quantized matches DDP's result more reliably, and {slower}."
     text = "Stay with DDP" if name == "ddp" else "Use quantized, with DDP's settings"
     if not elementwise and (faster := steps[name] / rows[RECOMMENDED]["step"]) > 1.1:
@@ -159,7 +180,18 @@ def plan_over_both_links(
     options |= {"sync_every": given.sync_every, "bits": OPTIMIZERS[given.optimizer], "pretrained": given.pretrained}
     overlapped, rows = plan(**background, **options), plan(**blocking, **options)
     rows |= {name: overlapped[name] for name in IN_BACKGROUND if name != RECOMMENDED or not given.pretrained}
+    if OPTIMIZERS[given.optimizer] != 4:
+        del rows[TWO_BITS]
+    for name, row in rows.items():
+        kept = RESIDUALS if name == "quantized" and OPTIMIZERS[given.optimizer] == 8 else KEPT[name]
+        row |= _memory(name, kept, blocking["params"])
     return dict(sorted(rows.items(), key=lambda row: row[1]["step"]))
+
+
+def _memory(name: str, kept: float, params: float) -> dict[str, float]:
+    """Return the bytes of a row's state and of its peak, given its state in float32 copies of the parameters."""
+    like = "quantized" if name in HOOKS else name if name in PEAK else "slowmo"
+    return {"kept": 4 * kept * params, "peak": 4 * (PEAK[like] - KEPT[like] + kept) * params}
 
 
 def parse(arguments: Sequence[str] | None) -> tuple[argparse.ArgumentParser, argparse.Namespace]:
@@ -210,9 +242,9 @@ def find_costs(given: argparse.Namespace, shown: Sequence[str]) -> tuple[dict[st
         return costs | {own: costs[most_like(written(own))] for own in given.algorithm}, SOURCES[kind]
     device = own_device(given.device)
     for name, cost in measure_costs(shown, device).items():
-        if name != "ddp" and most_like(written(name)) == "quantized":
+        if name != "ddp" and (like := most_like(written(name))) in HOOKS:
             # Simulated workers run only its kernels, and on a GPU the plain ones instead of Triton's.
-            cost = _hook_cost(kind, *model, kernels=cost.per_parameter)
+            cost = _hook_cost(like, kind, *model, kernels=cost.per_parameter)
         costs[name] = cost
     estimated = "the buckets of quantized" if kind == "cpu" else "quantized"
     rows = " for the default rows" if given.json and not given.all else ""
@@ -221,7 +253,7 @@ def find_costs(given: argparse.Namespace, shown: Sequence[str]) -> tuple[dict[st
 
 def _for_shards(name: str, text: str) -> str:
     """Return the advice in the terms of a sharded model."""
-    text = re.sub(r"\b(quantized|lean)\b", r"\1_fsdp", text)
+    text = re.sub(r"\b(quantized|quantized_2bit|lean)\b", r"\1_fsdp", text)
     return text.replace("DDP", "FSDP2's hybrid sharding" if name == "ddp" else "FSDP2")
 
 
@@ -233,6 +265,16 @@ def _code_of(name: str, sharded: bool, pretrained: bool, *options: str) -> str:
     if not sharded:
         return f'"{name}"'
     return "ModelParallelStrategy()" if name == "ddp" else f'"{name}_fsdp"'
+
+
+def _advised_codes(name: str, rows: dict[str, dict[str, float]], sharded: bool, pretrained: bool) -> list[str]:
+    """Return the code of the recommended strategy, after that of 2 bits if those are named beside it."""
+    names = dict.fromkeys([TWO_BITS, name] if two_bits_pay(rows) else [name])
+    return [_code_of(each, sharded, pretrained) for each in names]
+
+
+def _to_copy(codes: Iterable[str]) -> str:
+    return "\n".join(f"    Trainer(strategy={code})" for code in codes)
 
 
 def _per_process(inputs: dict[str, Any], shards: int) -> dict[str, Any]:
@@ -266,10 +308,11 @@ def _advice_to_shard(given: argparse.Namespace, inputs: dict[str, Any]) -> str:
         return f"{problem}, nor {_GPUS_PER_NODE} of them. Plan again with --shards and a worker's GPUs.\n\n{otherwise}"
     blocking, background = (_per_process(each, _GPUS_PER_NODE) for each in (inputs, inputs | given.background))
     costs = costs_on("gpu", blocking["params"], sharded=True)
-    name, _ = advise(plan_over_both_links(given, blocking, background, costs=costs), OPTIMIZERS[given.optimizer] == 4)
+    rows = plan_over_both_links(given, blocking, background, costs=costs)
+    name, _ = advise(rows, OPTIMIZERS[given.optimizer] == 4)
     return (
         f"{problem}. For {_GPUS_PER_NODE} GPUs per node, --shards {_GPUS_PER_NODE} shows the times and peaks of\n\n"
-        f"    Trainer(strategy={_code_of(name, True, given.pretrained)})\n\n{otherwise}"
+        f"{_to_copy(_advised_codes(name, rows, True, given.pretrained))}\n\n{otherwise}"
     )
 
 
@@ -300,7 +343,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     of_process, in_background = (_per_process(each, given.shards) for each in (inputs, inputs | given.background))
     if interconnect := _interconnect(given):
         of_process["node_bandwidth"] = in_background["node_bandwidth"] = _INTERCONNECTS[interconnect][1]
-    shown = [*(KEPT if given.all else ["ddp", "quantized", "slowmo", RECOMMENDED]), *given.algorithm]
+    shown = [*(KEPT if given.all else ["ddp", *HOOKS, "slowmo", RECOMMENDED]), *given.algorithm]
     costs, source = find_costs(given, shown)
     rows = plan_over_both_links(given, of_process, in_background, costs=costs)
     first = plan_over_both_links(given, of_process, in_background, at_first=True, costs=costs)
@@ -311,26 +354,22 @@ def main(arguments: Sequence[str] | None = None) -> None:
     without_computation: dict[str, Any] = {**of_process, "step": 0.0}
     all_reduce_steps = plan(**without_computation)["allreduce"]["step"] / given.step
     if name == RECOMMENDED and first[name]["step"] > rows["ddp"]["step"]:
-        text += " At the start it is slower than DDP, so keep DDP for short runs."
+        text += " At the start lean is slower than DDP, so keep DDP for short runs."
     if name == RECOMMENDED and inputs["workers"] >= MANY_WORKERS:
-        text += " With this many workers, also try half the rate."
-    strategy = _code_of(name, sharded, given.pretrained)
+        text += " With this many workers, also try half the rate with lean."
+    codes = _advised_codes(name, rows, sharded, given.pretrained)
     text = _advice_to_shard(given, inputs) + (_for_shards(name, text) if sharded else text)
-    kept = KEPT | {"quantized": RESIDUALS if bits == 8 else 0.0}  # by the row's name
     for own in given.algorithm:
         from lightning_slowmo.commands.plan_configuration import plan_of
 
         path = in_background if written(own).overlap_steps >= 1 else of_process
         rows[own] = plan_of(written(own), **path, cost=costs[own], elementwise=bits == 4)
         first[own] = plan_of(written(own), **path, at_first=True, cost=costs[own], elementwise=bits == 4)
-        kept[own] = max(rows[own]["kept"], first[own]["kept"])
+        rows[own] |= _memory(own, max(rows[own]["kept"], first[own]["kept"]), of_process["params"])
     for row, found in rows.items():
-        like = row if row in PEAK else "slowmo"
-        found |= {"first": first[row]["step"], "kept": 4 * kept[row] * of_process["params"]}
-        found["peak"] = 4 * (PEAK[like] - KEPT[like] + kept[row]) * of_process["params"]
-        found["sent"] *= given.shards
+        found |= {"first": first[row]["step"], "sent": found["sent"] * given.shards}
     if given.json:
-        advice = {"recommended": name, "strategy": strategy, "bits": bits, "recommendation": text}
+        advice = {"recommended": name, "strategy": codes[-1], "strategies": codes, "bits": bits, "recommendation": text}
         measured = {"background": given.background} if given.background else {}
         estimates = {"interconnect": interconnect, "all_reduce_steps": all_reduce_steps, "predicted": rows}
         print(json.dumps({"inputs": inputs, **measured, **estimates, **advice, "computation": source}, indent=2))
@@ -344,7 +383,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         print(_describe_interconnect(interconnect))
     print("Bandwidth and bytes are those of the link between one worker, which is a node or a site, and the others.")
     print(f"A float32 all-reduce takes {all_reduce_steps:,.{1 if all_reduce_steps >= 1 else 2}f} steps on this link.")
-    print(f"\n{text}\n\n    Trainer(strategy={strategy})")
+    print(f"\n{text}\n\n{_to_copy(codes)}")
     if name == RECOMMENDED and rows[name]["kept"] > LARGE:
         offloading = _code_of(name, sharded, given.pretrained, 'offload_slow_state="cpu"')
         print(

@@ -24,7 +24,7 @@ from lightning_slowmo.algorithms.squarm import SQuARM, Threshold
 from lightning_slowmo.checks import nearest
 from lightning_slowmo.compression import QSGD, SignTopK
 from lightning_slowmo.runtime.base import Algorithm
-from lightning_slowmo.runtime.settings import as_preset
+from lightning_slowmo.runtime.settings import as_preset, overridden
 
 _DPSGD = Gossip("ring", push_sum=False, order="combine_while_adapt")
 
@@ -62,7 +62,10 @@ PRESETS: dict[str, Algorithm] = {
 }
 """The algorithm configuration behind each name in ``Trainer(strategy="...")``."""
 
-SIMULATED: dict[str, Algorithm] = PRESETS | {"quantized": Quantized()}
+QUANTIZED: dict[str, dict[str, int]] = {"quantized": {}, "quantized_2bit": {"bits": 2}}
+"""The names of the quantized all-reduce. Each stands for ``quantized`` with some settings passed beside it."""
+
+SIMULATED: dict[str, Algorithm] = PRESETS | {name: replace(Quantized(), **given) for name, given in QUANTIZED.items()}
 """The names that simulated workers take. ``quantized`` is no preset of the engine: processes run it within DDP."""
 
 _MAIN = "quantized", "slowmo", "lean", "diloco", "local_sgd"
@@ -80,7 +83,7 @@ def configuration(algorithm: Algorithm | str) -> Algorithm:
     """
     known = SIMULATED | PRESETS  # a user may have added a preset
     if isinstance(algorithm, Algorithm):
-        return next((as_preset(preset, name) for name, preset in known.items() if preset is algorithm), algorithm)
+        return next((configuration(name) for name, preset in known.items() if preset is algorithm), algorithm)
     if isinstance(algorithm, type) and issubclass(algorithm, Algorithm):
         raise ValueError(f"algorithm must be a configuration, not a class: write {algorithm.__name__}().")
     name = algorithm.lower() if isinstance(algorithm, str) else algorithm  # Trainer ignores case, too
@@ -90,4 +93,6 @@ def configuration(algorithm: Algorithm | str) -> Algorithm:
             f"Unknown algorithm {algorithm!r}.{hint} Give a configuration such as SlowMo(), or one of these names: "
             f"{', '.join(dict.fromkeys([*_MAIN, *known]))}."
         )
+    if name in QUANTIZED:
+        return overridden(as_preset(known["quantized"], "quantized"), QUANTIZED[name])
     return as_preset(known[name], name)

@@ -13,7 +13,7 @@ from unittest.mock import DEFAULT, patch
 
 import pytest
 import torch
-from lightning.pytorch.strategies import ModelParallelStrategy
+from lightning.pytorch.strategies import ModelParallelStrategy, StrategyRegistry
 
 import lightning_slowmo
 from benchmarks.compute.sync_cost import passes
@@ -48,7 +48,7 @@ from lightning_slowmo.strategies.sharded import _supports_shards
 from tests.harness import busy
 from tests.preloaded import python
 
-QUICK = ("quantized", "slowmo", "iso_loco", "lean", "qprsgd", "sparse_loco", "apmsqueeze")
+QUICK = ("quantized", "quantized_2bit", "slowmo", "iso_loco", "lean", "qprsgd", "sparse_loco", "apmsqueeze")
 """What CI counts; `make test-long` counts all."""
 
 COMMAND = ["--params", "25.6M", "--step-ms", "170", "--workers", "32", "--bandwidth", "1gbit"]
@@ -76,7 +76,7 @@ def test_shards_divide_the_state_but_not_the_bytes_and_limit_the_presets(capsys)
     assert sharded["predicted"]["lean"]["kept"] == pytest.approx(whole["predicted"]["lean"]["kept"] / 8)
     assert sharded["predicted"]["lean"]["sent"] == pytest.approx(whole["predicted"]["lean"]["sent"])
     presets = {name for name in PRESETS if _supports_shards(PRESETS[name])}
-    assert set(sharded["predicted"]) == {"ddp", "quantized", *presets}
+    assert set(sharded["predicted"]) == {"ddp", "quantized", "quantized_2bit", *presets}
 
 
 def count_control_messages(workers: Workers) -> list[int]:
@@ -163,7 +163,7 @@ def test_the_plan_mentions_memory_only_if_it_is_large(capsys):
     main([*COMMAND, "--params", "7B", "--algorithm", "DiLoCo(24, overlap=1)"])
     printed = capsys.readouterr().out
     assert "lean keeps 79 GB" in printed
-    assert [line.split()[-1] for line in printed.splitlines()[1:5]] == ["140", "146", "213", "272"]  # the peaks
+    assert [line.split()[-1] for line in printed.splitlines()[1:6]] == ["140", "146", "146", "213", "272"]  # the peaks
     assert "DiLoCo(24, overlap=1)" in printed
 
 
@@ -204,6 +204,7 @@ def test_the_table_has_the_passes_of_the_plain_kernels(name):
         ("Lean(12)", "lean"),
         ("SlowMo(Gossip(), 24)", "slowmo_sgp"),
         ("Quantized(8)", "quantized"),
+        ("Quantized(2, seed=1)", "quantized_2bit"),
         ("QPRSGD(3)", "qprsgd"),
         ("LocalSGD(2)", "local_sgd"),
     ],
@@ -252,11 +253,11 @@ def test_the_command_needs_no_torch_and_leaves_the_exports_available():
     subprocess.run([sys.executable, "-c", f"{code}; from lightning_slowmo import SlowMo", *COMMAND], check=True)
 
 
-def test_the_command_prints_four_rows(capsys):
+def test_the_command_prints_five_rows(capsys):
     main(COMMAND)
     printed = capsys.readouterr().out
-    names = [line.split()[0] for line in printed.splitlines()[1:5]]
-    assert names == ["ddp", "quantized", "slowmo", "lean"]
+    names = [line.split()[0] for line in printed.splitlines()[1:6]]
+    assert names == ["ddp", "quantized", "quantized_2bit", "slowmo", "lean"]
     assert "estimated for a GPU" in printed
     assert printed.endswith('\n    Trainer(strategy="lean")\n')
 
@@ -329,12 +330,30 @@ def lines_to_copy(capsys, arguments):
         ("--params 124e6 --step-ms 300 --workers 4 --bandwidth 10gbit", "quantized"),
         ("--params 1e6 --step-ms 50 --workers 4 --bandwidth 1gbit", "quantized"),
         ("--params 7e9 --step-ms 3000 --workers 2 --shards 8 --bandwidth 25gbit", "quantized_fsdp"),
-        ("--params 7e9 --step-ms 3000 --workers 2 --shards 8 --bandwidth 1gbit", "lean_fsdp"),
+        ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 1gbit", "quantized_2bit"),
+        ("--params 7e9 --step-ms 3000 --workers 2 --shards 8 --bandwidth 1gbit", "quantized_2bit_fsdp lean_fsdp"),
     ],
 )
 def test_common_setups_get_the_manuals_advice_without_any_setting(arguments, strategy, capsys):
-    assert strategy in planned(capsys, arguments)["recommendation"].lower()
-    assert lines_to_copy(capsys, arguments) == [f'Trainer(strategy="{strategy}")']
+    assert all(name in planned(capsys, arguments)["recommendation"].lower() for name in strategy.split())
+    assert lines_to_copy(capsys, arguments) == [f'Trainer(strategy="{name}")' for name in strategy.split()]
+    assert set(strategy.split()) <= StrategyRegistry.keys()
+
+
+@pytest.mark.parametrize(
+    ("two_bits", "lean", "name", "named"),
+    [
+        (0.81, 0.95, "quantized", False),
+        (0.81, 0.75, "lean", False),
+        (0.79, 0.75, "quantized_2bit", True),
+        (0.79, 0.7, "lean", True),
+    ],
+)
+def test_2_bits_are_advised_if_they_save_a_fifth_beside_a_faster_lean_with_its_memory(two_bits, lean, name, named):
+    steps = {"ddp": 5, "quantized": 1, "quantized_2bit": two_bits, "lean": lean}
+    found, text = advise({row: {"step": step, "peak": 97e9 if row == "lean" else 52e9} for row, step in steps.items()})
+    assert (found, "quantized_2bit" in text) == (name, named)
+    assert ("97 GB" in text and "52 GB" in text) == (named and name == "lean")
 
 
 SLOW_LINK = "--params 7e9 --step-ms 3000 --workers 2 --bandwidth 1gbit"
@@ -397,7 +416,8 @@ def test_a_model_too_large_for_one_gpu_is_advised_to_be_sharded(options, advised
 @pytest.mark.parametrize("link", ["1gbit", "25gbit", "50gbit", "400gbit"])
 def test_the_first_advice_for_a_model_too_large_for_one_gpu_is_that_for_eight_shards(link, capsys):
     arguments = f"--params 7e9 --step-ms 3000 --workers 2 --bandwidth {link}"
-    assert lines_to_copy(capsys, arguments)[:1] == lines_to_copy(capsys, f"{arguments} --shards 8")
+    sharded = lines_to_copy(capsys, f"{arguments} --shards 8")
+    assert lines_to_copy(capsys, arguments)[: len(sharded)] == sharded
 
 
 def test_eight_shards_are_not_advised_for_a_model_that_they_cannot_hold(capsys):

@@ -4,7 +4,7 @@
 
 Gradients are float32, in the buckets that DDP has from its second step on. Launches and memory traffic are counted on
 the emulated GPU: a kernel reads each input and writes each output once, and no cache helps. NCCL's kernels and DDP's
-copies are left out. Python's time is measured with spans of 64 elements on the CPU, where a Triton launch ends before
+copies are left out. Python's time is measured with the smallest spans on the CPU, where a Triton launch ends before
 the call of the driver.
 """
 
@@ -43,7 +43,7 @@ from lightning_slowmo.quantized.spans import cut
 LAYOUTS = {"1×4": (1, 4), "4×8": (8, 4)}
 """For nodes × GPUs: the processes of a worker, and the workers."""
 
-KINDS = "plain", "triton", "triton, error feedback"
+KINDS = "plain", "triton", "triton, error feedback", "triton, 2 bits"
 
 OVERWRITING = {aten.copy_, aten._foreach_copy_, aten.random_, aten.new_zeros, aten.zero_}
 """The operators that do not read their first argument."""
@@ -105,7 +105,7 @@ class EchoingPeers:
 
 def all_reduce_with(kind: str, parameters: Sequence[Tensor]) -> Any:
     """Return the all-reduce with one of the :data:`KINDS` of kernels."""
-    config = Quantized(error_feedback=kind.endswith("error feedback"))
+    config = Quantized(2 if kind.endswith("2 bits") else None, error_feedback=kind.endswith("error feedback"))
     with patch.dict(os.environ, {SWITCH: "plain"}):
         all_reduce = QuantizedAllReduce(config, parameters)
     if kind.startswith("triton"):
@@ -116,7 +116,7 @@ def all_reduce_with(kind: str, parameters: Sequence[Tensor]) -> Any:
 def warmed_up_step(
     all_reduce: Any, pieces: list[list[Span]], peers: list[EchoingPeers], device: torch.device
 ) -> Callable[[], None]:
-    bucket = torch.ones(max(spans[-1].start + spans[-1].length for spans in pieces), device=device)
+    bucket = torch.ones(max(span.end for spans in pieces for span in spans), device=device)
     residuals: dict[Any, Any] = {}
 
     def step() -> None:
@@ -136,7 +136,8 @@ def pieces_of(name: str, kind: str) -> tuple[Any, list[list[Span]]]:
     parameters = [*model.to(CARD).parameters()][::-1]
     all_reduce, pieces = all_reduce_with(kind, parameters), []
     for members in dist._compute_bucket_assignment_by_size(shapes, [int(bucket_cap_mb(model) * 2**20)])[0]:
-        pieces += cut(all_reduce.spans(parameters[i] for i in members), piece_numel(parameters))
+        for part in all_reduce.by_bits(all_reduce.spans(parameters[i] for i in members)):
+            pieces += cut(part, piece_numel(parameters))
     return all_reduce, pieces
 
 
@@ -153,17 +154,25 @@ def count(name: str, layout: str, kind: str) -> tuple[dict[str, float], list[lis
     return {"launches": meter.totals["launches"], "collectives": collectives, "bytes_per_parameter": traffic}, pieces
 
 
-def python_seconds(pieces: list[list[Span]], layout: str, kinds: Sequence[str]) -> dict[str, float]:
-    """Return the least CPU time of a step for each kind of kernels. The kinds take turns."""
-    tiny = [[Span(0, GROUP, None if span.group is None else 0) for span in spans] for spans in pieces]
-    peers, cpu, least = [*map(EchoingPeers, LAYOUTS[layout])], torch.device("cpu"), dict.fromkeys(kinds, torch.inf)
+def python_seconds(pieces: dict[str, list[list[Span]]], layout: str) -> dict[str, float]:
+    """Return the least CPU time of a step for each kind of kernels, given its pieces. The kinds take turns."""
+    peers, cpu, least = [*map(EchoingPeers, LAYOUTS[layout])], torch.device("cpu"), dict.fromkeys(pieces, torch.inf)
     with compiling_for("sm_90"):
-        steps = {kind: warmed_up_step(all_reduce_with(kind, [torch.empty(8, 8)]), tiny, peers, cpu) for kind in kinds}
-        for _, kind in product(range(ROUNDS), kinds):
+        steps = {}
+        for kind, own in pieces.items():
+            tiny = [[*map(smallest_like, spans)] for spans in own]
+            steps[kind] = warmed_up_step(all_reduce_with(kind, [torch.empty(GROUP, GROUP)]), tiny, peers, cpu)
+        for _, kind in product(range(ROUNDS), pieces):
             start = time.thread_time()
             steps[kind]()
             least[kind] = min(least[kind], time.thread_time() - start)
     return least
+
+
+def smallest_like(span: Span) -> Span:
+    """Return the smallest span of the same kind: a tile, an edge of one column, a group, or 64 exact elements."""
+    width = GROUP if span.is_tiled else min(span.width, 1)
+    return Span(0, GROUP * (width or 1), None if span.group is None else 0, width, width)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -177,10 +186,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
         ["model", "GPUs", "kernels"], ["launches", "collectives", "bytes per parameter", "Python ms"]
     ) as print_row:
         for name, layout in product(given.models, LAYOUTS):
-            counts = {}
+            counts, pieces = {}, {}
             for kind in KINDS:
-                counts[kind], pieces = count(name, layout, kind)
-            for kind, seconds in python_seconds(pieces, layout, KINDS).items():
+                counts[kind], pieces[kind] = count(name, layout, kind)
+            for kind, seconds in python_seconds(pieces, layout).items():
                 append_row(
                     given.out,
                     {"model": name, "gpus": layout, "kernels": kind, **counts[kind], "python_seconds": seconds},

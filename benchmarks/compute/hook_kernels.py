@@ -2,9 +2,9 @@
 
     python -m benchmarks.compute.hook_kernels [--baseline COMMIT]
 
-One of two workers all-reduces ten million parameters in 4 bits, on one thread and in the pieces that the hook uses. It
-gets its own messages back. A round is a new process, which takes each kernel's shortest time in several steps. The
-table has the medians over the rounds, in nanoseconds per parameter. The machine must be idle.
+One of two workers all-reduces ten million parameters, on one thread and in the pieces that the hook uses. It gets its
+own messages back. A round is a new process, which takes each kernel's shortest time in several steps. The table has the
+medians over the rounds, in nanoseconds per parameter. The machine must be idle.
 """
 
 from __future__ import annotations
@@ -28,18 +28,17 @@ from benchmarks.printed_table import printed_table
 from benchmarks.result_rows import add_out_argument, append_row, grouped
 from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
-from lightning_slowmo.quantized.bucket_all_reduce import piece_numel
+from lightning_slowmo.quantized.bucket_all_reduce import cut, piece_numel  # where a baseline has both too
 from lightning_slowmo.quantized.kernels.piece import Placement
-from lightning_slowmo.quantized.spans import cut
 
 ROOT = Path(__file__).parents[2]
-MATRICES, SHAPE, STEPS = 10, (1000, 1024), 9
+MATRICES, SHAPE, STEPS = 10, (1024, 1024), 9
 KERNELS = "draw", "encode", "average", "decode"
 
 
-def nanoseconds(error_feedback: bool) -> dict[str, float]:
+def nanoseconds(error_feedback: bool, bits: int) -> dict[str, float]:
     """Return each kernel's least CPU time per parameter in a step, and the time of a copy."""
-    config = Quantized(error_feedback=True) if error_feedback else Quantized()  # a baseline may lack the option
+    config = Quantized(bits, error_feedback=error_feedback)
     parameters, cpu = [torch.empty(SHAPE) for _ in range(MATRICES)], torch.device("cpu")
     all_reduce, gradients = QuantizedAllReduce(config, parameters), torch.randn(MATRICES * SHAPE[0] * SHAPE[1])
     kind, bucket = all_reduce._fused[torch.float32], gradients.clone()
@@ -66,9 +65,9 @@ def nanoseconds(error_feedback: bool) -> dict[str, float]:
     return {name: min(each) / len(bucket) for name, each in times.items()}
 
 
-def in_new_process(library: Path, error_feedback: bool) -> dict[str, float]:
+def in_new_process(library: Path, error_feedback: bool, bits: int) -> dict[str, float]:
     """Return :func:`nanoseconds` for the package in a folder."""
-    code = f"import json, {__spec__.name} as benchmark; print(json.dumps(benchmark.nanoseconds({error_feedback})))"
+    code = f"import json, {__spec__.name} as own; print(json.dumps(own.nanoseconds({error_feedback}, {bits})))"
     environment = os.environ | {"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
     return json.loads(subprocess.check_output([sys.executable, "-c", code], cwd=library, env=environment, timeout=900))
 
@@ -81,13 +80,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
     add_out_argument(parser, "hook_kernels")
     given, rows = parser.parse_args(arguments), []
     with TemporaryDirectory() as folder:
-        kinds = {"stochastic": (ROOT, False), "error feedback": (ROOT, True)}
+        kinds = {"4 bits": (ROOT, False, 4), "8 bits with error feedback": (ROOT, True, 8), "2 bits": (ROOT, False, 2)}
         if given.baseline:
             archive = subprocess.check_output(
                 ["git", "archive", given.baseline, "lightning_slowmo"], cwd=ROOT, timeout=60
             )
             subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True, timeout=60)
-            kinds[f"stochastic, at {given.baseline}"] = Path(folder), False
+            kinds |= {f"{name}, at {given.baseline}": (Path(folder), *kinds[name][1:]) for name in [*kinds][:2]}
         for name in tqdm([*kinds] * given.rounds, unit="run", dynamic_ncols=True):
             found = in_new_process(*kinds[name])
             rows.append(append_row(given.out, {"rounding": name, **found, "total": sum(map(found.get, KERNELS))}))

@@ -18,7 +18,7 @@ from recipes.report.plots import STYLE
 ADVICE = {
     "quantized": "**try first**: Ethernet within a site, such as 10 Gbit/s",
     "slowmo": "to use the SlowMo paper's method",
-    "lean": "the slowest links: 1 Gbit/s or less, or between sites",
+    "lean": "the slowest links, as between sites",
     "Lean(overlap=0)": "`lean`'s setting for pretrained models",
     "ddp": "fast links, such as 100 Gbit/s",
     "ddp_fp16": "",

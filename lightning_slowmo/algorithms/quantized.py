@@ -17,8 +17,8 @@ from lightning_slowmo.communication.buckets import local_tensor, wait_for
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.costs.model import EXCHANGES, HIDDEN
 from lightning_slowmo.quantized.advice import warn_if_mostly_vectors, warn_of_four_bits
-from lightning_slowmo.quantized.all_reduce import PASSES_PER_STEP, QuantizedAllReduce, ResidualStore
-from lightning_slowmo.quantized.precision import classify, describe, is_elementwise
+from lightning_slowmo.quantized.all_reduce import PASSES_PER_STEP, QuantizedAllReduce, ResidualStore, mean_bits
+from lightning_slowmo.quantized.precision import check_optimizers, classify, describe, is_elementwise
 from lightning_slowmo.quantized.settings import QuantizedSettings
 from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.runtime.model_tensors import embedding_tables
@@ -26,7 +26,7 @@ from lightning_slowmo.runtime.model_tensors import embedding_tables
 
 @dataclass(frozen=True)
 class Quantized(QuantizedSettings):
-    """Average the gradients at every step with a reduce-scatter and an all-gather of 4 or 8 bits.
+    """Average the gradients at every step with a reduce-scatter and an all-gather of 2, 4 or 8 bits.
 
     With the gradient ``g_i`` of each of n workers, all ranks get the same bits of ``Q(mean_i Q(g_i))``. ``Q`` rounds
     each group of 64 elements of a matrix stochastically, to levels that reach the group's largest magnitude. It is
@@ -40,11 +40,16 @@ class Quantized(QuantizedSettings):
     ``C`` clamps a residual to the gap between the two highest levels of the group to which it is added. It drops one
     that is over twice that gap, as after a spike, and one whose gradient is exactly zero, as for a pruned weight.
 
+    With 2 bits, ``Q`` scales the rows and columns of each whole tile of 64 × 64 elements, rotates its columns at
+    random, and rounds them to four levels. Edges and thin matrices keep 4 bits, and embedding tables that no dense
+    layer shares keep 8. Rows and columns of zeros stay zero, but single zeros do not. There is no error feedback, so an
+    optimizer that is not known to be elementwise is refused, unless ``error_feedback`` is False.
+
     Processes run this as a communication hook of DDP: see :class:`~lightning_slowmo.QuantizedStrategy`. This
     configuration is for simulated workers, which compute the same bits.
 
     Args:
-        bits: the bits per element, 4 or 8. None is 4 under SGD, Adam and the other optimizers that are known to be
+        bits: the bits per element: 2, 4 or 8. None is 4 under SGD, Adam and the other optimizers that are known to be
             elementwise, with 8 for embedding tables that no dense layer shares, and 8 under any other optimizer.
         seed: the seed of the rounding, which is independent between workers, steps and the two phases.
         error_feedback: whether to use error feedback instead of stochastic rounding. None uses it unless the optimizer
@@ -52,8 +57,8 @@ class Quantized(QuantizedSettings):
             that a resume is bit-exact.
 
     References:
-        Alistarh et al. 2017 (arXiv 1610.02132) for stochastic rounding, and Tang et al. 2019 (arXiv 1905.05957) for
-        error feedback in both phases.
+        Alistarh et al. 2017 (arXiv 1610.02132) for stochastic rounding, Tang et al. 2019 (arXiv 1905.05957) for error
+        feedback in both phases, and Vargaftik et al. 2022 (arXiv 2108.08842) for the rounding after a rotation.
     """
 
     def messages(self, workers: int) -> tuple[float, float]:
@@ -127,12 +132,14 @@ class _SimulatedHook(AveragedGradients):
 
     def _new_all_reduce(self, parameters: list[Tensor], optimizers: list[Optimizer]) -> QuantizedAllReduce:
         """Return an all-reduce with the precision for all of the model's optimizers, and log that."""
-        self._chosen_for, kinds = optimizers, classify(optimizers)
+        check_optimizers(self._config, kinds := classify(optimizers))
+        self._chosen_for = optimizers
         tables = embedding_tables(self.module) if self.module else set()
         all_reduce = QuantizedAllReduce(self._config, parameters, tables, is_elementwise(kinds))
         self._residuals.restart()
         if self.workers.rank == 0 and self.optimizer is optimizers[0]:
-            what, why = describe(self._config, kinds, bool(all_reduce.table_groups))
+            bits = mean_bits({all_reduce: parameters})
+            what, why = describe(self._config, kinds, bool(all_reduce.table_groups), bits)
             rank_zero_info(f"Quantized all-reduce in {what} on {self.workers.size} simulated workers, {why}")
             warn_if_mostly_vectors(parameters)
             warn_of_four_bits(self._config.bits, kinds)

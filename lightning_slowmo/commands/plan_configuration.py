@@ -94,6 +94,9 @@ def most_like(algorithm: Any) -> str:
     def kind(each: Any) -> tuple[type, ...]:
         return type(each), type(getattr(each, "base", None)), type(getattr(each, "compressor", None))
 
+    if isinstance(algorithm, Quantized):
+        return "quantized_2bit" if algorithm.bits == 2 else "quantized"
+
     def likeness(name: str) -> tuple[bool, ...]:
         return SIMULATED[name] == algorithm, *map(operator.is_, kind(SIMULATED[name]), kind(algorithm))
 

@@ -31,6 +31,7 @@ ROWS = {
     "ddp": (1, "all-reduce", 4.0, 0.0),
     "allreduce": (1, "all-reduce", 4.0, 0.0),
     "quantized": (1, "two-shot", 0.531, 0.0),
+    "quantized_2bit": (1, "two-shot", 0.297, 0.0),
     "local_sgd": (12, "all-reduce", 4.0, 0.0),
     "slowmo": (12, "all-reduce", 4.0, 2.0),
     "bmuf": (50, "all-reduce", 4.0, 2.0),
@@ -66,6 +67,7 @@ KEPT = {name: row[3] for name, row in ROWS.items()}
 COMPUTATION = {
     "allreduce": (2.2, 5, 11),
     "quantized": (5.1, 10, 96),
+    "quantized_2bit": (5.1, 11, 204),
     "local_sgd": (8.8, 9, 11),
     "lean": (8.0, 25, 91),
     "lean_auto": (8.7, 28, 89),
@@ -94,7 +96,10 @@ COMPUTATION = {
 }
 """Per preset, from ``benchmarks.compute.sync_cost``: the ms of a sync regardless of its size; the ns per parameter and
 period on one core of a 2 GHz Xeon, with the fused kernels; and how often the plain kernels pass over the model in
-a period. The row of ``quantized`` is that of simulated workers, which have neither DDP nor its buckets."""
+a period. The rows of ``quantized`` are those of simulated workers, which have no buckets."""
+
+HOOKS = "quantized", "quantized_2bit"
+"""The rows of the quantized all-reduce. On a GPU, both have about the same launches and memory traffic."""
 
 GPU_BYTES_PER_SECOND = 1e12
 """The memory bandwidth for which a GPU's cost is estimated."""
@@ -136,6 +141,7 @@ PEAK = {"ddp": 5.0, "quantized": 5.2, "slowmo": 7.6, "lean": 9.7}
 HIDDEN = {
     "ddp": 0.6,
     "quantized": 0.55,
+    "quantized_2bit": 0.55,
     "lean": 2.0,
     "lean_auto": 2.0,
     "osgp": 1.0,
@@ -145,7 +151,7 @@ HIDDEN = {
 }
 """Steps of computation that overlap with communication; for DDP and its hook, the backward pass's part of a step."""
 
-IN_BACKGROUND = [name for name in HIDDEN if name not in ("ddp", "quantized")]
+IN_BACKGROUND = [name for name in HIDDEN if name not in ("ddp", *HOOKS)]
 """The presets whose messages a background thread sends over gloo, also where the others use NCCL."""
 
 PARTS = {"lean": 12}
@@ -193,13 +199,14 @@ def costs_on(
         name: Cost(ms / 1e3, ns / 1e9 if device == "cpu" else 4 * passes / GPU_BYTES_PER_SECOND)
         for name, (ms, ns, passes) in COMPUTATION.items()
     }
-    return {"ddp": costs["allreduce"], **costs, "quantized": _hook_cost(device, params, sharded, step)}
+    hooks = {name: _hook_cost(name, device, params, sharded, step) for name in HOOKS}
+    return {"ddp": costs["allreduce"], **costs, **hooks}
 
 
 def _hook_cost(
-    device: Literal["cpu", "gpu"], params: float, sharded: bool, step: float, kernels: float | None = None
+    name: str, device: Literal["cpu", "gpu"], params: float, sharded: bool, step: float, kernels: float | None = None
 ) -> Cost:
-    """Return the cost of ``quantized``; on a CPU optionally with its ``kernels``' measured seconds per parameter."""
+    """Return the cost of one of :data:`HOOKS`; on a CPU optionally with its ``kernels``' seconds per parameter."""
     per_sync, buckets = COMPUTATION["allreduce"][0] / 1e3, hook_buckets(params, device)
     if device == "gpu":
         launches, collectives, traffic = _HOOK_ON_GPU["shards" if sharded else "nodes"]
@@ -207,7 +214,8 @@ def _hook_cost(
         return Cost(per_sync + per_bucket * buckets, (_BUCKET_COPIES + traffic) / GPU_BYTES_PER_SECOND)
     (per_bucket, rest, share), expected = _HOOK_ON_CPU, COMPUTATION["quantized"][1] / 1e9
     scale = min(1.0, share * step / ((rest + expected) * params))
-    return Cost(per_sync + per_bucket * buckets, scale * rest + (scale * expected if kernels is None else kernels))
+    kernels = scale * COMPUTATION[name][1] / 1e9 if kernels is None else kernels
+    return Cost(per_sync + per_bucket * buckets, scale * rest + kernels)
 
 
 def hidden_by_ddp(params: float) -> float:
@@ -328,7 +336,7 @@ def plan(
             between = sync_interval(every, hidden)
         sent = (counted or {}).get(name, payloads * payload * params / every)
         computing = step + cost.per_step(params, every, between)
-        hook = _hook_arguments(params, sent, workers, node_bandwidth) if name == "quantized" else {}
+        hook = _hook_arguments(params, sent, workers, node_bandwidth) if name in HOOKS else {}
         estimate = seconds(computing, sent, messages, between, hidden, *link, every / between, streamed, **hook)
         rows[name] = {"step": estimate, "sent": sent}
     return dict(sorted(rows.items(), key=lambda row: row[1]["step"]))

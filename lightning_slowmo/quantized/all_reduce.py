@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import Protocol
 
@@ -132,12 +132,8 @@ class QuantizedAllReduce:
             parts[of_exact if span.group is None else self._quantizer_of(span).bits].append(span)
         return [part for part in parts.values() if part]
 
-    def bits_of(self, parameters: Iterable[Tensor]) -> float:
-        """Return the bits of some parameters' gradients in messages, with their scales, and 32 for an exact element."""
-        return sum(
-            span.length * (32 if span.group is None else 8 * self._quantizer_of(span).record_bytes / GROUP)
-            for span in self.spans(parameters)
-        )
+    def _bits_of(self, span: Span) -> float:
+        return 32 if span.group is None else 8 * self._quantizer_of(span).record_bytes / GROUP
 
     def _quantizer_of(self, span: Span) -> GroupQuantizer:
         bits = self.precision.table_bits if self._in_table(span.group) else self._group_bits
@@ -235,6 +231,12 @@ class QuantizedAllReduce:
             quantizer = self._quantizer_of(next((span for span in spans if span.group is not None), spans[0]))
             self._pieces[key] = self._fused.get(dtype, Piece)(spans, dtype, place, quantizer)
         return self._pieces[key]
+
+
+def mean_bits(parameters: Mapping[QuantizedAllReduce, Sequence[Tensor]]) -> float:
+    """Return the bits per element of some all-reduces' parameters, with the scales, and 32 for an exact element."""
+    spans = [(each._bits_of(span), span.length) for each, own in parameters.items() for span in each.spans(own)]
+    return sum(bits * length for bits, length in spans) / max(1, sum(length for _, length in spans))
 
 
 def _fill_with_words(row: Tensor, generator: torch.Generator) -> None:

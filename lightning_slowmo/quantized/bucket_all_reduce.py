@@ -18,7 +18,7 @@ from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.checksums import _digest
 from lightning_slowmo.communication.process_groups import SyncError, this_machine
 from lightning_slowmo.quantized.advice import warn_of_four_bits
-from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce, ResidualStore
+from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce, ResidualStore, mean_bits
 from lightning_slowmo.quantized.hook_transport import ThreadedTransport, Transport
 from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Span
 from lightning_slowmo.quantized.precision import describe, is_elementwise
@@ -140,7 +140,8 @@ def log_first_line(
         rank_zero_info("Quantized all-reduce on 1 worker: no gradient is sent or rounded")
         return
     each = " or ".join(map(str, sorted(set(sizes))))
-    what, why = describe(config, kinds, any(all_reduce._all_reduce.table_groups for all_reduce in all_reduces))
+    parameters = {all_reduce._all_reduce: all_reduce._parameters for all_reduce in all_reduces}
+    what, why = describe(config, kinds, any(each.table_groups for each in parameters), mean_bits(parameters))
     kernels = sorted({name for all_reduce in all_reduces for name in all_reduce.kernels})
     rank_zero_info(
         f"Quantized all-reduce in {what} on {len(sizes)} workers of {each} "

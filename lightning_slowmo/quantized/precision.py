@@ -3,6 +3,7 @@
 Muon, SOAP and their kin raise a gradient's weak directions to the size of its strong ones, and with them the rounding
 errors, which lie in all directions. No trial step reveals that, since some start to precondition only after many steps.
 So 4 bits are for a list of optimizers that scale each element, and every other one gets 8 bits with error feedback.
+Two bits are taken only at the user's wish, and have no error feedback.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from lightning_slowmo.communication.process_groups import TIMEOUT
 from lightning_slowmo.communication.store import BoundedStore
+from lightning_slowmo.quantized.kernels.tiles import TILE_BITS
 from lightning_slowmo.quantized.settings import QuantizedSettings
 from lightning_slowmo.runtime.wrapped_optimizers import members, with_members
 
@@ -60,8 +62,20 @@ def choose_precision(config: QuantizedSettings, elementwise: bool) -> Precision:
         >>> choose_precision(Quantized(bits=4), elementwise=False)
         Precision(bits=4, table_bits=4, error_feedback=True)
     """
+    if config.bits == TILE_BITS:
+        return Precision(TILE_BITS, 8, False)
     error_feedback = not elementwise if config.error_feedback is None else config.error_feedback
     return Precision(config.bits or (4 if elementwise else 8), config.bits or 8, error_feedback)
+
+
+def check_optimizers(config: QuantizedSettings, kinds: Mapping[str, bool]) -> None:
+    """Raise a ValueError if 2 bits meet an optimizer that is not known to be elementwise, unless the user allows it."""
+    unknown = [name for name, known in kinds.items() if not known]
+    if unknown and config.bits == TILE_BITS and config.error_feedback is None:
+        raise ValueError(
+            f"{unknown[0]} is not known to be elementwise, and an optimizer that orthogonalizes or preconditions "
+            "matrices magnifies the errors of bits=2: pass bits=8, or error_feedback=False to keep 2 bits."
+        )
 
 
 def classify(optimizers: Iterable[Any]) -> dict[str, bool]:
@@ -91,11 +105,15 @@ def leaves_choice(config: QuantizedSettings) -> bool:
     return config.bits is None or config.error_feedback is None
 
 
-def describe(config: QuantizedSettings, kinds: Mapping[str, bool], tables_differ: bool) -> tuple[str, str]:
+def describe(
+    config: QuantizedSettings, kinds: Mapping[str, bool], tables_differ: bool, mean_bits: float
+) -> tuple[str, str]:
     """Return the precision in words, and the reason for it."""
     bits, table_bits, error_feedback = choose_precision(config, is_elementwise(kinds))
     what = f"{bits} bits{' with error feedback' if error_feedback else ''}"
-    if tables_differ:
+    if bits == TILE_BITS:
+        what += f" ({mean_bits:.2f} per element with scales, edges, vectors and tables)"
+    elif tables_differ:
         what += f" ({table_bits} for embedding tables)"
     given = [f"{name}={value}" for name in ("bits", "error_feedback") if (value := getattr(config, name)) is not None]
     reasons = [f"the settings have {' and '.join(given)}"] if given else []

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from lightning_slowmo.quantized.precision import OptimizerWatch, leaves_choice
+from lightning_slowmo.quantized.precision import OptimizerWatch, check_optimizers, leaves_choice
 from lightning_slowmo.quantized.settings import QuantizedSettings
 from lightning_slowmo.runtime.settings import resumed, stored
 
@@ -44,6 +44,7 @@ class ResumableHook(ABC):
         if self._optimizers.due:
             if self._rounds and leaves_choice(self._config):
                 self._optimizers.look(optimizers, self._maximum, self._ranks)
+                check_optimizers(self._config, self._optimizers.kinds)
             else:
                 self._optimizers.close()
             self._optimizers.due = False

@@ -22,3 +22,5 @@ class QuantizedSettings(Algorithm):
         check("bits", self.bits, isinstance(self.bits, int | None) and self.bits in (2, 4, 8, None), "2, 4 or 8")
         check_integer("seed", self.seed, 0)
         check("error_feedback", self.error_feedback, isinstance(self.error_feedback, bool | None), "True or False")
+        if self.bits == 2 and self.error_feedback:
+            raise ValueError("With bits=2 there is no error feedback: pass error_feedback=False, or take 4 or 8 bits.")

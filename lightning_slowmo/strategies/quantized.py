@@ -245,13 +245,13 @@ class _QuantizedFit(EqualModels, typed_bases.Strategy):
 
 
 class QuantizedMixin(_HookedDDP, _QuantizedFit, typed_bases.DDPStrategy):
-    """DDP with an all-reduce of 4 or 8 bits, which overlaps with the backward pass; see :class:`Quantized`.
+    """DDP with an all-reduce of 2 to 8 bits, which overlaps with the backward pass; see :class:`Quantized`.
 
     On several nodes, the processes of each node first reduce exactly among themselves. Everything but the all-reduce is
     DDP's. So are the checkpoints, which also store the settings.
 
     Args:
-        bits: the bits per element, 4 or 8. With None, here and for ``error_feedback``, the optimizer decides, as
+        bits: the bits per element: 2, 4 or 8. With None, here and for ``error_feedback``, the optimizer decides, as
             :class:`Quantized` describes. In a resumed run, None is the saved value, also for ``seed``.
         seed: the seed of the rounding.
         node: a name or number that the processes behind one slow link share: a site's, or the machine's if each GPU has
@@ -398,13 +398,13 @@ class _SavedPasses(EqualModelsInALoop, lightning.fabric.strategies.Strategy):
 
 
 class QuantizedFabricStrategy(_HookedDDP, _SavedPasses, lightning.fabric.strategies.DDPStrategy):
-    """Fabric's DDP with an all-reduce of 4 or 8 bits, as :class:`QuantizedStrategy` is for the Trainer.
+    """Fabric's DDP with an all-reduce of 2 to 8 bits, as :class:`QuantizedStrategy` is for the Trainer.
 
     ``fabric.save`` adds the settings and each model's number of backward passes to a state with an optimizer, so that a
     resume rounds as the uninterrupted run does.
 
     Args:
-        bits: the bits per element, 4 or 8. With None, here and for ``error_feedback``, the optimizer decides, as
+        bits: the bits per element: 2, 4 or 8. With None, here and for ``error_feedback``, the optimizer decides, as
             :class:`Quantized` describes. In a resumed run, None is the saved value, also for ``seed``.
         seed: the seed of the rounding.
         node: a name or number that the processes behind one slow link share: a site's, or the machine's if each GPU has

@@ -86,13 +86,13 @@ class _HookedShards(WorkerMesh):
 class QuantizedShardedMixin(
     _HookedShards, _QuantizedFit, LoadsAfterSetup, StreamsCheckpoints, StartupHooks, typed_bases.ModelParallelStrategy
 ):
-    """Hybrid sharding with an all-reduce of 4 or 8 bits between the workers, which overlaps with the backward pass.
+    """Hybrid sharding with an all-reduce of 2 to 8 bits between the workers, which overlaps with the backward pass.
 
     Write the LightningModule as for Lightning's ``ModelParallelStrategy``: its ``configure_model`` shards it over
     ``self.device_mesh``, which has the processes of this worker alone. The checkpoints are that strategy's, too.
 
     Args:
-        bits: the bits per element, 4 or 8. With None, here and for ``error_feedback``, the optimizer decides, as
+        bits: the bits per element: 2, 4 or 8. With None, here and for ``error_feedback``, the optimizer decides, as
             :class:`Quantized` describes. In a resumed run, None is the saved value, also for ``seed``.
         seed: the seed of the rounding.
         workers: the number of replicas; None for one on each machine. Each has consecutive ranks.
@@ -220,12 +220,12 @@ class QuantizedModelParallelStrategy(QuantizedShardedMixin, strategies.ModelPara
 class QuantizedModelParallelFabricStrategy(
     _HookedShards, _SavedPasses, lightning.fabric.strategies.ModelParallelStrategy
 ):
-    """Fabric's hybrid sharding with an all-reduce of 4 or 8 bits.
+    """Fabric's hybrid sharding with an all-reduce of 2 to 8 bits.
 
     Args:
         parallelize_fn: a function that gets a model and this worker's device mesh, and returns the sharded model.
             Without one, shard the model over ``fabric.strategy.device_mesh`` before ``fabric.setup``.
-        bits: the bits per element, 4 or 8. With None, here and for ``error_feedback``, the optimizer decides, as
+        bits: the bits per element: 2, 4 or 8. With None, here and for ``error_feedback``, the optimizer decides, as
             :class:`Quantized` describes. In a resumed run, None is the saved value, also for ``seed``.
         seed: the seed of the rounding.
         workers: as for :class:`QuantizedModelParallelStrategy`.

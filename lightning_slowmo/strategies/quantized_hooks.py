@@ -45,7 +45,7 @@ def register_quantized_hook(
     node: Hashable = None,
     error_feedback: bool | None = None,
 ) -> QuantizedHook:
-    """Collective: let DDP all-reduce its gradients in 4 or 8 bits, and return the hook's state.
+    """Collective: let DDP all-reduce its gradients in 2 to 8 bits, and return the hook's state.
 
     DDP can be given ``init_sync=False``: this compares the models, and copies what differs from the first rank. The
     hook finds the model's optimizers in the first backward pass, and chooses its precision for them.
@@ -54,7 +54,7 @@ def register_quantized_hook(
         model: the DDP model, on a CPU or a CUDA GPU, or a wrapper of it from ``torch.compile``, Accelerate, Fabric or
             Ray Train. Small buckets let more of the all-reduce overlap with the backward pass: give DDP a
             ``bucket_cap_mb`` of about a thirtieth of the gradients, between 0.5 and 16.
-        bits: the bits per element, 4 or 8. With None, here and for ``error_feedback``, the optimizer decides, as
+        bits: the bits per element: 2, 4 or 8. With None, here and for ``error_feedback``, the optimizer decides, as
             :class:`Quantized` describes. In a resumed run, None is the saved value, also for ``seed``.
         seed: the seed of the rounding.
         node: a name or number that the processes behind one slow link share, such as a site's. By default it is the
@@ -122,7 +122,7 @@ def register_quantized_fsdp_hook(
     allow_divergence: bool = False,
     error_feedback: bool | None = None,
 ) -> QuantizedFSDPHook:
-    """Collective: all-reduce the gradients of an FSDP2 model between its replicas in 4 or 8 bits, during ``backward``.
+    """Collective: all-reduce the gradients of an FSDP2 model between its replicas in 2 to 8 bits, during ``backward``.
 
     All workers start from worker 0's weights, also from trained ones that are set before the first forward pass.
     Samples of the parameters are compared every 100 steps, and ``backward`` raises a SyncError if they have diverged.
@@ -133,7 +133,7 @@ def register_quantized_fsdp_hook(
         model: a model on a CPU or a CUDA GPU, sharded over a (workers, shards) mesh, or within each worker.
         mesh: needed only if the model is sharded within each worker: the mesh that hybrid sharding would use. A third
             dimension is for tensor parallelism, whose ranks get the same data.
-        bits: the bits per element, 4 or 8. With None, here and for ``error_feedback``, the optimizer decides, as
+        bits: the bits per element: 2, 4 or 8. With None, here and for ``error_feedback``, the optimizer decides, as
             :class:`Quantized` describes. In a resumed run, None is the saved value, also for ``seed``.
         seed: the seed of the rounding.
         allow_divergence: whether replicas may differ. They then keep weights that are set after this call, and a

@@ -10,7 +10,7 @@ from itertools import product
 from pkgutil import resolve_name
 from typing import Any
 
-from lightning_slowmo.presets import PRESETS, SHARDED_PRESETS, SIMULATED
+from lightning_slowmo.presets import PRESETS, QUANTIZED, SHARDED_PRESETS, SIMULATED
 
 LAUNCHERS = {"": "popen", "_spawn": "spawn", "_fork": "fork", "_notebook": "fork"}
 """Suffixes of the registered names, and the start method of each, as for ``ddp``."""
@@ -26,7 +26,8 @@ DDP_SUFFIXES: dict[str, dict[str, Any]] = {
 def register_with_trainer(registry: Any, module: str) -> None:
     """Register the names that a Trainer takes, for the classes that a module exports."""
     _register_like_ddp(registry, f"{module}:SlowMoStrategy", f"{module}:QuantizedStrategy")
-    _register(registry, "quantized_fsdp", f"{module}:QuantizedModelParallelStrategy")
+    for name, settings in QUANTIZED.items():
+        _register(registry, f"{name}_fsdp", f"{module}:QuantizedModelParallelStrategy", **settings)
     for name in SHARDED_PRESETS:
         _register(registry, f"{name}_fsdp", f"{module}:SlowMoModelParallelStrategy", algorithm=name)
     for name in SIMULATED:
@@ -36,14 +37,16 @@ def register_with_trainer(registry: Any, module: str) -> None:
 def register_with_fabric(registry: Any) -> None:
     """Register the names that Fabric takes."""
     _register_like_ddp(registry, "lightning_slowmo:SlowMoFabricStrategy", "lightning_slowmo:QuantizedFabricStrategy")
-    _register(registry, "quantized_fsdp", "lightning_slowmo:QuantizedModelParallelFabricStrategy")
+    for name, settings in QUANTIZED.items():
+        _register(registry, f"{name}_fsdp", "lightning_slowmo:QuantizedModelParallelFabricStrategy", **settings)
 
 
 def _register_like_ddp(registry: Any, of_presets: str, quantized: str) -> None:
     """Register each name with ``ddp``'s suffixes, and also with the prefix ``ddp_``, which some libraries expect."""
     for prefix, launcher, suffix in product(("", "ddp_"), LAUNCHERS, DDP_SUFFIXES):
         options = {"start_method": LAUNCHERS[launcher], **DDP_SUFFIXES[suffix]}
-        _register(registry, f"{prefix}quantized{launcher}{suffix}", quantized, **options)
+        for name, settings in QUANTIZED.items():
+            _register(registry, f"{prefix}{name}{launcher}{suffix}", quantized, **settings, **options)
         for name in PRESETS:
             _register(registry, f"{prefix}{name}{launcher}{suffix}", of_presets, algorithm=name, **options)
 

@@ -168,7 +168,6 @@ def test_the_tables_find_the_rows_that_the_accuracy_benchmark_appends(results, c
     [
         ("100 Gbit/s", "--workers 4 --bandwidth 100gbit"),
         ("such as 10 Gbit/s", "--workers 4 --bandwidth 10gbit"),
-        ("1 Gbit/s", "--workers 4 --bandwidth 1gbit"),
         ("between sites", "--workers 2 --bandwidth 100mbit --latency 30ms"),
     ],
 )
@@ -179,7 +178,7 @@ def test_the_readme_names_the_strategy_that_the_planner_recommends_for_resnet_50
 
 
 def test_the_readme_advises_no_other_link():
-    assert sorted(re.findall(r"\d+(?= Gbit/s| or \d)", " ".join(overview.ADVICE.values()))) == ["1", "10", "100"]
+    assert sorted(re.findall(r"\d+(?= Gbit/s| or \d)", " ".join(overview.ADVICE.values()))) == ["10", "100"]
 
 
 def test_the_planner_assumes_the_measured_peak_memory():

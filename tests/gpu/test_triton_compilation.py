@@ -120,8 +120,9 @@ def test_the_cache_is_the_processs_own_unless_the_user_names_one(monkeypatch, tm
         assert triton.knobs.cache.dir == str(tmp_path)
 
 
+@pytest.mark.parametrize("kind", ["triton", "triton, 2 bits"])
 @pytest.mark.parametrize(("layout", "launches", "traffic"), [("1×4", 100, 12), ("4×8", 160, 20)])
-def test_a_step_of_gpt2_takes_few_launches_and_passes_over_memory(layout, launches, traffic):
-    counts, pieces = count("gpt2", layout, "triton")
+def test_a_step_of_gpt2_takes_few_launches_and_passes_over_memory(layout, launches, traffic, kind):
+    counts, pieces = count("gpt2", layout, kind)
     assert 3 * len(pieces) < counts["launches"] <= launches
     assert 8 < counts["bytes_per_parameter"] <= traffic  # each gradient is read and written

@@ -157,6 +157,12 @@ FAULTS = {
         "self._hook.passes",
         "tests/test_end_to_end.py::test_a_resumed_fit_ends_with_the_weights_of_the_whole_one[quantized]",
     ),
+    "tiles_have_no_random_signs": Fault(
+        "lightning_slowmo/quantized/kernels/tiles.py",
+        "rows + 128 * (",
+        "rows + 0 * (",
+        "tests/quantized/kernels/test_tiles.py::test_the_error_of_the_mean_falls_as_one_over_the_number_of_roundings",
+    ),
     "quantized_pieces_restart_their_groups": Fault(
         "lightning_slowmo/quantized/spans.py",
         "else group + taken // GROUP",

@@ -14,7 +14,7 @@ from tests.strategies.hugging_face_fits import Network, needs_transformers, trai
 
 pytestmark = [pytest.mark.processes, needs_transformers]
 
-STEPS, SETTINGS = 7, {"slowmo": {"sync_every": 3}, "quantized": {}}
+STEPS, SETTINGS = 7, {"slowmo": {"sync_every": 3}, "quantized": {}, "quantized_2bit": {}}
 
 
 def train(folder, name, log_syncs):
@@ -52,6 +52,10 @@ def test_the_loggers_get_the_syncs_since_the_last_entry(name, counts):
     assert {step: logs["sync/count"] for step, logs in entries.items()} == counts
     assert sum(logs["sync/payload_bytes"] for logs in entries.values()) == found["report"].payload_bytes
     assert sum(logs["sync/bytes_sent"] for logs in entries.values()) == pytest.approx(found["report"].bytes_sent, 0.05)
+
+
+def test_two_bits_send_a_tile_and_the_bias():
+    assert ranks()[0]["quantized_2bit", True]["report"].bytes_sent == STEPS * 2 * (64 * 64 * 2.375 / 8 + 32 * 4)
 
 
 @pytest.mark.parametrize("name", SETTINGS)

@@ -66,7 +66,7 @@ def test_a_preset_can_replace_ddp_in_each_of_lightnings_names(loop, registry):
     for name in names:
         assert {name.replace("ddp", preset) for preset in SIMULATED} <= registry.keys()
         ddp = registry.get(name)
-        for preset in ("slowmo", "quantized"):
+        for preset in ("slowmo", "quantized", "quantized_2bit"):
             ours = loop(strategy=name.replace("ddp", preset), accelerator="cpu", devices=2).strategy
             assert ours.algorithm == SIMULATED[preset]
             assert (ours._start_method, ours._ddp_kwargs) == (ddp._start_method, ddp._ddp_kwargs), name

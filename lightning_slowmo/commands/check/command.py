@@ -24,7 +24,7 @@ from lightning_slowmo.commands.check.options import (
     make_parser,
 )
 from lightning_slowmo.commands.check.ranks import check_ranks
-from lightning_slowmo.commands.check.shortened import HOOK
+from lightning_slowmo.commands.check.shortened import HOOK, TILED_HOOK
 from lightning_slowmo.commands.check.syncs import check_syncs
 from lightning_slowmo.commands.check.teams import TEAM, form_teams, job_of_team
 from lightning_slowmo.communication.process_groups import ranks_by_worker
@@ -57,8 +57,8 @@ def check(options: argparse.Namespace, job: Job) -> None:
         job = job_of_team(job, teams[index], ranks)
         workers = connect(monitor, job, options.processes_per_worker, index)
     check_syncs(monitor, workers, options.presets)
-    if {HOOK, "quantized_fsdp"}.intersection(options.presets):
-        check_kernels(monitor)
+    if {HOOK, TILED_HOOK, "quantized_fsdp"}.intersection(options.presets):
+        check_kernels(monitor, tiled=TILED_HOOK in options.presets)
     check_fits(monitor, job, workers, options.presets, options.processes_per_worker, options.folder)
     _disconnect(monitor, workers)
     with monitor.step("the end", BUG):

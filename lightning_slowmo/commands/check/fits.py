@@ -35,7 +35,7 @@ from lightning_slowmo.commands.check.regression import (
     train_alone,
     train_simulated,
 )
-from lightning_slowmo.commands.check.shortened import _SHARDED_HOOK, HOOK, shortened
+from lightning_slowmo.commands.check.shortened import _SHARDED_HOOK, HOOK, TILED_HOOK, shortened
 from lightning_slowmo.commands.check.syncs import BETWEEN_PROCESSES, REPORT, judge
 from lightning_slowmo.communication.process_groups import ranks_by_worker
 from lightning_slowmo.communication.workers import Workers
@@ -145,7 +145,7 @@ class Fits:
 
     def _per_worker(self, name: str) -> int | Literal["all"]:
         """Return the processes that form a worker. The hook has no such setting: each of several nodes is one."""
-        if name == HOOK:
+        if name in (HOOK, TILED_HOOK):
             return "all" if self.nodes > 1 else 1
         return self.processes_per_worker
 
@@ -153,8 +153,9 @@ class Fits:
         """Return the strategy of a shortened preset, or that of a hook."""
         if name == _SHARDED_HOOK:
             return self._sharded_strategy(bits=4)
-        if name == HOOK:
-            return QuantizedStrategy(process_group_backend=self.job.backend, bucket_cap_mb=BUCKET_MB)
+        if name in (HOOK, TILED_HOOK):
+            bits = shortened(name).bits
+            return QuantizedStrategy(bits, process_group_backend=self.job.backend, bucket_cap_mb=BUCKET_MB)
         # Otherwise DDP within a worker would round the first step after a resume differently.
         options: dict[str, Any] = {"find_unused_parameters": True} if self.workers.node else {}
         options |= {"processes_per_worker": self.processes_per_worker, "process_group_backend": self.job.backend}
@@ -205,7 +206,7 @@ def check_fits(
         fits = Fits(monitor, job, workers, processes_per_worker)
         fits.check_against_ddp()
     for name in names:
-        overlaps = name == HOOK and job.backend == "nccl" and 1 < fits.nodes < job.size
+        overlaps = name in (HOOK, TILED_HOOK) and job.backend == "nccl" and 1 < fits.nodes < job.size
         if_hung = _HANGING_HOOK if overlaps else ""
         with monitor.step(f"the resume of {name}", if_hung + RESUME, TRAINING_PATIENCE):
             in_float32 = fits.check_resume(name, parent)

@@ -12,9 +12,10 @@ from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.commands.check.monitor import TRAINING_PATIENCE, Monitor
 from lightning_slowmo.commands.check.syncs import IN_FLOAT32
 from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
-from lightning_slowmo.quantized.kernels.groups import GROUP, GroupQuantizer
+from lightning_slowmo.quantized.kernels.groups import GROUP
 from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Rounding
 from lightning_slowmo.quantized.kernels.piece_check import require_equal, run_alone, sample_residuals
+from lightning_slowmo.quantized.kernels.tiles import TILE_BITS, plain_quantizer
 
 GROUPS = {"cpu": 2**11, "cuda": 2**17}
 """The size of the sample, which is that of a piece."""
@@ -25,11 +26,12 @@ ROUNDINGS = (4, False), (8, True)
 PLACES = {"4 workers": Placement((1, 1, 1, 1), 1), "2 nodes of 4": Placement((4, 4), 4)}
 
 
-def check_kernels(monitor: Monitor) -> None:
+def check_kernels(monitor: Monitor, tiled: bool) -> None:
     """Collective: compare and time both sets of kernels on each rank's device, and print the slowest rank's times."""
-    for (bits, error_feedback), (name, place) in product(ROUNDINGS, PLACES.items()):
+    for (bits, error_feedback), (name, place) in product([*ROUNDINGS, *[(TILE_BITS, False)] * tiled], PLACES.items()):
         config = Quantized(bits, error_feedback=error_feedback)
-        what = f"quantized{' with error feedback' if error_feedback else ''}, kernels for {name}"
+        kind = "_2bit" if bits == TILE_BITS else " with error feedback" if error_feedback else ""
+        what = f"quantized{kind}, kernels for {name}"
         with monitor.step(what, IN_FLOAT32, TRAINING_PATIENCE):
             fused, plain = zip(*monitor.gather(_compare_and_time(config, monitor.job.device, place)), strict=True)
         lacking = ", ".join(str(rank) for rank, seconds in enumerate(fused) if seconds is None)
@@ -45,7 +47,7 @@ def _compare_and_time(config: Quantized, device: torch.device, place: Placement)
     spans = all_reduce.spans(parameters)
     all_reduce._prepare(place, device, [bucket.dtype])
     kind = all_reduce._fused.get(bucket.dtype, Piece)
-    plain = Piece(spans, bucket.dtype, place, GroupQuantizer(all_reduce.precision.bits))
+    plain = Piece(spans, bucket.dtype, place, plain_quantizer(all_reduce.precision.bits))
     rounding = sample_residuals(plain, device) if config.error_feedback else all_reduce.draw(0, 0, device)
     if kind is Piece:
         return None, _seconds(plain, bucket, rounding)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import pairwise
 from typing import Any, cast
 
 import torch
@@ -11,7 +12,7 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
-from lightning_slowmo.commands.check.shortened import inner_optimizer
+from lightning_slowmo.commands.check.shortened import TILED_HOOK, inner_optimizer, shortened
 from lightning_slowmo.communication.simulated import together
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine.engine import Engine
@@ -22,15 +23,20 @@ EPOCHS, EPOCH = 2, 9
 
 BATCH, WIDTH, RATE = 8, 24, 0.01
 
+TILED_WIDTH = 72
+"""The width of a further layer under 2 bits, which has a tile and both kinds of edges."""
+
 
 class Regression(LightningModule):
-    """Two layers that start from the same weights in every process."""
+    """Two or three layers that start from the same weights in every process."""
 
     def __init__(self, algorithm: Any = None) -> None:
         super().__init__()
         torch.manual_seed(0)
         self.algorithm = algorithm
-        self.layers = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, WIDTH))
+        hidden = [TILED_WIDTH] * 2 if algorithm == shortened(TILED_HOOK) else [WIDTH]
+        layers = [layer for sizes in pairwise([WIDTH, *hidden, WIDTH]) for layer in (nn.Linear(*sizes), nn.Tanh())]
+        self.layers = nn.Sequential(*layers[:-1])
 
     def training_step(self, batch: Tensor, batch_idx: int = 0) -> Tensor:
         """Return the loss of a batch."""
@@ -76,7 +82,7 @@ def train_simulated(
             their own here, so that they are compressed apart as well.
         device: the device.
     """
-    modules = [Regression().to(device, torch.float64) for _ in ranks_by_worker]
+    modules = [Regression(algorithm).to(device, torch.float64) for _ in ranks_by_worker]
 
     def train(workers: Workers) -> None:
         module, shards = modules[workers.rank], dict[int, list[Tensor]]()

@@ -18,6 +18,9 @@ PERIOD = 4
 HOOK = "quantized"
 """The strategy that is no preset of the engine, but a communication hook of DDP. It has nothing to shorten."""
 
+TILED_HOOK = "quantized_2bit"
+"""The same hook in 2 bits."""
+
 _SHARDED_HOOK = "quantized_fsdp"
 """The same all-reduce between the replicas of an FSDP2 model."""
 
@@ -36,6 +39,8 @@ def shortened(name: str) -> Any:
     """Return the configuration of a shortened preset."""
     if name in (HOOK, _SHARDED_HOOK):
         return lightning_slowmo.Quantized()
+    if name == TILED_HOOK:
+        return lightning_slowmo.Quantized(2)
     preset: Any = lightning_slowmo.PRESETS[name]
     period = getattr(preset, "sync_every", 1)
     shorter = {"sync_every": PERIOD} if isinstance(period, int) and period > PERIOD else {}

@@ -8,7 +8,7 @@ import torch
 
 from lightning_slowmo.commands.check import comparisons
 from lightning_slowmo.commands.check.monitor import TRAINING_PATIENCE, Monitor
-from lightning_slowmo.commands.check.shortened import _SHARDED_HOOK, HOOK, shortened
+from lightning_slowmo.commands.check.shortened import _SHARDED_HOOK, HOOK, TILED_HOOK, shortened
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.kernels import SWITCH
 
@@ -28,7 +28,7 @@ def check_syncs(monitor: Monitor, workers: Workers, names: Sequence[str]) -> Non
     monitor.begin_stage("syncs", "the processes against simulated workers, and those against float64 on the CPU")
     for name in names:
         algorithm, what = shortened(name), f"{name}, processes against simulation"
-        if name not in (HOOK, _SHARDED_HOOK):  # their processes need DDP or FSDP2, so stage 4 compares them
+        if name not in (HOOK, TILED_HOOK, _SHARDED_HOOK):  # they need DDP or FSDP2, so stage 4 compares them
             with monitor.step(what, BETWEEN_PROCESSES if on_gpu else f"rerun it. {REPORT}", TRAINING_PATIENCE):
                 found = comparisons.processes_against_simulation(workers, algorithm, {}, device)
                 judge(monitor, what, found, comparisons.EXACT)

@@ -216,6 +216,13 @@ def test_the_quantized_hook_passes_in_a_real_ddp(per_node, tmp_path):
     assert "quantized with error feedback, Trainer in float64 against simulation: distance" in outputs[0]
 
 
+def test_two_bits_pass_in_a_real_ddp_with_their_kernels(tmp_path):
+    endings, outputs = run_check(tmp_path, "quantized_2bit")
+    assert endings == [PASSED] * 2, outputs
+    assert "quantized_2bit, kernels for 2 nodes of 4: plain" in outputs[0]
+    assert "quantized_2bit, Trainer in float64 against simulation: distance" in outputs[0]
+
+
 def repeating_the_first_peers_gradient(rank):
     """Let each owner get rank 0's part from everybody. The ranks still agree, and a resume is still exact."""
     all_to_all = CollectivePeers.all_to_all
