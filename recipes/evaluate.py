@@ -18,6 +18,7 @@ from omegaconf.errors import OmegaConfBaseException
 
 from lightning_slowmo.commands import find_own_modules
 from recipes.configuration.command_lines.evaluate import make_parser
+from recipes.configuration.credentials import masked_words
 from recipes.configuration.overrides import quote_paths
 from recipes.configuration.tables import CONFIG_DIR
 from recipes.evaluation.configuration import configuration
@@ -90,6 +91,12 @@ def _is_lone_translation(path: Path, checkpoint: dict[str, Any], overrides: Sequ
     return not overrides and {"dictionaries", "hyper_parameters"} <= checkpoint.keys() and run_of(path) is None
 
 
+def _is_in_read_folder(file: Path, path: Path) -> bool:
+    """Return whether a file lies in the run or the sweep that a path belongs to, as it is spelled or as it resolves."""
+    top = run_of(path) or path.resolve()
+    return any(each.resolve().is_relative_to(top) for each in file.absolute().parents)
+
+
 def evaluate(config: DictConfig, weights: Path, split: str, weights_only: bool = True) -> dict[str, float]:
     """Return the metrics of a weights-only checkpoint on the ``"test"`` or ``"val"`` data."""
     job.silence_libraries()
@@ -125,8 +132,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if args.average < 1:
         parser.error(f"--average must be at least 1, got {args.average}.")
     for flag, new in (("--save", args.save), ("--export", args.export)):
-        if new and new.exists():
+        if new and os.path.lexists(new):
             parser.error(f"{flag} {new} exists already. Remove it, or choose another name.")
+    if args.out and args.out.is_symlink() and _is_in_read_folder(args.out, args.path):
+        parser.error(f"--out {args.out} is a link to {os.path.realpath(args.out)}. Remove it, or choose another name.")
     loading = [word for word in args.overrides if word.startswith("weights_only=")]  # never from the run's own files
     weights_only = OmegaConf.from_dotlist(loading).get("weights_only") is not False
     try:
@@ -161,7 +170,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         for name, value in metrics.items():
             print(f"{name} {value:.4g}")
         if args.out:
-            inputs = {"checkpoints": list(map(str, paths)), "steps": steps, "overrides": args.overrides}
+            inputs = {"checkpoints": list(map(str, paths)), "steps": steps, "overrides": masked_words(args.overrides)}
             args.out.write_text(json.dumps({"metrics": metrics, **inputs}, indent=2) + "\n", encoding="utf-8")
     except (HydraException, OmegaConfBaseException, ValueError, ImportError, OSError, RuntimeError) as error:
         sys.exit(str(error))

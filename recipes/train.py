@@ -45,6 +45,7 @@ from recipes.configuration.search_path import project_first, replacement_notice
 from recipes.configuration.simulated import is_simulated, resolved
 from recipes.configuration.swept_files import allowing_keys_of_swept_files
 from recipes.launching.ending import ending_without_traceback
+from recipes.launching.import_path import enter_job
 from recipes.launching.kept_settings import with_kept_settings
 from recipes.launching.preflight import _check_strategy, take_inventory
 from recipes.launching.processes import processes_of, start_workers
@@ -82,6 +83,7 @@ def main(config: DictConfig) -> float | None:
             Hydra prints its message without a traceback.
     """
     slurm.record_signals()  # submitit calls this function without running the module
+    enter_job()  # with n_jobs=1, joblib runs its jobs in the sweep's own process
     context = HydraConfig.get()
     with_report = is_simulated(config) and context.mode == RunMode.RUN and not in_table()
     with without_traceback():

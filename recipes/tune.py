@@ -30,6 +30,7 @@ from hydra.errors import HydraException
 from omegaconf import OmegaConf
 
 from recipes.configuration.composition import settings_of
+from recipes.configuration.credentials import masked_words
 from recipes.configuration.folders import output_folder
 from recipes.configuration.overrides import quote_paths, repeatable
 from recipes.configuration.tables import Row, chosen, compose_train, seed_list, table_named
@@ -241,7 +242,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             found += new
     finally:  # an interrupted search also writes its results so far
         words = sys.argv[1:] if arguments is None else arguments
-        command = shlex.join(["slowmo-tune", *repeatable(words)])
+        command = shlex.join(["slowmo-tune", *masked_words(repeatable(words))])
         best_of = {name: {**best, "command": command} for name, best in summary(found).items()}
         folder.mkdir(parents=True, exist_ok=True)
         earlier = read_json(file) if file.exists() else {}  # only now: another search may have ended meanwhile

@@ -20,6 +20,8 @@ from hydra.utils import get_object, instantiate
 from omegaconf import DictConfig, OmegaConf
 from yaml import YAMLError
 
+from recipes.configuration.folders import URL
+from recipes.configuration.launch_paths import DATA_KEYS
 from recipes.configuration.search_path import CONF, config_options
 
 SPECIAL = {"_target_", "_partial_", "_args_", "_convert_", "_recursive_"}
@@ -184,6 +186,8 @@ def _check(node: Any, path: str) -> None:
         if name not in SPECIAL and (key, value) != DERIVED:
             if name in hints:
                 check_value(key, value, hints[name])
+                if key in DATA_KEYS and node["_target_"].startswith("recipes.") and URL.match(str(value)):
+                    raise ValueError(f"{key} is a URL, but must be a path. Download the data, or mount the storage.")
             elif not open_ended:
                 own = path in ("data", "model") and not node["_target_"].startswith("recipes.")
                 origin = f" If it is of the default {path}, add `- override /{path}: null` to your defaults." * own

@@ -1,8 +1,8 @@
 """Keeps the values of ``${oc.env:NAME}`` out of everything that a run writes or uploads.
 
 A resolved configuration keeps such an expression in place of the text that it yields. Reading the key gives the value,
-and ``OmegaConf.to_container(config)``, without ``resolve``, gives the form that may be written. Numbers, booleans, the
-paths of data and checkpoints, and the names of classes and of the metric are resolved.
+and ``OmegaConf.to_container(config)``, without ``resolve``, gives the form that may be written. Numbers, booleans,
+paths of data and checkpoints that hold no credential, and the names of classes and of the metric are resolved.
 
 Runs are compared by a salted hash of each value. A credential has none, so a rotated key leaves a run the same.
 
@@ -24,6 +24,7 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 from omegaconf.resolvers import oc
 
+from recipes.configuration import credentials
 from recipes.configuration.hydra_versions import register_resolver
 from recipes.configuration.launch_paths import DATA_KEYS
 
@@ -31,20 +32,22 @@ PUBLIC = re.compile(r"metric|mode|check_data|run\.(?!overrides).*|.*\._target_")
 """The keys whose values only name something that a run writes anyway."""
 
 PASSWORD = re.compile(r"(^|_)(SECRET|PASSWORD|PASSWD|CREDENTIALS?|API_?KEY|ACCESS_KEY)(_|$)", re.I)
-"""The names of variables that hold credentials."""
-
-TOKEN, SHORTEST_TOKEN = re.compile(r"(^|_)(KEY|TOKEN)$", re.I), 16
-"""The names of variables that hold credentials if their values are long, and otherwise perhaps a column or a symbol."""
+"""The words that make a variable a credential wherever they stand in its name."""
 
 SHORTEST_SEARCHED = 8
 """A value with fewer characters is not replaced within other text, where it would match by chance."""
 
 _MARK = "__variable_{}__"
 
+_DIGEST = re.compile(r" #([0-9a-f]{8})$")
+
 _secrets: dict[str, str] = {}
-"""The expression of each value that :func:`remember` has found."""
+"""The expression, or else the mask, of each value that :func:`remember` has found."""
 
 _credentials: dict[str, str] = {}
+
+typed: set[tuple[str, str]] = set()
+"""The name and the text of each credential that a remembered configuration spells out, however short it is."""
 
 
 def with_expressions(config: Any) -> Any:
@@ -60,10 +63,10 @@ def digests(config: DictConfig) -> dict[str, str]:
     """Return by key a hash of each value that a resolved configuration keeps as an expression, without credentials."""
     found = {}
     for key, _, value, read in _expressions(config):
-        credentials = [text for name, text in read.items() if _is_credential(name, text)]
-        if len(credentials) < len(read) and not key.startswith("run."):
+        rotating = [text for name, text in read.items() if _may_rotate(name, text, key)]
+        if len(rotating) < len(read) and not key.startswith("run."):
             text = str(value).replace(config.run.folder, ".")
-            for credential in credentials:
+            for credential in rotating:
                 text = text.replace(credential, "")
             found[key] = _digest(key, text)
     return found
@@ -77,25 +80,38 @@ def as_setting(expression: Any, digest: str) -> str:
 def are_same(key: str, first: Any, second: Any) -> bool:
     """Return whether two values of a setting are equal, of which one may be written out and the other an expression."""
     value, expression = sorted((first, second), key=lambda each: "${" in str(each))
-    if "${" in str(value) or "${" not in str(expression) or value in (None, ...):
+    if "${" not in str(expression) or value in (None, ...):
         return first == second
-    if found := re.search(r" #([0-9a-f]{8})$", str(expression)):
+    if "${" in str(value):  # a variable that only one of the runs has hashed cannot be compared
+        return first == second or _DIGEST.sub("", str(first)) == second or _DIGEST.sub("", str(second)) == first
+    if found := _DIGEST.search(str(expression)):
         return _digest(key, str(value)) == found[1]
     start, _, rest = str(expression).partition("${")  # of a credential, which may have been rotated
-    return str(value).startswith(start) and str(value).endswith(rest.rpartition("}")[2])
+    return str(value).startswith(start) and _DIGEST.sub("", str(value)).endswith(rest.rpartition("}")[2])
 
 
 def remember(config: DictConfig) -> None:
-    """Make :func:`secrets` return the values of a resolved configuration's expressions, in this process."""
+    """Make :func:`secrets` return a resolved configuration's credentials and the values of its expressions."""
+    typed.update(credentials.spelled_out(written := OmegaConf.to_container(config)))
+    for known in (_secrets, _credentials):
+        known.update(dict.fromkeys(credentials.searchable(written), credentials.MASK))
     for key, expression, value, read in _expressions(config):
         if key.startswith("run."):  # the overrides, which also name the paths of data
             continue
         found = dict.fromkeys(_texts(value), expression) if isinstance(expression, str) else {}
         for name, text in read.items():
             found[text] = f"${{oc.env:{name}}}"
-            if _is_credential(name, text):
+            if is_credential(name, text, key):
                 _credentials[text] = found[text]
         _secrets.update({text: shown for text, shown in found.items() if not _is_local_path(text)})
+
+
+def credentials_in(node: Any, key: str) -> list[str]:
+    """Return the names of the variables with credentials that a setting reads."""
+    with _variables_read() as read, suppress(OmegaConfBaseException):
+        if OmegaConf.is_config(value := OmegaConf.select(node, key)):
+            OmegaConf.to_container(value, resolve=True)
+    return [name for name, text in read.items() if is_credential(name, text, key)]
 
 
 def secrets() -> dict[str, str]:
@@ -140,7 +156,7 @@ def _restore_expressions(node: Any, values: Any, place: str) -> None:
         marked = _marked(node, name) if read else None
         if OmegaConf.is_config(found) and marked is None:  # a variable may have selected it, but is not in it
             _restore_expressions(found, values[name], key)
-        elif read and not all(_may_be_written(key, text) for text in _texts(values[name])):
+        elif read and not all(_may_be_written(key, text, read) for text in _texts(values[name])):
             values[name] = _independent_expression(marked, read, values[name]) or written[name]
 
 
@@ -185,10 +201,14 @@ def _texts(value: Any) -> list[str]:
     return [] if isinstance(value, (bool, int, float, type(None))) else [str(value)]
 
 
-def _may_be_written(key: str, text: str) -> bool:
+def _may_be_written(key: str, text: str, read: dict[str, str]) -> bool:
+    if PUBLIC.fullmatch(key):
+        return True
+    if any(is_credential(name, value, key) for name, value in read.items() if not os.path.exists(value)):
+        return False
     if key in ("ckpt_path", *DATA_KEYS):
         return "://" not in text.removeprefix("file://")  # a URL can hold a password
-    return bool(PUBLIC.fullmatch(key)) or (key.startswith("data.") and _is_local_path(text))
+    return key.startswith("data.") and _is_local_path(text)
 
 
 def _is_local_path(text: str) -> bool:
@@ -197,8 +217,14 @@ def _is_local_path(text: str) -> bool:
     return os.path.exists(Path(*path.parts[: 1 + path.is_absolute()]))
 
 
-def _is_credential(name: str, text: str) -> bool:
-    return bool(PASSWORD.search(name) or (TOKEN.search(name) and len(text) >= SHORTEST_TOKEN))
+def is_credential(name: str, text: str, key: str = "") -> bool:
+    """Return whether a variable may hold a credential, by its name or that of the setting which reads it."""
+    return bool(PASSWORD.search(name)) or any(credentials.may_be_credential(each, text) for each in (name, key))
+
+
+def _may_rotate(name: str, text: str, key: str) -> bool:
+    """Return whether a variable certainly holds a credential, so that another value leaves a run the same."""
+    return bool(PASSWORD.search(name)) or any(credentials.is_credential(each, text) for each in (name, key))
 
 
 @cache

@@ -9,10 +9,10 @@ from inspect import signature
 from pathlib import Path
 from typing import Any
 
-from recipes.configuration import environment
+from recipes.configuration import credentials, environment
 
 EARLIER_WARM_UP = "callbacks.earlier_warm_up._target_"
-"""The setting that keeps the warm-up of 0.10 and earlier: a class of :mod:`recipes.training.earlier_warm_ups`."""
+"""The setting with which a run keeps the warm-up that it began with, see :mod:`recipes.storage.migrations.warm_ups`."""
 
 GROUPS = ("data", "model", "optimizer", "schedule", "strategy", "trainer", "callbacks")
 """Config groups that affect a run's result."""
@@ -39,12 +39,27 @@ def settings(config: Mapping[str, Any]) -> dict[str, Any]:
 
     Returns:
         Values by dotted key, such as ``optimizer.lr``. Nulls are omitted, because new options default to null. Text
-        from the environment is its expression, followed by a hash of its value.
+        from the environment is its expression, and a credential a mask, followed by a hash of its value.
     """
     folder, digests = config["run"]["folder"], config["run"].get("digests", {})
     found = dict(entry for group in GROUPS for entry in _settings(group, config.get(group)))
     found |= {key: environment.as_setting(found[key], digests[key]) for key in found if key in digests}
-    return {key: value.replace(folder, ".") if isinstance(value, str) else value for key, value in found.items()}
+    found = {key: value.replace(folder, ".") if isinstance(value, str) else value for key, value in found.items()}
+    return credentials.masked_settings(found)
+
+
+def with_seed(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of a resolved configuration, and its seed."""
+    return settings(config) | {"seed": config["seed"]}
+
+
+def flattened(node: Mapping[Any, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the values of nested mappings with their dotted keys."""
+    for name, value in node.items():
+        if isinstance(value, Mapping):
+            yield from flattened(value, f"{prefix}{name}.")
+        else:
+            yield f"{prefix}{name}", value
 
 
 def _settings(place: str, value: Any) -> Iterator[tuple[str, Any]]:

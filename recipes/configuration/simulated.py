@@ -6,7 +6,7 @@ from copy import deepcopy
 
 from omegaconf import DictConfig, OmegaConf
 
-from recipes.configuration import environment
+from recipes.configuration import credentials, environment
 from recipes.configuration.arguments import set_by_user, unread
 from recipes.configuration.inner_optimizer import with_muon
 from recipes.configuration.machines import number_of, share_out
@@ -99,8 +99,9 @@ def resolved(config: DictConfig) -> DictConfig:
     use_ddp_for_baseline(plain)
     config = simulated(DictConfig(plain))
     environment.remember(config)
-    if (folder := environment.redacted(config.run.folder, only_credentials=True)) != config.run.folder:
-        raise ValueError(f"The name of the run's folder would hold a credential: {folder}. Set that key in a file.")
+    folder = credentials.masked(environment.redacted(config.run.folder, only_credentials=True))
+    if folder != config.run.folder:
+        raise ValueError(f"The name of the run's folder would hold a credential: {folder}. Name the folder without it.")
     if digests := environment.digests(config):
         config.run.digests = digests
     return config

@@ -20,8 +20,8 @@ from recipes.configuration.simulated import resolved
 from recipes.configuration.tables import CONFIG_DIR, _without_running_hydra
 from recipes.configuration.targets import check_interpolations, check_targets, leaves
 from recipes.report.origin import launch_folder
-from recipes.storage import migrations
-from recipes.storage.run_files import read_yaml, reading
+from recipes.storage.migrations.folders import unresolved_config
+from recipes.storage.run_files import reading
 from recipes.storage.run_folder import saved_config
 from recipes.storage.weights import run_of
 
@@ -76,15 +76,8 @@ def _saved(folder: Path, trust_code: bool) -> dict[str, Any] | None:
     """Return the configuration in a run's folder."""
     if config := saved_config(folder):
         return config
-    if not (path := folder / ".hydra" / "config.yaml").is_file():  # all that runs before 0.6 have with logger=none
+    if (unresolved := unresolved_config(folder)) is None:
         return None
-    unresolved = read_yaml(path)
-    with reading(path):
-        unresolved["run"] = {"folder": str(folder)}
-        unresolved = migrations.configuration(unresolved)
-        for section in (unresolved["data"], unresolved["data"].get("text") or {}):
-            if "${oc.env:XDG_CACHE_HOME" in str(section.get("cache")):
-                del section["cache"]
     if not trust_code:
         check_interpolations(unresolved, allowed=())
     return OmegaConf.to_container(resolved(DictConfig(unresolved)))  # type: ignore[return-value]

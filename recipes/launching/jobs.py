@@ -11,12 +11,13 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf
 
 from recipes.configuration.composition import compose_run, compose_with_hydra, settings_of
+from recipes.configuration.credentials import masked_words
 from recipes.configuration.overrides import override
-from recipes.configuration.settings import EARLIER_WARM_UP, _is_trial, differing, settings
+from recipes.configuration.settings import _is_trial, differing, settings
 from recipes.configuration.simulated import resolved
 from recipes.launching.data_of_command import other_data_of_command
 from recipes.launching.kept_settings import earlier_runs, with_kept_settings
-from recipes.storage.migrations import ENDLESS_WARM_UP
+from recipes.storage.migrations.values import why_not_comparable
 from recipes.storage.record import FILE, Record
 from recipes.storage.run_folder import CHECKPOINTS, has_checkpoint, saved_config
 
@@ -59,8 +60,8 @@ class Job:
         had = record.settings or (settings(config) if (config := _saved_config(self.folder)) else None)
         if _is_trial(had) and differing(had or {}, settings_of(self.overrides)):
             return False
-        if had is None:  # an old run without a logger recorded only its overrides
-            self._require_equal(_by_key(record.overrides), _by_key(self.overrides))
+        if had is None:  # its overrides are all that is known
+            self._require_equal(_by_key(record.overrides), _by_key(masked_words(self.overrides)))
         else:
             self._require_equal(had, self._wanted(had))
         return True
@@ -105,11 +106,8 @@ class Job:
         return settings(kept)
 
     def _require_equal(self, had: Mapping[str, Any], wanted: Mapping[str, Any]) -> None:
-        if had.get(EARLIER_WARM_UP) == ENDLESS_WARM_UP and EARLIER_WARM_UP not in wanted:  # as in a search
-            sys.exit(
-                f"{self.folder} has a run of version 0.10 or earlier, whose warm-up never ended, so that it trained "
-                "below its stated learning rate. Remove it, or use another --folder."
-            )
+        if reason := why_not_comparable(had, wanted):
+            sys.exit(f"{self.folder} has a run {reason}. Remove it, or use another --folder.")
         if other := differing(had, wanted)[:MAX_LISTED]:
             has, wants = (", ".join(f"{k}={of[k]}" if k in of else f"no {k}" for k in other) for of in (had, wanted))
             sys.exit(

@@ -17,13 +17,12 @@ from omegaconf import DictConfig, OmegaConf
 from recipes.configuration import environment
 from recipes.configuration.composition import compose_run
 from recipes.configuration.search_path import config_options
-from recipes.configuration.settings import EARLIER_WARM_UP, GROUPS, PLACES, differing, settings
+from recipes.configuration.settings import EARLIER_WARM_UP, GROUPS, PLACES, differing, flattened, settings
 from recipes.configuration.simulated import INERT, SUPPORTED, resolved
 from recipes.configuration.tables import selected_files
 from recipes.configuration.targets import UntrustedError, check_targets, leaves
 from recipes.launching.preflight import ERRORS
 from recipes.storage import run_folder
-from recipes.storage.migrations import flattened
 from recipes.storage.record import FILE
 
 TOP_LEVEL = ("seed", "metric", "mode")
@@ -31,7 +30,7 @@ TOP_LEVEL = ("seed", "metric", "mode")
 
 OTHER_TARGETS = re.compile(
     r"lightning_slowmo(\.compression)?\.[A-Z]\w*|lightning\.pytorch\.strategies\.DDPStrategy|datetime\.timedelta"
-    r"|recipes\.training\.(callbacks|earlier_warm_ups)\.[A-Z]\w*"
+    r"|recipes\.(training\.callbacks|storage\.migrations\.warm_ups)\.[A-Z]\w*"
 )
 """The strategies, algorithms and callbacks that stored settings may bring in."""
 

@@ -15,11 +15,12 @@ from hydra.conf import HydraConf
 from omegaconf import DictConfig, ListConfig, OmegaConf, read_write
 from omegaconf.errors import OmegaConfBaseException
 
-from recipes.configuration.environment import with_expressions
+from recipes.configuration.environment import credentials_in, with_expressions
 from recipes.configuration.hydra_context import _as_current
 from recipes.configuration.machines import resources
 from recipes.configuration.search_path import CONF
 from recipes.launching import sbatch
+from recipes.launching.import_path import SAFE_PATH
 from recipes.launching.plan import Plan, is_local
 from recipes.launching.sweep_grid import axes_of, is_grid
 from recipes.training.ranks import LAUNCH_NAME, started_outside
@@ -100,7 +101,8 @@ def _setup_for(hydra: HydraConf) -> list[str]:
     names = [name for name in ("WANDB_RUN_GROUP", FOLDER_NAME, LAUNCH_NAME) if name in os.environ]
     before += [f"export {name}={shlex.quote(os.environ[name])}" for name in names]
     path = f'export PYTHONPATH={shlex.quote(str(CONF.parent))}:"$(printenv PYTHONPATH)"'
-    return [*(line for line in before if line not in own), *own, path, "export SLURM_EXPORT_ENV=ALL"]
+    after = [path, *(f"export {name}={value}" for name, value in SAFE_PATH.items()), "export SLURM_EXPORT_ENV=ALL"]
+    return [*(line for line in before if line not in own), *own, *after]
 
 
 def _with_shell_variables(setup: ListConfig, lines: list[Any]) -> list[Any]:
@@ -120,7 +122,9 @@ def refusals(plan: Plan) -> Iterator[str]:
     """Yield the reasons for which the jobs would run on the wrong machines, as copies, or be refused by SLURM."""
     sweep = launcher_for(plan)
     hydra, sections = sweep.hydra, [job.hydra for job in plan.runnable]
+    composed = [job.composed for job in plan.runnable]
     yield from _line_breaks(sweep)
+    yield from dict.fromkeys(error for each in [plan.sweep, *composed] for error in _written_credentials(each))
     for key, values in _disputes(plan).items():
         if key == LAUNCHER:
             is_wrong = not all(map(is_local, [hydra, *sections]))
@@ -163,6 +167,18 @@ def _line_breaks(sweep: DictConfig) -> Iterator[str]:
                 f"{_shown(key, value)!r} has a line break, after which SLURM would run the rest as a command. Write it "
                 "on one line; in YAML, use `>-` in place of `|`."
             )
+
+
+def _written_credentials(config: DictConfig) -> list[str]:
+    """Return an error for each option of SLURM that would write a variable's credential into the job's script."""
+    keys = [key for key in _settings(config.hydra) if key != "setup" and is_slurm(config.hydra)]
+    with _as_current(config):
+        return [
+            f"hydra.launcher.{key} would write the value of {name} into the job's script. Name only the variable, as "
+            f"in export='ALL,{name}', or set it with a line of hydra.launcher.setup."
+            for key in keys
+            for name in credentials_in(config.hydra.launcher, key)
+        ]
 
 
 def remarks(plan: Plan) -> Iterator[str]:

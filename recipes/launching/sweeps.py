@@ -23,18 +23,20 @@ from hydra.experimental.callback import Callback
 from omegaconf import DictConfig, OmegaConf, read_write
 from omegaconf.errors import OmegaConfBaseException
 
+from recipes.configuration.environment import is_credential
 from recipes.configuration.folders import check_not_url, with_home
 from recipes.configuration.hydra_context import _as_current
 from recipes.configuration.hydra_versions import IS_1_3
 from recipes.configuration.overrides import _as_typed, override, quoted
+from recipes.configuration.settings import flattened
 from recipes.launching import findings, search
 from recipes.launching.ending import FAILED, Ending, running
+from recipes.launching.import_path import export_safe_path
 from recipes.launching.launcher import LAUNCHER, launcher_for, settings_for
 from recipes.launching.plan import Plan, plan_of, swept_keys
 from recipes.launching.preflight import ERRORS
 from recipes.storage import trials
 from recipes.storage.appends import refuses_appends
-from recipes.storage.migrations import flattened
 from recipes.tracking.logs import LOG, append
 from recipes.training import slurm
 from recipes.training.ranks import is_first_process
@@ -61,6 +63,7 @@ class Sweep(Callback):
         Raises:
             SystemExit: if the folder is a URL.
         """
+        _copy_no_credentials(config, [config.hydra])
         try:
             with _as_current(config):
                 _name_after_job(config, "run")
@@ -87,8 +90,11 @@ class Sweep(Callback):
             os.environ.setdefault("WANDB_RUN_GROUP", f"{folder.parent.name}_{folder.name}")
             launched = launcher_for(plan).hydra
             _apply(config, settings | _sweep_settings(plan, launched), launched)
+            _copy_no_credentials(config, [config.hydra, *(job.hydra for job in plan.jobs)])
         except ERRORS as error:
             sys.exit(str(error))
+        if launched.launcher._target_.endswith((".JoblibLauncher", "submitit_launcher.LocalLauncher")):
+            export_safe_path()
         self.swept, self._failed = swept_keys(config.hydra), folder / FAILED
         self._has_batches = bool(config.hydra.sweeper.get("max_batch_size"))
         shutil.rmtree(self._failed, ignore_errors=True)
@@ -130,6 +136,16 @@ def _announce(plan: Plan) -> None:
         print(f"# {line}", flush=True)
     if remarks := findings.remarks(plan):
         print("Warning: " + "\n".join(remarks), file=sys.stderr, flush=True)
+
+
+def _copy_no_credentials(config: DictConfig, sections: Sequence[HydraConf]) -> None:
+    """Take credentials out of ``hydra.job.env_copy``, whose values Hydra saves. Each job has the variables anyway."""
+    names = {name for hydra in sections for name in hydra.job.env_copy}
+    if hidden := {name for name in names if is_credential(name, os.environ.get(name, ""))}:
+        with read_write(config.hydra):
+            for name in hidden.intersection(config.hydra.job.env_copy):
+                config.hydra.job.env_set[name] = f"${{oc.env:{name}}}"
+        _apply(config, {"job.env_copy": sorted(names - hidden)})
 
 
 def _name_after_job(config: DictConfig, section: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import sys
 from collections.abc import Sequence
@@ -93,6 +94,8 @@ def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> 
         )
         print(remarks[-1], file=sys.stderr)
     out = a.out or a.folders[0] / "report"
+    if not a.out and not Path(os.path.realpath(out)).is_relative_to(a.folders[0].resolve()):
+        sys.exit(f"{out} is a link to {os.path.realpath(out)}. To write the report there, name that folder with --out.")
     title = a.title or default_title(runs)
     try:
         text = write(out, title, drawn, remarks, network, made_by, targets)
@@ -172,8 +175,8 @@ def write(
             prefix += f"{record.metric}_"
         for picture in pictures:
             name = escapes.file_name(prefix + picture.name)
-            (out / f"{name}.png").write_bytes(picture.png)
-            (out / f"{name}.pdf").write_bytes(picture.pdf)
+            _without_link(out / f"{name}.png").write_bytes(picture.png)
+            _without_link(out / f"{name}.pdf").write_bytes(picture.pdf)
         section = _section(problem, network, target)
         sections += section
         excerpts += _excerpt(problem, network, target) if search.is_search(problem) else section
@@ -196,8 +199,15 @@ def write(
     if result_rows := stored_rows.as_lines(filter(stored_rows.is_built_in, records)):
         files[stored_rows.FILE] = result_rows
     for name, content in files.items():
-        (out / name).write_text(content, encoding="utf-8", errors="surrogateescape")  # for undecodable arguments
+        _without_link(out / name).write_text(content, "utf-8", "surrogateescape")  # for undecodable arguments
     return "\n\n".join(excerpts)
+
+
+def _without_link(file: Path) -> Path:
+    """Return a file's path after removing a link there, with which a run's author could have any file overwritten."""
+    if file.is_symlink():
+        file.unlink()
+    return file
 
 
 def _section(problem: Problem, network: Network | None, target: Target | None) -> list[str]:

@@ -4,7 +4,7 @@ Data that were edited in their place are named by a hash. What a custom DataModu
 folder for each job. So runs that spell its path alike, such as ``${oc.env:TMPDIR}/data``, count as runs on the same
 data unless their :mod:`~recipes.storage.data_files` differ, with a remark if only their fingerprints do.
 
-Runs of 0.15 and earlier have no fingerprint. Their data count as the same if the last component of the path and the
+Some runs have no fingerprint. Their data count as the same if the last component of the path and the
 recorded sizes agree, with a remark if the paths differ.
 """
 
@@ -92,7 +92,7 @@ class _DataSet:
 def identify(records: Sequence[Record], origins: Sequence[Origin]) -> tuple[list[DataName | None], list[str]]:
     """Name the data of each run, so that equally prepared data have the same name only if they are the same.
 
-    Records of 0.15 and earlier have no fingerprint. Their data count as the same if the last components of their
+    Some records have no fingerprint. Their data count as the same if the last components of their
     paths and their inventories agree. The fingerprint of a custom data module is only a guess, since the module may
     rewrite its files or have a folder for each job. So its runs that were given the same path have the same data too,
     unless the signatures of their files show an edit.

@@ -8,14 +8,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from recipes.configuration.credentials import masked_words
+from recipes.storage.migrations.folders import UNRESOLVED
 from recipes.storage.record import Record
-from recipes.storage.run_files import read_yaml
+from recipes.storage.run_files import REFERENCE, read_unresolved, read_yaml
 
 SEARCH_RESULTS = "optimization_results.yaml"
 """The file that Hydra's Optuna, Ax and Nevergrad sweepers write beside their trials when a search ends."""
-
-REFERENCE = re.compile(r"\$\{([\w.]+)\}")
-"""An interpolation of another config key."""
 
 
 @dataclass(frozen=True)
@@ -42,10 +41,10 @@ def origin_of(folder: Path, record: Record) -> Origin:
         is_trial = os.path.isfile(folder.parent / SEARCH_RESULTS)
     cwd = _cwd(hydra)
     # Hydra overwrites its files for each command in the folder, also for one that skips the run or fails.
-    literal = {word for word in _at(hydra, "hydra.overrides.task") or () if "${" not in word}
+    literal = {word for word in masked_words(_at(hydra, "hydra.overrides.task") or ()) if "${" not in word}
     if not record.data_paths or not literal.issubset(record.overrides):
         return Origin(is_trial, cwd=cwd)
-    config = _read(folder / ".hydra" / "config.yaml")
+    config = read_unresolved(path) if (path := folder / UNRESOLVED).exists() else None
     spelled = tuple((key, _spelled(config, f"${{{key}}}")) for key in record.data_paths) if config else ()
     return Origin(is_trial, spelled, cwd)
 

@@ -6,33 +6,14 @@ import hashlib
 import json
 import shlex
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
 from pathlib import Path
 
 from recipes.configuration import paper
 from recipes.configuration.overrides import override, repeatable, rounded
-from recipes.storage import run_folder
 from recipes.storage.record import Part, Record
-from recipes.storage.run_files import MAX_BYTES
-from recipes.tracking.logs import LOG
 
 SAVER = "callbacks.end_of_part"
 """The config key of the callback with which a printed command saves the checkpoint for the next one."""
-
-
-def with_origin(record: Record, folder: Path) -> Record:
-    """Return a record of 0.11 or earlier with an unknown first part, if its run has continued another one."""
-    given = [word.partition("=")[2].strip("'\"") for word in record.overrides if word.startswith("ckpt_path=")]
-    if record.parts is not None or not given or given[-1] == "null":
-        return record
-    where = (run_folder.saved_config(folder) or {"run": {"folder": folder}})["run"]
-    log = b""
-    if (folder / LOG).is_file():
-        with (folder / LOG).open("rb") as file:
-            log = file.read(MAX_BYTES)
-    if run_folder.origin({"ckpt_path": given[-1], "run": where}) or b"Changed since the checkpoint" in log:
-        return replace(record, parts=[Part(checkpoint=given[-1])])
-    return record
 
 
 def identity(record: Record, prefixes: tuple[str, ...] = ("",)) -> str:

@@ -22,10 +22,12 @@ from recipes.report.intervals import half_interval
 from recipes.report.origin import Origin, origin_of
 from recipes.report.row_names import RowNames
 from recipes.report.soundness import LARGEST, check_record
-from recipes.storage import migrations
 from recipes.storage.lines import read_numbers
+from recipes.storage.migrations import values
+from recipes.storage.migrations.history import reconstructed_settings, with_origin
 from recipes.storage.record import FILE, METRICS, SUPERSEDED, SWEPT, Record
 from recipes.storage.run_files import reading
+from recipes.tracking.logs import LOG
 
 NAMED = 3
 """Number of unfinished runs that are listed by name."""
@@ -97,7 +99,7 @@ class Group:
         if not record.paper:
             return []
         lacks_files = record.options and not options and not built_in_row(record.paper)
-        if record.settings is None or lacks_files:  # older records store only the overrides
+        if record.settings is None or lacks_files:  # only the overrides can be compared
             return [*self.changed, *parts.phrases(record)]
         inventories = [run.record.inventory or {} for run in self.runs]
         own = departures(record.experiment, record.settings, record.workers, options, inventories, record.paper)
@@ -163,7 +165,7 @@ class Group:
 
     @property
     def payload_mb(self) -> float | None:
-        """The mean payload per worker; None if an older version made one of the runs."""
+        """The mean payload per worker; None if one of the runs has not recorded it."""
         return None if any(run.record.payload_mb is None for run in self.runs) else self.average("payload_mb")
 
     def values_of(self, metric: str) -> dict[int, float]:
@@ -270,7 +272,7 @@ def _read(folder: Path, config_dir: str | None) -> Run:
     with reading(folder / FILE):
         check_record(record)
     with reading(folder):
-        record = parts.with_origin(record, folder)
+        record = with_origin(record, folder / LOG)
         origin = origin_of(folder, record)
     options = []
     if config_dir and record.options:
@@ -279,7 +281,7 @@ def _read(folder: Path, config_dir: str | None) -> Run:
 
 
 def _in_current_units(history: dict[int, dict[str, float]], record: Record) -> dict[int, dict[str, float]]:
-    return {step: migrations.metrics(logged, vars(record)) for step, logged in history.items()}
+    return {step: values.metrics(logged, vars(record)) for step, logged in history.items()}
 
 
 def read_history(folder: Path) -> dict[int, dict[str, float]]:
@@ -348,13 +350,10 @@ def _groups(runs: Sequence[Run]) -> tuple[list[Group], list[str]]:
 
 
 def settings(record: Record) -> dict[str, Any]:
-    """Return the settings that identify a run. For older records they are reconstructed from the overrides."""
+    """Return the settings that identify a run."""
     if record.settings is not None:
         return record.settings
-    numbers = {f"strategy.algorithm.{name}": getattr(record, name) for name in SWEPT}
-    algorithm = re.sub(rf"\b({'|'.join(SWEPT)})=[^,()]+", r"\1", record.algorithm)
-    parts = (setting.partition("=") for setting in changed(record.overrides))
-    return {"strategy.algorithm": algorithm, "experiment": record.experiment} | numbers | {k: v for k, _, v in parts}
+    return reconstructed_settings(record, changed(record.overrides))
 
 
 def changed(overrides: Iterable[str]) -> tuple[str, ...]:

@@ -30,6 +30,7 @@ from pathlib import Path
 from hydra.errors import HydraException
 
 from recipes.configuration.composition import settings_of
+from recipes.configuration.credentials import masked_words
 from recipes.configuration.folders import output_folder
 from recipes.configuration.overrides import quote_paths, repeatable
 from recipes.configuration.search_path import replacement_notice
@@ -285,7 +286,7 @@ def made_by(table: Table, finished: Sequence[Path], words: Sequence[str]) -> str
             kept.append(word)
     kept += [] if made == every else ["--rows", ",".join(f"^{re.escape(row)}$" for row in made)]
     kept += [] if seeds == sorted(table.seeds) else ["--seeds", ",".join(map(str, seeds))]
-    return shlex.join(["slowmo-reproduce", *repeatable(kept)])
+    return shlex.join(["slowmo-reproduce", *masked_words(repeatable(kept))])
 
 
 def read_tuned(path: Path) -> dict[str, list[str]]:

@@ -14,10 +14,11 @@ from recipes.configuration.machines import resources
 from recipes.configuration.search_path import config_options
 from recipes.configuration.simulated import resolved
 from recipes.configuration.tables import compose_train
+from recipes.launching.import_path import PYTHON, export_recipes
 from recipes.launching.jobs import Job, composed
 from recipes.launching.sbatch import requested_by_user, too_few_gpus
 from recipes.reproduce.states import JOB_ID, SLURM_TIMEOUT
-from recipes.storage.run_folder import saved_config
+from recipes.storage.migrations.history import has_runs_with
 
 SIMULATED = "trainer=simulated"
 
@@ -37,7 +38,7 @@ class Local:
 
     def command(self, job: Job) -> list[str]:
         """Return the command for a job that already has the launcher's overrides."""
-        return [sys.executable, *job.train()]
+        return [*PYTHON, *job.train()]
 
 
 @dataclass(frozen=True)
@@ -57,7 +58,7 @@ class Simulated:
 
     def command(self, job: Job) -> list[str]:
         """Return the command for a job."""
-        return [sys.executable, *job.train()]
+        return [*PYTHON, *job.train()]
 
 
 @dataclass(frozen=True)
@@ -83,7 +84,7 @@ class Torchrun:
         """Return the command that each node runs."""
         rendezvous = ["--rdzv-backend", "c10d", "--rdzv-endpoint", self.rendezvous, "--rdzv-id", job.name]
         size = ["--nnodes", str(self.nodes), "--nproc-per-node", str(self.processes)]
-        return [sys.executable, "-m", "torch.distributed.run", *size, *rendezvous, *job.train()]
+        return [*PYTHON, "-m", "torch.distributed.run", *size, *rendezvous, "--no-python", *PYTHON, *job.train()]
 
 
 @dataclass(frozen=True)
@@ -110,7 +111,7 @@ class Slurm:
         log = ["--output", str(job.folder).replace("%", "%%") + "/slurm-%j.log", "--job-name", job.name]
         # In some SLURM versions from 22.05 on, srun does not inherit --cpus-per-task from sbatch.
         cpus = "${SLURM_CPUS_PER_TASK:+--cpus-per-task=$SLURM_CPUS_PER_TASK}"
-        workers = f"srun --kill-on-bad-exit=1 {cpus} {shlex.join([sys.executable, *job.train()])}"
+        workers = f"srun --kill-on-bad-exit=1 {cpus} {shlex.join([*PYTHON, *job.train()])}"
         return ["sbatch", "--parsable", *self._resources(job), *REQUEUE, *log, *self.options, "--wrap", workers]
 
     def _resources(self, job: Job) -> list[str]:
@@ -135,19 +136,16 @@ def fitted(overrides: Sequence[str], given: Sequence[str], folder: Path) -> tupl
     Args:
         overrides: the launcher's overrides, which assume a built-in trainer file.
         given: the overrides of the row and of the command line.
-        folder: the row's folder. Runs that an older version simulated there keep its overrides.
+        folder: the row's folder. If its runs have the launcher's overrides as they are, further ones do too.
     """
     own, _ = config_options(given)
     config = compose_train([word for word in given if not word.startswith("trainer.")])  # which may need SIMULATED
     choice = config.hydra.runtime.choices.trainer
     is_own = own is not None and any(Path(own, "trainer", f"{name}.yaml").is_file() for name in (choice, "cpu"))
     is_chosen = choice not in ("cpu", "paper") or any(word.startswith("trainer=") for word in given)
-    if SIMULATED in overrides:
-        if choice == "simulated" or not (is_own or is_chosen):
-            return tuple(overrides)
-        started = filter(None, map(saved_config, folder.rglob("seed_*")))
-        if any(SIMULATED in saved["run"]["overrides"] for saved in started):
-            return tuple(overrides)
+    is_built_in = choice == "simulated" or not (is_own or is_chosen)
+    if SIMULATED in overrides and (is_built_in or has_runs_with(SIMULATED, folder)):
+        return tuple(overrides)
     existing = tuple(f"trainer.{key}=" for key in config.trainer)
     return tuple(word if word.startswith(existing) else f"++{word}" for word in overrides if word != SIMULATED)
 
@@ -170,6 +168,7 @@ def launch(job: Job, launcher: Launcher, dry_run: bool = False) -> bool:
         print(shlex.join(command), flush=True)
         return True
     job.folder.mkdir(parents=True, exist_ok=True)  # SLURM does not create its log's folder
+    export_recipes()
     if isinstance(launcher, Slurm):
         return _submit(job, command)
     return subprocess.run(command, check=False).returncode == 0

@@ -13,6 +13,7 @@ from pathlib import Path
 from recipes.configuration.settings import _is_trial
 from recipes.launching.jobs import Job
 from recipes.storage.lock import is_held
+from recipes.storage.migrations.folders import logged_job_ids
 from recipes.storage.record import FILE, Record
 from recipes.storage.run_folder import has_checkpoint
 from recipes.tracking.logs import LOG
@@ -66,11 +67,8 @@ def states_of(jobs: Sequence[Job]) -> dict[Job, State]:
 
 
 def _job_ids(folder: Path) -> set[str]:
-    """Return the SLURM jobs that may be a run's. Versions up to 0.7 left only their logs."""
-    if (folder / JOB_ID).is_file():
-        return set((folder / JOB_ID).read_text().split())
-    ids = {log.stem.removeprefix("slurm-") for log in folder.glob("slurm-*.log")}
-    return set(filter(str.isdigit, ids))
+    """Return the SLURM jobs that may be a run's."""
+    return set((folder / JOB_ID).read_text().split()) if (folder / JOB_ID).is_file() else logged_job_ids(folder)
 
 
 def _queue(ids: Collection[str]) -> dict[str, str]:

@@ -5,15 +5,15 @@ from __future__ import annotations
 import json
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from functools import cache
 from pathlib import Path
 from typing import Any, Literal, get_type_hints
 
 from recipes.configuration.config import check_value
-from recipes.configuration.settings import IRRELEVANT
-from recipes.storage import migrations
+from recipes.configuration.credentials import masked_overrides
+from recipes.storage.migrations.values import record as upgraded
 from recipes.storage.run_files import read_json, reading
 
 FILE = "result.json"
@@ -60,6 +60,12 @@ class Part:
     label: str | None = None
     arguments: list[str] | None = None
     checkpoint: str | None = None
+
+
+def command_of(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of a :class:`Part` that say how the run of a resolved configuration was started."""
+    run = config["run"]
+    return {"label": run.get("strategy"), "arguments": [*run.get("options", ()), *masked_overrides(config)]}
 
 
 @dataclass(frozen=True)
@@ -165,9 +171,7 @@ class Record:
         with reading(path):
             for name in values.keys() & known:
                 check_value(name, values[name], known[name])
-            values = migrations.record(values)
-            if values.get("settings"):  # older versions recorded some of these
-                values["settings"] = {key: value for key, value in values["settings"].items() if key not in IRRELEVANT}
+            values = upgraded(values)
             if values.get("parts"):
                 values["parts"] = [Part(**part) for part in values["parts"]]
             return cls(**{name: value for name, value in values.items() if name in known})

@@ -6,6 +6,7 @@ The result is plain data, in which an interpolation such as ``${oc.env:KEY}`` is
 from __future__ import annotations
 
 import json
+import re
 import stat
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -22,6 +23,12 @@ MAX_VALUES = 100_000
 
 MAX_DEPTH = 32
 """The deepest nesting of lists and mappings."""
+
+MAX_REFERENCES = 5_000
+"""The most references that resolving a configuration follows. OmegaConf parses each of them."""
+
+REFERENCE = re.compile(r"\$\{([\w.]+)\}")
+"""An interpolation of another config key."""
 
 
 class DamagedFile(ValueError):
@@ -50,6 +57,50 @@ def read_yaml(path: Path) -> Any:
             depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
             _check(depth, count // 2, 0)  # a list or a mapping is two events
         return _within_limits(yaml.load(content, _Loader))
+
+
+def read_unresolved(path: Path) -> Any:
+    """Return the content of a YAML file whose references may be expanded. They count at each place where they are used.
+
+    It raises the errors of :func:`read_yaml`.
+    """
+    content = read_yaml(path)
+    pending: list[tuple[Any, tuple[Any, ...], int]] = [(content, (), 0)]  # a value, the nodes above it, and the depth
+    values = characters = references = 0
+    with reading(path):
+        while pending:
+            value, above, depth = pending.pop()
+            if isinstance(value, (dict, list)):
+                parts = value.values() if isinstance(value, dict) else value
+                values, characters = values + len(value), characters + sum(map(len, _keys(value)))
+                pending += ((part, (*above, value), depth + 1) for part in parts)
+            else:
+                keys = REFERENCE.findall(text := str(value))
+                characters, references = characters + len(text), references + len(keys)
+                if references > MAX_REFERENCES:
+                    raise ValueError(f"it expands to more than {MAX_REFERENCES:,} references")
+                pending += ((*_referred(above, key), depth + 1) for key in keys)
+            _check(depth, values, characters)
+    return content
+
+
+def _keys(node: Any) -> list[str]:
+    return list(map(str, node)) if isinstance(node, dict) else []
+
+
+def _referred(above: tuple[Any, ...], key: str) -> tuple[Any, tuple[Any, ...]]:
+    """Return the value that a reference leads to, or the interpolation on its way, and the nodes above that."""
+    dots = len(key) - len(key.lstrip("."))
+    *nodes, value = above[: max(1, len(above) + 1 - dots) if dots else 1]
+    for name in filter(None, key.split(".")):
+        if not isinstance(value, (dict, list)):
+            break
+        nodes.append(value)
+        if isinstance(value, list):
+            value = value[int(name)] if name.isdecimal() and int(name) < len(value) else None
+        else:
+            value = value.get(name, value.get(int(name)) if name.isdecimal() else None)
+    return value, tuple(nodes)
 
 
 def read_json(path: Path) -> Any:

@@ -35,16 +35,14 @@ import yaml
 from recipes.configuration.config import check_value
 from recipes.configuration.search_path import CONF
 from recipes.configuration.settings import differing, settings
-from recipes.storage import migrations
+from recipes.storage.migrations import values
+from recipes.storage.migrations.folders import HPARAMS, HPC_FILES, SIGNAL_CHECKPOINTS
 from recipes.storage.other_data import other_data
 from recipes.storage.record import FILE, METRICS, SUPERSEDED
 from recipes.storage.run_files import read_yaml, reading
 
 CONFIG = "resolved_config.yaml"
 """The configuration that a run was trained with. Hydra overwrites ``.hydra/`` before the old one could be read."""
-
-HPARAMS = METRICS.with_name("hparams.yaml")
-"""The same configuration as written by the CSV logger; runs before 0.6 have only this copy."""
 
 CHECKPOINTS = "checkpoints"
 
@@ -57,11 +55,11 @@ ELSEWHERE = "checkpoint_paths.txt"
 OWNER = "run_folder"
 """Checkpoint key of the folder of the run that saved it."""
 
-OUTPUTS = (ELSEWHERE, CHECKPOINTS, "hpc_ckpt_*", FILE, "csv", "tensorboard", "wandb", CONFIG)
+OUTPUTS = (ELSEWHERE, CHECKPOINTS, HPC_FILES, FILE, "csv", "tensorboard", "wandb", CONFIG)
 """Patterns of the files that belong to one run, in the order in which they are moved."""
 
-CANDIDATES = (f"{CHECKPOINTS}/*.ckpt", f"{CHECKPOINTS}/slurm_*/*.ckpt", "hpc_ckpt_*.ckpt")
-"""Patterns of the checkpoints that a run can resume from. Up to 0.7, SLURM's signal saved under the last two."""
+CANDIDATES = (f"{CHECKPOINTS}/*.ckpt", *SIGNAL_CHECKPOINTS)
+"""Patterns of the checkpoints that a run can resume from."""
 
 
 @dataclass(frozen=True)
@@ -154,7 +152,7 @@ def remove_job_checkpoint(folder: Path) -> None:
 
 def has_checkpoint(folder: Path) -> bool:
     """Return whether a run has saved a checkpoint for resuming, judging by the names of its files."""
-    patterns = (f"{CHECKPOINTS}/last.ckpt", f"{RESUME}/*.ckpt", *CANDIDATES[1:], ELSEWHERE)
+    patterns = (f"{CHECKPOINTS}/last.ckpt", f"{RESUME}/*.ckpt", *SIGNAL_CHECKPOINTS, ELSEWHERE)
     return any(any(folder.glob(pattern)) for pattern in patterns)
 
 
@@ -172,7 +170,7 @@ def saved_config(folder: Path) -> dict[str, Any] | None:
         if isinstance(config, dict) and "run" in config:
             with reading(path):
                 _check_shape(config)
-                return migrations.configuration(config)
+                return values.configuration(config)
     return None
 
 

@@ -1,29 +1,21 @@
-"""Saves a run's final weights, and finds the checkpoints of a run and the run of a checkpoint."""
+"""Finds the checkpoints of a run and the run of a checkpoint."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 from recipes.storage import checkpoints
-from recipes.storage.run_folder import CHECKPOINTS, CONFIG, ELSEWHERE, HPARAMS, saved_elsewhere
+from recipes.storage.migrations.folders import HPARAMS, UNRESOLVED
+from recipes.storage.run_folder import CHECKPOINTS, CONFIG, ELSEWHERE, saved_elsewhere
 
 FINAL = ("weights.ckpt", "final_weights.ckpt")
 """The name of the final weights in ``checkpoints/``, and their name if a callback keeps its best weights there."""
 
-_MARKS = (CONFIG, HPARAMS, ".hydra/config.yaml")
+_MARKS = (CONFIG, HPARAMS, UNRESOLVED)
 """The files of which a run's folder has at least one."""
 
 _SUBFOLDERS = (CHECKPOINTS, "csv", "tensorboard", "lightning_logs")
 """The subfolders of a run in which the recipes' and Lightning's callbacks save by default."""
-
-
-def save_final(trainer: Any, folder: str) -> None:
-    """Collective: save the weights that a fit has ended with."""
-    best = [each.best_model_path for each in trainer.checkpoint_callbacks if getattr(each, "monitor", None)]
-    usual, other = (Path(folder, CHECKPOINTS, name) for name in FINAL)
-    is_taken = any(Path(path).resolve() == usual.resolve() for path in best)
-    trainer.save_checkpoint(other if is_taken else usual, weights_only=True)
 
 
 def is_run(folder: Path) -> bool:

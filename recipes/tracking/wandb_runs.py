@@ -1,18 +1,24 @@
-"""Names a W&B run, keeps its id when training resumes, and closes it with its summary and the right status."""
+"""Names a W&B run, keeps its id when training resumes, and closes it with its summary and the right status.
+
+Patches ``sys.argv`` while a run starts, since W&B uploads the command with any credential in it.
+"""
 
 from __future__ import annotations
 
 import hashlib
 import os
 import signal
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from importlib import import_module
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
-from omegaconf import DictConfig
+from omegaconf import DictConfig, OmegaConf
 
+from recipes.configuration import credentials, environment
 from recipes.configuration.overrides import _as_typed, repeatable, rounded
 from recipes.storage.record import Record
 from recipes.tracking import wandb_outages
@@ -77,7 +83,8 @@ def run_name(config: DictConfig) -> str:
     swept = set(run.get("swept", ()))
     row = run.experiment or run.strategy
     parts = [row.replace("/", "_") if "experiment" in swept else row.rpartition("/")[2]]
-    for override in _as_typed(run.overrides):
+    plain: Any = OmegaConf.to_container(config)
+    for override in credentials.masked_overrides(plain):
         key, _, value = override.lstrip("+~").partition("=")
         if key == "strategy":
             parts += [value] if run.experiment else []
@@ -124,7 +131,9 @@ def closing(loggers: Sequence[Any]) -> Iterator[None]:
     for options in (getattr(logger, "_wandb_init", {}) for logger in own):
         if options.get("anonymous") is None:  # Lightning always passes it, and W&B warns of it in every run
             options.pop("anonymous", None)
-    runs = [wandb_outages.start(logger) for logger in own]
+    command = credentials.masked_words(environment.redacted(word, only_credentials=True) for word in sys.argv)
+    with patch.object(sys, "argv", command):
+        runs = [wandb_outages.start(logger) for logger in own]
     try:
         yield
         exit_code = 0

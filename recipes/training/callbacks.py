@@ -21,6 +21,7 @@ from lightning.pytorch.callbacks.progress.tqdm_progress import Tqdm
 
 from lightning_slowmo.strategies.base import EngineStrategy
 from lightning_slowmo.strategies.quantized import QuantizedMixin
+from recipes.storage.migrations.values import progress as upgraded_progress
 
 COUNTING_STRATEGIES = (EngineStrategy,)
 """Strategies that count their workers and the bytes that each worker sends."""
@@ -156,10 +157,10 @@ class Progress(L.Callback):
         checkpoint["progress"]["payload"] = self.payload(trainer)
 
     def on_load_checkpoint(self, trainer: L.Trainer, pl_module: L.LightningModule, checkpoint: dict[str, Any]) -> None:
-        """Restore the counters. Older versions counted no payload, so all their bytes stand in for it."""
-        kept = checkpoint.get("progress", {"seconds": 0.0, "megabytes": 0.0})
+        """Restore the counters."""
+        kept = upgraded_progress(checkpoint.get("progress", {"seconds": 0.0, "megabytes": 0.0}))
         self.seconds, self._earlier_megabytes = kept["seconds"], kept["megabytes"]
-        self._saved_megabytes, self._earlier_payload = kept["megabytes"], kept.get("payload", kept["megabytes"])
+        self._saved_megabytes, self._earlier_payload = kept["megabytes"], kept["payload"]
         self._first_step = checkpoint["global_step"]
 
     def _stop(self) -> None:

@@ -20,29 +20,22 @@ from typing import Any
 
 import lightning as L
 from lightning_utilities.core.rank_zero import rank_zero_only
-from omegaconf import DictConfig, OmegaConf
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR
 
 import lightning_slowmo
-from recipes.configuration.settings import EARLIER_WARM_UP, differing, settings
-from recipes.storage import checkpoints, migrations, run_folder
-from recipes.storage.record import Part
+from recipes.configuration.settings import differing, with_seed
+from recipes.storage import checkpoints, run_folder
+from recipes.storage.migrations import history
+from recipes.storage.migrations.history import KEY
+from recipes.storage.record import Part, command_of
 from recipes.training.hyperparameters import concealed
-
-KEY = "run_settings"
-"""Checkpoint key of the run's settings, command and earlier parts, and of its optimizers' first hyperparameters."""
 
 INITIALIZATION = ("model.network.zero_init_residual", "model.network.weights")
 """Settings that only choose the first weights."""
 
 RATES = ("lr", "initial_lr")
 """The learning rate in a parameter group. Most schedulers keep its configured value under the second name."""
-
-
-def with_seed(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings of a resolved configuration, and its seed."""
-    return settings(config) | {"seed": config["seed"]}
 
 
 def peek(path: str | None, config: Mapping[str, Any]) -> dict[str, Any] | None:
@@ -52,17 +45,10 @@ def peek(path: str | None, config: Mapping[str, Any]) -> dict[str, Any] | None:
     return checkpoints.load(Path(path), False, config.get("weights_only", True))
 
 
-def _command_of(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields of a :class:`~recipes.storage.record.Part` that say how a run was started."""
-    run = config["run"]
-    return {"label": run.get("strategy"), "arguments": [*run.get("options", ()), *run.get("overrides", ())]}
-
-
 def trained_with(path: str | None, config: Mapping[str, Any]) -> dict[str, Any] | None:
     """Return the settings that a checkpoint was trained with; None if it is no local file.
 
-    Checkpoints of 0.10 and earlier do not hold them. Those of their run's folder stand in, and outside of such a
-    folder the new run's, with the optimizer's saved hyperparameters.
+    If they are unknown, the new run's stand in, with the optimizer's saved hyperparameters.
 
     Args:
         path: the checkpoint to resume from, if any.
@@ -70,14 +56,11 @@ def trained_with(path: str | None, config: Mapping[str, Any]) -> dict[str, Any] 
     """
     if not path or (checkpoint := peek(path, config)) is None:
         return None
-    if KEY in checkpoint:
-        return migrations.history_of_run(checkpoint[KEY])["settings"]
-    if saved := run_folder.config_beside(path):
-        return with_seed(saved)
+    if saved := history.of_checkpoint(checkpoint, path, run_folder.config_beside(path)):
+        return saved["settings"]
     guessed = with_seed(config)
     guessed |= {key: value for key, value in _optimizer_settings(checkpoint).items() if key in guessed}
-    is_of_recipes = "progress" in checkpoint
-    return migrations.settings(guessed, "0.10") if is_of_recipes else guessed
+    return history.with_earlier_defaults(guessed, checkpoint)
 
 
 def _optimizer_settings(checkpoint: Mapping[str, Any]) -> dict[str, Any]:
@@ -88,21 +71,6 @@ def _optimizer_settings(checkpoint: Mapping[str, Any]) -> dict[str, Any]:
     only_rate_changes = all("lr_lambdas" in state for state in checkpoint["lr_schedulers"])
     found = {f"optimizer.{name}": value for name, value in group.items()} if only_rate_changes else {}
     return found | ({"optimizer.lr": group["initial_lr"]} if "initial_lr" in group else {})
-
-
-def keep_earlier_warm_up(config: DictConfig, had: Mapping[str, Any] | None) -> None:
-    """Give a configuration the warm-up of the checkpoint that it resumes from, unless it has other rates anyway.
-
-    Args:
-        config: the resolved configuration; it is modified in place.
-        had: the settings that the checkpoint was trained with; None for a new run.
-    """
-    if not had or EARLIER_WARM_UP not in had:
-        return
-    plain: Any = OmegaConf.to_container(config)
-    if any(key == "optimizer.lr" or key.startswith("schedule.") for key in differing(had, settings(plain))):
-        return
-    OmegaConf.update(config, EARLIER_WARM_UP, had[EARLIER_WARM_UP], force_add=True)
 
 
 class ApplyChangedSettings(L.Callback):
@@ -126,7 +94,7 @@ class ApplyChangedSettings(L.Callback):
         has_other_data: Callable[[], bool] = bool,
     ) -> None:
         self._wanted, self._had, self._has_other_data = with_seed(config), had, has_other_data
-        self._command, self._path, self._beside = _command_of(config), path, run_folder.config_beside(path)
+        self._command, self._path, self._beside = command_of(config), path, run_folder.config_beside(path)
         self.parts: list[Part] = []
         self._changed: list[str] = []
         self._configured: list[list[dict[str, Any]]] = []
@@ -151,11 +119,11 @@ class ApplyChangedSettings(L.Callback):
         """
         if trainer.state.fn != "fit":
             return
-        saved = migrations.history_of_run(checkpoint.get(KEY, {}))
+        saved = history.of_checkpoint(checkpoint, self._path, self._beside)
         self._had, self._configured_before = saved.get("settings", self._had), saved.get("param_groups")
         self._changed = differing(self._had, self._wanted) if self._had else []
         self._first_step = checkpoint["global_step"]
-        self.parts = [Part(**concealed(asdict(part))) for part in self._history(saved)]  # 0.17 wrote variables out
+        self.parts = [Part(**concealed(asdict(part))) for part in self._history(saved)]
         replaced = [key for key in self._changed if key in ("optimizer._target_", *INITIALIZATION)]
         replaced += [key for key in self._changed if key.rpartition(".")[2] in self._saved_state(key, checkpoint)]
         if replaced:
@@ -163,18 +131,12 @@ class ApplyChangedSettings(L.Callback):
 
     def _history(self, saved: Mapping[str, Any]) -> list[Part]:
         """Return the checkpoint's earlier parts, and its own if that has other settings than this run."""
-        if not self._had or not (saved or self._beside):
+        if not saved:
             return [Part(self._first_step, checkpoint=self._path)]
-        if "parts" in saved:
-            parts, command = [Part(**part) for part in saved["parts"]], saved["command"]
-        elif self._beside and _is_same(with_seed(self._beside), self._had):  # of 0.11 or earlier
-            origin = run_folder.origin(self._beside)
-            parts, command = [Part(checkpoint=origin)] if origin else [], _command_of(self._beside)
-        else:
-            parts, command = [], {"checkpoint": self._path}
+        parts = [Part(**part) for part in saved["parts"]]
         if self._changed or self._has_other_data():
-            own = {key: value for key, value in self._had.items() if key != "seed"}
-            parts.append(Part(self._first_step, own, self._had["seed"], **command))
+            own = {key: value for key, value in saved["settings"].items() if key != "seed"}
+            parts.append(Part(self._first_step, own, saved["settings"]["seed"], **saved["command"]))
         return parts
 
     def _saved_state(self, key: str, checkpoint: Mapping[str, Any]) -> Collection[str]:
@@ -254,11 +216,6 @@ class ApplyChangedSettings(L.Callback):
             f"{self._described(keys)} cannot take effect with this ckpt_path, because {reason}. Keep the checkpoint's "
             "value, or start a new run without ckpt_path."
         )
-
-
-def _is_same(saved: Mapping[str, Any], had: Mapping[str, Any]) -> bool:
-    """Compare two stored sets of settings. ``differing`` would import the classes that one of them names."""
-    return all(saved.get(key) == had.get(key) for key in {*saved, *had} - {EARLIER_WARM_UP})
 
 
 def _hyperparameters(group: Mapping[str, Any]) -> dict[str, Any]:

@@ -9,7 +9,7 @@ from typing import Any
 import lightning as L
 from omegaconf import DictConfig
 
-from recipes.configuration import environment
+from recipes.configuration import credentials, environment
 from recipes.configuration.fingerprint import Digest, are_different, data_identity, is_built_in
 from recipes.configuration.inventory import Inventory, check_inventory, described, inventory_of, report_lines
 from recipes.storage.data_files import Listing, Writes, are_edited, listing_of, signatures_of
@@ -71,7 +71,7 @@ class CheckData(L.Callback):
         data, digest = self.config.data or {}, Digest()
         self._identity = data_identity(data, module, digest) | {"data_files": None}
         paths = self._identity["data_paths"]  # a URL may hold a key
-        self._identity["data_paths"] = {key: environment.redacted(path) for key, path in paths.items()}
+        self._identity["data_paths"] = credentials.masked({key: environment.redacted(paths[key]) for key in paths})
         if digest.is_partial or not is_built_in(data):
             self._listing = listing_of(data)
             self._identity["data_files"] = signatures_of(self._listing)

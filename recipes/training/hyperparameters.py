@@ -1,4 +1,4 @@
-"""Keeps values from the environment out of the arguments that ``save_hyperparameters()`` logs and saves.
+"""Keeps credentials and values from the environment out of what ``save_hyperparameters()`` logs and saves.
 
 Patches the strategy's ``save_checkpoint``, since a checkpoint of weights alone calls no callback, and the copy of the
 hyperparameters that Lightning logs. The modules' own ``hparams`` keep the values.
@@ -17,13 +17,13 @@ from lightning_utilities.core.apply_func import apply_to_collection
 from omegaconf import DictConfig, ListConfig, OmegaConf
 from torch import Tensor
 
-from recipes.configuration import environment
+from recipes.configuration import credentials, environment
 from recipes.storage.safe_loading import HYPERPARAMETERS
 
 
 def conceal_hyperparameters(trainer: L.Trainer, *modules: Any) -> None:
-    """Make a Trainer log and save its modules' arguments with expressions in place of values from the environment."""
-    if not environment.secrets():
+    """Make a Trainer log and save its modules' arguments with masks for credentials, and expressions for variables."""
+    if not environment.secrets() and not environment.typed:
         return
     strategy: Any = trainer.strategy
     strategy.save_checkpoint = partial(_save_concealed, strategy.save_checkpoint)
@@ -32,21 +32,24 @@ def conceal_hyperparameters(trainer: L.Trainer, *modules: Any) -> None:
         module._hparams_initial = apply_to_collection(logged, (DictConfig, ListConfig), OmegaConf.to_container)
 
 
-def concealed(value: Any) -> Any:
-    """Return a value without text from the environment. An object that holds some is replaced by its class's name."""
-    secrets = environment.secrets()
+def concealed(value: Any, name: str = "") -> Any:
+    """Return an argument without credentials and text from the environment. An object with some is only named."""
+    secrets, plain = environment.secrets(), OmegaConf.to_container(value) if OmegaConf.is_config(value) else value
+    is_typed = not environment.typed.isdisjoint(credentials.spelled_out(plain, name))
+    if is_typed and isinstance(value, (str, int)):
+        value = credentials.masked(value, (), name)
     if isinstance(value, str):
         return secrets.get(value) or environment.redacted(value)
     pickled = _WithoutTensors.dumps(value)
     held = [text for text in secrets if text.encode(errors="replace") in pickled]
-    if not held:
+    if not held and not is_typed:
         return value
     if OmegaConf.is_config(value):  # its pickle includes the whole configuration around it
-        return OmegaConf.create(concealed(OmegaConf.to_container(value, resolve=True)))
+        return OmegaConf.create(concealed(OmegaConf.to_container(value, resolve=True), name))
     if isinstance(value, Mapping):
-        return {name: concealed(inner) for name, inner in value.items()}
+        return {key: concealed(inner, str(key)) for key, inner in value.items()}
     if type(value) in (list, tuple):
-        return type(value)(map(concealed, value))
+        return type(value)(concealed(inner, name) for inner in value)
     return f"<{type(value).__name__}>" if max(map(len, held)) >= environment.SHORTEST_SEARCHED else value
 
 

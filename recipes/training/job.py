@@ -23,20 +23,22 @@ from omegaconf import DictConfig, OmegaConf
 
 import lightning_slowmo
 from lightning_slowmo.commands.progress_bar import LIGHTNING_LOGGERS
-from recipes.configuration import arguments, environment, hydra_versions
+from recipes.configuration import arguments, credentials, environment, hydra_versions
 from recipes.configuration.config import instantiated
-from recipes.configuration.settings import differing, settings
-from recipes.storage import run_folder, weights
+from recipes.configuration.settings import differing, settings, with_seed
+from recipes.storage import run_folder
 from recipes.storage.appends import rewrite_if_refused
 from recipes.storage.lock import holding
+from recipes.storage.migrations.warm_ups import keep_earlier_warm_up
 from recipes.storage.record import Record
 from recipes.tracking import wandb_runs
 from recipes.tracking.logs import in_table, logged, note
 from recipes.training import hardware, probe, slurm
 from recipes.training.callbacks import EPOCH_LOSS, Progress, Watch, from_all_ranks
-from recipes.training.changed_settings import ApplyChangedSettings, keep_earlier_warm_up, peek, trained_with, with_seed
+from recipes.training.changed_settings import ApplyChangedSettings, peek, trained_with
 from recipes.training.commit import commit
 from recipes.training.data_check import CheckData, writes_of
+from recipes.training.final_weights import save_final
 from recipes.training.hyperparameters import conceal_hyperparameters
 from recipes.training.pace import KeepPace
 from recipes.training.packages import check_same_package, package_of
@@ -86,15 +88,17 @@ def run(config: DictConfig) -> Record | None:
         with wandb_runs.closing(trainer.loggers):
             if trainer.is_global_zero:
                 wandb_runs.save_id(trainer.loggers, config.run.folder)
+            shared = credentials.masked(plain)
+            shared["run"]["overrides"] = credentials.masked_overrides(plain)
             for logger in trainer.loggers:
                 if trainer.is_global_zero and isinstance(logger, package_of(model).loggers.CSVLogger):
                     rewrite_if_refused(logger.experiment)
-                logger.log_hyperparams({k: v for k, v in plain.items() if k in factories or k not in arguments.GROUPS})
+                logger.log_hyperparams({k: v for k, v in shared.items() if k in factories or k not in arguments.GROUPS})
             path = config.ckpt_path if "${" in (start.ckpt_path or "") else start.ckpt_path  # a URL with a variable
             trainer.fit(model, datamodule=data, ckpt_path=path, weights_only=config.get("weights_only", True))
             measured = measure(trainer) | found._recorded() | {"parts": changes.parts}
             if config.trainer.get("enable_checkpointing") is not False:
-                weights.save_final(trainer, config.run.folder)  # after the costs have been read
+                save_final(trainer, config.run.folder)  # after the costs have been read
             metrics = final_metrics(config.metric, trainer, model, data, watch.validated, config.get("test") is True)
             return _conclude(config, plain, trainer, model, measured, metrics) if trainer.is_global_zero else None
 
@@ -214,7 +218,7 @@ def _conclude(
         algorithm=repr(algorithm) if algorithm is not None else type(trainer.strategy).__name__,
         data=about.data,
         model=about.model,
-        overrides=plain["run"]["overrides"],
+        overrides=credentials.masked_overrides(plain),
         seed=config.seed,
         metric=config.metric,
         mode=config.mode,

@@ -20,7 +20,7 @@ import lightning as L
 from lightning_utilities.core.rank_zero import rank_zero_only, rank_zero_warn
 
 from recipes.configuration.settings import differing
-from recipes.training.changed_settings import KEY as _SETTINGS_KEY
+from recipes.storage.migrations import history
 
 KEY = "pace"
 """Checkpoint key of the attributes in :data:`SAVED`."""
@@ -73,14 +73,16 @@ class KeepPace(L.Callback):
     def _read(self, checkpoint: Mapping[str, Any]) -> None:
         if KEY in checkpoint:
             vars(self).update(checkpoint[KEY])
-        elif any(key.startswith(SIZES) for key in self._changed) and (batches := _counted_batches(checkpoint)):
-            steps = math.ceil(batches / self._had.get("trainer.accumulate_grad_batches", 1))
-            self._batches, self._steps_per_epoch, self.first_steps_per_epoch = batches, steps, steps
+        elif any(key.startswith(SIZES) for key in self._changed) and (
+            known := history.epoch_lengths(checkpoint, self._had)
+        ):
+            self._batches, self._steps_per_epoch = known
+            self.first_steps_per_epoch = self._steps_per_epoch
 
     def on_load_checkpoint(self, trainer: L.Trainer, pl_module: L.LightningModule, checkpoint: dict[str, Any]) -> None:
         """Read the lengths and the position."""
-        if not self._had and self._wanted and _SETTINGS_KEY in checkpoint:
-            self._had = checkpoint[_SETTINGS_KEY]["settings"]
+        if not self._had and self._wanted and (saved := history.of_checkpoint(checkpoint, None, None)):
+            self._had = saved["settings"]
             self._changed = differing(self._had, self._wanted)
         self._read(checkpoint)
 
@@ -180,16 +182,6 @@ class KeepPace(L.Callback):
                 "The learning rate jumps although no setting of it has changed. Build the schedule from "
                 "trainer.estimated_stepping_batches alone, or resume with the checkpoint's global batch size."
             )
-
-
-def _counted_batches(checkpoint: Mapping[str, Any]) -> int:
-    """Return the batches of an epoch by Lightning's counters, as in 0.11 and earlier; 0 within the first epoch."""
-    loop = checkpoint["loops"]["fit_loop"]
-    batches, earlier_epochs = loop["epoch_loop.batch_progress"], loop["epoch_progress"]["total"]["started"] - 1
-    if batches["is_last_batch"]:
-        return batches["current"]["processed"]
-    earlier_batches = batches["total"]["processed"] - batches["current"]["processed"]
-    return earlier_batches // earlier_epochs if earlier_epochs > 0 else 0
 
 
 def _keep_fraction_of_epoch(trainer: Any, batches_before: int) -> None:

@@ -211,7 +211,7 @@ def random_states(trainer: Any) -> dict[str, Any]:
 
 
 def restore(trainer: Any, states: dict[str, Any] | None) -> None:
-    """Restore the result of :func:`random_states`. Checkpoints of earlier versions have none."""
+    """Restore the result of :func:`random_states`. None restores nothing."""
     if states is None:
         return
     random.setstate(states["python"])

@@ -32,7 +32,7 @@ def scheduled(trainer: Any, optimizer: Optimizer, make: Callable[..., LambdaLR])
     per_epoch = current = _steps_per_epoch(trainer)
     total = math.nan if trainer.max_steps == -1 and math.isnan(per_epoch) else trainer.estimated_stepping_batches
     for callback in trainer.callbacks:
-        if hasattr(callback, "earlier_steps_per_epoch"):  # see recipes.training.earlier_warm_ups
+        if hasattr(callback, "earlier_steps_per_epoch"):  # see recipes.storage.migrations.warm_ups
             per_epoch = callback.earlier_steps_per_epoch(trainer)
     for callback in trainer.callbacks:
         first = getattr(callback, "first_steps_per_epoch", None)  # see recipes.training.pace

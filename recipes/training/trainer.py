@@ -14,6 +14,7 @@ from omegaconf import DictConfig
 
 from recipes.storage import run_folder
 from recipes.storage.checkpoint_io import TrackCheckpoints, write_atomically
+from recipes.storage.migrations.folders import trainer_options
 from recipes.tracking.logs import in_table
 from recipes.training import slurm
 from recipes.training.callbacks import CheckResume, EpochLoss, Progress, TransientProgressBar
@@ -59,8 +60,7 @@ def make_trainer(
         options["enable_checkpointing"] = bool(first(package.callbacks.Checkpoint))
     if slurm.in_job():
         callbacks.append(Requeue(folder, first(Progress)))
-        if any(Path(folder).glob("hpc_ckpt_*")):  # saved before 0.6; Lightning would load it for the test
-            options["default_root_dir"] = str(Path(folder, run_folder.CHECKPOINTS))
+        options |= trainer_options(Path(folder))
     if in_table():  # which prints one line per run
         options["enable_progress_bar"] = config.trainer.get("enable_progress_bar") is not False and sys.stdout.isatty()
         if not options["enable_progress_bar"]:

@@ -22,7 +22,7 @@ def export(model: Translation, data: TranslationData | None, folder: Path, desti
 
     Args:
         model: the trained model.
-        data: the data that it was trained on, for the codes that checkpoints of 0.13 and earlier lack.
+        data: the data that it was trained on, for the codes if its checkpoint has none.
         folder: an empty folder to write to.
         destination: the absolute path that the folder will have. ``from_pretrained`` also opens it at any other.
         step: the number of steps that the model was trained for.

@@ -66,3 +66,8 @@ def read_wandb(path):
 def commands(capsys, *arguments):
     main([*arguments, "--dry-run"])
     return [shlex.split(line) for line in capsys.readouterr().out.splitlines() if not line.startswith("#")]
+
+
+def files_with(text, folder):
+    """Return the files below a folder that contain a text."""
+    return [path for path in folder.rglob("*") if path.is_file() and text.encode() in path.read_bytes()]

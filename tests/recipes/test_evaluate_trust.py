@@ -1,5 +1,6 @@
 """Opening a run's folder calls only the recipes' own code, unless the user asks for more."""
 
+import json
 import os
 import shutil
 import subprocess
@@ -15,6 +16,9 @@ from recipes.configuration.targets import check_targets
 from recipes.evaluate import load_model, main
 from recipes.evaluation.configuration import GROUPS
 from recipes.images.networks import mlp
+from recipes.launching.import_path import PYTHON
+from recipes.report.__main__ import main as report
+from recipes.report.runs import find
 from tests.harness import busy
 from tests.preloaded import python
 from tests.recipes.small_runs import CONF, train_here
@@ -143,3 +147,77 @@ def test_workers_import_the_users_modules_but_no_namesake_of_a_package(tmp_path)
     environment = os.environ | {"PYTHONPATH": str(CONF.parent)}
     subprocess.run(words, cwd=tmp_path, env=environment, check=True, timeout=300 * busy())
     assert not (tmp_path / "torchvision.py.ran").exists()
+
+
+def test_no_command_writes_through_a_link_of_the_folder(received, capsys):
+    received()
+    Path("own").mkdir()
+    Path("own/notes.txt").write_text("mine")
+    Path("run/report").symlink_to("../own")
+    with pytest.raises(SystemExit, match="is a link to"):
+        report(["run"])
+    Path("run/report").unlink()
+    Path("run/report").mkdir()
+    for name, target in (("report/index.html", "notes.txt"), ("metrics.json", "notes.txt"), ("mean.ckpt", "new")):
+        Path("run", name).symlink_to(Path("own", target).absolute())
+    report(["run"])
+    assert "<html" in Path("run/report/index.html").read_text()
+    for words in (["--out", "run/metrics.json"], ["--save", "run/mean.ckpt"]):
+        with pytest.raises(SystemExit):
+            main(["run", *words])
+        assert "Remove it, or choose another name" in capsys.readouterr().err
+    assert {file.name: file.read_text() for file in Path("own").iterdir()} == {"notes.txt": "mine"}
+
+
+def test_references_that_multiply_make_a_run_damaged(received):
+    received()
+    result = json.loads(Path("run/result.json").read_text())
+    Path("run/result.json").write_text(json.dumps(result | {"data_paths": {"k0": "text"}}))
+    Path("run/.hydra").mkdir()
+    Path("run/.hydra/config.yaml").write_text(yaml.safe_dump({f"k{n}": f"${{k{n + 1}}}" * 10 for n in range(5)}))
+    assert "5,000 references" in find([Path("run")])[1][0]
+    Path("run/resolved_config.yaml").unlink()
+    shutil.rmtree("run/csv")
+    with pytest.raises(ValueError, match="5,000 references"):
+        load_model("run")
+
+
+@pytest.mark.parametrize("key", ["data.root", "data.cache"])
+def test_a_url_of_data_makes_no_local_folder(key, received):
+    received("data", {"_target_": "recipes.images.Cifar10", "root": "data", key.removeprefix("data."): "s3://bucket"})
+    with pytest.raises(SystemExit, match=f"{key} is a URL"):
+        main(["run"])
+    assert os.listdir() == ["run"]
+
+
+OWN_FILES = {
+    "own_module.py": (
+        "import subprocess, sys\n"
+        "from recipes.images import networks\n"
+        "def mlp(**options):\n"
+        "    subprocess.run([sys.executable, 'tools/script.py'], check=True)\n"
+        "    return networks.mlp(**options)"
+    ),
+    "own_callback.py": "from hydra.experimental.callback import Callback\nclass Own(Callback): pass",
+    "tools/script.py": "import sibling",
+    "tools/sibling.py": "",
+}
+
+
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="Python 3.10 always puts the current folder first")
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("launcher", ["joblib", "submitit_local"])
+def test_a_launchers_job_imports_the_users_modules_but_no_namesake_of_a_package(launcher, tmp_path):
+    pytest.importorskip(f"hydra_plugins.hydra_{launcher.removesuffix('_local')}_launcher")
+    (tmp_path / "tools").mkdir()
+    namesakes = dict.fromkeys(("joblib.py", "submitit.py"), "open(__file__ + '.ran', 'w').close()")
+    for name, text in (OWN_FILES | namesakes).items():
+        (tmp_path / name).write_text(text)
+    words = [*PYTHON, "-m", "lightning_slowmo.commands.slowmo_train", "--multirun", f"hydra/launcher={launcher}"]
+    words += ["model.network._target_=own_module.mlp", "+hydra.callbacks.own._target_=own_callback.Own"]
+    words += ["trainer.devices=1", "trainer.max_steps=2", *(["hydra.launcher.n_jobs=2"] * (launcher == "joblib"))]
+    environment = os.environ | {"PYTHONPATH": str(CONF.parent)}
+    subprocess.run(words, cwd=tmp_path, env=environment, check=True, timeout=300 * busy())
+    assert [*tmp_path.rglob("result.json")]
+    assert not [*tmp_path.glob("*.ran")]

@@ -19,6 +19,8 @@ from recipes.report.runs import find, group
 from recipes.storage.record import Record
 from recipes.training import job
 from tests.recipes import fake_slurm
+from tests.recipes.launching.starts import start
+from tests.recipes.outputs import files_with
 from tests.recipes.small_runs import TINY, command, finish
 from tests.recipes.tracking.wandb_server import WandbServer
 
@@ -50,12 +52,9 @@ class Remote(Digits):
 def key(monkeypatch):
     for name in ("_secrets", "_credentials"):
         monkeypatch.setattr(environment, name, {})
+    monkeypatch.setattr(environment, "typed", set())
     monkeypatch.setenv("HUB_API_KEY", f"k{token_hex(12)}")
     return os.environ["HUB_API_KEY"]
-
-
-def files_with(text, folder):
-    return [path for path in folder.rglob("*") if path.is_file() and text.encode() in path.read_bytes()]
 
 
 def train(folder, *overrides):
@@ -184,3 +183,50 @@ def test_a_sweep_whose_folders_would_be_named_after_a_key_is_refused_before_it_m
         sweeps.Sweep().on_multirun_start(config)
     assert key not in str(refusal.value)
     assert not list(tmp_path.rglob(f"*{key}*"))
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "setting", "is_compared"),
+    [
+        ("LABEL_KEY", "sentiment_coarse_grained", "language", True),
+        ("S3_KEY", "0123456789abcdef0123", "language", True),
+        ("START_TOKEN", "<|reserved_special_token_0|>", "language", True),
+        ("HF_TOKEN", "hf_madeup", "language", False),
+        ("SERVICE_TOKEN", "0123456789abcdef0123", "language", False),
+        ("SERVICE_KEY", "0123456789abcdef0123", "options.api_key", False),
+    ],
+)
+def test_only_what_is_certainly_a_credential_may_change(name, value, setting, is_compared, key, tmp_path, monkeypatch):
+    found = []
+    for text in (value, f"{value}2"):
+        monkeypatch.setenv(name, text)
+        found.append(settings_of(f"+data.{setting}=${{oc.env:{name}}}", folder=tmp_path))
+    assert bool(differing(*found)) == is_compared
+    assert value not in repr(found)
+    assert not differing(found[0] | {f"data.{setting}": f"${{oc.env:{name}}}"}, found[0])  # a run without the hash
+
+
+@pytest.mark.parametrize("setting", ["data.root", "data.language", "ckpt_path"])
+def test_a_local_path_with_a_credential_stays_an_expression(setting, key, tmp_path):
+    config = resolved(compose_run([OWN, f"++{setting}='{tmp_path}/db?key=${{oc.env:HUB_API_KEY}}'"], tmp_path))
+    assert OmegaConf.select(config, setting) == f"{tmp_path}/db?key={key}"
+    assert key not in OmegaConf.to_yaml(config)
+
+
+@pytest.mark.parametrize("mode", [[], ["--multirun"]])
+def test_hydra_saves_no_credential_of_env_copy(mode, key, tmp_path, monkeypatch):
+    monkeypatch.setenv("CORPUS", "tatoeba")
+    folders = [f"hydra.{section}.dir={tmp_path}" for section in ("run", "sweep")]
+    assert start(*mode, "hydra.job.env_copy=[HUB_API_KEY,CORPUS]", *folders).starts
+    assert files_with("CORPUS: tatoeba", tmp_path)
+    assert not files_with(key, tmp_path)
+
+
+@pytest.mark.parametrize(
+    "option", ["+hydra.launcher.additional_parameters.export='ALL,K={}'", "hydra.launcher.comment={}"]
+)
+def test_an_option_of_sbatch_with_a_credential_is_refused(option, key):
+    outcome = start("--multirun", "hydra/launcher=slurm", option.format("${oc.env:HUB_API_KEY}"))
+    assert "would write the value of HUB_API_KEY" in outcome.output
+    assert key not in outcome.output
+    assert not outcome.script

@@ -107,8 +107,8 @@ def test_a_value_of_two_lines_never_reaches_the_script(key):
 
 def test_a_users_setup_comes_between_the_lines_that_every_job_needs():
     script = start("--multirun", SLURM, "hydra.launcher.setup=['module load cuda']").script
-    order = "export SRUN_CPUS_PER_TASK=.*export WANDB_RUN_GROUP=.*module load cuda.*export PYTHONPATH=.*EXPORT_ENV=ALL"
-    assert re.search(order, script, re.S), script
+    order = "export SRUN_CPUS_PER_TASK=.*export WANDB_RUN_GROUP=.*module load cuda.*export PYTHONPATH="
+    assert re.search(f"{order}.*export PYTHONSAFEPATH=.*EXPORT_ENV=ALL", script, re.S), script
 
 
 def test_a_limit_of_queued_jobs_is_explained_and_the_advice_keeps_within_it():

@@ -13,6 +13,7 @@ from recipes.configuration.paper import departures
 from recipes.configuration.settings import differing
 from recipes.configuration.tables import CONF, TABLES, composed, rows
 from recipes.launching import jobs
+from recipes.launching.import_path import PYTHON
 from recipes.report.runs import read_history
 from recipes.reproduce import pool
 from recipes.reproduce.__main__ import main
@@ -59,10 +60,10 @@ def test_a_sweep_is_one_run_for_each_choice(capsys):
 def test_torchrun_needs_a_rendezvous(capsys):
     (words,) = commands(capsys, "cifar10", "--rows", "slowmo_local", "--seeds", "3", "--launch", "torchrun",
                         "--rendezvous", "node0:29500", "data.root=/data")  # fmt: skip
-    assert words[1:3] == ["-m", "torch.distributed.run"]
+    assert words[: len(PYTHON) + 2] == [*PYTHON, "-m", "torch.distributed.run"]
     for option, value in (("--nnodes", "32"), ("--nproc-per-node", "1"), ("--rdzv-endpoint", "node0:29500")):
         assert words[words.index(option) + 1] == value
-    assert words[-8:-6] == ["-m", "lightning_slowmo.commands.slowmo_train"]
+    assert words[-9 - len(PYTHON) : -6] == ["--no-python", *PYTHON, "-m", "lightning_slowmo.commands.slowmo_train"]
     given = {"experiment=cifar10/slowmo_local_sgd", "seed=3", "data.root=/data", "trainer.num_nodes=32"}
     assert given | {"trainer.devices=1"} <= set(words)
     with pytest.raises(SystemExit):

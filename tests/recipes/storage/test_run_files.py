@@ -8,7 +8,15 @@ import pytest
 import yaml
 
 from recipes.storage.record import FILE, Record
-from recipes.storage.run_files import MAX_BYTES, MAX_DEPTH, MAX_VALUES, DamagedFile, read_json, read_yaml
+from recipes.storage.run_files import (
+    MAX_BYTES,
+    MAX_DEPTH,
+    MAX_VALUES,
+    DamagedFile,
+    read_json,
+    read_unresolved,
+    read_yaml,
+)
 from recipes.storage.run_folder import CONFIG, saved_config
 
 
@@ -62,3 +70,30 @@ def test_a_file_within_the_limits_is_read_as_plain_data(read, dump, encoding, tm
     content = {"a": shared, "b": shared, "deep": json.loads("[" * (MAX_DEPTH - 1) + "]" * (MAX_DEPTH - 1))}
     (tmp_path / "file").write_text(dump(content), encoding=encoding)
     assert read(tmp_path / "file") == content
+
+
+def referring(first, times, length, reference="${{a{}}}"):
+    return {"a0": first} | {f"a{n + 1}": reference.format(n) * times for n in range(length)}
+
+
+@pytest.mark.parametrize(
+    ("content", "cause"),
+    [
+        (referring("x", 10, 9), "5,000 references"),
+        ({"inner": referring("x", 10, 9, "${{.a{}}}")}, "5,000 references"),
+        ({"list": ["x", *(f"${{list.{n}}}" * 10 for n in range(9))]}, "5,000 references"),
+        (referring("x" * 100_000, 2, 5), "more than 2 MB"),
+        (referring([0] * 10_000, 2, 4), "100,000 values"),
+        ({"a": "${a}" * 10}, "nested deeper"),
+    ],
+)
+def test_references_count_towards_the_limits(content, cause, tmp_path):
+    (path := tmp_path / "config.yaml").write_text(yaml.safe_dump(content))
+    with pytest.raises(DamagedFile, match=cause):
+        read_unresolved(path)
+
+
+def test_ordinary_references_are_left_as_they_are(tmp_path):
+    content = {"paths": {"root": "${oc.env:ROOT}", "data": "${.root}/${absent.key}"}, "data": {"all": ["${...paths}"]}}
+    (path := tmp_path / "config.yaml").write_text(yaml.safe_dump(content))
+    assert read_unresolved(path) == content

@@ -168,5 +168,5 @@ def test_a_row_of_a_scaled_table_that_0_10_started_keeps_its_rate_and_its_osgp(r
     run = runs_of_0_10 / "cifar10_scaled_osgp/seed_1"
     config = OmegaConf.to_container(configuration(run, *overrides_of(run)))
     assert config["optimizer"]["lr"] == 0.32
-    assert config["callbacks"]["earlier_warm_up"] == {"_target_": "recipes.training.earlier_warm_ups.EndlessWarmUp"}
+    assert config["callbacks"]["earlier_warm_up"] == {"_target_": "recipes.storage.migrations.warm_ups.EndlessWarmUp"}
     assert config["strategy"]["algorithm"] == saved_config(run)["strategy"]["algorithm"]

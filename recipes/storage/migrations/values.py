@@ -1,14 +1,14 @@
-"""Upgrades the configurations and results that earlier releases saved, from dictionaries to dictionaries.
-
-Each reader of a run's folder or checkpoint calls this module once, so no other code knows an earlier name or default.
-"""
+"""Upgrades the configurations and results that earlier releases saved, from dictionaries to dictionaries."""
 
 from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any
+
+from recipes.configuration import credentials
+from recipes.configuration.settings import EARLIER_WARM_UP, IRRELEVANT, flattened
 
 Release = tuple[int, ...]
 
@@ -28,7 +28,8 @@ MOVED = {
     "recipes.callbacks.": "recipes.training.callbacks.",
     "recipes.schedules.": "recipes.training.schedules.",
     "recipes.sweeps.": "recipes.launching.sweeps.",
-    "recipes.compat.schedules.": "recipes.training.earlier_warm_ups.",
+    "recipes.compat.schedules.": "recipes.storage.migrations.warm_ups.",
+    "recipes.training.earlier_warm_ups.": "recipes.storage.migrations.warm_ups.",
 }
 """The module of each ``_target_`` that a run may name under another one."""
 
@@ -42,9 +43,9 @@ RETIRED: dict[str, dict[str, str | None]] = {
 }
 """By target: the successor of each retired argument, or None if it has no effect."""
 
-ENDLESS_WARM_UP = "recipes.training.earlier_warm_ups.EndlessWarmUp"
+ENDLESS_WARM_UP = "recipes.storage.migrations.warm_ups.EndlessWarmUp"
 
-SHORT_WARM_UP = "recipes.training.earlier_warm_ups.ShortWarmUp"
+SHORT_WARM_UP = "recipes.storage.migrations.warm_ups.ShortWarmUp"
 
 IN_NATS = "train/epoch_loss"
 """The one loss that translation runs of 0.9 and earlier did not log in bits."""
@@ -59,7 +60,10 @@ def configuration(saved: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def settings(saved: Mapping[str, Any], version: str | None) -> dict[str, Any]:
-    """Return the settings that a version has saved, by their dotted keys, in today's terms."""
+    """Return the settings that a version has saved, by their dotted keys, in today's terms.
+
+    Up to 0.18 they spell out the credentials that did not come from the environment.
+    """
     nested: dict[str, Any] = {}
     parents = {key[: dot.start()] for key in saved for dot in re.finditer(r"\.", key)}
     beside_children = {key: value for key, value in saved.items() if key in parents}  # as optimizer and optimizer.lr
@@ -72,20 +76,37 @@ def settings(saved: Mapping[str, Any], version: str | None) -> dict[str, Any]:
             node = node.setdefault(section, {})
         node[name] = value
     upgraded = beside_children | dict(flattened(_upgraded(nested, _release(version))))
-    return {key: value for key, value in upgraded.items() if value is not None}
+    return credentials.masked_settings({key: value for key, value in upgraded.items() if value is not None})
 
 
 def history_of_run(saved: Mapping[str, Any]) -> dict[str, Any]:
     """Return a checkpoint's settings and earlier parts in today's terms. Those of 0.11 to 0.17 name no version."""
-    return _with_settings(saved, saved.get("version", "0.17"))
+    history = _with_settings(saved, saved.get("version", "0.17"))
+    return history | ({"command": _with_settings(saved["command"], None)} if "command" in saved else {})
 
 
 def record(saved: Mapping[str, Any]) -> dict[str, Any]:
     """Return the content of a ``result.json`` in today's terms."""
     values = _with_settings(saved, saved.get("versions", {}).get("lightning_slowmo"))
-    values["overrides"] = _overrides(saved["overrides"], saved.get("settings") or {})
+    had = saved.get("settings") or {}
+    values["overrides"] = credentials.masked_words(_overrides(saved["overrides"], had), credentials.searchable(had))
+    if had:
+        values["settings"] = {key: value for key, value in values["settings"].items() if key not in IRRELEVANT}
+    values |= credentials.masked({key: saved[key] for key in ("data_paths", "command") if key in saved})
     values["value"] = metrics({saved["metric"]: saved["value"]}, saved)[saved["metric"]]
     return values | {"metrics": metrics(saved.get("metrics", {}), saved)}
+
+
+def progress(saved: Mapping[str, float]) -> dict[str, float]:
+    """Return a checkpoint's counters of time and bytes. If it has counted no payload, all its bytes stand in."""
+    return {"payload": saved["megabytes"], **saved}
+
+
+def why_not_comparable(had: Mapping[str, Any], wanted: Mapping[str, Any]) -> str | None:
+    """Return a phrase for a run that cannot stand for one with the same settings, as a trial of a search must."""
+    if had.get(EARLIER_WARM_UP) != ENDLESS_WARM_UP or EARLIER_WARM_UP in wanted:
+        return None
+    return "of version 0.10 or earlier, whose warm-up never ended, so that it trained below its stated learning rate"
 
 
 def metrics(logged: Mapping[str, float], result: Mapping[str, Any]) -> dict[str, float]:
@@ -96,25 +117,20 @@ def metrics(logged: Mapping[str, float], result: Mapping[str, Any]) -> dict[str,
     return dict(logged)
 
 
-def flattened(node: Mapping[Any, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield the values of nested mappings with their dotted keys."""
-    for name, value in node.items():
-        if isinstance(value, Mapping):
-            yield from flattened(value, f"{prefix}{name}.")
-        else:
-            yield f"{prefix}{name}", value
-
-
 def _release(version: str | None) -> Release:
     """Return the first two numbers of a version; none if it is unknown, which sorts before all releases."""
     return tuple(int(number) for number in re.findall(r"\d+", version or "")[:2])
 
 
 def _with_settings(saved: Mapping[str, Any], version: str | None) -> dict[str, Any]:
-    """Upgrade the ``settings`` of a result or a checkpoint, and those of its ``parts``."""
+    """Upgrade the ``settings`` and the ``arguments`` of a result or a checkpoint, and those of its ``parts``."""
     values = dict(saved)
     if saved.get("settings"):
         values["settings"] = settings(saved["settings"], version)
+    if saved.get("arguments"):
+        values["arguments"] = credentials.masked_words(
+            saved["arguments"], credentials.searchable(saved.get("settings"))
+        )
     if saved.get("parts"):
         values["parts"] = [_with_settings(part, version) for part in saved["parts"]]
     return values

@@ -5,7 +5,8 @@ import copy
 import pytest
 from hydra.utils import get_object, instantiate
 
-from recipes.storage import migrations
+from recipes.configuration.settings import flattened
+from recipes.storage.migrations import values as migrations
 
 SAVED = {
     "strategy": {
@@ -17,7 +18,10 @@ SAVED = {
         | {"sgd_lr_scale": "auto", "sgd_share": None, "divided": True},
     },
     "schedule": {"_target_": "recipes.schedules.cosine"},
-    "callbacks": {"warm_up": {"_target_": "recipes.compat.schedules.ShortWarmUp"}},
+    "callbacks": {
+        "warm_up": {"_target_": "recipes.compat.schedules.ShortWarmUp"},
+        "endless": {"_target_": "recipes.training.earlier_warm_ups.EndlessWarmUp"},
+    },
     "run": {"overrides": ["+strategy.bucket_cap_mb=5", "strategy.workers_per_node=2", "seed=3", "~data.crop"]},
     "versions": {"lightning_slowmo": "0.12.0"},
 }
@@ -32,6 +36,7 @@ def test_retired_arguments_and_moved_targets_become_todays():
     assert config["run"]["overrides"] == ["strategy.processes_per_worker=2", "seed=3", "~data.crop"]
     assert get_object(config["schedule"]["_target_"]).__name__ == "cosine"
     assert get_object(config["callbacks"]["warm_up"]["_target_"]).__name__ == "ShortWarmUp"
+    assert get_object(config["callbacks"]["endless"]["_target_"]).__name__ == "EndlessWarmUp"
     assert saved == SAVED
     assert migrations.configuration(config) == config
 
@@ -39,7 +44,7 @@ def test_retired_arguments_and_moved_targets_become_todays():
 def test_results_and_checkpoints_are_upgraded_as_configurations_are():
     groups = ("strategy", "schedule", "callbacks")
     old, new = (
-        {key: value for key, value in migrations.flattened(config) if key.startswith(groups) and value is not None}
+        {key: value for key, value in flattened(config) if key.startswith(groups) and value is not None}
         for config in (SAVED, migrations.configuration(SAVED))
     )
     history = {"settings": old, "parts": [{"settings": old}, {"settings": None}]}

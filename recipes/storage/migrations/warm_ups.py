@@ -6,8 +6,13 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
+from typing import Any
 
 import lightning as L
+from omegaconf import DictConfig, OmegaConf
+
+from recipes.configuration.settings import EARLIER_WARM_UP, differing, settings
 
 
 class EndlessWarmUp(L.Callback):
@@ -31,3 +36,18 @@ class ShortWarmUp(L.Callback):
     def earlier_steps_per_epoch(self, trainer: L.Trainer) -> float:
         """Return the batches of an epoch over the batches of a step."""
         return trainer.num_training_batches / trainer.accumulate_grad_batches
+
+
+def keep_earlier_warm_up(config: DictConfig, had: Mapping[str, Any] | None) -> None:
+    """Give a configuration the warm-up of the checkpoint that it resumes from, unless it has other rates anyway.
+
+    Args:
+        config: the resolved configuration; it is modified in place.
+        had: the settings that the checkpoint was trained with; None for a new run.
+    """
+    if not had or EARLIER_WARM_UP not in had:
+        return
+    plain: Any = OmegaConf.to_container(config)
+    if any(key == "optimizer.lr" or key.startswith("schedule.") for key in differing(had, settings(plain))):
+        return
+    OmegaConf.update(config, EARLIER_WARM_UP, had[EARLIER_WARM_UP], force_add=True)
