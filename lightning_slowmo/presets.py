@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
 
 from lightning_slowmo.algorithms.all_reduce import AllReduce
 from lightning_slowmo.algorithms.apmsqueeze import APMSqueeze
@@ -62,7 +63,7 @@ PRESETS: dict[str, Algorithm] = {
 }
 """The algorithm configuration behind each name in ``Trainer(strategy="...")``."""
 
-QUANTIZED: dict[str, dict[str, int]] = {"quantized": {}, "quantized_2bit": {"bits": 2}}
+QUANTIZED: dict[str, dict[str, Any]] = {"quantized": {}, "quantized_2bit": {"bits": 2}}
 """The names of the quantized all-reduce. Each stands for ``quantized`` with some settings passed beside it."""
 
 SIMULATED: dict[str, Algorithm] = PRESETS | {name: replace(Quantized(), **given) for name, given in QUANTIZED.items()}

@@ -68,8 +68,9 @@ class TritonPiece(Piece):
         super().__init__(spans, dtype, place, quantizer)
         self._table = self._span_table()
         self._aligned = all(span.start % VECTOR.value == span.stride % VECTOR.value == 0 for span in self.matrices)
-        block = max(BLOCK.value, quantizer.together)
-        self._programs = triton.cdiv(self.groups, block) + triton.cdiv(self.elements, EXACT_BLOCK.value)
+        exact = triton.cdiv(self.elements, EXACT_BLOCK.value)
+        blocks = max(BLOCK.value, quantizer.together), BLOCK.value
+        self._programs, self._programs_of_split = (triton.cdiv(self.groups, block) + exact for block in blocks)
         self._sizes = len(self._table), self.groups, self.elements
 
     def split(self, bucket: Tensor) -> Tensor:
@@ -127,7 +128,8 @@ class TritonPiece(Piece):
 
     def _launch(self, function: Any, owners: int, source: Tensor, *arguments: Any) -> None:
         self._table = self._table.to(source.device, non_blocking=True)  # copies only the first time
-        launch(function, (self._programs, owners), self._table, *self._sizes, source, *arguments)
+        programs = self._programs_of_split if function is split else self._programs
+        launch(function, (programs, owners), self._table, *self._sizes, source, *arguments)
 
 
 class GuardedPiece(TritonPiece):
@@ -169,16 +171,16 @@ def split(
     bucket: tl.tensor, rows: tl.tensor, shard_length: int, owners: int,
     WORKERS: tl.constexpr, ALIGNED: tl.constexpr, BITS: tl.constexpr,
 ) -> None:  # fmt: skip
-    """Copy each owner's groups and exact elements into the row of its shard."""
+    """Copy each owner's groups and exact elements into the row of its shard. Its blocks need not be whole tiles."""
     owner = tl.program_id(1)
     row, worker = rows + owner // WORKERS * shard_length, owner % WORKERS
-    if tl.program_id(0) < _programs_with_groups(groups, BITS):
-        group = _groups_of_program(BITS)
+    if tl.program_id(0) < tl.cdiv(groups, BLOCK):
+        group = _groups_of_program(BLOCK)
         start, _, real = _find(table, spans, owner * groups + group, group < groups, BITS)
         x = tl.load(_block(bucket + start, ALIGNED), real[:, None], 0.0)
         tl.store(_block(row + (worker * groups + group) * GROUP, True), x, (group < groups)[:, None])
     else:
-        i = _elements_of_program(groups, BITS)
+        i = _elements_of_program(groups, BLOCK)
         place, exists = _find_exact(table, spans, owners * groups + owner * elements + i, i < elements)
         tl.store(
             row + WORKERS * groups * GROUP + worker * elements + i, tl.load(bucket + place, exists, 0.0), i < elements
@@ -200,8 +202,9 @@ def encode(
     message = sent + worker * message_bytes
     if tl.program_id(0) == 0:
         _pad(message, message_bytes, groups, elements, BITS)
-    if tl.program_id(0) < _programs_with_groups(groups, BITS):
-        group = _groups_of_program(BITS)
+    count: tl.constexpr = GROUP if BITS == TILE_BITS else BLOCK
+    if tl.program_id(0) < tl.cdiv(groups, count):
+        group = _groups_of_program(count)
         start, index, real = _find(table, spans, (shard * WORKERS + worker) * groups + group, group < groups, BITS)
         if ROWS == 0:
             x = load_float32(_block(gradients + start, ALIGNED), real[:, None])
@@ -216,7 +219,7 @@ def encode(
             parts = _quantize(x, tl.load(rounding + index, real, 0), rounding, word_count, BITS)
         _store(message + 4 * elements, group, groups, parts, BITS)
     else:
-        i = _elements_of_program(groups, BITS)
+        i = _elements_of_program(groups, count)
         if ROWS == 0:
             place, exists = _find_exact(table, spans, WORKERS * groups + worker * elements + i, i < elements)
             exact = load_float32(gradients + place, exists)
@@ -236,9 +239,10 @@ def average(
     if tl.program_id(0) == 0:
         for worker in range(WORKERS):
             _pad(means + worker * message_bytes, message_bytes, groups, elements, BITS)
-    if tl.program_id(0) < _programs_with_groups(groups, BITS):
-        group = _groups_of_program(BITS)
-        total = tl.zeros((group.shape[0], GROUP), tl.float64)
+    count: tl.constexpr = GROUP if BITS == TILE_BITS else BLOCK
+    if tl.program_id(0) < tl.cdiv(groups, count):
+        group = _groups_of_program(count)
+        total = tl.zeros((count, GROUP), tl.float64)
         for worker in range(WORKERS):
             total += _load(received + worker * message_bytes + 4 * elements, group, groups, tl.float64, BITS)
         x = _scaled(total, 1 / WORKERS)
@@ -252,7 +256,7 @@ def average(
         for worker in range(WORKERS):
             _store(means + worker * message_bytes + 4 * elements, group, groups, parts, BITS)
     else:
-        i = _elements_of_program(groups, BITS)
+        i = _elements_of_program(groups, count)
         exact = _scaled_sum(_exact(received) + i, i < elements, message_bytes // 4, WORKERS, 1 / WORKERS)
         for worker in range(WORKERS):
             tl.store(_exact(means + worker * message_bytes) + i, exact, i < elements)
@@ -267,31 +271,26 @@ def decode(
     """Overwrite each owner's part of the bucket with its message."""
     owner = tl.program_id(1)
     message = means + owner * message_bytes
-    if tl.program_id(0) < _programs_with_groups(groups, BITS):
-        group = _groups_of_program(BITS)
+    count: tl.constexpr = GROUP if BITS == TILE_BITS else BLOCK
+    if tl.program_id(0) < tl.cdiv(groups, count):
+        group = _groups_of_program(count)
         x = _load(message + 4 * elements, group, groups, tl.float32, BITS)
         start, _, real = _find(table, spans, owner * groups + group, group < groups, BITS)
         store_rounded(_block(bucket + start, ALIGNED), x, real[:, None])
     else:
-        i = _elements_of_program(groups, BITS)
+        i = _elements_of_program(groups, count)
         place, exists = _find_exact(table, spans, owners * groups + owner * elements + i, i < elements)
         store_rounded(bucket + place, tl.load(_exact(message) + i, exists, 0.0), exists)
 
 
 @triton.jit
-def _programs_with_groups(groups: int, BITS: tl.constexpr) -> tl.tensor:
-    return tl.cdiv(groups, GROUP if BITS == TILE_BITS else BLOCK)
+def _groups_of_program(COUNT: tl.constexpr) -> tl.tensor:
+    return tl.program_id(0) * COUNT + tl.arange(0, COUNT)
 
 
 @triton.jit
-def _groups_of_program(BITS: tl.constexpr) -> tl.tensor:
-    count: tl.constexpr = GROUP if BITS == TILE_BITS else BLOCK
-    return tl.program_id(0) * count + tl.arange(0, count)
-
-
-@triton.jit
-def _elements_of_program(groups: int, BITS: tl.constexpr) -> tl.tensor:
-    return (tl.program_id(0) - _programs_with_groups(groups, BITS)) * EXACT_BLOCK + tl.arange(0, EXACT_BLOCK)
+def _elements_of_program(groups: int, COUNT: tl.constexpr) -> tl.tensor:
+    return (tl.program_id(0) - tl.cdiv(groups, COUNT)) * EXACT_BLOCK + tl.arange(0, EXACT_BLOCK)
 
 
 @triton.jit
