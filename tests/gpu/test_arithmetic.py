@@ -27,6 +27,7 @@ from tests.gpu.cases import CASES, noise_of_the_cpu, train
 BRANCHES = {
     "quantized/all_reduce.py": "test_quantized.py: it only draws the same noise faster on the CPU",
     "quantized/kernels/piece_check.py": "test_triton_kernels.py",
+    "quantized/precision.py": "tests/quantized/test_precision.py: it only waits for a GPU before it counts votes",
     "kernels/__init__.py": "tests/kernels/test_fused.py: it only chooses the kernels",
     "kernels/addresses.py": "tests/kernels/test_fused.py: it keeps a GPU from the fused kernels",
     "commands/check/comparisons.py": "test_engine.py: it only delays the streams",
