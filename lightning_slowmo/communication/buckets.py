@@ -29,7 +29,9 @@ ON_GPU = 8
 def local_tensor(tensor: Tensor) -> Tensor:
     """Return a detached, real view of a tensor's memory in this process; for a ``DTensor``, of the local shard."""
     tensor = local_shard(tensor).detach()
-    return torch.view_as_real(tensor) if tensor.is_complex() else tensor
+    if tensor.is_complex():
+        tensor = torch.view_as_real(tensor.conj() if tensor.is_conj() else tensor)
+    return torch._neg_view(tensor) if tensor.is_neg() else tensor
 
 
 @contextmanager

@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.nn import Parameter
 
 from lightning_slowmo.communication.buckets import fetched, precise, wait_for
-from lightning_slowmo.communication.packed_weights import stored_parts
+from lightning_slowmo.communication.packed_weights import readable_parts
 
 TILE, TILE_ON_GPU = 2**18, 2**22
 """The number of elements that are converted at once."""
@@ -101,7 +101,7 @@ class _Widener:
 
 
 def _checksum(t: Tensor, hash_of: Callable[[Tensor], Tensor]) -> Tensor:
-    parts = (x.view(WORDS[x.itemsize]) for x in stored_parts(t))
+    parts = (x.view(WORDS[x.itemsize]) for x in readable_parts(t))
     hashes = (hash_of(tile) for x in parts for tile, _, _ in _tiles(x, HASHED_BYTES // x.itemsize))
     return reduce(lambda total, digit: digit.add(total, alpha=ODD), hashes)
 
@@ -117,20 +117,21 @@ def _hash(widen: _Widener, multipliers_on: Callable[[torch.device, int], Tensor]
 
 
 def _multipliers_on(device: torch.device, count: int) -> Tensor:
-    return _multipliers(count).to(device, non_blocking=True)
+    return _multipliers(count, device.type == "cuda").to(device, non_blocking=True)
 
 
 @cache
-def _multipliers(count: int) -> Tensor:
-    """Return odd pseudo-random numbers, which do not depend on the version of any library."""
+def _multipliers(count: int, pinned: bool) -> Tensor:
+    """Return odd pseudo-random numbers that depend on no library. Unless they are pinned, an upload blocks the host."""
     stream = bytearray(shake_128(b"slowmo").digest(8 * count))
-    return torch.frombuffer(stream, dtype=torch.int64) | 1
+    numbers = torch.frombuffer(stream, dtype=torch.int64) | 1
+    return numbers.pin_memory() if pinned else numbers
 
 
 def _stored_checksum(t: Tensor, widen: _Widener) -> Tensor:
     """Return the sum of all elements, reinterpreted as integers and weighted by their position."""
     sums = []
-    for x in stored_parts(t):
+    for x in readable_parts(t):
         for tile, row, column in _tiles(x.view(WORDS[x.itemsize])):
             words = widen(tile)
             columns, rows = _weighted_sum(words.sum(0), column), _weighted_sum(words.sum(1), row)
@@ -159,7 +160,7 @@ def launch_finite_check(tensors: Sequence[Tensor]) -> Callable[[], bool]:
 
 @torch.no_grad()
 def _launch_norm_list(tensors: Iterable[Tensor], order: int) -> Callable[[], list[float]]:
-    found = [_condensed(t.coalesce().values() if t.is_sparse else t, order) for t in tensors]
+    found = [_condensed(t if t.layout is torch.strided else readable_parts(t)[-1], order) for t in tensors]
     kinds: dict[tuple[torch.dtype, torch.device], list[int]] = {}
     for index, t in enumerate(found):
         kinds.setdefault((t.dtype, t.device), []).append(index)
@@ -179,7 +180,7 @@ def _condensed(t: Tensor, order: int) -> Tensor:
     """Return a tensor with the same norm that torch reduces without a large copy: ``t``, or the norms of its tiles."""
     if type(t) in (Tensor, Parameter) and t.dtype in (torch.float32, torch.float64):
         return t
-    x, *others = parts = stored_parts(t)
+    x, *others = parts = readable_parts(t)
     narrowest = 2 if x.is_cuda or x.numel() <= TILE else 4  # a GPU widens half precision as it reads
     if not others and x.is_floating_point() and x.itemsize >= narrowest:
         return x

@@ -12,7 +12,7 @@ from tqdm import tqdm
 
 from lightning_slowmo.communication.buckets import buckets, wait_for
 from lightning_slowmo.communication.checksums import checksums
-from lightning_slowmo.communication.packed_weights import stored_parts
+from lightning_slowmo.communication.packed_weights import readable_parts, resolved, stored_parts
 from lightning_slowmo.communication.workers import Workers
 
 T = TypeVar("T")
@@ -33,11 +33,15 @@ def differing_tensors(workers: Workers, tensors: Sequence[Tensor]) -> list[Tenso
 @torch.no_grad()
 def broadcast(workers: Workers, tensors: Sequence[Tensor]) -> None:
     """Collective: overwrite tensors with worker 0's values."""
-    sized = [(each, _nbytes(each.tensors)) for each in buckets([[x for t in tensors for x in stored_parts(t)]])]
+    plain = [*map(resolved, tensors)]
+    sized = [(each, _nbytes(each.tensors)) for each in buckets([[x for t in plain for x in stored_parts(t)]])]
     for bucket in _with_progress(workers, "Sending the weights that differ", sized):
         x = torch.cat([t.reshape(-1) for t in bucket.tensors])
         wait_for(workers.broadcast(x.view(torch.uint8)))  # as bytes: backends lack bool and int16
         bucket.write(x)
+    for t, values in zip(tensors, plain, strict=True):
+        if values is not t:
+            t.copy_(values)
 
 
 def broadcast_if_different(workers: Workers, tensors: Sequence[Tensor]) -> None:
@@ -47,7 +51,7 @@ def broadcast_if_different(workers: Workers, tensors: Sequence[Tensor]) -> None:
 
 
 def _nbytes(tensors: Iterable[Tensor]) -> int:
-    return sum(x.nbytes for t in tensors for x in stored_parts(t))
+    return sum(x.nbytes for t in tensors for x in readable_parts(t))
 
 
 def _with_progress(workers: Workers, description: str, sized: Sequence[tuple[T, int]]) -> Iterator[T]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from lightning_slowmo.communication.buckets import local_tensor
@@ -25,6 +26,21 @@ def _inner_tensors(t: Any, name: str = "") -> dict[str, Tensor]:
 def stored_parts(t: Tensor) -> list[Tensor]:
     """Return views of the memory that holds a tensor in this process, such as its 4-bit codes and their scales."""
     return [local_tensor(x) for x in _inner_tensors(t).values()]
+
+
+def readable_parts(t: Tensor) -> list[Tensor]:
+    """Return dense, real tensors that determine a tensor's values. Only those of an unusual tensor are copies."""
+    if t.layout is not torch.strided:
+        entries = t.detach().to_sparse_coo().coalesce()
+        return [entries.indices(), *stored_parts(entries.values())]
+    if t.is_quantized:
+        return [t.dequantize()]
+    return stored_parts(resolved(t))
+
+
+def resolved(t: Tensor) -> Tensor:
+    """Return a tensor whose memory holds the values: a copy of one that torch only marks as conjugated or negated."""
+    return t.resolve_conj().resolve_neg() if t.is_conj() or t.is_neg() else t
 
 
 def is_quantized(t: Tensor) -> bool:

@@ -1,6 +1,7 @@
 """Checksums tell apart what differs, however alike it is, and long comparisons show their progress."""
 
 from itertools import permutations
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -8,6 +9,9 @@ import torch
 from lightning_slowmo import Workers, together
 from lightning_slowmo.communication import checksums as sums
 from lightning_slowmo.communication import equal_tensors
+from lightning_slowmo.communication.checksums import _multipliers, _multipliers_on, checksums, norms, stored_checksums
+from lightning_slowmo.communication.equal_tensors import broadcast_if_different, differing_tensors
+from tests.on_workers import on_workers
 
 ORDERS = [torch.tensor(order) for order in permutations(range(5))]
 ALIKE = {
@@ -47,3 +51,41 @@ def test_a_long_comparison_and_broadcast_show_their_progress(quiet_seconds, is_s
     shown = capsys.readouterr().err
     for words in ("Comparing the weights: 100%", "300/300", "Sending the weights that differ: 100%", "100/100"):
         assert (words in shown) == is_shown
+
+
+UNUSUAL = {
+    "conjugated": lambda x: torch.complex(x, x).conj().T,
+    "negated": lambda x: torch.complex(x, x).conj().imag,
+    "sparse": torch.Tensor.to_sparse,
+    "compressed rows": torch.Tensor.to_sparse_csr,
+    "quantized": lambda x: torch.quantize_per_tensor(x, 0.5, 0, torch.qint8),
+}
+
+
+@pytest.mark.parametrize("kind", UNUSUAL)
+def test_every_kind_of_tensor_has_checksums_and_a_norm(kind):
+    x = torch.tensor([[1.0, 0.0], [2.0, 0.0]])
+    tensors = [UNUSUAL[kind](values) for values in (x, x.clone(), x.flip(1), 2 * x)]
+    for found in checksums(tensors).tolist(), stored_checksums(tensors).tolist():
+        assert found[0] == found[1]
+        assert len({*found}) == 3
+    assert norms(tensors).tolist() == [each * (1 + (kind == "conjugated")) for each in (3, 3, 3, 6)]
+
+
+@on_workers(2, each=["conjugated", "negated"])
+def test_a_lazy_view_gets_the_values_of_worker_0_however_that_stores_them(workers, case):
+    for lazy_rank in range(2):
+        expected, own = (UNUSUAL[case](torch.full([2, 3], 1.0 + rank)) for rank in (0, workers.rank))
+        own = own if workers.rank == lazy_rank else own.clone()
+        broadcast_if_different(workers, [own])
+        assert torch.equal(own, expected)
+        assert not differing_tensors(workers, [own])
+
+
+def test_a_gpu_gets_the_multipliers_from_memory_that_is_pinned_once():
+    gpu = torch.device("cuda")
+    with patch.object(torch.Tensor, "pin_memory") as pin:
+        uploads = [_multipliers_on(gpu, 3) for _ in range(2)]
+    _multipliers.cache_clear()
+    pin.assert_called_once()
+    assert uploads == [pin.return_value.to(gpu, non_blocking=True)] * 2
