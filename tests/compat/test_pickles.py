@@ -1,10 +1,17 @@
-"""``slowmo-upgrade`` rewrites the files that name classes under the paths of earlier versions."""
+"""Pickles survive the move of a class, and ``slowmo-upgrade`` rewrites those that name something else that is gone."""
+
+import io
+import pickle
+import re
+import subprocess
+import sys
 
 import pytest
 import torch
 from torch.serialization import get_unsafe_globals_in_checkpoint, safe_globals
 
-from lightning_slowmo import LocalSGD, QuantizedHook, SlowMo
+import lightning_slowmo
+from lightning_slowmo import PRESETS, LocalSGD, QuantizedHook, Ramp, SlowMo, SyncReport
 from lightning_slowmo.engine.migrations.pickles import main
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from tests.compat import runs
@@ -26,10 +33,9 @@ def test_a_model_that_was_pickled_with_hooks_loses_them_and_computes_the_same(ve
 
 
 def save_as_in(module, name, content, file):
-    """Save something whose class a version had under another path. The format without an archive can be edited."""
+    """Save a class that a version had under another path. The format without an archive can be edited."""
     torch.save(content, file, _use_new_zipfile_serialization=False)
-    kind = content if isinstance(content, type) else type(content)
-    today, then = f"c{kind.__module__}\n{kind.__name__}\n", f"clightning_slowmo.{module}\n{name}\n"
+    today, then = f"c{content.__module__}\n{content.__name__}\n", f"clightning_slowmo.{module}\n{name}\n"
     assert today.encode() in file.read_bytes()
     file.write_bytes(file.read_bytes().replace(today.encode(), then.encode()))
 
@@ -37,8 +43,8 @@ def save_as_in(module, name, content, file):
 @pytest.mark.parametrize(
     ("module", "name", "content"),
     [
-        ("outer", "SlowMo", SlowMo(sync_every=7)),
-        ("algorithms.slow_momentum", "SlowMo", SlowMo(sync_every=7)),
+        ("outer", "SlowMo", SlowMo),
+        ("algorithms.slow_momentum", "SlowMo", SlowMo),
         ("strategies.quantized_hook", "QuantizedHook", QuantizedHook),
         ("algorithms.outer_loop", "OuterLoop", OuterLoop),
     ],
@@ -48,6 +54,51 @@ def test_a_class_gets_the_path_under_which_the_safe_loader_allows_it(module, nam
     main([str(file)])
     with safe_globals([SlowMo, LocalSGD, QuantizedHook, OuterLoop]):
         assert torch.load(file, weights_only=True) == content
+
+
+REPORT_OF_0_17 = b"clightning_slowmo.engine.report\nSyncReport\n)\x81}(Vbytes_sent\nI7\nub."
+
+
+@pytest.mark.processes
+def test_a_program_that_imports_only_pickle_loads_old_and_new_reports():
+    program = "import pickle, sys; print(*(pickle.load(sys.stdin.buffer).bytes_sent for _ in 'ab'))"
+    pickles = REPORT_OF_0_17 + pickle.dumps(SyncReport(8))
+    assert subprocess.check_output([sys.executable, "-c", program], input=pickles, timeout=200).split() == [b"7", b"8"]
+
+
+@pytest.mark.parametrize(
+    "path",
+    ["outer.SlowMo", "algorithms.slow_momentum.SlowMo", "algorithms.schedules.Stages", "compression.sparsify.TopK"],
+)
+def test_pickle_finds_a_class_under_an_earlier_path(path):
+    module, _, name = path.rpartition(".")
+    assert pickle.loads(f"clightning_slowmo.{module}\n{name}\n.".encode()) is getattr(lightning_slowmo, name)
+
+
+def test_new_pickles_name_no_module_of_ours_and_the_safe_loader_reads_them():
+    content = [*PRESETS.values(), SlowMo(slow_momentum=Ramp({0: 0.0, 9: 0.5})), SyncReport(3, drift=0.5)]
+    assert not re.findall(rb"lightning_slowmo\.[\w.]+", pickle.dumps(content))
+    torch.save(content, file := io.BytesIO())
+    loaded = torch.load(io.BytesIO(file.getvalue()), weights_only=True)
+    assert loaded == content
+    assert [*map(hash, loaded)] == [*map(hash, content)]
+
+
+@pytest.mark.parametrize("name", ["Engine", "local_steps", "Runtime"])
+def test_the_safe_loader_builds_nothing_else_of_ours(name):
+    with pytest.raises(pickle.UnpicklingError, match="no configuration or report"):
+        lightning_slowmo._unpickle(name, {})
+
+
+def test_a_configuration_of_0_18_loads_if_the_user_allows_its_class():
+    class Earlier:
+        def __reduce__(self):
+            return LocalSGD, (7,)
+
+    torch.save(Earlier(), file := io.BytesIO())
+    assert b"lightning_slowmo.algorithms.local_sgd" in file.getvalue()
+    with safe_globals([LocalSGD]):
+        assert torch.load(io.BytesIO(file.getvalue()), weights_only=True) == LocalSGD(7)
 
 
 def test_a_file_stays_as_it_is_if_a_class_is_gone_or_an_original_exists(tmp_path, capsys):

@@ -8,15 +8,13 @@ from __future__ import annotations
 
 import argparse
 import pickle
-import re
 from collections.abc import Sequence
 from contextlib import suppress
-from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-PACKAGE = Path(import_module("lightning_slowmo").__path__[0])
+from lightning_slowmo.engine.migrations.moved_modules import PACKAGE, find
 
 RETIRED_HOOKS = "BeforeLoading", "LoadHook", "ForwardHook"
 """The hooks that 0.5 and 0.6 have left on a model. They served an engine that is not in the file."""
@@ -42,12 +40,10 @@ class Unpickler(pickle.Unpickler):
             return super().find_class(module, name)
         if name in RETIRED_HOOKS:
             return RetiredHook
-        for place in (module, PACKAGE.name):
-            with suppress(ModuleNotFoundError, AttributeError):
-                return super().find_class(place, name)
-        for file in sorted(PACKAGE.rglob("*.py")):  # importing them all would need the optional kernels
-            if re.search(rf"^(class|def) {re.escape(name)}\b", file.read_text(encoding="utf-8"), re.MULTILINE):
-                return super().find_class(".".join(file.relative_to(PACKAGE.parent).with_suffix("").parts), name)
+        with suppress(ModuleNotFoundError, AttributeError):
+            return super().find_class(module, name)
+        with suppress(AttributeError):
+            return find(name)
         raise pickle.UnpicklingError(f"This version has no {module}.{name}: export the weights with the one that has.")
 
 
