@@ -6,7 +6,7 @@ import os
 import re
 import shlex
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -44,6 +44,14 @@ class Cleanup:
 
     def __bool__(self) -> bool:
         return bool(self.changes or self.elsewhere or self.abandoned)
+
+    def at(self, place: Callable[[Path], str]) -> Cleanup:
+        """Return the same changes for a process that keeps the files of each path at another place."""
+        changes, elsewhere = (
+            [Change(each.name, Path(place(each.old)), each.new and Path(place(each.new))) for each in some]
+            for some in (self.changes, self.elsewhere)
+        )
+        return Cleanup(Path(place(self.saving)), changes, elsewhere, self.abandoned)
 
     def apply(self, rank: int, processes: int) -> None:
         """Move or remove this process's share of the per-worker files."""

@@ -5,6 +5,7 @@
 3. Once all ranks know of that, each removes the per-worker files of the old checkpoint.
 
 A resume takes the per-worker files that contain the main file's name, so the surplus files of a kill do no harm.
+If a rank cannot write its file, the main file is still replaced, as under DDP, and resumes from the averaged model.
 
 Patches the executor of an asynchronous plugin while the main file is passed to it, so that its write waits for step 1.
 """
@@ -20,6 +21,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
+from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
@@ -81,7 +83,7 @@ class Save:
         """Collective: call the function that writes the main file, and remove the previous per-worker files.
 
         Raises:
-            OSError: on all ranks, if a file cannot be written. An asynchronous plugin raises it at its next save.
+            OSError: on all ranks, if the main file cannot be written; with an asynchronous plugin, at its next save.
         """
         if not writes_async(self._io):
             self._commit(write_main)
@@ -107,11 +109,10 @@ class Save:
             for file in self._written:
                 with suppress(Exception):
                     self._io.remove_checkpoint(file)  # a partial file would keep the disk full
-            replaces = self._first(worker_files.exists(self._path))
-            if not replaces:
-                self._write_together(write_main)
-            kept = "The previous checkpoint stays" if replaces else "The checkpoint resumes from the averaged model"
-            raise OSError(f"{problem} {kept}. Make the folder writable, free space, or pass save_worker_state=False.")
+            rank_zero_warn(
+                f"{problem} The checkpoint will resume from the averaged model. Free space there, give that machine a "
+                "writable default_root_dir, or pass save_worker_state=False."
+            )
         self._write_together(write_main)
         worker_files.remove(self._path, self._io, self._rank, self._processes, keep=self._written)
 

@@ -122,7 +122,14 @@ class CheckpointTracker:
     # Saves and removals -----------------------------------------------------------------------------------------------
 
     def clean_up(
-        self, saving: Any, io: Any, workers: Workers, rank: int, processes: int, own_ranks: Sequence[int | str] = ()
+        self,
+        saving: Any,
+        io: Any,
+        workers: Workers,
+        rank: int,
+        processes: int,
+        own_ranks: Sequence[int | str] = (),
+        root: Any = None,
     ) -> str:
         """Collective: apply the removals, renames and deletions since the last call, before any file is written.
 
@@ -133,26 +140,28 @@ class CheckpointTracker:
             rank: global rank of this process.
             processes: number of processes.
             own_ranks: the ranks in the names of the files that this process writes.
+            root: this process's folder for the files that it cannot write beside rank 0's; by default, ``saving``'s.
 
         Returns:
-            Rank 0's path, which holds for all: a path that contains a metric may differ between the ranks.
+            Rank 0's path, or the place that stands for it. A path that contains a metric may differ between the ranks.
         """
         cleanup, leftovers = None, list[Path]()
         if rank == 0 and saving is not None and (file := on_disk(saving)):
             cleanup, leftovers = self._plan(file)
         message = None if rank else (str(saving), self._removed, cleanup or None)  # None keeps it short
+        place = partial(worker_files.writable_place, io=io, root=root or os.path.dirname(str(saving))) if rank else str
         saving, removed, cleanup = broadcast_object(workers, message)
         self._removed = []
-        for path in {*removed} - {saving}:
+        for path in map(place, {*removed} - {saving}):
             after_pending_writes(io, partial(worker_files.remove, path, io, rank, processes))
             for own_rank in own_ranks:
                 after_pending_writes(io, partial(worker_files.remove_unlisted, path, io, own_rank))
         if cleanup:
-            after_pending_writes(io, partial(cleanup.apply, rank, processes))
+            after_pending_writes(io, partial(cleanup.at(place).apply, rank, processes))
             leftovers += cleanup.abandoned
         if leftovers:
             after_pending_writes(io, partial(self._warn_once, leftovers, rank))
-        return saving
+        return place(saving)
 
     def after_save(self, path: Any, io: Any, name: str) -> None:
         """Look for a main file as soon as it is written: a script may delete it before the next save. Rank 0 only."""

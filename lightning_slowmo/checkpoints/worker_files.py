@@ -6,6 +6,7 @@ import os
 import re
 import time
 import warnings
+import zlib
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from itertools import count
@@ -50,6 +51,27 @@ def worker_file_to_write(path: str, rank: int | str) -> str:
     return f"{worker_folder(path)}/rank{rank}{SUFFIX}"
 
 
+def writable_place(path: Any, io: Any, root: Any) -> str:
+    """Return a checkpoint's path, or one in ``root`` that stands for it if this process cannot write its files there.
+
+    Rank 0's path holds for all, but another machine may have another user, or lack that mount.
+    """
+    if not _is_written_to_disk(path, io):
+        return str(path)
+    folder = Path(worker_folder(path)).expanduser().absolute()
+    for each in filter(os.path.exists, (folder, *folder.parents)):
+        if os.access(f"{each}/", os.W_OK | os.X_OK, effective_ids=os.name == "posix"):
+            return str(path)
+        if os.path.exists(each):  # else another rank has just removed it
+            break
+    origin = zlib.crc32(os.fsencode(Path(path).parent))  # other runs have checkpoints of the same name
+    return os.path.join(root, f"{origin:08x}-{Path(path).name}")
+
+
+def _is_written_to_disk(path: Any, io: Any) -> bool:
+    return is_local(path) and isinstance(inner_plugin(io), TorchCheckpointIO)  # other plugins may write elsewhere
+
+
 def unused_file(path: str, rank: int | str) -> str:
     """Return a path for a rank's new file that spares those of the checkpoint which the save replaces."""
     _remove_link(folder := worker_folder(path))
@@ -71,11 +93,6 @@ def _files_in(folder: str) -> list[str]:
         return []
 
 
-def exists(path: str) -> bool:
-    """Return whether a file or a folder is at a path or a URL."""
-    return bool(_files_in(path))
-
-
 def checkpoint_at(path: Any) -> Any:
     """Return the checkpoint that a script means by a path, which may have a spare, or be a per-worker folder.
 
@@ -95,7 +112,7 @@ def checkpoint_at(path: Any) -> Any:
 
 def make_hidden_folder(path: Any, io: Any) -> None:
     """Create the hidden folder beside a checkpoint that is about to be written, so that the checkpoint is newer."""
-    if not is_local(path) or not isinstance(inner_plugin(io), TorchCheckpointIO):  # other plugins may write elsewhere
+    if not _is_written_to_disk(path, io):
         return
     with suppress(OSError):  # it exists; or the disk is read-only, which the save reports
         folder = Path(worker_folder(os.path.expanduser(path))).parent

@@ -197,7 +197,8 @@ class SlowMoCallback(LocalSteps):
             if not hugging_face_checkpoints.is_resumable(trainer.args, trainer.state):
                 method(*args, **kwargs)
                 return
-            with hugging_face_checkpoints.keeping_previous(trainer):
+            rotating = nullcontext() if self._hooked else hugging_face_checkpoints.rotating(self.engine, trainer.args)
+            with hugging_face_checkpoints.keeping_previous(trainer), rotating:
                 self._write_files(trainer.args, trainer.state)
                 method(*args, **kwargs)
             self._has_saved = True

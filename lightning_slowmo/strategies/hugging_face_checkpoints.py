@@ -11,12 +11,15 @@ from pathlib import Path
 from typing import Any
 
 from lightning_slowmo.checkpoints import checkpoint as checkpoints
-from lightning_slowmo.checkpoints import mounts
+from lightning_slowmo.checkpoints import mounts, worker_files
 from lightning_slowmo.checkpoints.checkpoint_io import StreamingCheckpointIO
 from lightning_slowmo.checkpoints.saving import gather_objects
 from lightning_slowmo.checkpoints.worker_files import SUFFIX
 from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.engine.migrations.files import with_earlier_suffix
+
+FILE = f"slowmo{SUFFIX}"
+"""Our file in each checkpoint's folder, with the shared state or the hook's settings."""
 
 TRAINER_STATE = "trainer_state.json"
 """The file that transformers writes last, and without which it refuses to resume."""
@@ -24,14 +27,14 @@ TRAINER_STATE = "trainer_state.json"
 
 def main_file(args: Any, state: Any) -> str:
     """Return the path of the shared state in this step's checkpoint, below this process's ``output_dir``."""
-    return f"{args.output_dir}/checkpoint-{state.global_step}/slowmo{SUFFIX}"
+    return f"{args.output_dir}/checkpoint-{state.global_step}/{FILE}"
 
 
 def file_to_resume(args: Any, state: Any, folder: Any) -> str:
     """Return the path of the shared state in the folder from which the Trainer resumes, by default this step's."""
     file = main_file(args, state)
     if isinstance(folder, str | PathLike):
-        file = str(Path(folder, Path(file).name))
+        file = str(Path(folder, FILE))
     return file if Path(file).exists() else with_earlier_suffix(file)
 
 
@@ -42,11 +45,23 @@ def is_resumable(args: Any, state: Any) -> bool:
 
 def save(engine: Engine, args: Any, state: Any) -> None:
     """Collective: write our files where the Trainer writes its own: on rank 0, or on each node's first rank."""
-    files = gather_objects(engine.workers, main_file(args, state) if args.should_save else None)
-    file = next(filter(None, reversed(files[: args.process_index + 1])))
-    shared, io = dict[str, Any](), StreamingCheckpointIO()
-    write_main = partial(io.save_checkpoint, shared, file) if args.should_save else lambda: None
+    own, shared, io = main_file(args, state), dict[str, Any](), StreamingCheckpointIO()
+    files = gather_objects(engine.workers, own if args.should_save else None)
+    file = worker_files.writable_place(next(filter(None, files[args.process_index :: -1])), io, Path(own).parent)
+    write_main = partial(io.save_checkpoint, shared, own) if args.should_save else lambda: None
     checkpoints.save(engine, shared, file, args.process_index, io, write_main)
+
+
+@contextmanager
+def rotating(engine: Engine, args: Any) -> Iterator[None]:
+    """Collective: remove the per-worker files of the folders that the Trainer removes in this context, on all nodes."""
+    io, folder = StreamingCheckpointIO(), Path(args.output_dir)
+    before = [*folder.glob(f"checkpoint-*/{FILE}")] if args.should_save else None
+    yield
+    removed = gather_objects(engine.workers, before and [file for file in before if not file.exists()])
+    for file in next(each for each in removed[args.process_index :: -1] if each is not None):
+        place = worker_files.writable_place(file, io, folder / file.parent.name)
+        worker_files.remove(place, io, args.process_index, args.world_size)
 
 
 def load(engine: Engine, saved: dict[str, Any], args: Any, file: str, optimizer: Any) -> None:

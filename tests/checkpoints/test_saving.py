@@ -2,7 +2,9 @@
 
 import errno
 import os
+import shutil
 import time
+import warnings
 from contextlib import nullcontext
 from pathlib import Path
 from threading import Event
@@ -26,7 +28,7 @@ from tests.checkpoints.saving import INEXACT, LEFTOVERS, fit, weights
 from tests.harness import busy, run_trainers
 from tests.kills import killed_at_any_moment
 from tests.runtime.low_bits import in_8_bits, needs_torchao
-from tests.strategies.models import Regression, data, trainer
+from tests.strategies.models import Regression, data, numbers, trainer
 
 pytestmark = [
     pytest.mark.usefixtures("unknown_mounts"),
@@ -97,21 +99,56 @@ class FillsTheDisk(TorchCheckpointIO):
 
 
 @pytest.mark.parametrize("wrap", [lambda io: io, AsyncCheckpointIO], ids=["at once", "asynchronous"])
-def test_a_per_worker_file_that_cannot_be_written_stops_the_run_and_changes_no_file(wrap, tmp_path):
-    def files():
-        return {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
-
+def test_a_per_worker_file_that_cannot_be_written_leaves_no_part_and_the_run_goes_on(wrap, tmp_path):
     fit(saving=last_in(tmp_path), epochs=1)
-    before = files()
-    with pytest.raises(OSError, match=r"cannot be written .*No space left.* The previous checkpoint stays"):
+    with pytest.warns(UserWarning, match=r"cannot be written .*No space left.* will resume from the averaged model"):
         fit(saving=last_in(tmp_path), resume="last", io=wrap(FillsTheDisk()))
-    assert files() == before
+    assert torch.load(tmp_path / "last.ckpt")["global_step"] == 8
+    assert [*tmp_path.rglob("*.state")] == []
 
 
-def test_a_first_checkpoint_keeps_its_main_file_if_a_per_worker_file_cannot_be_written(tmp_path):
-    with pytest.raises(OSError, match="resumes from the averaged model"):
-        fit(saving=last_in(tmp_path), io=FillsTheDisk())
-    assert torch.load(tmp_path / "last.ckpt")["global_step"] == 2
+def without_the_first_nodes_folder(rank, top):
+    """Let each rank be a node. On the second, the first one's relative folder is a file, so nobody can write there."""
+    warnings.filterwarnings("error", INEXACT)
+    (top / str(rank)).mkdir()
+    os.chdir(top / str(rank))
+    if rank:
+        Path("first").touch()
+
+    def train(root, resume=None, epochs=3):
+        saving = ModelCheckpoint("first", "{step}")
+        saving.setup = lambda *_, **__: setattr(saving, "dirpath", "first")
+        fitting = trainer(
+            2,
+            SlowMoStrategy(SlowMo(sync_every=3)),
+            max_epochs=epochs,
+            callbacks=saving,
+            enable_checkpointing=True,
+            default_root_dir=root,
+        )
+        fitting.fit(module := Regression(adam=True), data(rank, 16), ckpt_path=resume)
+        return numbers(module)
+
+    train("home", epochs=2)
+    assert len([*Path("home" if rank else "first").rglob("*.state")]) == 1  # that of step 4 has been removed
+    if rank:
+        shutil.copy(top / "0/first/step=8.ckpt", "copy.ckpt")
+    resumed = train("home", "copy.ckpt" if rank else "first/step=8.ckpt")
+    with pytest.warns(UserWarning, match="cannot be written") if rank == 0 else nullcontext():
+        assert train("first") == resumed
+
+    fabric = Fabric(accelerator="cpu", devices=2, strategy="slowmo")
+    fabric.launch()
+    model, optimizer = fabric.setup(model := torch.nn.Linear(4, 1), torch.optim.Adam(model.parameters()))
+    fabric.save(path := f"{'own' if rank else 'first'}/a.ckpt", state := {"model": model, "optimizer": optimizer})
+    if rank:
+        shutil.copy(top / "0/first/a.ckpt", path)
+    fabric.load(path, state)
+
+
+@pytest.mark.processes
+def test_a_node_that_cannot_write_beside_the_checkpoint_keeps_its_files_in_its_own_folder_or_warns(tmp_path):
+    run_trainers(2, without_the_first_nodes_folder, tmp_path)
 
 
 @pytest.mark.parametrize("stored", [torch.clone, pytest.param(in_8_bits, marks=needs_torchao)], ids=["plain", "packed"])

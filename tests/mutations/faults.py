@@ -533,7 +533,7 @@ FAULTS = {
         "self._io.remove_checkpoint(file)  # a partial file would keep the disk full",
         "pass",
         "tests/checkpoints/test_saving.py::"
-        "test_a_per_worker_file_that_cannot_be_written_stops_the_run_and_changes_no_file",
+        "test_a_per_worker_file_that_cannot_be_written_leaves_no_part_and_the_run_goes_on",
     ),
     "an_asynchronous_save_writes_live_tensors": Fault(
         "lightning_slowmo/checkpoints/saving.py",

@@ -1,5 +1,8 @@
 """The folders of transformers' Trainer survive a kill, and each node's is complete."""
 
+import os
+from pathlib import Path
+
 import pytest
 
 from lightning_slowmo import SlowMo, SlowMoCallback
@@ -12,8 +15,9 @@ from tests.strategies.models import numbers
 pytestmark = [needs_transformers, pytest.mark.filterwarnings(f"error:{INEXACT}", "error:.*without slow state")]
 
 
-def train(folder, resume=None, steps=7, **options):
-    fitting = trainer_of(model := Network(), folder, SlowMoCallback(SlowMo(sync_every=2)), max_steps=steps, **options)
+def train(folder, resume=None, steps=7, callbacks=(), **options):
+    callbacks = *callbacks, SlowMoCallback(SlowMo(sync_every=2))
+    fitting = trainer_of(model := Network(), folder, *callbacks, max_steps=steps, **options)
     fitting.args.save_strategy, fitting.args.save_steps, fitting.args.lr_scheduler_type = "steps", 3, "constant"
     fitting.train(resume and str(resume))
     return numbers(model)
@@ -29,7 +33,35 @@ def test_a_kill_leaves_a_finished_folder_with_all_its_files_even_if_only_one_is_
         complete = [each for each in finished if (each / "slowmo.state").exists() and [*each.rglob("rank0*.state")]]
         assert complete, sorted(copy.rglob("*"))
         versions |= {each.name: each for each in complete if each.name not in versions}
-    assert train(tmp_path / "again", versions["_previous-checkpoint-3"]) == whole
+    assert train(tmp_path / "again", versions["_previous-checkpoint-3"]) == whole  # the Hub gets no such name
+
+
+def rotate_on_own_disks(rank, folder):
+    """Each rank is a node, and only the first saves. Its second folder is a file on the other node."""
+    (folder / str(rank)).mkdir()
+    os.chdir(folder / str(rank))
+    if rank:
+        Path("first").touch()
+    for own in "same", ("first", "second")[rank]:
+        train(own, steps=12, save_total_limit=2)
+        kept = sorted((file.parts[1], file.name) for file in Path(own).rglob("rank*.state"))
+        assert kept == [(f"checkpoint-{step}", f"rank{rank}.state") for step in (12, 9)]
+
+
+@pytest.mark.processes
+def test_a_node_without_the_main_files_removes_its_files_with_them(tmp_path):
+    run_trainers(2, rotate_on_own_disks, tmp_path)
+
+
+def test_the_files_are_found_although_a_callback_has_added_to_the_log(tmp_path):
+    from transformers import TrainerCallback
+
+    class Logging(TrainerCallback):
+        def on_train_begin(self, args, state, control, **_):
+            state.log_history.append({"note": 1})
+
+    whole = train(tmp_path / "first")
+    assert train(tmp_path / "second", tmp_path / "first/checkpoint-3", callbacks=[Logging()]) == whole
 
 
 def resume_on_own_disks(rank, folder):

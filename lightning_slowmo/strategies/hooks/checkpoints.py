@@ -125,10 +125,10 @@ class CheckpointHooks(AveragedModelHooks):
         self.for_each_worker(
             lambda: restore(deep_copied(saved) if self.active_worker else saved)
         )  # optimizers alias the loaded tensors
-        files = self._checkpoint_path, self.checkpoint_io
+        files, root = (self._checkpoint_path, self.checkpoint_io), self._trainer.default_root_dir
         extra = self.for_each_worker(
             lambda: checkpoints.load(
-                self.engine, checkpoint, self.own_rank, *files, self.optimizers, **self._load_options
+                self.engine, checkpoint, self.own_rank, *files, self.optimizers, root, **self._load_options
             )
         )
         if self.is_global_zero:
@@ -151,4 +151,4 @@ class CheckpointHooks(AveragedModelHooks):
         and rank 0's path, which is returned.
         """
         ranks = self.global_rank, self._trainer.world_size, self._own_ranks
-        return self._tracker.clean_up(keep, self._worker_io, self.workers, *ranks)
+        return self._tracker.clean_up(keep, self._worker_io, self.workers, *ranks, self._trainer.default_root_dir)

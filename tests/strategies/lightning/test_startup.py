@@ -239,10 +239,11 @@ def test_datasets_of_different_lengths_are_reported_on_every_node(tmp_path):
 
 
 @pytest.mark.parametrize("save", ["sync", pytest.param("async", marks=slow)])
-def test_a_node_that_cannot_write_stops_all_nodes_and_a_resume_names_the_missing_file(tmp_path, save):
+def test_a_node_that_cannot_write_is_reported_and_a_resume_names_the_missing_file(tmp_path, save):
     first, second = start(tmp_path, {"save": save}, {"save": save, "largest file": 100})
-    for output in (first, second):
-        assert "raised OSError: The per-worker state cannot be written to" in output
+    assert "The per-worker state cannot be written to" in first
+    assert first.endswith("trained")
+    assert second.endswith("trained")
     first, _ = start(tmp_path, *[{"resume": "saved/model.ckpt"}] * 2)
     assert "Resuming from the averaged model: the per-worker state of rank 0 cannot be read" in first
 
