@@ -68,7 +68,12 @@ def test_a_program_that_imports_only_pickle_loads_old_and_new_reports():
 
 @pytest.mark.parametrize(
     "path",
-    ["outer.SlowMo", "algorithms.slow_momentum.SlowMo", "algorithms.schedules.Stages", "compression.sparsify.TopK"],
+    [
+        "outer.SlowMo",
+        "algorithms.slow_momentum.SlowMo",
+        "algorithms.schedules.Stages",
+        "strategies._quantized.ddp_hook.QuantizedHook",
+    ],
 )
 def test_pickle_finds_a_class_under_an_earlier_path(path):
     module, _, name = path.rpartition(".")

@@ -16,9 +16,9 @@ MOVED = re.compile(
     r"lightning_slowmo\.(algorithm|compressed|des_loc|gossip|iso_loco|outer|progress|qsdp|schedules|sensed|sketched"
     r"|squeezed_adam|workers|engine\.report|compression\.(bins|quantize|sign|sparsify)"
     r"|algorithms\.(base|block_momentum|compressed_gossip|quantized_averaging|ramp|schedules|slow_momentum"
-    r"|squeezed_adam))"
+    r"|squeezed_adam)|strategies\.(quantized_hook|_quantized|_quantized\.ddp_hook))"
 )
-"""The modules in which earlier releases had a configuration, a report or an error that is public today."""
+"""The modules in which earlier releases had a public class whose objects users could pickle."""
 
 
 def find(name: str) -> Any:
@@ -41,7 +41,7 @@ class MovedModules(MetaPathFinder, Loader):
 
     def find_spec(self, name: str, *_: Any, **__: Any) -> ModuleSpec | None:
         """Return the specification of a moved module; None for any other."""
-        return ModuleSpec(name, self) if MOVED.fullmatch(name) else None
+        return ModuleSpec(name, self, is_package=True) if MOVED.fullmatch(name) else None
 
     def exec_module(self, module: ModuleType) -> None:
         """Give a module its lookup."""
