@@ -125,7 +125,7 @@ def _multipliers(count: int, pinned: bool) -> Tensor:
     """Return odd pseudo-random numbers that depend on no library. Unless they are pinned, an upload blocks the host."""
     stream = bytearray(shake_128(b"slowmo").digest(8 * count))
     numbers = torch.frombuffer(stream, dtype=torch.int64) | 1
-    return numbers.pin_memory() if pinned else numbers
+    return torch.empty_like(numbers, pin_memory=True).copy_(numbers) if pinned else numbers
 
 
 def _stored_checksum(t: Tensor, widen: _Widener) -> Tensor:

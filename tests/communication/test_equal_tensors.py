@@ -84,8 +84,8 @@ def test_a_lazy_view_gets_the_values_of_worker_0_however_that_stores_them(worker
 
 def test_a_gpu_gets_the_multipliers_from_memory_that_is_pinned_once():
     gpu = torch.device("cuda")
-    with patch.object(torch.Tensor, "pin_memory") as pin:
+    with patch.object(torch, "empty_like") as allocate:
         uploads = [_multipliers_on(gpu, 3) for _ in range(2)]
     _multipliers.cache_clear()
-    pin.assert_called_once()
-    assert uploads == [pin.return_value.to(gpu, non_blocking=True)] * 2
+    assert [call.kwargs for call in allocate.call_args_list] == [{"pin_memory": True}]
+    assert uploads == [allocate().copy_().to()] * 2

@@ -28,7 +28,7 @@ def find(name: str) -> Any:
         AttributeError: if there is none.
     """
     if name in (package := import_module(PACKAGE.name)).__all__:
-        return package._load(name)
+        return getattr(package, name)
     files = [] if name.startswith("__") else sorted(PACKAGE.rglob("*.py"))  # tools probe modules for such names
     for file in files:  # importing them all would need the optional kernels
         if re.search(rf"^(class|def) {re.escape(name)}\b", file.read_text(encoding="utf-8"), re.MULTILINE):
