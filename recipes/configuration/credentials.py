@@ -27,7 +27,7 @@ _RANDOM = re.compile(
 )
 """A stretch of characters that is no word, or a UUID."""
 
-_OTHER_KEY = re.compile(r"(cache|data|dataset|hash|object|partition)_?key$", re.I)
+_OTHER_KEY = re.compile(r"(cache|data|dataset|hash|object|partition|s3)_?key$", re.I)
 """The names of keys that are often random, and no credentials."""
 
 _FILE = re.compile(r"\.(json|ya?ml|pem|ini|toml|txt)$")
@@ -53,7 +53,7 @@ def is_credential(name: str, text: str) -> bool:
 
 def may_be_credential(name: str, text: str) -> bool:
     """Return whether a setting or a variable holds a credential, or a random ``key``, which may also select data."""
-    is_key = name.lower().endswith("key") and _RANDOM.search(text) and not re.search("[/.]", text)
+    is_key = name.lower().endswith("key") and _RANDOM.search(text) and not re.search(r"\.\w{1,8}$", text)
     return bool(is_key and not _OTHER_KEY.search(name)) or is_credential(name, text)
 
 

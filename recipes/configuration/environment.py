@@ -34,6 +34,9 @@ PUBLIC = re.compile(r"metric|mode|check_data|run\.(?!overrides).*|.*\._target_")
 PASSWORD = re.compile(r"(^|_)(SECRET|PASSWORD|PASSWD|CREDENTIALS?|API_?KEY|ACCESS_KEY)(_|$)", re.I)
 """The words that make a variable a credential wherever they stand in its name."""
 
+TOKEN, SHORTEST_TOKEN = re.compile(r"(^|_)(KEY|TOKEN)$", re.I), 16
+"""The names of further variables whose long values are kept off the console, although they may be a column."""
+
 SHORTEST_SEARCHED = 8
 """A value with fewer characters is not replaced within other text, where it would match by chance."""
 
@@ -101,7 +104,7 @@ def remember(config: DictConfig) -> None:
         found = dict.fromkeys(_texts(value), expression) if isinstance(expression, str) else {}
         for name, text in read.items():
             found[text] = f"${{oc.env:{name}}}"
-            if is_credential(name, text, key):
+            if is_credential(name, text, key) or (TOKEN.search(name) and len(text) >= SHORTEST_TOKEN):
                 _credentials[text] = found[text]
         _secrets.update({text: shown for text, shown in found.items() if not _is_local_path(text)})
 

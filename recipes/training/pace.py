@@ -73,10 +73,8 @@ class KeepPace(L.Callback):
     def _read(self, checkpoint: Mapping[str, Any]) -> None:
         if KEY in checkpoint:
             vars(self).update(checkpoint[KEY])
-        elif any(key.startswith(SIZES) for key in self._changed) and (
-            known := history.epoch_lengths(checkpoint, self._had)
-        ):
-            self._batches, self._steps_per_epoch = known
+        elif any(key.startswith(SIZES) for key in self._changed):
+            self._batches, self._steps_per_epoch = history.epoch_lengths(checkpoint, self._had)
             self.first_steps_per_epoch = self._steps_per_epoch
 
     def on_load_checkpoint(self, trainer: L.Trainer, pl_module: L.LightningModule, checkpoint: dict[str, Any]) -> None:

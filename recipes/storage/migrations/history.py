@@ -53,7 +53,7 @@ def with_earlier_defaults(guessed: dict[str, Any], checkpoint: Mapping[str, Any]
     return values.settings(guessed, "0.10") if "progress" in checkpoint else guessed
 
 
-def epoch_lengths(checkpoint: Mapping[str, Any], had: Mapping[str, Any]) -> tuple[int, int] | None:
+def epoch_lengths(checkpoint: Mapping[str, Any], had: Mapping[str, Any]) -> tuple[int | None, int | None]:
     """Return the batches and the steps of an epoch by Lightning's counters, which are all that 0.11 and earlier saved.
 
     Within the first epoch they are unknown.
@@ -63,7 +63,7 @@ def epoch_lengths(checkpoint: Mapping[str, Any], had: Mapping[str, Any]) -> tupl
     batches = progress["current"]["processed"]
     if not progress["is_last_batch"]:
         batches = (progress["total"]["processed"] - batches) // earlier_epochs if earlier_epochs > 0 else 0
-    return (batches, math.ceil(batches / had.get("trainer.accumulate_grad_batches", 1))) if batches else None
+    return (batches, math.ceil(batches / had.get("trainer.accumulate_grad_batches", 1))) if batches else (None, None)
 
 
 def with_origin(record: Record, log: Path) -> Record:

@@ -50,6 +50,7 @@ def configured(folder, *overrides):
     [
         *((name, "short", "***") for name in ("api_key", "apiKey", "hf_token", "client_secret", "db_password")),
         *((name, KEY, "***") for name in ("token", "key", "openai_key")),
+        ("mail_key", f"SG.{KEY}/{KEY}", "***"),
         ("password", 1234, "***"),
         ("url", "postgres://me:word@host/word", "postgres://me:***@host/word"),
         ("url", f"https://{KEY}@host/repo.git", "https://***@host/repo.git"),

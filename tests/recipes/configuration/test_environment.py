@@ -230,3 +230,9 @@ def test_an_option_of_sbatch_with_a_credential_is_refused(option, key):
     assert "would write the value of HUB_API_KEY" in outcome.output
     assert key not in outcome.output
     assert not outcome.script
+
+
+def test_a_long_key_of_words_is_kept_off_the_console(key, tmp_path, monkeypatch):
+    monkeypatch.setenv("SERVICE_KEY", "made-up-of-plain-words")
+    settings_of("+data.language=${oc.env:SERVICE_KEY}", folder=tmp_path)
+    assert environment.redacted("with made-up-of-plain-words", only_credentials=True) == "with ${oc.env:SERVICE_KEY}"
