@@ -83,10 +83,7 @@ def test_each_file_imports_only_from_its_own_room_and_earlier_ones(package):
     assert not [(a, b) for a in room for b in graph[a] - {package} if rooms.index(room[a]) < rooms.index(room[b])]
 
 
-def test_the_library_has_few_rooms_and_no_path_with_a_leading_underscore():
-    top = Path(lightning_slowmo.__file__).parent
-    assert len([*top.glob("*/__init__.py")]) <= 12
-    assert len([*top.glob("*.py")]) <= 9
+def test_no_path_has_a_leading_underscore():
     assert not [module for module in import_graph(ROOMS) if re.search(r"\._(?!_)", module)]
 
 

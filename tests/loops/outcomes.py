@@ -18,7 +18,7 @@ from tests.loops.programs import run_on_rank
 
 DRAWS = 600
 LONGEST_SERIES = 25
-RELEASES = "0.11", "0.12", "0.13", "0.14"
+WITH_DDP = Path(__file__).with_name("outcomes_of_ddp.jsonl")
 
 STALL, TICK = 7.0, 0.2
 """The seconds of sleep after which a program hangs, and the interval at which its processes are looked at.
@@ -27,14 +27,10 @@ A program that does not hang may sleep for 5 seconds: so long do ranks that stop
 """
 
 
-def file_of(name):
-    return Path(__file__).with_name(f"outcomes_of_{name}.jsonl")
-
-
 @cache
-def recorded(name):
-    """Return the stored outcomes of a release or of "ddp", by seed."""
-    lines = file_of(name).read_text().splitlines() if file_of(name).exists() else ()
+def recorded():
+    """Return the stored outcomes under DDP, by seed."""
+    lines = WITH_DDP.read_text().splitlines() if WITH_DDP.exists() else ()
     return {row.pop("seed"): row for row in map(json.loads, lines)}
 
 
@@ -70,10 +66,6 @@ def _run_series(series, context, folder, with_ddp, stall):
 
 
 def _read(program, folder, have_ended):
-    return _read_end(program, folder, have_ended)
-
-
-def _read_end(program, folder, have_ended):
     results = [json.loads(file.read_text()) for file in sorted(folder.glob(f"{program.seed}_*.json"))]
     if errors := [result["error"] for result in results if "error" in result]:
         errors.sort(key=lambda text: "lost the connection" in text)  # such an error may only follow another rank's
@@ -108,7 +100,7 @@ def _run(rank, series, folder, batches, with_ddp):
     os.environ.update(MASTER_ADDR="127.0.0.1", TORCHELASTIC_RUN_ID="test", GROUP_RANK="0")
     os.environ.update(dict.fromkeys(("RANK", "LOCAL_RANK"), str(rank)))
     os.environ.update(dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(series[0][0].ranks)))
-    os.environ["SLOWMO_KERNELS"] = "plain"  # or each release would compile its own
+    os.environ["SLOWMO_KERNELS"] = "plain"  # the fused ones take long to load
     os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # gloo prints why it aborts
     warnings.simplefilter("ignore")
     logging.disable()

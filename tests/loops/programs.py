@@ -174,14 +174,17 @@ class Program:
         return not self.skips_alone and self.schedule in SHARED_SCHEDULES and len(set(self.lengths)) < 2
 
     @property
+    def may_miss_a_collective(self):
+        """Whether the limits apply: the ranks' steps differ, and no meeting can precede a collective on all of them."""
+        if self.steps_together or not self.collective:
+            return False
+        returns_before_it = self.skips_alone and self.omits != "step"
+        return self.collective == "compiled" or self.when == "every fourth step" or returns_before_it
+
+    @property
     def suits_ddp(self):
         """Whether all ranks step together, and every pass reaches all parameters that the optimizers train."""
         return self.steps_together and self.loop != "plain" and not self.simulated
-
-    @property
-    def gossips_in_a_pair(self):
-        """Whether a round of gossip leaves all workers equal up to rounding."""
-        return "sgp" in self.algorithm and (self.simulated or self.ranks) == 2
 
     def is_due(self, rank, batch, optimizer):
         """Return whether the schedule has a step of an optimizer in a batch."""
@@ -384,15 +387,6 @@ def loader_for(program, rank):
     return torch.utils.data.DataLoader(Stream(program.lengths[rank])) if program.lengths else [0] * BATCHES
 
 
-def byte_count(program, report):
-    """Return the bytes that a worker has sent, as far as they are the same on every CPU.
-
-    Validations, checkpoints and the end of a fit average the models only if their bits differ. After a pair has
-    gossiped, that depends on how the CPU rounds, so only its payload is counted.
-    """
-    return {"payload_bytes": report.payload_bytes} if program.gossips_in_a_pair else {"bytes": report.bytes_sent}
-
-
 def with_trainer(program, batches, algorithm, folder, resume):
     by_step = {"every_n_train_steps": SAVE_EVERY, "save_top_k": -1}
     savers = {
@@ -422,7 +416,6 @@ def with_trainer(program, batches, algorithm, folder, resume):
         "global_step": trainer.global_step,
         "updates": module.updates,
         "schedulers": [getattr(config.scheduler, "last_epoch", None) for config in trainer.lr_scheduler_configs],
-        **(byte_count(program, trainer.strategy.report) if algorithm else {"bytes": None}),
         "checkpoints": " ".join(sorted(file.stem for file in folder.glob("*.ckpt"))) if trainer.is_global_zero else "",
     }
 

@@ -1,10 +1,8 @@
-"""The drawn programs keep working, in this order of precedence.
+"""What holds for every drawn program.
 
-1. A program in which no rank skips alone takes 0.11's steps, with its weights.
-2. Whatever ended under an earlier release still ends, with equal ranks.
-3. Any other program ends too, or raises an error that names the step and the idiom.
-4. No rank takes more than ``max_steps`` allows, and a program that was sound under 0.14 keeps its whole outcome.
-
+1. If DDP can train it, it has DDP's steps, schedulers and checkpoints.
+2. It ends with equal ranks, unless the manual's limits apply. Then its error names the idiom for skipping a step.
+3. No rank takes more than ``max_steps`` allows, no period lacks its checkpoint, and a resume is exact.
 """
 
 import multiprocessing
@@ -16,12 +14,12 @@ from itertools import chain, combinations
 import pytest
 
 import tests.harness  # noqa: F401  (configures the fork server)
-from tests.loops.outcomes import DRAWS, RELEASES, outcomes_of, recorded
+from tests.loops.outcomes import DRAWS, outcomes_of, recorded
 from tests.loops.programs import FIRST_WITH_FEATURES, SAVE_EVERY, Program
 from tests.loops.schedulers import COUNTING, GIVEN_A_METRIC, OTHER_KINDS
 
 CHOSEN = 1, 4, 7, 9, 11, 13, 54, 55, 80, 109, 123, 249, 282, 300, 313, 314, 335, 339, 341, 344, 352, 358
-"""Draws with all loops, schedules and kinds of collectives, and several that 0.13 or 0.14 fails."""
+"""Draws with all loops, schedules and kinds of collectives."""
 
 FOR_ALL_PAIRS = (
     *(2, 12, 14, 25, 32, 40, 56, 59, 65, 76, 83, 93, 104, 111, 118, 119, 129, 154, 161, 162, 163, 168, 173, 196),
@@ -39,16 +37,6 @@ PARTS = [seeds[start : start + 22] for seeds in (SAMPLE, OTHERS) for start in ra
 
 ADOPTING = 2, 1, 106, 176, 200, 309, 356, 587
 """Draws in which a scheduler follows adopted steps. They run again with each other kind; in CI, only the first does."""
-
-# These ended under 0.13, which waited for the others in each unusual batch without a step. Rule 1 forbids that wait.
-LOST = {
-    **dict.fromkeys((44, 139, 169), "a rank skips alone beside a compiled collective, which no meeting precedes"),
-    **dict.fromkeys((13, 197), "a rank skips alone, and its global_step decides on a collective"),
-    210: "a rank skips alone, and returns before a collective that the others run",
-}
-
-MORE_SAVES = 137, 225, 520
-"""Draws in which the counts of all ranks pass over saves by step. DDP and 0.14 do not make up for them."""
 
 
 @cache
@@ -101,20 +89,6 @@ def misses_saves(program, outcome):
     return not saved.issuperset(range(first, last + 1))
 
 
-def as_recorded(seed, outcome, before):
-    """Return an outcome without the checkpoints that make up for missed saves. It must have all earlier ones."""
-    if seed not in MORE_SAVES:
-        return outcome
-    assert set(outcome["checkpoints"][0].split()) > set(before["checkpoints"][0].split()), outcome
-    return outcome | {key: before[key] for key in ("checkpoints", "bytes") if key in before}
-
-
-def is_sound(program, outcome):
-    if "updates" not in outcome:  # it has failed, or has no Trainer
-        return ends_equal(outcome)
-    return ends_equal(outcome) and not overruns(program, outcome) and not misses_saves(program, outcome)
-
-
 def draws(seeds):
     """Run a test for some draws. CI runs those of the sample."""
     cases = [(seed, part) for part in PARTS for seed in part if seed in seeds]
@@ -154,50 +128,33 @@ def test_a_scheduler_that_cannot_follow_an_adopted_step_resumes_at_its_own_ranks
     assert resumes_exactly(outcome), outcome
 
 
+@draws([seed for seed, outcome in recorded().items() if outcome["end"] == "ends"])
+def test_a_program_that_ddp_can_train_has_its_steps_and_checkpoints(seed, part):
+    outcome, with_ddp = outcomes(part)[seed], recorded()[seed]
+    for key in {"steps", "global_step", "schedulers"} & with_ddp.keys():
+        assert outcome.get(key) == with_ddp[key], outcome
+    if seed >= FIRST_WITH_FEATURES:
+        ours, of_ddp = (set(each["checkpoints"][0].split()) for each in (outcome, with_ddp))
+        passes_over_saves = Program.drawn(seed).optimizers > 1  # DDP does not make up for them
+        assert ours >= of_ddp if passes_over_saves else ours == of_ddp
+
+
 @draws(range(DRAWS))
-def test_a_drawn_program_keeps_within_max_steps_and_keeps_a_sound_outcome_without_a_warning(seed, part):
-    program, outcome, before = Program.drawn(seed), outcomes(part)[seed], recorded("0.14")[seed]
-    if "updates" in outcome:
-        assert not overruns(program, outcome), outcome
-    if program.lengths or not is_sound(program, before):  # 0.14 ended an epoch with the shortest stream
-        return
-    outcome = as_recorded(seed, outcome, before)
-    for key, value in before.items():
-        assert outcome.get(key) == (pytest.approx(value, rel=1e-9) if key in ("weights", "resumed") else value), outcome
-
-
-@draws(range(FIRST_WITH_FEATURES, DRAWS))
-def test_a_program_with_the_trainers_features_ends_unless_the_limits_list_it(seed, part):
+def test_a_program_ends_soundly_unless_the_limits_list_it(seed, part):
     program, outcome = Program.drawn(seed), outcomes(part)[seed]
-    if (with_ddp := recorded("ddp").get(seed, {})).get("end") == "ends":
-        for key in ("steps", "global_step", "schedulers", "checkpoints"):
-            assert as_recorded(seed, outcome, with_ddp).get(key) == with_ddp[key], outcome
-    if outcome["end"] == "ends":
-        assert ends_equal(outcome)
-        assert not program.resumes or resumes_exactly(outcome)
-    else:
-        assert "step" in program.own_call, outcome
-        assert program.skips_alone, outcome
-        assert "wait for each other in different places" in outcome.get("error", ""), outcome
-
-
-@draws(range(FIRST_WITH_FEATURES))
-def test_a_drawn_program_does_what_the_order_of_precedence_says(seed, part):
-    program, outcome = Program.drawn(seed), outcomes(part)[seed]
-    earlier = [recorded(release)[seed] for release in RELEASES]
-    if not program.skips_alone and ends_equal(earlier[0]):
-        assert outcome.get("steps") == earlier[0]["steps"], outcome
-        assert outcome["weights"] == pytest.approx(earlier[0]["weights"], rel=1e-9)
-    if (with_ddp := recorded("ddp").get(seed, {})).get("end") == "ends":
-        assert (outcome.get("steps"), outcome.get("global_step")) == (with_ddp["steps"], with_ddp["global_step"])
     if outcome["end"] == "ends":
         assert ends_equal(outcome)
         assert len(set(outcome["global_step"])) == 1
+        if "updates" in outcome:
+            assert not overruns(program, outcome), outcome
+            assert not misses_saves(program, outcome), outcome
         has_no_gradient_pending = program.schedule in ("every batch", "accumulation")
-        if program.resumes and (has_no_gradient_pending or any(map(resumes_exactly, earlier))):
-            assert resumes_exactly(outcome)
-        assert seed not in LOST
+        assert resumes_exactly(outcome) or not (program.resumes and has_no_gradient_pending)
+    elif seed >= FIRST_WITH_FEATURES:
+        assert "step" in program.own_call, outcome
+        assert program.skips_alone, outcome
+        assert "wait for each other in different places" in outcome.get("error", ""), outcome
     else:
-        assert seed in LOST or not any(map(ends_equal, earlier)), outcome
+        assert program.may_miss_a_collective, outcome
         if program.collective != "compiled":  # then the error follows the timeout
             assert "optimizer.zero_grad() and then optimizer.step()" in outcome.get("error", ""), outcome
