@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from itertools import chain
+from zlib import crc32
 
 import torch
 from torch import Tensor
 from torch.nn import Module
 from torch.optim import Optimizer
 
-from lightning_slowmo.communication.buckets import Bucket, bucket_numel, buckets, trainable, wait_for
+from lightning_slowmo.communication.buckets import Bucket, bucket_numel, buckets, shared_groups, wait_for
 from lightning_slowmo.communication.checksums import launch_finite_check
 from lightning_slowmo.communication.connections import SKIP_IDIOM
 from lightning_slowmo.communication.workers import SyncError, Workers
@@ -20,23 +21,23 @@ from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.schedules import PostLocal
 
 NO_STEP = -1
-"""The gradient count that a worker sends from a barrier."""
+"""The digest that a worker sends from a barrier."""
 
 _MEETING, _STEPPED = -2, -3
-"""The counts that it sends before a collective of the user's, and after a step that another worker may have skipped."""
+"""The digests that it sends before a collective of the user's, and after a step that another may have skipped."""
 
 
-def gather_gradient_summary(workers: Workers, count: int, norm: float = 0.0) -> Tensor:
-    """Collective: return the number of gradients and their norm on every process, one row per process.
+def gather_gradient_summary(workers: Workers, digest: int, norm: float = 0.0) -> Tensor:
+    """Collective: return for each process a digest of which gradients it has, and their norm.
 
-    Every gradient exchange starts with this all-gather, and so does a barrier, with ``count=NO_STEP``. A worker that
+    Every gradient exchange starts with this all-gather, and so does a barrier, with ``digest=NO_STEP``. A worker that
     runs out of batches early is thereby detected before the workers launch mismatched collectives.
 
     Raises:
         SyncError: on all workers, if some take a step while others wait at a barrier.
     """
-    rows = wait_for(workers.gather_numbers(torch.tensor([count, norm], dtype=torch.float64)))
-    places = [min(gradients, 0) for gradients, _ in rows.tolist()]
+    rows = wait_for(workers.gather_numbers(torch.tensor([digest, norm], dtype=torch.float64)))
+    places = [min(each, 0) for each, _ in rows.tolist()]
     if len(set(places)) > 1:
         furthest = next(place for place in (_STEPPED, 0, NO_STEP) if place in places)
         behind = ", ".join(str(rank) for rank, place in enumerate(places) if place != furthest)
@@ -48,19 +49,21 @@ def gather_gradient_summary(workers: Workers, count: int, norm: float = 0.0) -> 
     return rows
 
 
-def finiteness(gradients: Sequence[Tensor]) -> float:
-    """Return the ``norm`` for :func:`gather_gradient_summary`: 0, or infinity if a gradient is not finite."""
-    return 0.0 if wait_for(launch_finite_check(gradients)) else math.inf
+def chosen_anywhere(
+    workers: Workers, groups: Sequence[Sequence[Tensor]], is_chosen: Callable[[Tensor], bool], norm: float = 0.0
+) -> tuple[list[list[Tensor]], Tensor]:
+    """Collective: start a gradient exchange. Return the parameters that any worker chooses, and all their ``norm``."""
+    chosen = [is_chosen(p) for group in groups for p in group]
+    digests, norms = gather_gradient_summary(workers, crc32(bytes(chosen)), norm).T
+    if len(set(digests.tolist())) > 1:
+        chosen = wait_for(workers.gather_numbers(torch.tensor(chosen, dtype=torch.float64))).any(0).tolist()
+    anywhere = iter(chosen)
+    return [[p for p in group if next(anywhere)] for group in groups], norms
 
 
 def dense_gradients(workers: Workers, optimizer: Optimizer) -> list[list[Tensor]]:
     """Collective: return the parameters with a gradient on any worker, by group, and give each a dense one here."""
-    groups = trainable(optimizer)
-    has = [p.grad is not None for group in groups for p in group]
-    if gather_gradient_summary(workers, sum(has))[:, 0].min() < len(has):
-        has = wait_for(workers.gather_numbers(torch.tensor(has, dtype=torch.float64))).any(0).tolist()
-    anywhere = iter(has)
-    used = [[p for p in group if next(anywhere)] for group in groups]
+    used, _ = chosen_anywhere(workers, shared_groups(optimizer), lambda p: p.grad is not None)
     for p in chain.from_iterable(used):
         if p.grad is None or p.grad.layout is not torch.strided:
             p.grad = torch.zeros_like(p) if p.grad is None else p.grad.to_dense()
@@ -91,6 +94,20 @@ class GradientExchange(Runtime):
 
     communicates_every_step = parameters_identical = True
 
+    def groups_of_step(self) -> tuple[list[list[Tensor]], Tensor]:
+        """Collective: return the parameters whose gradients are exchanged now, by group, and a number per process.
+
+        A parameter takes part if it has a gradient on any worker, or has had one and is not frozen. The number is 0
+        for a process without gradients, infinity if one is not finite, and otherwise 1.
+        """
+
+        def takes_part(p: Tensor) -> bool:
+            return p.grad is not None or (p.requires_grad and id(p) in self.stepped)
+
+        gradients = [p.grad.to_dense() for p in self.own_parameters() if p.grad is not None]
+        norm = float(bool(gradients)) if wait_for(launch_finite_check(gradients)) else math.inf
+        return chosen_anywhere(self.workers, self.own_groups(), takes_part, norm)
+
 
 class AveragedGradients(GradientExchange):
     """Keeps the parameters identical on all workers by averaging the gradients.
@@ -113,7 +130,7 @@ class AveragedGradients(GradientExchange):
         if self.next_phase is None or self.steps < self.until:
             return self
         self.next_phase.steps, self.next_phase.previous_phase = self.steps, self
-        self.next_phase.synced = self.synced
+        self.next_phase.stepped = dict(self.stepped)
         return self.next_phase
 
     def after_backward(self) -> None:

@@ -26,8 +26,6 @@ from torch.optim import Adam, Optimizer
 from lightning_slowmo.algorithms.all_reduce import (
     GradientExchange,
     average_gradients,
-    finiteness,
-    gather_gradient_summary,
 )
 from lightning_slowmo.checks import check_integer, check_number
 from lightning_slowmo.communication.buckets import Bucket, buckets, local_tensor, wait_for
@@ -125,9 +123,8 @@ class SqueezedAdam(GradientExchange):
 
     def after_backward(self) -> None:
         """Average the gradients during the warm-up; afterwards, make room for x."""
-        groups, below = self.trained_groups(), self.config.uncompressed_below
-        gradients = [p.grad for group in groups for p in group if p.grad is not None]
-        finite = gather_gradient_summary(self.workers, 0, finiteness(gradients)).isfinite().all()
+        groups, norms = self.groups_of_step()
+        finite, below = norms.isfinite().all(), self.config.uncompressed_below
         self.warming_up = [p for group in groups for p in group if "v" not in self.state[p]]
         if self.warming_up or not finite:  # the mean is not finite on any worker, so all gradient scalers skip the step
             average_gradients(self.workers, self.optimizer)

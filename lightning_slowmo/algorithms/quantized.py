@@ -112,13 +112,15 @@ class _SimulatedHook(AveragedGradients):
         if self.workers.size == 1:
             return
         used = [p for group in dense_gradients(self.workers, self.optimizer) for p in group]
-        in_model = [p for p in self.module.parameters() if p.requires_grad] if self.module else []
-        trained = {id(p): p for p in (*in_model, *self.trained_parameters())}
+        held, in_model = self.own_parameters(), [*self.module.parameters()] if self.module else []
+        every, has_gradient = [*dict.fromkeys([*in_model, *held, *used])], set(used)
+        rows = self.workers.gather_objects([p.requires_grad or p in has_gradient for p in every])
+        trained = {id(p): p for p, *flags in zip(every, *rows, strict=True) if any(flags)}
         all_reduce, optimizers = self._all_reduce, [*self.given_optimizers, self.optimizer]
         if not all_reduce or self._chosen_for != optimizers or all_reduce.first_group.keys() != trained.keys():
             all_reduce = self._all_reduce = self._new_all_reduce([*trained.values()], optimizers)
         # Residuals need the same bucket in every step, so unused parameters then send zeros, as they do under DDP.
-        sent = self.trained_parameters() if all_reduce.precision.error_feedback else used
+        sent = [p for p in held if id(p) in trained] if all_reduce.precision.error_feedback else used
         self._residuals.begin_pass()
         for dtype, device in dict.fromkeys((p.dtype, p.device) for p in sent):
             parameters = [p for p in sent if (p.dtype, p.device) == (dtype, device)]

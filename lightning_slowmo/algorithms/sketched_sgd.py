@@ -28,8 +28,6 @@ from torch.optim import SGD, Optimizer
 from lightning_slowmo.algorithms.all_reduce import (
     GradientExchange,
     average_gradients,
-    finiteness,
-    gather_gradient_summary,
 )
 from lightning_slowmo.checks import check, check_fraction, check_integer, check_number
 from lightning_slowmo.communication.buckets import Bucket, copy_each, wait_for
@@ -126,12 +124,11 @@ class SparseSGD(GradientExchange):
     def after_backward(self) -> None:
         """Replace the gradients, unless no worker has any. Missing gradients count as zero."""
         self.staged = []
-        parameters = [p for p in self.trained_parameters() if p.numel()]
-        gradients = [p.grad.to_dense() for p in parameters if p.grad is not None]
-        gathered = gather_gradient_summary(self.workers, len(gradients), finiteness(gradients))
-        if not gathered.isfinite().all():  # the mean is not finite on any worker, so all gradient scalers skip the step
+        groups, norms = self.groups_of_step()
+        parameters = [p for group in groups for p in group if p.numel()]
+        if not norms.isfinite().all():  # the mean is not finite on any worker, so all gradient scalers skip the step
             average_gradients(self.workers, self.optimizer)
-        elif gathered[:, 0].any():
+        elif norms.any():
             for p in parameters:
                 p.grad = torch.zeros_like(p) if p.grad is None else p.grad.to_dense()
             small = [p for p in parameters if p.numel() < self.config.uncompressed_below]

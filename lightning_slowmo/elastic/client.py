@@ -25,7 +25,7 @@ SILENCE = 10.0
 """Seconds without a line after which a waiting worker pings the server, and then seconds until it gives the server up.
 TCP's keepalive does not notice a frozen process, whose kernel still answers."""
 
-VERSION = 8
+VERSION = 9
 """Version of the protocol between the workers and the rendezvous server."""
 
 

@@ -43,7 +43,7 @@ from lightning_slowmo.elastic.state import LastAverage, named_parameters, pack, 
 from lightning_slowmo.elastic.state_transfer import State, unreached
 from lightning_slowmo.engine.membership.base import EQUAL_BATCHES, Agreement, Membership, Trigger
 from lightning_slowmo.engine.replica import Replica
-from lightning_slowmo.engine.tensors.buffers import launch_buffer_sync, write_buffers
+from lightning_slowmo.engine.tensors.buffers import launch_buffer_sync, to_sync, write_buffers
 from lightning_slowmo.engine.tensors.state import outer_step
 from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.model_tensors import shared_buffers
@@ -308,10 +308,10 @@ class ElasticMembership(Membership):
             if self._is_merge:
                 prepare_merge(replica, self._outage)
             quorum.shares = status.shares(members, (member["steps_since_sync"] for member in members))
-            self._buffers = wait_for(
-                launch_buffer_sync(senders, replica.module, [member["buffers"] for member in members])
-            )
+            buffers = to_sync(replica.module, [member["buffers"] for member in members])
+            self._buffers = wait_for(launch_buffer_sync(senders, *buffers))
             status.average_irregular(senders, replica, members, self._irregular)
+            status.merge_trained(replica, members)
             for index in agreement.due:
                 runtime, statuses = replica.runtimes[index], [member["runtimes"][index] for member in members]
                 status.merge_runtime(replica, runtime, statuses, steps=max(s["steps"] for s in statuses))
@@ -390,7 +390,6 @@ class ElasticMembership(Membership):
             for p in self._irregular:  # no outer step for these, on any member
                 for part in runtime.with_bases():
                     part.state.pop(p, None)
-            runtime.set_synced(runtime.trained_parameters())
             if index in agreement.due:
                 self.model.record(runtime.averaged_parameters())
         self.active = not all(member["last"] for member in self._reply["members"])
@@ -478,5 +477,5 @@ class ElasticMembership(Membership):
         self._steps_at_sync = sum(self._steps)
         self._averaged_at: dict[Tensor, int] = {}  # this worker's step count when each parameter was last averaged
         for runtime in runtimes:
-            runtime.set_synced(runtime.trained_parameters())
+            runtime.set_synced(runtime.stepped_parameters())
             self._averaged_at |= dict.fromkeys(runtime.synced, runtime.steps)

@@ -73,9 +73,10 @@ class LastAverage(AveragedModel):
         """Copy tensors that a sync has just averaged."""
         self.latest |= {t: local_tensor(t).to("cpu", copy=True) for t in tensors}
 
-    def _load_average(self, exact: Sequence[bool]) -> None:
-        self._save_local_values(self.latest)
-        for t, average in self.latest.items():
+    def _load_average(self, exact: Sequence[bool] | None) -> None:
+        latest = {} if exact is None else self.latest
+        self._save_local_values(latest)
+        for t, average in latest.items():
             local_tensor(t).copy_(average)
 
     def local_updates(self) -> dict[Tensor, Tensor]:
@@ -99,6 +100,12 @@ class LastAverage(AveragedModel):
         return None if start is None else start.to(local_tensor(p))
 
 
+def _frozen(replica: Replica) -> set[int]:
+    """Return ``id()`` of the model's parameters that neither a step nor a sync changes."""
+    synced, named = set(replica.parameters()), replica.module.named_parameters()
+    return set(map(id, as_stored({name: p for name, p in named if not p.requires_grad and p not in synced}).values()))
+
+
 @torch.no_grad()
 def pack(model: LastAverage, objects: Sequence[Any], extra: Mapping[str, Any]) -> State:
     """Copy what a joining worker needs to continue from the last sync.
@@ -109,8 +116,7 @@ def pack(model: LastAverage, objects: Sequence[Any], extra: Mapping[str, Any]) -
         extra: further plain data to transfer.
     """
     replica, tensors = model.replica, list[Tensor]()
-    frozen = as_stored({name: p for name, p in replica.module.named_parameters() if not p.requires_grad})
-    constant = {*map(id, frozen.values()), *map(id, model.latest.values())}
+    constant = _frozen(replica).union(map(id, model.latest.values()))
     optimizers = tree_map_only(Tensor, _loadable, [optimizer.state_dict() for optimizer in replica.optimizers])
     packed = {id(leaf) for leaf in tree_leaves(optimizers) if is_packed(leaf)}
 
@@ -170,7 +176,7 @@ def restore(model: LastAverage, objects: Sequence[Any], state: State) -> dict[st
             ) from error
     named = named_tensors(replica)
     # Tensors that this worker already had were not transferred, and are its live ones: copy those that may change.
-    live = {id(t) for t in named.values() if t.requires_grad or not isinstance(t, Parameter)}
+    live = set(map(id, named.values())) - _frozen(replica)
     received = [t.detach().clone() if id(t) in live else t for t in state.tensors]
     content = tree_map_only(Tensor, lambda t: received[int(t)] if type(t) is Tensor else t, content)
     for runtime in replica.all_runtimes():
@@ -191,6 +197,6 @@ def restore(model: LastAverage, objects: Sequence[Any], state: State) -> dict[st
             by_name = {name: saved["state"].get(position) for position, name in enumerate(peer_names)}
             saved["state"] = {position: by_name[name] for position, name in enumerate(names) if by_name.get(name)}
         optimizer.load_state_dict(saved)
-        runtime.set_synced(runtime.trained_parameters())
+        runtime.set_synced(runtime.stepped_parameters())
         del runtime.rates[len(runtime.optimizer.param_groups) :]
     return content

@@ -46,12 +46,13 @@ def signature(replica: Replica) -> dict[str, Any]:
 def describe_runtime(replica: Replica, runtime: Runtime) -> dict[str, Any]:
     """Return the status of one optimizer's runtime. Parameters are given by their positions."""
     parameters = [*enumerate(named_parameters(replica).values())]
+    stepped = set(runtime.stepped_parameters() if runtime.stepped else ())
     return {
         "counts": [[part.steps_since_sync, part.period, part.epoch] for part in runtime.with_bases()],
         "rates": runtime.local_rates(),
         "equal": runtime.parameters_identical,
         "overwritten": [position for position, p in parameters if p in runtime.overwritten],
-        "stepped": [position for position, p in parameters if id(p) in runtime.stepped],
+        "stepped": [position for position, p in parameters if p in stepped],
     }
 
 
@@ -76,9 +77,19 @@ def merge_runtime(replica: Replica, runtime: Runtime, statuses: Sequence[Status]
         runtime.merge_progress(steps, runtime.period, runtime.period)
     runtime.rates = mean_rates(status["rates"] for status in statuses)[: len(runtime.optimizer.param_groups)]
     parameters = [*named_parameters(replica).values()]
-    stepped, overwritten = ([parameters[i] for s in statuses for i in s[key]] for key in ("stepped", "overwritten"))
-    runtime.merge_stepped(stepped, (p for p in runtime.held_parameters() if p.requires_grad))
-    runtime.mark_overwritten(overwritten, agreed=True)
+    runtime.mark_overwritten((parameters[i] for s in statuses for i in s["overwritten"]), agreed=True)
+
+
+def merge_trained(replica: Replica, members: Sequence[Status]) -> None:
+    """Sync the parameters that any member has trained, except those that this worker has frozen and not trained."""
+    named = named_parameters(replica)
+    parameters = [*named.values()]
+    replica.trained.add(named[name] for member in members for name in member["buffers"] if name in named)
+    for index, runtime in enumerate(replica.runtimes):
+        anywhere = {parameters[i] for member in members for i in member["runtimes"][index]["stepped"]}
+        own = [p for p in runtime.stepped_parameters() if p in anywhere or not anywhere]
+        runtime.merge_stepped(joining := [p for p in runtime.own_parameters() if p in anywhere and p.requires_grad])
+        runtime.set_synced([*dict.fromkeys(own + joining)])
 
 
 def shares(members: Sequence[Status], progress: Iterable[int]) -> list[float]:
@@ -98,11 +109,11 @@ def layout(replica: Replica, trained_alone: Iterable[Tensor] = ()) -> list[int]:
     """
     codes = dict.fromkeys(trained_alone, PARTLY_TRAINED)
     for number, runtime in enumerate(replica.runtimes):
-        synced = set(runtime.synced)
-        codes |= dict.fromkeys(synced, PARTLY_TRAINED)
-        for index, group in enumerate(runtime.trained_groups()):
-            code = index * len(replica.runtimes) + number
-            codes |= {p: code if p in synced else PARTLY_TRAINED for p in group}
+        synced, stepped = set(runtime.synced), set(runtime.stepped_parameters())
+        codes |= dict.fromkeys(synced | stepped, PARTLY_TRAINED)
+        for index, group in enumerate(runtime.own_groups()):
+            throughout = (p for p in group if p in synced and (p in stepped or p.requires_grad))
+            codes |= dict.fromkeys(throughout, index * len(replica.runtimes) + number)
     return [codes.get(p, FROZEN) for p in named_parameters(replica).values()]
 
 

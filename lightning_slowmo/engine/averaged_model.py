@@ -5,7 +5,8 @@ The loops decide when that is. :class:`AveragedModel` decides what is swapped, a
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -14,19 +15,18 @@ from torch.nn import Parameter
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
-from lightning_slowmo.communication.buckets import bucket_numel, buckets, local_tensor, wait_for
+from lightning_slowmo.communication.buckets import local_tensor, preserving, wait_for
 from lightning_slowmo.communication.checksums import checksums
 from lightning_slowmo.communication.equal_tensors import broadcast_if_different, differing_tensors
 from lightning_slowmo.communication.layout import local_shard
 from lightning_slowmo.communication.workers import SyncError, Workers
 from lightning_slowmo.engine.merged_adapters import MergedAdapters
-from lightning_slowmo.engine.moving_averages import FRAMEWORKS, moving_averages, resembles_weights
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.single_writer import save_replicas_from_lowest_rank
 from lightning_slowmo.engine.tensors.frozen import FrozenWeights
 from lightning_slowmo.engine.tensors.state import (
     average_weight_copies,
-    averaged_tensors,
+    batch_norm_statistics,
     same_shape_tensors,
     train_mode_holders,
     weight_copies,
@@ -34,6 +34,9 @@ from lightning_slowmo.engine.tensors.state import (
 from lightning_slowmo.runtime.base import average
 from lightning_slowmo.runtime.optimizer_probes import weight_copy_keys
 from lightning_slowmo.runtime.packed_state import copied
+
+FRAMEWORKS = {"lightning", "lightning_fabric", "pytorch_lightning", "lightning_slowmo", "torch", "transformers"}
+"""The packages whose hooks are not the user's."""
 
 
 def require_equal(workers: Workers, what: str, settings: Mapping[str, str], advice: str) -> None:
@@ -77,7 +80,9 @@ class AveragedModel:
 
     Attributes:
         local_values: each swapped tensor with its local values; None while the module holds the local values.
-        owners: the objects, such as callbacks, whose moving averages of the weights are averaged with the model.
+        mixed: the tensors that the last :meth:`enter` has averaged if they differed.
+        is_switched: whether the loop has left the average, which stays loaded for now because the user has switched an
+            optimizer to its evaluation weights. Restoring the local values would undo that.
         adapters: the layers that merge an adapter into their frozen weights.
     """
 
@@ -88,7 +93,7 @@ class AveragedModel:
         self._optimizer_managed = set[Tensor]()  # tensors that an optimizer's eval() may change
         self._train_modes: list[tuple[dict[str, Any], Any]] = []
         self._frozen: FrozenWeights | None = None  # sampled once the average was loaded
-        self.owners: Sequence[Any] = ()
+        self.mixed, self.is_switched = set[Tensor](), False
         self.adapters = MergedAdapters(replica.module)
         self._sharded: list[Any] = [part for part in replica.module.modules() if hasattr(part, "reshard")]
         if self.workers.size > 1:
@@ -100,11 +105,12 @@ class AveragedModel:
             part.reshard()
 
     @torch.no_grad()
-    def enter(self, exact: Sequence[bool]) -> None:
+    def enter(self, exact: Sequence[bool] | None) -> None:
         """Collective: save the local values and load the average.
 
         Args:
-            exact: for each optimizer, whether to average without compression.
+            exact: for each optimizer, whether to average without compression. None after the final average: nothing
+                has been trained since, so all tensors take worker 0's values.
         """
         self.reshard()
         with self.adapters.unmerged():
@@ -119,58 +125,39 @@ class AveragedModel:
         offload = self.replica.offload
         self.local_values = [(t, copied(t, "cpu" if offload else t.device)) for t in dict.fromkeys(tensors)]
 
-    def _load_average(self, exact: Sequence[bool]) -> None:
+    def _load_average(self, exact: Sequence[bool] | None) -> None:
         """Apply the rules of :mod:`lightning_slowmo.engine.tensors.state`. Tensors whose shapes differ stay local."""
-        module, runtimes = self.replica.module, self.replica.runtimes
+        replica, module = self.replica, self.replica.module
+        is_exact = {} if exact is None else dict(zip(replica.runtimes, exact, strict=True))
+        self.mixed = set() if exact is None else self._trained() | batch_norm_statistics(module)
         # Schedule-free optimizers switch their weights for evaluation, and back only with a rounding error.
-        unequal = [
-            runtime for runtime in runtimes if not runtime.parameters_identical or weight_copy_keys(runtime.optimizer)
-        ]
-        synced = {r: r.with_bases()[-1].trained_parameters() for r in unequal}  # a base also mixes the idle parameters
-        trained = {p for parameters in synced.values() for p in parameters}
-        aliases = (alias for alias, base in self.replica.aliases.bases.items() if base in trained)
-        exclude = {*trained, *aliases, *self.replica.local_tensors().values()}
-        others = same_shape_tensors(self.workers, module, exclude)
+        unequal = [r for r in is_exact if r.synced and (not r.parameters_identical or weight_copy_keys(r.optimizer))]
+        synced = [p for runtime in unequal for p in runtime.trained_parameters()]
+        trained = self.mixed.intersection(synced)  # before the first sync, some may never have had a gradient
+        aliases = (alias for alias, base in replica.aliases.bases.items() if base in trained)
+        others = same_shape_tensors(self.workers, module, {*trained, *aliases, *replica.local_tensors().values()})
         changed = self._differing(others)
         self._optimizer_managed = {t for runtime in unequal for pair in weight_copies(runtime) for t in pair}
         self._train_modes = [(holder, holder["train_mode"]) for holder in train_mode_holders(unequal)]
         self._save_local_values((*trained, *changed, *self._optimizer_managed))
-        for runtime in unequal:
-            if differing_tensors(self.workers, synced[runtime]):
-                if exact[runtimes.index(runtime)]:
-                    runtime.mean()
-                else:
-                    runtime.load_eval_average()
-            average_weight_copies(runtime)
+        with preserving(p for p in synced if p not in trained):
+            for runtime in unequal:
+                if differing_tensors(self.workers, runtime.trained_parameters()):
+                    if is_exact[runtime]:
+                        runtime.mean()
+                    else:
+                        runtime.load_eval_average()
+                average_weight_copies(runtime)
         if self.workers.node:  # DDP uses the buffers of a worker's first process; shards differ by design
             broadcast_if_different(Workers(self.workers.node), [t for t in changed if not hasattr(t, "_local_tensor")])
-        averaged = averaged_tensors(module)
-        average(self.workers, [[t for t in changed if t in averaged]])
-        broadcast_if_different(self.workers, [t for t in changed if t not in averaged])
-        if self.owners:
-            self.average_copies(self.owners)
+        average(self.workers, [[t for t in changed if t in self.mixed]])
+        broadcast_if_different(self.workers, [t for t in changed if t not in self.mixed])
 
-    def include(self, owners: Sequence[Any]) -> None:
-        """Average the moving averages that these objects keep, whenever the average is loaded."""
-        self.owners = owners
-
-    @torch.no_grad()
-    def average_copies(self, owners: Iterable[Any]) -> None:
-        """Collective: average the copies of the weights that these objects keep on all ranks. They stay averaged."""
-        copies = moving_averages(self.replica, owners)
-        own = {path: [[*t.shape] for t in copy] for path, copy in copies.items()}
-        similar = [path for path, copy in copies.items() if resembles_weights(self.replica, copy)]
-        rows, similar_by_rank = zip(*self.workers.gather_objects((own, similar)), strict=True)
-        paths = [path for path, shapes in rows[0].items() if all(row.get(path) == shapes for row in rows)]
-        paths = [path for path in paths if any(path in each for each in similar_by_rank)]
-        if not paths:
-            return
-        groups = [self._differing([*dict.fromkeys(t for path in paths for t in copies[path])])]
-        device = local_tensor(self.replica.parameters()[0]).device  # a copy may be kept on the CPU
-        with self.workers.overhead():
-            for bucket in buckets(groups, bucket_numel(groups)):
-                values = bucket.read()
-                bucket.write(wait_for(self.workers.mean(values.to(device))).to(values.device))
+    def _trained(self) -> set[Tensor]:
+        """Collective: return the parameters that any worker has trained. Unlike a sync, this records nothing."""
+        runtimes = self.replica.runtimes
+        evidence = self.replica.trained.gather(runtimes)
+        return evidence.unowned.union(self.replica.ownership.with_master_copies, *map(evidence.trained_by, runtimes))
 
     def _differing(self, tensors: Sequence[Tensor]) -> list[Tensor]:
         """Collective: return the tensors that differ between processes. A shard is compared with its peers alone."""
@@ -190,7 +177,7 @@ class AveragedModel:
 
     def values_after_leaving(self) -> dict[Tensor, Tensor]:
         """Return for each swapped tensor the values with which training continues; itself if it keeps its own."""
-        kept = None if self._has_changed_frozen_weights() else self._edited()
+        kept = None if self._must_stay() else self._edited()
         return {t: t if kept is None or t in kept else saved for t, saved in self.local_values or ()}
 
     def _edited(self) -> set[Tensor]:
@@ -199,21 +186,33 @@ class AveragedModel:
         same = (checksums(tensors) == self._checksums).tolist() if tensors else []
         return {t for t, equal in zip(tensors, same, strict=True) if not equal} - self._optimizer_managed
 
-    def _has_changed_frozen_weights(self) -> bool:
-        return bool(self._frozen and self._frozen.changed())
+    def _has_switched_to(self, train_mode: bool) -> bool:
+        return any(holder["train_mode"] == train_mode != before for holder, before in self._train_modes)
 
-    def leave(self) -> None:
+    def _must_stay(self) -> bool:
+        """Return whether the local values no longer fit the model or its optimizer.
+
+        Frozen weights that have changed may contain the average, as after merging an adapter. And an optimizer that has
+        returned to training mode cannot go on from its evaluation weights.
+        """
+        return self._has_switched_to(train_mode=True) or bool(self._frozen and self._frozen.changed())
+
+    def leave(self, keep_switch: bool = False) -> None:
         """Restore the local values, except in tensors that were overwritten since :meth:`enter`.
 
-        If frozen weights have changed, all of the average stays: they may contain it, as after merging an adapter.
+        Args:
+            keep_switch: whether that may wait, as for :attr:`is_switched`.
         """
         self.reshard()
         if self.local_values is None:
             return
+        if keep_switch and self._has_switched_to(train_mode=False):
+            self.is_switched = True
+            return
         with self.adapters.unmerged():
             edited = self._edited()
             self.replica.overwrites.overwritten |= {t for t in edited if isinstance(t, Parameter)}
-            if self._has_changed_frozen_weights():
+            if self._must_stay():
                 self.adopt()
                 return
             for holder, mode in self._train_modes:
@@ -223,6 +222,24 @@ class AveragedModel:
                     local_tensor(t).copy_(local_tensor(saved))
         self.keep()
 
+    def end_switch(self) -> None:
+        """Restore the local values now, if that has had to wait."""
+        if self.is_switched:
+            self.leave()
+
+    @contextmanager
+    def keeping_switch(self) -> Iterator[None]:
+        """End a switch for a context that loads the average again, and then bring the evaluation weights back."""
+        is_kept = self.is_switched and self._has_switched_to(train_mode=False)
+        shown = [(p, copied(p, p.device)) for p in self._optimizer_managed if is_kept and isinstance(p, Parameter)]
+        modes = [(holder, holder["train_mode"]) for holder, _ in self._train_modes if is_kept]
+        self.end_switch()
+        yield
+        for p, values in shown:
+            local_tensor(p).copy_(local_tensor(values))
+        for holder, mode in modes:
+            holder["train_mode"] = mode
+
     def adopt(self) -> None:
         """Let training continue from the average. Like a sync, and unlike an edit, that keeps the slow state."""
         self.keep()
@@ -230,4 +247,4 @@ class AveragedModel:
 
     def keep(self) -> None:
         """Discard the saved local values, so that the module keeps its current ones."""
-        self.local_values = self._frozen = None
+        self.local_values, self._frozen, self.is_switched = None, None, False

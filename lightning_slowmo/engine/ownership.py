@@ -1,14 +1,13 @@
-"""Decides which parameters are synced and which steps count: what DDP would keep equal, and nothing else.
+"""Decides which runtime a parameter belongs to, and for which runtimes a step counts.
 
 * A parameter that optimizers hold is synced by one runtime, because two outer optimizers would overshoot. A step of any
   optimizer counts for every runtime with which it shares a parameter.
 * A runtime *follows* the optimizer that has last stepped all of its parameters. It takes the parameter groups, the
   learning rates and the inner state from that one.
-* A trainable parameter of the model that no runtime has is *unowned*. It is averaged with the buffers if it differs.
-* A tensor stays *local* if a module's ignore list names it, or if it is a parameter outside the model that differs
-  between the ranks before its first step.
+* A tensor stays *local* if a module's ignore list names it, or if it is a parameter outside the model. A master copy
+  stands for the model's parameter, and is not outside.
 
-Patches the local tensors with DDP's own marker ``_ddp_ignored``, for good.
+Patches the local tensors with DDP's own marker ``_ddp_ignored``, until another engine finds them in its model.
 """
 
 from __future__ import annotations
@@ -18,22 +17,23 @@ from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch import Tensor
 from torch.nn import Module
 from torch.optim import Optimizer
 
 from lightning_slowmo.algorithms.all_reduce import AveragedGradients, average_gradients, bind
 from lightning_slowmo.algorithms.slowmo import SlowMoLoop
-from lightning_slowmo.communication.buckets import is_local, trainable
+from lightning_slowmo.communication.buckets import is_local
 from lightning_slowmo.communication.checksums import checksums
 from lightning_slowmo.communication.sharding import shard_index
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.engine.tensors.master_copies import is_plain_trained, master_copies
+from lightning_slowmo.engine.tensors.master_copies import master_copies
 from lightning_slowmo.engine.tensors.state import parameter_names
 from lightning_slowmo.runtime.base import Algorithm, Runtime
 from lightning_slowmo.runtime.model_tensors import ddp_ignored_tensors
 from lightning_slowmo.runtime.optimizer_probes import has_sgd_momentum, runs_collectives
-from lightning_slowmo.runtime.tensor_names import by_name
+from lightning_slowmo.runtime.tensor_names import listed
 
 
 @dataclass
@@ -51,26 +51,34 @@ class Ownership:
         module: the model.
         optimizers: the optimizers that the loop has given.
         workers: the workers that train together.
+        has_peers: whether other workers exist or may join.
 
     Attributes:
         optimizers: the given optimizers, which checkpoints have.
         runtimes: one for each of them, once they are bound. The list is updated in place.
+        with_master_copies: the model's parameters that are synced through a master copy.
+        with_gradients: parameters that are known to have had a gradient, whichever optimizer they belong to.
+        first_values: a checksum of each parameter outside the model, until the workers have compared them.
     """
 
     _algorithm: Algorithm
     _senders: Workers
 
-    def __init__(self, module: Module, optimizers: Sequence[Optimizer], workers: Workers) -> None:
+    def __init__(self, module: Module, optimizers: Sequence[Optimizer], workers: Workers, has_peers: bool) -> None:
         self.module, self.optimizers, self.runtimes = module, [*optimizers], list[Runtime]()
         self._workers, self._phases = workers, dict[int, Phase]()
         self._routes = WeakKeyDictionary[Optimizer, list[int]]()
         self._size = 0  # the number of parameters that the followed optimizers hold
         self._concerns = WeakKeyDictionary[Optimizer, bool]()
-        self._outside, self._with_master_copies = set[Tensor](), set[Tensor]()
-        self._first_values: dict[Tensor, str] = {}  # of the parameters outside the model, until they are compared
+        self._outside, self.with_master_copies, self.with_gradients = set[Tensor](), set[Tensor](), set[Tensor]()
+        self.first_values, self._may_warn = dict[Tensor, str](), has_peers and workers.rank == 0
+        for p in module.parameters():
+            vars(p).pop("_ddp_ignored", None)
         for tensor in ddp_ignored_tensors(module).values():
             _keep_local(tensor)
-        self.keep_differing_local()
+        for optimizer in optimizers:
+            self._note_outside(optimizer)
+        self.compare_outside()
 
     def bind(self, algorithm: Algorithm, workers: Workers) -> None:
         """Create a runtime for each optimizer. A parameter that several hold belongs to the first one's.
@@ -94,44 +102,39 @@ class Ownership:
         names = parameter_names(self.module, self.optimizers)
         return parameter_names(self.module, [*self.optimizers, *later]) | names if later else names
 
-    def unowned(self) -> dict[str, Tensor]:
-        """Return the model's trainable parameters that no runtime syncs, not even through a master copy, by name."""
-        owned = set(map(id, self._with_master_copies)).union(*map(_owned, self.runtimes))
-        others = ((name, p) for name, p in self.module.named_parameters() if id(p) not in owned)
-        return by_name((name, p) for name, p in others if is_plain_trained(p) and not is_local(p))
-
     # Parameters outside the model -------------------------------------------------------------------------------------
 
     def local_outside(self) -> dict[str, Tensor]:
         """Return the parameters outside the model that stay local, by name."""
-        local = {p for p in self._outside if is_local(p)}
-        return {name: p for p, name in self.names().items() if p in local} if local else {}
+        return {name: p for p, name in self.names().items() if p in self._outside and is_local(p)}
 
-    def keep_differing_local(self) -> None:
-        """Collective: compare the first values of the parameters outside the model that all ranks have by now."""
-        if next(self.module.parameters(), None) is None:  # without a model, the optimizers' parameters are the model
-            return
-        for optimizer in [runtime.optimizer for runtime in self.runtimes] or self.optimizers:
-            self._note_outside(optimizer)
-        new = {name: p for p, name in self.names().items() if p in self._first_values} if self._first_values else {}
+    def compare_outside(self) -> None:
+        """Collective: warn once of parameters outside the model that start equal, and so may be meant to be synced."""
+        names = self.names() if self.first_values else {}
+        own = {names[p]: (shard_index(p), values) for p, values in self.first_values.items() if p in names}
+        self.first_values.clear()
         with self._workers.counted_as(0):
-            rows = self._workers.gather_objects({n: (shard_index(p), self._first_values[p]) for n, p in new.items()})
-        for name, p in new.items():
-            if all(name in row for row in rows):
-                del self._first_values[p]
-                values = {row[name] for row in rows}
-                if len(values) > len({shard for shard, _ in values}):
-                    _keep_local(p)
+            rows = self._workers.gather_objects(own)
+        equal = [name for name in own if all(name in row for row in rows) and _are_equal({row[name] for row in rows})]
+        if equal and self._may_warn:
+            self._may_warn = False
+            rank_zero_warn(
+                f"The parameters at {listed(equal)} (optimizer.group.position) are outside the model, so each worker "
+                "trains its own, as under DDP. To have them synced, make them attributes of the model, or pass their "
+                "module to local_steps as a further model."
+            )
 
     def _note_outside(self, optimizer: Optimizer) -> None:
-        """Record the values of an optimizer's new parameters outside the model. Master copies stand for the model."""
+        """Keep an optimizer's new parameters outside the model local. Without a model, its parameters are the model."""
         inside, held = set(self.module.parameters()), (p for group in optimizer.param_groups for p in group["params"])
         if inside and (new := [p for p in held if p not in inside and p not in self._outside]):
             self._outside.update(new)
             copied = master_copies(self.module, [*self.optimizers, optimizer])
-            self._with_master_copies.update(copied)
+            self.with_master_copies.update(copied)
             new = [*set(new).difference(copied.values())]
-            self._first_values |= {p: f"{p.shape} {x}" for p, x in zip(new, checksums(new).tolist(), strict=True)}
+            for p, checksum in zip(new, checksums(new).tolist(), strict=True):
+                _keep_local(p)
+                self.first_values[p] = f"{p.shape} {checksum}"
 
     # Steps ------------------------------------------------------------------------------------------------------------
 
@@ -174,7 +177,10 @@ class Ownership:
 
     def _find_route(self, optimizer: Optimizer) -> list[int]:
         self._note_outside(optimizer)
-        held, unowned = _held(optimizer), set(map(id, self.unowned().values()))
+        held = _held(optimizer)
+        others = held.difference(map(id, self.with_master_copies), *map(_owned, self.runtimes))
+        unowned = [p for p in self.module.parameters() if id(p) in others and not is_local(p)] if others else []
+        self.with_gradients.update(p for p in unowned if p.grad is not None)
         own = [index for index, given in enumerate(self.optimizers) if given is optimizer]
         shared = [index for index, runtime in enumerate(self.runtimes) if not held.isdisjoint(_owned(runtime))]
         route = [*dict.fromkeys(own + shared)] or [0]
@@ -182,13 +188,12 @@ class Ownership:
             runtime = self.runtimes[index]
             if runtime.optimizer is optimizer:
                 continue
-            trained = {id(p) for group in trainable(runtime.optimizer, runtime.excluded) for p in group}
-            if trained <= held and (index in shared or not _owned(runtime)):
+            if held.issuperset(map(id, runtime.trained_parameters())) and (index in shared or not _owned(runtime)):
                 self._follow(index, optimizer)
             else:
                 self._allow_sharing(runtime, held)
         first = self.runtimes[route[0]]
-        if held & unowned and isinstance(first, AveragedGradients) and first.started:  # its exchange may be over
+        if unowned and isinstance(first, AveragedGradients) and first.started:  # its exchange may be over
             average_gradients(first.workers, optimizer)
         return route
 
@@ -217,8 +222,6 @@ class Ownership:
                 vars(part).update({name: getattr(other, name) for name in part._inner_settings})
         for part in runtime.all_parts():
             part._restore_rates()
-            if part.stepped:
-                part.stepped |= held - _held(part.optimizer)
         taken = set().union(*(_owned(other) for other in self.runtimes if other is not runtime))
         runtime.set_in_all_parts(optimizer=optimizer, excluded=held & taken)
         self._routes.clear()
@@ -241,7 +244,7 @@ class Ownership:
             [index, positions.get(id(self.runtimes[index].optimizer), index), phase.kind, phase.start]
             for index, phase in self._phases.items()
         ]
-        return {key: value for key, value in (("followed", followed), ("local", [*self.local_outside()])) if value}
+        return {"followed": followed} if followed else {}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore the result of :meth:`state_dict`. Call this before the runtimes load theirs."""
@@ -249,9 +252,6 @@ class Ownership:
             if max(index, position) < len(self.optimizers):
                 self._follow(index, self.optimizers[position])
                 self._phases[index] = Phase(kind, start)
-        for p, name in self.names().items():
-            if name in state.get("local", ()) and p in self._outside:  # all ranks may have loaded one rank's values
-                _keep_local(p)
 
 
 def require_local_steps(optimizer: Optimizer) -> None:
@@ -265,6 +265,11 @@ def require_local_steps(optimizer: Optimizer) -> None:
 
 def _keep_local(tensor: Any) -> None:
     tensor._ddp_ignored = True
+
+
+def _are_equal(values: set[tuple[Any, str]]) -> bool:
+    """Return whether the ranks that hold the same shard have the same values."""
+    return len(values) == len({shard for shard, _ in values})
 
 
 def _held(optimizer: Optimizer) -> set[int]:

@@ -24,7 +24,7 @@ from lightning_slowmo.communication.buckets import (
     local_tensor,
     pipeline,
     precise,
-    trainable,
+    shared_groups,
 )
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.costs.model import EXCHANGES
@@ -43,6 +43,9 @@ CHECKPOINT_KEYS = {
     "reported_changes": "findings",
 }
 """Checkpoint keys of the counters that are not saved under their attribute's name."""
+
+RECENT_STEPS = 16
+"""If an algorithm syncs at every step, a frozen parameter stays in the syncs for this many steps after a gradient."""
 
 
 class Algorithm(ABC):
@@ -114,7 +117,7 @@ class Runtime(ABC):
     ================================  ===========================  ========================  ====================
 
     Args:
-        optimizer: the inner optimizer; its parameter groups define what is currently trained.
+        optimizer: the inner optimizer.
         workers: the workers that train together.
         sync_every: the number of optimizer steps between two syncs, or a schedule.
 
@@ -131,9 +134,9 @@ class Runtime(ABC):
         reported_changes: what the last control messages have reported, if the algorithm acts on them one sync late.
         epoch: the index of the current epoch.
         loss_scale: the factor by which a gradient scaler has multiplied the gradients.
-        synced: the parameters that were trained at the last sync, or at the start.
-        stepped: ``id()`` of the parameters that have had a gradient at a step, on any worker as far as this one knows.
-        idle: ``id()`` of the parameters that require gradients, but that no worker had stepped at the last agreement.
+        synced: the parameters that the workers have agreed to sync: see :mod:`~lightning_slowmo.engine.trained`.
+        stepped: by ``id()`` of a parameter, the latest step at which it had a gradient. It has none once it has left
+            the syncs.
     """
 
     replicated_keys: tuple[str, ...] = ()
@@ -173,6 +176,9 @@ class Runtime(ABC):
 
     uses_previous_control = False
     """Whether syncs are so frequent that each acts on the control messages of the previous one, instead of waiting."""
+
+    fragments = 1
+    """The number of syncs after which every parameter has been sent once."""
 
     fragment_index = 0
     """The fragment that the next sync sends."""
@@ -220,7 +226,6 @@ class Runtime(ABC):
     _offload = False  # whether offloadable state and the vectors in flight are kept in host memory
     _kernels: Kernels | None = None  # the implementation of a sync's arithmetic, if the algorithm has a choice
     _unscaled_rates: list[Any] | None = None  # the user's learning rates, during a step with sgd_share
-    _groups_in_sync: list[list[Tensor]] | None = None  # the result of trained_groups(), while the engine runs sync()
 
     def __init__(self, optimizer: Optimizer, workers: Workers, sync_every: int | Schedule = 1) -> None:
         self.optimizer, self.workers, self.sync_every = optimizer, workers, sync_every
@@ -230,7 +235,7 @@ class Runtime(ABC):
         self.rates = learning_rates(optimizer)
         self.externally_modified, self.loss_scale = False, 1.0
         self.synced: list[Tensor] = []
-        self.overwritten, self.stepped, self.idle = frozenset[Tensor](), set[int](), frozenset[int]()
+        self.overwritten, self.stepped = frozenset[Tensor](), dict[int, int]()
         self.reported_changes = ["parameters"]  # the first sync finds out which parameters are trained
         self._vector_members: dict[tuple[int, str], list[int]] = {}
         self._owned_ranges: dict[Hashable, OwnedRanges] = {}  # of a two-shot all-reduce's buckets
@@ -240,14 +245,23 @@ class Runtime(ABC):
         """The collectives for the buckets of a sync; not :attr:`workers` if each process of a node has its own."""
         return self.workers
 
-    def trained_groups(self) -> list[list[Tensor]]:
-        """Return the parameters that this runtime syncs, by parameter group."""
-        if self._groups_in_sync is not None:
-            return [group.copy() for group in self._groups_in_sync]
-        groups = trainable(self.optimizer, {*self.excluded, *self.idle, *map(id, self._aliases)})
+    def own_groups(self) -> list[list[Tensor]]:
+        """Return the parameters that this runtime would sync if they were trained, by parameter group."""
+        groups = shared_groups(self.optimizer, {*self.excluded, *map(id, self._aliases)})
         if order := self.order:
             return [sorted(group, key=lambda p: order.get(id(p), len(order))) for group in groups]
         return groups
+
+    def own_parameters(self) -> list[Tensor]:
+        """Return the parameters of :meth:`own_groups`."""
+        return [p for group in self.own_groups() for p in group]
+
+    def trained_groups(self) -> list[list[Tensor]]:
+        """Return the parameters that this runtime syncs, by parameter group. Before training, all but the frozen."""
+        if not (self.synced or self.started):
+            return [[p for p in group if p.requires_grad] for group in self.own_groups()]
+        synced = {*map(id, self.synced)}
+        return [[p for p in group if id(p) in synced] for group in self.own_groups()]
 
     def trained_parameters(self) -> list[Tensor]:
         """Return the parameters that this runtime syncs."""
@@ -258,14 +272,20 @@ class Runtime(ABC):
         return [p for group in self.optimizer.param_groups for p in group["params"]]
 
     def stepped_parameters(self) -> list[Tensor]:
-        """Return the parameters that this worker would sync: those of :attr:`stepped` that require gradients.
+        """Return the parameters that this worker would sync.
 
-        If none has had a gradient, as with a zeroth-order optimizer, all count as stepped.
+        These are the ones of :attr:`stepped`, except for frozen ones without a gradient since their last sync. If none
+        has had a gradient, as with a zeroth-order optimizer, all count as stepped that are not frozen.
         """
-        if self.communicates_every_step or not self.stepped:
-            return self.trained_parameters()
-        groups = trainable(self.optimizer, {*self.excluded, *map(id, self._aliases)})
-        return [p for group in groups for p in group if id(p) in self.stepped]
+        if not self.stepped:
+            return [p for p in self.own_parameters() if p.requires_grad]
+        period = max(self.period * self.fragments, self.steps_since_sync, RECENT_STEPS * self.communicates_every_step)
+        synced, last_sync = {*map(id, self.synced)}, self.steps - period
+        return [
+            p
+            for p in self.own_parameters()
+            if id(p) in self.stepped and (p.requires_grad or self.stepped[id(p)] >= last_sync or id(p) not in synced)
+        ]
 
     def averaged_parameters(self) -> list[Tensor]:
         """Return the parameters that a sync has averaged after the last step."""
@@ -360,9 +380,15 @@ class Runtime(ABC):
         return as_schedule(self.sync_every).period(self.steps, rate, self.epoch)
 
     def _note_gradients(self) -> None:
-        if len(self.stepped) < sum(len(group["params"]) for group in self.optimizer.param_groups):
-            self.stepped.update(id(p) for p in self.held_parameters() if p.grad is not None)
-        self.stepped.update(id(base) for alias, base in self._aliases.items() if alias.grad is not None)
+        """Record the parameters that the optimizer steps: those with a gradient, whatever ``requires_grad`` says."""
+        stepped, step = self.stepped, self.steps
+        for group in self.optimizer.param_groups:
+            for p in group["params"]:
+                if p.grad is not None:
+                    stepped[id(p)] = step
+        for alias, base in self._aliases.items():
+            if alias.grad is not None:
+                stepped[id(base)] = step
 
     def merge_progress(self, steps: int, steps_since_sync: int, period: int) -> None:
         """Adopt the step counts on which the workers have agreed: some may have taken fewer steps."""
@@ -371,11 +397,9 @@ class Runtime(ABC):
     def expect_workers(self, count: int) -> None:
         """Adopt the number of elastic workers that take the next steps, which is the same on all of them."""
 
-    def merge_stepped(self, stepped: Iterable[Tensor], trained: Iterable[Tensor]) -> None:
-        """Adopt the parameters that any worker has stepped. The others of ``trained`` stay local: they are idle."""
-        self.stepped.update(map(id, stepped))
-        if not self.communicates_every_step:
-            self.idle = frozenset(map(id, trained if self.stepped else ())) - self.stepped
+    def merge_stepped(self, parameters: Iterable[Tensor]) -> None:
+        """Record parameters that another worker has stepped."""
+        self.stepped = dict.fromkeys(map(id, parameters), -1) | self.stepped
 
     def mark_overwritten(self, parameters: Iterable[Tensor], agreed: bool = False) -> None:
         """Record overwritten parameters: those that this worker has found, or if ``agreed`` those of all workers."""
@@ -386,10 +410,12 @@ class Runtime(ABC):
 
     def set_synced(self, parameters: Sequence[Tensor]) -> None:
         """Adopt the parameters that the next syncs exchange. One that returns starts from new global parameters."""
-        for p in set(self.synced).difference(parameters):
-            for part in self.with_bases():
+        left = set(self.synced).difference(parameters)
+        for part in self.with_bases():
+            part.synced = list(parameters)
+            for p in left:
                 part.state.get(p, {}).pop("anchor", None)
-        self.synced = list(parameters)
+                part.stepped.pop(id(p), None)
 
     def after_sync(self) -> None:
         """Start the next period, which a custom :meth:`sync` need not do, and forget the restarted overwrites."""
@@ -516,21 +542,18 @@ class Runtime(ABC):
         }
         counters = {CHECKPOINT_KEYS.get(name, name): getattr(self, name) for name in self.counters}
         sets = {"synced": {*map(id, self.synced)}, "overwritten": {*map(id, self.overwritten)}}
-        sets |= {"stepped": self.stepped, "idle": {*self.idle}}
         listed = {key: [name for p, name in names.items() if id(p) in ids] for key, ids in sets.items()}
-        return {"counters": counters, "state": state, **listed}
+        stepped = {name: self.stepped[id(p)] for p, name in names.items() if id(p) in self.stepped}
+        return {"counters": counters, "state": state, "stepped_at": stepped, **listed}
 
     def load_state_dict(self, names: Mapping[Tensor, str], saved: Mapping[str, Any]) -> None:
         """Restore the result of :meth:`state_dict`, ignoring parameters that no longer exist."""
         attributes = {key: name for name, key in CHECKPOINT_KEYS.items()}
         vars(self).update({attributes.get(key, key): value for key, value in saved["counters"].items()})
-        by_name, keys = {name: p for p, name in names.items()}, ("synced", "overwritten", "stepped", "idle")
-        self.synced, overwritten, stepped, idle = ([by_name[n] for n in saved.get(k, ()) if n in by_name] for k in keys)
-        self.overwritten, self.stepped, self.idle = (
-            frozenset(overwritten),
-            {*map(id, stepped)},
-            frozenset(map(id, idle)),
-        )
+        by_name, keys = {name: p for p, name in names.items()}, ("synced", "overwritten")
+        self.synced, overwritten = ([by_name[name] for name in saved.get(key, ()) if name in by_name] for key in keys)
+        self.overwritten = frozenset(overwritten)
+        self.stepped = {id(by_name[name]): at for name, at in saved.get("stepped_at", {}).items() if name in by_name}
         for p, name in names.items():
             for key, value in saved["state"].get(name, {}).items():
                 offloaded = self._offload and key in self.offloadable_keys

@@ -76,3 +76,5 @@ class EnclosingRuntime(Runtime):
         super().load_state_dict(names, saved)
         if self.base and "base" in saved:
             self.base.load_state_dict(names, saved["base"])
+        for part in self.with_bases():
+            part.synced = self.synced

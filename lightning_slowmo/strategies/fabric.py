@@ -72,7 +72,7 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
     _evaluations: Evaluations | None = None  # with the engine
     _has_warned = False
 
-    @naming_options("SlowMoFabricStrategy", "processes_per_worker on_nonfinite")
+    @naming_options("SlowMoFabricStrategy")
     def __init__(self, algorithm: Algorithm | str = "slowmo", **settings: Any) -> None:
         takers = DDPStrategy, DistributedDataParallel
         self.algorithm, self.options = take_arguments("SlowMoFabricStrategy", algorithm, settings, *takers)
@@ -207,8 +207,6 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
     def save_checkpoint(self, path: Any, state: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         """Write the averaged model and, if the state has an optimizer, the per-worker state."""
         self.load_averaged_model()
-        if self.engine:
-            self.engine.averaged_model.average_copies([state])
         write = super().save_checkpoint
         if not (self.engine and any(isinstance(entry, Optimizer) for entry in state.values())):
             write(path, state, *args, **kwargs)

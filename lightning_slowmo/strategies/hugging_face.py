@@ -182,7 +182,6 @@ class SlowMoCallback(LocalSteps):
     def _show_average(self, trainer: Any) -> None:
         """Collective: load the averaged model wherever the Trainer or a callback takes the model out of the loop."""
         handler = trainer.callback_handler
-        self.engine.averaged_model.include(handler.callbacks)
         self._shows_epoch_end = has_users_hook(self.engine.workers, handler.callbacks, "on_epoch_end")
         for name in _READ_THE_MODEL:
             self._wrap(trainer, name, partial(_preceded_by, self.load_averaged_model))

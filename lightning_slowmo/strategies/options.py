@@ -54,10 +54,9 @@ class Options:
         keep_vanished_checkpoints: how many checkpoints keep their per-worker files after they were deleted, compressed
             or moved out of their folder by anything but Lightning; None for all.
         track_skipped_steps: whether the ranks meet before each collective of a loop that can skip an optimizer step.
-            With False, nothing in ``torch.distributed`` is wrapped, and a step that one rank skips may deadlock.
+            With False, collectives are wrapped only under DDP's ``join()``, and a skipped step may deadlock.
         equal_streams: whether all ranks get equally many batches from a stream, as DDP requires. A rank whose stream
-            has ended then neither asks the others for their length nor repeats its batches, so unequal streams may
-            hang.
+            has ended then neither asks the others for their length nor takes idle steps, so unequal streams may hang.
     """
 
     sync_timeout: timedelta | float | None = None

@@ -163,10 +163,7 @@ class ShardedMixin(WorkerMesh, LoadsAfterSetup, EngineStrategy, typed_bases.Mode
     _unsharded: UnshardedLayers  # during a fit
     _has_had_batch = False
 
-    @naming_options(
-        "SlowMoModelParallelStrategy",
-        "sync_timeout on_nonfinite offload_slow_state log_syncs qsdp elastic process_group_backend timeout",
-    )
+    @naming_options("SlowMoModelParallelStrategy")
     @refusing_fsdp1_arguments
     def __init__(
         self,

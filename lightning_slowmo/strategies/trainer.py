@@ -5,7 +5,6 @@ Patches the results of a spawning launcher, so that ``strategy.report`` reaches 
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
@@ -37,24 +36,9 @@ from lightning_slowmo.strategies.adapters.ddp_options import (
 from lightning_slowmo.strategies.adapters.equal_weights import sending_only_differences
 from lightning_slowmo.strategies.base import EngineStrategy
 from lightning_slowmo.strategies.lightning import typed_bases
-from lightning_slowmo.strategies.lightning.command_line import Constructor, naming_options
+from lightning_slowmo.strategies.lightning.command_line import naming_options
 from lightning_slowmo.strategies.lightning.lightning_patches import fork_in_notebooks
 from lightning_slowmo.strategies.options import as_timeout, take_arguments
-
-
-def refusing_a_period_as_timeout(constructor: Constructor) -> Constructor:
-    """Make a constructor raise a TypeError if its second argument is a number too small to be meant as seconds."""
-
-    @functools.wraps(constructor)
-    def __init__(self: Any, *args: Any, **kwargs: Any) -> None:
-        if len(args) > 1 and isinstance(number := args[1], int | float) and number < 60:
-            raise TypeError(
-                f"SlowMoStrategy({args[0]!r}, {number!r}) does not say what the number is. Write sync_every={number} "
-                f"for steps between syncs, or sync_timeout={number} for seconds to wait."
-            )
-        constructor(self, *args, **kwargs)
-
-    return cast(Constructor, __init__)
 
 
 @reading_retired_keys("shard_slow_state", "workers_per_node")
@@ -97,14 +81,7 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
         6
     """
 
-    @refusing_a_period_as_timeout
-    @naming_options(
-        "SlowMoStrategy",
-        "sync_timeout on_nonfinite processes_per_worker ddp_kwargs offload_slow_state log_syncs local_metrics elastic "
-        "accelerator parallel_devices cluster_environment checkpoint_io precision_plugin process_group_backend timeout "
-        "start_method",
-        DDP_OPTION_TYPES,
-    )
+    @naming_options("SlowMoStrategy", DDP_OPTION_TYPES)
     def __init__(
         self,
         algorithm: Algorithm | str = "slowmo",

@@ -136,7 +136,7 @@ class Net(L.LightningModule):
         self.kind, self.losses = kind, {}
 
     def training_step(self, batch, _):
-        rank = self.trainer.global_rank if self.trainer.world_size > 1 else int(batch[0])
+        rank = self.trainer.global_rank if dist.is_initialized() and dist.get_world_size() > 1 else int(batch[0])
         step = self.trainer.global_step
         x = torch.randn(8, 6, generator=torch.Generator().manual_seed(1000 * rank + step), dtype=torch.float64)
         loss = ((self.net(x) - x.sum(1, keepdim=True)) ** 2).mean()

@@ -42,13 +42,15 @@ from tests.elastic.models import AVERAGING, Net, batch
 from tests.elastic.servers import rendezvous, serve, start
 
 
-def train(worker, workers, algorithm, two_optimizers=False, weights=(1, 1, 1), steps=23):
+def train(worker, workers, algorithm, two_optimizers=False, weights=(1, 1, 1), steps=23, takes_turns=False):
     net = Net()
     optimizers = [
         torch.optim.Adam(part.parameters(), lr=0.02) for part in (net.children() if two_optimizers else [net])
     ]
     with local_steps(net, optimizers, algorithm, workers, weight=weights[worker]):
         for step in range(steps):
+            for index, part in enumerate(net.children() if takes_turns else ()):
+                part.requires_grad_(index == (step + worker) % 2)
             net.zero_grad()
             net(batch(worker, step)).backward()
             for optimizer in optimizers:
@@ -66,6 +68,7 @@ CASES = {
     "moments at their own periods": (DESLOC(4, 6, 10), {}),
     "sparse messages with weights": (SparseLoCo(4, compressor=TopK(0.5)), {"weights": (1, 3, 2)}),
     "two optimizers": (SlowMo(sync_every=4, slow_momentum=0.5), {"two_optimizers": True}),
+    "layers that take turns": (SlowMo(sync_every=4, slow_momentum=0.5), {"takes_turns": True}),
     "weights": (LocalSGD(4), {"weights": (1, 3, 0)}),
 }
 

@@ -227,11 +227,13 @@ class History:
     Attributes:
         parameters: the parameters before the step's forward pass, when the outer steps that were due are applied.
         replicated: the state that the algorithm declares replicated, at the same moment.
+        synced: the names of the parameters that take part in the syncs, at the same moment.
         final: the model's state after training.
     """
 
     parameters: dict[int, dict[str, torch.Tensor]] = field(default_factory=dict)
     replicated: dict[int, dict[tuple[str, str], bytes]] = field(default_factory=dict)
+    synced: dict[int, set[str]] = field(default_factory=dict)
     final: dict[str, torch.Tensor] = field(default_factory=dict)
 
 
@@ -298,6 +300,8 @@ def train(workers: Workers, case: Draw, files: Files, resume: bool, mesh=None) -
                 files.save_checkpoint(checkpoint, "elsewhere" if workers.rank and not mesh else "main")
         engine.before_batch()
         history.parameters[step] = on_cpu(model.named_parameters())
+        synced = set(engine.replica.parameters())
+        history.synced[step] = {name for name, p in model.named_parameters() if p in synced}
         if not resume and case.checkpoint < STEPS:  # only the first run's is compared
             history.replicated[step] = replicated_state(engine, model)
         x = normal(6, 7, seed=100 * step + workers.rank).to(device)

@@ -16,6 +16,7 @@ from tqdm import tqdm
 
 from lightning_slowmo import Workers
 from lightning_slowmo.communication.equal_tensors import DivergenceWarning
+from lightning_slowmo.runtime.base import RECENT_STEPS
 from tests import harness
 from tests.engine.combinations import (
     SETTLED,
@@ -34,7 +35,7 @@ from tests.on_workers import timeout
 
 
 def moves_without_gradient(case, history):
-    """Yield the parameters that have moved although they have had no gradient, ever or since the last syncs."""
+    """Yield the parameters that have moved although they have had no gradient, ever or since they left the syncs."""
     frozen_at = dict.fromkeys(case.frozen, -SETTLED)
     for step in range(1, STEPS):
         for event in (event for event in case.events if event.step == step - 1):
@@ -43,7 +44,9 @@ def moves_without_gradient(case, history):
             elif event.action == "freeze" or (event.action == "overwrite" and event.layer in frozen_at):
                 frozen_at[event.layer] = step
         for name, value in history.parameters[step].items():
-            still = name in STILL or step > frozen_at.get(name.partition(".")[0], STEPS) + SETTLED
+            settled_at = frozen_at.get(name.partition(".")[0], STEPS) + SETTLED
+            may_stay = RECENT_STEPS * (name in history.synced[step - 1])  # no period here is longer
+            still = name in STILL or step > settled_at + may_stay
             if still and (value - history.parameters[step - 1][name]).abs().max() > 1e-6:  # the mean of three rounds
                 yield f"moved without a gradient: {name} in step {step - 1}"
 

@@ -13,7 +13,6 @@ from torch.optim import SGD, Adam
 from lightning_slowmo import (
     AllReduce,
     APMSqueeze,
-    Engine,
     Lean,
     LocalSGD,
     SimulatedStrategy,
@@ -23,7 +22,7 @@ from lightning_slowmo import (
 )
 from tests.engine.small_loop import equal
 from tests.harness import run_trainers
-from tests.on_workers import taking_turns
+from tests.on_workers import simulate, taking_turns
 from tests.strategies.models import Regression, data, numbers, trainer
 
 
@@ -185,8 +184,7 @@ def test_each_models_ignore_list_holds_beside_other_models(workers):
     assert [name for name, p in both.named_parameters() if not equal(workers, p)] == ["0.2.bias", "1.0.weight"]
 
 
-@taking_turns(2, each=["at the start", "later"])
-def test_a_parameter_outside_the_model_is_synced_only_if_it_starts_equal(workers, case):
+def train_beside_the_model(workers, case):
     model, temperature = Regression().net, nn.Parameter(torch.ones(()))
     shard, uneven = nn.Parameter(torch.full((2,), float(workers.rank))), nn.Parameter(torch.ones(1 + workers.rank))
     optimizer, group = SGD(model.parameters(), 0.05), {"params": [temperature, shard, uneven]}
@@ -197,18 +195,24 @@ def test_a_parameter_outside_the_model_is_synced_only_if_it_starts_equal(workers
             take_steps(workers, model, optimizer, 3)
             optimizer.add_param_group(group)
         take_steps(workers, model, optimizer, 5, lambda: temperature + 0 * (shard.sum() + uneven.sum()))
-    assert temperature != 1
-    assert equal(workers, temperature)
-    assert shard.tolist() == [workers.rank] * 2
+    return temperature.item(), shard.tolist()
+
+
+@pytest.mark.parametrize("case", ["at the start", "later"])
+def test_a_parameter_outside_the_model_stays_local_and_is_named_once_if_it_starts_equal(case):
+    with pytest.warns(UserWarning, match=r"at 0\.1\.0 \(optimizer.* make them attributes of the model") as said:
+        first, second = simulate(2, lambda workers: train_beside_the_model(workers, case))
+    assert len(said) == 1
+    assert len({first[0], second[0], 1.0}) == 3
+    assert (first[1], second[1]) == ([0, 0], [1, 1])
 
 
 @taking_turns(2)
-def test_a_local_parameter_is_in_the_workers_state_and_stays_local_after_a_resume(workers):
-    def build(value):
-        model, shard = Regression().net, nn.Parameter(torch.tensor(value))
-        return Engine("slowmo", [SGD([*model.parameters(), shard])], workers, model), shard
-
-    saved, (resumed, shard) = build(float(workers.rank))[0].shared_state(), build(0.0)
-    assert not resumed.replica.local_tensors()
-    resumed.load_state(saved)
-    assert [*resumed.replica.local_tensors().values()] == [shard]
+def test_a_parameter_that_was_outside_one_model_is_synced_as_a_part_of_the_next(workers):
+    model = Regression(seed=workers.rank).net
+    optimizer = SGD(model.parameters(), 0.05)
+    for given in (model[0], model):
+        with local_steps(given, optimizer, LocalSGD(2), workers) as loop:
+            take_steps(workers, model, optimizer, 4)
+            assert all_equal(workers, model) == (given is model)
+            assert len(loop.engine.replica.local_tensors()) == 2 * (given is not model)

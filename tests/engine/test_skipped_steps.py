@@ -36,7 +36,7 @@ class Manual(Regression):
                 optimizer.zero_grad()
             if (index + 1) % self.every == 0 and (self.reference or not bad):
                 optimizer.step()
-            if self.trainer.world_size > 1:
+            if torch.distributed.is_initialized():
                 self.log(f"after step {number}", 1.0, sync_dist=True)
 
     def configure_optimizers(self):

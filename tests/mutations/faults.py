@@ -470,10 +470,10 @@ FAULTS = {
     ),
     "a_frozen_parameter_misses_its_last_average": Fault(
         "lightning_slowmo/engine/membership/agreement.py",
-        "if p in left and id(p) in runtime.stepped",
-        "if p in left and id(p) not in runtime.stepped",
-        "tests/engine/tensors/test_state.py::"
-        "test_a_layer_that_is_frozen_between_two_syncs_is_averaged_at_the_next[2-2]",
+        "if p in left and p in trained",
+        "if p in left and p not in trained",
+        "tests/engine/test_trained.py::"
+        "test_a_frozen_layer_leaves_the_syncs_equal_and_returns_with_its_first_gradient[case2-2]",
     ),
     "a_streamed_sync_applies_a_diverged_workers_values": Fault(
         "lightning_slowmo/engine/membership/fixed.py",

@@ -3,11 +3,12 @@
 import pytest
 import torch
 from lightning.pytorch.callbacks import Callback, LambdaCallback, ModelCheckpoint
+from torch.nn.utils import parameters_to_vector
 
 from lightning_slowmo import SimulatedStrategy, SlowMo, SlowMoStrategy
 from tests.engine.merging import Merging
 from tests.harness import run_trainers
-from tests.strategies.models import Regression, data, distance, numbers, trainer
+from tests.strategies.models import Regression, data, numbers, trainer
 
 SLOWMO = SlowMo(sync_every=5)  # an epoch has 8 steps
 
@@ -31,12 +32,14 @@ class Adapted(Regression):
 
 class EMA(Callback):
     def __init__(self):
-        self.weights = {}
+        self.weights, self.history = {}, []
 
     def on_train_start(self, trainer, module):
         self.weights = self.weights or {name: p.detach().clone() for name, p in module.named_parameters()}
+        self.history.append(parameters_to_vector(module.parameters()).tolist())
 
     def on_train_batch_end(self, trainer, module, *_):
+        self.history.append(parameters_to_vector(module.parameters()).tolist())
         self.weights = {name: self.weights[name].lerp(p.detach(), 0.3) for name, p in module.named_parameters()}
 
     def state_dict(self):
@@ -79,7 +82,7 @@ def export(rank, folder):
     found["callback"], found["by callback"] = fit(rank, Regression(), *alone), seen
     found["ema"] = fit(rank, Regression(), ema := EMA(), ModelCheckpoint(folder, "{epoch}", save_top_k=-1))
     fit(rank, Regression(), resumed := EMA(), ModelCheckpoint(f"{folder}/b"), resume=f"{folder}/epoch=0.ckpt")
-    found["emas"] = listed(ema.weights), listed(resumed.weights)
+    found["history"], found["emas"] = ema.history, (listed(ema.weights), listed(resumed.weights))
     fit(rank, module := Adapted(), validates=True)
     fit(rank, Regression(), recorder := Recorder(), validates=True)
     found["recorded"] = recorder.first, [t.tolist() for t in recorder.gradients]
@@ -109,14 +112,11 @@ def test_only_a_hook_of_the_users_costs_an_average_and_it_shares_a_validations(f
     assert found["module"][1] == pytest.approx(found["validated"][1], rel=0.02)
 
 
-def test_a_callbacks_moving_average_is_that_of_the_averaged_model_and_resumes_exactly(found):
-    class Averaged(EMA):
-        def on_train_batch_end(self, trainer, module, *_):
-            with trainer.strategy.consensus():
-                super().on_train_batch_end(trainer, module)
-
-    fit(None, Regression(), expected := Averaged())
-    assert distance(found["saved"][-1][1], listed(expected.weights)) < 1e-6
+def test_a_callbacks_moving_average_is_worker_0s_and_resumes_exactly(found):
+    expected = None
+    for weights in map(torch.tensor, found["history"]):
+        expected = weights if expected is None else expected.lerp(weights, 0.3)
+    assert [x for tensor in found["saved"][-1][1] for x in tensor] == pytest.approx(expected.tolist(), abs=1e-6)
     assert found["emas"][0] == found["emas"][1]
 
 

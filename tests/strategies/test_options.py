@@ -24,8 +24,6 @@ from lightning_slowmo import (
     SlowMo,
     SlowMoCallback,
     SlowMoFabricStrategy,
-    SlowMoModelParallelStrategy,
-    SlowMoStrategy,
     Workers,
     local_steps,
 )
@@ -81,21 +79,6 @@ def test_every_loop_checks_the_values_at_once(loop):
 def test_the_engine_has_the_same_defaults():
     parameters = inspect.signature(Engine).parameters
     assert Options().of_engine == {name: parameters[name].default for name in parameters.keys() & NAMES}
-
-
-def test_options_keep_their_positions():
-    trainer = SlowMoStrategy("lean", 600, "skip", 2, {"static_graph": True}, "cpu", False, True)
-    assert trainer.options == Options(600, "skip", 2, "cpu", log_syncs=False, local_metrics=True)
-    assert trainer._ddp_kwargs == {"static_graph": True}
-    sharded = SlowMoModelParallelStrategy("lean", 2, 4, 1, False, 600, "skip", "cpu", False, None, None, "gloo")
-    assert sharded.options == Options(600, "skip", None, "cpu", log_syncs=False)
-    assert (sharded.sizes, sharded.process_group_backend) == ((2, 4, 1), "gloo")
-    assert SimulatedStrategy("lean", 2, "skip", "cpu", False).options == Options(
-        None, "skip", None, "cpu", log_syncs=False
-    )
-    assert SlowMoFabricStrategy("lean", "all", "skip").options == Options(None, "skip", "all")
-    with pytest.raises(TypeError, match="multiple values for keyword argument 'on_nonfinite'"):
-        SlowMoFabricStrategy("lean", 1, "skip", on_nonfinite="raise")
 
 
 @pytest.mark.parametrize("algorithm", ["quantized", Quantized(bits=8)])

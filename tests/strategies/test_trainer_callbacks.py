@@ -248,12 +248,12 @@ def keep_own_average(rank, path):
 
 
 @pytest.mark.processes
-def test_a_callbacks_own_moving_average_is_validated_and_saved_as_the_mean_over_the_workers(tmp_path):
+def test_a_callbacks_own_moving_average_stays_each_workers_unless_it_reduces_it(tmp_path):
     (first, validated), (second, also_validated) = run_trainers(2, keep_own_average, tmp_path / "last.ckpt")
     saved = [x.flatten().tolist() for x in torch.load(tmp_path / "last.ckpt")["callbacks"]["OwnAverage"]["average"]]
     assert distance(first, second) > 1e-3
-    assert validated == also_validated == saved
-    assert distance(validated, mean(first, second)) < 1e-6
+    assert (validated, also_validated) == (first, second)
+    assert distance(saved, mean(first, second)) < 1e-6
 
 
 # Metrics of each step -------------------------------------------------------------------------------------------------

@@ -170,7 +170,9 @@ def test_ranks_train_to_different_values_and_validate_and_end_with_their_mean(fi
         if index < 2:  # later ones are right after a sync
             assert local <= moved(own[0], own[1]), step
         for key, value in seen.items():
-            if not key.endswith(("seen", "num_batches_tracked")):
+            if key.startswith(("teacher.", "queue")):  # no gradient reaches them
+                assert value == own[0][key], f"{key} at {step}"
+            elif not key.endswith(("seen", "num_batches_tracked")):
                 mean = torch.tensor([rank[key] for rank in own]).mean(0)
                 torch.testing.assert_close(torch.tensor(value), mean, rtol=0, atol=1e-6, msg=f"{key} at {step}")
     assert ranks[0]["syncs"] == 8

@@ -34,7 +34,7 @@ from lightning_slowmo.communication.checksums import launch_finite_check, norms
 from lightning_slowmo.communication.interfaces import describe_interface
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine.averaged_model import AveragedModel
-from lightning_slowmo.engine.membership.agreement import agree_on_parameters, has_changed, mean_rates
+from lightning_slowmo.engine.membership.agreement import agree_on_parameters, mean_rates
 from lightning_slowmo.engine.membership.base import EQUAL_BATCHES, REQUESTS, Agreement, Membership, Trigger
 from lightning_slowmo.engine.membership.control import Gathered, launch_control
 from lightning_slowmo.engine.membership.lease import Lease
@@ -44,7 +44,6 @@ from lightning_slowmo.engine.monitors.data_monitor import DATA_DIFFER, DataMonit
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.tensors.buffers import Description, Updates, digest
 from lightning_slowmo.engine.tensors.drift_sample import SHORT
-from lightning_slowmo.engine.tensors.state import trained_as_agreed
 from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.report import SyncReport, relative_drift
@@ -309,8 +308,7 @@ class FixedMembership(Membership):
         report = SyncReport(count=0)
         for index in agreement.due:
             runtime = self.replica.runtimes[index]
-            with trained_as_agreed(runtime):
-                report += average_one(index)
+            report += average_one(index)
             if self._sends_unchecked and isinstance(runtime, OuterLoop):
                 runtime._discard_newest_if(self._divergence_so_far())
         cosines = [monitor.cosine for monitor in self._data_monitors.values() if monitor.cosine is not None]
@@ -363,10 +361,10 @@ class FixedMembership(Membership):
     def _release(self) -> None:
         self._finite, self._drift_samples, self._description = launch_finite_check(()), {}, None
 
-    def _announce_step(self, count: int) -> None:
-        """Join the gradient-count all-gather, if the algorithm has one, so that peers detect an exhausted loader."""
+    def _announce_step(self, place: int) -> None:
+        """Join the gradients' summary, if the algorithm has one, so that peers detect an exhausted loader."""
         if self._exchanges_gradients:
-            gather_gradient_summary(self.workers, count)
+            gather_gradient_summary(self.workers, place)
 
     def _announce_update(self) -> None:
         """Launch that all-gather after a step, so that a worker that has exchanged gradients and not stepped raises."""
@@ -414,7 +412,7 @@ class FixedMembership(Membership):
         booleans |= {"nonfinite": nonfinite, "missed_save": self.has_missed_save}
         flags += tuple(name for name, value in booleans.items() if value)
         # Two bits for each runtime: whether it is due, and whether its parameters have changed.
-        changed = [checked and has_changed(runtime) for runtime in runtimes]
+        changed = [checked and replica.trained.has_changed(runtime) for runtime in runtimes]
         status = [(trigger.due and i == trigger.stepped) + 2 * each for i, each in enumerate(changed)]
         describe_buffers, self._description = self._description or replica.describe_buffers, None
         fields: dict[str, Sequence[float]] = {

@@ -36,7 +36,6 @@ from lightning_slowmo.communication.calls import ANSWER_BYTES, Calls
 from lightning_slowmo.communication.gate import Action, GateState
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine.averaged_model import AveragedModel
-from lightning_slowmo.engine.membership.agreement import has_changed
 from lightning_slowmo.engine.membership.base import Agreement, Trigger
 from lightning_slowmo.engine.membership.control import Gathered
 from lightning_slowmo.engine.membership.fixed import FixedMembership, describe_run
@@ -143,7 +142,7 @@ class GossipMembership(FixedMembership):
 
     def _note_changes(self, runtime: Runtime, gossip: GossipRuntime) -> None:
         """Set a deadline for each kind that has changed on this worker."""
-        deadlines, changed = self.replica.change_deadlines, {"parameters": has_changed(runtime)}
+        deadlines, changed = self.replica.change_deadlines, {"parameters": self.replica.trained.has_changed(runtime)}
         if self._buffer_digest is not None:
             changed["buffers"] = self._buffer_digest != self.replica.agreed_buffers
         for kind, has_change in changed.items():

@@ -52,5 +52,6 @@ def mismatch_error(waits: Sequence[str]) -> SyncError:
         sentences.append(f"{subject} {wait}.")
     return SyncError(
         f"The ranks wait for each other in different places. {' '.join(sentences)} All ranks must run the same "
-        f"collectives, which a step that one has skipped at any earlier time can prevent. {SKIP_IDIOM}"
+        "collectives. A condition on weights or buffers can prevent that, because they differ between two syncs, and "
+        f"so can a step that one rank has skipped at any earlier time. {SKIP_IDIOM}"
     )

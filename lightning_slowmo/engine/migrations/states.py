@@ -1,4 +1,4 @@
-"""Converts the states of engines that 0.3 to 0.17 have saved, in checkpoints or through ``Engine.shared_state``."""
+"""Converts the states of engines that 0.3 to 0.18 have saved, in checkpoints or through ``Engine.shared_state``."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def _first_release(state: Mapping[str, Any], given: Algorithm) -> Release:
 
 def upgraded_state(state: Mapping[str, Any], run: Run) -> Mapping[str, Any]:
     """Return the shared or the per-worker state of an engine in today's format, without its settings."""
-    if "settings" in state:
+    if all("stepped_at" in unit for unit in state["units"]):
         return state
     upgraded = without_wrappers(tree_map(lambda leaf: leaf, dict(state)))  # new containers of the same tensors
     for index, unit in enumerate(upgraded["units"][: len(run.optimizers)]):
@@ -61,9 +61,14 @@ def upgraded_state(state: Mapping[str, Any], run: Run) -> Mapping[str, Any]:
             _from_format_3(unit, run.groups(index, unit.get("synced")), run.algorithm, run)
             if syncs := unit.get("pending_syncs"):
                 upgraded["buffers_due"] = syncs[0]["apply_at"]
+        synced = {*unit.get("synced", ())}
         while unit:
+            # Up to 0.18, a parameter stayed among the stepped ones after it had left the syncs, and had no step.
+            stepped = {*unit.pop("stepped", ())}
+            trained = (name for p, name in run.names.items() if name in stepped and (p.requires_grad or name in synced))
+            unit["stepped_at"] = dict.fromkeys(trained, -1)
             unit["counters"].setdefault("largest", BUCKET_NUMEL)
-            if "w" in unit:
+            if "w" in unit and "settings" not in state:
                 _convert_gossip_messages(unit, index, run)
             for name in RETIRED_COUNTERS:
                 unit["counters"].pop(name, None)

@@ -127,7 +127,7 @@ class StepMonitor:
         replica = self._replica
         parameters = runtime.trained_parameters()
         if not any(each.held_parameters() for each in replica.runtimes):
-            parameters = [*replica.ownership.unowned().values()]
+            parameters = [p for p in replica.trained.others().values() if p.requires_grad]
         changed_by_forward = replica.overwrites._renormalized
         parameters = [p for p in parameters if not is_lazy(p) and p not in changed_by_forward]
         parameters = [p for p in parameters if _is_plain(local_tensor(p))]

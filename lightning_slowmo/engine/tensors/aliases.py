@@ -119,7 +119,7 @@ class Aliases:
         """
         if not (self._syncing_weights or self._replaces_step):
             return
-        trained = [p for runtime in self.runtimes for p in runtime.held_parameters() if p.requires_grad]
+        trained = [p for r in self.runtimes for p in r.held_parameters() if p.requires_grad or id(p) in r.stepped]
         addresses = {id(p): _address(p) for p in trained}
         if addresses == self._addresses:
             return

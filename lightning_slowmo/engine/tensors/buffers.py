@@ -1,7 +1,10 @@
 """Buffers at a sync: batch-norm statistics are averaged, and every other buffer takes worker 0's values, as with DDP.
 
 Workers first compare short descriptions of their buffers, so a constant buffer is never sent, however large it is.
-The parameters that no runtime syncs are described with them, and are averaged if they differ.
+Unowned parameters are described with them, and are averaged if they differ.
+
+Only an average may arrive some steps late, because later changes are kept on top of it. Worker 0's values are written
+at once, or they would undo what the loop has done in the meantime.
 """
 
 from __future__ import annotations
@@ -24,9 +27,12 @@ from lightning_slowmo.runtime.tensor_names import by_name
 Description = Mapping[str, Sequence[Any]]
 """For each buffer's name, its shape and dtype as a string, and its checksum; None for batch-norm statistics."""
 
+Named = Mapping[str, Tensor]
+"""Tensors by their names in the module."""
+
 Updates = Mapping[str, Sequence[Tensor]]
 """For each synced buffer's name, flat tensors: its average and the local values that were sent, on top of which later
-changes are kept; or worker 0's values; or none on worker 0 itself, which may have newer values by then."""
+changes are kept; or worker 0's values; or none on worker 0 itself."""
 
 
 def launch_description(module: Module, buffers: Mapping[str, Tensor]) -> Callable[[], Description]:
@@ -57,45 +63,47 @@ def digest(value: Any) -> int:
     return crc32(repr(value).encode())
 
 
-def launch_buffer_sync(
-    workers: Workers, module: Module, descriptions: Sequence[Description], average_statistics: bool = True
-) -> Callable[[], Updates]:
-    """Collective: start to sync the buffers that have the same shape on all workers.
+def to_sync(module: Module, descriptions: Sequence[Description], statistics: bool = True) -> tuple[Named, Named]:
+    """Return the tensors to average, and the buffers to broadcast. All have the same shape on all workers.
 
     Args:
-        workers: the workers that take part.
         module: the model.
         descriptions: the workers' descriptions; a single one if all are equal.
-        average_statistics: whether to average batch-norm statistics, too.
+        statistics: whether to average batch-norm statistics, too.
+    """
+    averaged, differing = list[str](), list[str]()
+    for name, (shape, checksum) in descriptions[0].items():
+        shapes, sums = zip(*(description.get(name, ("", None)) for description in descriptions), strict=True)
+        if set(shapes) == {shape} and (statistics if checksum is None else len(set(sums)) > 1):
+            (averaged if checksum is None else differing).append(name)
+    buffers = shared_buffers(module) if averaged or differing else {}
+    averaged += [name for name in differing if name not in buffers]
+    tensors = buffers | by_name(module.named_parameters()) if averaged - buffers.keys() else buffers
+    return {name: tensors[name] for name in averaged}, {name: buffers[name] for name in differing if name in buffers}
+
+
+def launch_buffer_sync(workers: Workers, averaged: Named, copied: Named, source: int = 0) -> Callable[[], Updates]:
+    """Collective: start to average some tensors, and to broadcast others from the worker ``source``.
 
     Returns:
         A function that waits for the transfers, and returns the input of :func:`write_buffers`.
     """
-    statistics, differing = list[str](), list[str]()
-    for name, (shape, checksum) in descriptions[0].items():
-        shapes, sums = zip(*(description.get(name, ("", None)) for description in descriptions), strict=True)
-        if set(shapes) == {shape} and (average_statistics if checksum is None else len(set(sums)) > 1):
-            (statistics if checksum is None else differing).append(name)
-    buffers = shared_buffers(module) if statistics or differing else {}
-    if unowned := [name for name in differing if name not in buffers]:
-        buffers |= by_name(module.named_parameters())
-        statistics, differing = statistics + unowned, [name for name in differing if name not in unowned]
-    name_of, updates, waits = {t: name for name, t in buffers.items()}, dict[str, list[Tensor]](), []
+    name_of, updates, waits = {t: name for name, t in {**averaged, **copied}.items()}, dict[str, list[Tensor]](), []
 
     def expect(bucket: Bucket, *vectors: Tensor) -> None:
         for t, *pieces in zip(bucket.parameters, *(x.split(bucket.sizes) for x in vectors), strict=True):
             updates[name_of[t]] = pieces
 
     with workers.overhead():
-        for bucket in buckets([[buffers[name] for name in statistics]]):
+        for bucket in buckets([[*averaged.values()]]):
             sent = bucket.read()
             mean = sent.clone()
             waits.append(workers.mean(mean))
             expect(bucket, mean, sent)
-        for bucket in buckets([[buffers[name] for name in differing]]):
+        for bucket in buckets([[*copied.values()]]):
             x = torch.cat([t.reshape(-1) for t in bucket.tensors])
-            waits.append(workers.broadcast(x.view(torch.uint8)))  # as bytes: backends lack bool and int16
-            expect(bucket, *([x] if workers.rank else []))
+            waits.append(workers.broadcast(x.view(torch.uint8), source))  # as bytes: backends lack bool and int16
+            expect(bucket, *([x] if workers.rank != source else []))
 
     def wait() -> Updates:
         while waits:

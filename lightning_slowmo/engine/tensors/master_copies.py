@@ -24,10 +24,10 @@ def master_copies(module: Module, optimizers: Iterable[Optimizer]) -> dict[Tenso
     """
     held = dict.fromkeys(p for optimizer in optimizers for group in optimizer.param_groups for p in group["params"])
     own = dict.fromkeys(module.parameters())
-    candidates: dict[Tensor, Tensor] = {p: local_tensor(p) for p in own if p not in held and is_plain_trained(p)}
+    candidates: dict[Tensor, Tensor] = {p: local_tensor(p) for p in own if p not in held and _may_be_copied(p)}
     found = {}
     for master in held:
-        if master in own or not candidates or not is_plain_trained(master):
+        if master in own or not candidates or not _may_be_copied(master):
             continue
         rest = local_tensor(master).flatten()
         while (p := _copied_first(rest, candidates)) is not None:
@@ -36,11 +36,15 @@ def master_copies(module: Module, optimizers: Iterable[Optimizer]) -> dict[Tenso
     return found
 
 
-def is_plain_trained(p: Tensor) -> bool:
-    """Return whether a parameter is trained, and has plain values in this process."""
-    if not p.requires_grad or is_lazy(p) or is_packed(p):
+def has_plain_values(p: Tensor) -> bool:
+    """Return whether a parameter has plain values in this process."""
+    if is_lazy(p) or is_packed(p):
         return False
     return p.layout is torch.strided and not p.is_meta and local_tensor(p).numel() > 0
+
+
+def _may_be_copied(p: Tensor) -> bool:
+    return p.requires_grad and has_plain_values(p)
 
 
 def _copied_first(vector: Tensor, candidates: Mapping[Tensor, Tensor]) -> Tensor | None:

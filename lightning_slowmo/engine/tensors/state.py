@@ -7,7 +7,7 @@ trained parameters             as the algorithm prescribes                  aver
 tensors in their memory        follow them                                  follow them
 Kahan buffers                  part of their weights                        stay local
 unowned parameters             averaged if they differ                      average
-frozen parameters              stay local                                   average
+parameters without training    stay local                                   worker 0's
 batch-norm statistics          averaged once per period of an outer loop    average
 other buffers                  worker 0's, as with DDP                      worker 0's
 weight copies in an            shifted with the weights; averaged if the    average
@@ -15,6 +15,8 @@ optimizer's state              weights become identical
 LBFGS's history                forgets the last step                        stays local
 other optimizer state          as ``inner_buffers`` prescribes              stays local
 =============================  ===========================================  ========================
+
+Nothing else is mixed: an average of unit vectors is not a unit vector, and an average of codebooks is no codebook.
 """
 
 from __future__ import annotations
@@ -48,14 +50,6 @@ def batch_norm_statistics(module: Module) -> set[Tensor]:
     return {t for layer in layers for t in layer.buffers(recurse=False) if t.is_floating_point()}
 
 
-def averaged_tensors(module: Module) -> set[Tensor]:
-    """Return the tensors that can be averaged over the workers: parameters and batch-norm statistics.
-
-    Other buffers cannot: an average of unit vectors is not a unit vector, and an average of codebooks is no codebook.
-    """
-    return {p for p in module.parameters() if p.is_floating_point() or p.is_complex()} | batch_norm_statistics(module)
-
-
 @contextmanager
 def keeping_versions(module: Module) -> Iterator[None]:
     """Let a sync run between a forward and a backward pass, which then combines new weights with old activations."""
@@ -80,26 +74,6 @@ def replicated_in_node(workers: Workers, parameters: Sequence[Tensor]) -> bool:
         Workers(workers.node), parameters
     )
     return not any(workers.gather_objects(bool(sharded)))
-
-
-@contextmanager
-def trained_as_agreed(runtime: Runtime) -> Iterator[None]:
-    """Set ``requires_grad`` in this context such that a runtime syncs the parameters that all have agreed on.
-
-    They do not change within it, so the runtime lists them only once.
-    """
-    groups = runtime.trained_groups()
-    trained = [p for group in groups for p in group]
-    differing = () if [*map(id, trained)] == [*map(id, runtime.synced)] else set(trained) ^ set(runtime.synced)
-    for p in differing:
-        p.requires_grad_(not p.requires_grad)
-    runtime._groups_in_sync = None if differing else groups
-    try:
-        yield
-    finally:
-        runtime._groups_in_sync = None
-        for p in differing:
-            p.requires_grad_(not p.requires_grad)
 
 
 # The order of parameters ----------------------------------------------------------------------------------------------

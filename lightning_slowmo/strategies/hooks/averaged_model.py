@@ -12,11 +12,9 @@ from typing import Any
 
 from typing_extensions import override
 
-from lightning_slowmo.communication.equal_tensors import differing_tensors
 from lightning_slowmo.engine.averaged_model import has_users_hook
 from lightning_slowmo.engine.membership import places
-from lightning_slowmo.runtime.base import average
-from lightning_slowmo.runtime.model_tensors import shared_tensors
+from lightning_slowmo.strategies.fit.weight_averaging import average_copies
 from lightning_slowmo.strategies.hooks.engines import HoldsEngines
 
 
@@ -24,12 +22,17 @@ class AveragedModelHooks(HoldsEngines):
     """Loads the averaged model where the user's code can see it, and restores the local one afterwards."""
 
     _shows_epoch_end = False  # whether any rank has a hook of the user's there
+    _averages_copies = False  # whether all ranks have one of Lightning's callbacks that keep a copy of the model
+
+    @property
+    def _averagers(self) -> list[Any]:
+        kinds = self.package.callbacks.WeightAveraging, self.package.callbacks.StochasticWeightAveraging
+        return [callback for callback in self._trainer.callbacks if isinstance(callback, kinds)]
 
     def _watch_users_hooks(self) -> None:
         """Collective: find out where the user's code can see the weights. Call this before any hook is patched."""
         owners, loop = [self.lightning_module, *self._trainer.callbacks], self._trainer.fit_loop
-        if len(self.engines) == 1:  # simulated workers share these objects
-            self.engine.averaged_model.include(owners)
+        self._averages_copies = self.workers.size > 1 and all(self.workers.gather_objects(bool(self._averagers)))
         self._shows_epoch_end = has_users_hook(self.workers, owners, "on_train_epoch_end")
         if self._shows_epoch_end:
             self._patches.set(loop, "on_advance_end", partial(self._end_epoch, loop.on_advance_end))
@@ -60,6 +63,11 @@ class AveragedModelHooks(HoldsEngines):
         """Load the averaged model, unless it is loaded."""
         if not self.engine.holds_average:
             self._swap(lambda: self.engine.enter_consensus())
+            self._average_copies()
+
+    def _average_copies(self) -> None:
+        if self._averages_copies and self.engine.workers.size > 1:
+            average_copies(self.engine, self._averagers)
 
     def _restore_local_values(self) -> None:
         self._swap(lambda: self.engine.leave_consensus())
@@ -96,20 +104,10 @@ class AveragedModelHooks(HoldsEngines):
 
     @override
     def on_validation_start(self) -> None:
-        """Average swapped-in weights, and allow SLURM's signal to interrupt; runs after the hooks of all callbacks."""
+        """Allow SLURM's signal to interrupt; runs after the hooks of all callbacks."""
         super().on_validation_start()
         if self._trainer.state.fn == "fit":
-            self._average_swapped_weights()
             self._stopping.interruptible = True
-
-    def _average_swapped_weights(self) -> None:
-        """Collective: all-reduce what hooks have put in the averaged model's place, such as a moving average."""
-        if self.workers.size > 1 and any(self.workers.gather_objects(bool(self.engine._edited_in_average()))):
-            local = set(self.engine.replica.local_tensors().values())
-            tensors = [t for t in shared_tensors(self.lightning_module).values() if t not in local]
-            self.engine.averaged_model.reshard()
-            with self.workers.overhead():
-                average(self.workers, [differing_tensors(self.workers, [t for t in tensors if t.is_floating_point()])])
 
     @override
     def on_validation_end(self) -> None:
@@ -125,5 +123,6 @@ class AveragedModelHooks(HoldsEngines):
     def _end_training(self, *_: Any) -> None:
         """Load the exact average for the hooks that follow."""
         self._swap(lambda: self.engine.expose_final_average())
+        self._average_copies()
         if self._skipping:
             self._skipping.end_training()

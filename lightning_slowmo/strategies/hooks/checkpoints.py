@@ -142,7 +142,7 @@ class CheckpointHooks(AveragedModelHooks):
     def remove_checkpoint(self, filepath: Any) -> None:
         """Remove a checkpoint, and its per-worker files unless a copy needs them; on other disks at the next save."""
         if self.is_global_zero:
-            self._tracker.remove(filepath, self._worker_io, super().remove_checkpoint, self._trainer.world_size)
+            self._tracker.remove(filepath, self._worker_io, super().remove_checkpoint, self._process_count)
 
     def _remove_worker_files(self, keep: Any = None) -> str:
         """Collective: remove this rank's files of removed checkpoints, except the path about to be rewritten.
@@ -150,5 +150,5 @@ class CheckpointHooks(AveragedModelHooks):
         Before a save, the same broadcast carries the checkpoints that the script has renamed or deleted by itself,
         and rank 0's path, which is returned.
         """
-        ranks = self.global_rank, self._trainer.world_size, self._own_ranks
+        ranks = self.global_rank, self._process_count, self._own_ranks
         return self._tracker.clean_up(keep, self._worker_io, self.workers, *ranks, self._trainer.default_root_dir)

@@ -105,6 +105,11 @@ class HoldsEngines(StreamsCheckpoints, StartupHooks):
         """The ranks of all per-worker files that this process writes."""
         return range(len(self.engines)) if len(self.engines) > 1 else [self.own_rank]
 
+    @property
+    def _process_count(self) -> int:
+        """The Trainer's ``world_size``, except that simulated workers have one process in all hooks."""
+        return 1 if len(self.engines) > 1 else self._trainer.world_size
+
     def for_each_worker(self, function: Callable[[], Any]) -> Any:
         """Call a function once for each worker in this process: there is one, unless workers are simulated."""
         return function()

@@ -18,9 +18,7 @@ from lightning_slowmo.strategies.adapters.optimizer_steps import (
     members,
 )
 from lightning_slowmo.strategies.hooks.engines import HoldsEngines
-from lightning_slowmo.strategies.lightning.lightning_patches import (
-    untoggled,
-)
+from lightning_slowmo.strategies.lightning.lightning_patches import untoggled
 
 
 class StepHooks(HoldsEngines):
@@ -62,7 +60,7 @@ class StepHooks(HoldsEngines):
             scaler = getattr(self.precision_plugin, "scaler", None)
             # get_scale() would wait for a GPU.
             scale = scaler.scale(torch.ones((), device=closure_loss.device)) if scaler else 1.0
-            with untoggled(self.lightning_module):
+            with untoggled(self.lightning_module):  # the first backward pass starts the runtimes of all optimizers
                 self.engine.exchange_gradients(scale)
 
     @override
@@ -71,9 +69,8 @@ class StepHooks(HoldsEngines):
         """Step the optimizer, then sync if a sync is due."""
         if self.engine is None:  # in a test, validation or prediction without a fit
             return super().optimizer_step(optimizer, closure, model, **kwargs)
-        with untoggled(self.lightning_module):
-            self._adopt_optimizers()
-            self._before_step(optimizer)
+        self._adopt_optimizers()
+        self._before_step(optimizer)
 
         def training_step() -> Any:  # hooks inside the closure see the user's learning rate
             output = closure()
@@ -135,8 +132,7 @@ class StepHooks(HoldsEngines):
         if (step := self._counted_step(optimizer)) and step[1].begins(optimizer):
             if self._skipping:
                 self._skipping.before_update()
-            with untoggled(self.lightning_module):
-                self._before_step(step[0])
+            self._before_step(step[0])
             self.engine.prepare_step(step[0])
             self.engine.before_update()
 
@@ -153,7 +149,7 @@ class StepHooks(HoldsEngines):
         for index in indices:
             self._stopping.send_stop(engine.runtimes[index])
         self._clocks.send(engine)
-        with untoggled(self.lightning_module):
+        with untoggled(self.lightning_module):  # a worker that joins copies the frozen layers
             report = engine.after_step(optimizer)
         self._stopping.receive_stop()
         self._clocks.receive(engine)

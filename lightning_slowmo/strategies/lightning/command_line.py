@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import fields
@@ -27,14 +26,11 @@ def setting_types() -> dict[str, Any]:
     return types
 
 
-def naming_options(
-    loop: str, positional: str, others: Mapping[str, Any] | None = None
-) -> Callable[[Constructor], Constructor]:
+def naming_options(loop: str, others: Mapping[str, Any] | None = None) -> Callable[[Constructor], Constructor]:
     """Return a decorator that adds to a constructor's signature what it takes through ``**settings``.
 
     Args:
         loop: the loop whose options it takes.
-        positional: the options and keyword-only arguments that may follow its own positional ones, in this order.
         others: the types of further arguments, besides the options and the settings of algorithms.
     """
 
@@ -45,17 +41,11 @@ def naming_options(
             name: Parameter(name, Parameter.KEYWORD_ONLY, default=getattr(Options, name), annotation=hint)
             for name, hint in options.items()
         }
-        ordered = [named.pop(name).replace(kind=Parameter.POSITIONAL_OR_KEYWORD) for name in positional.split()]
-        signature = own.replace(parameters=sorted([*named.values(), *ordered], key=lambda parameter: parameter.kind))
-
-        @functools.wraps(original)
-        def __init__(*args: Any, **kwargs: Any) -> None:
-            original(**signature.bind_partial(*args).arguments, **kwargs)
-
-        __init__.__signature__, __init__.__doc__ = signature, Options.__doc__  # type: ignore[attr-defined]
-        __init__.__annotations__ = original.__annotations__ | options
+        constructor: Any = original
+        constructor.__signature__ = own.replace(parameters=sorted(named.values(), key=lambda each: each.kind))
+        constructor.__doc__, constructor.__annotations__ = Options.__doc__, original.__annotations__ | options
         types = setting_types() | dict(others or {})
-        added = sorted(types.keys() - signature.parameters.keys())
-        return cast(Constructor, with_keywords(__init__, {name: types[name] for name in added}))
+        added = {name: types[name] for name in sorted(types.keys() - named.keys())}
+        return cast(Constructor, with_keywords(constructor, added))
 
     return decorate

@@ -80,6 +80,8 @@ LIGHTNING_INTERNALS = {
         ("_train_time_interval", "detects timed checkpoints", "workers wait at each batch"),
         ("_last_time_checked", "finds when a timed checkpoint is due", "none may be saved"),
     ),
+    "WeightAveraging": (("_average_model", "is averaged with the model", "each worker keeps its own"),),
+    "StochasticWeightAveraging": (("_average_model", "is averaged with the model", "each worker keeps its own"),),
     "AsyncCheckpointIO": (
         ("_executor", "orders removals after pending writes", "files are removed while workers write"),
         ("_error", "tells whether a write in the background has failed", "no checkpoint is saved"),

@@ -289,5 +289,5 @@ def test_a_model_from_before_the_step_is_sent_before_the_step_and_counts_once():
         train(workers, "dpsgd", hook, steps=6)
         return launched, payloads
 
-    model = sum(p.nbytes for p in Net().parameters())
+    model = sum(p.nbytes for name, p in Net().named_parameters() if name != "unused")
     assert interleave(SIZE, work, seed=0)[0] == ([0, 2, 3, 4, 5, 6], [2 * model * step for step in range(6)])

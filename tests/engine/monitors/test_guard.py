@@ -150,7 +150,7 @@ def test_a_large_buffer_is_sent_only_while_it_differs():
 
 
 @taking_turns(2)
-def test_an_overlapped_sync_writes_buffers_with_its_outer_step(workers):
+def test_an_overlapped_sync_writes_worker_0s_buffers_before_the_next_forward_pass(workers):
     net, found = Net(), []
 
     def hook(step, _):
@@ -158,7 +158,7 @@ def test_an_overlapped_sync_writes_buffers_with_its_outer_step(workers):
         found.append(equal(workers, net.constant))
 
     train(workers, net, LocalSGD(3, overlap=2), 6, hook)
-    assert found == [False] * 5 + [True]
+    assert found == [False] * 3 + [True] * 3
 
 
 @taking_turns(2)
@@ -309,10 +309,11 @@ def test_a_parameter_without_an_optimizer_is_averaged_at_each_sync_once_it_diffe
 
 @pytest.mark.core
 @taking_turns(2)
-def test_a_buffer_that_cannot_be_synced_is_an_error(workers):
+def test_a_buffer_whose_shape_differs_between_the_workers_stays_local(workers):
     net = Net()
-    with pytest.raises(ValueError, match="constant differs between workers and cannot be synced"):
-        train(workers, net, "slowmo", 12, lambda *_: net.register_buffer("constant", torch.ones(1 + workers.rank)))
+    train(workers, net, "slowmo", 12, lambda *_: net.register_buffer("constant", torch.ones(1 + workers.rank)))
+    assert len(net.constant) == 1 + workers.rank
+    assert equal(workers, net.layer.bias)
 
 
 @pytest.mark.core

@@ -93,7 +93,8 @@ def warning_for(algorithm, workers, steps):
 )
 def test_the_setting_in_the_warning_cures_it(algorithm, workers, steps):
     (fix,) = re.findall(rf"{RARELY}.* Use (.*)\.$", warning_for(algorithm, workers, steps))
-    cured = eval(f"replace(algorithm, {fix})", vars(ls) | {"replace": replace, "algorithm": algorithm})
+    public = {name: getattr(ls, name) for name in re.findall(r"(\w+)\(", fix)}
+    cured = eval(f"replace(algorithm, {fix})", public | {"replace": replace, "algorithm": algorithm})
     assert not warning_for(cured, workers, steps)
     cured.bind(torch.optim.SGD([nn.Parameter(torch.zeros(SIZE))]), Workers.simulated(workers)[0])
 

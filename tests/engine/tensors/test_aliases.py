@@ -77,7 +77,7 @@ def test_shared_memory_is_sent_once(workers):
 
 
 @taking_turns(2, each=[*product(ALGORITHMS, ["untied", "base frozen"])])
-def test_an_alias_is_synced_once_its_base_no_longer_stands_for_it(workers, case):
+def test_an_alias_is_still_synced_when_it_is_untied_or_its_base_is_frozen(workers, case):
     name, change = case
     model = Pair(workers, configured(name))
     model.train_steps(5, model.a, model.b)
@@ -86,7 +86,7 @@ def test_an_alias_is_synced_once_its_base_no_longer_stands_for_it(workers, case)
     else:
         model.a.requires_grad_(False)
     model.train_steps(15, model.a, model.b)
-    assert any(p is model.b for p in model.engine.runtimes[0].synced)
+    assert [p.data_ptr() for p in model.engine.runtimes[0].synced].count(model.b.data_ptr()) == 1
     model.engine.finish()
     assert_equal_on_all(workers, model.b)
     assert 0.5 < model.b.mean() < 1.5

@@ -64,7 +64,7 @@ def test_a_frozen_base_is_broadcast_once_and_never_copied(kind, preset):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float8_e4m3fn])
-def test_a_teacher_that_changes_is_averaged(dtype):
+def test_a_teacher_that_changes_is_worker_0s_in_the_averaged_model(dtype):
     def train(workers):
         model = nn.Linear(4, 1)
         model.teacher = nn.Parameter(torch.zeros(8).to(dtype), requires_grad=False)
@@ -73,7 +73,7 @@ def test_a_teacher_that_changes_is_averaged(dtype):
             steps.engine.replica.optimizers[0].step()
             model.teacher.fill_(2.0 * workers.rank)
             with steps.consensus():
-                assert model.teacher.float().tolist() == [1] * 8
+                assert model.teacher.float().tolist() == [0] * 8
             assert model.teacher.float().tolist() == [2 * workers.rank] * 8
 
     simulate(2, train)

@@ -30,7 +30,7 @@ def train(workers, is_flat=False, forgets_bias=False):
                 if forgets_bias:
                     model[1].bias -= 0.1 * model[1].bias.grad
         steps.engine.before_batch()
-        return parameters_to_vector(model.parameters()).tolist(), [*steps.engine.replica.ownership.unowned()]
+        return parameters_to_vector(model.parameters()).tolist(), [*steps.engine.replica.trained.unowned()]
 
 
 @pytest.mark.parametrize("forgets_bias", [False, True])

@@ -36,14 +36,14 @@ def train(workers, algorithm, hook, steps=30, gradients=("large", "small")):
 
 
 @taking_turns(2, each=[*ALGORITHMS])
-def test_a_parameter_without_gradients_stays_local_and_ends_as_the_plain_mean(workers, case):
+def test_a_parameter_without_gradients_stays_local_and_ends_as_worker_0s(workers, case):
     def move(step, parameters):
         parameters["other"].data.add_(0.25 * workers.rank)
 
     engine, parameters = train(workers, ALGORITHMS[case], move)
     assert (parameters["other"] == 1 + 7.5 * workers.rank).all()
     engine.finish()
-    assert (parameters["other"] == 1 + 7.5 / 2).all()
+    assert (parameters["other"] == 1).all()
 
 
 @taking_turns(2, each=["lean", "slowmo"])

@@ -12,7 +12,7 @@ import torch
 from lightning.fabric.plugins import TorchCheckpointIO
 from torch.nn.utils.parametrizations import spectral_norm
 
-from lightning_slowmo import AllReduce, Engine, LocalSGD, SlowMo, SyncError, Workers, local_steps
+from lightning_slowmo import AllReduce, DiLoCo, Engine, LocalSGD, SlowMo, SyncError, Workers, local_steps
 from lightning_slowmo.checkpoints.checkpoint import KEY, load, save
 from lightning_slowmo.compression import QSGD
 from lightning_slowmo.engine.tensors.overwrites import WeightOverwriteDetector
@@ -142,6 +142,70 @@ def test_an_evaluation_does_not_change_training_with_a_schedule_free_optimizer(a
     first, second = simulate(2, lambda workers: train(workers, True))
     assert first == second
     assert first[0] == simulate(2, lambda workers: train(workers, False))[0][0]
+
+
+@taking_turns(2, each=[(0,), (0, 1)])
+def test_an_optimizer_stays_in_the_evaluation_mode_that_the_user_has_last_asked_for(workers, case):
+    torch.manual_seed(0)
+    net = torch.nn.Linear(6, 1)
+    optimizer = Switching(net.parameters())
+    with local_steps(net, optimizer, SlowMo(sync_every=5), workers) as steps:
+        for loss in regression(workers, net):
+            step(optimizer, loss)
+        with steps.consensus():
+            if workers.rank in case:
+                optimizer.eval()
+            seen = net.weight.tolist()
+        with steps.consensus():
+            assert net.weight.tolist() == seen
+    assert net.weight.tolist() == seen
+    assert optimizer.param_groups[0]["train_mode"] == (workers.rank not in case)
+
+
+@taking_turns(2)
+def test_an_optimizer_stays_in_the_training_mode_to_which_it_returns_within_the_average(workers):
+    torch.manual_seed(0)
+    net = torch.nn.Linear(6, 1)
+    optimizer = Switching(net.parameters())
+    with local_steps(net, optimizer, LocalSGD(5), workers) as steps:
+        for loss in regression(workers, net):
+            step(optimizer, loss)
+        optimizer.eval()
+        with steps.consensus():
+            optimizer.train()
+            seen = net.weight.tolist()
+        assert optimizer.param_groups[0]["train_mode"]
+        assert net.weight.tolist() == seen
+
+
+@taking_turns(2, each=["lean", DiLoCo(4, overlap=2)])
+def test_worker_0s_buffer_does_not_arrive_after_the_loop_has_reset_it(workers, case):
+    net = torch.nn.Linear(6, 1)
+    net.register_buffer("tokens", torch.zeros(2))
+    optimizer = torch.optim.SGD(net.parameters(), 0.05)
+    with local_steps(net, optimizer, case, workers):
+        for index, loss in enumerate(regression(workers, net)):
+            if index % 5:
+                net.tokens += 1 + workers.rank
+            else:
+                assert index == 0 or net.tokens.all()
+                net.tokens.zero_()
+            assert (net.tokens <= 2 * (index % 5)).all()
+            step(optimizer, loss)
+
+
+@taking_turns(2, each=["before the end", "after the end"])
+def test_weights_that_only_worker_0_loads_after_the_final_average_are_not_averaged(workers, case):
+    torch.manual_seed(0)
+    net = torch.nn.Sequential(torch.nn.Linear(6, 3), torch.nn.BatchNorm1d(3), torch.nn.Linear(3, 1))
+    best, optimizer = copy.deepcopy(net.state_dict()), torch.optim.SGD(net.parameters(), 0.05)
+    with local_steps(net, optimizer, "lean", workers) as steps:
+        for loss in regression(workers, net):
+            step(optimizer, loss)
+        steps.engine.expose_final_average() if case == "before the end" else steps.finish()
+        if workers.rank == 0:
+            net.load_state_dict(best)
+    assert all(torch.equal(value, best[name]) for name, value in net.state_dict().items())
 
 
 @pytest.mark.parametrize("missing", [None, "name", "file"])

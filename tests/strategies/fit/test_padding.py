@@ -1,4 +1,4 @@
-"""A rank whose data have ended repeats them until the longest have, so that all ranks take the same steps."""
+"""A rank whose data have ended pads them until the longest have, so that all ranks take the same steps."""
 
 import itertools
 import time
@@ -6,6 +6,7 @@ import warnings
 from dataclasses import dataclass
 
 import pytest
+import torch
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import DataLoader
 
@@ -18,7 +19,7 @@ from tests.strategies.streams import StatefulList, StatefulStream, Stream
 pytestmark = pytest.mark.processes
 
 LENGTHS = 3, 8
-PADDED = [0, 1, 2, 0, 1, 2, 0, 1]
+PADDED, IDLE = [0, 1, 2, 0, 1, 2, 0, 1], [0, 1, 2, 2, 2, 2, 2, 2]
 
 
 class Recording(Regression):
@@ -71,6 +72,36 @@ class EndsItsEpoch(Recording):
         return -1 if (self.global_rank, batch_idx) == (1, 5) else None
 
 
+class Counts(Recording):
+    """Counts its forward passes in a buffer, and in one that it assigns anew."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("in_place", torch.zeros(()))
+        self.register_buffer("assigned", torch.zeros(()))
+
+    def training_step(self, index, batch_idx):
+        self.in_place, self.assigned = self.in_place.add_(1), self.assigned + 1
+        return super().training_step(index, batch_idx)
+
+    def on_train_batch_end(self, *_):
+        self.sums.append([self.in_place.item(), self.assigned.item()])
+
+
+class Passes:
+    """A sampler or a stream's content that counts its passes, and may claim more batches than it has."""
+
+    def __init__(self, indices, length=None):
+        self.indices, self.length, self.count = indices, length or len(indices), 0
+
+    def __iter__(self):
+        self.count += 1
+        yield from self.indices
+
+    def __len__(self):
+        return self.length
+
+
 @dataclass
 class Fit:
     seen: list
@@ -99,10 +130,16 @@ def fit(loader, algorithm="slowmo", module=None, ckpt_path=None, **options):
 
 def fit_all(rank, folder):
     own = list(range(LENGTHS[rank]))
+    counting = {name: Passes(own) for name in ("streams", "sampler")}
     found = {
         "padded by hand": fit((PADDED, own)[rank]),
         "lists": fit(own, val_check_interval=0.5),
-        "streams": fit(stream(own), module=Straggles(), val_check_interval=4),
+        "streams": fit(stream(counting["streams"]), module=Straggles(), val_check_interval=4),
+        "DataLoader": fit(DataLoader(own, None), use_distributed_sampler=False),
+        "sampler": fit(DataLoader(range(8), None, sampler=counting["sampler"]), use_distributed_sampler=False),
+        "short sampler": fit(DataLoader(range(8), None, sampler=Passes(own, 8)), use_distributed_sampler=False),
+        "idle rank 0": fit(stream(own), module=Counts(), max_epochs=1),
+        "buffers": fit(stream(range(LENGTHS[1 - rank])), module=Counts(), max_epochs=1),
         "reloaded": fit(stream(own), reload_dataloaders_every_n_epochs=1),
         "reducing": fit(stream(own), module=Recording(reduces=True)),
         "accumulated": fit(stream(own), accumulate_grad_batches=3),
@@ -114,10 +151,11 @@ def fit_all(rank, folder):
         "skipping": fit(stream(own), module=SkipsOnce()),
         "ended by a hook": fit(stream(own), module=EndsItsEpoch(), max_epochs=1, limit_val_batches=0),
     }
+    assert [each.count for each in counting.values()] == [2, 2]
     for kind in (StatefulList, StatefulStream):
         saver = ModelCheckpoint(folder / kind.__name__, "{step}", every_n_train_steps=5, save_top_k=-1)
         fit(kind(own), callbacks=saver, enable_checkpointing=True, max_epochs=1)
-        found[kind.__name__] = fit(kind(own), ckpt_path=f"{saver.dirpath}/step=5.ckpt", max_epochs=1)
+        found[kind.__name__] = fit(kind(own), ckpt_path=f"{saver.dirpath}/step=5.ckpt", max_epochs=2)
     return found
 
 
@@ -128,33 +166,45 @@ def fits(tmp_path_factory):
     return {name: (short[name], long[name]) for name in short}
 
 
-@pytest.mark.parametrize("name", ["lists", "streams", "reloaded", "reducing", "accumulated", "lean", "gossip"])
-def test_the_shorter_data_are_repeated_until_the_longer_have_ended(fits, name):
+REPEATING = "lists", "DataLoader"
+IDLING = "streams", "sampler", "short sampler", "reloaded", "reducing", "accumulated", "lean", "gossip"
+
+
+@pytest.mark.parametrize("name", [*REPEATING, *IDLING])
+def test_the_shorter_data_are_padded_until_the_longer_have_ended(fits, name):
     short, long = fits[name]
-    assert (short.seen, long.seen) == (PADDED * 2, [*range(8)] * 2)
+    assert (short.seen, long.seen) == ((PADDED if name in REPEATING else IDLE) * 2, [*range(8)] * 2)
     assert short.global_step == long.global_step == (6 if name == "accumulated" else 16)
     assert short.validations == long.validations != []
 
 
-@pytest.mark.parametrize("name", ["lists", "streams"])
-def test_weights_and_validations_are_those_of_loaders_that_were_padded_by_hand(fits, name):
-    assert fits[name][0].weights == fits["padded by hand"][0].weights
-    assert fits[name][0].validations == [4, 8, 12, 16]
+def test_weights_and_validations_are_those_of_loaders_that_were_padded_by_hand(fits):
+    assert fits["lists"][0].weights == fits["padded by hand"][0].weights
+    assert fits["lists"][0].validations == fits["streams"][0].validations == [4, 8, 12, 16]
 
 
-def test_sync_dist_reduces_in_repeated_batches_too(fits):
+def test_sync_dist_reduces_in_idle_batches_too(fits):
     short, long = fits["reducing"]
-    assert short.sums == long.sums == [own + other for other, own in enumerate(PADDED)] * 2
+    assert short.sums == long.sums == [own + other for other, own in enumerate(IDLE)] * 2
 
 
-def test_a_stream_that_ends_before_limit_train_batches_is_repeated_up_to_it(fits):
-    assert [each.seen for each in fits["limited"]] == [PADDED[:6] * 2, [*range(6)] * 2]
+def test_a_stream_that_ends_before_limit_train_batches_is_padded_up_to_it(fits):
+    assert [each.seen for each in fits["limited"]] == [IDLE[:6] * 2, [*range(6)] * 2]
 
 
-def test_a_generator_is_followed_by_batches_without_a_gradient(fits):
-    short, long = fits["generator"]
-    assert short.has_gradient == [True] * 3 + [False] * 5
-    assert (long.seen, long.has_gradient) == ([*range(8)], [True] * 8)
+@pytest.mark.parametrize(("name", "epochs"), [("generator", 1), ("streams", 2), ("sampler", 2)])
+def test_idle_batches_have_no_gradient(fits, name, epochs):
+    short, long = fits[name]
+    assert short.has_gradient == ([True] * 3 + [False] * 5) * epochs
+    assert long.has_gradient == [True] * 8 * epochs
+
+
+def test_idle_batches_change_no_buffer(fits):
+    assert fits["buffers"][1].sums == [[count] * 2 for count in (1, 2, 3, 3, 3, 3, 3, 3)]
+
+
+def test_buffers_follow_a_worker_that_is_not_idle(fits):
+    assert fits["idle rank 0"][1].sums == [[count] * 2 for count in range(1, 9)]
 
 
 def test_a_rank_warns_if_another_stream_seems_endless(fits):
@@ -163,18 +213,19 @@ def test_a_rank_warns_if_another_stream_seems_endless(fits):
 
 
 def test_a_rank_that_has_skipped_a_step_joins_the_sync_that_keeps_the_other_from_its_next_batch(fits):
-    assert [each.seen for each in fits["skipping"]] == [PADDED * 2, [*range(8)] * 2]
+    assert [each.seen for each in fits["skipping"]] == [IDLE * 2, [*range(8)] * 2]
 
 
 def test_a_rank_does_not_wait_for_one_whose_hook_has_ended_the_epoch(fits):
     short, long = fits["ended by a hook"]
-    assert (short.seen[:5], long.seen) == (PADDED[:5], [*range(5)])
+    assert (short.seen[:5], long.seen) == (IDLE[:5], [*range(5)])
 
 
-def test_loaders_with_a_state_resume_at_their_own_positions(fits):
-    assert [each.seen for each in fits["StatefulList"]] == [PADDED[5:], [5, 6, 7]]
+def test_loaders_with_a_state_resume_at_their_own_positions_and_the_next_epoch_is_whole(fits):
+    assert (fits["StatefulList"][0].seen, fits["StatefulList"][1].seen[:3]) == ([0, 0, 0, *IDLE], [5, 6, 7])
     # Lightning saves a stream's state after it has prefetched a batch, as under DDP.
-    assert [each.seen for each in fits["StatefulStream"]] == [PADDED[6:], [6, 7]]
+    assert [each.seen for each in fits["StatefulStream"]] == [[0, 0, *IDLE], [6, 7, *range(8)]]
+    assert fits["StatefulList"][0].has_gradient[:4] == [False, False, False, True]
 
 
 def fit_with_an_empty_stream(rank):

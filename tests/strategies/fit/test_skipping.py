@@ -121,7 +121,7 @@ def compare_with_ddp(rank, size, seeds):
     for seed in seeds:
         pattern, strategy = (
             replace(Pattern.drawn(seed, size), skips={}),
-            SlowMoStrategy(ALGORITHMS[seed % 3], timeout()),
+            SlowMoStrategy(ALGORITHMS[seed % 3], sync_timeout=timeout()),
         )
         ours, ddp = (fit(rank, size, pattern, each, max_steps=25) for each in (strategy, DDPStrategy()))
         assert ours.history == ddp.history, seed
@@ -135,7 +135,7 @@ def test_a_pattern_that_all_ranks_share_gives_the_steps_and_rates_of_ddp(size, s
 
 
 def with_trainer(rank, size, pattern, algorithm):
-    module = fit(rank, size, pattern, strategy := SlowMoStrategy(algorithm, timeout()), max_epochs=1)
+    module = fit(rank, size, pattern, strategy := SlowMoStrategy(algorithm, sync_timeout=timeout()), max_epochs=1)
     return strategy.engine, numbers(module), [step for _, step, _ in module.history]
 
 

@@ -31,6 +31,8 @@ from tests.strategies.models import Regression, data, numbers, trainer
 
 KINDS = {
     "ModelCheckpoint": ModelCheckpoint,
+    "WeightAveraging": lightning.pytorch.callbacks.WeightAveraging,
+    "StochasticWeightAveraging": lambda: lightning.pytorch.callbacks.StochasticWeightAveraging(0.1),
     "AsyncCheckpointIO": AsyncCheckpointIO,
     "LightningOptimizer": lambda: LightningOptimizer(torch.optim.SGD(Regression().parameters())),
     "Strategy": DDPStrategy,
