@@ -6,11 +6,11 @@ A draw is a dictionary of features. Each feature is optional, so a failing draw 
 from __future__ import annotations
 
 import random
+from copy import deepcopy
 from typing import Any
 
 import lightning as L
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 from torch.jit._script import script
 from torch.optim.swa_utils import AveragedModel
@@ -52,6 +52,7 @@ CONFLICTS = (
     ("swap", "resume"),  # the real weights would be missing from the checkpoint
     ("infinite", "momentum"),  # its weight decay makes NaN, also with DDP
     ("unused", "momentum"),  # see INTENDED_DIFFERENCES
+    ("adapters", "momentum"),  # likewise
     ("local buffers", "resume"),  # likewise
     ("pickled", "torchscript"),  # torch cannot pickle it
 )
@@ -100,6 +101,9 @@ def draw(seed: int) -> Draw:
         "local buffers": True,
         "pickled": True,
         "logger": rng.randint(1, 3),
+        "kept copy": (rng.choice(("module", "dictionary")), rng.choice(("on rank 0", "on all ranks"))),
+        "codebook": rng.choice(("frozen", "unused", "in no optimizer")),
+        "adapters": rng.choice(("by step", "by rank", "by step and rank")),
     }
     chosen = {name: value for name, value in features.items() if rng.random() < 0.3}
     for pair in CONFLICTS:
@@ -109,6 +113,8 @@ def draw(seed: int) -> Draw:
         chosen = {
             k: v for k, v in chosen.items() if not (k in ("buffer", "second buffer") and "from the batch" in v[2])
         }
+    if chosen.keys() >= {"stream", "uneven"} and chosen.keys() & {"buffer", "second buffer", "batch norm"}:
+        chosen["uneven"] = 1  # see INTENDED_DIFFERENCES
     return chosen
 
 
@@ -116,16 +122,12 @@ def moving_average(average: Tensor, current: Tensor, _: Any) -> Tensor:
     return average.lerp(current, 0.2)
 
 
-def mean_of_ranks(gradient: Tensor) -> Tensor:
-    dist.all_reduce(half := gradient / 2)
-    return half
-
-
 class Stream(IterableDataset):
     def __init__(self, batches: Tensor) -> None:
-        self.batches = batches
+        self.batches, self.passes = batches, 0
 
     def __iter__(self) -> Any:
+        self.passes += 1
         return iter(self.batches)
 
 
@@ -136,8 +138,8 @@ class Model(L.LightningModule):
         features: the draw.
         rank: rank of this process.
         steps: optimizer steps per epoch.
-        for_ddp: whether to do by hand what DDP does not: repeat the batches of the rank that "uneven" names, list the
-            submodules' ignored tensors in the outermost one, and average the gradient of an equal outside parameter.
+        for_ddp: whether to do by hand what DDP does not: pad the batches of the rank that "uneven" names, and list the
+            submodules' ignored tensors in the outermost one.
         idle_from: the step from which gradients are zero and buffers constant; None for never.
     """
 
@@ -147,7 +149,8 @@ class Model(L.LightningModule):
         self.accumulation = features.get("accumulation", 1)
         self.batches = self.accumulation * steps
         own = max(1, self.batches * 2 // 3) if features.get("uneven") == rank else self.batches
-        self.order = [index % own for index in range(self.batches if for_ddp else own)]
+        self.for_ddp, self.padded_from = for_ddp, own if "stream" in features else self.batches
+        self.order = [min(index, self.padded_from - 1) % own for index in range(self.batches if for_ddp else own)]
         self.index, self.real, self.reinitialized, self.latest = 0, None, False, {}
         torch.manual_seed(rank)  # all ranks must start from rank 0's weights
         self.stem, self.body, self.head = (nn.Linear(WIDTH, WIDTH) for _ in range(3))
@@ -156,13 +159,17 @@ class Model(L.LightningModule):
         self.spare = nn.Linear(WIDTH, WIDTH) if "unused" in features else None
         self.table = nn.Embedding(24, WIDTH, max_norm=1.0) if "max_norm" in features else None
         self.sides = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(2 * ("ignore lists" in features)))
+        self.adapters = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(2 * ("adapters" in features)))
+        self.codes = (
+            nn.Parameter(torch.ones(WIDTH), features["codebook"] != "frozen") if "codebook" in features else None
+        )
         self.double()
         if "moving average" in features:  # it requires gradients, and so is in the optimizer, but never gets one
             self.average = AveragedModel(self.body, avg_fn=moving_average)
             self.average.n_averaged += 1
         if "routing bias" in features:
             self.routing_bias = nn.Parameter(torch.zeros(WIDTH, dtype=torch.float64))
-        self.expected: dict[str, Tensor] = {}  # this worker's own copies of those two, which nothing syncs
+        self.expected: dict[str, Tensor] = {}  # this worker's own copies of the bystanders, which nothing syncs
         self.read: list[dict[str, Tensor]] = []  # the buffers, as hooks have seen them after each step
         self.traces: set[Any] = set()
         self.problems: set[str] = set()
@@ -191,8 +198,6 @@ class Model(L.LightningModule):
             self._ddp_params_and_buffers_to_ignore = [*listed, *IGNORED_PARAMETERS]
         start = torch.full((WIDTH,), 0.1 * rank * (features.get("outside") == "differing"), dtype=torch.float64)
         self.outside = [nn.Parameter(start)] * ("outside" in features)  # a plain list hides it from the module
-        if features.get("outside") == "equal" and for_ddp:
-            self.outside[0].register_hook(mean_of_ranks)
         self.later: list[torch.optim.Optimizer] = []
         self.automatic_optimization = not features.keys() & {"own optimizer", "second optimizer"}
         if "own optimizer" in features:  # without momentum, which Lightning would not save
@@ -208,17 +213,24 @@ class Model(L.LightningModule):
     def idle(self) -> bool:
         return self.idle_from is not None and self.step >= self.idle_from
 
+    @property
+    def padded(self) -> bool:
+        """Whether this rank's stream has ended in this epoch."""
+        return self.index >= self.padded_from
+
     def train_dataloader(self) -> DataLoader:
         generator = torch.Generator().manual_seed(self.rank)
         samples = torch.randn(64, 5, WIDTH, generator=generator, dtype=torch.float64)
         batches = samples[self.order] + self.rank
-        return DataLoader(Stream(batches) if "stream" in self.features else batches, batch_size=None)
+        self.stream = Stream(batches)
+        return DataLoader(self.stream if "stream" in self.features else batches, batch_size=None)
 
     def val_dataloader(self) -> DataLoader:
         return DataLoader(torch.eye(WIDTH, dtype=torch.float64)[None], batch_size=None)
 
     def new_optimizer(self, rate: float) -> torch.optim.Optimizer | None:
         own = set(self.own_optimizer.param_groups[0]["params"]) if "own optimizer" in self.features else set()
+        own |= {self.codes} if self.features.get("codebook") == "in no optimizer" else set()
         parameters = [p for p in (*self.parameters(), *self.outside) if p not in own]
         extras = {"momentum": 0.5, "weight_decay": 0.01} if "momentum" in self.features and not self.idle_from else {}
         return torch.optim.SGD(parameters, rate, **extras) if parameters else None
@@ -242,6 +254,11 @@ class Model(L.LightningModule):
         x = self.extra(self.body(self.norm(self.stem(x)).tanh()))
         if self.features.get("unused") == "on rank 1" and self.rank == 0:
             x = x + self.spare(x)
+        if self.adapters:  # as PEFT's set_adapter(), which freezes the other adapters
+            by = self.features["adapters"]
+            active = self.adapters[(self.step * ("step" in by) + self.rank * ("rank" in by)) % 2]
+            self.adapters.requires_grad_(False)
+            x = x + active.requires_grad_()(x)
         if "infinite" in self.features:
             x = x * (1 + self.logits.softmax(0))
         return (self.head(x.tanh()) - batch.sin()).square().mean()
@@ -252,7 +269,12 @@ class Model(L.LightningModule):
             self.problems.add("norm.running_var is negative")
         self.update_buffers(batch[0], "from the batch", "from the batch, by assignment")
         self.edit("training_step", "module")
-        loss = self.loss(batch) * (not self.idle)
+        if self.codes is not None:
+            for codes in (self.own_copy("codes"), self.codes.data):
+                codes.lerp_(batch[0], 0.3)
+        is_idle_by_hand = self.for_ddp and self.padded
+        self.norm.train(not is_idle_by_hand)
+        loss = self.loss(batch) * (not (self.idle or is_idle_by_hand))
         if "logger" in self.features:
             self.log("loss", loss)
         if self.automatic_optimization:
@@ -301,7 +323,7 @@ class Model(L.LightningModule):
     def on_train_batch_end(self, *_: Any) -> None:
         self.read.append({name: getattr(self, name).double().clone() for name in self.updates})
         for name, buffer in (*self.norm.named_buffers("norm"), *self.read[-1].items()):
-            if not torch.equal(buffer.double(), self.latest[name]):
+            if not (self.padded or torch.equal(buffer.double(), self.latest[name])):
                 self.problems.add(f"{name} changes between the backward pass and the hooks after the step")
         if "pickled" in self.features and self.step == self.steps:
             self.traces |= traces(self)
@@ -312,7 +334,9 @@ class Model(L.LightningModule):
         self.edit("on_train_epoch_end", "module")
 
     def update_buffers(self, source: Tensor, *updates: str) -> None:
-        for name in (name for name, update in self.updates.items() if update in updates and not self.idle):
+        if self.idle or (self.for_ddp and self.padded and "from the batch" in updates[0]):
+            return
+        for name in (name for name, update in self.updates.items() if update in updates):
             old = getattr(self, name)
             new = (old + source) / 2 if old.is_floating_point() else (old.long() + (source > 0.3)) % 3
             if self.updates[name].endswith("by assignment"):
@@ -353,14 +377,13 @@ class Model(L.LightningModule):
     def tensors(self) -> dict[str, Tensor]:
         """Return copies of all parameters and buffers that DDP keeps equal."""
         named = dict((*self.named_parameters(), *self.named_buffers()))
-        named |= {"outside": self.outside[0]} if self.features.get("outside") == "equal" else {}
         local = ("ignored", *IGNORED_PARAMETERS)
         return {name: tensor.detach().double().clone() for name, tensor in named.items() if name not in local}
 
     def local_parameters(self) -> dict[str, Tensor]:
         """Return the parameters that each rank trains alone."""
         named = {name: p for name, p in self.named_parameters() if name in IGNORED_PARAMETERS}
-        return named | ({"outside": self.outside[0]} if self.features.get("outside") == "differing" else {})
+        return named | dict(zip(["outside"], self.outside, strict=False))
 
 
 class Edits(L.Callback):
@@ -378,6 +401,36 @@ class Edits(L.Callback):
 
     def on_train_epoch_end(self, _: Any, model: Model) -> None:
         model.edit("on_train_epoch_end", "callback")
+
+
+class KeepsCopy(L.Callback):
+    """Keeps a moving average of the weights, and a twin of it in a list of floats, which no search takes for one."""
+
+    def on_train_start(self, _: Any, model: Model) -> None:
+        kind, where = model.features["kept copy"]
+        copies = [deepcopy(layer).requires_grad_(False) for layer in (model.stem, model.body, model.head)]
+        self.copy = nn.ModuleList(copies) if kind == "module" else nn.ModuleList(copies).state_dict()
+        self.twin, self.updates = self.numbers(), model.rank == 0 or where == "on all ranks"
+
+    def tensors(self) -> list[Tensor]:
+        return [*(self.copy if isinstance(self.copy, dict) else self.copy.state_dict()).values()]
+
+    def numbers(self) -> list[float]:
+        return torch.cat([t.flatten() for t in self.tensors()]).tolist()
+
+    def on_train_batch_end(self, _: Any, model: Model, *__: Any) -> None:
+        self.check(model)
+        weights = [p.detach() for layer in (model.stem, model.body, model.head) for p in (layer.weight, layer.bias)]
+        if self.updates:
+            torch._foreach_lerp_(self.tensors(), weights, 0.2)
+        self.twin = self.numbers()
+
+    def check(self, model: Model) -> None:
+        if self.numbers() != self.twin:
+            model.problems.add("the callback's copy is not what the callback has made it")
+
+    def on_fit_end(self, _: Any, model: Model) -> None:
+        self.check(model)
 
 
 class Recorder(L.pytorch.loggers.Logger):

@@ -2,7 +2,8 @@
 
 With SGD, ``LocalSGD(sync_every=1)`` is mathematically DDP, so any model must end with the same parameters and buffers.
 ``slowmo`` and ``lean`` train the same models and then idle, with zero gradients: their workers must converge, and
-reinitialized weights must stay in place. ``make oracle`` runs hundreds of draws::
+reinitialized weights must stay in place. Bystanders, which no gradient reaches, must end as rank 0's own code has made
+them, and a stream must start as often as under DDP. ``make oracle`` runs hundreds of draws::
 
     python -m tests.oracle.test_against_ddp --seed 0 --count 2000
 """
@@ -32,13 +33,12 @@ from lightning_slowmo import LocalSGD, SlowMoStrategy
 from lightning_slowmo.communication.equal_tensors import DivergenceWarning
 from tests.harness import LIMIT, run_trainers
 from tests.on_workers import timeout
-from tests.oracle.draws import Draw, Edits, Model, Recorder, draw
+from tests.oracle.draws import Draw, Edits, KeepsCopy, Model, Recorder, draw
 from tests.strategies.models import traces, trainer
 
 INTENDED_DIFFERENCES = {
     "batch-norm statistics": "averaged, where DDP keeps rank 0's; not compared",
     "a submodule's ignore list": "holds, where DDP reads only the outermost one; DDP gets the names there",
-    "an equal parameter outside the model": "is synced, where DDP leaves it alone; its gradient is averaged for DDP",
     "gradient clipping": "clips each worker's gradient, not the mean; not drawn",
     "a parameter that only some workers use": "the others skip its momentum and weight decay; drawn without these",
     "a buffer that a hook between two steps sets differently on each rank": (
@@ -48,13 +48,14 @@ INTENDED_DIFFERENCES = {
         "are broadcast at each sync, but by Lightning's DDP only once; drawn without updates from the batch"
     ),
     "buffers with broadcast_buffers=False after a resume": "are each worker's own, where DDP loads rank 0's; not drawn",
-    "uneven loaders and streams": "are repeated up to the longest, where DDP hangs; DDP gets the repeated ones",
+    "uneven loaders and streams": "are padded up to the longest, where DDP hangs; DDP gets the padding by hand",
+    "buffers while rank 0 is idle": "follow the other rank; with buffers, only rank 1's stream is drawn shorter",
 }
 """Every way in which ``LocalSGD(sync_every=1)`` over SGD is meant to differ from DDP, and how the test treats it."""
 
 BATCH_NORM_STATISTICS = ("norm.running_mean", "norm.running_var")
 PACKAGE = Path(lightning_slowmo.__file__).parent
-EXPECTED_WARNINGS = re.compile("The workers have .* training batches")
+EXPECTED_WARNINGS = re.compile("The workers have .* training batches|The parameters at .* are outside the model")
 PRESETS = ("slowmo", "lean")
 QUICK = 8
 """Draws in ``make test-integration``."""
@@ -69,7 +70,8 @@ def fit(features: Draw, strategy: Any, folder: str, steps: int, idle_from: int |
         settings = {"accumulate_grad_batches": model.accumulation, "limit_val_batches": int("validation" in features)}
         if "logger" in features:
             settings |= {"logger": Recorder(), "log_every_n_steps": features["logger"]}
-        fitting = trainer(2, chosen, max_epochs=epochs, callbacks=[Edits()], **settings)
+        callbacks = [Edits(), *[KeepsCopy()] * ("kept copy" in features)]
+        fitting = trainer(2, chosen, max_epochs=epochs, callbacks=callbacks, **settings)
         model.expected = expected
         fitting.fit(model, ckpt_path=checkpoint)
         if epochs == 1:
@@ -119,6 +121,8 @@ def compare_with_ddp(features: Draw, folder: str) -> list[str]:
     touched = differing(ddp.local_parameters(), local.local_parameters(), 1e-12)
     problems += [f"the local {name} differs from DDP's" for name in touched]
     problems += [f"with DDP, {problem}" for problem in ddp.problems]
+    if local.stream.passes != ddp.stream.passes:
+        problems.append(f"the stream has started {local.stream.passes} times, and {ddp.stream.passes} with DDP")
     for seen in zip(ddp.read, local.read, strict=True):
         problems += [f"a hook reads another {name} than with DDP" for name in differing(*seen, 1e-12)]
     if "pickled" in features:
@@ -130,8 +134,8 @@ def compare_with_ddp(features: Draw, folder: str) -> list[str]:
 def check_convergence(features: Draw, folder: str, preset: str) -> list[str]:
     strategy = partial(SlowMoStrategy, preset, sync_every=3, timeout=timeout())
     model = fit(features, strategy, folder, steps=8, idle_from=4)
-    (idle, end, own), (other_idle, other_end, other_own) = gathered((model.latest, model.tensors(), model.expected))
-    local = (*BATCH_NORM_STATISTICS, "average.")  # only the averaged model has their mean
+    (idle, end, own), (other_idle, other_end, _) = gathered((model.latest, model.tensors(), model.expected))
+    local = (*BATCH_NORM_STATISTICS, "average.", "codes")  # they are equal only in the averaged model
     apart = [name for name in differing(idle, other_idle, 1e-9) if not name.startswith(local)]
     problems = [
         f"{name} stays apart by {(idle[name] - other_idle[name]).abs().max():.1e}"
@@ -139,8 +143,7 @@ def check_convergence(features: Draw, folder: str, preset: str) -> list[str]:
     ]
     unequal = replicated(features, model, differing(end, other_end, 0.0))
     problems += [f"{name} ends differently on the workers" for name in unequal]
-    means = {name: (own[name] + other_own[name]) / 2 for name in own}
-    problems += [f"{name} is not the mean of the workers' own copies" for name in differing(means, end, 1e-9)]
+    problems += [f"{name} is not what rank 0's own code has made it" for name in differing(own, end, 1e-9)]
     if "reinitialize" in features and (end["head.weight"] - 3 * torch.eye(4)).abs().max() > 0.15:
         problems.append("head.weight does not stay where it was reinitialized")
     return [*problems, *model.problems, *check_logs(features, model)]
@@ -154,6 +157,7 @@ def problems_of(features: Draw, folder: str, preset: str | None) -> list[str]:
             found = check_convergence(features, folder, preset) if preset else compare_with_ddp(features, folder)
         except (RuntimeError, ValueError) as error:
             found = [f"{type(error).__name__}: {error}"]
+    caught = [w for w in caught if w.category is not FutureWarning]  # torch's, which name the caller
     ours = (w for w in caught if w.category is DivergenceWarning or Path(w.filename).is_relative_to(PACKAGE))
     warned = [str(warning.message) for warning in ours if not EXPECTED_WARNINGS.match(str(warning.message))]
     if preset and "resume" in features:  # rightly reported: these workers resume equal, and have zero gradients
