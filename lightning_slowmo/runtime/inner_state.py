@@ -70,14 +70,13 @@ def average_state(
         TypeError: if it is required, and some state is of a tensor class that cannot be read or written.
     """
     for group in groups:
-        keys = {name for p in group for name, t in optimizer.state[p].items() if is_per_element_state(t, p)}
+        state = {p: optimizer.state.get(p, {}) for p in group}
+        keys = {name for p in group for name, t in state[p].items() if is_per_element_state(t, p)}
         for name in names or sorted(set().union(*workers.gather_objects(keys))):
-            has = torch.tensor(
-                [float(is_per_element_state(optimizer.state[p].get(name), p)) for p in group], dtype=torch.float64
-            )
+            has = torch.tensor([float(is_per_element_state(state[p].get(name), p)) for p in group], dtype=torch.float64)
             everywhere = wait_for(workers.gather_numbers(has)).all(0).tolist()
             holders = [p for p, shared in zip(group, everywhere, strict=True) if shared]
-            tensors = [optimizer.state[p][name] for p in holders]
+            tensors = [state[p][name] for p in holders]
             if any(map(is_packed, tensors)):
                 _average_packed(workers, tensors, required)
             else:

@@ -27,7 +27,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from lightning_slowmo.communication.buckets import trainable
+from lightning_slowmo.communication.buckets import shared_groups
 from lightning_slowmo.communication.connections import SKIP_IDIOM
 from lightning_slowmo.communication.equal_tensors import broadcast_if_different
 from lightning_slowmo.communication.process_groups import SyncError
@@ -417,7 +417,7 @@ def local_steps(
         yield steps
         steps.finish()
         for each in dict.fromkeys([*optimizers, *(runtime.optimizer for runtime in steps.engine.runtimes)]):
-            average_state(participants, each, trainable(each), required=False)  # the loop may continue with DDP
+            average_state(participants, each, shared_groups(each), required=False)  # the loop may continue with DDP
     except BaseException as error:
         if participants is not workers:
             participants.abort(error)

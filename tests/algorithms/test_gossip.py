@@ -150,7 +150,7 @@ def test_parameters_join_while_messages_are_in_flight(workers):
     optimizer = torch.optim.SGD([first, joining], lr=1.0)
     engine = Engine(Gossip(irregular(3), overlap=2), [optimizer], workers)
     for step in range(7):
-        joining.requires_grad_(step >= 3)
+        joining.requires_grad_(step >= 3).grad = torch.zeros_like(joining) if step >= 3 else None
         first.grad = torch.full_like(first, workers.rank - 1.0)
         engine.after_backward()
         optimizer.step()

@@ -49,7 +49,8 @@ def train(worker, workers, algorithm, two_optimizers=False, weights=(1, 1, 1), s
     ]
     with local_steps(net, optimizers, algorithm, workers, weight=weights[worker]):
         for step in range(steps):
-            for index, part in enumerate(net.children() if takes_turns else ()):
+            parts = net.children() if takes_turns and step else ()  # all workers join with the same layers
+            for index, part in enumerate(parts):
                 part.requires_grad_(index == (step + worker) % 2)
             net.zero_grad()
             net(batch(worker, step)).backward()
