@@ -80,7 +80,7 @@ class AveragedModel:
 
     Attributes:
         local_values: each swapped tensor with its local values; None while the module holds the local values.
-        mixed: the tensors that the last :meth:`enter` has averaged if they differed.
+        mixed: while the average is loaded, the tensors that were averaged if they differed.
         is_switched: whether the loop has left the average, which stays loaded for now because the user has switched an
             optimizer to its evaluation weights. Restoring the local values would undo that.
         adapters: the layers that merge an adapter into their frozen weights.
@@ -247,4 +247,4 @@ class AveragedModel:
 
     def keep(self) -> None:
         """Discard the saved local values, so that the module keeps its current ones."""
-        self.local_values, self._frozen, self.is_switched = None, None, False
+        self.local_values, self._frozen, self.mixed, self.is_switched = None, None, set(), False

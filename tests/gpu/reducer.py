@@ -9,6 +9,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
+from lightning_slowmo.strategies.adapters.ddp_constructor import SKIPPED
 from tests.algorithms.quantized_reference import averaged_model
 
 SHAPES = (24, 16), (300,), (5, 3, 3, 7), (64, 20), (4,)
@@ -21,7 +22,7 @@ class Reducer(DistributedDataParallel):
 
     def __init__(self, parameters):
         nn.Module.__init__(self)
-        self.parameters_to_ignore = set()
+        self.parameters_to_ignore, SKIPPED[self] = set(), "nothing"
         self.module, self.process_group = nn.ParameterList(parameters), dist.group.WORLD
 
     def register_comm_hook(self, state, hook):

@@ -19,6 +19,7 @@ from benchmarks.emulated_gpu.device import CARD, PretendAccelerator
 from lightning_slowmo.commands.check.command import check, parse
 from lightning_slowmo.commands.check.job import find_job, launcher
 from lightning_slowmo.quantized import hook_transport
+from lightning_slowmo.strategies.adapters.ddp_constructor import SKIPPED
 from tests.gpu.emulated_trainer import emulated_gpu_with_nccl
 from tests.gpu.nccl import FutureOnStreams
 from tests.harness import busy, run_trainers
@@ -40,6 +41,7 @@ class PretendDDP(DistributedDataParallel):
 
     def __init__(self, module, process_group=None, **_):
         torch.nn.Module.__init__(self)
+        SKIPPED[self] = "nothing"
         self.module, self.process_group, self.hook = module, process_group or dist.group.WORLD, None
         self.parameters_to_ignore = set()
         for p in module.parameters():
