@@ -121,8 +121,8 @@ class CountingGPU(PretendWithStreams):
         tensors = [t for t in leaves([args, [*kwargs.values()]]) if isinstance(t, Tensor)]
         known, device = {id(t.inner): t for t in tensors if isinstance(t, OnCard)}, kwargs.get("device")
         on_gpu = bool(known) if device is None else device.type != "cpu"
-        if not known and not on_gpu:
-            return function(*args, **kwargs)
+        if not known and not on_gpu:  # pinning would need a driver
+            return function(*args, **{name: value for name, value in kwargs.items() if name != "pin_memory"})
         self.count("launches", kernels(function, args))
         crosses = kind in COPIES and (bool(known) != on_gpu or not all(isinstance(t, OnCard) for t in tensors))
         self.count("drains", kind in READ or (crosses and not kwargs.get("non_blocking")))

@@ -9,7 +9,7 @@ from typing import Any
 
 from lightning.fabric.utilities.data import has_iterable_dataset, sized_len
 from torch import Tensor
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, SequentialSampler
+from torch.utils.data import DataLoader
 
 from lightning_slowmo.communication.longest_stream import LongestStream
 from lightning_slowmo.engine.averaged_model import FRAMEWORKS
@@ -21,25 +21,25 @@ Batch = tuple[Any, int, int]
 """What a ``CombinedLoader`` yields: the data, their index, and that of their loader."""
 
 
-def _samplers(loader: Any) -> set[type]:
-    """Return the classes of a DataLoader's sampler and batch sampler."""
+def _packages_of_samplers(loader: Any) -> set[str]:
+    """Return the packages that define a DataLoader's sampler and batch sampler."""
     batches = loader.batch_sampler
-    return {type(each) for each in (batches, getattr(batches, "sampler", loader.sampler)) if each is not None}
+    samplers = (each for each in (batches, getattr(batches, "sampler", loader.sampler)) if each is not None)
+    return {type(each).__module__.partition(".")[0] for each in samplers}
 
 
 def can_start_again(loader: Any) -> bool:
     """Return whether a further pass is known to leave the later ones alone. A stream or a sampler may count passes."""
     if getattr(type(loader), "__iter__", None) is not DataLoader.__iter__:
         return type(loader) in (list, tuple, range, Tensor)
-    return _samplers(loader) <= {BatchSampler, DistributedSampler, RandomSampler, SequentialSampler}
+    return not has_iterable_dataset(loader) and _packages_of_samplers(loader) == {"torch"}
 
 
 def may_end_early(loader: Any) -> bool:
     """Return whether only a pass shows how many batches a loader has, as with a stream or a sampler of the user's."""
     if sized_len(loader) is None or has_iterable_dataset(loader):
         return True
-    kinds = _samplers(loader) if isinstance(loader, DataLoader) else ()
-    return any(kind.__module__.partition(".")[0] not in {*FRAMEWORKS, "torchdata"} for kind in kinds)
+    return isinstance(loader, DataLoader) and not _packages_of_samplers(loader) <= {*FRAMEWORKS, "torchdata"}
 
 
 def no_batches(rank: int) -> ValueError:

@@ -71,8 +71,10 @@ class Padding:
 
     def before_batch(self) -> None:
         """Copy the buffers if this batch is idle: its forward pass would count the same samples again."""
-        self._strategy.engine._set_idle(is_idle := self.is_idle)
-        self._buffers = {name: x.clone() for name, x in self._live_buffers().items()} if is_idle else {}
+        self._buffers = {}
+        if self.is_idle:
+            self._strategy.engine._note_idle_step()
+            self._buffers = {name: x.clone() for name, x in self._live_buffers().items()}
 
     def after_batch(self) -> None:
         """Undo what an idle batch has done to the buffers."""

@@ -138,7 +138,7 @@ def fit_all(rank, folder):
         "DataLoader": fit(DataLoader(own, None), use_distributed_sampler=False),
         "sampler": fit(DataLoader(range(8), None, sampler=counting["sampler"]), use_distributed_sampler=False),
         "short sampler": fit(DataLoader(range(8), None, sampler=Passes(own, 8)), use_distributed_sampler=False),
-        "idle rank 0": fit(stream(own), module=Counts(), max_epochs=1),
+        "idle rank 0": fit(stream(own), "lean", Counts(), limit_val_batches=0),
         "buffers": fit(stream(range(LENGTHS[1 - rank])), module=Counts(), max_epochs=1),
         "reloaded": fit(stream(own), reload_dataloaders_every_n_epochs=1),
         "reducing": fit(stream(own), module=Recording(reduces=True)),
@@ -204,7 +204,7 @@ def test_idle_batches_change_no_buffer(fits):
 
 
 def test_buffers_follow_a_worker_that_is_not_idle(fits):
-    assert fits["idle rank 0"][1].sums == [[count] * 2 for count in range(1, 9)]
+    assert fits["idle rank 0"][1].sums == [[count] * 2 for count in range(1, 17)]
 
 
 def test_a_rank_warns_if_another_stream_seems_endless(fits):
