@@ -1,7 +1,5 @@
 """Prints a benchmark's rows as a Markdown table, while they are measured."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from collections.abc import Callable, Iterator, Sequence

@@ -7,8 +7,6 @@ A row's ``settings`` say how the run differs from its experiment, and its ``inve
 tables keep such runs apart. Nothing is appended if a row is faulty, and no row is appended twice.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Sequence

@@ -8,8 +8,6 @@ they are means over a number of ``seeds``. Beside a column ``x``, it may have ``
 the strategy ``baseline``. The suffix ``_interval`` marks the half-width of a 95 % interval.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shlex

@@ -1,7 +1,5 @@
 """The line with which a benchmark's report names the versions that measured it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from lightning_slowmo import __version__

@@ -1,7 +1,5 @@
 """Convert docstrings for the site: Sphinx roles become inline code, and examples become fenced Python blocks."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from typing import Any

@@ -9,8 +9,6 @@
 * The build fails on a broken link, or if a page loads a resource from another host.
 """
 
-from __future__ import annotations
-
 import ast
 import posixpath
 import re

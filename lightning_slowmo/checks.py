@@ -1,7 +1,5 @@
 """Argument validation. A failed check raises ``ValueError("<name> must be <requirement>, got <value>.")``."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Sequence
 from difflib import get_close_matches

@@ -4,8 +4,6 @@
 returns a LightningModule and its data. :func:`compare` does the same from Python.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 import warnings

@@ -5,8 +5,6 @@
 so that the command starts quickly.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import json

@@ -1,7 +1,5 @@
 """The presets: the algorithm's configuration behind each name."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -8,8 +8,6 @@ Example::
 Saved configurations and pickles name the package ``recipes``, so importing this module also takes that name.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder

@@ -34,8 +34,6 @@ References:
     weights. Boyd et al., "Randomized Gossip Algorithms", 2006: random pairs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """``slowmo-evaluate``: evaluates or exports the saved weights of a run, or the average of its last checkpoints."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

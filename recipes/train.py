@@ -10,8 +10,6 @@ Each run gets new worker processes, so no state carries over to the next run of 
 or srun are themselves the workers.
 """
 
-from __future__ import annotations
-
 from recipes.training import slurm
 
 if __name__ == "__main__":
@@ -62,11 +60,11 @@ from recipes.training.ranks import is_first_process, name_launch, started_outsid
 
 @contextmanager
 def unchecked_help() -> Iterator[None]:
-    """Disable Python 3.14's check that each help text is a string, which one of Hydra 1.3's options fails.
+    """Disable argparse's check that each help text is a string, which one of Hydra 1.3's options fails.
 
     See https://github.com/facebookresearch/hydra/issues/3121.
     """
-    with patch.object(ArgumentParser, "_check_help", lambda *_: None, create=True):
+    with patch.object(ArgumentParser, "_check_help", lambda *_: None):
         yield
 
 

@@ -12,8 +12,6 @@ search of some --rows keeps the results of the others, so each row can have its 
 config overrides for every run.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

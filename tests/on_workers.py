@@ -11,8 +11,6 @@ at one number of workers run in the same processes, one after the other, each wi
 Where processes are not the point, :func:`taking_turns` runs the same kind of test on workers of this process.
 """
 
-from __future__ import annotations
-
 import importlib
 import traceback
 from collections.abc import Callable, Sequence

@@ -13,7 +13,7 @@ def pairwise(*options, given=()):
     rows = list(product(*(range(len(values)) for values in options)))
     pairs = {row: set(combinations(enumerate(row), 2)) for row in rows}
     missing, chosen = set().union(*pairs.values()), [*given]
-    missing.difference_update(*(pairs[tuple(map(list.index, options, values))] for values in given))
+    missing.difference_update(*(pairs[tuple(map(list.index, options, values, strict=True))] for values in given))
     uses = Counter()  # among equally good rows, those with rare values come first
     while missing:
         best = max(rows, key=lambda row: (len(pairs[row] & missing), -sum(map(uses.__getitem__, enumerate(row)))))

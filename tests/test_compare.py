@@ -1,7 +1,5 @@
 """A comparison on the user's own model: it measures, estimates, and says what to use."""
 
-from __future__ import annotations
-
 import logging
 import re
 import sys

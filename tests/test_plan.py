@@ -1,7 +1,5 @@
 """The plan: its bytes are those that simulated workers count, and its command says what to write."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

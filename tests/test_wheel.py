@@ -4,8 +4,6 @@ The environment holds nothing but the wheel; what it depends on is found in the 
 does the same with all dependencies installed anew, trains the quickstart, and calls every command.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

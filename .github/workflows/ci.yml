@@ -19,38 +19,21 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
-        with: {python-version: "3.10"}
+        with: {python-version: "3.15"}
       - run: make oldest
 
   tests:
-    name: >-
-      make ${{ matrix.target }}, Python ${{ matrix.versions.python }}, torch ${{ matrix.versions.torch || 'newest' }},
-      lightning ${{ matrix.versions.lightning || 'newest' }}
+    name: make ${{ matrix.target }}
     runs-on: ubuntu-latest
     timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
         target: [ci-strategies, ci-recipes lint, ci-library]  # together, `make ci`
-        versions:
-          - {python: "3.11", torch: "2.10.*", lightning: "2.6.6"}
-          - {python: "3.12", torch: "2.12.*"}
-          - {python: "3.11"}
-          - {python: "3.13"}
-          - {python: "3.14"}
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
-        with: {python-version: "${{ matrix.versions.python }}"}
-      - name: Pin torch and Lightning to the matrix versions
-        run: |
-          touch "$RUNNER_TEMP/constraints.txt"
-          if [ -n "$TORCH" ]; then echo "torch==$TORCH" >> "$RUNNER_TEMP/constraints.txt"; fi
-          if [ -n "$LIGHTNING" ]; then
-            printf 'lightning==%s\npytorch-lightning==%s\n' "$LIGHTNING" "$LIGHTNING" >> "$RUNNER_TEMP/constraints.txt"
-          fi
-          echo "UV_CONSTRAINT=$RUNNER_TEMP/constraints.txt" >> "$GITHUB_ENV"
-        env: {TORCH: "${{ matrix.versions.torch }}", LIGHTNING: "${{ matrix.versions.lightning }}"}
+        with: {python-version: "3.15"}
       - run: make setup
       - run: make ${{ matrix.target }}
 
@@ -61,7 +44,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
-        with: {python-version: "3.12"}
+        with: {python-version: "3.15"}
       - run: make wheel
 
   docs:
@@ -71,7 +54,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
-        with: {python-version: "3.11"}
+        with: {python-version: "3.15"}
       - run: make docs
       - run: make docs-test examples
         if: github.event_name != 'schedule' && github.event_name != 'workflow_dispatch'  # or test-long-manual runs them
@@ -107,7 +90,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
-        with: {python-version: "3.11"}
+        with: {python-version: "3.15"}
       - run: make setup
       # Root may create the network namespaces without which goodput and the tests of slow links are skipped.
       - run: sudo .venv/bin/python -c "from benchmarks.hosts.network import check; check()"
@@ -125,7 +108,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
-        with: {python-version: "3.12"}
+        with: {python-version: "3.15"}
       - name: Allow the user namespaces that Ray's test needs
         if: matrix.target == 'ray'
         run: |
@@ -146,7 +129,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
-        with: {python-version: "3.12"}
+        with: {python-version: "3.15"}
       - run: pip install ".[recipes]" "jsonargparse[signatures]<5"
       - run: for name in train evaluate report reproduce tune plan check compare; do "slowmo-$name" --help; done
       - run: python examples/cli.py fit --config examples/cli.yaml
@@ -159,7 +142,7 @@ jobs:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-latest
     timeout-minutes: 60
-    container: {image: "python:3.11-bookworm", options: --init}  # Debian 12 has SLURM 22.05
+    container: {image: "python:3.15-bookworm", options: --init}  # Debian 12 has SLURM 22.05
     steps:
       - uses: actions/checkout@v4
       - run: apt-get update && apt-get install --yes slurmctld slurmd slurm-client munge

@@ -7,8 +7,6 @@ The first two accuracies are those that the run has logged. For the third, ``tor
 the statistics of the saved average from augmented training batches.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from itertools import islice

@@ -7,8 +7,6 @@ one. It shows whether the generator has drifted away from the data, but not how 
 have their defaults, and the example's learning rate.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from itertools import product

@@ -1,7 +1,5 @@
 """The side-by-side tables: each task's problem, its training settings, and the strategies that are compared on it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial

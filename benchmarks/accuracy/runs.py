@@ -1,7 +1,5 @@
 """The training runs of :mod:`benchmarks.accuracy.side_by_side`, cached on disk, and the learning-rate search."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass, replace
 from functools import cache, cached_property

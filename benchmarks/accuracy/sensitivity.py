@@ -8,8 +8,6 @@ number of workers, all strategies take the best rate of ``ddp``. Writes ``over_A
 ``--out``.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Mapping, Sequence
 from math import isfinite

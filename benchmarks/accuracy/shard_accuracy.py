@@ -8,8 +8,6 @@
 four workers, and gives them the blocks that the shards would have. A seed gives the same batches with any shards.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import warnings

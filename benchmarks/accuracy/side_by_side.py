@@ -12,8 +12,6 @@ Each run writes a ``result.json``: a repeated command skips finished runs, and `
 It also appends its row to ``tasks.jsonl``.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import shlex

@@ -5,8 +5,6 @@ products therefore compute all workers' gradients with little overhead. The pack
 ``Workers.simulated``.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass

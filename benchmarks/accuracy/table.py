@@ -1,7 +1,5 @@
 """The side-by-side table: each strategy's result, and its paired difference from ``ddp``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import isfinite

@@ -1,7 +1,5 @@
 """Compiles the Triton kernels for a GPU that is not there, and reads their machine code."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Iterator

@@ -8,8 +8,6 @@ copies are left out. Python's time is measured with the smallest spans on the CP
 the call of the driver.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import time

@@ -7,8 +7,6 @@ own messages back. A round is a new process, which takes each kernel's shortest 
 medians over the rounds, in nanoseconds per parameter. The machine must be idle.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

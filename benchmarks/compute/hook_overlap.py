@@ -7,8 +7,6 @@ bytes divided by the bandwidth, and starts when all that precedes it has ended. 
 and kernels and latency take no time. ``slowmo-plan``'s figure is for the same conditions.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from dataclasses import dataclass, field

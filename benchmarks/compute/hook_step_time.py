@@ -6,8 +6,6 @@ Each GPU gets a process. On a single GPU, two processes share it and NCCL connec
 Without a GPU this does nothing, unless ``--device cpu`` is given.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import time

@@ -10,8 +10,6 @@ collective, or for a copy that no drain has followed. Memory is the peak of the 
 the parameters, summed over the memory pools of the two streams.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import warnings

@@ -6,8 +6,6 @@ Two simulated workers train on one thread of an idle machine. The times are thos
 those of the plain kernels, which a GPU runs: a *pass* reads or writes one float32 for each parameter.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Sequence

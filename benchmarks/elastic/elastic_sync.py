@@ -6,8 +6,6 @@ Each worker is a training process; 60 of them need 6 GB of memory. They share fe
 Messages and bytes are the rendezvous server's traffic per sync in both directions; memory is the server's peak.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import subprocess

@@ -7,13 +7,11 @@ killed and restarted, is frozen for five seconds, or cannot reach one other work
 part of a committed sync. Workers sleep for the duration of a GPU step. Goodput is the rate of useful steps, relative to
 an undisturbed run of the same contender.
 
---torchft runs torchft's DiLoCo under the same faults. `make setup` installs it on x86 Linux.
+--torchft runs torchft's DiLoCo under the same faults. You must build it from source.
 
 The figure for fixed workers is computed, not measured: a frozen or cut-off worker stops all of them, and a killed one
 costs a restart and the steps since the last checkpoint.
 """
-
-from __future__ import annotations
 
 import argparse
 import json

@@ -1,7 +1,5 @@
 """The servers and workers that :mod:`benchmarks.elastic.goodput` compares: ours, and torchft's."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -12,8 +12,6 @@ allows that. It says nothing of speed or the order of summation; :mod:`benchmark
 streams, and the tests add NCCL.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import deepcopy

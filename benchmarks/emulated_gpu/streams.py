@@ -7,8 +7,6 @@ the host, itself or by waiting for a job of another thread. Dropping a transfer'
 because its job holds one until its kernels have ended.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The gradients of ``strided_cnn`` for all workers at once, with one batched matrix product per layer."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from copy import copy
 from functools import cache

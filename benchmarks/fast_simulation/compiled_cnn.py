@@ -1,7 +1,5 @@
 """The gradients of ``strided_cnn`` from C++, which is several times as fast as torch for batches of 128 images."""
 
-from __future__ import annotations
-
 import ctypes
 import platform
 import shutil

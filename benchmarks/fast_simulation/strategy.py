@@ -1,7 +1,5 @@
 """Runs the package's algorithms on one flat vector per worker, inside the recipes' Trainer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

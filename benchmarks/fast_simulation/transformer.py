@@ -1,7 +1,5 @@
 """The gradient of ``transformer_tiny`` as one compiled function of a worker's flat weights."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache

@@ -1,7 +1,5 @@
 """The strategies that the benchmarks on hosts compare: DDP with and without hooks, our presets, and torchft."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial

@@ -3,8 +3,6 @@
 python -m benchmarks.hosts.delaying_switch SECONDS INTERFACE...
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import sys

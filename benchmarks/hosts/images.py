@@ -1,7 +1,5 @@
 """Writes CIFAR-10 or synthetic images once, and gives each host's worker its share of them."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from pathlib import Path

@@ -13,9 +13,6 @@ rate-limited links::
         network.address(0)          # 10.77.0.1
 """
 
-from __future__ import annotations
-
-import ctypes
 import os
 import re
 import shutil
@@ -45,8 +42,6 @@ QUEUE_SECONDS = 0.2
 
 FAST = 1e10
 """A rate in bits per second that limits nothing, for the parts of a run that are not timed."""
-
-CLONE_NEWNET = 0x40000000
 
 
 class Unavailable(RuntimeError):
@@ -275,11 +270,8 @@ def enter(name: str) -> None:
     Args:
         name: name of the namespace, from :meth:`Network.name`.
     """
-    libc = ctypes.CDLL(None, use_errno=True)
     with open(NAMESPACES / name) as namespace:
-        if libc.setns(namespace.fileno(), CLONE_NEWNET):  # os.setns needs Python 3.12
-            error = ctypes.get_errno()
-            raise OSError(error, f"cannot enter {name}: {os.strerror(error)}")
+        os.setns(namespace, os.CLONE_NEWNET)
 
 
 def interface_bytes(text: str | None = None) -> tuple[int, int]:

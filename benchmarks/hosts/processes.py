@@ -6,8 +6,6 @@ so they start in a fraction of a second. A timeout raises an error with every ra
 does not count towards the timeout, so a busy machine is not mistaken for a deadlock.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """torchft as an optional contender of the benchmarks. All its servers listen on the emulated hosts' own addresses."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys
@@ -18,7 +16,7 @@ from torch import Tensor, nn
 
 PORT = 29400
 
-MISSING = "torchft is not installed: pip install torchft==0.2.0"
+MISSING = "torchft has no build for this Python: build its version 0.2.0 from source"
 
 PERIOD, FRAGMENTS = 24, 4
 """The default schedule of :class:`StreamingDiLoCo`, which is that of ``lean`` from step 1,200 on."""

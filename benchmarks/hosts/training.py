@@ -1,13 +1,11 @@
 """The training loop of all benchmarks on emulated hosts: the Trainer, in new processes on each host."""
 
-from __future__ import annotations
-
 import logging
 import os
 import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import lightning as L
 from torch import Tensor, nn
@@ -16,8 +14,6 @@ from torch.utils.data import DataLoader
 from benchmarks.hosts.contenders import Row
 from benchmarks.hosts.network import Network, enter
 from benchmarks.hosts.processes import run_trainers
-
-T = TypeVar("T")
 
 
 class Learner(L.LightningModule):
@@ -59,7 +55,7 @@ class Hosts:
         """The address of each host."""
         return [self._links.address(host) if self._links else f"127.0.0.{host + 1}" for host in range(self.count)]
 
-    def run(self, function: Callable[..., T], *arguments: Any, limit: float) -> list[T]:
+    def run[T](self, function: Callable[..., T], *arguments: Any, limit: float) -> list[T]:
         """Call ``function(hosts, rank, *arguments)`` in each process, and return the results by rank.
 
         Args:
@@ -75,7 +71,7 @@ class Hosts:
         size = self.count * self.processes
         return run_trainers(size, self._call_on_host, function, arguments, environment=environment, limit=limit)
 
-    def _call_on_host(self, rank: int, function: Callable[..., T], arguments: Sequence[Any]) -> T:
+    def _call_on_host[T](self, rank: int, function: Callable[..., T], arguments: Sequence[Any]) -> T:
         host, local_rank = divmod(rank, self.processes)
         if self.network:
             enter(self.network.name(host if self._links else 0))

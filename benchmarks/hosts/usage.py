@@ -1,7 +1,5 @@
 """Records the time and the bytes that a worker's training steps take."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from itertools import pairwise

@@ -8,8 +8,6 @@ of computing, for 40 % of a step in the forward pass and for the rest in the bac
 steps, as ``lean`` does at first. A step time is the median over periods, or for ``ddp`` over steps, after a warm-up.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import time

@@ -1,7 +1,5 @@
 """One run of :mod:`benchmarks.links.transformers_trainer`: a strategy's Trainer in the process of one host."""
 
-from __future__ import annotations
-
 import resource
 import time
 from collections.abc import Callable

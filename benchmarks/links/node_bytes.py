@@ -6,8 +6,6 @@ Two emulated hosts train a network of a million parameters, the presets with ``p
 counts are of a whole fit of 48 steps, with its initial broadcast and its final average.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from math import isnan, nan

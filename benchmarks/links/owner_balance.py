@@ -5,8 +5,6 @@
 The counts are the message sizes of one sync of the whole model. Nothing is trained.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from math import prod

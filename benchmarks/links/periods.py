@@ -1,7 +1,5 @@
 """The step times of timed fine-tunes, for the benchmark's table and the manual's. It does not import transformers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from statistics import fmean
 

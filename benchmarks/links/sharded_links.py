@@ -14,8 +14,6 @@ Only the first two tasks need the slow link, and with it root. The strategies ru
 seed. A figure is the mean over the processes.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """The strategies, the models and one training run of :mod:`benchmarks.links.sharded_links`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ training, and the loss is on sequences that are held out. The quantized run is a
 exported. With ``--model HuggingFaceTB/SmolLM2-135M-Instruct``, it needs about 12 GB of memory.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

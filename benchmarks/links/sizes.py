@@ -1,7 +1,5 @@
 """The shapes of GPT-2's parameters, at full size and at a tenth."""
 
-from __future__ import annotations
-
 Shape = tuple[int, ...]
 
 

@@ -19,8 +19,6 @@ glibc's allocator returns the freed gradients to the system in some runs and not
 by its page faults. For steady times, put ``LD_PRELOAD=libtcmalloc_minimal.so.4`` before ``python``.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace

@@ -14,8 +14,6 @@ On a resume, each process maps its per-worker file. The kernel can drop those pa
 until training continues.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """The life of a Trainer, with the peak memory of each phase."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import tempfile

@@ -1,7 +1,5 @@
 """Meters of the peak memory of a process and of the emulated GPU."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 from pathlib import Path

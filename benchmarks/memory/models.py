@@ -1,7 +1,5 @@
 """The models of the memory benchmark. A batch is a seed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import lightning as L

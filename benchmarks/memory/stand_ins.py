@@ -1,7 +1,5 @@
 """Runs one worker of many under a Trainer. Its peers are stand-ins, whose messages have the right sizes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ all ranks and updates once the other program follows our conventions, and "as re
 The command fails if an aligned difference reaches 1e-9. docs/verification.md describes the method and the conventions.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The comparisons: for each, an experiment of ``conf/``, the other program's settings, and the conventions between."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from importlib.util import find_spec
 from typing import Any

@@ -1,7 +1,5 @@
 """The conventions in which the other programs differ from ours. Each can be aligned by itself, from outside."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 

@@ -1,7 +1,5 @@
 """Writes synthetic data in the formats of CIFAR-10, ImageNet and WMT'16, so that nothing is downloaded."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from tempfile import TemporaryDirectory
 

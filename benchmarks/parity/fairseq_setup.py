@@ -1,7 +1,5 @@
 """Prepares fairseq's model for both sides of a translation. Import this before anything else imports fairseq."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

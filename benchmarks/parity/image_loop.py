@@ -1,7 +1,5 @@
 """The plain training loop in which the other libraries classify images. It shares no code with the recipes' loop."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import torch

@@ -1,7 +1,5 @@
 """Runs both sides of a comparison on real processes, and returns its row."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Our side of a comparison: ``slowmo-train`` on one rank, with a callback that records it."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 from pathlib import Path

@@ -1,20 +1,15 @@
 """What each process of a run is given."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from benchmarks.parity.conventions import Convention
 from benchmarks.parity.tasks import Images, Translation
 from benchmarks.parity.weights import Recorder
 
-T = TypeVar("T", Images, Translation)
-
 
 @dataclass(frozen=True)
-class Run(Generic[T]):
+class Run[T: (Images, Translation)]:
     """One run of either side of a comparison.
 
     Args:

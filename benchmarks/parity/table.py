@@ -1,7 +1,5 @@
 """Formats a comparison's row, for the command and for the manual."""
 
-from __future__ import annotations
-
 from benchmarks.result_rows import Row
 
 FIGURES = "updates", "weights moved by", "aligned", "as released"

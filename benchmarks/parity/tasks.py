@@ -4,8 +4,6 @@ Our side reads its hyperparameters from ``conf/``. A task's overrides only shrin
 own statement of the hyperparameters. A wrong line in ``conf/`` therefore makes the sides differ.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal

@@ -3,8 +3,6 @@
 The files hold float64 values, one model after another. They are read in chunks, since a model can take gigabytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """FairScale's ``SlowMoDistributedDataParallel``, by itself or as fairseq's backend."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import nullcontext
 from statistics import fmean

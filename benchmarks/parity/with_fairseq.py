@@ -1,7 +1,5 @@
 """The commands ``fairseq-train`` and ``fairseq-generate``, each run through its entry point."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Sequence

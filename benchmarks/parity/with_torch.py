@@ -1,7 +1,5 @@
 """torch's own post-local SGD and hierarchical model averaging."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 import torch.distributed as dist

@@ -1,7 +1,5 @@
 """torchft's DiLoCo, made deterministic: every quorum waits for all workers, and none recovers from a peer."""
 
-from __future__ import annotations
-
 import os
 import socket
 

@@ -16,8 +16,6 @@ Writes table.md, race.png, a row per run in race.jsonl, and measurements.json. A
 from that file, so delete it after a change to an algorithm.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Sequence
@@ -117,7 +115,8 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     )
     add, methods = parser.add_argument, [name for name in reversed(METHODS) if name != ALONE]
     add("--data", type=Path, help="CIFAR-10 as a folder or an archive; synthetic images by default")
-    add("--methods", nargs="+", choices=methods, default=methods, metavar="NAME", help="; ".join(methods))
+    usual = [name for name in methods if name != "torchft"]  # which has to be built from source
+    add("--methods", nargs="+", choices=methods, default=usual, metavar="NAME", help="; ".join(methods))
     add("--rate", nargs="*", type=bandwidth, default=[1e8, 2.5e7], help="timed links, if any (default: 100mbit 25mbit)")
     add("--epochs", type=count, default=6, help="length of the race (default: %(default)s)")
     add("--batch", type=count, default=128, help="batch size per host (default: %(default)s)")

@@ -1,7 +1,5 @@
 """The race's tables and its plot."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import fmean

@@ -1,7 +1,5 @@
 """Trains the recipes' ``medium_cnn`` on emulated hosts, and notes the time and the accuracy of each validation."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Sequence

@@ -19,8 +19,6 @@ Writes the measurements (``.json``) and appends a row (``.jsonl``) after each ru
 and a plot (``.png``). ``--report`` reads either kind of measurements.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Sequence
@@ -60,7 +58,8 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add(
         "--rate", nargs="+", type=link, help="bandwidths (default: free 1gbit 100mbit; for the papers, 1gbit to 10mbit)"
     )
-    add("--strategies", nargs="+", default=ROWS, metavar="ROW", help=f"presets, configurations, or {', '.join(ROWS)}")
+    usual = [name for name in ROWS if name != "torchft"]  # which has to be built from source
+    add("--strategies", nargs="+", default=usual, metavar="ROW", help=f"presets, configurations, or {', '.join(ROWS)}")
     add("--hosts", type=int, default=2, help="number of hosts, with one worker each")
     add("--papers", action="store_true", help="take the model, links, rows and hosts that test the papers' claims")
     add("--rounds", type=int, default=3, help="runs per model, link and row")

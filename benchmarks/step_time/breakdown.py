@@ -10,8 +10,6 @@ of its threads runs: for the link, or for the other host. The last three columns
 threads' time in the kernel, the core's software interrupts, which move the packets, and the number of page faults.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import resource

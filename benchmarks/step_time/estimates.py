@@ -1,7 +1,5 @@
 """What ``slowmo-plan --device cpu`` estimates for a run."""
 
-from __future__ import annotations
-
 from functools import cache
 
 from benchmarks.step_time.models import MODELS

@@ -1,7 +1,5 @@
 """The models, each with the shape of its batches. Their data are random."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """The papers' claims about speed: the runs that test them, and a table and a plot with each claim beside our figure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

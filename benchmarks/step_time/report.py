@@ -1,7 +1,5 @@
 """The files of the benchmark: the measurements, a table and a plot."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Sequence

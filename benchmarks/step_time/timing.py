@@ -1,7 +1,5 @@
 """Times one training run."""
 
-from __future__ import annotations
-
 import math
 import time
 from dataclasses import dataclass, replace

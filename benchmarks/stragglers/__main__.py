@@ -7,8 +7,6 @@ times as long with a probability of 2 %; all strategies get the same stalls. Thi
 a host's interface counts what it sends in mid-epoch. Both are extended to 256 workers by computation.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Mapping, Sequence

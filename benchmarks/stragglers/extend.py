@@ -1,7 +1,5 @@
 """Extends the measurements to more workers by computation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

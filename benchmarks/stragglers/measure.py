@@ -1,7 +1,5 @@
 """Trains on emulated hosts, and measures the time under random stalls, or the bytes that leave a host."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from functools import partial

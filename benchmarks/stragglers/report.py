@@ -4,8 +4,6 @@ The computed time follows from who waits for whose messages, over three draws of
 fit of a payload and a cost per worker, which matters only for small models.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import fmean

@@ -1,7 +1,5 @@
 """The methods that are compared, and the settings that their tuning tries besides the learning rate."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Finds each method's best settings, with the same number of trials for all."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The race's images, and the part of them that its tuning holds out."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

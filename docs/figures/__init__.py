@@ -14,8 +14,6 @@ arguments. The figure keeps the form in which it is written: its number of decim
 Both are committed, so that the pages are complete in the repository too. A test fails if one is out of date.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from importlib import import_module

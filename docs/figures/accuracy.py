@@ -1,7 +1,5 @@
 """The tables of accuracy at equal numbers of steps."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from math import isclose, isfinite

@@ -1,7 +1,5 @@
 """The choice between ``ddp``, ``quantized`` and ``lean``: its limits, its measurements, and their picture."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

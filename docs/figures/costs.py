@@ -1,7 +1,5 @@
 """The estimated costs in ``conf/table``."""
 
-from __future__ import annotations
-
 from recipes.configuration.cost import rounded
 from recipes.configuration.tables import TABLES
 

@@ -1,7 +1,5 @@
 """The tables of fine-tuning SmolLM2-135M with ``benchmarks.links.transformers_trainer``."""
 
-from __future__ import annotations
-
 from statistics import median
 
 from benchmarks.links.periods import step_seconds_by_period

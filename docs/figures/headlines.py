@@ -1,7 +1,5 @@
 """The figures that stand inside sentences. Each function returns a number, from the words of its marker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import ceil, floor
 from statistics import median

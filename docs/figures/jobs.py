@@ -1,7 +1,5 @@
 """The tables of whole jobs from ``benchmarks.links.jobs``."""
 
-from __future__ import annotations
-
 from statistics import median
 
 from benchmarks.result_rows import Row, grouped

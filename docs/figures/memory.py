@@ -1,7 +1,5 @@
 """The tables of peak memory."""
 
-from __future__ import annotations
-
 from docs.figures.tables import load, pivot
 
 

@@ -1,7 +1,5 @@
 """The README's table and picture: the step time and the loss of fine-tuning, and the loss of pretraining."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

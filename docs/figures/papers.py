@@ -1,7 +1,5 @@
 """The tables of the papers' claims at small scale."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import yaml

@@ -1,7 +1,5 @@
 """The tables of the comparisons with other programs."""
 
-from __future__ import annotations
-
 from benchmarks.parity import table
 from benchmarks.parity.comparisons import COMPARISONS
 from benchmarks.parity.conventions import Convention

@@ -3,8 +3,6 @@
 Pixels differ between versions of matplotlib, so each file carries a digest of what it shows.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The table of the runs of the usual length."""
 
-from __future__ import annotations
-
 from benchmarks.result_rows import Row
 from docs.figures.accuracy import as_code, task_rows
 from docs.figures.tables import by_seed, in_percent, load, markdown, mean, paired, sources, stamped, versus

@@ -4,8 +4,6 @@ SlowMo's Table 2 is left out, because its compute time would have to be inferred
 estimated.
 """
 
-from __future__ import annotations
-
 import json
 from statistics import median
 

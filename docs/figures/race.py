@@ -1,7 +1,5 @@
 """The race's table."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import median
 

@@ -1,7 +1,5 @@
 """Separates the rows of the recipes' published tables from all others, and shows the others in tables of their own."""
 
-from __future__ import annotations
-
 from benchmarks.recipe_rows import check_row, is_described
 from benchmarks.result_rows import Row, grouped, read_rows
 from docs.figures import tables

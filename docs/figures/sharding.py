@@ -1,7 +1,5 @@
 """The tables of ``benchmarks.links.sharded_links``."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from statistics import median
 

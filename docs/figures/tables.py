@@ -1,7 +1,5 @@
 """Loads the rows of ``recipes/results``, and formats their means, differences and tables."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Gradient all-reduce, as in DDP: an algorithm of its own, and the first phase of post-local SGD."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass

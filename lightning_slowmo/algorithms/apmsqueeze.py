@@ -10,8 +10,6 @@ where e_i and e' are the error-feedback residuals. The inner Adam computes m_i: 
 local step. The sync then replaces that step by the one above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from functools import partial

@@ -1,7 +1,5 @@
 """BMUF: an outer loop with classical momentum."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """DES-LOC: local Adam whose parameters and moments are averaged at different periods."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from torch.optim import Adam, Optimizer

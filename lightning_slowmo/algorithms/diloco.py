@@ -1,7 +1,5 @@
 """DiLoCo: an outer loop with Nesterov momentum, or with any outer optimizer."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from typing import Any

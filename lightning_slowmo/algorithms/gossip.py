@@ -13,8 +13,6 @@ Every worker knows all of w. So the code substitutes x = w z, and a round become
     z_i½ = z_i - gamma_t d_i(z_i) / w_i;    z_i = sum_j p_ij w_j z_j½ / sum_j p_ij w_j
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Local SGD: an outer loop without an outer optimizer."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from torch.optim import Optimizer

@@ -1,7 +1,5 @@
 """NoLoCo: local steps, then an outer step towards the mean of a random pair."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

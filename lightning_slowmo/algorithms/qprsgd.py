@@ -1,7 +1,5 @@
 """QPRSGD: local steps with a quantized average, by ring all-reduce, two-shot all-reduce or gossip."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import Any, Literal, get_args

@@ -1,16 +1,13 @@
 """A quantized all-reduce of the gradients at every step, which in 4 bits sends about a seventh of DDP's bytes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, override
 
 import torch
 from lightning_utilities.core.rank_zero import rank_zero_info
 from torch import Tensor
 from torch.optim import Optimizer
-from typing_extensions import override
 
 from lightning_slowmo.algorithms.all_reduce import AveragedGradients, dense_gradients
 from lightning_slowmo.communication.buckets import local_tensor, wait_for

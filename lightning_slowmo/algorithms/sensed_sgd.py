@@ -12,8 +12,6 @@ the error-feedback residual, which the server keeps in measurement space::
     (6)  w = w - lr g~                      the inner SGD's step
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import reduce
 from math import ceil

@@ -12,8 +12,6 @@ v_i its error-feedback residual, S a count-sketch, and P k candidates for the k 
     (6)  w = w - lr g~                                              the inner SGD's step
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

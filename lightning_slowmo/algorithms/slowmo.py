@@ -13,8 +13,6 @@ Algorithm 1 of the paper, on worker i of m. It starts from equal parameters x[0,
     9  end
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """SparseLoCo: outer steps along the average of sparse, quantized pseudo-gradients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

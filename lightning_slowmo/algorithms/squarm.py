@@ -3,8 +3,6 @@
 The neighbours of worker i keep an *estimate* h_i of its model x_i, and each message is the compressed x_i - h_i.
 """
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Callable, Hashable, Sequence

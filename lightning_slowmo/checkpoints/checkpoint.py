@@ -1,7 +1,5 @@
 """Checkpoints: Lightning's file holds the averaged model and the shared state; each rank adds a per-worker file."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
@@ -118,7 +116,7 @@ def add_worker_file(
         )
     if engine.replica.workers is not engine.workers and engine.processes_per_worker > 1:  # under DDP, not FSDP
         local = omit_duplicates(local, engine.workers, gather)
-    local["optimizers"] = [*map(with_plain_shards, local["optimizers"], engine.replica.optimizers)]
+    local["optimizers"] = [*map(with_plain_shards, local["optimizers"], engine.replica.optimizers, strict=False)]
     files.add(rank, local)
 
 

@@ -1,7 +1,5 @@
 """The default checkpoint plugin, which needs no copy of a checkpoint in memory."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

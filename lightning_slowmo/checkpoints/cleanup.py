@@ -1,7 +1,5 @@
 """Moves and removes each rank's per-worker files as rank 0 has decided, and warns of those that stay."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

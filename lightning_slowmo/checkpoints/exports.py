@@ -1,14 +1,10 @@
 """Tells a checkpoint from weights that a script has exported from it, which may still contain its name."""
 
-from __future__ import annotations
-
 import pickle
 from collections import OrderedDict
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 from zipfile import ZipFile
-
-from typing_extensions import override
 
 from lightning_slowmo.checkpoints.checkpoint import KEY
 

@@ -7,8 +7,6 @@ If checkpoints are saved to a temporary folder, or their whole folder is removed
 last three, and remove older ones. The emptied folders stay.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, auto
 

@@ -1,7 +1,5 @@
 """The name that all files of one checkpoint contain, by which they are matched after the main file was renamed."""
 
-from __future__ import annotations
-
 import os
 import re
 import zlib
@@ -42,7 +40,7 @@ def name_in(path: Path) -> str | None:
         with ZipFile(file) as archive:
             first = archive.namelist()[0]
             found = _NAME.search(archive.read(first)) if first.endswith("/data.pkl") else None
-    except (OSError, BadZipFile, EOFError, IndexError, RuntimeError, ValueError, zlib.error):
+    except OSError, BadZipFile, EOFError, IndexError, RuntimeError, ValueError, zlib.error:
         return None
     return found[0].decode() if found else None
 

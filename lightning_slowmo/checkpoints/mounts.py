@@ -12,8 +12,6 @@ On such a mount:
   of its own beside ``train.log``, and ``metrics.csv`` is rewritten as it grows.
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import os

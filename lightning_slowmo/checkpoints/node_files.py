@@ -1,7 +1,5 @@
 """The per-worker files of a node: its first process writes the tensors that DDP keeps identical on all of them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The inner optimizers' state in a per-worker file, which omits what the main file has."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

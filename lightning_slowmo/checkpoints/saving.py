@@ -10,8 +10,6 @@ If a rank cannot write its file, the main file is still replaced, as under DDP, 
 Patches the executor of an asynchronous plugin while the main file is passed to it, so that its write waits for step 1.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Finds the checkpoints on rank 0's disk and their per-worker folders, by the names that both contain."""
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from collections.abc import Collection

@@ -7,8 +7,6 @@ With another number of workers or shards, or from ``SlowMoStrategy``, training r
 state, and error-feedback residuals start at zero.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path

@@ -10,8 +10,6 @@ Patches ``rename`` of the file system in ``torch.distributed.checkpoint`` during
 rename a folder's metadata.
 """
 
-from __future__ import annotations
-
 import shutil
 import warnings
 from collections.abc import Callable, Container, Iterator, Mapping

@@ -6,8 +6,6 @@ Patches ``torch.distributed.checkpoint.load`` while Lightning reads a folder, si
 Trainer's restoring of a module, since it passes no ``weights_only`` to a strategy that loads after its set-up.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -16,13 +14,12 @@ from enum import EnumMeta
 from functools import partial
 from io import BytesIO
 from pathlib import Path, PurePath
-from typing import Any
+from typing import Any, override
 
 import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint import filesystem, load, metadata
 from torch.distributed.checkpoint._traverse import set_element
-from typing_extensions import override
 
 COMMITTED = ".committed"
 """The name of a complete subfolder whose files have yet to be moved up."""

@@ -3,8 +3,6 @@
 That is so on a mount without renames, and when a folder takes the place of a file, or a file that of a folder.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

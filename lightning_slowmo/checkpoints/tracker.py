@@ -21,8 +21,6 @@ The rules have these limits:
 * At a URL, the per-worker files follow only ``ModelCheckpoint``'s own deletions.
 """
 
-from __future__ import annotations
-
 import os
 import warnings
 import zlib

@@ -1,7 +1,5 @@
 """The per-worker files of a checkpoint: their paths, and how they are found, read and removed."""
 
-from __future__ import annotations
-
 import os
 import re
 import time
@@ -163,7 +161,7 @@ def remove_unlisted(path: str, io: Any, rank: int | str) -> None:
     """Remove one per-worker file by name: :func:`remove` cannot list those of a plugin that writes to other storage."""
     try:
         io.remove_checkpoint(file := worker_file_to_write(path, rank))
-    except (FileNotFoundError, KeyError):  # already removed, or the checkpoint had only weights
+    except FileNotFoundError, KeyError:  # already removed, or the checkpoint had only weights
         pass
     except Exception as error:  # a plugin's storage has its own exceptions, and a leftover must not end training
         warnings.warn(f"{file} cannot be removed ({error}). Remove it by hand if it still exists.", stacklevel=2)

@@ -4,8 +4,6 @@ This module does not import torch, which can take minutes on a cluster's file sy
 signal handlers first, and ``--help`` needs no torch.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import runpy
@@ -15,8 +13,6 @@ from importlib import import_module, metadata
 from importlib.util import find_spec
 from itertools import takewhile
 from pathlib import Path
-
-FAIRSEQ_NEEDS_OLDER_PYTHON = "Translation needs fairseq, which does not import on Python 3.14: use Python 3.10 to 3.13."
 
 
 def train() -> None:
@@ -46,15 +42,11 @@ def tune() -> None:
 
 def binarize() -> None:
     """Preprocess parallel text for translation."""
-    if sys.version_info >= (3, 14):
-        sys.exit(FAIRSEQ_NEEDS_OLDER_PYTHON)
     _run("recipes.translation", "hydra", "fairseq", extra="translation", options="binarize")
 
 
 def translate() -> None:
     """Translate text with an exported model."""
-    if sys.version_info >= (3, 14):
-        sys.exit(FAIRSEQ_NEEDS_OLDER_PYTHON)
     _run("recipes.translation.translate", "hydra", "fairseq", extra="translation", options="translate")
 
 

@@ -1,7 +1,5 @@
 """The options of ``slowmo-compare``. This module does not import torch, so ``--help`` answers at once."""
 
-from __future__ import annotations
-
 import argparse
 
 from lightning_slowmo.costs.quantities import bandwidth, count, duration, latency

@@ -1,7 +1,5 @@
 """Measures the links between workers, for ``slowmo-plan --measure`` and ``slowmo-check``."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import partial

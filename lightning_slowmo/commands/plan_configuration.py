@@ -1,7 +1,5 @@
 """Estimates the step time of any configuration, for ``slowmo-plan --algorithm``."""
 
-from __future__ import annotations
-
 import operator
 from dataclasses import replace
 from statistics import fmean
@@ -98,6 +96,6 @@ def most_like(algorithm: Any) -> str:
         return "quantized_2bit" if algorithm.bits == 2 else "quantized"
 
     def likeness(name: str) -> tuple[bool, ...]:
-        return SIMULATED[name] == algorithm, *map(operator.is_, kind(SIMULATED[name]), kind(algorithm))
+        return SIMULATED[name] == algorithm, *map(operator.is_, kind(SIMULATED[name]), kind(algorithm), strict=True)
 
     return max(SIMULATED, key=likeness)

@@ -1,7 +1,5 @@
 """Console output for a series of short training runs: one progress display, and none of Lightning's banners."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import time

@@ -1,7 +1,5 @@
 """Measures what an algorithm's syncs compute on a device, for ``slowmo-plan``."""
 
-from __future__ import annotations
-
 import time
 import warnings
 from collections.abc import Callable

@@ -1,14 +1,11 @@
 """Buckets: parameters flattened into a few long vectors, so that a message is one tensor and a formula one line."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
 from itertools import pairwise
 from math import gcd
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -16,8 +13,6 @@ from torch.optim import Optimizer
 
 from lightning_slowmo.communication.layout import WHOLE, Slices, consecutive, local_numel, local_shard
 from lightning_slowmo.communication.sharding import sharding_of
-
-T = TypeVar("T")
 
 LARGEST = 2**22
 """The size of a bucket on a CPU, in elements, unless one parameter is larger. Larger allocations cost page faults."""
@@ -252,7 +247,7 @@ def cut_rows(bucket: Bucket, most: int) -> list[Bucket]:
     return [Bucket([p], bucket.group, slices={p: slice(*rows)}) for rows in pairwise(bounds)]
 
 
-def wait_for(launched: Callable[[], T]) -> T:
+def wait_for[T](launched: Callable[[], T]) -> T:
     """Return the result of a collective or a copy that has been launched: ``wait_for(workers.mean(x))``."""
     return launched()
 

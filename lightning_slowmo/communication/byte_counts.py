@@ -1,7 +1,5 @@
 """Counts the bytes that a worker sends and receives."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from threading import current_thread

@@ -7,8 +7,6 @@ NCCL does not notice a lost peer. A process that has waited for a peer for three
 call without a limit, which fails if any process is lost. At the end, all stop their probes before any closes its group.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from abc import ABC, abstractmethod

@@ -3,8 +3,6 @@
 torch converts a whole tensor before it reduces it in a wider dtype, so such reductions go tile by tile.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache, partial, reduce
 from hashlib import sha256, shake_128

@@ -1,7 +1,5 @@
 """Holds a worker's process groups: waits for their operations, detects lost workers, and closes them."""
 
-from __future__ import annotations
-
 import atexit
 import logging
 import socket

@@ -1,7 +1,5 @@
 """Small messages between all processes: all-gathers of one round trip, and agreement through the store."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import socket

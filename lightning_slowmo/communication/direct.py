@@ -4,8 +4,6 @@ gloo's own all-gather and all-reduce are rings. Each of their steps costs a roun
 sender waits until the receiver is ready.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

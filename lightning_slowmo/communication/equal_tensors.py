@@ -1,9 +1,6 @@
 """Finds the tensors that differ between the workers, and makes them equal."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TypeVar
 
 import torch
 import torch.distributed as dist
@@ -14,8 +11,6 @@ from lightning_slowmo.communication.buckets import buckets, wait_for
 from lightning_slowmo.communication.checksums import checksums
 from lightning_slowmo.communication.packed_weights import readable_parts, resolved, stored_parts
 from lightning_slowmo.communication.workers import Workers
-
-T = TypeVar("T")
 
 LARGE_BYTES, QUIET_SECONDS = 2**25, 3.0
 """Work on more bytes gets a progress bar, once it has taken that long."""
@@ -54,7 +49,7 @@ def _nbytes(tensors: Iterable[Tensor]) -> int:
     return sum(x.nbytes for t in tensors for x in readable_parts(t))
 
 
-def _with_progress(workers: Workers, description: str, sized: Sequence[tuple[T, int]]) -> Iterator[T]:
+def _with_progress[T](workers: Workers, description: str, sized: Sequence[tuple[T, int]]) -> Iterator[T]:
     """Yield some items, which are given with their bytes. The first process shows the progress if it is slow."""
     total = sum(size for _, size in sized)
     if total < LARGE_BYTES or workers.rank or (dist.is_initialized() and dist.get_rank()):

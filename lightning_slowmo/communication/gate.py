@@ -13,8 +13,6 @@ The furthest answer is the *limit*: all workers run the rounds up to it, and the
   pending.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import Enum, auto
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Selects gloo's network interface. By default gloo uses the one that the hostname resolves to."""
 
-from __future__ import annotations
-
 import os
 import socket
 import warnings

@@ -1,7 +1,5 @@
 """Ranges of rows of parameters, of which fragments and buckets consist."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from math import prod

@@ -8,8 +8,6 @@ The answer depends on the streams' lengths alone, and not on the ranks' speeds. 
 that was killed, so a rank that waits for one fails at the timeout, unless the launcher ends it first.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

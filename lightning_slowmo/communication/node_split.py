@@ -1,7 +1,5 @@
 """Collectives between workers of several identical processes, each of which sends a part of every message."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, cast
@@ -87,7 +85,7 @@ class NodeSplit:
         """See :class:`Workers`."""
         widths = [*map(self._width, sizes)]
         wait = self.between_nodes.gather_from_owners(self._own_part(self._of_first_process(message)), widths)
-        return lambda: torch.cat([*map(_joined, self._gather_parts(wait()).split(widths, 1), sizes)])
+        return lambda: torch.cat([*map(_joined, self._gather_parts(wait()).split(widths, 1), sizes, strict=True)])
 
     def gather_from_peers(self, value: Any) -> list[Any]:
         """Gather an object from all processes, so that those of one node draw the same conclusions."""

@@ -3,8 +3,6 @@
 The messages go over the control group, so they need neither memory on a GPU nor a lane that a transfer may be using.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Quantized weights, such as those of bitsandbytes and torchao, are compared and sent as they are stored."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ Patches the default group's ``bound_device_id`` while a group is created. Otherw
 NCCL's communicator, and hang.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys
@@ -80,8 +78,7 @@ def creating_groups(backend: str | None = None) -> Iterator[None]:
     * gloo gets the job's network interface.
     * gloo's threads do not preempt others. NCCL's must, so a group that has both backends keeps the process's policy.
     * Only NCCL is split from NCCL's communicator. On GPUs, Lightning binds the default group to a device, and torch
-      then lets the ranks outside a new group take part in a split. Up to torch 2.14 they wait in it forever if the
-      group uses gloo, and a gloo default group has no such call.
+      then lets the ranks outside a new group take part in a split. A gloo default group has no such call.
 
     Args:
         backend: the backend of the new groups; None for the default group's.

@@ -1,7 +1,5 @@
 """The all-gather of small messages between machines of several processes, in one round trip between the machines."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial

@@ -1,14 +1,12 @@
 """Decides when and where a collective of tensors runs: at once, deferred, or on a background thread's lane."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from threading import current_thread
-from typing import Any, TypeVar
+from typing import Any
 from weakref import finalize
 
 import torch
@@ -28,8 +26,6 @@ from lightning_slowmo.communication.transfer import (
     through_host,
 )
 from lightning_slowmo.communication.waits import waiting_for
-
-T = TypeVar("T")
 
 LANES = 3
 """The number of background transfers that run at once. One keeps the link busy while another waits for a reply, and a
@@ -96,7 +92,7 @@ class Scheduling(ControlPlane):
 
         return result
 
-    def defer(self, launch: Callable[[], T]) -> Callable[[], T]:
+    def defer[T](self, launch: Callable[[], T]) -> Callable[[], T]:
         """Queue the second phase of a collective, so that other work continues while the first phase is in flight.
 
         All workers must launch collectives in the same order, or they deadlock. :meth:`launch_deferred` is therefore
@@ -154,7 +150,7 @@ class Scheduling(ControlPlane):
         if not on_background_thread():
             self.waited += time.perf_counter() - start
 
-    def _launch(
+    def _launch[T](
         self, sent: int, received: int, operation: Callable[..., Any], result: Callable[[], T], *tensors: Tensor
     ) -> Callable[[], T]:
         """Launch an operation of ``torch.distributed``, and count its bytes.

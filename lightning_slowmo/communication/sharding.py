@@ -5,8 +5,6 @@ replica by itself. The replicas stay bit-identical because a message holds tenso
 and noise depend on nothing but their shards.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Hashable, Iterable
 from typing import Any

@@ -1,18 +1,13 @@
 """The scheduler of simulated workers, which run as coroutines in one process and switch at each collective."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from greenlet import getcurrent, greenlet
 
 from lightning_slowmo.communication.process_groups import SyncError
-
-T = TypeVar("T")
-W = TypeVar("W")
 
 
 def yield_turn(message: Any) -> list[Any]:
@@ -35,7 +30,7 @@ def all_pause_with(value: Any) -> bool:
     return bool(messages) and all(message == messages[0] for message in messages)
 
 
-def together(workers: Sequence[W], function: Callable[[W], T]) -> list[T]:
+def together[W, T](workers: Sequence[W], function: Callable[[W], T]) -> list[T]:
     """Run a function on every simulated worker: ``together(Workers.simulated(32), train)``.
 
     Args:
@@ -68,7 +63,7 @@ def modes() -> Callable[[], None]:
     return restore
 
 
-def take_turns(
+def take_turns[T](
     functions: Sequence[Callable[[], T]], replicas: Sequence[AbstractContextManager[Any]] | None = None
 ) -> list[T]:
     """Run one function per worker round-robin, switching workers at each collective.

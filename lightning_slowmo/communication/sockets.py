@@ -3,8 +3,6 @@
 A process opens a few sockets per worker and per process of its node, such as 177 for ``lean`` on 32 nodes of 8 GPUs.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

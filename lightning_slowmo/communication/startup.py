@@ -3,8 +3,6 @@
 :func:`roll_call` surrounds the creation of the default process group. :class:`FailureChannel` covers the time after it.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import logging

@@ -1,16 +1,12 @@
 """Limits the time of calls to the store. torch's client waits forever for a frozen host, whatever its timeout."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
 from threading import Thread
-from typing import Any, TypeVar
+from typing import Any
 
 import torch.distributed as dist
-
-T = TypeVar("T")
 
 
 class StoreTimeout(RuntimeError):
@@ -24,7 +20,7 @@ class StoreTimeout(RuntimeError):
         self.thread = thread
 
 
-def call_within(seconds: float, function: Callable[..., T], *arguments: Any) -> T:
+def call_within[T](seconds: float, function: Callable[..., T], *arguments: Any) -> T:
     """Call a function that uses the store on a thread, and return its result or raise its error.
 
     Raises:
@@ -42,7 +38,7 @@ def call_within(seconds: float, function: Callable[..., T], *arguments: Any) -> 
     thread = Thread(target=call, name="slowmo-store", daemon=True)
     try:
         thread.start()
-    except RuntimeError:  # Python 3.12 starts no thread while it exits
+    except RuntimeError:  # Python starts no thread while it exits
         return function(*arguments)
     thread.join(seconds)
     if errors:

@@ -4,8 +4,6 @@ NCCL is not used for them, because DDP's collectives would queue behind those on
 On a GPU the thread launches its kernels on a side stream, and messages pass through pinned host memory.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence

@@ -17,8 +17,6 @@ made asynchronous too, so that no rank meets before it.
 Patches these methods and functions during training, if steps can be skipped or DDP's ``join()`` is used.
 """
 
-from __future__ import annotations
-
 import sys
 import warnings
 from collections.abc import Callable, Collection, Iterator

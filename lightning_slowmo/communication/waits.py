@@ -3,8 +3,6 @@
 A thread of each process publishes its status in the store, whatever the training thread is blocked in.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import time

@@ -1,7 +1,5 @@
 """Ends the waits in NCCL when another rank has failed. NCCL does not notice that, and would wait until its timeout."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterable
@@ -78,7 +76,7 @@ def _start_abort(group: Any) -> Thread:
             abort = _aborts[group] = Thread(target=group.abort, daemon=True)
             try:
                 abort.start()
-            except RuntimeError:  # Python 3.12 starts no thread while it exits
+            except RuntimeError:  # Python starts no thread while it exits
                 abort.run()
         return _aborts[group]
 

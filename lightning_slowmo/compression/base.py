@@ -1,7 +1,5 @@
 """The compressor interface, the identity compressor, and seeding."""
 
-from __future__ import annotations
-
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Sequence

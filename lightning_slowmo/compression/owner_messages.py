@@ -1,7 +1,5 @@
 """Encodes a vector of blocks as one message for each block's owner. The messages differ in size."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Bit packing of small integers, and compact encoding of sorted indices."""
 
-from __future__ import annotations
-
 from functools import lru_cache, reduce
 from itertools import accumulate
 

@@ -1,7 +1,5 @@
 """Quantizers: compressors that send every element with fewer bits."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal

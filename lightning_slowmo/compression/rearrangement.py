@@ -1,7 +1,5 @@
 """Moves and pads the segments of a vector, on a GPU with a number of operators that does not grow with them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import accumulate
 from math import gcd

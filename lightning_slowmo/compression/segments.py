@@ -1,7 +1,5 @@
 """Helpers for a flat vector that consists of segments, one per tensor."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from itertools import accumulate

@@ -1,7 +1,6 @@
 """Sparsifiers: compressors that send a subset of the elements."""
 
 # ruff: noqa: RUF009  (compressors are frozen, so instances are safe defaults)
-from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field

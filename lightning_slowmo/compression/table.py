@@ -1,7 +1,5 @@
 """Batched uniform quantization of all chunks of a vector."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
@@ -107,7 +105,7 @@ class Table:
         counts = row_counts(lengths, self.shape[2])
         counts.append(self.shape[1] - sum(counts))
         # Lazily, so that the caller finds each segment in the cache.
-        tables = map(self.compressor.values, w.split(counts, 1), codes.split(counts, 1))
+        tables = map(self.compressor.values, w.split(counts, 1), codes.split(counts, 1), strict=True)
         return (table.flatten(1)[:, :length] for length, table in zip(lengths, tables, strict=False))
 
     def message_layout(self, dtype: torch.dtype) -> list[int]:

@@ -10,8 +10,6 @@ communication, a step takes::
     T + max(0, 8 * bytes per step / bandwidth + (round trips * latency - h T) / steps between syncs)
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from math import inf, log2
 from typing import Any, Literal, NamedTuple

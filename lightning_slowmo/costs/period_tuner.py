@@ -1,7 +1,5 @@
 """Chooses the schedule of ``Lean``: the interval between two fragments, and from timings the period and the overlap."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import ceil
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 Every parser raises :class:`Unreadable`, whose message argparse prints unchanged, so it can be an argument's ``type``.
 """
 
-from __future__ import annotations
-
 import argparse
 import pkgutil
 import re

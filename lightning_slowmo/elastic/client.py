@@ -5,8 +5,6 @@ challenge-response: both sides send a nonce and sign the two nonces with the sha
 the loopback interface.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 import os

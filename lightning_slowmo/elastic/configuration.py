@@ -1,7 +1,5 @@
 """The configuration of fault-tolerant elastic training."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The network endpoints of one elastic worker: its connection to the rendezvous server, and the ports for its peers."""
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

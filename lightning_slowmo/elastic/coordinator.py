@@ -12,13 +12,12 @@ Which state survives is decided at every sync, from the workers' status messages
 5. All other workers load the winner's state. One that would lose progress by that stops with an error instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time
 from asyncio import StreamWriter
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from math import inf
 from secrets import token_hex
 from typing import Any
@@ -130,13 +129,11 @@ class RunCoordinator:
 
     async def wait_until(self, condition: Callable[[], Any], limit: float = inf) -> None:
         """Wait until the condition is true, for at most ``limit`` seconds."""
-        deadline = time.monotonic() + limit
-        while not condition() and time.monotonic() < deadline:
-            self.changed.clear()
-            # Before Python 3.12, wait_for() would swallow a cancellation that coincides with a change.
-            timer = asyncio.get_running_loop().call_later(deadline - time.monotonic(), self.changed.set)
-            await self.changed.wait()
-            timer.cancel()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(limit):
+                while not condition():
+                    self.changed.clear()
+                    await self.changed.wait()
 
     def up_to_date(self) -> list[dict[str, Any]]:
         """Return the waiting workers that hold the last committed state; if none is left, all waiting workers."""

@@ -1,7 +1,5 @@
 """How a worker joins a run: it loads the state of the last sync from a peer, or backs off if it cannot take part."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Mapping

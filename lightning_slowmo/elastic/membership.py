@@ -10,8 +10,6 @@ A worker without the state of the last committed sync is *joining*: it loads tha
 unreachable, each worker is a quorum by itself; see :mod:`~lightning_slowmo.elastic.outage`.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 import warnings

@@ -1,7 +1,5 @@
 """The messages to the rendezvous server: their schemas and limits. Each is one line of JSON."""
 
-from __future__ import annotations
-
 import json
 from asyncio import StreamReader, StreamWriter
 from collections.abc import Mapping

@@ -7,8 +7,6 @@ The workers' global parameters have nothing in common after an outage. The next 
 *merge*: it averages all parameters exactly, and the slow state restarts there.
 """
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 from torch import Tensor

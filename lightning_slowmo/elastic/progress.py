@@ -1,7 +1,5 @@
 """The progress of an elastic run that joining workers must match: data position, LR schedules and frozen layers."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Mapping, Sequence, Sized
 from functools import lru_cache

@@ -1,14 +1,12 @@
 """The quorum of one elastic sync: its interruptible collectives, and the rollback if it does not commit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
 from datetime import timedelta
 from functools import partial
 from threading import Thread
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -23,8 +21,6 @@ from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.tensors.state import weight_copies
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.packed_state import copied
-
-T = TypeVar("T")
 
 
 class Quorum(Workers):
@@ -103,7 +99,7 @@ class Quorum(Workers):
     def _wait(self, work: Any) -> None:
         self._in_thread(work.wait)
 
-    def _in_thread(self, function: Callable[[], T]) -> T:
+    def _in_thread[T](self, function: Callable[[], T]) -> T:
         """Return ``function()``; raise SyncError if it fails, or if the sync is aborted first."""
         results: list[Any] = []
 

@@ -1,7 +1,5 @@
 """The state that a joining worker loads from a peer: model, optimizers, slow state, and the user's objects."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Mapping, Sequence
 from itertools import zip_longest

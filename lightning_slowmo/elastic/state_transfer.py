@@ -4,8 +4,6 @@ Each worker runs a :class:`StateServer`, which answers reachability probes and s
 sync. Tensors that the receiver already has, such as a frozen base model, are recognized by checksum and not sent.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import socket

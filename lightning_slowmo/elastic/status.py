@@ -4,8 +4,6 @@ Elastic workers take different numbers of steps, and may freeze layers at differ
 members determine each one's weight in the average, and which tensors the algorithm can sync as usual.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack

@@ -3,8 +3,6 @@
 The loops decide when that is. :class:`AveragedModel` decides what is swapped, and what becomes of edits to it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """LoRA layers that add their adapter to a frozen weight in ``eval()``, and subtract it in ``train()``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

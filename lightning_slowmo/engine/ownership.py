@@ -10,8 +10,6 @@
 Patches the local tensors with DDP's own marker ``_ddp_ignored``, until another engine finds them in its model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -6,8 +6,6 @@ moments would then come from different workers.
 Patches ``DefaultSavePlanner.set_up_planner`` for good: a save may be asynchronous, or follow the end of training.
 """
 
-from __future__ import annotations
-
 from functools import cache, wraps
 from typing import Any
 

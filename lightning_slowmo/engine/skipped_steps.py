@@ -27,8 +27,6 @@ In some programs, every rank must call ``step()``. A rank that leaves it out cau
   warn at the start.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence

@@ -14,8 +14,6 @@ averaged model and the end of training all ask :meth:`TrainedParameters.gather`.
 Patches the model's other trainable parameters with a hook, until their first gradient or the end of training.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 from weakref import finalize

@@ -10,8 +10,6 @@ Lean calls ``encode``, ``reduce`` and ``encode_steps`` on a background thread, a
 error feedback if asked, and adds a decoded message to the tensors that need it.
 """
 
-from __future__ import annotations
-
 import os
 import warnings
 from collections.abc import Sequence

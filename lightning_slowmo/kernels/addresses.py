@@ -1,7 +1,5 @@
 """Which tensors the compiled loops may access through their addresses, and those addresses."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The messages of any compressor in plain torch: the interface, the reference, and what a GPU runs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

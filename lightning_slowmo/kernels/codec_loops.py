@@ -5,8 +5,6 @@ Tensors are passed by their addresses, with their ``lengths``. A *row* is the pa
 Only sums may be reordered, because decoding must give the bits of the plain kernels.
 """
 
-from __future__ import annotations
-
 import numpy as np
 from numpy import float32, int32, ndarray, uint32
 

@@ -1,7 +1,5 @@
 """The kernels for float32 on a CPU, which pass over memory once. Importing this module loads numba and compiles."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import TypeGuard

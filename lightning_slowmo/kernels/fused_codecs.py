@@ -1,7 +1,5 @@
 """QSGD, the sign and top-k for float32 on a CPU. A message is decoded straight into the tensors that it is added to."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Sequence
 from functools import cached_property

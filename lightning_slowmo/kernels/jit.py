@@ -3,8 +3,6 @@
 Inner loops count from 0 over pointers or slices, since numba vectorizes no index that may be negative.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

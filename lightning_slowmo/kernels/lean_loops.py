@@ -8,8 +8,6 @@ Only sums may be reordered. Decoding has no fast-math and so no fused multiply-a
 bits of the plain kernels.
 """
 
-from __future__ import annotations
-
 import numpy as np
 from numpy import float32, int32, ndarray, uint32
 

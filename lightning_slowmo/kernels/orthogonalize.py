@@ -1,7 +1,5 @@
 """Orthogonalization of matrices, as in Muon: U S V^T becomes U V^T, up to a scale."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The blocks that a worker reduces, and the batches in which the plain kernels take them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import groupby, pairwise
 from typing import NamedTuple

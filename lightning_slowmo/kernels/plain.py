@@ -1,7 +1,5 @@
 """The kernels in plain torch. They are the interface and the reference, and they are what a GPU runs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -233,7 +231,6 @@ def _reduce_batch(batch: Batch, deltas: Tensor, mean: Tensor, rule: RowRule) -> 
     steps, all_norms = [], []
     for runs in batch.stacks:
         rows = [deltas[:, run.elements].unflatten(1, (-1, run.width)) for run in runs]
-        # With dim=-1, torch 2.10's meta kernel keeps a dimension of size 1.
         all_norms.append(norms := joined([torch.linalg.vector_norm(x, dim=2) for x in rows], 1))
         if (width := max(run.width for run in runs)) == 1:
             steps.append(mean[runs[0].elements])

@@ -6,8 +6,6 @@ its weight. ``shares`` are these weights, with a mean of 1, or empty if they are
 several matrices at once; ``heights`` then has the number of rows of each.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """Detects gradient accumulation without ``no_sync``, under which the quantized all-reduce rounds a sum repeatedly."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterable
 from functools import partial

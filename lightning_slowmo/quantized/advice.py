@@ -1,7 +1,5 @@
 """Warns at the start of training where the quantized all-reduce would save few bytes, or may cost loss."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from lightning_utilities.core.rank_zero import rank_zero_warn

@@ -1,7 +1,5 @@
 """The collectives of one piece of a bucket: a quantized reduce-scatter and all-gather, within and between nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import Protocol

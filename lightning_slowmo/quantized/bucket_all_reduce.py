@@ -1,7 +1,5 @@
 """Launches the quantized all-reduce of each bucket of gradients, beside the backward pass of DDP or of FSDP2."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from functools import partial

@@ -1,12 +1,10 @@
 """The quantized all-reduce as a communication hook of DistributedDataParallel."""
 
-from __future__ import annotations
-
 import inspect
 import weakref
 from collections.abc import Hashable
 from traceback import walk_stack
-from typing import Any
+from typing import Any, override
 
 import torch
 import torch.distributed as dist
@@ -14,7 +12,6 @@ from torch import Tensor
 from torch.futures import Future
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
-from typing_extensions import override
 
 from lightning_slowmo.quantized.accumulation import AccumulationWatch
 from lightning_slowmo.quantized.advice import warn_if_mostly_vectors

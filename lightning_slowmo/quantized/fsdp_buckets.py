@@ -1,7 +1,5 @@
 """Groups the gradient shards of an FSDP2 model into buckets, and all-reduces each between the workers."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Container, Hashable, Iterable, Sequence
 from dataclasses import dataclass, field, replace

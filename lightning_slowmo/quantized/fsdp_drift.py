@@ -4,8 +4,6 @@ The rule looks at the steps since the previous comparison, so it is as sharp lat
 diverged if its distance from worker 0's has grown by more than rounding explains, plus a tenth of how far it has moved.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import IntEnum
 from typing import Any, NamedTuple

@@ -9,15 +9,13 @@ frozen weights cause one ``DivergenceWarning``. In bfloat16, the allowance for r
 pass, as SAM does, may differ.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cache
 from itertools import count
 from math import inf
-from typing import Any
+from typing import Any, override
 from weakref import WeakKeyDictionary, WeakMethod, WeakValueDictionary
 
 import torch
@@ -30,7 +28,6 @@ from torch.nn import Module
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.hooks import RemovableHandle
-from typing_extensions import override
 
 from lightning_slowmo.communication.equal_tensors import DivergenceWarning
 from lightning_slowmo.communication.process_groups import SyncError

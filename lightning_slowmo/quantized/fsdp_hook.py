@@ -5,15 +5,13 @@ FSDP2 calls these hooks after its reduce-scatter, with accumulated and unpadded 
 reason, its all-reduce on a mesh with replicas is replaced by one that sends nothing.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import copy
 from enum import IntEnum
 from functools import partial
-from typing import Any
+from typing import Any, override
 from weakref import WeakKeyDictionary, WeakMethod, WeakSet, ref
 
 import torch
@@ -24,7 +22,6 @@ from torch.autograd import Variable
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
 from torch.nn import Module
-from typing_extensions import override
 
 from lightning_slowmo.checks import check
 from lightning_slowmo.communication.layout import local_shard

@@ -5,12 +5,10 @@ the Trainer, and otherwise for up to half of the process group's timeout. They t
 in the first step instead.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from secrets import randbits
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
@@ -36,8 +34,6 @@ from lightning_slowmo.quantized.model_mesh import (
 )
 from lightning_slowmo.quantized.settings import QuantizedSettings
 from lightning_slowmo.runtime.model_tensors import shared_tensors
-
-T = TypeVar("T")
 
 SHORT_WAIT = 20.0
 """The seconds after which a process assumes that the others may never arrive where it waits."""
@@ -102,13 +98,13 @@ class Replicas:
         differed |= self._broadcast(self.across, parameters)
         return bool(self.maximum([differed])[0])
 
-    def of_first_worker(self, value: T) -> T:
+    def of_first_worker[T](self, value: T) -> T:
         """Collective: return the object of the process that has this process's shards in worker 0."""
         message, group = [value], self._control[1].group
         dist.broadcast_object_list(message, dist.get_global_rank(group, 0), group)
         return message[0]
 
-    def gather(self, value: T) -> list[T]:
+    def gather[T](self, value: T) -> list[T]:
         """Collective: return a small object of each process."""
         values = [value]
         for peers in self._control:

@@ -4,8 +4,6 @@ On a GPU, the work is queued on streams of high priority, and the host never wai
 multiples of 16 bytes, which NCCL copies fastest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress

@@ -4,8 +4,6 @@ A model is sharded in one of two ways. Over torch's two-dimensional mesh, FSDP2 
 all-reduce is replaced. Over the mesh of one worker, FSDP2 has no all-reduce, and the caller names the workers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 
@@ -104,13 +102,7 @@ def find_ranks(model: nn.Module, mesh: DeviceMesh | None) -> Tensor:
 
 def check_custom_all_reduce(modules: Iterable[Any]) -> None:
     """Raise a ValueError unless FSDP2 lets the all-reduce of these modules be replaced."""
-    within_nodes = "shard over one node's part of the mesh, and call register_quantized_fsdp_hook(model, mesh)"
     for module in modules:
-        if not hasattr(module, "set_custom_all_reduce"):
-            raise ValueError(
-                f"torch {torch.__version__} lacks FSDPModule.set_custom_all_reduce, which a model on a mesh with "
-                f"replicas needs: upgrade torch, or {within_nodes}."
-            )
         if len(fsdp_groups(module)) > 1:
             raise ValueError(
                 f"FSDP2 cannot replace the all-reduce of {type(module).__name__}, whose shard_placement_fn returns "

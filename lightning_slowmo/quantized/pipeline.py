@@ -1,7 +1,5 @@
 """Overlaps a hook's exchanges within a node with those between nodes, on two streams of a GPU."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from functools import cache

@@ -6,8 +6,6 @@ So 4 bits are for a list of optimizers that scale each element, and every other 
 Two bits are taken only at the user's wish, and have no error feedback.
 """
 
-from __future__ import annotations
-
 import gc
 import re
 import secrets

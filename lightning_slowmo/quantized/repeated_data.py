@@ -4,8 +4,6 @@
 A loader that splits its data by that mesh therefore repeats them on every node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import fields, is_dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """How the hooks of DDP and of FSDP2 get their precision, what they save, and how they resume."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 from typing import Any

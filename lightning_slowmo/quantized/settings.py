@@ -1,7 +1,5 @@
 """The settings of the quantized all-reduce, which its hooks share with its simulation."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from lightning_slowmo.checks import check, check_integer

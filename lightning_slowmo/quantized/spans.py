@@ -1,7 +1,5 @@
 """Divides a gradient into the spans that are sent in tiles, in groups and exactly, and a bucket's spans into pieces."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from torch import Tensor

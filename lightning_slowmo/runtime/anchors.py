@@ -4,8 +4,6 @@ A parameter's slow state has them under ``anchor``, and the optimizer's state un
 ``mean`` keeps the float32 digits of an average until its outer step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The part of an outer loop that drives its base algorithm, such as gossip, which takes the steps of lines 3 to 5."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

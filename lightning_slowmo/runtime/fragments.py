@@ -1,7 +1,5 @@
 """The fragment schedule of an outer loop: how many there are, which rows each has, and whose turn it is."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import reduce
 from operator import or_

@@ -1,7 +1,5 @@
 """What the runtimes of gossip have in common: a sync is a round with a few peers, which needs no other worker."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import numpy as np

@@ -1,7 +1,5 @@
 """What a sync does with the inner optimizer's state: it resets, keeps or averages it."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Collection, Sequence
 from typing import Any, Literal, get_args
@@ -104,7 +102,7 @@ def _average_packed(workers: Workers, tensors: Sequence[Tensor], required: bool)
 def initial_state(optimizer: Optimizer, parameters: Sequence[Tensor] | None = None) -> dict[Tensor, dict[str, Any]]:
     """Return an optimizer's state before its first step, for some of its parameters or by default for all.
 
-    That is empty, except for Adagrad: in torch 2.10 it creates its state only in its constructor.
+    That is empty, except for Adagrad, which creates its state in its constructor.
     """
     if not isinstance(optimizer, torch.optim.Adagrad):
         return {}

@@ -1,7 +1,5 @@
 """The tensors of a model that DDP would keep equal, those that it is set to ignore, and the embedding tables."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 from torch.nn import Embedding, EmbeddingBag, Module

@@ -1,7 +1,5 @@
 """Shards an outer loop over the processes of a node: each syncs its own parameters, and keeps only their slow state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from itertools import permutations

@@ -1,7 +1,5 @@
 """Where a runtime keeps tensors between their uses: with ``offload_slow_state="cpu"``, in host memory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

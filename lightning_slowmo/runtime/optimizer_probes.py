@@ -1,7 +1,5 @@
 """Detects optimizer behaviour by running steps on tiny parameters, so that third-party optimizers work, too."""
 
-from __future__ import annotations
-
 import warnings
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterator

@@ -9,8 +9,6 @@ The outer step is deferred to the start of the next training batch. Until then t
 which matches the batch-norm statistics, and which validation and checkpoints see.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial

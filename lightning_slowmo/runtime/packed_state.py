@@ -4,12 +4,10 @@ torchao's 8-bit moments are an example. They lack ``clone()`` and most arithmeti
 shares their memory. Their values are therefore reached with ``copy_()`` alone, and copies through their inner tensors.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -18,8 +16,6 @@ from torch.utils._pytree import tree_leaves
 
 from lightning_slowmo.communication.buckets import precise
 from lightning_slowmo.communication.layout import local_shard
-
-T = TypeVar("T")
 
 
 def is_packed(value: Any) -> bool:
@@ -52,7 +48,7 @@ def is_editable(t: Tensor) -> bool:
     try:
         with editing([copied(t)]):
             return True
-    except (NotImplementedError, TypeError):  # torch raises the latter if __torch_dispatch__ declines
+    except NotImplementedError, TypeError:  # torch raises the latter if __torch_dispatch__ declines
         return False
 
 
@@ -67,6 +63,6 @@ def copied(t: Tensor, device: torch.device | str | None = None) -> Tensor:
     return type(packed).__tensor_unflatten__(copies, context, t.shape, t.stride())
 
 
-def deep_copied(state: T) -> T:
+def deep_copied[T](state: T) -> T:
     """Return a ``deepcopy`` of a nested state that may contain packed tensors."""
     return deepcopy(state, {id(leaf): copied(leaf) for leaf in tree_leaves(state) if is_packed(leaf)})

@@ -1,7 +1,5 @@
 """The messages of gossip: copies of buckets that go to a few peers, in vectors that are reused from round to round."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 

@@ -1,7 +1,5 @@
 """The record of a sync whose outer step has not been applied yet."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from itertools import zip_longest

@@ -1,7 +1,5 @@
 """Tells from an optimizer's learning rates, step by step, whether they are rising. No scheduler needs to be known."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from itertools import zip_longest

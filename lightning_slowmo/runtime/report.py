@@ -1,7 +1,5 @@
 """Metrics of syncs: communication volume, time, and the drift between workers."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import reduce
 from math import dist, hypot

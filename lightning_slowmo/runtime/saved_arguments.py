@@ -1,14 +1,10 @@
 """Lets a constructor take the keys of LightningCLI's files, which the parser looks up in its signature."""
 
-from __future__ import annotations
-
 import argparse
 import functools
 import inspect
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
-
-Class = TypeVar("Class", bound=type)
+from typing import Any
 
 RETIRED_KEYS = {
     "as_far": "match_row_norms",
@@ -34,7 +30,7 @@ def with_keywords(constructor: Callable[..., None], types: Mapping[str, Any]) ->
     return constructor
 
 
-def reading_retired_keys(*keys: str) -> Callable[[Class], Class]:
+def reading_retired_keys[Class: type](*keys: str) -> Callable[[Class], Class]:
     """Return a decorator by which a class takes some of the :data:`RETIRED_KEYS`."""
 
     def decorate(cls: Any) -> Any:

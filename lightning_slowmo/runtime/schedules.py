@@ -1,7 +1,5 @@
 """Schedules for the sync interval ``sync_every``, and for the outer momentum."""
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping
@@ -22,7 +20,7 @@ def steps_to_values(name: str, given: Any, example: str) -> dict[int, Any]:
     try:
         pairs = given.items() if isinstance(given, Mapping) else given
         points = Points(sorted((step, value) for step, value in pairs))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         points = Points()
     if not points:
         raise ValueError(f"{name} must be a mapping such as {example}, got {given!r}.")

@@ -1,20 +1,16 @@
 """An algorithm's settings as the plain data that checkpoints store, and the settings with which a run resumes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from copy import copy
 from dataclasses import fields, is_dataclass, replace
 from importlib import import_module
 from numbers import Integral, Real
-from typing import Any, TypeVar
+from typing import Any
 
 from lightning_utilities.core.rank_zero import rank_zero_info, rank_zero_warn
 
 from lightning_slowmo.runtime.base import Algorithm
-
-Configuration = TypeVar("Configuration", bound=Algorithm)
 
 DERIVED = "made"
 """The attribute of a setting that was given as None, and that its configuration has derived from the others."""
@@ -23,18 +19,20 @@ MODULES = "lightning_slowmo", "lightning_slowmo.runtime.schedules", "lightning_s
 """The modules whose dataclasses a checkpoint may name."""
 
 
-def as_preset(algorithm: Configuration, name: str) -> Configuration:
+def as_preset[Configuration: Algorithm](algorithm: Configuration, name: str) -> Configuration:
     """Return a copy of a configuration that remembers the name by which the user has asked for it."""
     return _marked(algorithm, name, ())
 
 
-def overridden(algorithm: Configuration, keywords: Mapping[str, Any]) -> Configuration:
+def overridden[Configuration: Algorithm](algorithm: Configuration, keywords: Mapping[str, Any]) -> Configuration:
     """Return a configuration with the settings that the user has passed beside it. A resume does not change those."""
     changed = replace(algorithm, **keywords) if keywords else algorithm  # type: ignore[type-var]
     return _marked(changed, algorithm._preset, {*algorithm._keywords, *keywords}) if algorithm._preset else changed
 
 
-def _marked(algorithm: Configuration, preset: str | None, keywords: Iterable[str]) -> Configuration:
+def _marked[Configuration: Algorithm](
+    algorithm: Configuration, preset: str | None, keywords: Iterable[str]
+) -> Configuration:
     marked = copy(algorithm)
     vars(marked).update(_preset=preset, _keywords=tuple(sorted(keywords)))
     return marked
@@ -94,7 +92,9 @@ def _class_named(name: str) -> Any:
     raise ValueError(f"{name} is not a class of this package")
 
 
-def resumed(given: Configuration, saved: Mapping[str, Any] | None, report: bool = True) -> Configuration:
+def resumed[Configuration: Algorithm](
+    given: Configuration, saved: Mapping[str, Any] | None, report: bool = True
+) -> Configuration:
     """Return the configuration with which a run resumes.
 
     A preset that is given by name takes the saved settings, except those that were passed beside the name. Anything
@@ -136,7 +136,7 @@ def _with_values(given: Any, values: Mapping[str, Any]) -> Any:
             is_same = name in own and values[name] == own[name]
             arguments[name] = getattr(given, name) if is_same else rebuilt(values[name])
         return kind(**arguments)
-    except (TypeError, ValueError):  # the warning then lists the differences
+    except TypeError, ValueError:  # the warning then lists the differences
         return given
 
 

@@ -1,7 +1,5 @@
 """The names under which state is saved. They stay the same when a module is compiled or recomputes its activations."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 

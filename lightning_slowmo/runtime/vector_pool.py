@@ -1,7 +1,5 @@
 """Vectors that later syncs reuse: a CPU pays a page fault for every 4 kB of a new tensor."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 

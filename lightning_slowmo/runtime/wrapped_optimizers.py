@@ -1,7 +1,5 @@
 """Finds the optimizers that a wrapper or a container holds, and recognizes other libraries' optimizers by name."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import FrameType

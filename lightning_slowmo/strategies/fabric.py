@@ -4,10 +4,8 @@ Patches a DDP wrapper's flags for syncs of gradients and buffers, and for a stat
 lives. That turns off its own communication between workers.
 """
 
-from __future__ import annotations
-
 import atexit
-from typing import Any
+from typing import Any, override
 
 import torch
 import torch.distributed as dist
@@ -18,7 +16,6 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
-from typing_extensions import override
 
 from lightning_slowmo.checkpoints import checkpoint as checkpoints
 from lightning_slowmo.checkpoints import worker_files
@@ -85,6 +82,7 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
         self._models: list[Module] = []
         self._optimizers: list[Optimizer] = []
 
+    @override
     def __getstate__(self) -> dict[str, Any]:
         """Omit the state of training: Fabric's wrapper refers to its strategy, and so do its pickles and copies."""
         connections = dict.fromkeys(("engine", "_workers", "_processes", "_watch", "_evaluations"))

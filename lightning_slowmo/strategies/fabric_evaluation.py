@@ -4,8 +4,6 @@ Fabric has no hook for an evaluation or for the end of training. An evaluation s
 gradients, or in evaluation mode, that does not recur with the steps as a teacher's or a generator's does.
 """
 
-from __future__ import annotations
-
 import warnings
 
 import torch

@@ -12,8 +12,6 @@ It removes Accelerate's mark from a model that was prepared for an evaluation, s
 the model in DDP.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Callable
@@ -22,13 +20,12 @@ from functools import partial, wraps
 from inspect import signature
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, override
 
 import torch.distributed as dist
 import wrapt
 from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch.distributed.tensor import DTensor
-from typing_extensions import override
 
 from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.checkpoints.checkpoint_io import StreamingCheckpointIO

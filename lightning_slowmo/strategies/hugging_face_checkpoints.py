@@ -1,7 +1,5 @@
 """Adds the slow state and the per-worker state to the checkpoint folders of transformers' Trainer."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager

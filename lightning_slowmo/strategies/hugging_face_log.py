@@ -1,7 +1,5 @@
 """What ``SlowMoCallback`` tells the user about its syncs: metrics in the Trainer's logs, and a closing line."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The options that every training loop takes, and the few that a loop refuses."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 from datetime import timedelta
 from typing import Any, Literal

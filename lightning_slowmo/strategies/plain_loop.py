@@ -7,8 +7,6 @@ Patches these during training:
 * ``__reduce_ex__`` of a model's forward hooks, so that pickles and copies of the model omit our hook.
 """
 
-from __future__ import annotations
-
 import os
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -7,18 +7,15 @@ Before its forward and its backward pass, a ``fully_shard`` module gathers the s
 and afterwards it sends them the gradients. Owners keep and step their shards in full precision.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, override
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.nn import Module
-from typing_extensions import override
 
 from lightning_slowmo.checks import check_integer
 from lightning_slowmo.communication.buckets import on_device

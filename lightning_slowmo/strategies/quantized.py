@@ -1,10 +1,8 @@
 """``strategy="quantized"``: the DDPStrategy of the Trainer and of Fabric, with the quantized all-reduce as its hook."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, ClassVar, Protocol, cast
+from typing import Any, ClassVar, Protocol, cast, override
 
 import lightning.fabric.strategies
 import lightning.pytorch
@@ -13,7 +11,6 @@ from torch import Tensor
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
-from typing_extensions import override
 
 from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.checkpoints.checkpoint_io import StreamsCheckpoints

@@ -1,13 +1,11 @@
 """``strategy="quantized_fsdp"``: FSDP2 within each node, and the quantized all-reduce between the nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, override
 from weakref import finalize
 
 import lightning.fabric.strategies
@@ -17,7 +15,6 @@ from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 from torch.nn import Module
-from typing_extensions import override
 
 from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.checkpoints.checkpoint_io import StreamsCheckpoints, weights_only_by_default

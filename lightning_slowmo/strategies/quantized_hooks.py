@@ -4,8 +4,6 @@ Patches a DDP wrapper's ``bucket_bytes_cap`` for good, since ``torch.compile`` w
 buckets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 
 from torch.distributed.device_mesh import DeviceMesh

@@ -3,8 +3,6 @@
 A name's class is imported when the name is used, because this module may run while that class imports Lightning.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import product
 from pkgutil import resolve_name

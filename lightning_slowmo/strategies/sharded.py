@@ -8,14 +8,12 @@ On import it allows ``torch.load`` to read torch's ``_StridedShard``, which the 
 contain up to format 7.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, override
 
 import lightning.pytorch
 import torch
@@ -25,9 +23,7 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.strategies import ModelParallelStrategy
 from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch import Tensor
-from torch.distributed.tensor import placement_types
 from torch.nn.utils import get_total_norm
-from typing_extensions import override
 
 from lightning_slowmo.checkpoints import checkpoint as checkpoints
 from lightning_slowmo.checkpoints.checkpoint_io import inner_plugin
@@ -53,10 +49,6 @@ from lightning_slowmo.strategies.lightning.command_line import naming_options
 from lightning_slowmo.strategies.lightning.lightning_patches import Patches
 from lightning_slowmo.strategies.options import as_timeout, take_arguments
 from lightning_slowmo.strategies.qsdp import QSDP
-
-# Per-worker files of FSDP2 over tensor parallelism contain this placement, which torch 2.10 does not allow to load.
-if hasattr(placement_types, "_StridedShard"):
-    torch.serialization.add_safe_globals([placement_types._StridedShard])
 
 
 def for_shards(algorithm: Algorithm | str) -> Algorithm:

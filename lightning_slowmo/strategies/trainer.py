@@ -3,19 +3,16 @@
 Patches the results of a spawning launcher, so that ``strategy.report`` reaches the main process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
-from typing import Any, ClassVar, Literal, cast
+from typing import Any, ClassVar, Literal, cast, override
 
 import lightning.pytorch
 import torch
 from lightning.pytorch import Trainer, strategies
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
-from typing_extensions import override
 
 from lightning_slowmo.communication.equal_tensors import broadcast_if_different
 from lightning_slowmo.communication.node_split import split_over_node

@@ -1,7 +1,5 @@
 """Passes the config groups ``optimizer`` and ``schedule`` to modules that ask for them, and rejects unread settings."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator

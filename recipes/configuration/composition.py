@@ -1,7 +1,5 @@
 """Composes the configuration and the settings of a run that has not started."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from functools import cache

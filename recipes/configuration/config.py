@@ -208,7 +208,7 @@ def _parameters(target: str) -> tuple[dict[str, Any], bool]:
         return {}, True
     try:
         known = typing.get_type_hints(function)
-    except (NameError, TypeError):  # names imported only under TYPE_CHECKING
+    except NameError, TypeError:  # names imported only under TYPE_CHECKING
         known = {}
     named = {n: p for n, p in signature.parameters.items() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)}
     named = {n: p for n, p in named.items() if p.default is not SUPPRESS}  # a strategy names these for LightningCLI

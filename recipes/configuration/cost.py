@@ -6,8 +6,6 @@ one simulated row on one slow core, without start-up and validation, and ``image
 ``cifar10_scaled``.
 """
 
-from __future__ import annotations
-
 from dataclasses import MISSING, dataclass, fields
 from typing import Any, get_type_hints
 

@@ -4,8 +4,6 @@ A name counts by its end, so ``api_key`` and ``hf_token`` are credentials, and `
 ``password_file`` are none. Any other ``token`` or ``key`` needs a random value, unlike ``sort_key=length``.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable, Iterator, Mapping

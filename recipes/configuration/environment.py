@@ -9,8 +9,6 @@ Runs are compared by a salted hash of each value. A credential has none, so a ro
 Replaces OmegaConf's resolver ``oc.env`` for the duration of a call, to see which variables a value reads.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -14,8 +14,6 @@ of its path. :mod:`recipes.storage.data_files` finds the edits outside the sampl
 paths. Runs store their fingerprints, so what is hashed must not change.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import os
@@ -27,7 +25,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from recipes.configuration.settings import PLACES
 
@@ -53,8 +51,6 @@ OF_FOLDER = "folder:"
 
 DETAILS = "+"
 """Separates the hash of a sample from that of the other files, which 0.16 and slow file systems leave out."""
-
-Item = TypeVar("Item")
 
 
 class OutOfTimeError(Exception):
@@ -176,7 +172,7 @@ class Digest:
             yield from self._entries(subfolder)
 
 
-def spaced(items: Sequence[Item], most: int) -> Sequence[Item]:
+def spaced[Item](items: Sequence[Item], most: int) -> Sequence[Item]:
     """Return an evenly spaced sample of at most ``most`` items."""
     return items[:: math.ceil(len(items) / most) or 1]
 

@@ -1,7 +1,5 @@
 """Reads the names of output folders. ``pathlib`` would silently make a local folder ``s3:`` of a URL, or ``~``."""
 
-from __future__ import annotations
-
 import os
 import re
 from argparse import ArgumentTypeError

@@ -1,7 +1,5 @@
 """Gives a process that Hydra did not start what a project's code expects of a Hydra job."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

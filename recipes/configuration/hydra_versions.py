@@ -4,8 +4,6 @@ Patches the pickling of Hydra's partial functions, which checkpoints hold, and i
 list can name all users' classes.
 """
 
-from __future__ import annotations
-
 import copyreg
 import warnings
 from functools import partial

@@ -4,8 +4,6 @@ Hydra would merge the experiment's learning rate, which is meant for another opt
 lets an experiment's choice of the optimizer win over a strategy's.
 """
 
-from __future__ import annotations
-
 from copy import deepcopy
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Counts what a data module has found, refuses data that cannot be right, and compares them with a paper's."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

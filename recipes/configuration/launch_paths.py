@@ -1,7 +1,5 @@
 """Keeps relative paths relative to the folder in which the command was typed, also under ``hydra.job.chdir``."""
 
-from __future__ import annotations
-
 import os
 
 from hydra.conf import HydraConf

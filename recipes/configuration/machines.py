@@ -4,8 +4,6 @@ An experiment sets both as ``machines.workers`` and ``machines.batch``. If its d
 ``max_tokens`` of ``auto``, the global batch is divided equally among the processes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, MutableSequence
 from typing import Any
 

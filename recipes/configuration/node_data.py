@@ -1,7 +1,5 @@
 """Lets a job be queued whose data exist only on the compute nodes: ``check_data=in_job``."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Helpers for Hydra's override grammar, which accepts few characters in an unquoted value."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Lists how a run deviates from its paper's settings and data. Reports show a paper's figure only if it does not."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cache

@@ -14,8 +14,6 @@ The project's parts are treated as follows:
   that also shards by rank cannot be simulated.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Collection
 from typing import Any

@@ -3,8 +3,6 @@
 Hydra merges an experiment's settings into whichever strategy is selected, also into one that does not have them.
 """
 
-from __future__ import annotations
-
 import warnings
 from copy import deepcopy
 from typing import Any

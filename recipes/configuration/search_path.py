@@ -3,8 +3,6 @@
 A project's own ``train.yaml`` wins too. It is read with the groups and keys that only the recipes need added to it.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The settings of a run: the values of its configuration that affect its result, and how two runs differ in them."""
 
-from __future__ import annotations
-
 from argparse import SUPPRESS
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Trains an experiment with all its workers in one process, on one device: ``trainer=simulated``."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 from omegaconf import DictConfig, OmegaConf

@@ -7,8 +7,6 @@ so a misspelt key remains an error.
 Patches Hydra's ``compose_config``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial

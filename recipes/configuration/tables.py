@@ -1,7 +1,5 @@
 """The tables of ``conf/table``, and their rows."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -4,8 +4,6 @@ Hydra calls whatever a ``_target_`` names, and OmegaConf whatever resolver an in
 names, each for one place in the configuration, and it also limits the arguments through which these reach other code.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any

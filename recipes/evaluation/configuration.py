@@ -1,7 +1,5 @@
 """Composes the configuration of an evaluation from a run's folder and the user's overrides."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Sequence
 from pathlib import Path

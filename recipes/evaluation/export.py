@@ -1,7 +1,5 @@
 """Writes a trained network as a folder for other programs, and prints the code that opens it."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

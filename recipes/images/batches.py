@@ -3,8 +3,6 @@
 torchvision's v2 transforms draw one random crop per batch; the transform here draws one per image.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ Small networks are launch-bound: the GPU runs their kernels faster than Python a
 launches the same kernels, so they are captured once and replayed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -92,7 +90,7 @@ class Capture:
             with torch.enable_grad(), torch.autocast(DEVICE, dtype=dtype, enabled=enabled, cache_enabled=False):
                 loss = objective(self._images, self._labels)
             found = torch.autograd.grad(loss, self._parameters)
-            return loss.detach(), tuple(map(_laid_out, found, self._parameters))
+            return loss.detach(), tuple(map(_laid_out, found, self._parameters, strict=True))
 
         self._swap()
         side_stream, main_stream = torch.cuda.Stream(images.device), torch.cuda.current_stream(images.device)

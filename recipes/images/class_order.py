@@ -1,7 +1,5 @@
 """Finds the classes that the indices in a list of labels stand for. ImageNet alone has two common orders."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial

@@ -3,8 +3,6 @@
 They call torchvision's kernels directly: on small images, the transforms' dispatch takes longer than the arithmetic.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Data modules for small images in memory (digits, MNIST, CIFAR-10) and for folders of image files (ImageNet)."""
 
-from __future__ import annotations
-
 import math
 from abc import abstractmethod
 from collections.abc import Callable, Sequence

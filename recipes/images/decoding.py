@@ -1,7 +1,5 @@
 """Decode image files to 8-bit RGB, scaling greyscale images of a higher bit depth."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import IO

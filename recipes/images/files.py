@@ -3,8 +3,6 @@
 A data set that is read into memory is cached as one file of tensors, which all workers of a machine memory-map.
 """
 
-from __future__ import annotations
-
 import pickle
 import tarfile
 import tempfile
@@ -13,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path, PurePath
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 from lightning.fabric.utilities.rank_zero import rank_zero_warn
@@ -57,8 +55,6 @@ TINY_IMAGENET = (
     "done < val_annotations.txt; rmdir images` sorts them. With that file, data=imagenet reads them as they are."
 )
 
-Content = TypeVar("Content")
-
 
 class Found(NamedTuple):
     """An image file: the lower-case name of its split folder, its class, and its path."""
@@ -68,7 +64,7 @@ class Found(NamedTuple):
     name: str
 
 
-def images_among(
+def images_among[Content](
     files: Iterable[tuple[str, Content]], names: Iterable[str], union: bool = False
 ) -> Iterator[tuple[Found, Content]]:
     """Yield the files that :func:`images_by_class` selects.

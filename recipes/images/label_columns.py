@@ -1,7 +1,5 @@
 """Finds the columns of labels and of predictions by the titles in a list's header."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from functools import lru_cache

@@ -15,8 +15,6 @@ spaces. A header selects the column of labels by a title such as ``label`` or ``
 line that cannot be read, or has two classes, is refused by its number.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 

@@ -4,8 +4,6 @@ A line is split by the ``csv`` module if the list has a separator or quotes. Oth
 within the names of known classes and images.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence

@@ -5,8 +5,6 @@ its purpose, and a single one serves for both. Greyscale images of more than 8 b
 data use, which ``imagenet`` infers from 64 training images. An image that this scale would clip is refused.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

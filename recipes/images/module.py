@@ -1,7 +1,5 @@
 """A LightningModule that trains any network to classify images."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Networks that torchvision does not have, or initializes differently."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any

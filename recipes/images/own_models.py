@@ -1,7 +1,5 @@
 """Evaluates the models that gossiping workers have themselves, which the papers on gossip report."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import lightning as L

@@ -3,8 +3,6 @@
 On images of 64 x 64 pixels, opening a file and calling the transforms take far longer than the arithmetic.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cache
 

@@ -1,7 +1,5 @@
 """Runs a function in worker processes on this node, under torch's elastic agent."""
 
-from __future__ import annotations
-
 import multiprocessing
 import tempfile
 import time

@@ -1,7 +1,5 @@
 """Checks the runs of a table, a search or a sweep once, before the first of them starts."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import nullcontext

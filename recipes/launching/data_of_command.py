@@ -1,7 +1,5 @@
 """Compares the data of a table's command with those of the run in a folder, at little cost for many runs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path

@@ -3,8 +3,6 @@
 Patches Hydra's ``multirun``, to end a failed search, or a refusal by sbatch, with a sentence.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

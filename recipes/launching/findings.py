@@ -5,8 +5,6 @@ machines or be refused by SLURM. Every other finding is part of one warning, and
 own. ``launcher.py`` has the checks of the launcher.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any

@@ -1,9 +1,7 @@
 """Keeps the current folder behind the installed packages in the processes that a launcher starts.
 
-``python -m`` puts it first, where a stranger's ``joblib.py`` would run. Python 3.10 has no option against that.
+``python -m`` puts it first, where a stranger's ``joblib.py`` would run.
 """
-
-from __future__ import annotations
 
 import os
 import sys
@@ -14,7 +12,7 @@ from recipes.configuration.search_path import CONF
 SAFE_PATH = {"PYTHONSAFEPATH": "lightning-slowmo"}
 """The variable for the Python that one of Hydra's launchers starts. Its value tells it from the user's own."""
 
-PYTHON = (sys.executable, "-P") if sys.version_info >= (3, 11) else (sys.executable,)
+PYTHON = sys.executable, "-P"
 """The start of a command with which the recipes start a Python themselves."""
 
 

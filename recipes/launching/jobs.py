@@ -1,7 +1,5 @@
 """One run of a table: its command line, and whether it has finished or can resume."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace

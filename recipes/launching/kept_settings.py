@@ -4,8 +4,6 @@ The earlier run is the one in the same folder, the one that saved ``ckpt_path``,
 user's own changes still apply: overrides that are typed differently, the files of ``--config-dir``, and variables.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Finds the one launcher that serves all jobs of a sweep. Hydra selects its own before it has read the swept files."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -4,8 +4,6 @@ Of more than 32 jobs, a sample is checked, which has every combination of swept 
 paths. Three values stand for a search's ``interval()`` or ``range()``.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Finds the mistakes in a run's configuration before it waits in a queue."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import warnings

@@ -1,7 +1,5 @@
 """What sbatch accepts: one request for each resource, options of one line, and job arrays up to the cluster's size."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess
@@ -69,7 +67,7 @@ def largest_array() -> int | None:
     """Return the most jobs that the cluster takes in one submission; None if scontrol does not report it."""
     try:
         done = subprocess.run(["scontrol", "show", "config"], capture_output=True, text=True, timeout=TIMEOUT)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return None
     limits = re.findall(r"\b(?:MaxArraySize|max_array_tasks) *= *(\d+)", done.stdout)
     return max(1, min(map(int, limits))) if limits else None  # 0 disables arrays, and a single job needs none

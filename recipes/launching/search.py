@@ -1,7 +1,5 @@
 """Sets up a hyperparameter search from the recipe's ``metric`` and ``mode``."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

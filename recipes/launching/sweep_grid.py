@@ -1,7 +1,5 @@
 """Lists the values that a sweep gives each key, as Hydra's sweepers will, and selects the combinations to check."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Collection, Mapping

@@ -5,8 +5,6 @@
 Patches the class of Hydra's log handler, to keep logs on a mount that cannot append.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import re

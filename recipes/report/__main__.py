@@ -1,7 +1,5 @@
 """``slowmo-report``: writes tables and plots of finished runs."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

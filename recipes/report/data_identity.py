@@ -8,8 +8,6 @@ Some runs have no fingerprint. Their data count as the same if the last componen
 recorded sizes agree, with a remark if the paths differ.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Keeps the names that users choose from being read as markup, as formulas or as paths."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

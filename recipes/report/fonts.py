@@ -3,8 +3,6 @@
 Without such a font, PNG and PDF show code points such as ``<4E2D>``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import cache
 from pathlib import Path
@@ -34,7 +32,7 @@ def fallbacks(characters: frozenset[str]) -> tuple[tuple[str, ...], frozenset[st
                 font_manager.fontManager.addfont(path)
                 families.append(font.family_name)
                 characters -= found
-        except (OSError, RuntimeError):  # a damaged font, or one of bitmaps
+        except OSError, RuntimeError:  # a damaged font, or one of bitmaps
             continue
     return tuple(families), characters
 

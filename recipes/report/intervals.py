@@ -1,7 +1,5 @@
 """Means and paired differences with 95 % confidence intervals from Student's t."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Mapping, Sequence

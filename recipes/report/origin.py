@@ -1,7 +1,5 @@
 """Reads what Hydra has saved beside a run about the command that started it."""
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import dataclass

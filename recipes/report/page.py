@@ -1,7 +1,5 @@
 """The report as one self-contained HTML page, without scripts, in the reader's light or dark colour scheme."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from html import escape
 from itertools import zip_longest

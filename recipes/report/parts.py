@@ -1,7 +1,5 @@
 """How a report identifies, names and repeats a run that has resumed with other settings."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shlex

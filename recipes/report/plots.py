@@ -1,7 +1,5 @@
 """Plots of a problem's metric against steps, megabytes sent, seconds and swept hyperparameters, and of its rates."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

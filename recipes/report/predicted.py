@@ -1,7 +1,5 @@
 """Estimated step times on a given link, for simulated runs, whose measured times include no network."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cache, partial
 from typing import Literal

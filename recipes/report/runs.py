@@ -1,7 +1,5 @@
 """Find finished runs, and group runs that differ only in their seed."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -5,8 +5,6 @@ over each searched setting, the five best curves, and at most the eight best lin
 on the page, collapsed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 A diverged row, or one far worse than the others, is marked at the edge.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise
 from math import isfinite, log

@@ -1,7 +1,5 @@
 """Checks the inner values of a record, so that one damaged run cannot end the report of the others."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import UnionType
 from typing import Any, Union, get_args, get_origin

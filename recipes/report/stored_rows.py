@@ -1,11 +1,9 @@
 """Turns a finished run into a result row: one flat line of JSON, from which the published tables are generated."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Iterable, Mapping
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -55,7 +53,7 @@ def row_of(record: Record) -> dict[str, Any]:
     tuned = paper._tuned(record.experiment, record.settings or {}) if record.paper else {}
     deviations = Group((Run(Path(), record, {}),)).departures
     of_paper = {} if deviations else record.paper or {}
-    finished = datetime.fromtimestamp(record.finished, timezone.utc) if record.finished else None
+    finished = datetime.fromtimestamp(record.finished, UTC) if record.finished else None
     arguments = [_without_folders(word) for word in repeatable([*record.options, *record.overrides])]
     columns = "model", "data", "parameters", "workers", "steps", "metric", "value", "mb_sent", "payload_mb", "seconds"
     return {

@@ -1,7 +1,5 @@
 """Tables of a problem's groups, and comparisons with the base algorithms and with the papers."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

@@ -1,7 +1,5 @@
 """The steps, bytes and estimated time that runs take until a metric reaches a target."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from math import isfinite
 

@@ -16,8 +16,6 @@ time limit; repeat the command to see each run's state, queue the failed ones ag
 other than the paper's, give --nodes and --processes. Further arguments are config overrides for slowmo-train.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re
@@ -298,7 +296,7 @@ def read_tuned(path: Path) -> dict[str, list[str]]:
     """
     try:
         return {name: [str(each) for each in choice["overrides"]] for name, choice in read_json(path).items()}
-    except (AttributeError, KeyError, TypeError):
+    except AttributeError, KeyError, TypeError:
         raise ValueError(f'{path} must have {{"overrides": [...]}} for each row, as slowmo-tune writes it.') from None
 
 

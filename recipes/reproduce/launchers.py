@@ -1,7 +1,5 @@
 """Launchers of a run: on this machine, on several nodes with torchrun, or through SLURM."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Checks that every option and override of ``slowmo-reproduce`` has an effect, and refuses the others by name."""
 
-from __future__ import annotations
-
 from argparse import ArgumentTypeError, Namespace
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """A process pool for simulated runs, which avoids starting Python for each run."""
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Starts the runs of a table that have not finished and are neither queued nor running."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The state of each run of a table, from its folder and from SLURM's queue."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 Patches the CSV logger's ``save``.
 """
 
-from __future__ import annotations
-
 import csv
 import errno
 import os

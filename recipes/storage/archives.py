@@ -1,7 +1,5 @@
 """Reads the files of a data set as it was downloaded: a folder, a git clone, or a tar or zip archive."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import lzma
@@ -36,7 +34,7 @@ def reading_archive(path: Path) -> Iterator[None]:
     """Replace the errors of a damaged archive by one that names the file."""
     try:
         yield
-    except (tarfile.ReadError, zipfile.BadZipFile, EOFError, lzma.LZMAError, zlib.error, gzip.BadGzipFile):
+    except tarfile.ReadError, zipfile.BadZipFile, EOFError, lzma.LZMAError, zlib.error, gzip.BadGzipFile:
         raise ValueError(
             f"{path} is neither a folder nor a tar or zip archive, or it is truncated. Copy or download it again; "
             "extract other kinds of archive first."

@@ -1,7 +1,5 @@
 """Cache files for preprocessed data, which the processes of a machine memory-map and share."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

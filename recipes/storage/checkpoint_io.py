@@ -3,8 +3,6 @@
 Patches the default checkpoint plugin, and ``save_checkpoint``, since no hook receives the path.
 """
 
-from __future__ import annotations
-
 import os
 import warnings
 from collections.abc import Callable

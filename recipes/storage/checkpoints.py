@@ -1,7 +1,5 @@
 """Reads and averages checkpoints, and names the file if one is damaged."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable, Sequence
 from functools import partial

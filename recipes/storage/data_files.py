@@ -14,8 +14,6 @@ A custom module may download, split or cache into its paths. :class:`Writes` not
 folder, and their kind then has a second signature without them.
 """
 
-from __future__ import annotations
-
 import glob
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Reads text, JSON and CSV files. All are UTF-8, and those with the suffix ``.gz`` are compressed with gzip."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

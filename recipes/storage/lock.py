@@ -1,7 +1,5 @@
 """Gives a folder to one process at a time. The operating system releases the lock however the process ends."""
 
-from __future__ import annotations
-
 import os
 import time
 import warnings

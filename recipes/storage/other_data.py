@@ -4,8 +4,6 @@ Settings keep only the last component of ``data.root`` and ``data.path``, so tha
 content decides, under the same path as under another. Data that cannot be read here count as the same.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import warnings
@@ -153,5 +151,5 @@ def _read(section: str, version: object) -> str | None:
     try:
         module = instantiated(DictConfig(data)) if is_built_in(data) else None  # a user's code is not run
         return data_identity(data, module)["data_fingerprint"]
-    except (OSError, ValueError, ImportError, HydraException):
+    except OSError, ValueError, ImportError, HydraException:
         return None

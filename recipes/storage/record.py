@@ -1,7 +1,5 @@
 """The record of a finished run: ``result.json`` in its folder."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

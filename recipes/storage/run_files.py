@@ -3,8 +3,6 @@
 The result is plain data, in which an interpolation such as ``${oc.env:KEY}`` is only text.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import stat

@@ -17,8 +17,6 @@ Data count as the same unless their content differs, under any path. A changed d
 :mod:`recipes.launching.kept_settings`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil
@@ -165,7 +163,7 @@ def saved_config(folder: Path) -> dict[str, Any] | None:
     for path in (folder / CONFIG, folder / HPARAMS):
         try:
             config = read_yaml(path)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             continue
         if isinstance(config, dict) and "run" in config:
             with reading(path):

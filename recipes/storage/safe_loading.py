@@ -4,8 +4,6 @@ The recipes rebuild a module from its configuration, so they need none of these 
 gets an inert placeholder for each forbidden name: nothing that the file names is imported or called.
 """
 
-from __future__ import annotations
-
 import pickle
 from pathlib import Path
 from typing import Any
@@ -49,7 +47,7 @@ def load_safely(path: Path, **options: Any) -> dict[str, Any]:
         with torch.serialization.safe_globals(placeholders):
             checkpoint = torch.load(path, weights_only=True, **options)
         affected = [key for key, value in checkpoint.items() if _has_placeholder(value, set())]
-    except (pickle.UnpicklingError, TypeError, AttributeError):
+    except pickle.UnpicklingError, TypeError, AttributeError:
         raise pickle.UnpicklingError(f"it contains {', '.join(names[:5]) or 'Python objects'}") from None
     if needed := [key for key in affected if key not in HYPERPARAMETERS]:
         raise pickle.UnpicklingError(f"its entry {needed[0]!r} contains Python objects")

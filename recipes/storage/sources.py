@@ -1,7 +1,5 @@
 """The public repositories that hold the data of this project's figures, and their layouts."""
 
-from __future__ import annotations
-
 from pathlib import Path, PurePosixPath
 
 from recipes.storage.archives import files_in

@@ -1,7 +1,5 @@
 """Keeps the trials of a search that is continued: each in its own folder, and their folders in Optuna's study."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from itertools import count

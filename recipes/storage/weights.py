@@ -1,7 +1,5 @@
 """Finds the checkpoints of a run and the run of a checkpoint."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from recipes.storage import checkpoints

@@ -5,8 +5,6 @@ processes of a machine share the memory-mapped tokens: one byte per token, or tw
 Learning ``byte_pair`` merges also takes memory for every distinct word.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A small GPT and its LightningModule, sharded with FSDP2 if the strategy has a device mesh."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Tokenizers: one token per character, or byte-level byte-pair encoding (BPE)."""
 
-from __future__ import annotations
-
 import re
 import sys
 from array import array

@@ -1,7 +1,5 @@
 """Copies a process's console output to the run's ``train.log``. Hydra only writes its own process's logging there."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -1,7 +1,5 @@
 """Recognizes a W&B id that several runs would share. Commands check this before they import torch."""
 
-from __future__ import annotations
-
 
 def shared_id_error(run_id: object) -> str | None:
     """Return the error for an unresolved ``logger.wandb.id`` that would be the same in several runs."""

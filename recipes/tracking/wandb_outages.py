@@ -5,8 +5,6 @@ In between, W&B's own process uploads in the background, and writes everything t
 Patches the W&B logger's settings and its upload of checkpoints.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import shlex

@@ -3,8 +3,6 @@
 Patches ``sys.argv`` while a run starts, since W&B uploads the command with any credential in it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import signal

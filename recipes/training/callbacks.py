@@ -4,8 +4,6 @@ Patches ``save_checkpoint``, to leave saves out of the times. Some small experim
 the faster convolutions for tiny batches.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

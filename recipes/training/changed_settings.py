@@ -10,8 +10,6 @@ rate is not scaled with the batch. What saved state would replace is refused by 
 a scheduler other than ``LambdaLR``, or a callback's saved value.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import asdict

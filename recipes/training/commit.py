@@ -1,7 +1,5 @@
 """Identifies the code by its commit. The build of a wheel runs this file too, so it imports only Python's library."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import subprocess
@@ -25,7 +23,7 @@ def commit(top: Path) -> str | None:
         edited = git("diff", "HEAD", "--binary", "--", *code)
         added = git("ls-files", "--others", "--exclude-standard", "-z", "--", *code).split(b"\0")[:-1]
         edited += b"".join(name + (top / os.fsdecode(name)).read_bytes() for name in added)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         file = top / BUILT_FROM
         return file.read_text(encoding="utf-8").strip() if file.is_file() else None
     return f"{head} with edits {hashlib.sha256(edited).hexdigest()[:8]}" if edited else head

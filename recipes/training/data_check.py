@@ -1,7 +1,5 @@
 """Checks the data that the ranks of a run have found, before its first step."""
 
-from __future__ import annotations
-
 import os
 import warnings
 from typing import Any

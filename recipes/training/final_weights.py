@@ -3,8 +3,6 @@
 Patches the two steps of ``Trainer.save_checkpoint``, so that a rank on which one fails still reaches its barrier.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

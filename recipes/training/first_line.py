@@ -1,7 +1,5 @@
 """The first line of ``slowmo-train``, which it prints before it imports torch."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from recipes.tracking.logs import in_table

@@ -1,7 +1,5 @@
 """Describes the hardware that trains a run."""
 
-from __future__ import annotations
-
 import os
 import platform
 import re

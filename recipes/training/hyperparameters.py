@@ -4,8 +4,6 @@ Patches the strategy's ``save_checkpoint``, since a checkpoint of weights alone 
 hyperparameters that Lightning logs. The modules' own ``hparams`` keep the values.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -69,6 +67,6 @@ class _WithoutTensors(pickle.Pickler):
         file = BytesIO()
         try:
             cls(file).dump(value)
-        except (pickle.PicklingError, TypeError, AttributeError):  # a logger still writes its text
+        except pickle.PicklingError, TypeError, AttributeError:  # a logger still writes its text
             return repr(value).encode(errors="replace")
         return file.getvalue()

@@ -1,7 +1,5 @@
 """The part of a run that every worker executes: training, testing and writing the result."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

@@ -1,7 +1,5 @@
 """Builds the loggers of a run, and throwaway copies of them for code that must leave no logs."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager

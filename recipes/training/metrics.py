@@ -1,7 +1,5 @@
 """Exact epoch means of metrics when the ranks evaluate different numbers of samples."""
 
-from __future__ import annotations
-
 import lightning as L
 
 

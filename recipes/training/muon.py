@@ -1,7 +1,5 @@
 """Muon for a network's hidden matrices and AdamW for its other parameters, as one optimizer: ``optimizer=muon``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 

@@ -7,8 +7,6 @@ Patches ``Trainer.estimated_stepping_batches``, the module's ``lr_scheduler_step
 batches.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Builds a Trainer's parts from the Lightning package that the module uses; the two packages cannot be mixed."""
 
-from __future__ import annotations
-
 import re
 import sys
 from importlib import import_module

@@ -3,8 +3,6 @@
 Rank 0 does this alone, before it joins the process group: a failure then leaves no other rank in a collective.
 """
 
-from __future__ import annotations
-
 import difflib
 import warnings
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Reads a process's role from the environment that its launcher has set."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 

@@ -6,8 +6,6 @@ Lightning's own handler saves wherever the signal interrupts each rank, which ma
 Patches the epoch loop's ``advance``, and the handlers of SIGTERM and of SLURM's signal.
 """
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -7,8 +7,6 @@ Patches the epoch loop's ``advance``, a loader's sampler and position, and ``_it
 within an epoch and to end that epoch only once.
 """
 
-from __future__ import annotations
-
 import random
 import warnings
 from collections.abc import Callable, Iterator

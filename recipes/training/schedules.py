@@ -4,8 +4,6 @@ Each takes the optimizer, whose parameter groups hold the peak learning rates, a
 are fractions of training, so they scale with a shortened run. Warm-ups are in epochs, or in steps as in the paper.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """What a process knows of the SLURM job that it runs in. Only the standard library is imported, so it loads at once."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Builds the Trainer that a configuration describes, and adds what tables and resuming need."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from types import ModuleType

@@ -7,8 +7,6 @@ DataModule show which kind it is.
 Patches the DataModule's ``setup`` and ``trainer``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, partial
 from typing import Any

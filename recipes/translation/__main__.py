@@ -1,7 +1,5 @@
 """``slowmo-binarize``: preprocesses parallel text for ``data=wmt16_en_de``."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 

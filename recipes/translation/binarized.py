@@ -1,7 +1,5 @@
 """Loads a folder of ``fairseq-preprocess`` as ``fairseq-train`` does, and names the cause if that is impossible."""
 
-from __future__ import annotations
-
 import os
 import re
 import struct

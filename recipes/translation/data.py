@@ -19,8 +19,6 @@ the target language. Japanese and Korean need ``sacrebleu[ja]`` and ``sacrebleu[
 substitute.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Iterator
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Writes a translation model as a folder that fairseq's ``from_pretrained`` and ``fairseq-generate`` open."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

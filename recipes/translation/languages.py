@@ -1,7 +1,5 @@
 """Language-specific settings: the code that Moses expects, and the tokenizer for BLEU."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

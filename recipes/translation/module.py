@@ -1,7 +1,5 @@
 """A fairseq translation model as a LightningModule."""
 
-from __future__ import annotations
-
 import math
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Mapping

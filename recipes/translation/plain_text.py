@@ -1,7 +1,5 @@
 """Turns translations and their references into plain text of the same kind, which BLEU can compare."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 

@@ -4,8 +4,6 @@ The pipeline is the one of the translation papers: Moses tokenization, a joint b
 and ``fairseq-preprocess`` with a joined dictionary. The same code therefore reads their binarized data and ours.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

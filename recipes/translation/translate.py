@@ -1,7 +1,5 @@
 """``slowmo-translate``: translates the lines of the standard input with an exported model."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -92,7 +90,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         lines = read_standard_input()
     except ValueError as error:
         sys.exit(str(error))
-    except (KeyError, TypeError):
+    except KeyError, TypeError:
         sys.exit(f"{folder / 'model.pt'} is not as slowmo-evaluate --export writes it. Export the model again.")
     translations, errors = translate(folder, lines)
     for translation in translations:

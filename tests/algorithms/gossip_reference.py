@@ -3,8 +3,6 @@
 Push-sum weights travel with the messages here, and nothing is shared with the package.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

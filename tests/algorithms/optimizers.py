@@ -1,7 +1,5 @@
 """Every optimizer of the installed torch, and small ones like those of other packages: what the tests here try."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from functools import partial
@@ -45,7 +43,7 @@ def runs(name: str, factory: Factory) -> bool:
     own = parameters(name)
     try:
         take_step(factory(own), own, [torch.zeros_like(p) for p in own])
-    except (AssertionError, RuntimeError, ValueError):
+    except AssertionError, RuntimeError, ValueError:
         return False
     return True
 

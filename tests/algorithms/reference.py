@@ -4,8 +4,6 @@ It shares no code with the package and keeps to the papers' own variables (SlowM
 rate, BMUF's two models), where the package has others.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Protocol

@@ -52,7 +52,7 @@ def test_every_worker_gets_the_bits_of_the_reference(size, bits, dtype, kernels,
     for step in range(2):
         given = [[g.numpy() for g in gradients_of(rank, step, dtype)] for rank in range(size)]
         expected = averaged_model(given, step * 2**20, bits=bits, seed=3)
-        assert all(all(map(np.array_equal, of_worker[step], expected)) for of_worker in results)
+        assert all(all(map(np.array_equal, of_worker[step], expected, strict=True)) for of_worker in results)
 
 
 @pytest.mark.parametrize("kernels", ["", "plain"])
@@ -137,7 +137,7 @@ def test_an_overflow_reaches_the_result_and_leaves_the_residuals_as_they_were(va
 def test_vectors_and_what_fills_no_group_are_averaged_exactly():
     ((results, *_), *_), _ = exchanged(2, Quantized())
     means = [((a + b) / 2).numpy() for a, b in zip(gradients_of(0, 0), gradients_of(1, 0), strict=True)]
-    assert [*map(np.array_equal, results, means)] == [False, True, False, True, True, True, False]
+    assert [*map(np.array_equal, results, means, strict=True)] == [False, True, False, True, True, True, False]
     assert np.array_equal(results[2].ravel()[256:], means[2].ravel()[256:])
 
 

@@ -1,7 +1,5 @@
 """Random problems on which workers disagree, and an engine that trains on them: what the tests here have in common."""
 
-from __future__ import annotations
-
 import io
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Slow links: what is computed without rights, and a small run where network namespaces can be made."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -12,7 +12,6 @@ import lightning as L
 import pytest
 import torch
 from packaging.version import Version
-from torch.distributed.checkpoint import FileSystemReader
 from torch.distributed.tensor import DTensor
 from torch.utils._pytree import tree_map_only
 
@@ -41,9 +40,6 @@ FALLBACK = r"(?i)resum\w+ from (the averaged model|its weights|the edited weight
 
 WITH_THE_LAST_RATE = VERSIONS[: VERSIONS.index("0.6")]
 """The versions in which SlowMo divided by a period's last learning rate."""
-
-SHARDS_TORCH = "2.16"
-"""The version of torch that has written the distributed checkpoints, whose metadata older ones may not read."""
 
 
 def with_the_rate_of(version):
@@ -240,22 +236,10 @@ SAVED_SHARDS = [
 """Each has processes of its own, because a device mesh keeps its threads and sockets after the fit."""
 
 
-def readable_shards(folder, case):
-    """Return the path of a sharded checkpoint, or skip the test if this version of torch cannot read it."""
-    checkpoint = folder / f"{case}.ckpt"
-    try:
-        FileSystemReader(checkpoint).read_metadata()
-    except ValueError as error:  # TensorProperties has gained a field, strides
-        if torch.__version__ >= SHARDS_TORCH or "too many values to unpack (expected 5" not in str(error):
-            raise
-        pytest.skip(f"torch {torch.__version__} cannot read the distributed checkpoints of torch {SHARDS_TORCH}")
-    return checkpoint
-
-
 @pytest.mark.processes
 @pytest.mark.parametrize(("case", "version"), SAVED_SHARDS)
 def test_shards_continue_as_in_the_version_that_saved_them(folders, case, version):
-    checkpoint = readable_shards(folders[version], case)
+    checkpoint = folders[version] / f"{case}.ckpt"
     losses = run_trainers(4, resume_shards, case, version, str(checkpoint))[0]
     before = json.loads(checkpoint.with_suffix(".json").read_text())["losses"]
     assert losses
@@ -284,7 +268,7 @@ def resume_on_two_meshes(rank, path):
 @pytest.mark.processes
 @pytest.mark.parametrize("version", ["0.2", "0.3", "0.8"])
 def test_shards_keep_the_optimizer_and_the_slow_momentum_on_another_mesh(folders, version):
-    same_mesh, other_mesh = run_trainers(4, resume_on_two_meshes, readable_shards(folders[version], runs.SHARDS))[0]
+    same_mesh, other_mesh = run_trainers(4, resume_on_two_meshes, folders[version] / f"{runs.SHARDS}.ckpt")[0]
     assert same_mesh[0] == runs.SAVED_AT
     assert other_mesh == same_mesh
 

@@ -1,7 +1,5 @@
 """Quantities and addresses, as people type them and tools print them."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

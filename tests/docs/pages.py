@@ -14,8 +14,6 @@ A comment right above a block speaks to the tests and to nobody else::
     -->
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import textwrap

@@ -6,7 +6,6 @@ import warnings
 import pytest
 import torch
 import torch.distributed as dist
-from torch.distributed.fsdp import FSDPModule
 
 from tests.docs.pages import ROOT, blocks_of
 from tests.harness import run_trainers
@@ -40,10 +39,9 @@ def run_guide(rank, folder):
         trainer.test(module, names["DataLoader"](names["samples"], 2), verbose=False)
         for code in code_of("other-loops.md", 'SlowMoCallback("quantized")'):
             exec(code, names)
-        if hasattr(FSDPModule, "set_custom_all_reduce"):
-            arguments = TrainingArguments("by-trainer", max_steps=1, save_strategy="no", use_cpu=True, report_to="none")
-            data = [{"input_ids": row, "labels": row} for row in names["samples"]]
-            names["train_sharded"](PRETRAINED, arguments, data, 2, 2)
+        arguments = TrainingArguments("by-trainer", max_steps=1, save_strategy="no", use_cpu=True, report_to="none")
+        data = [{"input_ids": row, "labels": row} for row in names["samples"]]
+        names["train_sharded"](PRETRAINED, arguments, data, 2, 2)
     dist.barrier()
     return {
         "weights": whole(names["fine_tuning"].net.named_parameters()),

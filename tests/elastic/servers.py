@@ -1,7 +1,5 @@
 """Rendezvous servers and worker processes for tests."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -4,8 +4,6 @@ CI plays a few events; ``python -m tests.elastic.test_membership --seed 1 --coun
 ``--jobs 4`` it plays four trainings at a time: the same events in less time, while the gaps between steps get longer.
 """
 
-from __future__ import annotations
-
 import argparse
 import faulthandler
 import json

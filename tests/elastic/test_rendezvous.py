@@ -1,7 +1,5 @@
 """The rendezvous server without training: authentication, malformed input, quorums and commits."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

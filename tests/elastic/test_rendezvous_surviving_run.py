@@ -1,7 +1,5 @@
 """Which state survives restarts, partitions and joins: the real coordinator, driven by workers without a model."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

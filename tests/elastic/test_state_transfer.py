@@ -1,7 +1,5 @@
 """What elastic workers take over from one another. They are threads of this process, with a rendezvous in another."""
 
-from __future__ import annotations
-
 import io
 import socket
 import time

@@ -1,7 +1,5 @@
 """Random combinations of an algorithm with what users do during training, and a loop that runs one of them."""
 
-from __future__ import annotations
-
 import io
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace

@@ -5,8 +5,6 @@ different collectives at the same place in their order, or if all of them wait. 
 thread is one more task, and only the store, the process group and the threading primitives are replaced.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial

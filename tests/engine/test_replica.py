@@ -38,7 +38,7 @@ def train(workers, name, arrange, kind=torch.optim.SGD, steps=30):
 @taking_turns(3, each=["slowmo", "lean", "osgp", "squarm_sgd", "allreduce"])
 def test_parameters_that_workers_hold_in_other_orders_are_exchanged_by_name(workers, name):
     mixed = train(workers, name, lambda group: group[workers.rank :] + group[: workers.rank])
-    assert all(map(torch.equal, mixed, train(workers, name, list)))
+    assert all(map(torch.equal, mixed, train(workers, name, list), strict=True))
 
 
 @taking_turns(2)

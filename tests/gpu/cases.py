@@ -1,7 +1,5 @@
 """A shortened preset of each kind and some options of an engine, for runs that are compared between devices."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """NCCL for the pretend GPU: gloo groups that accept only its tensors, and record the operations in flight."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from threading import Event, current_thread, main_thread

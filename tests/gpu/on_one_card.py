@@ -1,7 +1,5 @@
 """The GPU of a test, real or emulated, and several processes on it that talk over NCCL as if on different hosts."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import nullcontext

@@ -149,7 +149,7 @@ def test_a_table_in_one_tile_gives_the_bits_of_many_tiles(name, arithmetic, monk
 
     with gpu(arithmetic):
         found = round_trip(x.to(CARD, copy=True))
-    assert all(map(torch.equal, found, round_trip(x.clone())))
+    assert all(map(torch.equal, found, round_trip(x.clone()), strict=True))
     assert found[1].isfinite().all()
 
 

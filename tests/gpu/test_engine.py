@@ -1,7 +1,5 @@
 """The comparisons of ``slowmo-check`` for every preset: a GPU against the CPU, and NCCL against a simulation."""
 
-from __future__ import annotations
-
 import os
 import signal
 from datetime import timedelta

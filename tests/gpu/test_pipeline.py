@@ -144,7 +144,7 @@ def test_many_pieces_get_the_bits_of_the_reference_without_a_race(nodes):
     for found in four_ranks():
         assert found[nodes]["races"] == []
         for step, results in enumerate(found[nodes]["results"]):
-            assert all(map(torch.equal, results, reference(nodes, step)))
+            assert all(map(torch.equal, results, reference(nodes, step), strict=True))
 
 
 @pytest.mark.processes
@@ -172,7 +172,7 @@ def test_without_the_overlap_one_stream_orders_all_exchanges_and_the_bits_stay(n
         assert len({stream for _, stream, *_ in found[name]["calls"]}) == (2 if name == "on with ROCm" else 1)
         assert found[name]["races"] == []
         for step, results in enumerate(found[name]["results"]):
-            assert all(map(torch.equal, results, reference(NODES[0], step)))
+            assert all(map(torch.equal, results, reference(NODES[0], step), strict=True))
 
 
 def test_an_unknown_value_of_the_switch_is_refused(monkeypatch):
@@ -199,7 +199,7 @@ def test_ddps_reducer_gets_every_bucket_back(mode):
 @pytest.mark.processes
 def test_the_rest_of_an_interrupted_pass_overwrites_nothing():
     for rank, (result, first, races) in enumerate(found["interrupted"] for found in four_ranks()):
-        assert all(map(torch.equal, result, reference(NODES[0], 1)))
+        assert all(map(torch.equal, result, reference(NODES[0], 1), strict=True))
         assert (first, races) == ([rank], [])
 
 

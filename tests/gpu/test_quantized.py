@@ -78,7 +78,7 @@ def test_every_rank_gets_the_bits_of_the_reference(per_node):
     for step in range(3):
         expected = reference([rank // per_node for rank in range(4)], step)
         for found in four_ranks():
-            assert all(map(torch.equal, found[per_node]["results"][step], expected))
+            assert all(map(torch.equal, found[per_node]["results"][step], expected, strict=True))
 
 
 @pytest.mark.processes
@@ -93,7 +93,7 @@ def test_the_hook_needs_no_thread_and_no_wait_and_has_no_race(per_node, collecti
 def test_error_feedback_has_the_bits_of_the_cpu_and_no_race():
     for found in four_ranks():
         results, races = found["error feedback"]
-        assert all(map(torch.equal, results, found["error feedback on CPUs"]))
+        assert all(map(torch.equal, results, found["error feedback on CPUs"], strict=True))
         assert not races
 
 
@@ -135,7 +135,7 @@ def test_unequal_nodes_of_cpus_weight_each_process_alike_and_send_each_message_o
     ranks, exact = run(5, on_unequal_nodes), sum(gradients_of(rank, 0)[1] for rank in range(5)) / 5
     for nodes in UNEQUAL_NODES:
         results, reported, crossed = zip(*(found[nodes] for found in ranks), strict=True)
-        assert all(all(map(torch.equal, result, reference(nodes, 0))) for result in results)
+        assert all(all(map(torch.equal, result, reference(nodes, 0), strict=True)) for result in results)
         torch.testing.assert_close(results[0][1], exact)
         workers = len(set(nodes))
         owners = workers * min(map(nodes.count, nodes))

@@ -64,7 +64,7 @@ def compare_with_offload(rank):
     for case in CASES:
         with PretendWithStreams() as card:
             (found, left), (expected, usual) = (train(workers, case, offload) for offload in ("cpu", None))
-        assert all(map(torch.equal, found, expected)), case
+        assert all(map(torch.equal, found, expected, strict=True)), case
         assert left == 0 < usual, case
         assert not card.races, (case, card.races)
 

@@ -1,7 +1,5 @@
 """The Trainer on GPUs over NCCL: mixed precision, and checkpoints that go from GPU to CPU and back."""
 
-from __future__ import annotations
-
 import os
 import signal
 

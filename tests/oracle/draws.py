@@ -3,8 +3,6 @@
 A draw is a dictionary of features. Each feature is optional, so a failing draw shrinks by removing them one at a time.
 """
 
-from __future__ import annotations
-
 import random
 from copy import deepcopy
 from typing import Any

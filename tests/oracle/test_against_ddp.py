@@ -8,8 +8,6 @@ them, and a stream must start as often as under DDP. ``make oracle`` runs hundre
     python -m tests.oracle.test_against_ddp --seed 0 --count 2000
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import re

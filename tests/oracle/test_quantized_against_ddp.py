@@ -7,8 +7,6 @@ tensors of further kinds, and must have the bits of DDP with the numpy reference
     python -m tests.oracle.test_quantized_against_ddp --seed 0 --count 200
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import random

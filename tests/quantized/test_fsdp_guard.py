@@ -17,7 +17,7 @@ import torch.distributed as dist
 from lightning.fabric import Fabric
 from lightning.pytorch.callbacks import LambdaCallback
 from torch import nn
-from torch.distributed.fsdp import FSDPModule, fully_shard
+from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
 from lightning_slowmo import QuantizedModelParallelStrategy, SyncError, register_quantized_fsdp_hook
@@ -143,7 +143,7 @@ def draw(seed):
 
 def disturbed(rank, seed):
     disturb, step, worker, own_mesh = draw(seed)
-    loop = Loop(rank, own_mesh and hasattr(FSDPModule, "set_custom_all_reduce"))
+    loop = Loop(rank, own_mesh)
     return loop.outcome(lambda loop: disturb(loop, worker), step)
 
 

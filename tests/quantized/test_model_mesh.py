@@ -5,7 +5,6 @@ import warnings
 from argparse import Namespace
 from functools import cache
 from importlib.util import find_spec
-from unittest.mock import patch
 
 import pytest
 import torch
@@ -20,10 +19,7 @@ from tests.harness import run, run_trainers
 from tests.strategies.hybrid_fits import Network, batches, gradients_of, hybrid_mesh, join_two_nodes, whole
 from tests.strategies.sharded_fits import assert_equal
 
-pytestmark = [
-    pytest.mark.processes,
-    pytest.mark.skipif(not hasattr(FSDPModule, "set_custom_all_reduce"), reason="needs a newer torch"),
-]
+pytestmark = pytest.mark.processes
 
 CASES = {
     "plain": {},
@@ -67,12 +63,6 @@ def gradients_on(rank, mesh, given, close=False):
     return gradients_of(model)
 
 
-def without_the_method():
-    owner = next(kind for kind in FSDPModule.__mro__ if "set_custom_all_reduce" in vars(kind))
-    with patch.object(owner, "set_custom_all_reduce", property()):  # whose reading raises AttributeError
-        register_quantized_fsdp_hook(Network().shard(hybrid_mesh()))
-
-
 def with_a_part_on_all_ranks():
     parts = [fully_shard(nn.Linear(8, 8), mesh=mesh) for mesh in (hybrid_mesh(), None)]
     register_quantized_fsdp_hook(nn.Sequential(*parts))
@@ -82,7 +72,6 @@ REFUSED = {
     "DistributedConfig(dp_replicate_size=nodes": lambda: register_quantized_fsdp_hook(Network().shard(None)),
     "1.weight is distributed over ranks [0, 1, 2, 3]": with_a_part_on_all_ranks,
     "the same first dimension": lambda: register_quantized_fsdp_hook(Network().shard(hybrid_mesh()), mesh_of((4, 1))),
-    "lacks FSDPModule.set_custom_all_reduce": without_the_method,
 }
 
 

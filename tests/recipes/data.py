@@ -1,7 +1,5 @@
 """Small data in the formats of the real: CIFAR-10's own files, trees of JPEG files, and tars of such trees."""
 
-from __future__ import annotations
-
 import pickle
 import struct
 import tarfile

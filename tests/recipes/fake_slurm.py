@@ -1,7 +1,5 @@
 """Stand-ins for SLURM's commands, for quick tests of what is submitted. ``tests/slurm`` uses the real ones."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

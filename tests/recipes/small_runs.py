@@ -1,7 +1,5 @@
 """Helpers for short real runs on digits: in this process, in two shared processes, or from the command line."""
 
-from __future__ import annotations
-
 import logging
 import os
 import subprocess

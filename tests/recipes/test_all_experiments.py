@@ -1,7 +1,5 @@
 """Every file of ``conf/experiment``: it composes, fits what it configures, says what it stands for, and trains."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 from itertools import product
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Evaluating saved weights: run folders, single checkpoints, overrides and checkpoint averaging."""
 
-from __future__ import annotations
-
 import json
 import math
 import shutil

@@ -204,7 +204,6 @@ OWN_FILES = {
 }
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="Python 3.10 always puts the current folder first")
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("launcher", ["joblib", "submitit_local"])

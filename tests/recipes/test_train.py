@@ -1,7 +1,5 @@
 """The entry point: sweeps, errors before anything starts, and a run's output files."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

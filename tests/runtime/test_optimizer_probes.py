@@ -63,7 +63,7 @@ def test_optimizers_that_run_collectives_are_detected(alone):
     assert [runs_collectives(each) for each in (Averaging(parameters, 0.1), shared, zero)] == [True] * 3
     alone = torch.optim.AdamW(parameters), torch.optim.LBFGS(parameters), torch.optim.Muon([net.weight]), scheduled
     assert [runs_collectives(each) for each in alone] == [False] * 4
-    assert all(map(torch.equal, after, parameters))
+    assert all(map(torch.equal, after, parameters, strict=True))
     assert torch.equal(momentum, scheduled.state[parameters[0]]["momentum_buffer"])
     assert not shared.state
     with pytest.raises(ValueError, match="Shared steps for all processes at once"), local_steps(net, shared, SlowMo()):

@@ -1,7 +1,5 @@
 """A real SLURM cluster of two nodes on the loopback interface. Its daemons run as the current user."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import secrets

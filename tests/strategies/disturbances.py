@@ -1,7 +1,5 @@
 """Fits that must stay in step: with a straggler, collectives of the module, skipped steps, clocks, a signal or NaN."""
 
-from __future__ import annotations
-
 import random
 import signal
 import tempfile

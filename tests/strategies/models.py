@@ -1,7 +1,5 @@
 """Small LightningModules, data and Trainers for the tests of the strategy."""
 
-from __future__ import annotations
-
 import copy
 import logging
 import pickle

@@ -54,9 +54,9 @@ def test_weights_that_end_of_training_hooks_set_are_the_final_model(name):
     cases = [case[1:] for case in pairwise(NAMES, lengths, (everything, a_little, one_layer)) if case[0] == name]
     for steps in lengths:
         mean, callback = fit(nothing, steps)
-        assert all(map(torch.equal, callback.seen, mean))
+        assert all(map(torch.equal, callback.seen, mean, strict=True))
         for change in [change for length, change in cases if length == steps]:
             found, callback = fit(change, steps)
-            assert all(map(torch.equal, callback.seen, mean))
-            assert not all(map(torch.equal, callback.left, mean))
-            assert all(map(torch.equal, callback.left, found))
+            assert all(map(torch.equal, callback.seen, mean, strict=True))
+            assert not all(map(torch.equal, callback.left, mean, strict=True))
+            assert all(map(torch.equal, callback.left, found, strict=True))

@@ -124,13 +124,8 @@ def test_an_algorithm_that_exchanges_gradients_refuses_uneven_inputs_on_all_rank
     assert run(2, exchange_gradients, tracks) == [None, None]
 
 
-KEPT_ALIVE = []
-"""In torch 2.10, DDP's destructor deadlocks on the GIL if it drops a gloo group with an all-reduce in flight."""
-
-
 def exchange_gradients_without_a_batch(rank, tracks):
     model, optimizer = prepare()
-    KEPT_ALIVE.append(model)
     with local_steps(model, optimizer, "allreduce", track_skipped_steps=tracks):
         run_epochs(model, optimizer, rank, (0, 3), model.join)
 

@@ -5,8 +5,6 @@ Half of the draws are :mod:`~tests.strategies.disturbances` instead, in which th
 ``python -m tests.strategies.test_trainer_faults --seed 1 --count 100`` plays more.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

@@ -1,7 +1,5 @@
 """Gossip in a Trainer: validated and saved is all mass, that in flight included, and looking at it changes nothing."""
 
-from __future__ import annotations
-
 import warnings
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@
 ``python -m tests.strategies.test_trainer_matrix`` prints them as a table.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 import warnings

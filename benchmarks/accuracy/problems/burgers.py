@@ -1,7 +1,5 @@
 """A regression without noise, in which the loss becomes so small that the rounding of gradients can limit it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import pi
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """Synthetic problems with a known ground truth, for embedding models in which most rows are rarely updated."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cache
 from typing import ClassVar

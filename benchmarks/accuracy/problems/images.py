@@ -1,7 +1,5 @@
 """CIFAR-10 with a 20,754-parameter network of convolutions over non-overlapping patches."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

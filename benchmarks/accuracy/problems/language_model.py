@@ -1,7 +1,5 @@
 """Full fine-tuning of a pretrained language model, which is downloaded from Hugging Face."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache

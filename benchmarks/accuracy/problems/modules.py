@@ -1,7 +1,5 @@
 """Base class for problems defined by a torch module, which is vectorized over the workers' parameters."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from functools import cached_property, partial

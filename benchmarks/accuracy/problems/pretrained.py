@@ -3,8 +3,6 @@
 The models are downloaded from Hugging Face, and the features are cached in ``~/.cache/lightning-slowmo``.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from copy import deepcopy

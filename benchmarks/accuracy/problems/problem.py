@@ -1,7 +1,5 @@
 """The interface between a benchmark problem, the training loop and the result tables."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import isfinite

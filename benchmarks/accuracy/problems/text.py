@@ -1,7 +1,5 @@
 """Character-level language modelling on any text file, with a small version of the recipes' GPT."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Decoder-only translation with the recipes' GPT, which reads the source sentence and predicts the target."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from dataclasses import dataclass

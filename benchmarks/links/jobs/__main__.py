@@ -12,8 +12,6 @@ Each phase has the seconds of the slower host, and the bytes of both. The loss i
 sequences of the text. For steady times, put ``LD_PRELOAD=libtcmalloc_minimal.so.4`` before ``python``.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 from collections.abc import Sequence

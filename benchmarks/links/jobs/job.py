@@ -1,7 +1,5 @@
 """The settings of a job, and the stopwatch that divides its time into phases."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from dataclasses import dataclass

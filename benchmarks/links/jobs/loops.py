@@ -1,7 +1,5 @@
 """One job in the process of one host: in Hugging Face's Trainer, in Lightning's, or in a loop with Fabric."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Warns of an inner optimizer over which ``lean`` has ended far above DDP's loss."""
 
-from __future__ import annotations
-
 from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch.optim import Optimizer
 

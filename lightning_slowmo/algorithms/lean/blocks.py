@@ -10,8 +10,6 @@ An owner decodes every worker's copy of a block, so no block has more than 2**21
   averaged like vectors.
 """
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_left
 from collections.abc import Container, Iterator, Sequence

@@ -10,8 +10,6 @@ R is a rule of :mod:`~lightning_slowmo.kernels.row_rules`, g the gain of
 :mod:`~lightning_slowmo.algorithms.lean.progress`, and k is ``keep_local``.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

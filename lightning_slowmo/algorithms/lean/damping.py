@@ -1,7 +1,5 @@
 """Damps SGD's momentum where a delayed outer step moves the parameters against it, which could otherwise resonate."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 import torch

@@ -10,8 +10,6 @@ second moment add 4 bytes per row to the reduce-scatter and 2 to the all-gather,
 width of 16.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 from torch.optim import Optimizer

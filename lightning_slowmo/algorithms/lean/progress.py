@@ -19,8 +19,6 @@ at most the workers' mean norm over the norm of their mean. An oscillation that 
 amplified, whereas a constant ``outer_lr`` of that size can diverge on a linear regression.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The schedule of ``Lean``: how its periods are divided into fragments, and for how long each is in flight."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Stage 2: the ranks connect, known patterns pass through each kind of collective, and the links are measured."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from datetime import timedelta

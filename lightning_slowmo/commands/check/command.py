@@ -1,7 +1,5 @@
 """The command line of ``slowmo-check``, and the order of its stages."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

@@ -5,8 +5,6 @@ run is compared with an independent one. A *distance* is the norm of their diffe
 reference and a run without syncs. A run that never syncs therefore has the distance 1, and every limit is below that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 
@@ -160,8 +158,8 @@ def _gradients(rank: int, steps: int, device: Device, dtype: torch.dtype) -> lis
     They do not depend on the weights, so errors do not grow. They are copied now, because a copy waits for the GPU.
     """
     own = torch.Generator().manual_seed(2 + rank)
-    directions = [*map(torch.add, _normal(torch.Generator().manual_seed(1)), _normal(own))]
-    return [[x.to(device, dtype) for x in map(torch.add, directions, _normal(own))] for _ in range(steps)]
+    directions = [*map(torch.add, _normal(torch.Generator().manual_seed(1)), _normal(own), strict=True)]
+    return [[x.to(device, dtype) for x in map(torch.add, directions, _normal(own), strict=True)] for _ in range(steps)]
 
 
 def _normal(generator: torch.Generator) -> list[Tensor]:

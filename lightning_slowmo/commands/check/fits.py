@@ -1,7 +1,5 @@
 """Stage 4: short fits of a Trainer, compared with ``ddp``, with their own resumes, and with simulated workers."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

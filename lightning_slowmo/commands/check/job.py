@@ -1,7 +1,5 @@
 """Finds the job that torchrun or srun has started, or starts this machine's processes of one."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import dataclass

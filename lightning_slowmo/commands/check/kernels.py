@@ -1,7 +1,5 @@
 """The end of stage 3: the fused kernels of the quantized all-reduce against the plain ones, with the times of both."""
 
-from __future__ import annotations
-
 import time
 from itertools import product
 

@@ -1,7 +1,5 @@
 """Prints the stages, limits every step, and ends all ranks with the first failure of any."""
 
-from __future__ import annotations
-
 import faulthandler
 import json
 import os

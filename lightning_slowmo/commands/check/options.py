@@ -1,7 +1,5 @@
 """The options of ``slowmo-check``. Importing this module does not import torch, so ``--help`` answers at once."""
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from pathlib import Path

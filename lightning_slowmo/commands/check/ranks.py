@@ -1,7 +1,5 @@
 """Stage 1: all ranks arrive and describe themselves, before any process group exists that could hang."""
 
-from __future__ import annotations
-
 import platform
 import socket
 from collections import Counter

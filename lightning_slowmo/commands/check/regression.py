@@ -1,7 +1,5 @@
 """The model and data of stage 4, and its reference: the same training by simulated workers, in a plain loop."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any, cast

@@ -3,8 +3,6 @@
 ``make same-numbers`` also runs this file with earlier versions of the package, so it imports only the top level.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Stage 3: each preset's syncs between the real processes against a simulation, and that against float64 on the CPU."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

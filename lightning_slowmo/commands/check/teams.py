@@ -4,15 +4,12 @@ Every process simulates all workers with which it syncs, and that takes up to th
 time is that of eight workers on any cluster, and so is the rounding for which the limits were chosen.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from math import ceil
-from typing import Literal
+from typing import Literal, override
 
 from lightning.pytorch.plugins.environments import TorchElasticEnvironment
-from typing_extensions import override
 
 from lightning_slowmo.commands.check.job import Job
 from lightning_slowmo.commands.check.ranks import Rank

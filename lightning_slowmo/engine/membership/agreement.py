@@ -1,7 +1,5 @@
 """The slow path of a sync: if a control message reports a change, the workers gather its details and merge them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import zip_longest
 from statistics import fmean

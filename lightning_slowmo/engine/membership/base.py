@@ -4,8 +4,6 @@
 whole run, :class:`~lightning_slowmo.elastic.membership.ElasticMembership` for workers that join and leave.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

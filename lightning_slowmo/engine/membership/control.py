@@ -1,7 +1,5 @@
 """The control message with which fixed workers start each sync: a few numbers per process, whatever the model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cache
 from itertools import accumulate, pairwise

@@ -10,8 +10,6 @@ A worker that needs the others between two syncs, to stop or to save, therefore 
 :mod:`~lightning_slowmo.engine.membership.lease`.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections import defaultdict
 from collections.abc import Callable, Sequence

@@ -21,8 +21,6 @@ All workers act on an event at these times:
   for SGP and NoLoCo, and n / 2 on a ring.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial

@@ -6,8 +6,6 @@ all-gather after that step. Both are a compare-and-set, so the workers' speeds d
 is the same for all.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """The places at which a worker waits for all others, and the error if they wait in different ones."""
 
-from __future__ import annotations
-
 import inspect
 import linecache
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Recovery of fixed workers when the parameters of some have become NaN or infinite."""
 
-from __future__ import annotations
-
 import warnings
 
 import torch

@@ -1,7 +1,5 @@
 """Finds the files of a checkpoint in any format, and returns their content in today's."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress

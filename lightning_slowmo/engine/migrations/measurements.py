@@ -1,7 +1,5 @@
 """Converts SensedSGD's momentum and residual of 0.1 and 0.2, which are measurements by another matrix."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

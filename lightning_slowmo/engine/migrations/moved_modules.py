@@ -1,7 +1,5 @@
 """Lets ``pickle`` find the classes whose modules have moved. Every import of the package runs this, without torch."""
 
-from __future__ import annotations
-
 import re
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder

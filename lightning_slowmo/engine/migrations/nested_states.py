@@ -1,7 +1,5 @@
 """Converts the algorithms' states of formats 1 and 2, lists of tensors in nested dictionaries, to format 3."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ Such a file is a whole pickled model, or a checkpoint whose hyperparameters hold
 any code, so pass only files that you trust. The original is kept, with the further suffix .original.
 """
 
-from __future__ import annotations
-
 import argparse
 import pickle
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ These are data of past releases, and do not follow today's defaults. When an alg
 the value with which it behaves as it did in 0.17.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

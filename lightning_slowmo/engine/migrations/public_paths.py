@@ -4,8 +4,6 @@ The classes keep their ``__module__``, by which LightningCLI resolves their anno
 in torch's safe loader. That loader is allowed to build them from today's pickles, since that runs no code.
 """
 
-from __future__ import annotations
-
 import copyreg
 import re
 from dataclasses import is_dataclass

@@ -1,7 +1,5 @@
 """What a migration knows of the run that resumes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 

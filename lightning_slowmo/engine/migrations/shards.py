@@ -1,7 +1,5 @@
 """Joins the shards of the optimizer's state and of the slow state, which up to 0.8 only each process's file had."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Converts the states of engines that 0.3 to 0.18 have saved, in checkpoints or through ``Engine.shared_state``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import accumulate
 from typing import Any

@@ -5,8 +5,6 @@ worker leaves the average in the same direction after every sync. The *drift cos
 between all workers' offsets and their offsets some syncs earlier.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Warns if the workers' drift keeps growing, as in a run that diverges slowly. A sudden NaN is left to the guard."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable
 

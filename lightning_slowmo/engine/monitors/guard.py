@@ -1,7 +1,5 @@
 """A run-time check that the tensors that DDP would keep equal are equal here, too. It repairs those that are not."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

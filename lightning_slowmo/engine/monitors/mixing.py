@@ -1,7 +1,5 @@
 """Computes how fast gossip mixes the workers' models, and warns of a run in which they mix too rarely."""
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Iterator, Sequence

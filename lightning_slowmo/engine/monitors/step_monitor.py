@@ -8,8 +8,6 @@ Once the samples show training, every pass that finds other weights follows an u
 A false alarm only costs syncs.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import torch

@@ -4,8 +4,6 @@ A sync changes parameters in place, so it would change shared memory twice. A pa
 another one is therefore an *alias*: the optimizer steps both, and only the other, its *base*, is synced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 

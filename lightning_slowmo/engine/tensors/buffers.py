@@ -7,8 +7,6 @@ Only an average may arrive some steps late, because later changes are kept on to
 at once, or they would undo what the loop has done in the meantime.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 from zlib import crc32

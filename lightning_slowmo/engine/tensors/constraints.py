@@ -1,7 +1,5 @@
 """Constraints on weights that averaging and outer steps would break: manifolds, infinite elements, AdaLoRA's ranks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A fixed sample of a runtime's parameters, from which the drift between the workers is estimated."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -5,8 +5,6 @@ file. Fingerprints saved with it show which entries are unchanged; only those ke
 the per-worker values. A :class:`WeightSnapshot` finds the edits that precede a save.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

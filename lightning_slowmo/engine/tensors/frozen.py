@@ -1,7 +1,5 @@
 """Detection of frozen weights that change while the averaged model is loaded, as when LoRA layers merge in eval()."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 from torch.nn import Module

@@ -4,8 +4,6 @@ Weight and buffer are one value. The algorithms therefore work on their sum in f
 again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 

@@ -1,7 +1,5 @@
 """Finds the parameters that an optimizer trains through master copies, such as float32 copies of bfloat16 weights."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import torch

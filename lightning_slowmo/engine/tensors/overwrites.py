@@ -1,7 +1,5 @@
 """Detection of weights that are overwritten outside the optimizer: by a hook, a callback or ``load_state_dict()``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from math import gcd, inf

@@ -19,8 +19,6 @@ other optimizer state          as ``inner_buffers`` prescribes              stay
 Nothing else is mixed: an average of unit vectors is not a unit vector, and an average of codebooks is no codebook.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any

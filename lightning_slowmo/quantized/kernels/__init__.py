@@ -13,8 +13,6 @@ decode to the same bits, so ranks may differ in theirs:
 ``piece_check.py`` compares the last two sets with the first at start-up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """The quantizers of groups and of tiles on a CPU, in loops that pass over memory once and give the plain bits."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from importlib import import_module
 from types import ModuleType

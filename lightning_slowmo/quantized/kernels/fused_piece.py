@@ -1,7 +1,5 @@
 """The four methods of ``piece.py`` for float32 on a CPU: one compiled call each, over tables that are made once."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import numpy as np

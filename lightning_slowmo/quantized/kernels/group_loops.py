@@ -5,8 +5,6 @@ consecutive both among the values and in one message. ``runs.py`` defines its co
 name memory are addresses. They compute on a whole group at once, as a vector of ``vectors.py``.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numba

@@ -4,8 +4,6 @@ Each group is a *record* of its own, with its scale in bfloat16 and then its pac
 among any number of owners by a view, and no method's kernel launches grow with the tensors or the owners.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ its records, and zeros up to a multiple of :data:`ALIGNMENT`. ``triton_piece.py`
 and ``fused_piece.py`` for CPUs, with one compiled call each and the same bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

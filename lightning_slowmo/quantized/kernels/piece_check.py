@@ -1,7 +1,5 @@
 """Admits Triton's and numba's kernels of the quantized all-reduce only if they give the plain kernels' bytes."""
 
-from __future__ import annotations
-
 import os
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The tables that tell the loops of ``group_loops.py`` and ``tile_loops.py`` which values go where in messages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 

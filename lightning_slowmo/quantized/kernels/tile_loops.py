@@ -4,8 +4,6 @@ A vector is a row of a tile, so whatever is done to the columns is done to all a
 cache during its passes, and meanwhile the next one is fetched.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from numpy import float32, float64, int16, int32, ndarray, uint8, uint16

@@ -6,8 +6,6 @@ its 64 rows' scales in a byte each, and its packed codes: 2.375 bits per element
 All sums are of integers, so their order does not show, and every implementation gives the same bytes.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -4,8 +4,6 @@ A cache on NFS can crash ranks, so each process takes a temporary folder. If the
 makes its folder within ``~/.triton/cache``.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

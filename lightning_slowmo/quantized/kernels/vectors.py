@@ -4,8 +4,6 @@ Each operation is one vector instruction of LLVM, which divides it among the reg
 the same operation on numbers does. A number beside a vector is converted to the vector's type of element.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Iterable
 from typing import Any

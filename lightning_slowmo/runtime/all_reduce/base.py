@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from functools import cache
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
@@ -23,10 +23,7 @@ Average = Callable[["OuterLoop", Bucket, Tensor], Callable[[], Tensor]]
 """Launches the all-reduce of a bucket, given its local values, and returns a function that waits for the average."""
 
 
-Loop = TypeVar("Loop", bound="OuterLoop", contravariant=True)
-
-
-class FragmentMean(ABC, Generic[Loop]):
+class FragmentMean[Loop: "OuterLoop"](ABC):
     """The all-reduce of the rows that a sync sends. All workers get bit-identical results."""
 
     @property

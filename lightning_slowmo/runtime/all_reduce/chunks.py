@@ -1,7 +1,5 @@
 """Divides a vector among the workers, and encodes the chunks as messages of equal size."""
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate, pairwise

@@ -1,7 +1,5 @@
 """The state that a worker keeps for the ranges of parameters that it owns in an all-reduce."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 from weakref import ref

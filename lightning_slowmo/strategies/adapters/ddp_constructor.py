@@ -4,8 +4,6 @@ Patches that constructor for good, without changing what it does. A wrapper stor
 got ``forward_sync_buffers=False``, which still copies the buffers once, or ``broadcast_buffers=False``, which does not.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Literal
 from weakref import WeakKeyDictionary

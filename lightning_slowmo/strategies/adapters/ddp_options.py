@@ -4,8 +4,6 @@ The options for buffers apply between workers, too. Those that are not refused o
 effect within a worker of several processes, and are irrelevant otherwise.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from typing import Any

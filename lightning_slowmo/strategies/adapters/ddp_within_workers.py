@@ -3,8 +3,6 @@
 Patches the process group of each wrapper during training, so that it all-reduces only within its worker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import timedelta
 from functools import partial

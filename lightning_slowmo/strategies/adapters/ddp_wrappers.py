@@ -1,7 +1,5 @@
 """Finds the models and the DDP wrappers of a plain training loop."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from torch.nn import Module, ModuleDict, ModuleList

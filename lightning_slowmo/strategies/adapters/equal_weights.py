@@ -5,8 +5,6 @@ single file into shards. Neither Accelerate nor Lightning has an option for all 
 sends everything, to the same result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial

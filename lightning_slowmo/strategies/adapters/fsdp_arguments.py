@@ -1,11 +1,8 @@
 """Refuses the arguments of Lightning's ``FSDPStrategy`` and of FSDP1, each with its counterpart in FSDP2."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from functools import wraps
 from typing import Any, cast
-
-from lightning_slowmo.strategies.lightning.command_line import Constructor
 
 COUNTERPARTS = {
     "auto_wrap_policy": "call fully_shard on each block",
@@ -27,7 +24,7 @@ COUNTERPARTS = {
 }
 
 
-def refusing_fsdp1_arguments(constructor: Constructor) -> Constructor:
+def refusing_fsdp1_arguments[Constructor: Callable[..., None]](constructor: Constructor) -> Constructor:
     """Let a strategy's constructor raise a TypeError that says what replaces an argument of FSDP1."""
 
     @wraps(constructor)

@@ -1,7 +1,5 @@
 """The hooks of a plain loop on one optimizer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

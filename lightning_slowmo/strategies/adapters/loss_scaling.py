@@ -5,8 +5,6 @@ A worker that missed a step would sync one step after the others, and deadlock w
 Patches the optimizer's flag for handling loss scaling during training.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -4,8 +4,6 @@ A wrapper's ``step`` calls that of the optimizer inside, and a subclass's calls 
 each. SAM's ``second_step`` calls only the inner one, and a container may have one optimizer for each part of the model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from threading import Lock
 from typing import Any

@@ -6,8 +6,6 @@ Patches FSDP2's ``foreach_reduce`` for good once QSDP is used, since only its ar
 has.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import cache, wraps
 from typing import Any, NamedTuple

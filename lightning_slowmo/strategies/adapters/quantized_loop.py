@@ -1,7 +1,5 @@
 """``"quantized"`` in the loops that otherwise take local steps: the same calls, with a hook in place of the engine."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Refuses the options and the modes of DDP that the quantized all-reduce cannot serve, each with its fix."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Mapping
 from typing import Any

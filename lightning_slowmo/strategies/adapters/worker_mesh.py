@@ -1,7 +1,5 @@
 """The device mesh of the sharded strategies: workers of consecutive ranks, each with a replica of the model."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh

@@ -1,7 +1,5 @@
 """Lets all workers act on ``max_time`` and on timed checkpoints after the same batch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -13,8 +13,6 @@ A user sees these consequences:
   changed weights.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable
 

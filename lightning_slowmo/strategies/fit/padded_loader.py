@@ -1,7 +1,5 @@
 """A training loader that goes on for as long as another rank has batches."""
 
-from __future__ import annotations
-
 import math
 import warnings
 from copy import deepcopy

@@ -20,11 +20,10 @@ import inspect
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, override
 
 import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
-from typing_extensions import override
 
 from lightning_slowmo.communication.simulated import all_pause_with
 from lightning_slowmo.engine.engine import Engine

@@ -9,8 +9,6 @@ unaffected. That lasts for the rest of a fit, once a rank has reached ``max_step
 has followed an adopted step.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -22,8 +22,6 @@ a batch later. Once a save has been missed, a rank arrives after every batch whi
 count unless it is at ``max_steps``.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 from lightning_slowmo.engine.membership import places

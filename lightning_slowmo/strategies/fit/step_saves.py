@@ -3,13 +3,9 @@
 Patches the callback's period and its flag for a deferred save, during a save that makes up for a missed one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import gcd
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from lightning_slowmo.strategies.lightning.lightning_patches import Patches
 from lightning_slowmo.strategies.lightning.typed_bases import Trainer

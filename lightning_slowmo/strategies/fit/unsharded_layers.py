@@ -1,7 +1,5 @@
 """Keeps the layers outside every ``fully_shard`` call equal within a worker that takes local steps."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any

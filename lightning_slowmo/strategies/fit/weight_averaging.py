@@ -4,8 +4,6 @@ Under DDP such a copy is the same on all ranks. It is linear in the weights, so 
 copy that the averaged model would have given. Any other callback's tensors are its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -3,14 +3,10 @@
 Patches the fit loop's ``on_advance_end`` during a fit, if the user has a hook at the end of an epoch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from lightning_slowmo.engine.averaged_model import has_users_hook
 from lightning_slowmo.engine.membership import places

@@ -1,15 +1,12 @@
 """The hooks that save, load and remove checkpoints."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 import torch.distributed as dist
 from lightning_utilities.core.rank_zero import rank_zero_warn
-from typing_extensions import override
 
 from lightning_slowmo.checkpoints import checkpoint as checkpoints
 from lightning_slowmo.checkpoints import worker_files

@@ -1,7 +1,5 @@
 """The state that all hooks of a Trainer's strategy share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from datetime import timedelta

@@ -1,14 +1,11 @@
 """The hooks around an optimizer's step."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
-from typing_extensions import override
 
 from lightning_slowmo.strategies.adapters.optimizer_steps import (
     StepInParts,

@@ -1,7 +1,5 @@
 """Separates an algorithm's settings from a loop's other arguments, and suggests a fix for an unknown one."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Sequence
 from dataclasses import fields, is_dataclass, replace

@@ -1,18 +1,14 @@
 """Names the keyword arguments of a strategy in its signature, which is all that LightningCLI reads."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import fields
 from inspect import Parameter
-from typing import Any, TypeVar, cast, get_type_hints
+from typing import Any, cast, get_type_hints
 
 from lightning_slowmo.presets import PRESETS
 from lightning_slowmo.runtime.saved_arguments import with_keywords
 from lightning_slowmo.strategies.options import Options, options_of_loop
-
-Constructor = TypeVar("Constructor", bound=Callable[..., None])
 
 
 def setting_types() -> dict[str, Any]:
@@ -26,7 +22,9 @@ def setting_types() -> dict[str, Any]:
     return types
 
 
-def naming_options(loop: str, others: Mapping[str, Any] | None = None) -> Callable[[Constructor], Constructor]:
+def naming_options[Constructor: Callable[..., None]](
+    loop: str, others: Mapping[str, Any] | None = None
+) -> Callable[[Constructor], Constructor]:
     """Return a decorator that adds to a constructor's signature what it takes through ``**settings``.
 
     Args:

@@ -4,8 +4,6 @@ Patches the epoch loop's counters during a requested save, which belongs to the 
 ``toggle_optimizer()`` during a sync, which covers all optimizers.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterator

@@ -5,10 +5,9 @@ A mixin serves both ``lightning`` and ``pytorch_lightning``, so at run time it h
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, override
 
 import lightning.pytorch
-from typing_extensions import override
 
 if TYPE_CHECKING:
     from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy, SingleDeviceStrategy

@@ -11,8 +11,6 @@ it, here ``newstest2013.de`` and ``newstest2014.de``. As in that example, the di
 recognized by the name of its training files, keeps the 32,768 most frequent tokens.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 from pathlib import Path

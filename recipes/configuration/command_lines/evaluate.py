@@ -16,8 +16,6 @@ Only the recipes' own classes are built from a run's folder. For any other, add 
 override, or in a file of --config-dir that you select with experiment=NAME, model=NAME or data=NAME.
 """
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

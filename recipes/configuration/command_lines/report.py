@@ -12,8 +12,6 @@ for each run of a built-in experiment, which is how a result is sent to the proj
 its default target is one that the better half of its rows reach.
 """
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -7,8 +7,6 @@ any other takes and gives text in the encoding of its training data. The input i
 line that is too long for the model stays blank, and the command then ends with an error that has its number.
 """
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

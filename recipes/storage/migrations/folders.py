@@ -1,7 +1,5 @@
 """Finds the files that the runs of earlier releases kept under other names."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

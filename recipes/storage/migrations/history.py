@@ -1,7 +1,5 @@
 """Infers the settings and the earlier parts of a run, where its checkpoint or its result does not state them."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Upgrades the configurations and results that earlier releases saved, from dictionaries to dictionaries."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 :func:`recipes.training.schedules.scheduled` takes the length of an epoch from these callbacks, if a Trainer has one.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any

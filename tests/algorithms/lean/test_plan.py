@@ -68,7 +68,7 @@ def test_later_syncs_leave_the_buffers_of_a_checkpoint_alone():
         training.step()  # applies that sync
         saved = sent.clone(), result.clone()
         steps(training, 8)
-        assert all(map(torch.equal, (sent, result), saved))
+        assert all(map(torch.equal, (sent, result), saved, strict=True))
 
     simulate(2, run, largest=10**6)
 

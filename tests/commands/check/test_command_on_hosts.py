@@ -1,6 +1,5 @@
 """``slowmo-check`` between emulated hosts: it measures their link, needs no shared disk, and names a blocked port."""
 
-import ctypes
 import os
 import re
 import subprocess
@@ -15,7 +14,6 @@ from tests.commands.check.launching import FAILED, PASSED, run_check
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 PORT, EPHEMERAL = "29500", "32768-60999"
-CLONE_NEWNS = 0x20000
 
 
 @pytest.fixture
@@ -31,7 +29,7 @@ def on_its_host(network, folder, rank):
     os.environ.pop("GLOO_SOCKET_IFNAME", None)
     os.environ |= {"MASTER_ADDR": network.address(0), "MASTER_PORT": PORT}
     (folder / "checkpoints").mkdir(exist_ok=True)
-    assert ctypes.CDLL(None).unshare(CLONE_NEWNS) == 0  # os.unshare needs Python 3.12
+    os.unshare(os.CLONE_NEWNS)
     subprocess.run(["mount", "--make-rprivate", "/"], check=True)
     subprocess.run(["mount", "-t", "tmpfs", "disk", folder / "checkpoints"], check=True)
     yield

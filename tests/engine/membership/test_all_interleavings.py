@@ -169,7 +169,7 @@ def play(name, seed):
         first, *others = interleave(plan.size, lambda each: Loop(each, ALGORITHMS[name], plan).run(), seed, probes=0.3)
     skipping = [*Counter(skip[:2] for skip in plan.skips).values()]
     for loop in (first, *others):
-        assert all(map(torch.equal, loop.net.parameters(), first.net.parameters())), seed
+        assert all(map(torch.equal, loop.net.parameters(), first.net.parameters(), strict=True)), seed
         assert loop.engine.total.count == first.engine.total.count, seed
         assert loop.engine.membership.requests - {"clock"} == loop.engine.membership.agreed_requests, seed
         assert [action for action, _ in loop.served].count("clock") <= 1, seed

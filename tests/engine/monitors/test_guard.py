@@ -132,7 +132,7 @@ def test_without_broadcast_buffers_they_stay_local_also_in_the_averaged_model(wo
             net(torch.rand(8, 4) + workers.rank).sum().backward()
             left = [buffer.clone() for buffer in net.buffers()]
             optimizer.step()
-    assert all(map(torch.equal, net.buffers(), left))
+    assert all(map(torch.equal, net.buffers(), left, strict=True))
     assert not equal(workers, net[1].running_mean)
 
 

@@ -1,7 +1,5 @@
 """Unreadable custom config files and unused keys are rejected before training."""
 
-from __future__ import annotations
-
 import pytest
 from hydra import compose, initialize_config_dir
 from omegaconf import open_dict

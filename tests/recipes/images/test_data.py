@@ -1,7 +1,5 @@
 """Image files, batches, augmentation and networks."""
 
-from __future__ import annotations
-
 import cProfile
 import io
 import os
@@ -402,7 +400,7 @@ def test_skewed_shares_are_equally_large_and_no_example_is_in_two(concentration,
     if workers == 8:  # each has 125 examples, of classes of 100
         low, high = {0.01: (0.6, 1), 1.0: (0.2, 0.5), 1000.0: (0.1, 0.2)}[concentration]
         assert low < most < high
-        assert all(map(torch.equal, shares, skewed(labels.tolist(), workers, concentration, seed=1)))
+        assert all(map(torch.equal, shares, skewed(labels.tolist(), workers, concentration, seed=1), strict=True))
 
 
 def test_workers_keep_their_shares_whether_they_are_simulated_or_not():

@@ -1,7 +1,5 @@
 """Runs ``slowmo-train`` in this process up to the start of its workers or its call of sbatch, and records them."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

@@ -1,7 +1,5 @@
 """Sweeps with Hydra's real sweepers and launchers: search direction, failed jobs, preemption, W&B names and SLURM."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re

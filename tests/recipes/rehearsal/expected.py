@@ -4,8 +4,6 @@ All figures come from the papers and from the comments in ``conf/experiment``. N
 count from 0, as in the logs. A warm-up of W steps from the fraction f starts at f + (1 - f) / (W + 1).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """The tiny networks and data on which the papers' rows are rehearsed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

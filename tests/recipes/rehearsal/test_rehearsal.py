@@ -5,8 +5,6 @@ tables, and ``make test-long`` their other rows and the first of each small tabl
 ``test_all_experiments.py`` checks the rate, the period and the slow momentum of every small row in CI.
 """
 
-from __future__ import annotations
-
 import csv
 import math
 from collections.abc import Callable

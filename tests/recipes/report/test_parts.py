@@ -1,7 +1,5 @@
 """A run's record has its earlier parts, and a report tells runs apart that began differently."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Text files as people, Windows and browsers save them."""
 
-from __future__ import annotations
-
 import codecs
 import gzip
 import io

@@ -1,7 +1,5 @@
 """Reusing a run's folder: resuming, keeping another run's files, damaged checkpoints, logs and awkward paths."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A W&B server on 127.0.0.1 for the real client. It stores runs, and can be away or refuse them."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import threading

@@ -1,7 +1,5 @@
 """A run that resumes with other steps per epoch continues from the fraction of training that is done."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple

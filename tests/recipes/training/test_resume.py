@@ -1,7 +1,5 @@
 """A resumed run gets the batches of an uninterrupted one, and trains with the settings that it records."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The logged learning rates of whole runs, however their length is given, and of runs that version 0.10 started."""
 
-from __future__ import annotations
-
 import tarfile
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Translation through fairseq: real text files, real ``fairseq-preprocess``, and two real worker processes."""
 
-from __future__ import annotations
-
 import gzip
 import math
 import os

@@ -1,7 +1,5 @@
 """Wrong starts of a multi-node job: every node that can know the cause reports it within seconds."""
 
-from __future__ import annotations
-
 import logging
 import os
 import resource
