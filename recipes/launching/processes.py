@@ -77,8 +77,8 @@ def start_workers(config: DictConfig, processes: int) -> Record:
     from recipes.launching.agent import _run_in_workers, _WorkerError
     from recipes.training import job
 
-    if multiprocessing.get_start_method() not in multiprocessing.get_all_start_methods():
-        multiprocessing.set_start_method("forkserver", force=True)  # the children would not know joblib's "loky"
+    if multiprocessing.get_start_method() == "loky":  # joblib's, which the children would not know
+        multiprocessing.set_start_method("forkserver", force=True)
     hydra = with_current_hydra(config)
     _renew_server(dict(HydraConfig.get().job.env_set) if hydra is not None else {})
     targets = (config[group]._target_ for group in ("data", "model"))
