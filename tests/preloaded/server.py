@@ -53,8 +53,13 @@ def start(connection):
         os.close(descriptor)
     with suppress(OSError):  # the client has been killed
         connection.sendall(f"{fork}\n".encode())
-    if connection in wait([connection, os.pidfd_open(fork)]):
-        os.kill(fork, signal.SIGKILL)
+
+    def end_with_the_client():
+        wait([connection])
+        with suppress(ProcessLookupError):
+            os.kill(fork, signal.SIGKILL)
+
+    threading.Thread(target=end_with_the_client, daemon=True).start()
     code = os.waitstatus_to_exitcode(os.waitpid(fork, 0)[1])
     with suppress(OSError):
         connection.sendall(f"{code}\n".encode())
