@@ -60,7 +60,7 @@ def resume_all(rank, top, processes, cases):
 @pytest.fixture(scope="module")
 def table(request, tmp_path_factory):
     """The folder of all checkpoints, and each rank's result of each selected case. The cases share their processes."""
-    cases = [item.callspec.params["case"] for item in request.session.items if item.module is request.module]
+    cases = [item.callspec.params["case"] for item in request.session.items if item.path == request.path]
     top, results = tmp_path_factory.mktemp("resumes"), {}
     for version in FROZEN:
         with tarfile.open(HERE / f"resumes_of_{version}.tar.xz") as files:

@@ -81,11 +81,14 @@ def saved_periods(outcome):
 
 
 def misses_saves(program, outcome):
-    """Return whether ranks whose steps differ have left a period without its checkpoint, once one was possible."""
-    if program.steps_together or not {"step", "monitored"} & set(program.saves):
+    """Return whether ranks whose steps differ have left a period without its checkpoint, once one was possible.
+
+    With several optimizers, ``global_step`` passes over the multiples of the period, as under DDP.
+    """
+    if program.steps_together or program.optimizers > 1 or not {"step", "monitored"} & set(program.saves):
         return False
     saved, last = saved_periods(outcome), outcome["global_step"][0] // SAVE_EVERY
-    first = min(saved, default=last) if "monitored" in program.saves else 1
+    first = min(saved, default=last + 1) if "monitored" in program.saves else 1
     return not saved.issuperset(range(first, last + 1))
 
 
@@ -148,8 +151,8 @@ def test_a_program_ends_soundly_unless_the_limits_list_it(seed, part):
         if "updates" in outcome:
             assert not overruns(program, outcome), outcome
             assert not misses_saves(program, outcome), outcome
-        has_no_gradient_pending = program.schedule in ("every batch", "accumulation")
-        assert resumes_exactly(outcome) or not (program.resumes and has_no_gradient_pending)
+        if program.resumes and program.schedule in ("every batch", "accumulation"):  # no gradient is pending
+            assert resumes_exactly(outcome), outcome
     elif seed >= FIRST_WITH_FEATURES:
         assert "step" in program.own_call, outcome
         assert program.skips_alone, outcome

@@ -616,7 +616,7 @@ FAULTS = {
     "slurms_signal_waits_for_the_validation": Fault(
         "lightning_slowmo/strategies/hooks/averaged_model.py",
         "            self._stopping.interruptible = True\n",
-        "",
+        "            pass\n",
         "tests/strategies/fit/test_stopping.py::test_slurms_signal_saves_at_once_in_a_validation",
     ),
 }
