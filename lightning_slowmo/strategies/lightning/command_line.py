@@ -3,6 +3,7 @@
 import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import fields
+from functools import wraps
 from inspect import Parameter
 from typing import Any, cast, get_type_hints
 
@@ -39,7 +40,7 @@ def naming_options[Constructor: Callable[..., None]](
             name: Parameter(name, Parameter.KEYWORD_ONLY, default=getattr(Options, name), annotation=hint)
             for name, hint in options.items()
         }
-        constructor: Any = original
+        constructor: Any = wraps(original)(lambda *args, **kwargs: original(*args, **kwargs))  # checks unwrap it
         constructor.__signature__ = own.replace(parameters=sorted(named.values(), key=lambda each: each.kind))
         constructor.__doc__, constructor.__annotations__ = Options.__doc__, original.__annotations__ | options
         types = setting_types() | dict(others or {})

@@ -42,7 +42,7 @@ def test_a_table_of_a_custom_folder_is_listed_and_its_commands_name_the_folder(m
     main(["--list", "--config-dir", my_conf])
     assert re.search(r"^mine +Mine; seeds 5$", capsys.readouterr().out, re.M)
     _, second = commands(capsys, "mine", "--config-dir", my_conf)
-    assert second[3:7] == [f"--config-dir={my_conf}", "experiment=small", "strategy=sgp", "seed=5"]
+    assert second[4:8] == [f"--config-dir={my_conf}", "experiment=small", "strategy=sgp", "seed=5"]
 
 
 @pytest.mark.processes

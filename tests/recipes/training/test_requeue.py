@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import lightning as L
 import pytest
 import torch
+import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -35,7 +36,8 @@ class Signal(L.Callback):
     number = signal.SIGUSR1
 
     def on_before_backward(self, trainer, *_):
-        if slurm.in_job() and self.number and trainer.global_rank == trainer.world_size - 1:
+        processes = dist.get_world_size() if dist.is_initialized() else 1  # trainer.world_size counts simulated workers
+        if slurm.in_job() and self.number and trainer.global_rank == processes - 1:
             signal.raise_signal(self.number)
 
 
