@@ -354,8 +354,7 @@ def test_shards_that_a_policy_keeps_on_the_cpu_are_exchanged_there(monkeypatch):
     strategy.parallel_devices, strategy.cluster_environment = [torch.device("cuda", 0)], LightningEnvironment()
     monkeypatch.setattr(ModelParallelStrategy, "setup", lambda *_: None)
     monkeypatch.setattr(Workers, "from_world", from_world)
+    trainer = {"state": SimpleNamespace(fn="fit"), "strategy": strategy, "checkpoint_callbacks": []}
     for module, expected in ((nn.Linear(2, 2), "cpu None"), (nn.Identity(), "cuda:0 nccl")):
         with pytest.raises(Found, match=expected):
-            strategy.setup(
-                SimpleNamespace(state=SimpleNamespace(fn="fit"), lightning_module=module, checkpoint_callbacks=[])
-            )
+            strategy.setup(SimpleNamespace(lightning_module=module, **trainer))
