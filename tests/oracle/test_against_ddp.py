@@ -48,6 +48,8 @@ INTENDED_DIFFERENCES = {
     "buffers with broadcast_buffers=False after a resume": "are each worker's own, where DDP loads rank 0's; not drawn",
     "uneven loaders and streams": "are padded up to the longest, where DDP hangs; DDP gets the padding by hand",
     "buffers while rank 0 is idle": "follow the other rank; with buffers, only rank 1's stream is drawn shorter",
+    "counters in buffers of an idle rank": "stand still, and catch up at a sync unless they are local; not compared",
+    "parameters without gradients": "end as rank 0's on all ranks, where DDP leaves each its own; compared with those",
 }
 """Every way in which ``LocalSGD(sync_every=1)`` over SGD is meant to differ from DDP, and how the test treats it."""
 
@@ -93,6 +95,10 @@ def replicated(features: Draw, model: Model, names: list[str]) -> list[str]:
     return [name for name in names if name not in local]
 
 
+def takes_idle_steps(features: Draw) -> bool:
+    return features.keys() >= {"stream", "uneven"}
+
+
 def check_logs(features: Draw, model: Model) -> list[str]:
     """Require that the syncs are logged only where the loss is and at the end, and that their sums are the totals."""
     if "logger" not in features:
@@ -112,7 +118,9 @@ def compare_with_ddp(features: Draw, folder: str) -> list[str]:
     apart = replicated(features, local, differing(first, second, 0.0))
     problems = [f"{name} ends differently on the workers" for name in apart]
     if "local buffers" in features:  # each rank has its own, batch-norm statistics included
-        names = differing(ddp.tensors(), local.tensors(), 1e-12)
+        own = {name: ddp.tensors()[name] for name in expected.keys() - replicated(features, ddp, [*expected])}
+        names = differing(expected | own, local.tensors(), 1e-12)
+        names = [name for name in names if name != "average.n_averaged" or not takes_idle_steps(features)]
     else:
         names = [name for name in differing(expected, first, 1e-12) if name not in BATCH_NORM_STATISTICS]
     problems += [f"{name} differs from DDP's" for name in names]
@@ -134,6 +142,7 @@ def check_convergence(features: Draw, folder: str, preset: str) -> list[str]:
     model = fit(features, strategy, folder, steps=8, idle_from=4)
     (idle, end, own), (other_idle, other_end, _) = gathered((model.latest, model.tensors(), model.expected))
     local = (*BATCH_NORM_STATISTICS, "average.", "codes")  # they are equal only in the averaged model
+    local += ("norm.num_batches_tracked",) * takes_idle_steps(features)  # it lags until the next sync
     apart = [name for name in differing(idle, other_idle, 1e-9) if not name.startswith(local)]
     problems = [
         f"{name} stays apart by {(idle[name] - other_idle[name]).abs().max():.1e}"
