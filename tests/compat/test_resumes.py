@@ -104,7 +104,7 @@ def test_training_continues_from_the_saved_weights_and_optimizer(table, case):
     if is_same and (version, name, processes) != ("0.17", "quantized", 2):
         went = json.loads((folder / "went.json").read_text())
         torch.testing.assert_close(first["end"], went["end"], rtol=0, atol=0 if version == "today" else 1e-6)
-    elif saver == name != "quantized":  # the slow state moves the weights before the first batch
+    elif saver == name != "quantized" and savers == 1:  # the slow state moves the weights before the first batch
         assert first["losses"][0] < json.loads((folder / "went.json").read_text())["losses"][0]
     else:
         assert first["losses"][0] == pytest.approx(first_loss(folder), rel=1e-6)

@@ -27,7 +27,7 @@ def state_of_0_8(*arguments, today=Replica.state_dict, **options):
     state = today(*arguments, **options) | {"version": "0.8.0", "started_with": "0.8.0"}
     del state["settings"]
     for unit in state["units"]:
-        unit["base"]["messages_are_means"] = True
+        unit["base"]["messages_are_means"], unit["stepped"] = True, [*unit.pop("stepped_at")]
     return state
 
 
