@@ -15,6 +15,7 @@ LABELS = {
     "ddp_fp16": "torch's float16 hook",
     "ddp_powersgd": "torch's PowerSGD hook",
     "quantized": "`quantized`",
+    "quantized_2bit": "`quantized_2bit`",
     "lean": "`lean`",
     "Lean(overlap=0)": "`lean`, `overlap=0`",
     "Lean(sync_every=2)": "`lean`, `sync_every=2`",

@@ -8,13 +8,14 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from benchmarks.result_rows import Row
-from docs.figures import fine_tuning, pretraining
+from docs.figures import fine_tuning, pretraining, two_bits
 from docs.figures.tables import markdown, paired, with_interval
 from lightning_slowmo.colours import COLOURS
 from recipes.report.plots import STYLE
 
 ADVICE = {
     "quantized": "**try first**: Ethernet within a site, such as 10 Gbit/s",
+    "quantized_2bit": "slower links, without more memory",
     "slowmo": "to use the SlowMo paper's method",
     "lean": "the slowest links, as between sites",
     "Lean(overlap=0)": "`lean`'s setting for pretrained models",
@@ -25,7 +26,7 @@ ADVICE = {
 """The strategies that are shown, and when to take each."""
 
 RIVALS_COLOUR = "#BBBBBB"
-BAR_COLOURS = COLOURS | {"Lean(overlap=0)": COLOURS["lean"]}
+BAR_COLOURS = COLOURS | {"Lean(overlap=0)": COLOURS["lean"], "quantized_2bit": COLOURS["quantized"]}
 
 
 def figures() -> list[Row]:
@@ -33,13 +34,15 @@ def figures() -> list[Row]:
 
     A loss is a mean with the half-width of its interval. It is None for DDP itself, and where there is no run.
     """
-    slowdowns, rows = fine_tuning.slowdowns(), []
+    slowdowns, rows = fine_tuning.slowdowns("two_bits") | fine_tuning.slowdowns(), []
+    pretrained = {
+        "quantized": pretraining.above_ddp("quantized, 4 bits"),
+        "quantized_2bit": two_bits.above_ddp("pretraining_wide"),
+    }
     for name in ADVICE:
         gaps = {
             "fine-tuning": paired(*fine_tuning.above_ddp(name), "loss"),
-            "pretraining": paired(
-                *pretraining.above_ddp("quantized, 4 bits" if name == "quantized" else name), "value"
-            ),
+            "pretraining": paired(*(pretrained.get(name) or pretraining.above_ddp(name)), "value"),
         }
         losses = {task: gap and (_rounded(gap.mean), _rounded(gap.half)) for task, gap in gaps.items()}
         rows.append({"strategy": name, "slowdown": _rounded(slowdowns[name]), **losses})
@@ -65,7 +68,7 @@ def table() -> str:
 @rc_context(STYLE)
 def draw(rows: Sequence[Row], path: Path) -> None:
     """Plot the result of :func:`figures` as three panels of bars."""
-    figure = Figure(figsize=(10, 3.5), layout="constrained")
+    figure = Figure(figsize=(10, 3.8), layout="constrained")
     time, *losses = figure.subplots(1, 3, sharey=True)
     losses[1].sharex(losses[0])
     for place, row in enumerate(rows):

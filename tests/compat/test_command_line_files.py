@@ -17,7 +17,7 @@ STRATEGIES = (HERE / "cli_strategies_of_0.17.yaml").read_text()
 """What 0.17 has saved of each strategy of the Trainer, with ``Lean(sync_every=6)`` where it takes an algorithm."""
 
 OF_NEWER_TORCH = {"bucket_cap_mb_list", "batched_grad_copy", "forward_sync_buffers", "lazy_bucket_allocation"}
-"""The arguments of DDP that are in that file, and that the oldest supported torch would not have saved."""
+"""The arguments of DDP that are in that file, and that an older torch would not have saved."""
 
 
 def reading(text, folder):
