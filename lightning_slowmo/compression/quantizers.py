@@ -139,6 +139,11 @@ class Uniform(Compressor):
         """The zero point; codes range from 0 to twice this value."""
         return 2 ** (self.bits - 1) - 1 if self.bits > 1 else 0.5
 
+    @property
+    def _width(self) -> float:
+        """The step size over the root mean square."""
+        return WIDTHS[self.bits - 1]
+
     def _layout(self, segments: Sequence[int], dtype: torch.dtype) -> Layout:
         buckets = sum(row_counts(segments, self.bucket))
         return [(compute_dtype(dtype), buckets), (torch.uint8, packed_bytes(sum(segments), self.bits))]
@@ -155,7 +160,7 @@ class Uniform(Compressor):
 
     def codes(self, rows: Tensor, sqrt_lengths: Tensor, out: Tensor | None = None) -> tuple[Tensor, Tensor]:
         """Return the step size and codes of each row, overwriting ``rows``; ``sqrt_lengths`` excludes padding."""
-        w = torch.linalg.vector_norm(rows, dim=-1).div_(sqrt_lengths).mul_(WIDTHS[self.bits - 1])
+        w = torch.linalg.vector_norm(rows, dim=-1).div_(sqrt_lengths).mul_(self._width)
         if self.fit_range:  # two reductions are faster than allocating the absolute values
             w = torch.minimum(w, torch.maximum(rows.amax(-1), -rows.amin(-1)).div_(self._zero))
         # A whole row, because a CPU does not vectorize an operator in which two arguments are broadcast.
@@ -170,6 +175,17 @@ class Uniform(Compressor):
         """Dequantize the result of :meth:`codes`, into ``out`` if it is given."""
         levels = (codes.view(torch.int8) if codes.dtype == torch.uint8 else codes) - self._zero  # 8 bits wrap around
         return torch.mul(levels, w[..., None], out=w.new_empty(codes.shape) if out is None else out)
+
+
+@dataclass(frozen=True)
+class Unclipped(Uniform):
+    """:class:`Uniform` with the outermost level at a bucket's largest magnitude, for use without error feedback."""
+
+    fit_range: bool = True
+
+    @property
+    def _width(self) -> float:
+        return self.bucket**0.5 / self._zero  # no element exceeds the norm
 
 
 @dataclass(frozen=True)

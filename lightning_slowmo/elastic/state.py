@@ -1,7 +1,7 @@
 """The state that a joining worker loads from a peer: model, optimizers, slow state, and the user's objects."""
 
 import io
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import zip_longest
 from pickle import UnpicklingError
 from typing import Any
@@ -71,8 +71,8 @@ class LastAverage(AveragedModel):
         """Copy tensors that a sync has just averaged."""
         self.latest |= {t: local_tensor(t).to("cpu", copy=True) for t in tensors}
 
-    def _load_average(self, exact: Sequence[bool] | None) -> None:
-        latest = {} if exact is None else self.latest
+    def _load_average(self, averages: Sequence[Callable[[], None]] | None) -> None:
+        latest = {} if averages is None else self.latest
         self._save_local_values(latest)
         for t, average in latest.items():
             local_tensor(t).copy_(average)

@@ -3,7 +3,7 @@
 The loops decide when that is. :class:`AveragedModel` decides what is swapped, and what becomes of edits to it.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -103,18 +103,18 @@ class AveragedModel:
             part.reshard()
 
     @torch.no_grad()
-    def enter(self, exact: Sequence[bool] | None) -> None:
+    def enter(self, averages: Sequence[Callable[[], None]] | None) -> None:
         """Collective: save the local values and load the average.
 
         Args:
-            exact: for each optimizer, whether to average without compression. None after the final average: nothing
-                has been trained since, so all tensors take worker 0's values.
+            averages: for each runtime, its method that loads the average. None after the final average: nothing has
+                been trained since, so all tensors take worker 0's values.
         """
         self.reshard()
         with self.adapters.unmerged():
             hidden = self.replica.constraints.hide_infinite()
             with self.workers.overhead(), self.replica.advising_offload():
-                self._load_average(exact)
+                self._load_average(averages)
             self.replica.constraints.restore(hidden, self.local_values or ())
             self._checksums = checksums(t for t, _ in self.local_values or ())
             self._frozen = FrozenWeights(self.replica.module)
@@ -123,13 +123,13 @@ class AveragedModel:
         offload = self.replica.offload
         self.local_values = [(t, copied(t, "cpu" if offload else t.device)) for t in dict.fromkeys(tensors)]
 
-    def _load_average(self, exact: Sequence[bool] | None) -> None:
+    def _load_average(self, averages: Sequence[Callable[[], None]] | None) -> None:
         """Apply the rules of :mod:`lightning_slowmo.engine.tensors.state`. Tensors whose shapes differ stay local."""
         replica, module = self.replica, self.replica.module
-        is_exact = {} if exact is None else dict(zip(replica.runtimes, exact, strict=True))
-        self.mixed = set() if exact is None else self._trained() | batch_norm_statistics(module)
+        load = {} if averages is None else dict(zip(replica.runtimes, averages, strict=True))
+        self.mixed = set() if averages is None else self._trained() | batch_norm_statistics(module)
         # Schedule-free optimizers switch their weights for evaluation, and back only with a rounding error.
-        unequal = [r for r in is_exact if r.synced and (not r.parameters_identical or weight_copy_keys(r.optimizer))]
+        unequal = [r for r in load if r.synced and (not r.parameters_identical or weight_copy_keys(r.optimizer))]
         synced = [p for runtime in unequal for p in runtime.trained_parameters()]
         trained = self.mixed.intersection(synced)  # before the first sync, some may never have had a gradient
         aliases = (alias for alias, base in replica.aliases.bases.items() if base in trained)
@@ -141,10 +141,7 @@ class AveragedModel:
         with preserving(p for p in synced if p not in trained):
             for runtime in unequal:
                 if differing_tensors(self.workers, runtime.trained_parameters()):
-                    if is_exact[runtime]:
-                        runtime.mean()
-                    else:
-                        runtime.load_eval_average()
+                    load[runtime]()
                 average_weight_copies(runtime)
         if self.workers.node:  # DDP uses the buffers of a worker's first process; shards differ by design
             broadcast_if_different(Workers(self.workers.node), [t for t in changed if not hasattr(t, "_local_tensor")])

@@ -11,7 +11,6 @@ from torch import Tensor
 from lightning_slowmo.communication.buckets import Bucket
 from lightning_slowmo.compression import Compressor
 from lightning_slowmo.compression.owner_messages import OwnerMessages, UniformMessages
-from lightning_slowmo.compression.quantizers import WIDTHS
 from lightning_slowmo.kernels import codec_loops, lean_loops
 from lightning_slowmo.kernels.addresses import addresses_of, are_plain_arrays, is_in_host_memory
 from lightning_slowmo.kernels.codec import Codec
@@ -198,7 +197,7 @@ def _quantize(
         raise ValueError("The buffer or the factors do not fit the blocks.")
     subtracted = np.zeros(len(factors), np.int64) if anchors is None else _addresses(wire, anchors)
     addresses = np.stack([_addresses(wire, values), subtracted, _addresses(wire, residuals)])
-    step, fit_range = WIDTHS[wire.compressor.bits - 1], wire.compressor.fit_range
+    step, fit_range = wire.compressor._width, wire.compressor.fit_range
     factors, layout = factors.astype(np.float32), wire.block_table
     lean_loops.quantize(addresses, factors, layout, _quantizer(wire), step, fit_range, _scratch(wire), out.numpy())
 

@@ -457,6 +457,10 @@ class Runtime(ABC):
         """
         self.mean()
 
+    def load_final_average(self) -> None:
+        """Collective: overwrite the parameters with the average in which training ends."""
+        self.mean()
+
     def average_as_base(self) -> None:
         """Collective: make the parameters identical on all workers, for the outer step of an enclosing loop."""
         if self.parameters_identical:

@@ -35,7 +35,7 @@ from lightning_slowmo.runtime import anchors
 from lightning_slowmo.runtime import fragments as fragment_schedule
 from lightning_slowmo.runtime.all_reduce.base import EXACT, Average, FragmentMean, as_fragment_mean
 from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean
-from lightning_slowmo.runtime.all_reduce.evaluation import load_eval_average
+from lightning_slowmo.runtime.all_reduce.evaluation import EVAL_AVERAGE, load_average
 from lightning_slowmo.runtime.all_reduce.residuals import ERRORS
 from lightning_slowmo.runtime.base import Runtime, average
 from lightning_slowmo.runtime.enclosing import EnclosingRuntime
@@ -381,7 +381,7 @@ class OuterLoop(EnclosingRuntime):
         if self.base and not self.parameters_identical:
             self.base.load_eval_average()
         else:
-            load_eval_average(self)
+            load_average(self, EVAL_AVERAGE)
 
     def finish(self) -> None:
         """End training: discard the results of the all-reduces in flight, and gather a sharded state."""

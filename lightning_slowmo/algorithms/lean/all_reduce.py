@@ -210,7 +210,7 @@ class _Part:
             rms.copy_(roots.to(ROW_HEADER).view(torch.uint8))
             self._values = at_rest(loop, delta)
         self._own_residual = second_residual(loop, plan.ranges, self._residual)
-        self._progress = ProgressState(loop.progress_rule(), loop.state, plan.ranges, self._own_residual)
+        self._progress = ProgressState(loop.progress_rule(), loop.state, plan.ranges, plan.thin, self._own_residual)
         noiseless = isinstance(all_reduce.compressor, Uniform)
         self._generator = None if noiseless else bucket_generator(0, loop, bucket)
 

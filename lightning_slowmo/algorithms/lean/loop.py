@@ -25,13 +25,20 @@ from lightning_slowmo.algorithms.lean.blocks import block_shape, cut_between_blo
 from lightning_slowmo.algorithms.lean.damping import dense_momenta, prepare_damping
 from lightning_slowmo.algorithms.lean.embeddings import undo_elementwise_scaling
 from lightning_slowmo.algorithms.lean.plan import Views
-from lightning_slowmo.algorithms.lean.progress import MAX_GAIN, PROGRESS_KEYS, ProgressRule, inner_momentum
+from lightning_slowmo.algorithms.lean.progress import (
+    MAX_GAIN,
+    PROGRESS_KEYS,
+    ProgressRule,
+    inner_momentum,
+    relative_error,
+)
 from lightning_slowmo.algorithms.lean.schedule import Stage
 from lightning_slowmo.communication.buckets import Bucket, buckets, cut_rows, local_tensor, precise, rows_of
 from lightning_slowmo.communication.layout import Slices
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Identity, Uniform
 from lightning_slowmo.kernels import PLAIN, Kernels, kernels_for
+from lightning_slowmo.runtime.all_reduce.evaluation import FINAL_AVERAGE, load_average
 from lightning_slowmo.runtime.all_reduce.residuals import first_residual
 from lightning_slowmo.runtime.base import learning_rates
 from lightning_slowmo.runtime.model_tensors import embedding_tables
@@ -113,7 +120,7 @@ class LeanLoop(OuterLoop):
             if self.workers.rank == 0:
                 warn_of_muon(self.optimizer)
         rate = max(learning_rates(self.optimizer), default=0.0)
-        if rate > self.last_rate:
+        if rate > self.last_rate and self.steps > 1:
             self.rising_until = self.steps + self.period * self.fragments
         self.last_rate = rate
 
@@ -125,7 +132,12 @@ class LeanLoop(OuterLoop):
         lr_scale = self.sgd_share if proportional(self.optimizer) else None
         max_base_gain = max(1.0, 0.5 / lr_scale) ** 0.5 if lr_scale and self.config.sgd_lr_scale == "auto" else 1.0
         period, rising = self.period * self.fragments, self.steps < self.rising_until
-        return ProgressRule(period, inner_momentum(self.optimizer), shares, lr_scale, rising, max_base_gain)
+        beta = inner_momentum(self.optimizer)
+        return ProgressRule(period, beta, shares, lr_scale, rising, max_base_gain, self._quantization_error)
+
+    @cached_property
+    def _quantization_error(self) -> float:
+        return relative_error(self._own_all_reduce.compressor)
 
     @cached_property
     def tables(self) -> set[Tensor]:
@@ -273,6 +285,13 @@ class LeanLoop(OuterLoop):
             if bucket.parameters[0] in self.tables:
                 undo_elementwise_scaling(self.optimizer, bucket, minus_progress.view(bucket.tensors[0].shape))
             first_residual(self, bucket).add(minus_progress, (keep - 1) * self.workers.share)
+
+    def load_final_average(self) -> None:
+        """Collective: all-reduce the pseudo-gradients in 8 bits; exactly if the syncs are not compressed."""
+        if isinstance(self._own_all_reduce.compressor, Identity):
+            self.mean()
+        else:
+            load_average(self, FINAL_AVERAGE)
 
     def restart(self) -> None:
         """Continue from the current parameters, and drop the residuals, which contain earlier progress."""

@@ -11,9 +11,11 @@ from collections.abc import Sequence
 from itertools import accumulate, groupby, pairwise
 from typing import TYPE_CHECKING, NamedTuple
 
+import numpy as np
 from torch import Tensor
 
 from lightning_slowmo.algorithms.lean.blocks import block_shape, blocks_of
+from lightning_slowmo.algorithms.lean.progress import is_thin
 from lightning_slowmo.communication.buckets import Bucket, precise
 from lightning_slowmo.communication.layout import WHOLE, consecutive, local_shard
 from lightning_slowmo.compression import Compressor, Uniform
@@ -61,6 +63,7 @@ class BucketPlan:
         rms_sizes: the bytes of the second moments that each owner of a table's rows receives, too.
         owned: the blocks of this worker; None if it owns none.
         ranges: their places in the parameters.
+        thin: whether each of them is of a thin matrix.
     """
 
     def __init__(self, loop: LeanLoop, bucket: Bucket, owners: Owners, compressor: Compressor) -> None:
@@ -82,6 +85,7 @@ class BucketPlan:
             ownerships.append(Ownership(p, range(blocks[0][0].start * width, blocks[-1][0].stop * width), owned))
             widths += [width if p.dim() > 1 and len(p) > 1 else 1] * len(owned)  # a matrix of one row is a vector
         self.bucket, self.ranges = bucket, OwnedRanges(ownerships)
+        self.thin = np.array([not self.is_table and is_thin(p) for p, _, owned in ownerships for _ in owned], bool)
         if self.is_table and isinstance(compressor, Uniform):
             compressor = RowUniform(compressor.bits, width, compressor.fit_range)
         dtype = precise(bucket.tensors[0].dtype)

@@ -11,8 +11,11 @@ An oscillation also looks steady, from rest and between its turning points, and 
 at the start, and after a negative cosine. It also pauses during a warm-up, where it costs accuracy with many workers.
 
 G is DDP's step over the workers' mean. For SGD it is the inverse of ``sgd_lr_scale``. For Adam it lies between 1 and
-the root of n, and is estimated from the workers' disagreement. The gain fades in as the cosine exceeds what momentum
-alone causes, from 0.67 to 0.9 at a period of 6. The pause after a negative cosine lasts for 50 periods.
+the root of n, and is estimated from the workers' disagreement. The gain fades in as the cosine exceeds that of pure
+noise, from 0.58 to 0.87 at a period of 6 with three bits. The pause after a negative cosine lasts for 50 periods.
+
+Under Adam, a thin matrix takes the whole gain from its second sync on, whenever its cosine exceeds that of noise. An
+adapter would otherwise make only the progress of one worker in a short job. Other matrices ended worse with that rule.
 
 The base gain b is 1, except where many workers take shortened steps of SGD: see :meth:`ProgressRule.base_gains`. It is
 at most the workers' mean norm over the norm of their mean. An oscillation that all workers share is therefore not
@@ -31,6 +34,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_slowmo.communication.buckets import fetched
+from lightning_slowmo.compression import Compressor, seeded_generator
 from lightning_slowmo.runtime.all_reduce.owned_ranges import OwnedRanges, State
 from lightning_slowmo.runtime.offload import write_back
 
@@ -46,6 +50,9 @@ PAUSE = 50
 STEADY = 0.7
 """The whole gain applies once the cosine has come this far from that of pure noise to 1."""
 
+THIN_SIDE, THIN_ASPECT = 64, 8
+"""A thin matrix has a side of at most this length, and the other is at least this many times as long."""
+
 MAX_GAIN = 8.0
 """The limit of the gain, whose denominator can be close to 0."""
 
@@ -56,15 +63,38 @@ def inner_momentum(optimizer: Optimizer) -> float:
     return max([BETA, *(value for value in values if isinstance(value, float) and value < 1)])
 
 
-def noise_cosine(period: int, beta: float = BETA) -> float:
-    """Return the cosine between successive pseudo-gradients that momentum makes of independent gradients.
+def is_thin(p: Tensor) -> bool:
+    """Return whether a parameter is a thin matrix, as the two factors of a LoRA adapter are."""
+    return p.dim() == 2 and 1 < min(p.shape) <= min(THIN_SIDE, max(p.shape) / THIN_ASPECT)
+
+
+def relative_error(compressor: Compressor) -> float:
+    """Return a compressor's relative squared error on normally distributed values, and at most 1."""
+    generator = seeded_generator(0)
+    x = torch.randn(2**15, generator=generator, dtype=torch.float32, device="cpu")
+    error = compressor.decompress(compressor.compress(x, generator=generator), [len(x)]) - x
+    return min(float(error.square().sum() / x.square().sum()), 1.0)
+
+
+def noise_cosine(period: int, beta: float = BETA, error: float = 0.0) -> float:
+    """Return the cosine between successive messages that momentum and error feedback make of independent gradients.
+
+    A quantizer with the least squared error is orthogonal to its error. So it sends the part ``1 - error`` of its input
+    u with some independent noise, and feeds the rest back into the next u.
+
+    Args:
+        period: the steps of a pseudo-gradient.
+        beta: the inner momentum.
+        error: the quantizer's :func:`relative_error`.
 
     Example:
-        >>> [round(noise_cosine(period), 2) for period in (2, 6, 24)]
-        [0.86, 0.67, 0.26]
+        >>> [round(noise_cosine(period), 2) for period in (2, 6, 24)], round(noise_cosine(6, error=0.047), 2)
+        ([0.86, 0.67, 0.26], 0.58)
     """
-    forgotten = 1 - beta**period
-    return beta * forgotten**2 / (period * (1 - beta**2) - 2 * beta * forgotten)
+    decay = beta**period
+    exact = beta * (1 - decay) ** 2 / (period * (1 - beta**2) - 2 * beta * (1 - decay))
+    with_input = exact / (1 - error * decay)  # the covariance of a pseudo-gradient and the previous u
+    return (1 - error) ** 2 * with_input / (1 + 2 * error * with_input)
 
 
 @dataclass(frozen=True)
@@ -78,6 +108,7 @@ class ProgressRule:
         lr_scale: the factor on the learning rate of an optimizer like SGD; None for one that normalizes, like Adam.
         rising: whether the learning rate has risen within the last period.
         max_base_gain: the base gain of a block in which the workers disagree.
+        error: the quantizer's :func:`relative_error`.
     """
 
     period: int
@@ -86,24 +117,28 @@ class ProgressRule:
     lr_scale: float | None
     rising: bool
     max_base_gain: float = 1.0
+    error: float = 0.0
 
     @property
     def first_pause(self) -> int:
         """The number of syncs without a gain at the start: until the momentum has built up, and at least two."""
         return max(2, ceil(round(1 / (1 - self.beta)) / self.period))
 
-    def gains(self, statistics: ndarray, pause: ndarray) -> ndarray:
+    def gains(self, statistics: ndarray, pause: ndarray, thin: ndarray) -> ndarray:
         """Return the factor on each block's outer step.
 
         Args:
             statistics: a column for each block, with |m|, |m'|, <m, m'>, <d, m'>, and the norm of each worker's
                 weighted pseudo-gradient. At first, m' is 0.
             pause: the syncs for which each block still pauses; updated in place.
+            thin: whether each block is of a thin matrix.
         """
         mean_norm, previous_norm, agreement, step_agreement = statistics[:4]
         cosine = agreement / mean_norm / previous_norm
-        floor = noise_cosine(self.period, self.beta)
+        floor = noise_cosine(self.period, self.beta, self.error)
         steadiness = ((cosine - floor) / (STEADY * (1 - floor))).clip(0, 1) * (pause == 0)
+        if self.lr_scale is None:
+            steadiness = np.where(thin, (cosine > floor) & (pause <= self.first_pause), steadiness)
         pause[:] = np.where(cosine < 0, PAUSE, np.maximum(pause - 1, 0))
         relative_norms = statistics[4:] / mean_norm
         base = self.base_gains(relative_norms)
@@ -146,11 +181,14 @@ class ProgressState:
         rule: the rule at this sync; None leaves the outer steps as they are.
         state: the runtime's slow state, from which that of blocks that have another owner now is dropped.
         blocks: the blocks.
+        thin: whether each of them is of a thin matrix.
         like: a tensor with the dtype and device of the state.
     """
 
-    def __init__(self, rule: ProgressRule | None, state: State, blocks: OwnedRanges, like: Tensor) -> None:
-        self._rule = rule
+    def __init__(
+        self, rule: ProgressRule | None, state: State, blocks: OwnedRanges, thin: ndarray, like: Tensor
+    ) -> None:
+        self._rule, self._thin = rule, thin
         for p, at in blocks.given_up(state, PREVIOUS_MEAN):
             del state[p][PREVIOUS_MEAN][at], state[p][PAUSE_LEFT][at]
         if rule is not None:
@@ -173,6 +211,6 @@ class ProgressState:
         copies = [fetched(statistics), fetched(self._pauses)]
         numbers, pauses = (wait().numpy().astype(np.float64) for wait in copies)
         with np.errstate(all="ignore"):
-            gains = self._rule.gains(numbers, pauses)
+            gains = self._rule.gains(numbers, pauses, self._thin)
         self._pauses.copy_(torch.from_numpy(pauses), non_blocking=True)
         return gains

@@ -1,4 +1,4 @@
-"""The all-reduce of an outer loop's whole model, for validation and checkpoints between two syncs."""
+"""The all-reduce of an outer loop's whole model, for validation and checkpoints between two syncs, and for the end."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from lightning_slowmo.communication.buckets import Bucket, buckets, pipeline
 from lightning_slowmo.communication.layout import WHOLE, Slices
 from lightning_slowmo.compression import Uniform
+from lightning_slowmo.compression.quantizers import Unclipped
 from lightning_slowmo.runtime.all_reduce.base import EXACT, BucketMean
 from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean
 from lightning_slowmo.runtime.offload import at_rest
@@ -18,8 +19,11 @@ if TYPE_CHECKING:
 EVAL_AVERAGE = CompressedMean(Uniform(), error_feedback=False)
 """The quantized all-reduce that is used if the algorithm itself compresses."""
 
+FINAL_AVERAGE = CompressedMean(Unclipped(8), error_feedback=False)
+"""The all-reduce that ends ``lean``. No later message could make up for a value that it clipped."""
 
-def load_eval_average(loop: OuterLoop) -> None:
+
+def load_average(loop: OuterLoop, quantized: CompressedMean) -> None:
     """Collective: average the parameters, reusing the result of a sync at this step where there is one."""
     known = set(loop.averaged_parameters() if loop.blocking_sync else ())
     if not loop.steps_since_sync and loop._all_reduce.yields_mean:
@@ -28,20 +32,18 @@ def load_eval_average(loop: OuterLoop) -> None:
         known.update(p for sync in loop.pending_syncs if sync.overlapped for p in sync.slices)
     rest, groups = {p: WHOLE for p in loop.trained_parameters() if p not in known}, loop.trained_groups()
 
+    def all_reduce_of(bucket: Bucket) -> BucketMean:
+        has_anchors = all("anchor" in loop.state[p] for p in bucket.parameters)
+        return quantized if loop.average is not None and has_anchors else EXACT
+
     def volume(slices: Slices) -> int:
-        return sum(_all_reduce_of(loop, b).bytes_sent(loop, b) for b in buckets(groups, loop.bucket_numel, slices))
+        return sum(all_reduce_of(b).bytes_sent(loop, b) for b in buckets(groups, loop.bucket_numel, slices))
+
+    def launch(bucket: Bucket) -> Callable[[], None]:
+        all_reduce = all_reduce_of(bucket)
+        mean = all_reduce(loop, bucket, bucket.read() if all_reduce is EXACT else at_rest(loop, bucket.read()))
+        return lambda: bucket.write(mean())
 
     with loop.shards.counting(rest, volume):
-        pipeline(_launch(loop, bucket) for bucket in buckets(groups, loop.bucket_numel, loop.shards.owned(rest)))
+        pipeline(map(launch, buckets(groups, loop.bucket_numel, loop.shards.owned(rest))))
     loop.shards.broadcast(dict.fromkeys(loop.trained_parameters(), WHOLE))
-
-
-def _all_reduce_of(loop: OuterLoop, bucket: Bucket) -> BucketMean:
-    quantize = loop.average is not None and all("anchor" in loop.state[p] for p in bucket.parameters)
-    return EVAL_AVERAGE if quantize else EXACT
-
-
-def _launch(loop: OuterLoop, bucket: Bucket) -> Callable[[], None]:
-    all_reduce = _all_reduce_of(loop, bucket)
-    mean = all_reduce(loop, bucket, bucket.read() if all_reduce is EXACT else at_rest(loop, bucket.read()))
-    return lambda: bucket.write(mean())
