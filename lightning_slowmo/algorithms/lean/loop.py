@@ -11,6 +11,7 @@ strategies defer it to the next batch and wait for the optimizer's kernels, afte
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from functools import cached_property
 from itertools import chain
 from typing import TYPE_CHECKING, Any
@@ -32,11 +33,12 @@ from lightning_slowmo.algorithms.lean.progress import (
     inner_momentum,
     relative_error,
 )
-from lightning_slowmo.algorithms.lean.schedule import Stage
+from lightning_slowmo.algorithms.lean.schedule import PERIODS, START, Stage
 from lightning_slowmo.communication.buckets import Bucket, buckets, cut_rows, local_tensor, precise, rows_of
 from lightning_slowmo.communication.layout import Slices
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Identity, Uniform
+from lightning_slowmo.costs.period_tuner import SHORTEST
 from lightning_slowmo.kernels import PLAIN, Kernels, kernels_for
 from lightning_slowmo.runtime.all_reduce.evaluation import FINAL_AVERAGE, load_average
 from lightning_slowmo.runtime.all_reduce.residuals import first_residual
@@ -152,7 +154,10 @@ class LeanLoop(OuterLoop):
 
     def stage(self) -> Stage:
         """Return the current stage of the schedule."""
-        return self.schedule.stage(self.steps, self.epoch, max(learning_rates(self.optimizer), default=0.0))
+        schedule = self.schedule
+        if self.steps < START and schedule.periods == PERIODS and not proportional(self.optimizer):
+            schedule = replace(schedule, periods=SHORTEST, fragments=None)
+        return schedule.stage(self.steps, self.epoch, max(learning_rates(self.optimizer), default=0.0))
 
     def next_period(self) -> int:
         """Return the steps until the next fragment is sent."""

@@ -3,16 +3,16 @@
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from lightning_slowmo.costs.period_tuner import SHORTEST, sync_interval
+from lightning_slowmo.costs.period_tuner import sync_interval
 from lightning_slowmo.runtime.schedules import PostLocal, Schedule, Stages, as_schedule, fragment_count
 
 PERIODS = Stages({0: 6, 400: 12, 1200: 24})
 """The default periods: shorter while the model changes fast."""
 
 START = 6
-"""Before this step, :data:`PERIODS` has the shortest period instead, because the first steps move the model the most.
+"""Under Adam, :data:`PERIODS` has a period of 2 before this step, because the first steps move the model the most.
 
-That is no stage of its own, since the fragments and the warm-up of an outer momentum follow from the shortest stage.
+Over SGD's momentum, so short a period can resonate with the overlap.
 """
 
 LONGEST_DEFAULT_OVERLAP = 6
@@ -39,12 +39,11 @@ class LeanSchedule:
     def stage(self, step: int, epoch: int, rate: float = 0.0) -> Stage:
         """Return the stage at an optimizer step, in an epoch, and for ``QSR`` at a learning rate."""
         periods = as_schedule(self.periods.every if isinstance(self.periods, PostLocal) else self.periods)
-        period = SHORTEST if step < START and self.periods == PERIODS else periods.period(step, rate, epoch)
+        period = periods.period(step, rate, epoch)
         overlap = None if self.overlap is None else as_schedule(self.overlap).period(step, rate, epoch)
         if self.streamed and self.fragments is None:
             interval = sync_interval(period, overlap or 0)
         else:
-            most = fragment_count(periods, self.fragments)
-            interval = min(period, periods.longest // most) if most > 1 else period
+            interval = periods.longest // most if (most := fragment_count(periods, self.fragments)) > 1 else period
         overlap = min(interval, LONGEST_DEFAULT_OVERLAP) if overlap is None else overlap
         return Stage(interval, period // interval, overlap)
