@@ -26,13 +26,7 @@ from lightning_slowmo.algorithms.lean.blocks import block_shape, cut_between_blo
 from lightning_slowmo.algorithms.lean.damping import dense_momenta, prepare_damping
 from lightning_slowmo.algorithms.lean.embeddings import undo_elementwise_scaling
 from lightning_slowmo.algorithms.lean.plan import Views
-from lightning_slowmo.algorithms.lean.progress import (
-    MAX_GAIN,
-    PROGRESS_KEYS,
-    ProgressRule,
-    inner_momentum,
-    relative_error,
-)
+from lightning_slowmo.algorithms.lean.progress import MAX_GAIN, PROGRESS_KEYS, ProgressRule, inner_momentum
 from lightning_slowmo.algorithms.lean.schedule import PERIODS, START, Stage
 from lightning_slowmo.communication.buckets import Bucket, buckets, cut_rows, local_tensor, precise, rows_of
 from lightning_slowmo.communication.layout import Slices
@@ -134,12 +128,8 @@ class LeanLoop(OuterLoop):
         lr_scale = self.sgd_share if proportional(self.optimizer) else None
         max_base_gain = max(1.0, 0.5 / lr_scale) ** 0.5 if lr_scale and self.config.sgd_lr_scale == "auto" else 1.0
         period, rising = self.period * self.fragments, self.steps < self.rising_until
-        beta = inner_momentum(self.optimizer)
-        return ProgressRule(period, beta, shares, lr_scale, rising, max_base_gain, self._quantization_error)
-
-    @cached_property
-    def _quantization_error(self) -> float:
-        return relative_error(self._own_all_reduce.compressor)
+        beta, compressor = inner_momentum(self.optimizer), self._own_all_reduce.compressor
+        return ProgressRule(period, beta, compressor, shares, lr_scale, rising, max_base_gain)
 
     @cached_property
     def tables(self) -> set[Tensor]:

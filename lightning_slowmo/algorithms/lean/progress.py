@@ -12,7 +12,7 @@ at the start, and after a negative cosine. It also pauses during a warm-up, wher
 
 G is DDP's step over the workers' mean. For SGD it is the inverse of ``sgd_lr_scale``. For Adam it lies between 1 and
 the root of n, and is estimated from the workers' disagreement. The gain fades in as the cosine exceeds that of pure
-noise, from 0.58 to 0.87 at a period of 6 with three bits. The pause after a negative cosine lasts for 50 periods.
+noise, from 0.59 to 0.88 at a period of 6 with three bits. The pause after a negative cosine lasts for 50 periods.
 
 Under Adam, a thin matrix takes the whole gain from its second sync on, whenever its cosine exceeds that of noise. An
 adapter would otherwise make only the progress of one worker in a short job. Other matrices ended worse with that rule.
@@ -25,6 +25,7 @@ amplified, whereas a constant ``outer_lr`` of that size can diverge on a linear 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cache
 from math import ceil
 
 import numpy as np
@@ -53,6 +54,9 @@ STEADY = 0.7
 THIN_SIDE, THIN_ASPECT = 64, 8
 """A thin matrix has a side of at most this length, and the other is at least this many times as long."""
 
+NOISE_SYNCS, NOISE_ELEMENTS = 32, 2**13
+"""The size of the sample from which the cosine of pure noise is known to about 0.002."""
+
 MAX_GAIN = 8.0
 """The limit of the gain, whose denominator can be close to 0."""
 
@@ -68,33 +72,31 @@ def is_thin(p: Tensor) -> bool:
     return p.dim() == 2 and 1 < min(p.shape) <= min(THIN_SIDE, max(p.shape) / THIN_ASPECT)
 
 
-def relative_error(compressor: Compressor) -> float:
-    """Return a compressor's relative squared error on normally distributed values, and at most 1."""
-    generator = seeded_generator(0)
-    x = torch.randn(2**15, generator=generator, dtype=torch.float32, device="cpu")
-    error = compressor.decompress(compressor.compress(x, generator=generator), [len(x)]) - x
-    return min(float(error.square().sum() / x.square().sum()), 1.0)
-
-
-def noise_cosine(period: int, beta: float = BETA, error: float = 0.0) -> float:
+@cache
+def noise_cosine(period: int, beta: float, compressor: Compressor) -> float:
     """Return the cosine between successive messages that momentum and error feedback make of independent gradients.
 
-    A quantizer with the least squared error is orthogonal to its error. So it sends the part ``1 - error`` of its input
-    u with some independent noise, and feeds the rest back into the next u.
-
-    Args:
-        period: the steps of a pseudo-gradient.
-        beta: the inner momentum.
-        error: the quantizer's :func:`relative_error`.
+    This runs the compressor on such noise, since a residual that it clips is far from normally distributed.
 
     Example:
-        >>> [round(noise_cosine(period), 2) for period in (2, 6, 24)], round(noise_cosine(6, error=0.047), 2)
-        ([0.86, 0.67, 0.26], 0.58)
+        >>> from lightning_slowmo import Identity, Uniform
+        >>> [round(noise_cosine(6, 0.9, compressor), 2) for compressor in (Identity(), Uniform(3))]
+        [0.67, 0.59]
     """
-    decay = beta**period
-    exact = beta * (1 - decay) ** 2 / (period * (1 - beta**2) - 2 * beta * (1 - decay))
-    with_input = exact / (1 - error * decay)  # the covariance of a pseudo-gradient and the previous u
-    return (1 - error) ** 2 * with_input / (1 + 2 * error * with_input)
+    decays, random, generator = beta ** np.arange(period + 1), np.random.default_rng(0), seeded_generator(0)
+    # A period's gradients add to its pseudo-gradient and to the momentum. Two draws with that covariance stand for all.
+    mixing = np.linalg.qr(np.stack([decays[:-1].cumsum(), decays[:-1]], 1), "r").T
+    momentum, residual = random.normal(size=NOISE_ELEMENTS) / np.sqrt(1 - beta**2), np.zeros(NOISE_ELEMENTS)
+    messages = np.empty((NOISE_SYNCS, NOISE_ELEMENTS))
+    for message in messages:
+        to_step, to_momentum = mixing @ random.normal(size=(mixing.shape[1], NOISE_ELEMENTS))
+        residual += decays[1:].sum() * momentum + to_step
+        momentum = decays[-1] * momentum + to_momentum
+        payload = compressor.compress(torch.from_numpy(residual.copy()), generator=generator)
+        message[:] = compressor.decompress(payload, [NOISE_ELEMENTS], torch.float64).numpy()
+        residual -= message
+    settled = messages[NOISE_SYNCS // 4 :]
+    return float((settled[1:] * settled[:-1]).mean() / (settled**2).mean())
 
 
 @dataclass(frozen=True)
@@ -104,20 +106,20 @@ class ProgressRule:
     Attributes:
         period: the steps between two syncs of a block.
         beta: the inner momentum.
+        compressor: the compressor of the pseudo-gradients.
         shares: each worker's weight, with a mean of 1.
         lr_scale: the factor on the learning rate of an optimizer like SGD; None for one that normalizes, like Adam.
         rising: whether the learning rate has risen within the last period.
         max_base_gain: the base gain of a block in which the workers disagree.
-        error: the quantizer's :func:`relative_error`.
     """
 
     period: int
     beta: float
+    compressor: Compressor
     shares: Sequence[float]
     lr_scale: float | None
     rising: bool
     max_base_gain: float = 1.0
-    error: float = 0.0
 
     @property
     def first_pause(self) -> int:
@@ -135,7 +137,7 @@ class ProgressRule:
         """
         mean_norm, previous_norm, agreement, step_agreement = statistics[:4]
         cosine = agreement / mean_norm / previous_norm
-        floor = noise_cosine(self.period, self.beta, self.error)
+        floor = noise_cosine(self.period, self.beta, self.compressor)
         steadiness = ((cosine - floor) / (STEADY * (1 - floor))).clip(0, 1) * (pause == 0)
         if self.lr_scale is None:
             steadiness = np.where(thin, (cosine > floor) & (pause <= self.first_pause), steadiness)

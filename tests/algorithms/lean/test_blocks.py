@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from benchmarks.links.sizes import MODELS
-from lightning_slowmo import Engine, Lean, Stages, Workers
+from lightning_slowmo import Engine, Identity, Lean, Stages, Workers
 from lightning_slowmo.algorithms.lean.blocks import (
     LARGEST_BLOCK,
     block_owners,
@@ -18,6 +18,7 @@ from lightning_slowmo.algorithms.lean.blocks import (
     blocks_of,
     snap_to_blocks,
 )
+from lightning_slowmo.algorithms.lean.progress import noise_cosine
 from lightning_slowmo.communication.buckets import ON_GPU
 from lightning_slowmo.communication.layout import matrix_shape
 from lightning_slowmo.runtime.fragments import equal_slices
@@ -33,8 +34,7 @@ ADAM = partial(torch.optim.Adam, betas=(0.0, 0.0), eps=0.1)  # each step is g / 
 def reference(n, adam):
     """Return the global parameters after each sync of SMALL_RATE, without overlap and quantization."""
     (x,), history, previous = SMALL_RATE.initial(), [], [None, None]
-    correlations = 0.9 ** abs(np.subtract.outer(range(PERIOD), range(2 * PERIOD)))  # of momentum over white noise
-    floor = correlations[:, PERIOD:].sum() / correlations[:, :PERIOD].sum()
+    floor = noise_cosine(PERIOD, 0.9, Identity())
     for sync in range(len(SMALL_RATE.rates) // PERIOD):
         local = np.stack([x] * n)
         for step in range(sync * PERIOD, (sync + 1) * PERIOD):
@@ -194,7 +194,7 @@ def test_stacked_experts_train_as_separate_matrices_do(workers):
             engine.after_backward()
             optimizer.step()
             engine.after_step()
-        engine.finish()
+        engine.enter_consensus(exact=True)  # the buckets of the final average ignore the experts
         return torch.cat([p.detach().flatten() for p in experts]).numpy()
 
     same(run([(3, 259, 64)]), run([(259, 64)] * 3))

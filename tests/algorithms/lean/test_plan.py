@@ -48,7 +48,7 @@ def test_after_the_first_periods_a_sync_makes_no_plan_no_view_and_no_buffer(monk
 
     def run(workers):
         training, sent = Training(workers, Lean(), PROBLEM, ADAM), []
-        steps(training, 14)
+        steps(training, 18)
         workers.gather_objects(None)
         before = len(made)
         for _ in range(12):
