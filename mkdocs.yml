@@ -79,6 +79,7 @@ nav:
       - Memory: how-to/memory.md
       - FSDP and large models: how-to/sharding.md
       - Security: security.md
+      - My run is slow: how-to/slow-run.md
       - Troubleshooting: troubleshooting.md
   - Recipes:
       - Overview: recipes/README.md

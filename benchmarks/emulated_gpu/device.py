@@ -258,6 +258,17 @@ class Pretend(TorchDispatchMode):
         class Event:
             """Waiting for what the GPU did before its latest operations does not count: it is done, or soon."""
 
+            def __init__(self, enable_timing: bool = False) -> None:
+                self.has_time = enable_timing
+
+            def query(self) -> bool:
+                return self.place < card.given
+
+            def elapsed_time(self, later: Event) -> float:
+                """Return a millisecond for each operation in between."""
+                assert self.has_time and later.has_time and self.query() and later.query()  # noqa: PT018
+                return later.place - self.place
+
             def record(self, stream: Any) -> None:  # without one, it would be that of the current GPU
                 assert getattr(stream, "device", stream) == CARD
                 self.place = card.given

@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.nn import Module
 from torch.optim import Optimizer
 
-from lightning_slowmo.communication.buckets import Bucket, bucket_numel, buckets, shared_groups, wait_for
+from lightning_slowmo.communication.buckets import Bucket, as_one_group, bucket_numel, buckets, shared_groups, wait_for
 from lightning_slowmo.communication.checksums import launch_finite_check
 from lightning_slowmo.communication.connections import SKIP_IDIOM
 from lightning_slowmo.communication.workers import SyncError, Workers
@@ -71,7 +71,7 @@ def dense_gradients(workers: Workers, optimizer: Optimizer) -> list[list[Tensor]
 def average_gradients(workers: Workers, optimizer: Optimizer) -> None:
     """Collective: all-reduce the gradients. A gradient that is missing on some workers counts as zero there."""
     groups = dense_gradients(workers, optimizer)
-    for bucket in buckets(groups, bucket_numel(groups)):
+    for bucket in buckets(as_one_group(groups), bucket_numel(groups)):
         gradients = Bucket(bucket.parameters, bucket.group, [p.grad for p in bucket.parameters if p.grad is not None])
         gradients.write(wait_for(workers.mean(gradients.read())))
 

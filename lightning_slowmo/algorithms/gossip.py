@@ -14,7 +14,7 @@ Every worker knows all of w. So the code substitutes x = w z, and a round become
 """
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal, get_args
@@ -27,6 +27,7 @@ from torch.optim import Optimizer
 from lightning_slowmo.checks import check, check_choice, check_integer
 from lightning_slowmo.communication.buckets import (
     Bucket,
+    as_one_group,
     bucket_numel,
     buckets,
     copy_each,
@@ -152,7 +153,7 @@ class PushSum(GossipRuntime):
     def start(self) -> None:
         """Initialize z from the parameters."""
         if self.keeps_z:
-            for bucket in buckets(self.trained_groups(), self.bucket_numel):
+            for bucket in self._buckets():
                 self.slow_bucket(bucket, "z")
 
     def sync(self) -> None:
@@ -193,9 +194,14 @@ class PushSum(GossipRuntime):
         for wait in incoming.values():  # frees the memory of the messages that were sent in their round
             wait()
         with self.workers.in_background(self.overlap > 0):
-            pipeline(map(mix, buckets(self.trained_groups(), self.bucket_numel)))
+            pipeline(map(mix, self._buckets()))
         self._discard(incoming, self._early)  # of parameters that are no longer trained
         self.w, self.syncs, self.steps_since_sync = w, self.syncs + 1, 0
+
+    def _buckets(self) -> Iterator[Bucket]:
+        """Return the buckets. Overlapped messages do not wait for each other, and checkpoints have them by group."""
+        groups = self.trained_groups()
+        return buckets(groups if self.overlap else as_one_group(groups), self.bucket_numel)
 
     def _peers_of_round(self) -> tuple[list[int], dict[int, float]]:
         """Return the workers to which this one sends, and p_ij w_j for each worker j from which it receives."""
@@ -208,7 +214,7 @@ class PushSum(GossipRuntime):
             return
         to_ranks, weights = self._peers_of_round()
         with self.workers.in_background(), self.workers.overhead():  # training may end before that round
-            for bucket in buckets(self.trained_groups(), self.bucket_numel):
+            for bucket in self._buckets():
                 members, before = tuple(bucket.parameters), self.workers.sent
                 message = self._peers.message(self._z(bucket))
                 self._early[members] = self._peers.launch(self.workers, message, to_ranks, weights)
@@ -266,7 +272,7 @@ class PushSum(GossipRuntime):
         """Set the parameters to the exact average of x, including the messages in flight."""
         if self.keeps_z:
             i, unfrozen = self.workers.rank, [p for p in self.trained_parameters() if "z" not in self.state[p]]
-            for bucket in buckets(self.trained_groups(), self.bucket_numel):
+            for bucket in self._buckets():
                 x = self.slow_bucket(bucket, "z").read().to(bucket.tensors[0].device)
                 x.mul_(self.w[i]).add_(self._step(bucket))
                 for w_increment, messages in self.in_flight:
@@ -281,7 +287,7 @@ class PushSum(GossipRuntime):
         if not self.keeps_z:
             return
         self._discard(self._early)
-        for bucket in buckets(self.trained_groups(), self.bucket_numel):
+        for bucket in self._buckets():
             move = self._step(bucket)
             for _, messages in self.in_flight:
                 if wait := messages.get(tuple(bucket.parameters)):

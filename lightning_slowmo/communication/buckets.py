@@ -216,6 +216,11 @@ def bucket_numel(groups: Iterable[Sequence[Tensor]]) -> int:
     return LARGEST * (ON_GPU if any(p.is_cuda for group in groups for p in group) else 1)
 
 
+def as_one_group(groups: Iterable[Sequence[Tensor]]) -> list[list[Tensor]]:
+    """Join parameter groups, for an exchange that treats all alike. Each would otherwise take its own round trips."""
+    return [[p for group in groups for p in group]]
+
+
 def buckets(
     groups: Iterable[Sequence[Tensor]], most: int | None = None, slices: Slices | None = None
 ) -> Iterator[Bucket]:

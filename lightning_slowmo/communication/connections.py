@@ -87,7 +87,7 @@ class Connections(ByteCounts):
         in_flight[key] = works
 
         def wait() -> None:
-            with self.detecting_loss(), waiting_for(what):
+            with self.detecting_loss(), waiting_for(what, in_flight=what == TENSORS):
                 for work in in_flight.get(key, ()):
                     self._wait(work)
             in_flight.pop(key, None)

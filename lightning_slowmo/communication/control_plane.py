@@ -34,11 +34,15 @@ class ControlPlane(Connections):
     poll_seconds = 1.0
     """The interval at which a worker polls the store to learn whether another worker needs it."""
 
+    hosts: Sequence[str] = ()
+    """The host of each process, if the workers are all processes of ``torch.distributed``."""
+
     def _connect_control(self, machine: int, leader: int = 0) -> list[tuple[int, str]]:
         """Collective: connect all processes of ``torch.distributed``; return each one's machine index and host name."""
         self.processes = dist.get_world_size()
         entries = _gather_through_store([machine, socket.gethostname(), raise_file_limit(self.processes)], self.timeout)
         indices, hosts, spare_files = zip(*entries, strict=True)
+        self.hosts = hosts
         places = list(zip(indices, hosts, strict=True))
         machines = [[rank for rank, other in enumerate(places) if other == place] for place in dict.fromkeys(places)]
         require_files(spare_files, [1, len(machines), max(map(len, machines))])

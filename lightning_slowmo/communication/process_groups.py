@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from datetime import timedelta
+from math import gcd
 from typing import Any, Literal
 
 import torch
@@ -163,7 +164,11 @@ def ranks_by_worker(machines: Sequence[float], per_worker: int | Literal["all"])
             raise ValueError(f"processes_per_worker={per_worker} does not divide a machine's {len(ranks)} processes.")
         workers += [ranks[start : start + size] for start in range(0, len(ranks), size)]
     if len({len(worker) for worker in workers}) > 1:
-        raise ValueError(f"All machines must have as many processes, got {[len(worker) for worker in workers]}.")
+        sizes = [len(worker) for worker in workers]
+        raise ValueError(
+            f"All machines must have as many processes, got {sizes}: start equally many on each, or pass "
+            f"processes_per_worker={gcd(*sizes)}, which divides all of them."
+        )
     return workers
 
 

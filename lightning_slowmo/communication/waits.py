@@ -13,6 +13,7 @@ from threading import Event, Thread, current_thread, get_ident
 from typing import Any, NamedTuple
 
 from lightning_slowmo.communication.store import StoreTimeout, call_within
+from lightning_slowmo.communication.wait_clock import WAITS
 from lightning_slowmo.communication.watchdog import _store_timeout, best_effort
 
 log = logging.getLogger("lightning.pytorch")
@@ -60,11 +61,17 @@ _waits: dict[int, Wait] = {}  # by thread: a training thread waits in the proces
 
 
 @contextmanager
-def waiting_for(what: str) -> Iterator[None]:
-    """Record that the calling thread waits for other ranks in this context; ``what`` is a noun phrase."""
+def waiting_for(what: str, in_flight: bool = False) -> Iterator[None]:
+    """Record that the calling thread waits for other ranks in this context.
+
+    Args:
+        what: a noun phrase.
+        in_flight: whether tensors are on the link during this wait.
+    """
     _waits[get_ident()] = Wait(what, time.monotonic())
     try:
-        yield
+        with WAITS.waiting(in_flight):
+            yield
     finally:
         _waits.pop(get_ident(), None)
 

@@ -19,9 +19,11 @@ from lightning_slowmo.quantized.advice import warn_of_four_bits
 from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce, ResidualStore, mean_bits
 from lightning_slowmo.quantized.hook_transport import ThreadedTransport, Transport
 from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Span
+from lightning_slowmo.quantized.pass_timer import PassTimer
 from lightning_slowmo.quantized.precision import describe, is_elementwise
 from lightning_slowmo.quantized.settings import QuantizedSettings
 from lightning_slowmo.quantized.spans import cut
+from lightning_slowmo.runtime.time_split import TimeSplit
 
 PIECES = 16
 """The pieces in which a model is all-reduced. The plain kernels need temporary memory of three times a piece."""
@@ -43,7 +45,10 @@ class BucketAllReduce:
         device: the device of the gradients.
         workers: the ranks of each worker in ``group``.
         residuals: the residuals of error feedback.
+        timer: the result of :meth:`measure`.
     """
+
+    timer: PassTimer | None = None
 
     def __init__(self, config: QuantizedSettings, parameters: Sequence[Tensor], group: Any, node: Hashable) -> None:
         self._config, self._parameters, self.device = config, parameters, _device_of(parameters)
@@ -56,6 +61,11 @@ class BucketAllReduce:
         self._place = Placement(tuple(map(len, self.workers)), len(own)) if group.size() > 1 else None
         self._piece = piece_numel(parameters)
         self._pieces: dict[int, tuple[list[int], list[list[Span]]]] = {}
+
+    def measure(self, split: TimeSplit) -> None:
+        """Collective: time the passes, if there are several workers."""
+        if len(self.workers) > 1:
+            self.timer = PassTimer(self._transport, max(map(len, self.workers)), split)
 
     def choose(self, kinds: Mapping[str, bool], tables: Collection[Tensor]) -> None:
         """Take the precision for some kinds of optimizers, and check its kernels. This precedes the first pass."""
@@ -88,6 +98,8 @@ class BucketAllReduce:
                 "only the model, as torch.compile(mode='reduce-overhead') does."
             )
         self._transport._abandon()
+        if self.timer:
+            self.timer.begin_pass()
         self.residuals.begin_pass(passes_before_rebuild)
         self._words = self._all_reduce.draw(number, self._transport.worker, self.device)
 
@@ -110,6 +122,8 @@ class BucketAllReduce:
         vector = torch.view_as_real(vector).view(-1) if vector.is_complex() else vector
         residuals = self.residuals.of(index, parameters)
         jobs = [partial(self._all_reduce._stages, vector, spans, self._words, residuals=residuals) for spans in pieces]
+        if self.timer:
+            self.timer.before_launch(len(vector))
         future = self._transport.launch(jobs, gradients)
         if flush:
             self.flush()
@@ -124,7 +138,7 @@ class BucketAllReduce:
         self._transport.close()
         self._pieces.clear()
         self.residuals.restart()
-        self._parameters = []
+        self._parameters, self.timer = [], None
         vars(self).pop("_words", None)
 
 

@@ -2,7 +2,7 @@
 
 import inspect
 import weakref
-from collections.abc import Hashable
+from collections.abc import Collection, Hashable
 from traceback import walk_stack
 from typing import Any, override
 
@@ -23,8 +23,8 @@ from lightning_slowmo.quantized.bucket_all_reduce import (
     piece_numel,
 )
 from lightning_slowmo.quantized.precision import OptimizerWatch
-from lightning_slowmo.quantized.saved_state import ResumableHook
 from lightning_slowmo.quantized.settings import QuantizedSettings
+from lightning_slowmo.quantized.timed_hook import TimedHook
 from lightning_slowmo.runtime.model_tensors import embedding_tables
 from lightning_slowmo.runtime.report import SyncReport
 
@@ -41,7 +41,7 @@ def quantized_all_reduce(hook, bucket):  # type: ignore[no-untyped-def]  # DDP r
     return hook._launch(bucket)
 
 
-class QuantizedHook(ResumableHook):
+class QuantizedHook(TimedHook):
     """The state of the hook, which :func:`register_quantized_hook` creates.
 
     Attributes:
@@ -60,6 +60,7 @@ class QuantizedHook(ResumableHook):
         parameters = reduced_parameters(model.module)
         self._config, self._node = config, node
         self._all_reduce = BucketAllReduce(config, parameters, self._group, node)
+        self._measure(self._all_reduce)
         if self._rounds:
             warn_if_mostly_vectors(parameters)
         self._optimizers = OptimizerWatch(parameters)
@@ -120,7 +121,12 @@ class QuantizedHook(ResumableHook):
         return len(self._all_reduce.workers) > 1
 
     @property
-    def _report(self) -> SyncReport:
+    @override
+    def _averaged(self) -> Collection[Tensor]:
+        return self._all_reduce._parameters
+
+    @property
+    def _volume(self) -> SyncReport:  # type: ignore[override]
         sent = self.bytes_sent
         return SyncReport(sent, sent, count=self._count, payload_bytes=sent)
 

@@ -6,7 +6,7 @@ reason, its all-reduce on a mesh with replicas is replaced by one that sends not
 """
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from copy import copy
 from enum import IntEnum
@@ -38,8 +38,8 @@ from lightning_slowmo.quantized.model_mesh import (
     replicated_modules,
 )
 from lightning_slowmo.quantized.precision import OptimizerWatch, choose_precision, is_elementwise
-from lightning_slowmo.quantized.saved_state import ResumableHook
 from lightning_slowmo.quantized.settings import QuantizedSettings
+from lightning_slowmo.quantized.timed_hook import TimedHook
 from lightning_slowmo.runtime.model_tensors import embedding_tables
 from lightning_slowmo.runtime.report import SyncReport
 
@@ -67,7 +67,7 @@ class _Status(IntEnum):
     REMOVED = 4  # its gradient has arrived, and is gone
 
 
-class QuantizedFSDPHook(ResumableHook):
+class QuantizedFSDPHook(TimedHook):
     """The state of the all-reduce, which :func:`register_quantized_fsdp_hook` creates.
 
     Attributes:
@@ -92,7 +92,7 @@ class QuantizedFSDPHook(ResumableHook):
         if self._replicas.across.size() > 1 and not self._replicated:
             self._within_worker.update(module for module in model.modules() if isinstance(module, FSDPModule))
         check_divide_factors(self._within_worker)
-        self.passes, self._report = 0, SyncReport(count=0)
+        self.passes, self._volume = 0, SyncReport(count=0)
         self._syncing, self._warned = True, False
         self._restarted = True  # whether the next pass is the first of the run, or the first after a save
         self._means: dict[Tensor, tuple[ref[Any], int]] = {}  # the storages and versions of all-reduced gradients
@@ -115,12 +115,17 @@ class QuantizedFSDPHook(ResumableHook):
     @property
     def bytes_sent(self) -> int:
         """The bytes of gradients that this worker has sent to other workers, with all its processes."""
-        return self._report.bytes_sent
+        return self._volume.bytes_sent
 
     @property
     @override
     def _rounds(self) -> bool:
         return self._replicas.across.size() > 1
+
+    @property
+    @override
+    def _averaged(self) -> Collection[Tensor]:
+        return self._trained
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -148,6 +153,8 @@ class QuantizedFSDPHook(ResumableHook):
         self._unsplit = [*map(copy, self._buckets)]
         self._all_reduces = {bucket.all_reduce for bucket in self._buckets if bucket.all_reduce}
         self._counted_bytes = 0
+        largest = max(self._buckets, key=lambda bucket: sum(p.numel() for p in bucket.parameters), default=None)
+        self._measure(largest.all_reduce if largest else None)
 
     @override
     def _apply_choice(self) -> None:
@@ -380,7 +387,7 @@ class QuantizedFSDPHook(ResumableHook):
         """Collective: add the finished all-reduces of the worker's processes, whose shards may differ in size."""
         total = self._replicas.sum_in_worker(sum(all_reduce.bytes_sent for all_reduce in self._all_reduces))
         sent, self._counted_bytes = total - self._counted_bytes, total
-        self._report += SyncReport(sent, sent, payload_bytes=sent, count=count)
+        self._volume += SyncReport(sent, sent, payload_bytes=sent, count=count)
 
 
 def _storage(gradient: Tensor) -> Any:

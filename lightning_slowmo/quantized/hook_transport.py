@@ -23,6 +23,7 @@ from torch.futures import Future
 from lightning_slowmo.communication.direct import receive_and_send
 from lightning_slowmo.communication.process_groups import TIMEOUT, SyncError, _backend_of, _new_all_to_all_subgroup
 from lightning_slowmo.communication.sockets import keep_connections_alive
+from lightning_slowmo.communication.wait_clock import Moment
 from lightning_slowmo.quantized.pipeline import Pipeline, Stages, allows_overlap, hook_streams
 
 TAGS = range(2**30, 2**31 - 1)
@@ -107,10 +108,16 @@ class Transport:
         worker: the index of this process's worker; 0 if it sends nothing to other workers.
         workers: the number of workers.
         sent: the bytes that this worker has sent to other workers, with all its processes.
+        finished: the :meth:`mark` at which the jobs before the latest flush have ended.
     """
 
+    lags = 1
+    """Whether the jobs may still run when the next backward pass is launched."""
+
+    finished: Any = None
+
     def __init__(self, group: Any, workers: Sequence[Sequence[int]], device: torch.device) -> None:
-        self._shared, self._device = _shared.setdefault(group, _Shared()), device
+        self._shared, self.device = _shared.setdefault(group, _Shared()), device
         self._node, self._across = None, group
         # DDP's group serves only where no other can be created. Over NCCL its channels take gigabytes, and gloo's
         # event loop would spin on the training's core.
@@ -130,6 +137,7 @@ class Transport:
     def close(self) -> None:
         """Release the threads, if there are any. The groups stay, since other hooks share them."""
         self._abandon()
+        self.finished = None  # a forked loader's worker aborts if it garbage-collects a CUDA event
 
     def launch(self, jobs: Sequence[Job], result: Tensor) -> Future[Tensor]:
         """Queue jobs on a side stream, after the current stream's work. Waiting for the future makes a stream wait.
@@ -138,15 +146,15 @@ class Transport:
         completes only in the next call that has a job, or in :meth:`_flush`.
         """
         node, across = CollectivePeers(self._node), CollectivePeers(self._across)
-        future = Future[Tensor](devices=[self._device])
+        future = Future[Tensor](devices=[self.device])
         if self._overlaps and jobs:
-            self._pipeline = self._pipeline or Pipeline(self._device)
+            self._pipeline = self._pipeline or Pipeline(self.device)
             for job in jobs:
                 self.sent += self._pipeline.submit(job(node, across))
             self._pipeline.then(partial(future.set_result, result))
             return future
-        stream, _ = hook_streams(self._device)
-        stream.wait_stream(torch.cuda.current_stream(self._device))
+        stream, _ = hook_streams(self.device)
+        stream.wait_stream(torch.cuda.current_stream(self.device))
         with torch.cuda.stream(stream):
             for job in jobs:
                 self.sent += sum(job(node, across))
@@ -158,6 +166,16 @@ class Transport:
         if self._pipeline:
             pipeline, self._pipeline = self._pipeline, None
             pipeline.flush()
+        self._mark_end()
+
+    def mark(self, stream: torch.cuda.Stream | None = None) -> Any:
+        """Return a mark of the time at which a stream gets to this point; by default the current one."""
+        event = torch.cuda.Event(enable_timing=True)
+        event.record(stream or torch.cuda.current_stream(self.device))
+        return event
+
+    def _mark_end(self) -> None:
+        self.finished = self.mark(hook_streams(self.device)[0])
 
     def _abandon(self) -> None:
         """Forget what remains of a backward pass that an error has ended. Its gather would overwrite new gradients."""
@@ -176,7 +194,7 @@ def _all_allow_overlap(group: Any, device: torch.device) -> bool:
 class ThreadedTransport(Transport):
     """The transport for CPUs. While some threads wait for their messages, others keep the link busy."""
 
-    in_flight = 3
+    in_flight, lags = 3, 0
 
     def __init__(self, group: Any, workers: Sequence[Sequence[int]], device: torch.device) -> None:
         super().__init__(group, workers, device)
@@ -186,6 +204,13 @@ class ThreadedTransport(Transport):
     def close(self) -> None:
         """Let the threads end after the jobs that are queued."""
         self._threads.shutdown(wait=False)
+
+    def mark(self, stream: torch.cuda.Stream | None = None) -> Moment:
+        """Return the time."""
+        return Moment.now()
+
+    def _mark_end(self) -> None:
+        """Leave that to the threads."""
 
     def launch(self, jobs: Sequence[Job], result: Tensor) -> Future[Tensor]:
         """Queue jobs for the threads. All ranks start them in the same order, so the oldest can always finish."""
@@ -210,7 +235,7 @@ class ThreadedTransport(Transport):
             future.set_exception(error)  # type: ignore[arg-type]
         else:
             with self._lock:
-                self.sent += sent
+                self.sent, self.finished = self.sent + sent, self.mark()
             future.set_result(None)
 
 

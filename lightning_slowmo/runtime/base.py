@@ -19,6 +19,7 @@ from torch.utils._pytree import tree_map_only
 from lightning_slowmo.checks import PAPER_SYMBOLS, argument_for, foreign_advice
 from lightning_slowmo.communication.buckets import (
     Bucket,
+    as_one_group,
     bucket_numel,
     buckets,
     local_tensor,
@@ -577,7 +578,7 @@ def average(workers: Workers, groups: Sequence[Sequence[Tensor]]) -> None:
         mean = workers.mean(bucket.read())
         return lambda: bucket.write(mean())
 
-    pipeline(launch(bucket) for bucket in buckets(groups, bucket_numel(groups)))
+    pipeline(launch(bucket) for bucket in buckets(as_one_group(groups), bucket_numel(groups)))
 
 
 def learning_rates(optimizer: Optimizer) -> list[float]:

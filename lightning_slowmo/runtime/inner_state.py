@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_slowmo.communication.buckets import bucket_numel, buckets, local_tensor, wait_for
+from lightning_slowmo.communication.buckets import as_one_group, bucket_numel, buckets, local_tensor, wait_for
 from lightning_slowmo.communication.layout import local_shard
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.runtime.base import Runtime, average
@@ -67,7 +67,7 @@ def average_state(
     Raises:
         TypeError: if it is required, and some state is of a tensor class that cannot be read or written.
     """
-    for group in groups:
+    for group in as_one_group(groups):
         state = {p: optimizer.state.get(p, {}) for p in group}
         keys = {name for p in group for name, t in state[p].items() if is_per_element_state(t, p)}
         for name in names or sorted(set().union(*workers.gather_objects(keys))):

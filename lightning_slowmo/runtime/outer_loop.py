@@ -20,6 +20,7 @@ from torch.optim import Optimizer
 
 from lightning_slowmo.communication.buckets import (
     Bucket,
+    as_one_group,
     bucket_numel,
     buckets,
     local_tensor,
@@ -293,7 +294,8 @@ class OuterLoop(EnclosingRuntime):
 
     def _buckets(self, slices: Slices) -> Iterable[Bucket]:
         """Return the buckets of a fragment."""
-        return buckets(self.trained_groups(), self.bucket_numel, slices)
+        groups = self.trained_groups()
+        return buckets(as_one_group(groups) if self._all_reduce.separable else groups, self.bucket_numel, slices)
 
     def _restart_parameter(self, p: Tensor, overwritten: bool) -> None:
         """Make a parameter's values its global parameters; if overwritten, forget its momentum and its residuals."""

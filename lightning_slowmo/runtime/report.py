@@ -33,6 +33,7 @@ class SyncReport:
         bytes_sent: bytes that this worker has sent.
         bytes_received: bytes that this worker has received.
         seconds: time spent in the sync, including waiting for other workers, but not for queued training kernels.
+            Under the quantized strategies it is the time of waiting, and None until that has been measured.
         drift: distance of this worker from the average before the sync, relative to the average's norm, estimated on a
             sample of the parameters. A gossip round has no average, and reports how far it has moved this worker.
         skipped: number of messages that an event trigger has suppressed.
@@ -42,37 +43,54 @@ class SyncReport:
             buffers, the broadcast at the start, and the averages for validation and checkpoints.
         drift_cosine: how far the workers' offsets from the average keep their direction: near 0 with shuffled data, and
             up to 1 if their data differ. It is the largest of all optimizers, and None until it has been measured.
+        computing_seconds: the time since the first step in which this process has not waited for others. This and the
+            next three are None where they are not measured: for a single sync, and for simulated or elastic workers.
+        rank_wait_seconds: the time for which it has waited because another rank has computed longer.
+        link_wait_seconds: the rest of its waits.
+        link_rate: the bits per second that this worker has sent while transfers were in flight.
     """
 
     bytes_sent: int = 0
     bytes_received: int = 0
-    seconds: float = 0.0
+    seconds: float | None = None
     drift: float = LazyFloat()  # type: ignore[assignment]
     skipped: int = 0
     count: int = 1
     largest_drift: float = LazyFloat()  # type: ignore[assignment]
     payload_bytes: int = 0
     drift_cosine: float | None = None
+    computing_seconds: float | None = None
+    rank_wait_seconds: float | None = None
+    link_wait_seconds: float | None = None
+    link_rate: float | None = None
 
     def __add__(self, later: SyncReport) -> SyncReport:
-        """Return the totals of two reports, with the later report's drift."""
+        """Return the totals of two reports, with the later report's drift and rate."""
         drifts = [vars(report)[name] for report in (self, later) for name in ("drift", "largest_drift")]
         return SyncReport(
             self.bytes_sent + later.bytes_sent,
             self.bytes_received + later.bytes_received,
-            self.seconds + later.seconds,
+            _sum(self.seconds, later.seconds),
             drifts[2],
             self.skipped + later.skipped,
             self.count + later.count,
             reduce(_maximum, drifts),
             self.payload_bytes + later.payload_bytes,
             later.drift_cosine,
+            _sum(self.computing_seconds, later.computing_seconds),
+            _sum(self.rank_wait_seconds, later.rank_wait_seconds),
+            _sum(self.link_wait_seconds, later.link_wait_seconds),
+            later.link_rate or self.link_rate,
         )
 
     def metrics(self) -> dict[str, float]:
         """Return the report as ``sync/...`` metrics for a logger."""
         known = {name: value for name, value in vars(self).items() if value is not None}
         return {f"sync/{name}": float(value) for name, value in known.items() if name != "largest_drift"}
+
+
+def _sum(a: float | None, b: float | None) -> float | None:
+    return a if b is None else b + (a or 0.0)
 
 
 def _maximum(a: float | Tensor, b: float | Tensor) -> float | Tensor:

@@ -143,6 +143,8 @@ class SlowMoCallback(LocalSteps):
             self._remove_hooks()
             raise
         self._log = TrainerLog(self._hooked or self.engine, model, state) if self.options.log_syncs else None
+        if not self._log:
+            (self._hooked or self.engine)._keep_times_quiet()
         if trainer:  # else a loop of the user's sends the events
             self._wrap(trainer, "_save_checkpoint", partial(self._with_our_files, trainer))
             if not self._hooked:
@@ -338,6 +340,7 @@ class SlowMoCallback(LocalSteps):
         """Leave the averaged model on all workers, and log the bytes that they have sent."""
         if self._hooked:
             self._hooked.compare_replicas()
+            self._hooked.explain_time()
             self._remove_hooks()
         else:
             self._patches.undo()

@@ -17,8 +17,8 @@ from lightning_slowmo.strategies.fit.sync_log import (
     describe_syncs,
     describe_volume,
     gradient_bytes,
+    hook_metrics,
     sync_metrics,
-    volume_metrics,
 )
 
 
@@ -59,7 +59,7 @@ class TrainerLog:
         if not (total.count > logged.count or (final and total != logged)):
             return {}
         self._logged = total
-        return sync_metrics(source, logged) if isinstance(source, Engine) else volume_metrics(total, logged)
+        return sync_metrics(source, logged) if isinstance(source, Engine) else hook_metrics(total, logged)
 
     def log_summary(self) -> None:
         """Log the communication volume of the run, beside DDP's."""

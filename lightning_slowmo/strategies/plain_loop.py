@@ -381,6 +381,7 @@ def local_steps(
     if runs_as_hook(algorithm, workers):
         with closing(HookedSteps(as_models(model), algorithm, node, optimizers=optimizers)) as hooked:
             yield cast(LocalSteps, hooked)
+            hooked.explain_time()
         return
     if not isinstance(workers, Workers | Elastic | None):
         raise TypeError(

@@ -1,8 +1,9 @@
 """``strategy="quantized"``: the DDPStrategy of the Trainer and of Fabric, with the quantized all-reduce as its hook."""
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any, ClassVar, Protocol, cast, override
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any, ClassVar, cast, override
 
 import lightning.fabric.strategies
 import lightning.pytorch
@@ -19,13 +20,14 @@ from lightning_slowmo.communication.interfaces import name_interface
 from lightning_slowmo.engine.migrations.presets import OPTIMIZERS_KEY, QUANTIZED_KEY, quantized_settings
 from lightning_slowmo.quantized.all_reduce import PASSES_PER_STEP
 from lightning_slowmo.quantized.ddp_hook import QuantizedHook, bucket_cap_mb
-from lightning_slowmo.quantized.precision import OptimizerWatch, choose_precision, is_elementwise
+from lightning_slowmo.quantized.precision import choose_precision, is_elementwise
+from lightning_slowmo.quantized.timed_hook import TimedHook, report_of
 from lightning_slowmo.runtime.report import SyncReport
 from lightning_slowmo.runtime.settings import resumed, stored
 from lightning_slowmo.strategies.adapters.equal_weights import sending_only_differences
 from lightning_slowmo.strategies.adapters.quantized_loop import EqualModels, EqualModelsInALoop
 from lightning_slowmo.strategies.adapters.quantized_options import check_node, check_strategy_options, settings_of
-from lightning_slowmo.strategies.fit.sync_log import _describe_link, describe_volume, gradient_bytes, volume_metrics
+from lightning_slowmo.strategies.fit.sync_log import _describe_link, describe_volume, gradient_bytes, hook_metrics
 from lightning_slowmo.strategies.lightning import typed_bases
 from lightning_slowmo.strategies.lightning.lightning_patches import (
     USE_TESTED_VERSION,
@@ -43,24 +45,6 @@ PASSES_KEY = "quantized_passes"
 
 _NAMED_PASSES_KEY = "quantized_passes_by_name"
 """The same numbers under the models' keys in the state, for a script that sets up other models before it resumes."""
-
-
-class _Hook(Protocol):
-    """What a strategy needs of the hook of DDP or of FSDP2."""
-
-    passes: int
-    _optimizers: OptimizerWatch
-
-    @property
-    def bytes_sent(self) -> int: ...
-
-    def _choose(self, optimizers: Iterable[Any] = ()) -> None: ...
-
-    def _use(self, config: Quantized) -> None: ...
-
-    def _restart(self) -> None: ...
-
-    def _close(self) -> None: ...
 
 
 class _HookedDDP(StreamsCheckpoints):
@@ -115,7 +99,7 @@ class _QuantizedFit(EqualModels, typed_bases.Strategy):
     package: ClassVar[Any]
     algorithm: Quantized
     log_syncs: bool
-    _hook: _Hook | None = None
+    _hook: TimedHook | None = None
     _saved_kinds: Mapping[str, bool] = {}  # the optimizers of the run that is about to resume
     _final_kinds: Mapping[str, bool] = {}  # those of the latest fit, for a checkpoint that follows it
     _report: SyncReport | None = None
@@ -125,10 +109,10 @@ class _QuantizedFit(EqualModels, typed_bases.Strategy):
 
     @property
     def report(self) -> SyncReport | None:
-        """The all-reduces and the bytes of this worker in the latest fit; None before the first."""
+        """The all-reduces, the bytes and the time of this worker in the latest fit; None before the first."""
         return self._report
 
-    def _start_report(self, hook: _Hook, link: str) -> None:
+    def _start_report(self, hook: TimedHook, link: str) -> None:
         """Count the bytes of a new hook. ``link`` is a clause that says where they are counted.
 
         If a fit wraps its model again, as it must after adding parameters, its report continues.
@@ -139,6 +123,7 @@ class _QuantizedFit(EqualModels, typed_bases.Strategy):
             self._report = self._logged = SyncReport(count=0)
             self._earlier_ddp_bytes = 0.0
         self._hook, self._link, self._earlier, self._first_ddp_bytes = hook, link, self._report, self._ddp_bytes()
+        hook._time.logs &= self.log_syncs
         require_internals(self._trainer)
 
     def _ddp_bytes(self) -> float:
@@ -203,8 +188,8 @@ class _QuantizedFit(EqualModels, typed_bases.Strategy):
         super().post_backward(closure_loss)
         if not (self._hook and self._report):
             return
-        if sent := self._earlier.bytes_sent + self._hook.bytes_sent - self._report.bytes_sent:
-            self._report += SyncReport(sent, sent, payload_bytes=sent)
+        if self._earlier.bytes_sent + self._hook._volume.bytes_sent > self._report.bytes_sent:
+            self._report = replace(self._earlier + self._hook._report, count=self._report.count + 1)
             step, every = self._logging_step, self._trainer.log_every_n_steps
             if every and (step + 1) % every == 0:
                 self._log_volume(step)
@@ -214,7 +199,7 @@ class _QuantizedFit(EqualModels, typed_bases.Strategy):
         report = self._report
         if not (self.log_syncs and self._trainer.log_every_n_steps and report and report != self._logged):
             return
-        metrics, self._logged = volume_metrics(report, self._logged), report
+        metrics, self._logged = hook_metrics(report, self._logged), report
         for logger in self._trainer.loggers:
             logger.log_metrics(metrics=metrics, step=step)
 
@@ -222,6 +207,9 @@ class _QuantizedFit(EqualModels, typed_bases.Strategy):
     def on_train_end(self) -> None:
         """Log the remaining bytes, and a line with the volume of the fit."""
         super().on_train_end()
+        if self._hook and self._report:
+            self._hook._explain_time()
+            self._report = replace(self._earlier + self._hook._report, count=self._report.count)
         self._log_volume(max(0, self._logging_step - 1))
         if self.log_syncs and self.is_global_zero and self._hook and self._report and self._report.count:
             bits = choose_precision(self.algorithm, is_elementwise(self._hook._optimizers.kinds)).bits
@@ -338,21 +326,27 @@ class _SavedPasses(EqualModelsInALoop, lightning.fabric.strategies.Strategy):
 
     @property
     def report(self) -> SyncReport:
-        """The all-reduces and the bytes of this worker, for all models."""
-        return sum((hook._report for hook in self.hooks), SyncReport(count=0))
+        """The all-reduces, the bytes and the time of this worker, for all models."""
+        return report_of(self.hooks)
 
-    def _add_hook(self, hook: _Hook) -> None:
+    @override
+    def finish(self) -> None:
+        """Log where the time has gone."""
+        for hook in self.hooks:
+            hook._explain_time()
+
+    def _add_hook(self, hook: TimedHook) -> None:
         self.hooks.append(hook)
         if self._resumed_passes:  # the checkpoint was loaded first
             hook.passes = self._resumed_passes.pop(0)
         if self._saved_kinds:
             hook._optimizers.resume(self._saved_kinds.pop(0))
 
-    def _hook_of(self, model: Module) -> _Hook | None:
+    def _hook_of(self, model: Module) -> TimedHook | None:
         """Return the hook of a model in a state. Without one, only the order of the set-up identifies the model."""
         return None
 
-    def _hooks_by_name(self, state: Any) -> dict[str, _Hook]:
+    def _hooks_by_name(self, state: Any) -> dict[str, TimedHook]:
         entries = state if isinstance(state, dict) else {}
         hooks = {name: self._hook_of(entry) for name, entry in entries.items() if isinstance(entry, Module)}
         return {name: hook for name, hook in hooks.items() if hook is not None}

@@ -11,6 +11,7 @@ from typing import Any
 
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine.averaged_model import AveragedModel
+from lightning_slowmo.engine.monitors.sync_timer import SyncTimer
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.report import SyncReport
@@ -88,9 +89,11 @@ class Membership(ABC):
         joined: whether this worker has the state of the run and may train.
         active: whether other workers need this one in further syncs although it has ended training.
         on_nonfinite: ``"raise"`` or ``"skip"``, as for the engine.
+        timer: splits the time, if the control messages carry its measurements.
     """
 
     joined, active, on_nonfinite = True, False, "raise"
+    timer: SyncTimer | None = None
 
     def __init__(self, workers: Workers) -> None:
         self.workers, self.worker_id = workers, workers.rank

@@ -13,6 +13,7 @@ A worker that needs the others between two syncs, to stop or to save, therefore 
 import warnings
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -39,6 +40,7 @@ from lightning_slowmo.engine.membership.lease import Lease
 from lightning_slowmo.engine.membership.places import describe_wait, mismatch_error
 from lightning_slowmo.engine.membership.recovery import recover
 from lightning_slowmo.engine.monitors.data_monitor import DATA_DIFFER, DataMonitor, is_monitored
+from lightning_slowmo.engine.monitors.sync_timer import SyncTimer
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.tensors.buffers import Description, Updates, digest
 from lightning_slowmo.engine.tensors.drift_sample import SHORT
@@ -91,6 +93,8 @@ class FixedMembership(Membership):
         before_giving_way: a collective that all workers run when some wait at a step and all others elsewhere.
     """
 
+    timer: SyncTimer
+
     def __init__(self, workers: Workers) -> None:
         super().__init__(workers)
         self._in_flight: list[Callable[[], Gathered]] = []  # non-blocking control all-gathers
@@ -111,7 +115,7 @@ class FixedMembership(Membership):
     def attach(self, replica: Replica, weight: float) -> AveragedModel:
         """Collective: take charge of a replica, and compute each worker's share in averages."""
         self.replica, workers = replica, self.workers
-        self._lease = Lease(workers)
+        self._lease, self.timer = Lease(workers), SyncTimer(replica, workers)
         weights = workers.gather_objects((workers.rank, weight))  # the processes of one worker add up
         if len({value for _, value in weights}) > 1:
             if not all(supports_weights(part) for runtime in replica.runtimes for part in runtime.all_parts()):
@@ -420,6 +424,7 @@ class FixedMembership(Membership):
             "status": status,
             "counts": [count for r in replica.all_runtimes() for count in (r.steps, r.steps_since_sync, r.period)],
         }
+        interval, fields["times"] = self.timer.end_interval()
         fields |= self._more_fields(trigger)
         # Without a blocking sync the drift rides on the control message; its own would queue behind the all-reduce.
         samples, steps = {}, [runtime.steps for runtime in runtimes]
@@ -431,8 +436,10 @@ class FixedMembership(Membership):
         requests, place = self.requests.intersection(REQUESTS), trigger.meeting or trigger.place
         wait = launch_control(self.workers, {*flags, *requests}, fields, place, self.global_step())
 
+        @cache
         def result() -> Gathered:
             self.has_missed_save |= "missed_save" in wait().anywhere
+            self.timer.split.add(interval, *wait()["times"].T)
             while samples and "meeting" not in wait().anywhere:
                 index, sample = samples.popitem()
                 rows = wait()[f"sample {index}"]

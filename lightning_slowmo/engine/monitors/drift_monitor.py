@@ -1,4 +1,4 @@
-"""Warns if the workers' drift keeps growing, as in a run that diverges slowly. A sudden NaN is left to the guard."""
+"""Warns if the workers' drift keeps growing, or stays far too high. A sudden NaN is left to the guard."""
 
 import warnings
 from collections.abc import Callable
@@ -20,6 +20,9 @@ DOUBLINGS = 3
 FAR_APART = 0.2
 """Observations count only if the distance is at least this fraction of the parameters' norm."""
 
+TOO_FAR, TOO_LONG = 0.5, 5
+"""A drift of five times that of healthy runs causes the warning once it has lasted for so many observations."""
+
 
 class DriftMonitor:
     """Follows one worker's distance from the average, for one optimizer.
@@ -36,7 +39,7 @@ class DriftMonitor:
 
     def __init__(self, sample: DriftSample) -> None:
         self.warned, self._sample = False, sample
-        self._next_step, self._doublings = INTERVAL, 0
+        self._next_step, self._doublings, self._too_far = INTERVAL, 0, 0
         self._scale = self._level = 0.0
         self._observation: Callable[[], Tensor] | None = None  # read at the next one, so as not to wait for a GPU
 
@@ -52,10 +55,13 @@ class DriftMonitor:
         self._scale = max(self._scale, rate * period)
         norm = self._sample.read(runtime).norm()
         self._observation = fetched(torch.stack([torch.ones_like(norm), norm]) * drift)
-        if self._doublings >= DOUBLINGS:
+        if self._doublings >= DOUBLINGS or self._too_far >= TOO_LONG:
             self.warned = True
+            trend = (
+                "keeps growing" if self._doublings >= DOUBLINGS else f"stays above {TOO_FAR}, and should be below 0.1"
+            )
             warnings.warn(
-                f"The workers' drift keeps growing (step {runtime.steps}): local steps diverge at a learning rate of "
+                f"The workers' drift {trend} (step {runtime.steps}): local steps diverge at a learning rate of "
                 f"{rate:g} with a period of {period} steps, where DDP may not. Lower the rate or sync_every.",
                 DivergenceWarning,
                 stacklevel=2,
@@ -66,7 +72,7 @@ class DriftMonitor:
         self._observation = None
 
     def _count(self, drift: float, distance: float) -> None:
-        level = distance / self._scale
+        level, self._too_far = distance / self._scale, (self._too_far + 1) * (drift >= TOO_FAR)
         if level > 2 * self._level:
             if self._level and drift >= FAR_APART:
                 self._doublings += 1

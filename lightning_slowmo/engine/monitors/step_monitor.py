@@ -75,14 +75,15 @@ class StepMonitor:
         Args:
             starts_step: whether the pass is reported from the hook that precedes an optimizer's step.
         """
-        updated = []
+        updated, running = [], None
         for index, (runtime, pause) in enumerate(zip(self._replica.runtimes, self._pauses, strict=True)):
             if (position := (runtime.steps, runtime.syncs)) != pause.position:
                 pause.position, pause.passes, pause.samples = position, 0, []
             pause.passes += 1
             if pause.by_hand is None and pause.passes < pause.next_sample:
                 continue
-            if running_steps(skipped=starts_step):  # LBFGS moves the weights between the passes of its closure
+            running = running_steps(skipped=starts_step) if running is None else running
+            if running:  # LBFGS moves the weights between the passes of its closure
                 pause.passes -= 1
             elif self._was_updated(runtime, pause):
                 updated.append(index)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from lightning_slowmo.communication.buckets import Bucket, buckets, pipeline
+from lightning_slowmo.communication.buckets import Bucket, as_one_group, buckets, pipeline
 from lightning_slowmo.communication.layout import WHOLE, Slices
 from lightning_slowmo.compression import Uniform
 from lightning_slowmo.compression.quantizers import Unclipped
@@ -30,7 +30,7 @@ def load_average(loop: OuterLoop, quantized: CompressedMean) -> None:
         for bucket, _, mean in loop.in_flight:
             bucket.of().write(mean())
         known.update(p for sync in loop.pending_syncs if sync.overlapped for p in sync.slices)
-    rest, groups = {p: WHOLE for p in loop.trained_parameters() if p not in known}, loop.trained_groups()
+    rest, groups = {p: WHOLE for p in loop.trained_parameters() if p not in known}, as_one_group(loop.trained_groups())
 
     def all_reduce_of(bucket: Bucket) -> BucketMean:
         has_anchors = all("anchor" in loop.state[p] for p in bucket.parameters)

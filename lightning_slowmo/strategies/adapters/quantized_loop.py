@@ -14,6 +14,7 @@ from lightning_slowmo.presets import configuration
 from lightning_slowmo.quantized.ddp_hook import QuantizedHook
 from lightning_slowmo.quantized.fsdp_hook import QuantizedFSDPHook
 from lightning_slowmo.quantized.model_mesh import is_sharded
+from lightning_slowmo.quantized.timed_hook import report_of
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.report import SyncReport
 from lightning_slowmo.strategies.adapters.ddp_wrappers import outside_ddp, wrappers_in
@@ -83,8 +84,8 @@ class HookedSteps(EqualModelsInALoop):
 
     @property
     def report(self) -> SyncReport:
-        """The all-reduces and the bytes of this worker."""
-        return self._final_report or sum((hook._report for hook in self.hooks), SyncReport(count=0))
+        """The all-reduces, the bytes and the time of this worker."""
+        return self._final_report or report_of(self.hooks)
 
     @property
     def workers(self) -> int:
@@ -97,6 +98,15 @@ class HookedSteps(EqualModelsInALoop):
         for hook in self.hooks:
             if isinstance(hook, QuantizedFSDPHook):
                 hook.compare_replicas()
+
+    def explain_time(self) -> None:
+        """Log where the time has gone."""
+        for hook in self.hooks:
+            hook._explain_time()
+
+    def _keep_times_quiet(self) -> None:
+        for hook in self.hooks:
+            hook._time.logs = False
 
     def close(self) -> None:
         """Release the hooks' threads, and let DDP or FSDP2 all-reduce exactly again."""

@@ -18,7 +18,7 @@ from lightning_slowmo.strategies.lightning.typed_bases import Trainer
 if TYPE_CHECKING:
     from lightning_slowmo.strategies.base import EngineStrategy
 
-NOT_SUMMED = "sync/count", "sync/drift", "sync/drift_cosine"
+NOT_SUMMED = "sync/count", "sync/drift", "sync/drift_cosine", "sync/link_rate"
 """The metrics whose latest value is logged."""
 
 
@@ -40,6 +40,8 @@ class SyncLog:
         self.blocking_steps: set[int] = set()
         self._has_new_gradients = False
         self._ddp_all_reduces = 0
+        if not strategy.options.log_syncs:
+            self._engine._keep_times_quiet()
 
     def after_backward(self) -> None:
         """Note that there are gradients which DDP would all-reduce before the next step."""
@@ -114,16 +116,19 @@ class SyncLog:
 
 def sync_metrics(engine: Engine, logged: SyncReport) -> dict[str, float]:
     """Return the metrics of an engine's syncs since it had these totals."""
+    of_runtimes = {name: value for runtime in engine.runtimes for name, value in runtime.metrics().items()}
+    return _metrics_since(engine.total, logged) | of_runtimes
+
+
+def hook_metrics(total: SyncReport, logged: SyncReport) -> dict[str, float]:
+    """Return the metrics of the quantized all-reduce, whose workers neither drift nor skip messages."""
+    left_out = "sync/drift", "sync/skipped"
+    return {name: value for name, value in _metrics_since(total, logged).items() if name not in left_out}
+
+
+def _metrics_since(total: SyncReport, logged: SyncReport) -> dict[str, float]:
     before = {name: value for name, value in logged.metrics().items() if name not in NOT_SUMMED}
-    metrics = {name: value - before.get(name, 0.0) for name, value in engine.total.metrics().items()}
-    return metrics | {name: value for runtime in engine.runtimes for name, value in runtime.metrics().items()}
-
-
-def volume_metrics(total: SyncReport, logged: SyncReport) -> dict[str, float]:
-    """Return the metrics of the quantized all-reduce: the bytes between two totals, and the count so far."""
-    sent = float(total.bytes_sent - logged.bytes_sent)
-    metrics = dict.fromkeys(("sync/bytes_sent", "sync/bytes_received", "sync/payload_bytes"), sent)
-    return metrics | {"sync/count": float(total.count)}
+    return {name: value - before.get(name, 0.0) for name, value in total.metrics().items()}
 
 
 def describe_syncs(engine: Engine, ddp_bytes: float, seconds: float) -> str:
@@ -185,7 +190,6 @@ def describe(total: SyncReport, ddp_bytes: float, seconds: float, fragments: int
     if not total.count:
         return f"0 syncs, {sent}: the fit ended before its first sync, so train for longer or lower sync_every"
     each = f" (each of one fragment, at the end 1/{fragments} of the model)" if fragments > 1 else ""
-    return (
-        f"{total.count} sync{'' if total.count == 1 else 's'}{each}, {sent}, "
-        f"{min(100, 100 * total.seconds / seconds):.0f} % of the time in syncs, largest drift {total.largest_drift:.2g}"
-    )
+    share = f"{min(100, 100 * (total.seconds or 0) / seconds):.0f} % of the time in syncs, "
+    share *= total.computing_seconds is None  # otherwise a line of its own has the parts
+    return f"{total.count} sync{'s' * (total.count > 1)}{each}, {sent}, {share}largest drift {total.largest_drift:.2g}"

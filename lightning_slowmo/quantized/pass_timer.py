@@ -1,0 +1,122 @@
+"""Times the backward passes of a hook, and exchanges the durations between the processes.
+
+A pass waits from the launch of its last bucket until all buckets have arrived. A GPU's times are events, which are read
+some passes later. The durations of several passes are one small job of the transport, for which no pass waits.
+"""
+
+import socket
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from lightning_slowmo.communication.buckets import fetched
+from lightning_slowmo.communication.wait_clock import Moment
+from lightning_slowmo.quantized.hook_transport import CollectivePeers, Transport
+from lightning_slowmo.quantized.pipeline import Stages
+from lightning_slowmo.runtime.time_split import Interval, TimeSplit
+
+PASSES = 4
+"""The passes of one exchange."""
+
+ROW = np.dtype([("computing", "f4", PASSES), ("in_flight", "f4", PASSES), ("rank", "i4"), ("host", "S60")])
+"""One process's message, of a multiple of 16 bytes. NaN stands for a pass that has not been measured."""
+
+
+@dataclass
+class Pass:
+    """The marks of the transport at a pass's first and last launch and at its end, and what it has sent."""
+
+    first: Any = None
+    last: Any = None
+    end: Any = None
+    elements: int = 0
+    of_last: int = 0
+    sent: int = 0
+
+
+class PassTimer:
+    """Measures the passes of one transport.
+
+    Args:
+        transport: the transport.
+        largest_node: the most processes of a worker.
+        split: receives the measurements.
+    """
+
+    def __init__(self, transport: Transport, largest_node: int, split: TimeSplit) -> None:
+        self._transport, self._largest_node, self._split = transport, largest_node, split
+        self._passes: deque[Pass] = deque()
+        self._previous_end: Any = None
+        self._sent = 0
+        self._exchanges: deque[tuple[list[Interval], list[Callable[[], Tensor]]]] = deque()
+
+    def begin_pass(self) -> None:
+        """Collective: close the previous pass, and exchange the oldest ones if that is due."""
+        transport = self._transport
+        if self._passes:
+            self._passes[-1].end, self._passes[-1].sent = transport.finished, transport.sent - self._sent
+        self._sent = transport.sent
+        if len(self._exchanges) > transport.lags:
+            self.read(len(self._exchanges) - transport.lags)
+        if len(self._passes) == PASSES * (1 + transport.lags):
+            own, in_flight = zip(*(self._measure(self._passes.popleft()) for _ in range(PASSES)), strict=True)
+            row = [each.computing for each in own], in_flight, dist.get_rank(), socket.gethostname().encode()
+            message = torch.frombuffer(bytearray(np.array([row], ROW).tobytes()), dtype=torch.uint8)
+            self._exchanges.append(([*own], arrived := list[Callable[[], Tensor]]()))
+            transport.launch([partial(self._gather, message, arrived)], message)
+        self._passes.append(Pass())
+
+    def before_launch(self, elements: int) -> None:
+        """Note that a bucket is about to be launched."""
+        current = self._passes[-1]
+        current.last, current.of_last = self._transport.mark(), elements
+        current.first, current.elements = current.first or current.last, current.elements + elements
+
+    def _measure(self, each: Pass) -> tuple[Interval, float]:
+        """Return a pass's interval and the seconds of its transfers; NaN if its marks do not tell."""
+        start, self._previous_end = self._previous_end, each.end
+        pairs = (start, each.end), (each.last, each.end), (each.first, each.end)
+        (seconds, _), (tail, waiting), (in_flight, _) = (_between(*pair) for pair in pairs)
+        # The buckets follow the backward pass over a fast link, whose rate then shows only in the last one.
+        in_flight = min(in_flight, tail * each.elements / max(each.of_last, 1))
+        return Interval(1, seconds - waiting, waiting, each.sent), in_flight
+
+    def _gather(
+        self, message: Tensor, arrived: list[Callable[[], Tensor]], node: CollectivePeers, across: CollectivePeers
+    ) -> Stages:
+        """Collective: all-gather the rows within each node, and then between the nodes."""
+        own = message.to(self._transport.device, non_blocking=True)
+        rows = own.new_zeros(self._largest_node, len(own))
+        rows[: node.size] = node.all_to_all(own.expand(node.size, -1)) if node.size > 1 else own
+        yield 0
+        if across.size > 1:  # a process beyond the size of the smallest node has no peers
+            arrived.append(fetched(across.all_to_all(rows.view(1, -1).expand(across.size, -1))))
+        yield 0
+
+    def read(self, count: int | None = None) -> None:
+        """Pass on the results of the oldest exchanges, by default of all. The passes behind them have ended."""
+        for _ in range(len(self._exchanges) if count is None else count):
+            intervals, arrived = self._exchanges.popleft()
+            for result in arrived[:]:
+                rows = result().numpy().reshape(-1).view(ROW)
+                rows = rows[rows["host"] != b""]
+                self._split.places = [(row["rank"], row["host"].decode(errors="replace")) for row in rows]
+                for own, computing, in_flight in zip(intervals, rows["computing"].T, rows["in_flight"].T, strict=True):
+                    if np.isfinite(computing).all():
+                        self._split.add(own, computing, in_flight)
+
+
+def _between(start: Any, end: Any) -> tuple[float, float]:
+    """Return the seconds between two marks, and those of waiting; NaN if one is missing or has not been reached."""
+    if isinstance(start, Moment) and end:
+        return max(end.wall - start.wall, 0.0), end.idle_since(start)
+    if start and end and start.query() and end.query():
+        return (max(start.elapsed_time(end) / 1e3, 0.0),) * 2
+    return np.nan, np.nan

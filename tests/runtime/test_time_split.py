@@ -1,0 +1,114 @@
+"""The parts of a run's time: from given durations, and in processes of which one sleeps."""
+
+import logging
+import time
+from logging.handlers import BufferingHandler
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from lightning_slowmo import SyncReport, Workers, local_steps
+from lightning_slowmo.costs.advice import Setting
+from lightning_slowmo.runtime.time_split import Interval, TimeSplit
+from tests.harness import run
+from tests.on_workers import simulate
+
+SETTING = Setting("quantized", 135_000_000, 2, "gpu", elementwise=True, sharded=False, steps=0)
+
+
+@pytest.fixture
+def lines(monkeypatch):
+    logger, handler = logging.getLogger("lightning.pytorch"), BufferingHandler(100)
+    monkeypatch.setattr(logger, "handlers", [handler])
+    monkeypatch.setattr(logger, "isEnabledFor", lambda level: True)
+    return lambda: [record.getMessage() for record in handler.buffer]
+
+
+def split_of(steps, link, rank=0, setting=lambda: SETTING):
+    """Return a rank's split after steps in which each rank computes for some seconds, and all then wait for a link."""
+    split = TimeSplit(setting, logs=True)
+    split.places = [(0, "first"), (8, "second")]
+    for computing in map(np.array, steps):
+        waiting = computing.max() - computing + link
+        split.add(Interval(1, computing[rank], waiting[rank], 75_000_000), computing, waiting)
+    return split
+
+
+@pytest.mark.parametrize(("rank", "parts"), [(0, (10, 20, 60)), (1, (30, 0, 60))])
+def test_a_slow_rank_and_a_slow_link_are_told_apart(rank, parts):
+    report = split_of([(1, 3)] * 10, link=6, rank=rank).added_to(SyncReport())
+    assert (report.computing_seconds, report.rank_wait_seconds, report.link_wait_seconds) == parts
+    assert report.link_rate == report.metrics()["sync/link_rate"] == 100e6
+
+
+def test_ranks_that_are_late_in_turn_blame_neither_the_link_nor_one_of_them(lines):
+    split_of([(1, 2), (2, 1)] * 5, link=0).explain()
+    (line,) = lines()
+    assert "computed for 75 % of its time, and waited 25 % for other ranks and 0 % for the link" in line
+    assert "slowest" not in line
+
+
+def test_the_explanation_comes_once_without_the_first_steps_and_again_at_the_end(lines):
+    split_of([(50, 50)] * 12 + [(1, 3)] * 88, link=6).explain()
+    so_far, in_all = lines()
+    assert so_far == (
+        "So far, this process has computed for 11 % of its time, and waited 22 % for other ranks and 67 % for the "
+        "link, which has reached 100 Mbit/s. Rank 8 on second is the slowest, and leaves the fastest idle for 22 %. "
+        'With strategy="lean", it would be an estimated 3.0 times as fast.'
+    )
+    assert in_all.startswith("In all, this process has computed for 47 %")
+
+
+def test_a_failing_estimate_ends_no_run(lines):
+    split_of([(1, 1)] * 10, link=6, setting=lambda: 1 / 0).explain()
+    (line,) = lines()
+    assert "ZeroDivisionError" in line
+
+
+def train(name, steps, pause=0.0, workers=None):
+    torch.manual_seed(0)
+    model = nn.Linear(64, 64) if workers else DistributedDataParallel(nn.Linear(64, 64))
+    optimizer = torch.optim.Adam(model.parameters())
+    torch.manual_seed(workers.rank if workers else torch.distributed.get_rank())
+    with local_steps(model, optimizer, name, workers) as loop:
+        for _ in range(steps):
+            time.sleep(pause)
+            model(torch.randn(4, 64)).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    return loop.report
+
+
+def test_what_is_not_measured_is_none():
+    simulated = simulate(2, lambda workers: train("slowmo", 13, workers=workers))
+    for report in [*simulated, train("slowmo", 13, workers=Workers())]:
+        assert report.computing_seconds is report.rank_wait_seconds is report.link_wait_seconds is None
+        assert "sync/link_rate" not in report.metrics()
+
+
+def with_a_sleeping_rank(rank):
+    logger, handler = logging.getLogger("lightning.pytorch"), BufferingHandler(1000)
+    logger.addHandler(handler)
+    logger.setLevel(logging.INFO)
+    for name in ("quantized", "slowmo", "lean", "sgp"):
+        handler.flush()
+        report = train(name, 14, pause=0.15 * rank)
+        said = [text for record in handler.buffer if (text := record.getMessage()).startswith("In all")]
+        assert len(said) == 1 - rank, name
+        if rank == 0:
+            assert "Rank 1 on" in said[0], name
+            assert report.rank_wait_seconds > report.link_wait_seconds, name
+    assert train("quantized", 2).seconds is None
+    if rank == 0:
+        with pytest.warns(UserWarning, match="has never run"):
+            train("quantized", 0)
+    else:
+        train("quantized", 0)
+
+
+@pytest.mark.processes
+def test_the_rank_that_sleeps_is_named_and_the_other_has_waited_for_it():
+    run(2, with_a_sleeping_rank)
