@@ -110,6 +110,8 @@ class Runs:
         run |= {"strategy": name, "lr": rate, "value": record.value, "mb_sent": record.mb_sent}
         if outcome.drifts:
             run |= {"median_drift": median(outcome.drifts), "largest_drift": max(outcome.drifts)}
+        if outcome.exact_rating is not None:
+            run["value_with_exact_end"] = outcome.exact_rating
         if isinstance(algorithm, Quantized) and algorithm.bits == TILE_BITS:
             run["in_tiles"] = share_in_tiles(self.problem)
         append_row(self.out / "tasks.jsonl", run, seed)

@@ -15,7 +15,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from benchmarks.accuracy.problems import Problem
-from lightning_slowmo import Algorithm, Engine, Workers, together
+from lightning_slowmo import Algorithm, Engine, Lean, Workers, together
 
 Inner = Callable[[Sequence[nn.Parameter], float], list[Optimizer]]
 """Creates a worker's inner optimizers from its parameters and a peak learning rate."""
@@ -55,11 +55,13 @@ class Outcome(NamedTuple):
         rating: the averaged model's metric.
         mb: the MB (10^6 bytes) sent per worker.
         drifts: worker 0's ``sync/drift`` at each sync that has one; in a diverged run, up to its end.
+        exact_rating: for ``lean``, which ends in 8 bits, the metric of the workers' exact mean.
     """
 
     rating: float
     mb: float
     drifts: Sequence[float] = ()
+    exact_rating: float | None = None
 
 
 def rate_at(step: int, steps: int, warmup: int) -> float:
@@ -150,8 +152,10 @@ def train(
                 group["lr"] = peak * share
         together(workers, turn)
     sent = [own.sent - before for own, before in zip(workers, sent, strict=True)]
+    exact_mean = [value.detach().mean(0) for value in stacked]
     together(workers, lambda own: engines[own.rank].finish())
     if not all(value.isfinite().all() for value in models[0]):
         return Outcome(float("nan"), 0.0, drifts)
     with torch.no_grad():
-        return Outcome(problem.rating(models[0], rating), sum(sent) / training.workers / 1e6, drifts)
+        exact_rating = problem.rating(exact_mean, rating) if isinstance(algorithm, Lean) else None
+        return Outcome(problem.rating(models[0], rating), sum(sent) / training.workers / 1e6, drifts, exact_rating)
