@@ -6,10 +6,10 @@
 Hydra composes ``conf/``; ``--help`` lists the groups, and ``--cfg job`` prints the configuration. Each run writes its
 configuration, log, metrics and ``result.json`` to its own folder, and resumes from that folder if it was interrupted.
 
-Patches argparse's check of help texts while Hydra builds its parser.
-
 Each run gets new worker processes, so no state carries over to the next run of a sweep. Processes started by torchrun
 or srun are themselves the workers.
+
+Patches argparse's check of help texts while Hydra builds its parser.
 """
 
 from recipes.training import slurm
