@@ -21,7 +21,6 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, Trainer, TrainingA
 from lightning_slowmo import SlowMoCallback
 
 BATCH, LENGTH, HELD_OUT = 4, 64, 64
-SETTINGS = {"quantized": {}, "lean": {"overlap": 0}}  # lean's setting for pretrained models
 
 
 def make_data(tokenizer, file):
@@ -46,7 +45,7 @@ def last_checkpoint(folder):
 def main():
     """Train or resume, evaluate, and export."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--strategy", choices=SETTINGS, default="quantized")
+    parser.add_argument("--strategy", choices=["quantized", "lean"], default="quantized")
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M", help="a causal language model")
     parser.add_argument("--text", type=Path, help="a text file in UTF-8, the same on both hosts")
     parser.add_argument("--steps", type=int, default=48)
@@ -68,7 +67,7 @@ def main():
     base = AutoModelForCausalLM.from_pretrained(given.model).float()
     model = get_peft_model(base, LoraConfig(task_type="CAUSAL_LM", target_modules="all-linear"))
 
-    callback = SlowMoCallback(given.strategy, **SETTINGS[given.strategy])
+    callback = SlowMoCallback(given.strategy)
     trainer = Trainer(model, arguments, train_dataset=data, eval_dataset=held_out, callbacks=[callback])
     trainer.train(resume_from_checkpoint=last_checkpoint(given.out))
 

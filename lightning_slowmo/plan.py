@@ -175,9 +175,9 @@ def plan_over_both_links(
     given: argparse.Namespace, blocking: dict[str, Any], background: dict[str, Any], **options: Any
 ) -> dict[str, dict[str, float]]:
     """Return the rows of :func:`plan`, each with the inputs of the path that its preset's messages take."""
-    options |= {"sync_every": given.sync_every, "bits": OPTIMIZERS[given.optimizer], "pretrained": given.pretrained}
+    options |= {"sync_every": given.sync_every, "bits": OPTIMIZERS[given.optimizer]}
     overlapped, rows = plan(**background, **options), plan(**blocking, **options)
-    rows |= {name: overlapped[name] for name in IN_BACKGROUND if name != RECOMMENDED or not given.pretrained}
+    rows |= {name: overlapped[name] for name in IN_BACKGROUND}
     if OPTIMIZERS[given.optimizer] != 4:
         del rows[TWO_BITS]
     for name, row in rows.items():
@@ -206,7 +206,6 @@ def parse(arguments: Sequence[str] | None) -> tuple[argparse.ArgumentParser, arg
     add("--latency", type=latency, help="round-trip time as ping shows it, such as 50us or 0 (default: 0.2ms)")
     add("--optimizer", type=str.lower, choices=OPTIMIZERS, default="adam",
         help="sgd and adam stand for all elementwise optimizers (default: adam)")  # fmt: skip
-    add("--pretrained", action="store_true", help="you fine-tune a pretrained model")
     add("--interconnect", type=str.lower, choices=_INTERCONNECTS, default="pcie",
         help="what connects the GPUs within a node (default: pcie)")  # fmt: skip
     add("--device", choices=SOURCES, help="what computes the syncs (default: gpu; with --measure, what is there)")
@@ -255,20 +254,20 @@ def _for_shards(name: str, text: str) -> str:
     return text.replace("DDP", "FSDP2's hybrid sharding" if name == "ddp" else "FSDP2")
 
 
-def _code_of(name: str, sharded: bool, pretrained: bool, *options: str) -> str:
+def _code_of(name: str, sharded: bool, *options: str) -> str:
     """Return the code of a recommended strategy, with further ``options`` for ``lean``."""
-    if name == RECOMMENDED and (arguments := ["overlap=0"] * pretrained + [*options]):
+    if name == RECOMMENDED and options:
         kind = "SlowMoModelParallelStrategy" if sharded else "SlowMoStrategy"
-        return f'lightning_slowmo.{kind}("{name}", {", ".join(arguments)})'
+        return f'lightning_slowmo.{kind}("{name}", {", ".join(options)})'
     if not sharded:
         return f'"{name}"'
     return "ModelParallelStrategy()" if name == "ddp" else f'"{name}_fsdp"'
 
 
-def _advised_codes(name: str, rows: dict[str, dict[str, float]], sharded: bool, pretrained: bool) -> list[str]:
+def _advised_codes(name: str, rows: dict[str, dict[str, float]], sharded: bool) -> list[str]:
     """Return the code of the recommended strategy, after that of 2 bits if those are named beside it."""
     names = dict.fromkeys([TWO_BITS, name] if two_bits_pay(rows) else [name])
-    return [_code_of(each, sharded, pretrained) for each in names]
+    return [_code_of(each, sharded) for each in names]
 
 
 def _to_copy(codes: Iterable[str]) -> str:
@@ -310,7 +309,7 @@ def _advice_to_shard(given: argparse.Namespace, inputs: dict[str, Any]) -> str:
     name, _ = advise(rows, OPTIMIZERS[given.optimizer] == 4)
     return (
         f"{problem}. For {_GPUS_PER_NODE} GPUs per node, --shards {_GPUS_PER_NODE} shows the times and peaks of\n\n"
-        f"{_to_copy(_advised_codes(name, rows, True, given.pretrained))}\n\n{otherwise}"
+        f"{_to_copy(_advised_codes(name, rows, True))}\n\n{otherwise}"
     )
 
 
@@ -355,7 +354,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         text += " At the start lean is slower than DDP, so keep DDP for short runs."
     if name == RECOMMENDED and inputs["workers"] >= MANY_WORKERS:
         text += " With this many workers, also try half the rate with lean."
-    codes = _advised_codes(name, rows, sharded, given.pretrained)
+    codes = _advised_codes(name, rows, sharded)
     text = _advice_to_shard(given, inputs) + (_for_shards(name, text) if sharded else text)
     for own in given.algorithm:
         from lightning_slowmo.commands.plan_configuration import plan_of
@@ -375,15 +374,14 @@ def main(arguments: Sequence[str] | None = None) -> None:
     _print_table(rows, rows if given.all else [row for row in shown if row in rows])
     print(f"\nThe times include the syncs' computation, {source}.")
     precision = "4 bits" if bits == 4 else "8 bits with error feedback"
-    lean = "With --pretrained, lean has overlap=0." if given.pretrained else "To fine-tune, pass --pretrained."
-    print(f"With --optimizer {given.optimizer}, quantized chooses {precision}. {lean}")
+    print(f"With --optimizer {given.optimizer}, quantized chooses {precision}.")
     if interconnect:
         print(_describe_interconnect(interconnect))
     print("Bandwidth and bytes are those of the link between one worker, which is a node or a site, and the others.")
     print(f"A float32 all-reduce takes {all_reduce_steps:,.{1 if all_reduce_steps >= 1 else 2}f} steps on this link.")
     print(f"\n{text}\n\n{_to_copy(codes)}")
     if name == RECOMMENDED and rows[name]["kept"] > LARGE:
-        offloading = _code_of(name, sharded, given.pretrained, 'offload_slow_state="cpu"')
+        offloading = _code_of(name, sharded, 'offload_slow_state="cpu"')
         print(
             f"\n{name} keeps {rows[name]['kept'] / 1e9:.0f} GB in addition to weights, gradients and optimizer state. "
             f"With\n{offloading} they move to CPU memory, and the peak is about that of ddp."

@@ -11,9 +11,8 @@ from unittest.mock import DEFAULT, patch
 
 import pytest
 import torch
-from lightning.pytorch.strategies import ModelParallelStrategy, StrategyRegistry
+from lightning.pytorch.strategies import StrategyRegistry
 
-import lightning_slowmo
 from benchmarks.compute.sync_cost import passes
 from benchmarks.result_rows import grouped
 from benchmarks.step_time.estimates import estimate
@@ -322,7 +321,7 @@ def lines_to_copy(capsys, arguments):
         ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 100gbit", "ddp"),
         ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 100gbit --optimizer muon", "ddp"),
         ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 10gbit", "quantized"),
-        ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 10gbit --optimizer SOAP --pretrained", "quantized"),
+        ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 10gbit --optimizer SOAP", "quantized"),
         ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 2.5gbit", "quantized"),
         ("--params 25.6e6 --step-ms 170 --workers 2 --bandwidth 100mbit --latency 30ms", "lean"),
         ("--params 124e6 --step-ms 300 --workers 4 --bandwidth 10gbit", "quantized"),
@@ -372,21 +371,6 @@ def test_quantized_is_priced_at_the_precision_that_it_chooses(optimizer, bits, f
     assert rows["Quantized()"] == rows[explicit]
     for column in "step", "sent", "kept":
         assert rows["quantized"][column] == pytest.approx(rows[explicit][column], rel=0.01)
-
-
-@pytest.mark.parametrize("shards", [1, 8])
-def test_a_pretrained_model_gets_lean_without_overlap_and_its_price(shards, capsys):
-    arguments = f"{SLOW_LINK} --latency 30ms --pretrained --shards {shards}"
-    printed = planned(capsys, f"{arguments} --algorithm Lean(overlap=0)")
-    strategy = eval(printed["strategy"], {"lightning_slowmo": lightning_slowmo})
-    assert strategy.algorithm == lightning_slowmo.Lean(overlap=0)
-    assert isinstance(strategy, ModelParallelStrategy) == (shards > 1)
-    for column in "step", "first":
-        rows = printed["predicted"]
-        assert rows["lean"][column] == pytest.approx(rows["Lean(overlap=0)"][column], rel=0.01)
-    main(arguments.split())
-    shown = [line for line in capsys.readouterr().out.splitlines() if "Strategy(" in line]
-    assert ["overlap=0" in line for line in shown] == [True] * (3 if shards == 1 else 1)  # also to shard and offload
 
 
 @pytest.mark.parametrize("file", ["speed/fine_tuning", "speed/fine_tuning_allocators"])

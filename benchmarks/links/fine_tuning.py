@@ -20,6 +20,7 @@ from benchmarks.hosts.network import FAST, Network, interface_bytes
 from benchmarks.hosts.training import Hosts
 from benchmarks.result_rows import Row
 from lightning_slowmo import SlowMoCallback
+from lightning_slowmo.algorithms.lean.schedule import START
 from lightning_slowmo.plan import written
 from lightning_slowmo.runtime.schedules import with_constant_period
 
@@ -85,11 +86,12 @@ class Run:
         """The steps before the timed ones, in which the syncs allocate their buffers.
 
         Overlapped syncs take one more period for that. Blocking ones fault in new pages during their first two syncs.
+        ``lean`` has other buffers in its first steps.
         """
         if self.strategy in EVERY_STEP:
             return WARM_UP
         periods = 1 if written(self.strategy).overlap_steps >= 1 else 2
-        return WARM_UP + periods * self.period
+        return WARM_UP + periods * self.period + START * (self.strategy == "lean")
 
 
 class TorchHook(transformers.TrainerCallback):

@@ -299,7 +299,6 @@ def plan(
     *,
     node_bandwidth: float | None = None,
     bits: int = 4,
-    pretrained: bool = False,
 ) -> dict[str, dict[str, float]]:
     """Estimate each preset's step time and bytes sent per worker and step, fastest first.
 
@@ -307,8 +306,8 @@ def plan(
     ones, and ``at_first`` uses the initial periods. ``costs``, such as those of :func:`costs_on`, are added to
     ``step``; leave them out if that contains the syncs' computation. With a ``node_bandwidth``, workers are nodes of
     eight GPUs, each of which sends that many bits per second to the others. It counts only for ``quantized``: DDP's
-    all-reduce within a node is a part of ``step``. ``bits`` are those of ``quantized``, and with ``pretrained``,
-    ``lean`` has ``overlap=0``. See :func:`seconds` for the other arguments.
+    all-reduce within a node is a part of ``step``. ``bits`` are those of ``quantized``. See :func:`seconds` for the
+    other arguments.
 
     Example:
         >>> plan(1e6, step=0.1, workers=2, bandwidth=32e6, latency=0)["slowmo"]
@@ -326,8 +325,6 @@ def plan(
         streamed = name.startswith("lean")
         if name == "quantized" and bits == 8:
             payload = _PAYLOAD_OF_8_BITS
-        elif name == "lean" and pretrained:
-            between, hidden, streamed = min(every, AT_FIRST[name][0]), 0, False
         elif name == "lean_auto":
             transfer = seconds(0, payloads * payload * params, messages, 1, 0, *link)
             every, hidden = choose([Timing(step, transfer, cost.per_step(params, 1, 1), messages * latency)], 0, 0)

@@ -218,7 +218,7 @@ class SlowMoCallback(LocalSteps):
         return control
 
     def _expose_final_average(self) -> None:
-        """Collective: load the exact average once, for the code that saves or replaces the final weights."""
+        """Collective: load the final average once, for the code that saves or replaces the final weights."""
         if self.engine.final_checksums is None:
             self.engine.expose_final_average()
 

@@ -39,12 +39,14 @@ class Lean(DiLoCo):
     exactly as with DDP, unless the outer optimizer's settings or ``sgd_lr_scale`` are changed.
 
     Args:
-        sync_every: optimizer steps between two syncs of a parameter, or a schedule. ``"auto"`` measures the link while
-            training and takes the shortest period and overlap at which no step waits; such a run is not deterministic.
+        sync_every: optimizer steps between two syncs of a parameter, or a schedule. Under Adam, the default one starts
+            with two periods of 2. ``"auto"`` measures the link while training and takes the shortest period and overlap
+            at which no step waits; such a run is not deterministic.
         outer_lr: learning rate of the outer SGD.
         outer_momentum: Nesterov momentum of the outer SGD, as for :class:`DiLoCo`.
         outer_optimizer: another outer optimizer, as for :class:`DiLoCo`.
-        compressor: the quantizer of both phases of the all-reduce, used with error feedback. None sends float32.
+        compressor: the quantizer of both phases of the all-reduce, used with error feedback. None sends float32,
+            and ends training with the exact average instead of one in 8 bits.
         overlap: number of steps that overlap with an all-reduce, or :class:`Stages` of such numbers. It ends when the
             same rows are sent again, at the latest. None is the interval between two fragments, usually 2, and at most
             6. With ``sync_every="auto"`` it is measured, and a number is its upper bound.

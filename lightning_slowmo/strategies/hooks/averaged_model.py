@@ -117,7 +117,7 @@ class AveragedModelHooks(HoldsEngines):
             self.for_each_worker(lambda: self.engine.clear_request("validate"))
 
     def _end_training(self, *_: Any) -> None:
-        """Load the exact average for the hooks that follow."""
+        """Load the final average for the hooks that follow."""
         self._swap(lambda: self.engine.expose_final_average())
         self._average_copies()
         if self._skipping:
