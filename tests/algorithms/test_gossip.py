@@ -181,8 +181,9 @@ def test_mass_is_kept_in_float32_though_models_are_rounded(workers):
 def rounds_in_buckets(workers, algorithm):
     """Return the parameters after some rounds with buckets of several sizes, and the vectors that each round used."""
     parameters = [Parameter(torch.arange(float(size))) for size in (5, 9, 3, 7)]
-    optimizer = torch.optim.SGD([{"params": [p]} for p in parameters], lr=0.1)
+    optimizer = torch.optim.SGD(parameters, lr=0.1)
     engine, send, used = Engine(algorithm, [optimizer], workers), workers.send, []
+    engine.runtimes[0].bucket_numel = 9
 
     def record(message, *arguments, out):
         used[-1] += [message, *out]  # and keeps them, so that a new vector has a new address

@@ -24,7 +24,7 @@ def test_a_timed_run_has_whole_periods(strategy, steps):
     assert Run(Path(), strategy, 4, 1e-4, 1).timed_steps == steps
 
 
-@pytest.mark.parametrize(("strategy", "steps"), [("ddp", 3), ("slowmo", 27), ("Lean(overlap=0)", 15), ("lean", 9)])
+@pytest.mark.parametrize(("strategy", "steps"), [("ddp", 3), ("slowmo", 27), ("Lean(overlap=0)", 15), ("lean", 15)])
 def test_the_warm_up_covers_the_syncs_that_allocate_buffers(strategy, steps):
     assert Run(Path(), strategy, 4, 1e-4, 1).warm_up == steps
 

@@ -48,7 +48,7 @@ def test_a_node_gets_the_bits_of_a_single_process(nodes, name):
 
 @pytest.mark.processes
 def test_each_process_sends_its_part_and_reports_the_bytes_of_the_node(nodes):
-    syncs, parts = 3, 3 + 5  # the two parameter groups have 7 and 13 elements, padded to thirds
+    syncs, parts = 3, 7  # the model has 20 elements, padded to thirds
     for _, results in nodes:
         *_, payload, handed = results["slowmo"]
         assert handed == syncs * parts

@@ -7,6 +7,7 @@ import warnings
 from contextlib import nullcontext
 from pathlib import Path
 from unittest import mock
+from unittest.mock import patch
 
 import lightning as L
 import pytest
@@ -15,6 +16,7 @@ from packaging.version import Version
 from torch.distributed.tensor import DTensor
 from torch.utils._pytree import tree_map_only
 
+from lightning_slowmo.algorithms.lean.loop import LeanLoop
 from lightning_slowmo.algorithms.sensed_sgd import SensedSGD, sensing_for, to_blocks
 from lightning_slowmo.algorithms.slowmo import SlowMoLoop
 from lightning_slowmo.engine.migrations.files import FORMAT
@@ -90,7 +92,8 @@ def resume(folder, version, case, **options):
     """Resume a checkpoint, which must not fall back to the averaged model, and return the results of the fit."""
     if "quantized" in case and Version(version) < Version("0.18"):
         options["bits"] = 4  # these versions store no precision, and a new run gives the table 8 bits
-    with warnings.catch_warnings(record=True) as caught, with_the_rate_of(version):
+    exact_end = patch.object(LeanLoop, "load_final_average", LeanLoop.mean)  # as up to 0.18, to compare every digit
+    with warnings.catch_warnings(record=True) as caught, with_the_rate_of(version), exact_end:
         warnings.simplefilter("always")
         resumed = runs.fit(case, resume=f"{folder}/{case}.ckpt", **options)
     assert not [str(w.message) for w in caught if re.search(FALLBACK, str(w.message))]

@@ -136,7 +136,7 @@ def test_every_logged_metric_and_environment_variable_is_on_their_page():
     files = [*(ROOT / "lightning_slowmo").rglob("*.py"), *(ROOT / "recipes").rglob("*.py")]
     source = "".join(file.read_text(encoding="utf-8") for file in files)
     names = {*re.findall(r'"(sync/\w+|(?:LIGHTNING_)?SLOWMO_[A-Z_]+)"', source)}
-    names |= {*lightning_slowmo.SyncReport(drift_cosine=0.0).metrics()}
+    names |= {*lightning_slowmo.SyncReport(**dict.fromkeys(vars(lightning_slowmo.SyncReport()), 0)).metrics()}
     page = (ROOT / "docs" / "metrics-and-variables.md").read_text(encoding="utf-8")
     assert {*re.findall(r"`(sync/\w+|(?:LIGHTNING_)?SLOWMO_[A-Z_]+)`", page)} == names
 

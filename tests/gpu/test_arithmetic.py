@@ -47,6 +47,8 @@ BRANCHES = {
     "runtime/peer_exchange.py": "test_on_pretend.py: it only reuses memory on the CPU",
     "runtime/report.py": "test_norms_and_drift_are_those_of_the_cpu",
     "engine/monitors/step_monitor.py": "test_updates_by_hand_get_a_warning_unless_a_cuda_graph_is_captured",
+    "engine/monitors/sync_timer.py": "tests/costs/test_advice.py: it only names the device for the cost model",
+    "quantized/timed_hook.py": "tests/costs/test_advice.py: it only names the device for the cost model",
     "engine/engine.py": "test_nodes.py: it only waits",
     "engine/tensors/overwrites.py": "test_an_overwrite_is_detected_and_a_step_is_not",
     "quantized/bucket_all_reduce.py": "test_quantized.py",

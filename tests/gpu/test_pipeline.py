@@ -58,6 +58,19 @@ def in_many_pieces(rank, nodes, left_out=None):
         return {"results": results, "calls": calls, "races": [*card.races], "priorities": priorities}
 
 
+def timed(rank, nodes):
+    """Return the report of enough passes to exchange their times, and the races and the host's waits in them."""
+    with PretendWithStreams() as card:
+        model = Reducer([torch.zeros(shape, device=CARD) for shape in SHAPES])
+        hook = register_quantized_hook(model, node=nodes[rank], bits=4, error_feedback=False)
+        gradients = [g.to(CARD) for g in gradients_of(rank, 0)]
+        waits = []
+        for _ in range(18):
+            model.backward([g.clone() for g in gradients], BUCKETS)
+            waits.append(card.waits)
+        return hook._report, [*card.races], waits[-1] - waits[1]
+
+
 def after_an_interrupted_pass(rank):
     """Return the result of a pass that follows one of which only the first bucket was launched, and that bucket."""
     with PretendWithStreams() as card:
@@ -98,6 +111,7 @@ def under_ddp(rank, mode, pipelined):
             stack.enter_context(patch.object(hook_transport, "Future", FutureWithoutStreams))
             stack.enter_context(patch.object(pipeline, "hook_streams", lambda _: (MagicMock(), MagicMock())))
             stack.enter_context(patch.multiple(torch.cuda, stream=nullcontext, current_stream=MagicMock()))
+            stack.enter_context(patch.multiple(hook_transport.Transport, mark=lambda _: None, _mark_end=MagicMock()))
         model = DistributedDataParallel(Net(mode), bucket_cap_mb=0.0005, **MODES[mode])
         register_quantized_hook(model, node=NODES[0][rank])
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
@@ -129,6 +143,7 @@ def run_all(rank):
         for name, (choices, hip) in SWITCHES.items():
             with patch.dict(os.environ, SLOWMO_NODE_OVERLAP=choices[rank]), patch.object(torch.version, "hip", hip):
                 found[name] = in_many_pieces(rank, NODES[0])
+        found |= {("timed", nodes): timed(rank, nodes) for nodes in NODES}
         found["interrupted"] = after_an_interrupted_pass(rank)
     return found | {mode: [under_ddp(rank, mode, pipelined) for pipelined in (True, False)] for mode in MODES}
 
@@ -211,3 +226,13 @@ def test_a_step_of_gpt2_takes_little_longer_than_its_slower_exchange_and_as_long
     found = estimate("gpt2", link, interconnect)
     assert 1 < found["path"] / max(found["link"], found["within_node"]) < 1.15
     assert found["planned"] == pytest.approx(found["path"], rel=0.05)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("nodes", NODES)
+def test_passes_are_timed_without_a_race_and_without_a_wait_of_the_host(nodes):
+    for rank, found in enumerate(four_ranks()):
+        report, races, waits = found["timed", nodes]
+        assert (races, waits) == ([], 0)
+        has_peers = nodes == "aabb" or rank in (0, 3)
+        assert (report.computing_seconds > 0) if has_peers else (report.computing_seconds is None)

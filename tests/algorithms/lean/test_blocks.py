@@ -124,7 +124,9 @@ def test_a_steady_descent_makes_the_progress_of_ddp_and_no_more(noise, table):
         return slope + noise * normal((16, 24), 2, rank, step)
 
     def progress(algorithm):
-        return -np.vdot(slope, descend(8, algorithm, gradient, 96, table))
+        """Return that of the steps after the first pause, which lasts for five syncs."""
+        before, after = (descend(8, algorithm, gradient, steps, table) for steps in (30, 96))
+        return -np.vdot(slope, after - before)
 
     ddp = progress("allreduce")
     assert 0.8 * ddp < progress(Lean()) < 1.1 * ddp

@@ -32,7 +32,7 @@ def test_control_messages_are_read_one_sync_late(workers):
     train(workers, net, "lean", 30, count)
     assert ages == [2] * 6
     assert not blocking
-    assert sum(sizes) / 2 == 3 * 8 * 8 + 24 * 8  # per period: three messages of 8 numbers, and one drift sample
+    assert sum(sizes) / 2 == 3 * 10 * 8 + 24 * 8  # per period: three messages of 10 numbers, and one drift sample
 
 
 @taking_turns(2)
