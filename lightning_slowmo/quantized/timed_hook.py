@@ -33,7 +33,7 @@ class TimedHook(ResumableHook):
     _timed: BucketAllReduce | None = None
 
     @cached_property
-    def _time(self) -> TimeSplit:
+    def _time_split(self) -> TimeSplit:
         setting = WeakMethod(self._setting)  # the split runs only within this hook, which must end with its model
         return TimeSplit(lambda: setting()(), logs=dist.get_rank() == 0)  # type: ignore[misc]
 
@@ -41,11 +41,11 @@ class TimedHook(ResumableHook):
         """Collective: time the passes with this all-reduce from now on."""
         self._timed = all_reduce
         if all_reduce:
-            all_reduce.measure(self._time)
+            all_reduce.measure(self._time_split)
 
     @property
     def _report(self) -> SyncReport:
-        report = self._time.added_to(self._volume)
+        report = self._time_split.added_to(self._volume)
         if report.rank_wait_seconds is None or report.link_wait_seconds is None:
             return report
         return replace(report, seconds=report.rank_wait_seconds + report.link_wait_seconds)
@@ -54,8 +54,8 @@ class TimedHook(ResumableHook):
         """Log where the time has gone, at the end of training."""
         if self._timed and self._timed.timer:
             self._timed.timer.read()
-            self._time.explain()
-            if self._time.logs and not self._volume.count:
+            self._time_split.explain()
+            if self._time_split.logs and not self._volume.count:
                 rank_zero_warn(
                     "The quantized all-reduce has never run. If you have trained, the ranks' models now differ: call "
                     "the model through its DDP or FSDP2 wrapper, and outside no_sync() in the last batch of a step."

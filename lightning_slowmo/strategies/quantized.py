@@ -123,7 +123,7 @@ class _QuantizedFit(EqualModels, typed_bases.Strategy):
             self._report = self._logged = SyncReport(count=0)
             self._earlier_ddp_bytes = 0.0
         self._hook, self._link, self._earlier, self._first_ddp_bytes = hook, link, self._report, self._ddp_bytes()
-        hook._time.logs &= self.log_syncs
+        hook._time_split.logs &= self.log_syncs
         require_internals(self._trainer)
 
     def _ddp_bytes(self) -> float:

@@ -106,7 +106,7 @@ class HookedSteps(EqualModelsInALoop):
 
     def _keep_times_quiet(self) -> None:
         for hook in self.hooks:
-            hook._time.logs = False
+            hook._time_split.logs = False
 
     def close(self) -> None:
         """Release the hooks' threads, and let DDP or FSDP2 all-reduce exactly again."""

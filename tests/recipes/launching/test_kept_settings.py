@@ -71,6 +71,20 @@ def edit_conf(tmp_path, monkeypatch):
     run_folder.defaults_digest.cache_clear()
 
 
+@pytest.fixture
+def rules_of_0_18(monkeypatch):
+    """Give lean the rules that are no settings as they were up to 0.18, so that only a setting can change its end."""
+
+    def exact_cosine(period, beta, compressor):
+        forgotten = 1 - beta**period
+        return beta * forgotten**2 / (period * (1 - beta**2) - 2 * beta * forgotten)
+
+    replaced = {"progress.noise_cosine": exact_cosine, "progress.THIN_SIDE": 0, "loop.START": 0}
+    for name, value in (replaced | {"loop.LeanLoop.load_final_average": lambda loop: loop.mean()}).items():
+        monkeypatch.setattr(f"lightning_slowmo.algorithms.lean.{name}", value)
+
+
+@pytest.mark.usefixtures("rules_of_0_18")
 @pytest.mark.parametrize(("version", "row"), [("0.7", "diloco"), *product(["0.17", "0.18"], ["diloco", "lean"])])
 def test_a_frozen_run_ends_as_its_own_version_ended_it_under_other_defaults(version, row, tmp_path, edit_conf):
     """A change of what null or an absent key means fails here, until it is in ``migrations.EARLIER_DEFAULTS``."""

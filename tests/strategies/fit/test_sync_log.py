@@ -102,7 +102,8 @@ def summaries(rank):
 
 @pytest.mark.processes
 def test_the_summary_explains_a_fit_without_a_sync_and_syncs_of_fragments():
-    (slowmo, lean), _ = run_trainers(2, summaries)
+    lines, _ = run_trainers(2, summaries)
+    slowmo, lean = (line for line in lines if "MB sent" in line)
     assert "the fit ended before its first sync" in slowmo
     assert "drift" not in slowmo
     assert "3 syncs (each of one fragment, at the end 1/3 of the model)" in lean
