@@ -4,7 +4,7 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from threading import Lock, local
+from threading import RLock, local
 from typing import NamedTuple
 
 
@@ -28,7 +28,7 @@ class WaitClock:
     """The waits of this process."""
 
     def __init__(self) -> None:
-        self._of_thread, self._lock = local(), Lock()
+        self._of_thread, self._lock = local(), RLock()  # a signal handler may wait, too
         self._transfers, self._changed_at, self._in_flight = 0, 0.0, 0.0
 
     @property
