@@ -17,12 +17,10 @@ LABELS = {
     "quantized": "`quantized`",
     "quantized_2bit": "`quantized_2bit`",
     "lean": "`lean`",
-    "Lean(overlap=0)": "`lean`, `overlap=0`",
-    "Lean(sync_every=2)": "`lean`, `sync_every=2`",
     "DiLoCo(6, 1.0, 0.0, compressor=Uniform(bits=3, fit_range=True))": "a plain mean, without overlap",
     "slowmo": "`slowmo`",
 }
-"""The rows of ``--strategies all`` and the variants of ``lean``, in the order of the tables."""
+"""The rows of ``--strategies all`` and some variants, in the order of the tables."""
 
 
 def _labelled(runs: dict[str, list[Row]]) -> dict[str, str]:

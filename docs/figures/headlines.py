@@ -24,10 +24,17 @@ def _gap(rows: list[Row], strategy: str, baseline: str = "ddp") -> Estimate:
 # Fine-tuning and pretraining ------------------------------------------------------------------------------------------
 
 
-def fine_tuning_gap_at(strategy: str, rate: str) -> float:
-    """Return by how many percent a strategy's loss exceeds DDP's, where both have another learning rate."""
-    runs = grouped(load("accuracy/fine_tuning", lr=float(rate)), "strategy")
+def large_batch_gap(strategy: str) -> float:
+    """Return by how many percent a strategy's loss exceeds DDP's in the fine-tuning with eight times the batch."""
+    runs = grouped(load("accuracy/large_batch"), "strategy")
     return paired(*in_percent(runs[strategy], runs["ddp"], "loss"), "loss").mean
+
+
+def lora_gain_percent(strategy: str) -> float:
+    """Return the percent of DDP's gain over training alone that a strategy has in the LoRA job."""
+    runs = grouped(jobs.lora_jobs(), "strategy")
+    own, of_ddp = (paired(runs[name], runs[jobs.ALONE], "loss").mean for name in (strategy, "ddp"))
+    return 100 * own / of_ddp
 
 
 def fine_tuning_trial(rate: str) -> float:
@@ -37,7 +44,7 @@ def fine_tuning_trial(rate: str) -> float:
 
 def differing_start(strategy: str) -> float:
     """Return a strategy's time to the first step over DDP's, where all tensors differ between the hosts."""
-    own, of_ddp = load("speed/lora_job", strategy=strategy, differing=True), load("speed/lora_job", strategy="ddp")
+    own, of_ddp = load("speed/lora_job", strategy=strategy, differing=True), jobs.lora_jobs(strategy="ddp", rate=jobs.SLOW_LINK)
     return jobs.typical(own, "start_seconds") / jobs.typical(of_ddp, "start_seconds")  # DDP sends all in any case
 
 

@@ -3,10 +3,11 @@
 from statistics import median
 
 from benchmarks.result_rows import Row, grouped
+from benchmarks.step_time.report import link_name
 from docs.figures import fine_tuning
-from docs.figures.tables import estimate, load, markdown, per_machine
+from docs.figures.tables import estimate, load, markdown, per_machine, stamped
 
-ALONE = "alone"
+ALONE, SLOW_LINK = "alone", 100e6
 LABELS = {ALONE: "training alone"} | fine_tuning.LABELS
 LOOPS = {"lightning": "Lightning's Trainer", "fabric": "Fabric", "transformers": "Hugging Face's Trainer"}
 
@@ -21,22 +22,39 @@ def _megabytes(rows: list[Row]) -> float:
     return median(sum(value for name, value in row.items() if name.endswith("_bytes")) for row in rows) / 2e6
 
 
+def lora_jobs(**where: object) -> list[Row]:
+    """Return the LoRA jobs at their usual learning rate. Those on a fast link count only for the loss."""
+    return load("speed/lora_job", differing=False, lr=1e-3, **where)
+
+
+def _slowdown(own: list[Row], rows: list[Row]) -> float:
+    """Return the time of some jobs over that of training alone with the same commit, and so in the same sitting."""
+    alone = grouped(rows, "strategy", "commit")[ALONE, own[0]["commit"]]
+    return typical(own, "seconds") / typical(alone, "seconds")
+
+
 def lora() -> str:
     """Return the time to the first step, the whole time and the loss of the LoRA job."""
+    runs, timed, lines = grouped(lora_jobs(), "strategy"), lora_jobs(rate=SLOW_LINK), []
+    for name in (name for name in LABELS if name in runs):
+        own, loss = grouped(timed, "strategy")[name][-1:], estimate(runs[name], "loss")
+        times = f"{typical(own, 'start_seconds'):.1f}", f"{_slowdown(own, timed):.2f}"
+        lines.append((LABELS[name], *times, f"{_megabytes(own):.0f}", f"{loss.mean:.3f}", loss.seeds))
+    headings = "strategy", "to the first step, s", "job ÷ training alone", "MB sent", "held-out loss", "seeds"
+    return stamped(markdown(headings, lines), timed)
 
-    def table(rows: list[Row]) -> str:
-        runs, lines = grouped(rows, "strategy"), []
-        for name in (name for name in LABELS if name in runs):
-            own = runs[name]
-            start, whole = typical(own, "start_seconds"), typical(own, "seconds")
-            ratio, loss = whole / typical(runs[ALONE], "seconds"), estimate(own, "loss").mean
-            lines.append(
-                (LABELS[name], f"{start:.1f}", f"{whole:.0f}", f"{ratio:.2f}", f"{loss:.3f}", f"{_megabytes(own):.0f}")
-            )
-        headings = "strategy", "to the first step, s", "whole job, s", "÷ training alone", "held-out loss", "MB sent"
-        return markdown(headings, lines)
 
-    return per_machine(load("speed/lora_job", differing=False), table)
+def short() -> str:
+    """Return the time, the end and the loss of a short job with all parameters."""
+    rows, lines = load("speed/short_job"), []
+    (alone,) = grouped(rows, "strategy")[ALONE]
+    for row in rows:
+        link = "" if row is alone else link_name(row["rate"])
+        end = f"{row['end_seconds']:.0f}", f"{row['end_bytes'] / 2e6:.0f}"
+        slowdown = row["seconds"] / alone["seconds"]
+        lines.append((LABELS[row["strategy"]], link, f"{slowdown:.2f}", *end, f"{row['loss']:.3f}"))
+    headings = "strategy", "link", "job ÷ training alone", "its end, s", "its end, MB", "held-out loss"
+    return stamped(markdown(headings, lines, labels=2), rows)
 
 
 def phases(model: str) -> str:

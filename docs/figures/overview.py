@@ -18,7 +18,6 @@ ADVICE = {
     "quantized_2bit": "slower links, without more memory",
     "slowmo": "to use the SlowMo paper's method",
     "lean": "the slowest links, as between sites",
-    "Lean(overlap=0)": "`lean`'s setting for pretrained models",
     "ddp": "fast links, such as 100 Gbit/s",
     "ddp_fp16": "",
     "ddp_powersgd": "",
@@ -26,7 +25,7 @@ ADVICE = {
 """The strategies that are shown, and when to take each."""
 
 RIVALS_COLOUR = "#BBBBBB"
-BAR_COLOURS = COLOURS | {"Lean(overlap=0)": COLOURS["lean"], "quantized_2bit": COLOURS["quantized"]}
+BAR_COLOURS = COLOURS | {"quantized_2bit": COLOURS["quantized"]}
 
 
 def figures() -> list[Row]:
