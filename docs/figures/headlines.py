@@ -44,7 +44,10 @@ def fine_tuning_trial(rate: str) -> float:
 
 def differing_start(strategy: str) -> float:
     """Return a strategy's time to the first step over DDP's, where all tensors differ between the hosts."""
-    own, of_ddp = load("speed/lora_job", strategy=strategy, differing=True), jobs.lora_jobs(strategy="ddp", rate=jobs.SLOW_LINK)
+    own, of_ddp = (
+        load("speed/lora_job", strategy=strategy, differing=True),
+        jobs.lora_jobs(strategy="ddp", rate=jobs.SLOW_LINK),
+    )
     return jobs.typical(own, "start_seconds") / jobs.typical(of_ddp, "start_seconds")  # DDP sends all in any case
 
 
