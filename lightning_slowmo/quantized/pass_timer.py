@@ -63,8 +63,7 @@ class PassTimer:
         if self._passes:
             self._passes[-1].end, self._passes[-1].sent = transport.finished, transport.sent - self._sent
         self._sent = transport.sent
-        if len(self._exchanges) > transport.lags:
-            self.read(len(self._exchanges) - transport.lags)
+        self.read(keep=transport.lags)
         if len(self._passes) == PASSES * (1 + transport.lags):
             own, in_flight = zip(*(self._measure(self._passes.popleft()) for _ in range(PASSES)), strict=True)
             row = [each.computing for each in own], in_flight, dist.get_rank(), socket.gethostname().encode()
@@ -100,9 +99,9 @@ class PassTimer:
             arrived.append(fetched(across.all_to_all(rows.view(1, -1).expand(across.size, -1))))
         yield 0
 
-    def read(self, count: int | None = None) -> None:
-        """Pass on the results of the oldest exchanges, by default of all. The passes behind them have ended."""
-        for _ in range(len(self._exchanges) if count is None else count):
+    def read(self, keep: int = 0) -> None:
+        """Pass on the results of all exchanges but the ``keep`` newest. The passes behind them have ended."""
+        while len(self._exchanges) > keep:
             intervals, arrived = self._exchanges.popleft()
             for result in arrived[:]:
                 rows = result().numpy().reshape(-1).view(ROW)

@@ -116,7 +116,7 @@ class LeanLoop(OuterLoop):
             if self.workers.rank == 0:
                 warn_of_muon(self.optimizer)
         rate = max(learning_rates(self.optimizer), default=0.0)
-        if rate > self.last_rate and self.steps > 1:
+        if rate > self.last_rate and self.steps > 1:  # the first rate has not risen from anything
             self.rising_until = self.steps + self.period * self.fragments
         self.last_rate = rate
 

@@ -190,6 +190,7 @@ def describe(total: SyncReport, ddp_bytes: float, seconds: float, fragments: int
     if not total.count:
         return f"0 syncs, {sent}: the fit ended before its first sync, so train for longer or lower sync_every"
     each = f" (each of one fragment, at the end 1/{fragments} of the model)" if fragments > 1 else ""
-    share = f"{min(100, 100 * (total.seconds or 0) / seconds):.0f} % of the time in syncs, "
-    share *= total.computing_seconds is None  # otherwise a line of its own has the parts
+    share = ""
+    if total.computing_seconds is None:  # otherwise a line of its own has the parts
+        share = f"{min(100, 100 * (total.seconds or 0) / seconds):.0f} % of the time in syncs, "
     return f"{total.count} sync{'s' * (total.count > 1)}{each}, {sent}, {share}largest drift {total.largest_drift:.2g}"
