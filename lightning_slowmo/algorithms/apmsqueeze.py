@@ -26,7 +26,7 @@ from lightning_slowmo.algorithms.all_reduce import (
     average_gradients,
 )
 from lightning_slowmo.checks import check_integer, check_number
-from lightning_slowmo.communication.buckets import Bucket, buckets, local_tensor, wait_for
+from lightning_slowmo.communication.buckets import Bucket, buckets, by_group, local_tensor, wait_for
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, Sign, check_compressor
 from lightning_slowmo.kernels import PLAIN, Kernels, kernels_for_messages
@@ -126,18 +126,17 @@ class SqueezedAdam(GradientExchange):
         self.warming_up = [p for group in groups for p in group if "v" not in self.state[p]]
         if self.warming_up or not finite:  # the mean is not finite on any worker, so all gradient scalers skip the step
             average_gradients(self.workers, self.optimizer)
-        frozen = [[p for p in group if finite and "v" in self.state[p]] for group in groups]
-        for p in (p for group in frozen for p in group if p.grad is None):
+        frozen = [p for group in groups for p in group if finite and "v" in self.state[p]]
+        small, large = [p for p in frozen if p.numel() < below], [p for p in frozen if p.numel() >= below]
+        for p in (p for p in frozen if p.grad is None):
             p.grad = torch.zeros_like(p)  # so that Adam decays the momentum
-        small = [[p for p in group if p.numel() < below] for group in frozen]
-        large = [[p for p in group if p.numel() >= below] for group in frozen]
         if self.steps == self._restarted_at:
             for p in (p for group in groups for p in group if p.numel() >= below and self.optimizer.state.get(p)):
                 self.optimizer.state[p]["exp_avg"].zero_()
         for _, x in (*self.exact, *self.compressed):
             self._vectors.recycle(x)
-        self.exact = [(bucket, self._vectors.take_for(bucket)) for bucket in buckets(small)]
-        self.compressed = [(bucket, self._vectors.take_for(bucket)) for bucket in buckets(large)]
+        self.exact = [(bucket, self._vectors.take_for(bucket)) for bucket in buckets([small])]
+        self.compressed = [(bucket, self._vectors.take_for(bucket)) for bucket in buckets([large])]
 
     def _before_update(self) -> None:
         """Save x: hooks may have changed the weights since the backward pass, and a step need not follow one."""
@@ -153,8 +152,8 @@ class SqueezedAdam(GradientExchange):
         for bucket, x in self.exact:
             self._step(bucket, x, self._exact_mean)
         age = inf if self._restarted_at is None else self.steps - self._restarted_at
+        compresses = age > max(round(1 / (1 - float(group["betas"][0]))) for group in self.optimizer.param_groups)
         for bucket, x in self.compressed:
-            compresses = age > round(1 / (1 - float(self.optimizer.param_groups[bucket.group]["betas"][0])))
             self._step(bucket, x, partial(self.average, self) if compresses else self._exact_mean, age)
         self.syncs += 1
         self._follow_rates()
@@ -168,17 +167,16 @@ class SqueezedAdam(GradientExchange):
         self, bucket: Bucket, x: Tensor, average: Callable[[Bucket, Tensor], Callable[[], Tensor]], age: float = inf
     ) -> None:
         """Step from x along the averaged momentum, which has restarted ``age`` steps ago."""
-        states = [self.optimizer.state[p] for p in bucket.parameters]
-        group, v = self.optimizer.param_groups[bucket.group], self.slow_bucket(bucket, "v")
-        momentum = Bucket(bucket.parameters, tensors=[state["exp_avg"] for state in states])
+        momentum = bucket.of(self.optimizer.state[p]["exp_avg"] for p in bucket.parameters)
         m = momentum.read_into(self._vectors.scratch(bucket, reuse=self._kernels is not PLAIN))
         m = wait_for(average(bucket, m))
         momentum.write(m)
-        t = min(age, float(torch.stack([state["step"] for state in states]).max()))
-        gamma, decay = float(group["lr"]), group["weight_decay"] * group["decoupled_weight_decay"]
-        adam = AdamSettings(gamma, group["eps"], 1 - float(group["betas"][0]) ** t, decay)
-        # x = x - gamma m / (sqrt(v) + eps), except where v = 0: one bit cannot encode 0, and its noise would be huge.
-        self._kernels.preconditioned_step(bucket.of(), x, m, v, adam)
+        for group, part, span in by_group(bucket, self.optimizer):
+            t = min(age, float(torch.stack([self.optimizer.state[p]["step"] for p in part.parameters]).max()))
+            gamma, decay = float(group["lr"]), group["weight_decay"] * group["decoupled_weight_decay"]
+            adam = AdamSettings(gamma, group["eps"], 1 - float(group["betas"][0]) ** t, decay)
+            # x = x - gamma m / (sqrt(v) + eps), except where v = 0: one bit cannot encode 0, so its noise is huge.
+            self._kernels.preconditioned_step(part, x[span], m[span], self.slow_bucket(part, "v"), adam)
 
     # The end of the warm-up -------------------------------------------------------------------------------------------
 

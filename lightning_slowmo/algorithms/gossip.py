@@ -199,9 +199,7 @@ class PushSum(GossipRuntime):
         self.w, self.syncs, self.steps_since_sync = w, self.syncs + 1, 0
 
     def _buckets(self) -> Iterator[Bucket]:
-        """Return the buckets. Overlapped messages do not wait for each other, and checkpoints have them by group."""
-        groups = self.trained_groups()
-        return buckets(groups if self.overlap else as_one_group(groups), self.bucket_numel)
+        return buckets(as_one_group(self.trained_groups()), self.bucket_numel)
 
     def _peers_of_round(self) -> tuple[list[int], dict[int, float]]:
         """Return the workers to which this one sends, and p_ij w_j for each worker j from which it receives."""

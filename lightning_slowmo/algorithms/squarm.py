@@ -20,6 +20,7 @@ from lightning_slowmo.algorithms.gossip import to_peers
 from lightning_slowmo.checks import check, check_choice, check_integer, check_number
 from lightning_slowmo.communication.buckets import (
     Bucket,
+    as_one_group,
     buckets,
     copy_each,
     local_tensor,
@@ -136,7 +137,7 @@ class CompressedGossip(GossipRuntime):
         triggered, sources = self._exchange_triggers(groups, [j for j, _ in sends], [*w_i])
         to = [j for j, _ in sends] if triggered else []
         generators: dict[Hashable, torch.Generator] = {}
-        for x in buckets(groups):
+        for x in buckets(as_one_group(groups)):
             sharding = sharding_of(x.parameters[0])
             if C.stochastic and sharding not in generators:
                 generators[sharding] = bucket_generator(self.config.seed, self, x)

@@ -4,8 +4,9 @@ from collections import deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
-from itertools import pairwise
+from itertools import groupby, pairwise
 from math import gcd
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -240,6 +241,15 @@ def buckets(
             lengths = [local_numel(p, slices[p] if slices else WHOLE) for p in parameters]
             for run in consecutive(lengths, most or LARGEST):
                 yield Bucket(parameters[run.start : run.stop], index, slices=slices)
+
+
+def by_group(bucket: Bucket, optimizer: Optimizer) -> Iterator[tuple[dict[str, Any], Bucket, slice]]:
+    """Split a bucket that spans parameter groups: yield each group, its part, and that part's range of the vector."""
+    index_of, stop = {id(p): i for i, group in enumerate(optimizer.param_groups) for p in group["params"]}, 0
+    for index, parameters in groupby(bucket.parameters, lambda p: index_of[id(p)]):
+        part = Bucket([*parameters], index)
+        start, stop = stop, stop + sum(part.sizes)
+        yield optimizer.param_groups[index], part, slice(start, stop)
 
 
 def cut_rows(bucket: Bucket, most: int) -> list[Bucket]:

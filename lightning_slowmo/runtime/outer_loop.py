@@ -293,9 +293,7 @@ class OuterLoop(EnclosingRuntime):
         return bool(self.outer or self.average)
 
     def _buckets(self, slices: Slices) -> Iterable[Bucket]:
-        """Return the buckets of a fragment. They span the parameter groups, unless that would change the algorithm."""
-        groups, is_mean = self.trained_groups(), self._all_reduce.separable and self._all_reduce.yields_mean
-        return buckets(as_one_group(groups) if is_mean else groups, self.bucket_numel, slices)
+        return buckets(as_one_group(self.trained_groups()), self.bucket_numel, slices)
 
     def _restart_parameter(self, p: Tensor, overwritten: bool) -> None:
         """Make a parameter's values its global parameters; if overwritten, forget its momentum and its residuals."""

@@ -99,6 +99,7 @@ CASES = {
     "stages": (lambda: SlowMo(sync_every=ls.Stages({0: 2, 4: 5}), slow_momentum=0.5), "momentum"),
     "lean with a table in flight": (lambda: ls.Lean(sync_every=4, fragments=2), "Adam"),
     "quantized with a table": (lambda: ls.Quantized(), "Adam"),
+    "messages of two groups on their way": (preset("osgp"), "two groups"),
 }
 """Configurations, with the optimizer of each."""
 
@@ -146,6 +147,8 @@ class Net(L.LightningModule):
     def configure_optimizers(self):
         if self.kind == "Adam":
             optimizer = torch.optim.AdamW(self.parameters(), lr=0.01)
+        elif self.kind == "two groups":
+            optimizer = torch.optim.SGD([{"params": part.parameters()} for part in (self.net[:2], self.net[2:])], 0.02)
         else:
             optimizer = torch.optim.SGD(self.parameters(), lr=0.02, momentum=0.9 if self.kind == "momentum" else 0.0)
         schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (1 + 0.05 * step))

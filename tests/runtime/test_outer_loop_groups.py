@@ -5,7 +5,7 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from lightning_slowmo import Engine, SlowMo, Uniform
+from lightning_slowmo import APMSqueeze, Engine, SlowMo, TopK, Uniform
 from lightning_slowmo.communication.workers import SimulatedWorkers
 from tests.on_workers import simulate
 
@@ -28,9 +28,15 @@ def collectives(algorithm, per_tensor):
     return exchange.call_count
 
 
-@pytest.mark.parametrize(
-    "algorithm",
-    ["slowmo", "diloco", "lean", "allreduce", "sgp", SlowMo(compressor=Uniform(3)), SlowMo(inner_buffers="average")],
-)
+ALGORITHMS = [
+    *("slowmo", "diloco", "lean", "allreduce", "sgp", "osgp", "iso_loco", "qprsgd", "choco_sgd"),
+    SlowMo(compressor=Uniform(3)),
+    SlowMo(compressor=TopK(0.1)),
+    SlowMo(inner_buffers="average"),
+    APMSqueeze(warmup_steps=2, uncompressed_below=1),
+]
+
+
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_a_group_for_each_tensor_takes_as_many_collectives_as_one_group(algorithm):
     assert collectives(algorithm, per_tensor=True) == collectives(algorithm, per_tensor=False)

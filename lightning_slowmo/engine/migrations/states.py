@@ -12,8 +12,7 @@ from lightning_slowmo.algorithms.apmsqueeze import APMSqueeze
 from lightning_slowmo.algorithms.iso_loco import IsoLoCo
 from lightning_slowmo.algorithms.lean import Lean
 from lightning_slowmo.algorithms.noloco import NoLoCo
-from lightning_slowmo.communication.buckets import buckets, local_tensor
-from lightning_slowmo.communication.sharding import is_sharded
+from lightning_slowmo.communication.buckets import as_one_group, buckets, local_tensor
 from lightning_slowmo.engine.migrations.presets import Release, settings_of
 from lightning_slowmo.engine.migrations.run import Run
 from lightning_slowmo.runtime.all_reduce.residuals import ERRORS
@@ -66,8 +65,8 @@ def upgraded_state(state: Mapping[str, Any], run: Run) -> Mapping[str, Any]:
             trained = (name for p, name in run.names.items() if name in stepped and (p.requires_grad or name in synced))
             unit["stepped_at"] = dict.fromkeys(trained, -1)
             unit["counters"].setdefault("largest", BUCKET_NUMEL)
-            if "w" in unit and "settings" not in state:
-                _convert_gossip_messages(unit, index, run)
+            if "w" in unit:
+                _convert_gossip_messages(unit, index, run, "settings" in state or unit.get("messages_are_means", False))
             for name in RETIRED_COUNTERS:
                 unit["counters"].pop(name, None)
             unit = unit.get("base")
@@ -90,15 +89,15 @@ def without_wrappers(state: Any) -> Any:
     return state
 
 
-def _convert_gossip_messages(unit: dict[str, Any], index: int, run: Run) -> None:
-    """Turn the messages in flight into means, in today's buckets. Up to 0.8, a bucket could mix several shardings."""
+def _convert_gossip_messages(unit: dict[str, Any], index: int, run: Run, are_means: bool) -> None:
+    """Turn the messages in flight into means, in today's buckets, which span parameter groups and not shardings."""
     for increment, messages in unit["on_their_way"]:
-        if not unit.get("messages_are_means"):  # they were the sum of p_ij x_j
+        if not are_means:  # they were the sum of p_ij x_j
             messages[:] = [(members, x / (increment[run.rank] or 1.0)) for members, x in messages]
         names = {name for members, _ in messages for name in members}
-        groups = run.groups(index, names)
+        groups = as_one_group(run.groups(index, names))
         parameters = {run.names[p]: p for group in groups for p in group}
-        if is_sharded(parameters.values()) and names == parameters.keys():
+        if names == parameters.keys():
             pieces: dict[str, Tensor] = {}
             for members, x in messages:
                 pieces |= zip(members, x.split([_size(parameters[name]) for name in members]), strict=True)
