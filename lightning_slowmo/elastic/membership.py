@@ -119,10 +119,12 @@ class ElasticMembership(Membership):
         log.info("Waiting for the next sync. A new run needs min_workers=%d.", self.config.min_workers)
         return self.model
 
-    def after_step(self, index: int) -> Trigger | None:
+    def after_step(self, *indices: int) -> Trigger | None:
         """Sync when this worker's period is complete, or when the server announces that another worker's is."""
         runtimes, now = self.replica.runtimes, time.monotonic()
-        self._steps[index] += 1
+        for index in indices:
+            self._steps[index] += 1
+            self._step_order.setdefault(index)
         if runtimes[index].steps_since_sync == 1 and self._gradient_norm is not None:
             norm = float(norms(p.grad for p in self.replica.parameters() if p.grad is not None).sum())
             self._gradient_norm = norm if isfinite(norm) else 0.0  # JSON has no infinity, and 0 is not compared
@@ -130,8 +132,7 @@ class ElasticMembership(Membership):
         self.requests |= {"stop"} if self.schedules.end_now() else set()
         # A sync changes the parameters of all optimizers, so it waits for the end of their round: before it, a pending
         # backward pass may still need them.
-        self._step_order.setdefault(index)
-        end_of_round = index == [*self._step_order][-1] and sum(r.steps_since_sync for r in runtimes) >= len(runtimes)
+        end_of_round = [*self._step_order][-1] in indices and sum(r.steps_since_sync for r in runtimes) >= len(runtimes)
         if not end_of_round and runtimes[index].steps_since_sync < 2 * runtimes[index].period:
             return None
         left, seconds, self._step_started = self._steps_left(), now - self._step_started, now
@@ -212,8 +213,7 @@ class ElasticMembership(Membership):
     def _form_own_quorum(self, finished: bool) -> bool:
         """Make this worker the only member of a sync that has no ID, because no server knows of it. Return True."""
         if not finished:  # training ends with a plain average
-            for runtime in self.replica.runtimes:
-                self.replica.apply_outer_step(runtime)
+            self.replica.apply_outer_step(*self.replica.runtimes)
         self._outage = self._outage or Outage(self.replica)
         own = self._status(finished, others=False)
         for runtime, described in zip(self.replica.runtimes, own["runtimes"], strict=True):
@@ -279,8 +279,8 @@ class ElasticMembership(Membership):
         sync_all = finished or self._is_merge or not any(member["steps_since_sync"] for member in members)
         due = [i for i, column in enumerate(statuses) if any(status.is_due(s, sync_all) for s in column)]
         due = [*range(len(runtimes))] if self._is_merge else due
-        for index in due:  # an outer step may still be due; it belongs to the previous sync, and is not rolled back
-            self.replica.apply_outer_step(runtimes[index])
+        # An outer step may still be due. It belongs to the previous sync, and is not rolled back.
+        self.replica.apply_outer_step(*(runtimes[index] for index in due))
         too_few = len(members) < self.config.min_workers and bool(self._reply["sync"])
         provisional = too_few and not finished  # it only lets joining workers load
         return Agreement(due, sync_all, provisional=provisional)

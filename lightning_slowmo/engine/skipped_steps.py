@@ -162,7 +162,7 @@ class SkippedSteps:
             self._before_joining(gathered)
         with self.interrupting_batch(adopts):
             if gathered and gathered.starts:
-                engine._start_runtimes()
+                engine._start(engine.runtimes)
             else:
                 self._join(trigger, gathered if adopts else None)
         return gathered
@@ -179,9 +179,7 @@ class SkippedSteps:
         """Collective: join a sync. The steps that these messages show to be missing count with their learning rates."""
         engine = self.engine
         engine.leave_consensus()
-        for runtime in engine.runtimes:
-            if not runtime.started and runtime.steps != runtime.first_step:  # after a resume, that is no collective
-                engine._start(runtime)
+        engine._start([r for r in engine.runtimes if r.steps != r.first_step])  # after a resume, that is no collective
         if gathered:
             highest = dict(zip(engine.replica.all_runtimes(), gathered["counts"].max(0)[::3], strict=True))
             for runtime in engine.runtimes:

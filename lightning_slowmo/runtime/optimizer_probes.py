@@ -2,7 +2,7 @@
 
 import warnings
 from collections import OrderedDict, defaultdict
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from contextlib import contextmanager, suppress
 from copy import copy
 from inspect import signature, unwrap
@@ -27,6 +27,7 @@ def is_per_element_state(buffer: Any, p: Tensor) -> bool:
 
 
 _copies: WeakKeyDictionary[Any, tuple[str, ...]] = WeakKeyDictionary()
+_copies_by_kind: dict[Hashable, tuple[str, ...]] = {}
 _lock = RLock()
 
 
@@ -47,11 +48,20 @@ def weight_copy_keys(optimizer: Optimizer) -> tuple[str, ...]:
     """
     if optimizer not in _copies:
         try:
-            with _probing(), torch.enable_grad():
-                _copies[optimizer] = _find_copies(*_fresh_probe(optimizer))
+            if (kind := _kind(optimizer)) not in _copies_by_kind:
+                with _probing(), torch.enable_grad():
+                    _copies_by_kind[kind] = _find_copies(*_fresh_probe(optimizer))
+            _copies[optimizer] = _copies_by_kind[kind]
         except Exception:  # it needs other constructor arguments, as SAM does, or has another step signature
             _copies[optimizer] = ()
     return _copies[optimizer]
+
+
+def _kind(optimizer: Any) -> Hashable:
+    """Return all that an optimizer's probe depends on, so that a loop with one per parameter runs a single probe."""
+    inner = _wrapped(optimizer)
+    tensors = ((p.dtype, p.device) for group in optimizer.param_groups for p in group["params"])
+    return type(optimizer), repr(getattr(optimizer, "defaults", {})), _kind(inner) if inner else frozenset(tensors)
 
 
 def _fresh_probe(optimizer: Any, **overrides: Any) -> tuple[Any, list[Parameter]]:

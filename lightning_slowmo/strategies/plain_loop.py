@@ -255,8 +255,11 @@ class LocalSteps:
             return None
         if self._steps and self._steps.lags_within_worker:
             raise SyncError(JOIN_WITHIN_A_WORKER)
-        self._pass_on_epoch()
-        self.engine.before_batch(sync_buffers=not self._sees_forward)
+        if self.engine.joint_step.continues_with(hooked.optimizer):
+            self.engine.before_step(hooked.optimizer)
+        else:
+            self._pass_on_epoch()
+            self.engine.before_batch(sync_buffers=not self._sees_forward)
         closure = next((value for value in (*arguments[1:], *options.values()) if callable(value)), None)
         if closure is None or not self._exchanges_gradients:
             return self._after_backward(hooked, optimizer)

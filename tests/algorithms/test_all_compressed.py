@@ -85,7 +85,7 @@ def test_slow_momentum_is_applied_to_the_decoded_pseudo_gradients(workers):
         for _ in range(period):
             training.step()
         wanted = (everyones(workers, training.values()) - x).mean(0)
-        training.engine.sync(Trigger(stepped=0, due=True))
+        training.engine.sync(Trigger(stepped=0, due=(0,)))
         total = left_out(workers, running)
         decoded, missing = wanted + missing - total, total
         v = beta * v - decoded

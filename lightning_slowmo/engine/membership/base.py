@@ -33,7 +33,7 @@ class Trigger:
 
     Attributes:
         stepped: index of the optimizer that has just stepped; None outside a training step.
-        due: whether that optimizer's period is complete.
+        due: indices of the optimizers whose periods this step has completed.
         non_blocking: whether to use the control messages of the previous sync, so that no rank waits for a straggler.
         barrier: whether this worker waits for all others to reach the same point.
         finished: whether this worker has ended training.
@@ -45,7 +45,7 @@ class Trigger:
     """
 
     stepped: int | None = None
-    due: bool = False
+    due: tuple[int, ...] = ()
     non_blocking: bool = False
     barrier: bool = False
     finished: bool = False
@@ -117,8 +117,8 @@ class Membership(ABC):
         """
 
     @abstractmethod
-    def after_step(self, index: int) -> Trigger | None:
-        """Return the reason to sync after this step of optimizer ``index``, or None to continue training."""
+    def after_step(self, *indices: int) -> Trigger | None:
+        """Return the reason to sync after a step of the optimizers with these indices, or None to train on."""
 
     def prefetch(self, trigger: Trigger) -> None:
         """Launch the copies from a GPU that :meth:`agree` reads, so that the sync waits for the GPU only once."""

@@ -138,14 +138,15 @@ class FixedMembership(Membership):
     def _is_first_process(self) -> bool:
         return self.workers.control is not None and self.workers.control.rank() == 0
 
-    def after_step(self, index: int) -> Trigger | None:
+    def after_step(self, *indices: int) -> Trigger | None:
         """Sync when the period is complete, or when a closed lease ends after this step."""
+        due = tuple(index for index in indices if self.replica.runtimes[index].due())
+        index = (due or indices)[0]
         runtime = self.replica.runtimes[index]
-        due, every_step = runtime.due(), runtime.communicates_every_step
-        if due or (not every_step and self._agrees_early()):
+        if due or (not runtime.communicates_every_step and self._agrees_early()):
             # To skip a diverged worker, the others must know about it before they use its messages.
-            frequent = runtime.uses_previous_control or every_step
-            return Trigger(index, due, non_blocking=due and frequent and self.on_nonfinite == "raise")
+            frequent = runtime.uses_previous_control or runtime.communicates_every_step
+            return Trigger(index, due, non_blocking=bool(due) and frequent and self.on_nonfinite == "raise")
         return None
 
     def _agrees_early(self) -> bool:
@@ -235,9 +236,9 @@ class FixedMembership(Membership):
             due = self._due(gathered)
         else:
             self._in_flight = [current]
-            due = [trigger.stepped] if trigger.due and trigger.stepped is not None else []
-        for index in due:
-            self._prepare_sync(self.replica.runtimes[index], late_changes[index], gathered)
+            due = [*trigger.due]
+        if due:
+            self._prepare_sync({self.replica.runtimes[index]: late_changes[index] for index in due}, gathered)
         if due and not self._compared_batches:
             self._warn_of_equal_batches()
         return Agreement(due, drifts=self._known_drifts())
@@ -263,29 +264,29 @@ class FixedMembership(Membership):
         if "buffer_sync" in gathered.anywhere:  # this worker has run out of batches
             self._launch_buffer_sync()
 
-    def _prepare_sync(self, runtime: Runtime, changes: list[str], gathered: Gathered | None) -> None:
-        """Collective: agree on a runtime's rates, parameters and buffers, as far as control messages ask for it.
+    def _prepare_sync(self, changes: dict[Runtime, list[str]], gathered: Gathered | None) -> None:
+        """Collective: agree on rates, parameters and buffers, as far as control messages ask for it.
 
         Args:
-            runtime: a runtime that is due.
-            changes: what the earlier control messages have reported.
+            changes: for each runtime that is due, what the earlier control messages have reported.
             gathered: the current control messages; None if they are still in flight.
         """
         replica = self.replica
-        replica.apply_outer_step(runtime)  # with overlap == sync_every; it needs the rates of its own period
-        for part in runtime.with_bases():
-            part.rates = part.local_rates()
-        if gathered and not runtime.communicates_every_step and not runtime.uses_previous_control:
-            changes, runtime.reported_changes = [*changes, *runtime.reported_changes], []
-            self._agree_on_rates(runtime, gathered)
-        if "parameters" in changes:
+        replica.apply_outer_step(*changes)  # with overlap == sync_every; each needs the rates of its own period
+        for runtime, earlier in changes.items():
+            for part in runtime.with_bases():
+                part.rates = part.local_rates()
+            if gathered and not runtime.communicates_every_step and not runtime.uses_previous_control:
+                changes[runtime], runtime.reported_changes = [*earlier, *runtime.reported_changes], []
+                self._agree_on_rates(runtime, gathered)
+        if changed := [runtime for runtime, kinds in changes.items() if "parameters" in kinds]:
             if self._sends_unchecked:  # restarted and frozen parameters are averaged at once, and as a whole
                 self._require_finite()
-            agree_on_parameters(replica, runtime)
-        self._buffers_differed = "buffers" in changes
+            agree_on_parameters(replica, changed)
+        self._buffers_differed = any("buffers" in kinds for kinds in changes.values())
         # Gossip has no all-reduce that could carry the statistics, and streaming has one per fragment.
-        statistics = isinstance(runtime, OuterLoop) and runtime.steps_since_sync >= runtime.period
-        replica.request_buffer_sync(statistics and not runtime.fragment_index, self._buffers_differed)
+        ending = (r for r in changes if isinstance(r, OuterLoop) and r.steps_since_sync >= r.period)
+        replica.request_buffer_sync(any(not runtime.fragment_index for runtime in ending), self._buffers_differed)
 
     def _require_finite(self) -> None:
         """Collective: raise SyncError on all workers if a parameter of any is NaN or infinite."""
@@ -307,11 +308,11 @@ class FixedMembership(Membership):
 
     def exchange(self, agreement: Agreement, average_one: Callable[[int], SyncReport]) -> SyncReport:
         """Collective: average what is due."""
-        report = SyncReport(count=0)
+        report, is_unchecked = SyncReport(count=0), self._sends_unchecked
         for index in agreement.due:
             runtime = self.replica.runtimes[index]
             report += average_one(index)
-            if self._sends_unchecked and isinstance(runtime, OuterLoop):
+            if is_unchecked and isinstance(runtime, OuterLoop):
                 runtime._discard_newest_if(self._divergence_so_far())
         cosines = [monitor.cosine for monitor in self._data_monitors.values() if monitor.cosine is not None]
         fields = vars(report).copy()  # replace() would read the drift from a GPU
@@ -415,7 +416,7 @@ class FixedMembership(Membership):
         flags += tuple(name for name, value in booleans.items() if value)
         # Two bits for each runtime: whether it is due, and whether its parameters have changed.
         changed = [checked and replica.trained.has_changed(runtime) for runtime in runtimes]
-        status = [(trigger.due and i == trigger.stepped) + 2 * each for i, each in enumerate(changed)]
+        status = [(i in trigger.due) + 2 * each for i, each in enumerate(changed)]
         describe_buffers, self._description = self._description or replica.describe_buffers, None
         fields: dict[str, Sequence[float]] = {
             "poll_duration": [self._lease.poll_duration],

@@ -120,14 +120,14 @@ class GossipMembership(FixedMembership):
 
     # Whether this worker needs the others -----------------------------------------------------------------------------
 
-    def after_step(self, index: int) -> Trigger | None:
+    def after_step(self, *indices: int) -> Trigger | None:
         """Sync when a round is due, or when a call has set its limit before this step."""
         calls = self._calls
-        if calls and not self.replica.runtimes[index].due():
+        if calls and not self.replica.runtimes[0].due():  # with calls there is only one
             action = calls.ask(partial(calls.gate.after_step, self._has_request()))
             if action is Action.AGREE:
-                return Trigger(index, called=True)
-        return super().after_step(index)
+                return Trigger(0, called=True)
+        return super().after_step(*indices)
 
     def _agrees_early(self) -> bool:
         """Use the lease only while no call is possible, because every round has an agreement."""
@@ -185,7 +185,7 @@ class GossipMembership(FixedMembership):
         if super()._has_nonfinite_parameters(trigger):
             self._diverged_in = min(self._diverged_in, gossip.syncs if gossip else 0)
         slow_update = runtime is not gossip and runtime.steps_since_sync >= runtime.period
-        self._in_round = trigger.due and not (slow_update or gossip is None or self._reason_to_agree())
+        self._in_round = bool(trigger.due) and not (slow_update or gossip is None or self._reason_to_agree())
         self._buffer_digest = self._digest_buffers(trigger)
         was_agreeing = gate.state is GateState.AGREEING
         if gossip and self._in_round:

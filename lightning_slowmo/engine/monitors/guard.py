@@ -43,9 +43,10 @@ class Guard:
         if workers.size == 1:
             return
         tensors, expected = shared_tensors(self.replica.module), dict[tuple[str, str], Tensor]()
+        names = {t: name for name, t in tensors.items()}
         for runtime in runtimes:
             trained = {p for p in runtime.synced if id(p) in runtime.stepped or not runtime.stepped}
-            for name, t in tensors.items():
+            for name, t in ((names[p], p) for p in runtime.held_parameters() if p in names):
                 anchor = runtime.state.get(t, {}).get("anchor")
                 if runtime.in_lockstep and t in trained:
                     expected["weight", name] = t
@@ -64,14 +65,17 @@ class Guard:
             runtime.mark_overwritten(tensors[name] for kind, name in differing if kind == "anchor")
 
     @contextmanager
-    def checking_sync(self, runtime: Runtime) -> Iterator[None]:
-        """Collective: run :meth:`check` if the sync in this context is number 1, 2, 4, 8 and so on.
+    def checking_sync(self, runtime: Runtime, due: Sequence[Runtime]) -> Iterator[None]:
+        """Collective: run :meth:`check` if a runtime's sync in this context is number 1, 2, 4, 8 and so on.
 
-        An algorithm that keeps the parameters equal is checked after its sync, which may replace the local step.
+        An algorithm that keeps the parameters equal is checked after its sync, which may replace the local step. Under
+        any other, the first of the runtimes that are due on the same workers checks them all.
         """
-        number, afterwards = runtime.steps // runtime.period, runtime.in_lockstep
-        checked = runtime.steps_since_sync >= runtime.period and number.bit_count() == 1
-        check = partial(self.check, runtime.workers, [] if runtime.externally_modified else [runtime])
+        afterwards = runtime.in_lockstep
+        together = [runtime] if afterwards else [r for r in due if r.workers is runtime.workers]
+        ending = [r for r in together if r.steps_since_sync >= r.period] if runtime is together[0] else []
+        checked = [r for r in ending if (r.steps // r.period).bit_count() == 1]
+        check = partial(self.check, runtime.workers, [r for r in checked if not r.externally_modified])
         if checked and not afterwards:
             check()
         yield

@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.nn import Embedding, EmbeddingBag, Module, Parameter
 from torch.nn.modules.conv import _ConvNd
 
-from lightning_slowmo.communication.buckets import fetched, local_tensor
+from lightning_slowmo.communication.buckets import copy_each, fetched, local_tensor
 
 MAX_SAMPLE = 4096
 """The number of elements that are watched in a large parameter."""
@@ -71,13 +71,14 @@ class WeightOverwriteDetector:
         self._watch([p for p in parameters if local_tensor(p).numel()])
 
     def _watch(self, parameters: list[Tensor]) -> None:
-        self._parameters = parameters
+        self._parameters, self._indices = parameters, {id(p): index for index, p in enumerate(parameters)}
         self._layouts = [(x.shape, x.stride(), x.device, x.dtype) for x in map(local_tensor, parameters)]
         lengths = torch.tensor([len(view) for view in self._locate()], dtype=torch.long)
         self._owners = torch.repeat_interleave(lengths).to(self._layouts[0][2] if parameters else "cpu")
         self._most_pending = min(MAX_PENDING, MAX_PENDING_NUMEL // max(1, len(self._owners)))
         self._after = self._after_outer_step = self._read()
         self._pending = [self._after]  # alternately after an update and before the next
+        self._parts: dict[int, Tensor] = {}  # by index, the samples of the parameters that partial updates changed
         self._unchecked: list[Sample] = []  # pairs of tensors that differ if there was an edit between them
         self._comparisons: list[Callable[[], Tensor]] = []  # each waits for whether a further pair differs
         self._outer_step: list[Sample] = []  # four consecutive samples, with the last outer step in the middle
@@ -107,6 +108,8 @@ class WeightOverwriteDetector:
 
     def before_update(self) -> None:
         """Record the edits since the last update. Further calls do nothing until :meth:`after_update`."""
+        if self._parts:
+            self.after_update()
         if len(self._pending) % 2 and self._parameters:
             now = self._sample() if self._may_be_edited else self._after
             self._pending.append(now)
@@ -120,6 +123,14 @@ class WeightOverwriteDetector:
                 self._unchecked += [self._after, now]
             self._outer_step += [now] if len(self._outer_step) == 3 else []
 
+    def after_partial_update(self, parameters: Iterable[Tensor]) -> None:
+        """Sample only the parameters that a part of an update has changed. Their later changes are edits."""
+        for p in parameters:
+            if (index := self._indices.get(id(p))) is not None:
+                if _address(p) != self._addresses[index]:  # the step has assigned ``p.data``
+                    self._sample()
+                self._parts[index] = self._views[index].clone()
+
     def after_update(self, outer_step: bool = False) -> None:
         """Record the update that has just been made.
 
@@ -129,7 +140,7 @@ class WeightOverwriteDetector:
         if self._merges_updates:
             self._merged_outer_step |= outer_step
         elif self._parameters:
-            now = self._sample()
+            now = self._with_parts() if self._parts else self._sample()
             self._pending += [self._after, now] if len(self._pending) % 2 else [now]
             if outer_step or len(self._outer_step) == 3:
                 self._outer_step = [self._after, self._pending[-2], now] if outer_step else []
@@ -210,25 +221,30 @@ class WeightOverwriteDetector:
         if new := [p for p in parameters if id(p) not in watched and local_tensor(p).numel()]:
             self._watch([*self._parameters, *new])
 
-    def _current_addresses(self) -> list[int]:
-        return [(p if type(p) is Parameter else getattr(p, "_local_tensor", p)).data_ptr() for p in self._parameters]
-
     def _locate(self) -> list[Tensor]:
         """Point the views of the watched elements at the parameters' current memory, and return them."""
         views = self._views = [_sample_view(local_tensor(p), p in self._of_convolutions) for p in self._parameters]
         plain = all(type(view) is Tensor and view.is_cpu and view.dtype is torch.float32 for view in views)
         self._memory = [np.from_dlpack(view) for view in views] if plain else None
-        self._addresses = self._current_addresses()
+        self._addresses = [*map(_address, self._parameters)]
         return views
 
     def _sample(self) -> Sample:
         """Return the watched elements, also if ``p.data`` was assigned."""
-        if self._current_addresses() != self._addresses:
+        if [*map(_address, self._parameters)] != self._addresses:
             if [(x.shape, x.stride(), x.device, x.dtype) for x in map(local_tensor, self._parameters)] == self._layouts:
                 self._locate()
             else:  # the samples would be of other elements
                 self._watch(self._parameters)
         return self._read()
+
+    def _with_parts(self) -> Sample:
+        """Return the last sample, with the parts that have been updated since in their places."""
+        last, parts, self._parts = self._pending[-1], self._parts, {}
+        values = self._stack([last])[0] if isinstance(last, bytes) else last.clone()
+        pieces = values.split([*map(len, self._views)])
+        copy_each([pieces[index] for index in parts], [*parts.values()])
+        return values.numpy().tobytes() if isinstance(last, bytes) else values
 
     def _read(self) -> Sample:
         if self._memory is not None:
@@ -247,6 +263,10 @@ class WeightOverwriteDetector:
         rows = torch.stack([sample.float() for sample in samples]).nan_to_num_(0.0, 0.0)
         zeros = rows.new_zeros(len(rows), len(self._parameters))
         return zeros.scatter_reduce_(1, self._owners.expand_as(rows), rows, "amax").T.tolist()
+
+
+def _address(p: Tensor) -> int:
+    return (p if type(p) is Parameter else getattr(p, "_local_tensor", p)).data_ptr()
 
 
 def _sample_view(x: Tensor, is_convolution: bool) -> Tensor:

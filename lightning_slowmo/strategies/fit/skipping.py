@@ -125,8 +125,7 @@ class Skipping:
         """Apply the outer step of a sync that this worker has joined within the batch, before an optimizer steps."""
         if self._workers and (steps := self._workers[self._strategy.active_worker]).has_joined:
             with steps.interrupting_batch(adopts=False):
-                for runtime in steps.engine.runtimes:
-                    steps.engine.replica.apply_outer_step(runtime)
+                steps.engine.replica.apply_outer_step(*steps.engine.runtimes)
             steps.has_joined = False
 
     def after_training_step(self) -> None:

@@ -1,12 +1,14 @@
 """The hooks around an optimizer's step."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, override
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from lightning_slowmo.runtime.report import SyncReport
 from lightning_slowmo.strategies.adapters.optimizer_steps import (
     StepInParts,
     enclosing_steps,
@@ -145,13 +147,22 @@ class StepHooks(HoldsEngines):
         self._sync_log.after_step()
         for index in indices:
             self._stopping.send_stop(engine.runtimes[index])
+        self._sync_with(partial(engine.after_step, optimizer), indices[-1])
+
+    def _end_joint_step(self) -> None:
+        """Sync at the end of a batch in which some of many optimizers have not stepped."""
+        if stepped := self.engine.joint_step.stepped:
+            self._sync_with(self.engine.end_joint_step, min(stepped))
+
+    def _sync_with(self, sync_if_due: Callable[[], SyncReport | None], index: int) -> None:
+        engine = self.engine
         self._clocks.send(engine)
         with untoggled(self.lightning_module):  # a worker that joins copies the frozen layers
-            report = engine.after_step(optimizer)
+            report = sync_if_due()
         self._stopping.receive_stop()
         self._clocks.receive(engine)
         if report is not None:
-            runtime = engine.runtimes[indices[-1]]
+            runtime = engine.runtimes[index]
             self._synced |= not (runtime.uses_previous_control and runtime.fragment_index)
             self._sync_log.warn_of_blocking_steps(runtime)
         if self.elastic:  # each elastic worker follows its own clock
